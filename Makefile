@@ -1,4 +1,4 @@
-# The project's commands. `make test` works first, on a fresh machine with Python 3.11, make and git.
+# The project's commands. `make test` needs no setup on a fresh machine with Python 3.11, make and git.
 
 # Debian's interpreter is built with PGO and LTO; a plain build of the same version is 20 to 33 % slower on this work.
 # RocksDB has no build for the newest Python yet, so a plain python3 comes last.
@@ -7,25 +7,33 @@ PYTHON ?= $(firstword $(wildcard /usr/bin/python3.11) $(foreach minor,11 12 13 1
 VENV   ?= .venv
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
-# What running needs, and no more. An environment with the development tools has it, too.
+# Runtime dependencies only. An environment with the development tools includes them.
 RUNS   := $(if $(wildcard $(STAMP)),$(STAMP),$(VENV)/.runs)
-# More than processors: tests of real processes and of time spend much of it waiting.
+UV     := dist/uv/bin/uv
+# More workers than CPUs, because tests with real processes and timers mostly wait.
 WORKERS ?= 4
-# One test at a time goes to whoever is free; those that take longest come first (tests/conftest.py). Many containers
-# tell Python to keep no bytecode: every process of the tests would compile all of it anew, for 15 s and more.
+# Tests go to idle workers one at a time, longest first (tests/conftest.py). Many containers disable Python's
+# bytecode cache, which would cost every test process 15 s or more of compilation.
 PYTEST := env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX=$(abspath $(VENV))/bytecode \
   $(BIN)/python -m pytest -n $(WORKERS) --dist load --maxschedchunk 1
-QUICK_TESTS ?= $(addprefix tests/core/dht/,client cognitive coordinator fuzz membership node protocol repair replica transport watch) \
-  $(wildcard tests/core/dht/test_*.py) \
-  $(addprefix --ignore=tests/core/dht/,protocol/test_member_net.py membership/test_changes.py membership/test_bootstrap_names.py \
-    node/test_service.py node/test_service_consensus.py)
+QUICK_TESTS ?= @tests/quick.txt
+# The modules of commands that Windows refuses.
+NOT_ON_WINDOWS := dht/launch/|dht/cli/(screen|subprocesses)\.py
+# What runs on macOS and Windows, here and in .github/workflows/platforms.yml. SHORT=1 runs only the first of these.
+LAPTOP_TESTS = $(addprefix tests/core/dht/,integration/test_laptop.py system $(if $(SHORT),,integration/test_laptop_extended.py))
+LAPTOP_UNIT_TESTS = -m "not heavy" $(QUICK_TESTS) tests/core/dht/integrations \
+  $(patsubst %,tests/core/dht/security/test_%.py,audited_access authority renewal) \
+  $(patsubst %,tests/core/dht/storage/test_%.py,encryption key_filter missing_files read_ahead record_cache retire rocksdb_scan sync_thread)
+LAPTOP_INTEGRATIONS = tests/frameworks/test_documented_integrations.py -k "LangGraph or LangChain or joblib or Optuna"
+MORE_MACOS_TESTS ?= $(addprefix tests/core/dht/,local_mode queues/test_queue_processes.py integration/test_one_port.py \
+  cli/test_cli_files.py cli/test_cli_locks.py)
 STORAGE ?= memory,rocksdb
-# Lists may be written with blanks, too: $(call list,a b) is a,b.
+# Lists may also be space-separated: $(call list,a b) is a,b.
 , := ,
 list = $(subst $() ,$(,),$(strip $(subst $(,), ,$1)))
 
-.PHONY: run clean test test-quick test-oldest test-pythons test-frameworks test-redis test-containers test-rdma check format sim sim-mutants sim-scale chaos fuzz bench bench-consensus bench-tls bench-growth bench-load \
-  bench-overload bench-peers bench-search bench-services bench-watch profile proto lock system-packages help
+.PHONY: run clean test test-quick test-oldest test-pythons test-macos test-frameworks test-redis test-redis-backlog bench-redis test-containers test-rdma test-wheels test-windows check format sim sim-coverage sim-mutants sim-scale soak chaos fuzz bench bench-consensus bench-tls bench-growth bench-load \
+  bench-local bench-overload bench-peers bench-search bench-services bench-watch profile proto lock system-packages help
 
 help:  ## show this list
 	@awk '/^##@ / {printf "\n%s\n", substr($$0, 5)} \
@@ -39,117 +47,167 @@ $(VENV)/.runs: requirements.lock pyproject.toml
 	@scripts/make_venv "$(PYTHON)" "$(VENV)" run
 	@touch $@
 
+# Unlike pip, uv can resolve and install for other platforms.
+$(UV): | $(STAMP)
+	@$(BIN)/python -m pip install -q --disable-pip-version-check --target dist/uv "uv>=0.8"
+
 system-packages:
 	@scripts/system_packages
 
-##@ Use it
+##@ Run
 
-run: $(RUNS)  ## the main job on three node processes: store real files, kill a node, read all back
+run: $(RUNS)  ## demo on three nodes: store real files, kill a node, read everything back
 	@$(BIN)/agi-dht demo
 
 clean:  ## remove the environment and every cache
 	@rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache .coverage*
 
-##@ Check a change
+##@ Test
 
-test: $(STAMP) system-packages  ## the test suite; ALL=1 runs long proofs too, COVERAGE=1 fails below 90 % of lines
+test: $(STAMP) system-packages  ## the test suite; ALL=1 adds the long-running tests, COVERAGE=1 fails below 90 % line coverage
 	@$(PYTEST) $(if $(COVERAGE),-m "not heavy" --cov --cov-report=term:skip-covered,$(if $(ALL),,-m "not long"))
 	$(if $(COVERAGE),@$(PYTEST) -m "heavy$(if $(ALL),, and not long)")
 
-test-quick: $(STAMP)  ## two minutes on 2 cores: the parts of nodes and clients, without programs, stores and sockets
+test-quick: $(STAMP)  ## two minutes on 2 cores: node and client unit tests, without processes, stores or sockets
 	@$(PYTEST) -m "not heavy" $(QUICK_TESTS)
 
-check: $(STAMP)  ## formatting, lint, types, import layers, generated code, house rules
+check: $(STAMP)  ## formatting, lint, types, import layers, generated code, project conventions
 	@$(BIN)/ruff format --check src lab tests bench examples
 	@$(BIN)/ruff check src lab tests bench examples
 	@$(BIN)/mypy --strict
+	@$(BIN)/mypy --strict --platform darwin --cache-dir .mypy_cache/darwin -p agi.core.dht
+	@$(BIN)/mypy --strict --platform win32 --cache-dir .mypy_cache/win32 -p agi.core.dht \
+	  --follow-imports silent --exclude '$(NOT_ON_WINDOWS)'
 	@$(BIN)/lint-imports
 	@scripts/make_proto --check "$(BIN)"
 	@$(BIN)/python -m pytest -q -n 0 tests/core/dht/test_tidy.py tests/core/dht/test_prose.py
 
-test-frameworks:  ## the drop-ins, by the public suites of their frameworks, in an environment of its own: ONLY=langgraph
+test-macos: $(STAMP) $(if $(SHORT),,$(UV))  ## the README, the demo, local mode, the quick tests and integrations under the limits of macOS, or on a Mac: SHORT=1
+	@scripts/test_macos "$(VENV)" dist/macos -n $(WORKERS) --dist loadfile --timeout 600 $(LAPTOP_TESTS) \
+	  $(if $(SHORT),,$(MORE_MACOS_TESTS))
+ifeq ($(SHORT),)
+	@scripts/test_macos "$(VENV)" dist/macos -n $(WORKERS) $(LAPTOP_UNIT_TESTS)
+	@scripts/laptop_frameworks $(UV) dist/macos-frameworks --python $(BIN)/python
+	@PYTHONPATH=$(abspath dist/macos-frameworks) scripts/test_macos "$(VENV)" dist/macos $(LAPTOP_INTEGRATIONS)
+endif
+
+test-frameworks:  ## the integrations, with their frameworks' public test suites, in a separate environment: ONLY=langgraph
+	@scripts/system_packages frameworks
 	@scripts/test_frameworks "$(PYTHON)" dist/frameworks $(if $(ONLY),-k $(ONLY))
 
-test-redis:  ## programs written for Redis, and the suites of redis-py and Django, at the Redis port, in an environment of its own
+test-redis:  ## Redis applications and the redis-py and Django test suites against the Redis port, in a separate environment
 	@scripts/test_redis "$(PYTHON)" dist/redis $(if $(ONLY),-k $(ONLY))
 
-test-rdma: $(STAMP)  ## the native wire over RDMA, in an emulated machine with soft-RoCE; needs root on Debian
+test-redis-backlog:  ## task queues with large backlogs, beside a real Redis; takes hours and needs npm: SCALE=0.1, ONLY=celery
+	@scripts/test_redis "$(PYTHON)" dist/redis --backlog $(or $(SCALE),1) -k "test_backlog$(if $(ONLY), and $(ONLY))"
+
+test-rdma: $(STAMP)  ## the native protocol over RDMA, in an emulated machine with soft-RoCE; needs root on Debian
 	@scripts/test_rdma "$(VENV)"
 
-test-containers: $(STAMP)  ## the image, the compose file and the Kubernetes chart in a container engine of its own; needs root on Debian
+test-containers: $(STAMP)  ## the image, the compose file and the Kubernetes chart in a private container engine; needs root on Debian
 	@ENGINE=$(ENGINE) timeout --signal INT --kill-after 60 900 $(BIN)/python -m pytest -n 0 -rs --timeout 600 --durations 5 tests/containers
 
 format: $(STAMP)  ## format the code and sort its imports
 	@$(BIN)/ruff format src lab tests bench examples
 	@$(BIN)/ruff check --fix src lab tests bench examples
 
-sim: $(STAMP)  ## the cluster simulation: SEEDS=n [FIRST=k], or one seed: SEED=k [FORMATION=1] [TRANSACTIONS=1] [QUEUES=1] [SEARCHES=1] [PROFILE=churn TURN=lag] [TRACE=file]
+sim: $(STAMP)  ## the cluster simulation: SEEDS=n [FIRST=k] [SWARM=1], or one seed: SEED=k [SWARM=1 [SHRINK=1]] [FORMATION=1] [TRANSACTIONS=1] [QUEUES=1] [SEARCHES=1] [SNAPSHOTS=1] [PROFILE=churn TURN=lag] [TRACE=file]
 	@$(BIN)/python -m lab.run $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000) $(if $(FIRST),--first $(FIRST))) \
-	  $(if $(FORMATION),--formation) $(if $(TRANSACTIONS),--transactions) $(if $(QUEUES),--queues) $(if $(SEARCHES),--searches) $(if $(PROFILE),--profile $(PROFILE)) $(if $(TURN),--turn $(TURN)) $(if $(TRACE),--trace $(TRACE))
+	  $(if $(SWARM),--swarm) $(if $(SHRINK),--shrink) \
+	  $(if $(FORMATION),--formation) $(if $(TRANSACTIONS),--transactions) $(if $(QUEUES),--queues) $(if $(SEARCHES),--searches) $(if $(SNAPSHOTS),--snapshots) $(if $(PROFILE),--profile $(PROFILE)) $(if $(TURN),--turn $(TURN)) $(if $(TRACE),--trace $(TRACE))
 
-chaos: $(STAMP) system-packages  ## real nodes under real faults, histories checked: NODES=3,5, CHAOS_SECONDS=180, SEED=k, REPORT=folder
+soak: $(STAMP)  ## the swarm's calls on real nodes, also through the blocking client and the Redis port: NODES=3 (0 for local mode), SECONDS=120, KEYS, SEED, FOLDER
+	@$(BIN)/python -m lab.soak $(if $(NODES),--nodes $(NODES)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(KEYS),--keys $(KEYS)) \
+	  $(if $(SEED),--seed $(SEED)) $(if $(FOLDER),--folder $(FOLDER))
+
+chaos: $(STAMP) system-packages  ## fault injection on real nodes, with history checking: NODES=3,5, CHAOS_SECONDS=180, SEED=k, REPORT=folder
 	@$(BIN)/python -m lab.chaos --seconds $(or $(CHAOS_SECONDS),180) $(if $(NODES),--nodes $(call list,$(NODES))) \
 	  --report $(or $(REPORT),dist/chaos) $(if $(SEED),--seed $(SEED)) $(if $(WITHOUT),--without $(call list,$(WITHOUT))) \
 	  $(if $(NO_NETWORK),--no-network)
 
-fuzz: $(STAMP)  ## mutated bytes for each parser, absurd messages for a node: SECONDS=n, or one seed: SEED=k
+fuzz: $(STAMP)  ## fuzz every parser and a node's message handlers: SECONDS=n, or one seed: SEED=k
 	@$(BIN)/python tests/core/dht/fuzz/run.py --seconds $(or $(SECONDS),60) $(if $(SEED),--seed $(SEED)) \
 	  $(if $(ONLY),--only "$(ONLY)")
 
-sim-mutants: $(STAMP)  ## planted bugs, each of which the simulation must catch: SEEDS=n to try on each
+sim-coverage: $(STAMP)  ## branch coverage of the core packages under the simulation alone: SEEDS=n, SWARM_SEEDS=n
+	@$(BIN)/python -m lab.branch_coverage $(if $(SEEDS),--seeds $(SEEDS)) $(if $(SWARM_SEEDS),--swarm-seeds $(SWARM_SEEDS))
+
+sim-mutants: $(STAMP)  ## mutation tests, in which the simulation must catch each injected bug: SEEDS=n per mutant
 	@PYTHONPATH=. $(BIN)/python tests/core/dht/simulation/mutants.py --seeds $(or $(SEEDS),200)
+	@PYTHONPATH=. $(BIN)/python tests/core/dht/simulation/mutants_swarm.py
 
 test-oldest:  ## the quick tests with the oldest libraries that pyproject.toml allows
 	@scripts/test_oldest "$(PYTHON)" dist/oldest
 
-test-pythons:  ## the quick tests on other Pythons, each in an environment of its own: PYTHONS="3.12 3.13 3.14"
+test-wheels: $(UV)  ## check that the package installs from wheels alone on macOS and Windows
+	@scripts/check_wheels $(UV)
+
+test-windows: $(UV)  ## the README's programs, the demo, the quick tests and integrations in a Windows Python under Wine: SHORT=1
+	@scripts/test_windows $(UV) dist/windows -n 0 --timeout 600 $(LAPTOP_TESTS)
+ifeq ($(SHORT),)
+	@scripts/test_windows $(UV) dist/windows -n 0 --timeout 600 $(LAPTOP_UNIT_TESTS)
+	@scripts/laptop_frameworks $(UV) dist/windows/frameworks --python-platform x86_64-pc-windows-msvc --python-version 3.11
+	@WINE_PYTHONPATH=Z:$(abspath dist/windows/frameworks) scripts/test_windows $(UV) dist/windows $(LAPTOP_INTEGRATIONS)
+endif
+
+test-pythons:  ## the quick tests on other Python versions, each in its own environment: PYTHONS="3.12 3.13 3.14"
 	@scripts/test_pythons $(or $(PYTHONS),3.12 3.13 3.14)
 
-##@ Measure
+##@ Benchmark
 
-bench: $(STAMP)  ## speed, memory and RocksDB; BARE=bench/bare_quorum.py to compare, ROUNDS, SECONDS, STORAGE, JSON=file
+bench: $(STAMP)  ## throughput with the memory store and RocksDB; BARE=bench/bare_quorum.py to compare, ROUNDS, SECONDS, STORAGE, JSON=file
 	@$(BIN)/python bench/limit.py $(if $(BARE),--bare $(BARE)) --rounds $(or $(ROUNDS),7) \
 	  --seconds $(or $(SECONDS),3) --storage $(call list,$(STORAGE)) $(if $(JSON),--json $(JSON))
 
-bench-peers: $(STAMP)  ## side by side with Redis, etcd, NATS, ...: QUICK=1, PEERS=a,b, ROUNDS, SECONDS, BARE=program, JSON, DOCS=file
+bench-peers: $(STAMP)  ## compare with Redis, etcd, NATS, ...: QUICK=1, PEERS=a,b, ROUNDS, SECONDS, BARE=program, JSON, DOCS=file
 	@scripts/bench_peers "$(VENV)"
 	@$(BIN)/python -m bench.peers $(if $(QUICK),--quick) $(if $(PEERS),--peers $(call list,$(PEERS))) $(if $(ROUNDS),--rounds $(ROUNDS)) \
 	  $(if $(SECONDS),--seconds $(SECONDS)) $(if $(BARE),--bare $(BARE)) $(if $(JSON),--json $(JSON)) \
 	  $(if $(DOCS),--docs $(DOCS)) $(if $(FROM),--from $(FROM))
 
-bench-consensus: $(STAMP) system-packages  ## compare-and-set, counters, locks, transactions beside puts; a node cut off: ROUNDS, SECONDS, JSON
+bench-consensus: $(STAMP) system-packages  ## compare-and-set, counters, locks and transactions against puts; a partitioned node: ROUNDS, SECONDS, JSON
 	@PYTHONPATH=. $(BIN)/python bench/consensus.py --rounds $(or $(ROUNDS),5) --seconds $(or $(SECONDS),2) $(if $(JSON),--json $(JSON))
 
-bench-overload: $(STAMP)  ## three times the load that it can carry, then half: SECONDS, JSON
+bench-overload: $(STAMP)  ## load at three times capacity, then at half: SECONDS, JSON
 	@$(BIN)/python bench/overload.py --seconds $(or $(SECONDS),15) $(if $(JSON),--json $(JSON))
 
-bench-services: $(STAMP)  ## sessions and plans of agents while a node is killed; queues beside Redis and RQ: ROUNDS, SECONDS, CLIENTS, WORKERS, JSON
+bench-services: $(STAMP)  ## agent sessions and plans while a node is killed; job queues against Redis and RQ: ROUNDS, SECONDS, CLIENTS, WORKERS, JSON
 	@$(BIN)/python bench/services.py --rounds $(or $(ROUNDS),5) --seconds $(or $(SECONDS),5) --clients $(or $(CLIENTS),1) \
 	  $(if $(JSON),--json $(JSON))
 	@$(BIN)/python bench/queues.py --workers $(or $(WORKERS),1,8,32) --seconds $(or $(SECONDS),5)
 
-bench-watch: $(STAMP)  ## how long a change takes to reach many watchers, and its CPU time: WATCHERS, PUTS
+bench-local: $(STAMP)  ## local mode against sqlite3 and diskcache: CALLS, DOCS=docs/local-mode.md
+	@$(BIN)/python -c "import diskcache" 2>/dev/null || $(BIN)/pip install -q --disable-pip-version-check diskcache
+	@$(BIN)/python bench/local.py --calls $(or $(CALLS),2000) $(if $(DOCS),--docs $(DOCS))
+
+bench-backup: $(STAMP)  ## snapshots and restores against dump and load: KEYS, NODES
+	@$(BIN)/python bench/backup.py --keys $(or $(KEYS),100000) --nodes $(or $(NODES),3)
+
+bench-redis:  ## server CPU per job of Redis task queues, and per command by collection size, in the environment of test-redis-backlog
+	@NODE_PATH=$(abspath dist/redis/node_modules) dist/redis/bin/python bench/redis_port.py
+
+bench-watch: $(STAMP)  ## notification latency and CPU time with many watchers: WATCHERS, PUTS
 	@$(BIN)/python bench/watching.py --watchers $(or $(WATCHERS),100) --puts $(or $(PUTS),200)
 
-bench-search: $(STAMP)  ## search by meaning beside Chroma, pgvector and Redis: SERVERS=folder of their programs, ITEMS, DOCS=docs/search.md
+bench-search: $(STAMP)  ## vector search against Chroma, pgvector and Redis: SERVERS=directory of their binaries, ITEMS, DOCS=docs/search.md
 	@$(BIN)/python bench/search.py --items $(or $(ITEMS),8000) $(if $(SERVERS),--servers $(SERVERS)) $(if $(DOCS),--docs $(DOCS))
 
-bench-tls: $(STAMP)  ## calls a second with and without certificates, side by side, and the judging of rights: ROUNDS, SECONDS, JSON
+bench-tls: $(STAMP)  ## throughput with and without TLS, and the cost of authorization: ROUNDS, SECONDS, JSON
 	@$(BIN)/python bench/tls.py $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(SECONDS),--seconds $(SECONDS)) \
 	  $(if $(JSON),--json $(JSON))
 
-bench-growth: $(STAMP)  ## cost as work grows: DIMENSIONS=nodes,keys, KEYS_MAX=10000000, QUICK=1, JSON=file, DOCS=docs/growth/results.md
+bench-growth: $(STAMP)  ## scalability: DIMENSIONS=nodes,keys, KEYS_MAX=10000000, QUICK=1, JSON=file, DOCS=docs/growth/results.md
 	@$(BIN)/python -m bench.growth $(if $(QUICK),--quick) $(if $(DIMENSIONS),--dimensions $(call list,$(DIMENSIONS))) \
 	  $(if $(KEYS_MAX),--keys-max $(KEYS_MAX)) $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(SECONDS),--seconds $(SECONDS)) \
 	  $(if $(FOLDER),--folder $(FOLDER)) $(if $(JSON),--json $(JSON)) $(if $(DOCS),--docs $(DOCS)) \
 	  $(if $(READ),--read $(READ))
 
-bench-load: $(STAMP)  ## the cost of a new key in loads of up to 3,000,000, beside Redis Cluster and etcd: KEYS_MAX, PEERS, JSON, DOCS=docs/growth.md
+bench-load: $(STAMP)  ## cost per key in bulk loads of up to 3,000,000 keys, against Redis Cluster and etcd: KEYS_MAX, PEERS, JSON, DOCS=docs/growth.md
 	@scripts/bench_peers "$(VENV)"
 	@$(BIN)/python -m bench.load $(if $(KEYS_MAX),--keys-max $(KEYS_MAX)) $(if $(PEERS),--peers $(call list,$(PEERS))) \
 	  $(if $(JSON),--json $(JSON)) $(if $(DOCS),--docs $(DOCS))
 
-profile: $(STAMP)  ## where an operation's microseconds go, by py-spy: STORAGE, SECONDS, DOCS=docs/benchmarks.md, JSON
+profile: $(STAMP)  ## CPU profile of an operation, with py-spy: STORAGE, SECONDS, DOCS=docs/benchmarks.md, JSON
 	@$(BIN)/py-spy --version >/dev/null 2>&1 || $(BIN)/pip install -q --disable-pip-version-check "py-spy>=0.4"
 	@$(BIN)/python bench/where.py --storage $(call list,$(STORAGE)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(DOCS),--docs $(DOCS)) \
 	  $(if $(JSON),--json $(JSON))
@@ -163,6 +221,6 @@ sim-scale: $(STAMP)  ## failure detection and the ring at 10 to 5000 members: SI
 proto: $(STAMP)  ## regenerate the gRPC code from dht.proto
 	@scripts/make_proto --write "$(BIN)"
 
-lock: $(STAMP)  ## resolve the dependencies again into requirements.lock (needs `uv`)
+lock: $(STAMP)  ## re-resolve the dependencies into requirements.lock (needs `uv`)
 	@uv pip compile pyproject.toml --extra redis --group dev --universal --python-version 3.11 \
 	  --generate-hashes --no-emit-index-url --no-emit-find-links --no-header --upgrade -o requirements.lock -q

@@ -3,7 +3,7 @@
 x-node: &node
   build: {context: ., dockerfile: docker/Dockerfile.dht}
   restart: unless-stopped
-  stop_grace_period: 30s  # a node that stops finishes its requests first
+  stop_grace_period: 30s  # time to drain in-flight requests
   read_only: true
   tmpfs: [/tmp]
 
@@ -14,7 +14,7 @@ services:
       DHT_NODE_ID: node-1
       DHT_PORT: 7000
       DHT_PEERS: dht-node-2:7000,dht-node-3:7000
-    ports: ["127.0.0.1:7001:7000"]  # for this machine only, since whoever reaches the port may read and write
+    ports: ["127.0.0.1:7001:7000"]  # local only, because anyone who can reach the port can read and write
     volumes: ["dht-data-1:/var/lib/agi/dht"]
   dht-node-2:
     <<: *node

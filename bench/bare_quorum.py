@@ -1,12 +1,12 @@
 """Measures how fast three bare Python processes can replicate.
 
 Three node processes and a client run on loopback, with N=3, R=2, W=2, uvloop and MessagePack frames. All messages of
-one turn of the event loop leave as one frame. The loop has no ring, versions, errors, timeouts, repair or metrics. It
+one event loop iteration leave as one frame. The loop has no ring, versions, errors, timeouts, repair or metrics. It
 is the upper limit for the real program in the same run.
 
     python bench/bare_quorum.py [--store memory|rocksdb|rocksdb-fsync] [--seconds 4] [--json]
 
-It prints operations a second for half puts and half gets of 100 bytes over 10,000 keys, and for batches of 1,000.
+It prints operations per second for half puts and half gets of 100 bytes over 10,000 keys, and for batches of 1,000.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""Compares the cluster with another store while both run, on a machine that other programs use, too.
+"""Compares the cluster with another store by interleaving measurements, for use on a busy machine.
 
     python -m bench.beside [--peer redis-cluster-everysec] [--rounds 30] [--seconds 0.5]
 
-The two have their turns in each workload, so each pair of measurements meets nearly the same machine. The figures are
-medians over the pairs, with the bounds within which the median of the ratios lies in 9 of 10 cases. `make bench-peers`
-starts one store after the other, which suits an idle machine better.
+Both stores run throughout and alternate in each workload, so each pair of measurements sees nearly the same background
+load. Results are medians over the pairs, with a 90% confidence interval for the median ratio. `make bench-peers` runs
+one store at a time, which is better on an idle machine.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ WARM_S = 0.3
 
 
 async def compare(peers: Sequence[Peer], rounds: int, seconds: float) -> dict[Cell, list[tuple[Sample, Sample]]]:
-    """Returns what our cluster and the other store did in each turn."""
+    """Returns paired samples of our cluster and the other store, one pair per round."""
     plan = Plan(CELLS, KEYS, seconds)
     pairs: dict[Cell, list[tuple[Sample, Sample]]] = {cell: [] for cell in CELLS}
     async with AsyncExitStack() as stack:
@@ -80,7 +80,7 @@ def main() -> None:
     head = [
         "value, callers",
         "ratio",
-        *(f"{name}, calls a second" for name in names),
+        *(f"{name}, calls per second" for name in names),
         *(f"{name}, us of CPU a call" for name in names),
     ]
     print(table(head, [row(cell, found) for cell, found in pairs.items()]))

@@ -1,18 +1,18 @@
-"""Measures the calls of a user while members come and go, and the cost of repairs, on real processes.
+"""Measures client latency during membership changes, and the cost of repair, on real processes.
 
     python bench/changes.py [--keys 100000] [--value-bytes 1000] [--callers 16] [--json FILE]
 
-Three nodes with RocksDB, N=3 and QUORUM are filled. While callers read and write, these changes follow each other:
+Three RocksDB nodes (N=3, QUORUM) are loaded with data. While callers read and write:
 
 - a fourth node joins, and leaves again
 - one node is killed, and another replaces it
-- each node is stopped and started in turn
+- all nodes get a rolling restart
 
-Then one node misses a hundredth of all keys and is repaired, once by an order and once by itself.
+Then one node misses 1% of the keys and is repaired, once on request and once automatically.
 
-The report has calls, errors and latency before and during each change. A newcomer's process already takes CPU before it
-joins. The report also has each change's duration, and the bytes that it moved against the newcomer's ideal share. For a
-repair it compares the bytes sent with those that differed. It also tells how fast a newcomer is filled without load.
+The report shows calls, errors and latency before and during each change; a new node's process uses CPU even before it
+joins. It also shows each change's duration, the bytes moved relative to the new node's ideal share, the bytes that a
+repair sent relative to those that differed, and the streaming rate to a new node without load.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from typing import Any
 
 import uvloop
 
-from agi.core.dht.cli.measuring import Load, preload
+from agi.core.dht.cli.loadgen import Load, preload
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import DHTError
 from agi.core.dht.local import LocalCluster
@@ -43,7 +43,7 @@ CALM_S = 8.0
 WAIT_S = 600.0
 DIVERGENT = 0.01
 YOUNG_S = 6.0
-"""Longer than the deadline of a request. Younger records may still be on their way, so they are no difference."""
+"""Longer than a request's deadline. Younger records may still be in flight, so repair ignores them."""
 RECORD_HEADER = 40
 PHASES = (
     "before",
@@ -60,7 +60,7 @@ PHASES = (
 
 
 class Callers:
-    """Loops of reads and writes, one after the other. `cut` returns the figures since the last cut."""
+    """Concurrent read and write loops. `cut` returns the statistics since its last call."""
 
     def __init__(self, client: DHTClient, load: Load, count: int) -> None:
         self._client = client
@@ -149,7 +149,7 @@ async def measure(load: Load, callers: int) -> dict[str, Any]:
 
 
 async def _changed(client: DHTClient, count: int, newcomer: str = "") -> None:
-    """Waits until no change is under way and the cluster has `count` members, with the newcomer among them."""
+    """Waits until the membership is stable with `count` members, including `newcomer`."""
     async with asyncio.timeout(WAIT_S):
         while True:
             with contextlib.suppress(DHTError):
@@ -173,8 +173,7 @@ async def _moved(client: DHTClient, load: Load) -> dict[str, Any]:
 
 
 async def stream(load: Load) -> dict[str, Any]:
-    """Measures how fast a newcomer is filled without load, from the epoch that adds it to the epoch in which it
-    serves."""
+    """Measures the streaming rate to a new node without load, from the epoch that adds it until it serves requests."""
     settings = {"repair.interval_ms": "3600000"}
     with tempfile.TemporaryDirectory(prefix="dht-bench-") as folder:
         async with LocalCluster(3, Path(folder), settings=settings) as cluster, DHTClient(timeout=30.0) as client:
@@ -225,7 +224,7 @@ async def repair(load: Load) -> dict[str, Any]:
 
 
 async def heal(load: Load) -> dict[str, Any]:
-    """Like `repair`, but with default settings except for hints, and without an order."""
+    """Like `repair`, but waits for background anti-entropy repair, with default settings except for hints."""
     with tempfile.TemporaryDirectory(prefix="dht-bench-") as folder:
         settings = {"hints.bytes_max_mb": "0"}
         async with LocalCluster(3, Path(folder), settings=settings) as cluster, DHTClient(timeout=30.0) as client:
@@ -271,7 +270,7 @@ def show(found: dict[str, Any]) -> None:
     idle = found["join without load"]
     print(f"without load: {idle['bytes_moved'] / 1e6:.1f} MB in {idle['seconds']} s, {idle['mb_per_s']} MB/s")
     healed = found["repair without an order"]
-    print(f"without an order: {healed['seconds']} s, then {healed['differences_left']} differences")
+    print(f"automatically: {healed['seconds']} s, then {healed['differences_left']} differences")
     print("repair: " + ", ".join(f"{name.replace('_', ' ')} {value:,}" for name, value in found["repair"].items()))
 
 

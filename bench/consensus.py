@@ -3,9 +3,10 @@
     PYTHONPATH=. python bench/consensus.py [--storage rocksdb] [--rounds 5] [--seconds 2] [--json FILE] ...
 
 Speed: there are three nodes with N=3. The same callers first put, each to its own key. Then they compare and set,
-increment, acquire and release a lock, and move something between two keys in one transaction. Nobody else uses their
-keys. The report has medians over all rounds. If etcd and its client aetcd are installed (`make bench-peers` does that),
-three of its nodes run the same transactions afterwards.
+increment, acquire and release a lock, and move something between two keys in one transaction. Each caller has its own
+keys, except in the transfers between random accounts. The report has medians over all rounds, and the CPU time of the
+client and the nodes together. If etcd and its client aetcd are installed (`make bench-peers` does that), three of its
+nodes run the transactions on the callers' own keys afterwards.
 
 Isolation: this needs a network namespace of its own, and is skipped if the machine allows none. There are three forms
 of compare-and-set: by version, by value, and increments. 24 callers of each form change their own keys without a pause.
@@ -20,11 +21,12 @@ import asyncio
 import contextlib
 import json
 import os
+import random
 import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -33,6 +35,7 @@ import uvloop
 from bench.peers.base import importable, program
 from bench.peers.processes import HOST
 from bench.peers.systems.etcd import leader
+from bench.watching import cpu_s
 
 from agi.core.dht.client import DHTClient, Transaction
 from agi.core.dht.errors import DHTError, VersionConflict
@@ -49,12 +52,16 @@ FORM_S = 60.0
 CALL_TIMEOUT_S = 2.0
 FORM_CALLERS = 24
 TRANSACTION = "transaction of 2"
+ACCOUNTS = (10_000, 10)
 Call = Callable[[int], Awaitable[object]]
+Row = tuple[float, float, float, float]
 
 
-async def measured(call: Call, callers: int, seconds: float) -> tuple[float, float, float]:
-    """Returns calls a second, and their p50 and p99 in ms."""
+async def measured(call: Call, callers: int, seconds: float, servers: Sequence[int]) -> Row:
+    """Returns calls per second, the p50 and p99 latency in ms, and the CPU time per call in microseconds. `servers` are
+    the process ids of the nodes."""
     latencies: list[float] = []
+    cpu_before = time.process_time() + sum(map(cpu_s, servers))
     start = time.perf_counter()
     until = start + seconds
 
@@ -65,8 +72,9 @@ async def measured(call: Call, callers: int, seconds: float) -> tuple[float, flo
 
     await asyncio.gather(*map(caller, range(callers)))
     elapsed = time.perf_counter() - start
+    cpu_us = (time.process_time() + sum(map(cpu_s, servers)) - cpu_before) / len(latencies) * 1e6
     latencies.sort()
-    return len(latencies) / elapsed, quantile_ms(latencies, 0.5), quantile_ms(latencies, 0.99)
+    return len(latencies) / elapsed, quantile_ms(latencies, 0.5), quantile_ms(latencies, 0.99), cpu_us
 
 
 def pair(number: int) -> list[str]:
@@ -84,9 +92,9 @@ async def beside(rounds: int, seconds: float) -> dict[int, dict[str, float]] | s
         return "not installed"
     import aetcd
 
-    found: dict[int, list[tuple[float, float, float]]] = {}
+    found: dict[int, list[Row]] = {}
     with tempfile.TemporaryDirectory() as folder:
-        async with leader(Path(folder)) as (_, port), aetcd.Client(HOST, port, timeout=CALL_TIMEOUT_S) as client:
+        async with leader(Path(folder)) as (servers, port), aetcd.Client(HOST, port, timeout=CALL_TIMEOUT_S) as client:
             steps = client.transactions
 
             async def transfer(number: int) -> None:
@@ -98,25 +106,27 @@ async def beside(rounds: int, seconds: float) -> dict[int, dict[str, float]] | s
                     success=[steps.put(key, changed(value)) for key, (value, _) in zip(keys, held, strict=True)],
                     failure=[],
                 )
-                assert done, "nobody else uses these keys"
+                assert done, "no other caller uses these keys"
 
-            await measured(transfer, max(CALLERS), 0.5)
+            await measured(transfer, max(CALLERS), 0.5, servers.pids)
             for _ in range(rounds):
                 for callers in CALLERS:
-                    found.setdefault(callers, []).append(await measured(transfer, callers, seconds))
+                    found.setdefault(callers, []).append(await measured(transfer, callers, seconds, servers.pids))
     return {callers: middle(rows) for callers, rows in found.items()}
 
 
-def middle(rows: list[tuple[float, float, float]]) -> dict[str, float]:
-    return dict(zip(("per_s", "p50_ms", "p99_ms"), map(median, zip(*rows, strict=True)), strict=True))
+def middle(rows: list[Row]) -> dict[str, float]:
+    return dict(zip(("per_s", "p50_ms", "p99_ms", "cpu_us"), map(median, zip(*rows, strict=True)), strict=True))
 
 
 async def speed(storage: str, rounds: int, seconds: float) -> dict[str, Any]:
-    found: dict[str, dict[int, list[tuple[float, float, float]]]] = {}
+    found: dict[str, dict[int, list[Row]]] = {}
     with tempfile.TemporaryDirectory() as folder:
         client = DHTClient(unix=False, timeout=10)
         async with LocalCluster(3, Path(folder), storage=storage) as cluster, client:
             await client.connect(cluster.addresses)
+            pids = [cluster.node(number).process.pid for number in range(3)]
+            await client.put_many({f"account:{count}:{n}": b"0" for count in ACCOUNTS for n in range(count)})
             versions: dict[int, int] = {}
             for number in range(max(CALLERS)):
                 versions[number] = await client.put(f"cas:{number}", VALUE, if_absent=True)
@@ -128,33 +138,37 @@ async def speed(storage: str, rounds: int, seconds: float) -> dict[str, Any]:
                 async with client.lock(f"lock:{number}", ttl=10):
                     pass
 
-            async def transfer(number: int) -> None:
+            async def transfer(keys: list[str]) -> None:
                 async def move(tx: Transaction) -> None:
-                    for key, value in (await tx.get_many(pair(number))).items():
+                    for key, value in (await tx.get_many(keys)).items():
                         tx.put(key, changed(value))
 
                 await client.transact(move)
+
+            def between_accounts(count: int) -> Call:
+                return lambda _: transfer([f"account:{count}:{n}" for n in random.sample(range(count), 2)])
 
             calls: dict[str, Call] = {
                 "put": lambda number: client.put(f"plain:{number}", VALUE),
                 "compare-and-set": cas,
                 "increment": lambda number: client.incr(f"count:{number}", 1),
                 "lock and unlock": lock,
-                TRANSACTION: transfer,
+                TRANSACTION: lambda number: transfer(pair(number)),
+                **{f"{count:,} accounts": between_accounts(count) for count in ACCOUNTS},
             }
             for call in calls.values():
-                await measured(call, max(CALLERS), 0.5)
+                await measured(call, max(CALLERS), 0.5, pids)
             for number in range(rounds):
                 for name, call in calls.items():
                     for callers in CALLERS:
-                        each = await measured(call, callers, seconds)
+                        each = await measured(call, callers, seconds, pids)
                         found.setdefault(name, {}).setdefault(callers, []).append(each)
                 print(f"round {number + 1} of {rounds}", file=sys.stderr, flush=True)
     return {name: {callers: middle(rows) for callers, rows in by_callers.items()} for name, by_callers in found.items()}
 
 
 def forms(client: DHTClient) -> dict[str, Call]:
-    """Returns the forms of compare-and-set. A call may find that the one before it took effect after all."""
+    """Returns the forms of compare-and-set. A call may find that the previous, failed call did take effect."""
     versions: dict[int, int] = {}
     values: dict[int, bytes | None] = {}
 
@@ -196,11 +210,11 @@ class Waits:
         self.errors: Counter[str] = Counter()
 
     async def call(self, form: Call, number: int) -> None:
-        """Repeats the call for ever, without a pause."""
+        """Repeats the call forever, without backoff."""
         while True:
             try:
                 await form(number)
-            except VersionConflict:  # An earlier try of unknown outcome took effect after all.
+            except VersionConflict:  # An earlier attempt with an unknown outcome did take effect.
                 continue
             except DHTError as error:
                 self.errors[type(error).__name__] += 1
@@ -210,7 +224,7 @@ class Waits:
             self._done[number] = now
 
     def cut(self) -> list[float]:
-        """Returns the longest wait of each caller since the last cut. A wait under way counts."""
+        """Returns each caller's longest wait since the last call, including a wait in progress."""
         now = time.perf_counter()
         found = [max(gap, now - at) for gap, at in zip(self._longest, self._done, strict=True)]
         self._longest = [0.0] * FORM_CALLERS
@@ -260,7 +274,7 @@ async def isolation(count: int, came_from: str) -> dict[str, Any]:
                     found = each.cut()
                     gaps.setdefault(form_name, []).extend(found)
                     worst.append(f"{form_name} {max(found):.2f} s")
-                await network.mend(cuts)
+                await network.restore(cuts)
                 await client.wait_healthy(timeout=FORM_S)
                 print(f"isolation {number + 1} of {count}: {', '.join(worst)}", file=sys.stderr, flush=True)
             for task in callers:
@@ -297,21 +311,26 @@ def show(found: dict[str, Any]) -> None:
     plain = found["speed"]["put"]
     print(
         f"\n{'':>16}  {'callers':>7}  {'calls/s':>9}  {'of put':>6}  {'p50 ms':>7}  {'p99 ms':>7}  {'of put p50':>10}"
+        f"  {'CPU us':>7}  {'in puts':>7}"
     )
     for name, by_callers in found["speed"].items():
         for callers, row in by_callers.items():
             share, times = row["per_s"] / plain[callers]["per_s"], row["p50_ms"] / plain[callers]["p50_ms"]
             print(
                 f"{name:>16}  {callers:>7}  {row['per_s']:>9,.0f}  {share:>6.2f}  {row['p50_ms']:>7.2f}"
-                f"  {row['p99_ms']:>7.2f}  {times:>10.2f}"
+                f"  {row['p99_ms']:>7.2f}  {times:>10.2f}  {row['cpu_us']:>7,.0f}"
+                f"  {row['cpu_us'] / plain[callers]['cpu_us']:>7.1f}"
             )
     etcd = found["etcd"]
     if isinstance(etcd, str):
         print(f"\n{TRANSACTION} at etcd: {etcd}")
     else:
         for callers, row in etcd.items():
-            ours = found["speed"][TRANSACTION][callers]["per_s"] / row["per_s"]
-            print(f"{'same at etcd':>16}  {callers:>7}  {row['per_s']:>9,.0f}  ours: {ours:.2f} of it")
+            ours = found["speed"][TRANSACTION][callers]
+            print(
+                f"{'same at etcd':>16}  {callers:>7}  {row['per_s']:>9,.0f}  {row['cpu_us']:>7,.0f} us of CPU  ours: "
+                f"{ours['per_s'] / row['per_s']:.2f} of its rate, {ours['cpu_us'] / row['cpu_us']:.2f} of its CPU time"
+            )
     isolated = found["isolation"]
     if isinstance(isolated, str):
         print(f"\none node of three cut off: {isolated}")
@@ -330,11 +349,11 @@ def main() -> None:
     parser.add_argument("--storage", default="rocksdb", choices=("rocksdb", "memory"))
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=2.0)
-    parser.add_argument("--isolations", type=int, default=10)
+    parser.add_argument("--isolations", type=int, default=10, help="0 measures only the speed")
     parser.add_argument("--json", type=Path)
     parser.add_argument("--came-from", default="", help=argparse.SUPPRESS)
     options = parser.parse_args()
-    why = obstacle()
+    why = obstacle() if options.isolations else "--isolations is 0"
     if not why and not options.came_from:
         words = [*unshare(), sys.executable, *sys.argv, "--came-from", namespace()]
         os.execvp(words[0], words)

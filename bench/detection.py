@@ -124,8 +124,8 @@ async def starve(nodes: int, minutes: float, share: float, longest_s: float) -> 
 
 
 async def _deaths(cluster: LocalCluster) -> dict[str, int]:
-    """Returns the number of members that were declared dead and refuted it. It is the highest count of a single node:
-    one for the sound nodes, and one for the starved node, which may wrong others."""
+    """Counts the members that were falsely declared dead. Takes the highest count on any one node, separately for the
+    healthy nodes and for the starved node, which may wrongly accuse others."""
     seen = []
     for i in range(len(cluster.nodes)):
         address = cluster.node(i).announced["http_address"]
@@ -143,7 +143,7 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=8)
     parser.add_argument("--kills", type=int, default=20)
     parser.add_argument("--minutes", type=float, default=30.0)
-    parser.add_argument("--starved", type=float, default=0.8, help="share of the time that a node stands still")
+    parser.add_argument("--starved", type=float, default=0.8, help="share of the time that the starved node is paused")
     parser.add_argument("--longest", type=float, default=2.0, help="longest pause of that node, in seconds")
     parser.add_argument("--json", type=Path, help="write the results to this file")
     given = parser.parse_args()

@@ -24,7 +24,7 @@ from typing import Any
 
 import uvloop
 
-from agi.core.dht.cli.measuring import Load, measure, preload
+from agi.core.dht.cli.loadgen import Load, measure, preload
 from agi.core.dht.client import DHTClient
 from agi.core.dht.local import LocalCluster
 
@@ -40,8 +40,8 @@ STORES = {"memory": "memory", "rocksdb": "rocksdb-fsync"}
 LOAD = Load(keys=10_000, value_bytes=100, batch=1000)
 
 
-class Figures:
-    """The figures of one program with one store."""
+class LimitResults:
+    """The results for one program with one store."""
 
     def __init__(self) -> None:
         self.ops: dict[str, list[float]] = {name: [] for name, _, _ in SECTIONS}
@@ -53,7 +53,7 @@ class Figures:
         return {"ops_per_s": self.ops, "cpu_us_per_op": self.cpu_us, "details": self.details}
 
 
-async def ours(client: DHTClient, seconds: float, figures: Figures) -> None:
+async def ours(client: DHTClient, seconds: float, figures: LimitResults) -> None:
     cpu = operations = 0.0
     for name, workload, callers in SECTIONS:
         sample = await measure(client, LOAD, workload, callers, seconds if workload == "a" else seconds / 2)
@@ -76,7 +76,7 @@ async def ours(client: DHTClient, seconds: float, figures: Figures) -> None:
     figures.cpu_us.append(round(cpu / operations, 2))
 
 
-def reference(program: Path, store: str, seconds: float, figures: Figures) -> None:
+def reference(program: Path, store: str, seconds: float, figures: LimitResults) -> None:
     process = subprocess.Popen(
         [sys.executable, str(program), "--store", store, "--seconds", str(seconds), "--json"], stdout=subprocess.PIPE
     )
@@ -95,8 +95,10 @@ def reference(program: Path, store: str, seconds: float, figures: Figures) -> No
     figures.cpu_us.append(round((used.ru_utime + used.ru_stime) * 1e6 / operations, 2))
 
 
-async def compare(storage: str, bare: Path | None, rounds: int, seconds: float) -> tuple[Figures, Figures | None]:
-    mine, theirs = Figures(), Figures() if bare is not None else None
+async def compare(
+    storage: str, bare: Path | None, rounds: int, seconds: float
+) -> tuple[LimitResults, LimitResults | None]:
+    mine, theirs = LimitResults(), LimitResults() if bare is not None else None
     with tempfile.TemporaryDirectory(prefix="dht-bench-") as folder:
         client = DHTClient(unix=False, timeout=10)  # TCP, like the reference.
         async with LocalCluster(3, Path(folder), storage=storage) as cluster, client:
@@ -115,7 +117,7 @@ def spread(values: list[float]) -> str:
     return f"{median(values):>9,.0f} ({min(values):,.0f} to {max(values):,.0f})"
 
 
-def show(storage: str, mine: Figures, theirs: Figures | None) -> None:
+def show(storage: str, mine: LimitResults, theirs: LimitResults | None) -> None:
     print(f"\n{storage}, wal_sync group" if storage == "rocksdb" else f"\n{storage}")
     head = f"{'callers':>10}  {'cluster: ops/s (spread)':>34}  {'reference':>34}  {'ratio':>12}"
     print(f"{head}  p50/p99 ms  CPU us/op nodes+client")
@@ -158,7 +160,7 @@ def main() -> None:
     parser.add_argument("--json", type=Path)
     options = parser.parse_args()
     if options.bare is not None and not options.bare.is_file():
-        parser.error(f"{options.bare} is no file")
+        parser.error(f"{options.bare} is not a file")
     print(hardware())
     load = f"{LOAD.keys} keys of {LOAD.value_bytes} bytes"
     print(f"3 nodes, N=3, QUORUM, {load}, TCP, {options.rounds} rounds of {options.seconds:g} s")

@@ -1,9 +1,9 @@
-"""Measures what a key costs in a large load, beside Redis Cluster and etcd, as the keys grow.
+"""Measures the cost per key of a bulk load as the key count grows, compared with Redis Cluster and etcd.
 
     python -m bench.load [--keys-max 3000000] [--peers ours-group,etcd] [--json FILE] [--docs docs/growth.md]
 
-Each peer starts empty and gets new keys in batches. At every stage the load pauses until the servers rest, so the work
-that they leave for later counts to the keys that caused it. The figures are CPU time of all servers and of the client.
+Each store starts empty and receives new keys in batches. After each stage the load pauses until the servers are idle,
+so that deferred work is attributed to the keys that caused it. Results are the CPU time of all servers and the client.
 """
 
 from __future__ import annotations
@@ -35,26 +35,26 @@ STAGES = (100_000, 300_000, 1_000_000, 3_000_000)
 CHOSEN = ("ours-group", "redis-cluster-everysec", "etcd")
 CALLERS, BATCH_KEYS, VALUE_BYTES = 4, 1000, 100
 REST_S, REST_SHARE = 2.0, 0.04
-"""Servers rest once they use less than this share of a processor for this long, each on average."""
+"""Servers count as idle once they average less than this fraction of a core each, for this long."""
 REST_MAX_S = 300.0
 LOAD_MAX_S = 3600.0
 START_TIMEOUT_S = 120.0
 TRIES, PAUSE_S = 20, 0.5
-"""A server may refuse a batch while it has too much to do."""
+"""An overloaded server may refuse a batch."""
 
 
 class Stage(msgspec.Struct, frozen=True):
     """The keys that one stage added. CPU time is in microseconds for each of them."""
 
     keys: int
-    """All keys at its end."""
+    """Total number of keys at the end of the stage."""
     cpu_us: float
-    """Until the last batch was answered."""
+    """CPU time until the last batch was acknowledged."""
     later_cpu_us: float
-    """Afterwards, until the servers rested."""
+    """CPU time after that, until the servers were idle."""
     seconds: float
     rss_mib: float
-    """Of all servers together."""
+    """Total over all servers."""
 
     @property
     def whole_us(self) -> float:
@@ -103,7 +103,7 @@ async def measure(peer: Peer, stages: tuple[int, ...], say: Callable[[str], None
 
 
 async def _load(calls: Calls, numbers: range) -> None:
-    """Stores these keys in batches. Names come in no order, as hashes and paths do."""
+    """Stores these keys in batches, in a scattered key order like that of hashes and paths."""
     store = calls.fill or calls.put_many
     assert store is not None
     rng = random.Random(numbers.start)
@@ -119,7 +119,7 @@ async def _load(calls: Calls, numbers: range) -> None:
                 try:
                     await store(items)
                     break
-                except Exception:  # Clients may raise anything. The same batch again does no harm.
+                except Exception:  # Clients may raise anything. Retrying the batch is idempotent.
                     if not left:
                         raise
                     await asyncio.sleep(PAUSE_S)
@@ -130,12 +130,12 @@ async def _load(calls: Calls, numbers: range) -> None:
 
 
 def _name(number: int) -> str:
-    """Returns a name of its own for each number, far from that of the next one."""
+    """Returns a unique key for each number, with consecutive numbers far apart in key order."""
     return f"load.{number * 0x9E3779B97F4A7C15 % (1 << 64):016x}"
 
 
 async def _rest(pids: tuple[int, ...]) -> float:
-    """Returns the CPU time of the servers once they rest. Raises PeerFailed if they never do."""
+    """Returns the servers' CPU time once they are idle. Raises PeerFailed on timeout."""
     until = time.monotonic() + REST_MAX_S
     used = cost(pids).cpu_s
     while time.monotonic() < until:
@@ -161,7 +161,7 @@ def text(loads: Loads) -> str:
         row = [f"{at[size].whole_us:.0f}" if size in at else "" for size in sizes]
         growth = f"{stages[-1].whole_us / stages[0].whole_us:.2f}" if len(stages) > 1 else ""
         rows.append([name, loads.durability[name], *row, growth, f"{stages[-1].rss_mib:,.0f}"])
-    head = ["", "an answer means", *(f"to {size:,}" for size in sizes), "last / first", "MiB at the end"]
+    head = ["", "durability", *(f"to {size:,}" for size in sizes), "last / first", "MiB at the end"]
     absent = "".join(f"\n{name} was not measured: {why}.\n" for name, why in loads.absent.items())
     return (
         "CPU time for each new key, in us, of all servers and the client."
@@ -187,7 +187,7 @@ async def _run(peers: Sequence[Peer], stages: tuple[int, ...], command: str) -> 
             continue
         try:
             loads.peers[name] = await measure(peer, stages, _say)
-        except Exception as error:  # noqa: BLE001  # A client may raise anything, and the others still have their turns.
+        except Exception as error:  # noqa: BLE001  # One client's error must not stop the other peers.
             loads.absent[name] = " ".join(f"{type(error).__name__}: {error}".split())[:300]
             _say(f"{name}: {loads.absent[name]}")
     return loads
@@ -212,7 +212,7 @@ def main() -> None:
         parser.error(f"at least {BATCH_KEYS} keys")
     stages = (*(size for size in STAGES if size < given.keys_max), given.keys_max)
     if given.docs is not None:
-        replace(given.docs, None, MARKS)  # Looked for first, because a run takes long.
+        replace(given.docs, None, MARKS)  # Check the markers first, because a run is slow.
     logging.disable(logging.CRITICAL)  # Clients log each error that they also raise.
     command = "make bench-load" + (f" KEYS_MAX={given.keys_max}" if given.keys_max != STAGES[-1] else "")
     command += f" PEERS={given.peers}" if given.peers != ",".join(CHOSEN) else ""

@@ -1,14 +1,14 @@
-"""Measures a cluster that gets more requests than it can answer.
+"""Measures how a cluster behaves under overload.
 
     python bench/overload.py [--storage rocksdb] [--seconds 15] [--times 3] [--keys-per-call 1] [--json FILE]
 
-Three nodes share one processor, and the load has another. Calls begin at a steady rate, whether earlier ones have ended
-or not, as with many independent users. First the rate rises step by step until the cluster answers no more. The best
-rate is then held as long as the overload will last. The answers in that time are the capacity.
+Three nodes share one core, and the load generator has another. The load is open-loop: calls start at a fixed rate
+whether or not earlier ones have finished, as with many independent users. First the rate is stepped up until throughput
+stops rising. The best rate is then held for as long as the overload will last, and the throughput in that time is the
+capacity.
 
-Then the load rises to `--times` the capacity, and drops at once to half of it. The report has the number of answers,
-their latencies, the refusals by error, and the memory of the nodes and the client. It also tells how soon calls are as
-fast as before.
+The load then rises to `--times` the capacity, and drops abruptly to half of the capacity. The report shows throughput,
+latency, refusals by error, the memory of the nodes and the client, and how soon latency recovers.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from typing import Any
 import msgspec
 import uvloop
 
-from agi.core.dht.cli.measuring import Load, preload
+from agi.core.dht.cli.loadgen import Load, preload
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import DHTError
 from agi.core.dht.local import LocalCluster
@@ -96,7 +96,7 @@ class Generator:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def run(self, keys_per_s: float, seconds: float) -> Offer:
-        """Offers this rate for this long. Calls under way go on after that."""
+        """Offers this rate for this long. Calls in flight continue afterwards."""
         offer, given_up = Offer(), 0.0
         while True:
             elapsed = time.perf_counter() - offer.began
@@ -163,13 +163,13 @@ def summary(slices: list[Second], seconds: float) -> dict[str, Any]:
 
 
 async def measured(generator: Generator, what: str, rate: float, seconds: float) -> dict[str, Any]:
-    """Runs one load by itself. Returns the wanted rate, the offered rate and the results."""
+    """Runs one load in isolation. Returns the target rate, the offered rate and the results."""
     offer = await generator.run(rate, seconds)
     await generator.all_ended()
-    return told(what, offer, generator.batch, rate, seconds)
+    return run_and_report(what, offer, generator.batch, rate, seconds)
 
 
-def told(what: str, offer: Offer, batch: int, rate: float, seconds: float) -> dict[str, Any]:
+def run_and_report(what: str, offer: Offer, batch: int, rate: float, seconds: float) -> dict[str, Any]:
     found = {
         **summary(offer.slices, seconds),
         "wanted_per_s": round(rate),
@@ -222,12 +222,14 @@ async def run(options: argparse.Namespace) -> dict[str, Any]:
                 capacity = float(found["peak"]["answered_per_s"])
                 calm = await generator.run(capacity * CALM_SHARE, CALM_S)
                 await generator.all_ended()
-                found["calm"] = told("calm", calm, generator.batch, capacity * CALM_SHARE, CALM_S)
+                found["calm"] = run_and_report("calm", calm, generator.batch, capacity * CALM_SHARE, CALM_S)
                 over = await generator.run(capacity * options.times, options.seconds)
                 after = await generator.run(capacity * CALM_SHARE, RECOVERY_S)
                 await generator.all_ended()
-                found["overload"] = told("overload", over, generator.batch, capacity * options.times, options.seconds)
-                found["after"] = told("after", after, generator.batch, capacity * CALM_SHARE, RECOVERY_S)
+                found["overload"] = run_and_report(
+                    "overload", over, generator.batch, capacity * options.times, options.seconds
+                )
+                found["after"] = run_and_report("after", after, generator.batch, capacity * CALM_SHARE, RECOVERY_S)
                 found["share_of_capacity"] = round(found["overload"]["answered_per_s"] / capacity, 2)
                 normal_ms = median_p99_ms(calm.slices[int(1 / SLICE_S) :])
                 found["recovered_after_s"] = recovered_after_s(after.slices, normal_ms)

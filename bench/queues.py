@@ -1,14 +1,14 @@
-"""Measures jobs a second of a queue of work, beside a list in Redis with BLMOVE and beside RQ.
+"""Measures job queue throughput, compared with a Redis list (BLMOVE) and RQ.
 
     python bench/queues.py [--workers 1,8,32] [--seconds 5] [--json FILE]
     python bench/queues.py --waiting 1000,1000000
 
-The second form tells the CPU time of a job, of nodes and worker together, while this many others wait.
+The second form reports the CPU time per job, for the nodes and the worker together, with a backlog of that many jobs.
 
-Jobs of 100 bytes wait, and each worker does one at a time. A job is nothing but its way there and back. The queue has
-three nodes with RocksDB. Redis is one server that syncs each write, like the nodes. Its workers move a job to a list of
-their own and delete it there, so that somebody could give back the jobs of dead ones. Workers share a few processes.
-Those of RQ cannot do so. What is not installed is left out.
+Jobs have 100 bytes and do no work, and each worker runs one at a time. Our queue has three RocksDB nodes. Redis is a
+single server that syncs each write, like the nodes. Its workers move a job to their own list and delete it there, so
+that a crashed worker's jobs could be recovered. Workers share a few processes, except RQ's, which cannot. Systems that
+are not installed are skipped.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ def workers(kind: str, address: str, count: int) -> Iterator[None]:
 
 
 async def rate(done: Callable[[], Awaitable[int]], warm_s: float, seconds: float) -> float:
-    """Returns how many jobs a second end, once the workers are at it."""
+    """Returns the number of jobs completed per second, after a warm-up."""
     await asyncio.sleep(warm_s)
     first, began = await done(), time.monotonic()
     await asyncio.sleep(seconds)
@@ -120,14 +120,14 @@ async def of_queue(count: int, seconds: float) -> float:
 
 
 async def cpu_ms(waiting: int) -> float:
-    """Returns the CPU time of a job, from its taking to its end, for one worker that does one job at a time. What the
-    nodes use at rest does not count."""
+    """Returns the CPU time per job, from claim to acknowledgement, for one sequential worker. The nodes' idle CPU use
+    is subtracted."""
     with tempfile.TemporaryDirectory() as folder:
         async with LocalCluster(3, Path(folder)) as nodes:
             client = await DHTClient.open(",".join(nodes.addresses))
             queue = client.queue("bench")
             await queue.add_many(itertools.repeat(JOB, waiting + 2 * MEASURED))
-            await asyncio.sleep(REST_S)  # The stores move to other files what was added.
+            await asyncio.sleep(REST_S)  # Let the stores compact the added jobs.
             at_rest = _cpu_s(nodes)
             await asyncio.sleep(REST_S)
             at_rest = (_cpu_s(nodes) - at_rest) / REST_S
@@ -208,7 +208,7 @@ async def of_rq(count: int, seconds: float) -> float:
 
 
 async def main(counts: list[int], seconds: float) -> dict[str, dict[int, float]]:
-    kinds: dict[str, Callable[[int, float], Awaitable[float]]] = {"queue of work": of_queue}
+    kinds: dict[str, Callable[[int, float], Awaitable[float]]] = {"job queue": of_queue}
     if shutil.which("redis-server"):
         kinds["Redis, BLMOVE"] = of_redis
         if importlib.util.find_spec("rq"):
@@ -227,7 +227,7 @@ if __name__ == "__main__":
     parser.add_argument("--workers", default="1,8,32", help="numbers of workers")
     parser.add_argument("--seconds", type=float, default=5.0)
     parser.add_argument("--json", type=Path)
-    parser.add_argument("--waiting", help="tell the CPU time of a job while these numbers of others wait")
+    parser.add_argument("--waiting", help="report the CPU time per job with these backlog sizes")
     parser.add_argument("--as", dest="role", nargs=3, help=argparse.SUPPRESS)
     given: Any = parser.parse_args()
     if given.role:

@@ -1,12 +1,14 @@
-"""Search by meaning beside Chroma, PostgreSQL with pgvector, and vector sets of Redis, in one run.
+"""Compares vector search with Chroma, PostgreSQL with pgvector, and Redis vector sets, in one run.
 
     make bench-search SERVERS=/opt/servers/bin ITEMS=8000 DOCS=docs/search.md
 
-Every store gets the same items and the same queries, and has its own defaults, except that Redis also syncs each write.
-SERVERS is a folder with `postgres`, its extension pgvector, and `redis-server` from version 8 on. Chroma and `psycopg`
-come from PyPI. What is missing is left out, and named. CPU time is that of client and servers together.
+Every store gets the same items and queries, and uses its defaults, except that Redis also syncs each write. SERVERS is
+a directory with `postgres`, its pgvector extension, and `redis-server` 8 or later. Chroma and `psycopg` come from PyPI.
+Missing stores are skipped and reported. CPU time includes the client and the servers.
 
-A second table has what the vectors of a large collection cost one node, with numpy alone and with faiss.
+A second table shows what a large collection's embeddings cost one node, with numpy alone and with faiss. A third
+shows what filters cost (bench/search_filters.py), and a fourth how soon a directory with a large collection answers
+(bench/search_start.py).
 """
 
 from __future__ import annotations
@@ -30,19 +32,21 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import search_filters
+import search_start
 
 from agi.core.dht import DHTClient, NewItem
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.protocol.vectors import Definition
-from agi.core.dht.search.large import Large, has_faiss
+from agi.core.dht.search.faiss_index import FaissVectors, has_faiss
 
 K, DIMS, BATCH, QUERIES = 10, 384, 500, 200
 GROUPS = 400
-"""A filter by one group leaves this part of the items."""
+"""A filter on one group selects 1 / GROUPS of the items."""
 LARGE = 100_000
 MARKS = "<!-- {}: begin, written by `make bench-search DOCS=...` -->", "<!-- {}: end -->"
 HEAD = (
-    "| store | CPU us of a put | CPU ms of a search | ms for the caller | recall@10 | recall@10 with a filter |\n"
+    "| store | CPU us per put | CPU ms per search | latency, ms | recall@10 | recall@10 with a filter |\n"
     "|---|---|---|---|---|---|"
 )
 Put = Callable[[int, int], None]
@@ -58,7 +62,7 @@ class Data:
 
     @classmethod
     def of(cls, count: int) -> Data:
-        """Makes vectors that lie as those of texts do: in clusters, and along few directions."""
+        """Generates vectors distributed like text embeddings: clustered, with a low intrinsic dimension."""
         rng = np.random.default_rng(7)
         directions, centres = rng.normal(size=(40, DIMS)), rng.normal(size=(60, 40))
         places = centres[rng.integers(60, size=count + QUERIES)] + 0.7 * rng.normal(size=(count + QUERIES, 40))
@@ -128,7 +132,7 @@ def this_store(folder: Path, data: Data, servers: Path | None) -> Iterator[str]:
                 where = None if group is None else {"group": group}
                 return [int(hit.key) for hit in runner.run(notes.search(query, K, where=where, consistency=level))]
 
-            yield measured("this store: three copies, a quorum is read", data, put, search, *pids)
+            yield measured("this store: three copies, quorum reads", data, put, search, *pids)
             again = measured("", data, lambda start, end: None, lambda *asked: search(*asked, "one"), *pids)
             yield again.replace("|  | 0 |", '| the same with `consistency="one"` | |')
         finally:
@@ -154,7 +158,7 @@ def chroma(folder: Path, data: Data, servers: Path | None) -> Iterator[str]:
         where = {} if group is None else {"where": {"group": group}}
         return [int(name) for name in held.query(query_embeddings=[query], n_results=K, **where)["ids"][0]]
 
-    yield measured(f"Chroma {chromadb.__version__} within the program, one copy", data, put, search)
+    yield measured(f"Chroma {chromadb.__version__} in-process, one copy", data, put, search)
 
 
 def redis(folder: Path, data: Data, servers: Path | None) -> Iterator[str]:
@@ -278,8 +282,8 @@ STORES = {"this": this_store, "chroma": chroma, "redis": redis, "postgres": post
 
 
 def large_collection() -> list[str]:
-    """Returns a table of what they cost. Each search compares all of them."""
-    rng, held, me = np.random.default_rng(7), Large(Definition(DIMS)), os.getpid()
+    """Returns a table of what a large collection costs one node. Each search compares against all vectors."""
+    rng, held, me = np.random.default_rng(7), FaissVectors(Definition(DIMS)), os.getpid()
     directions, before = rng.normal(size=(40, DIMS)).astype(np.float32), _memory_bytes(me)
     for at in range(0, LARGE, BATCH):
         places = rng.normal(size=(BATCH, 40)).astype(np.float32)
@@ -292,7 +296,7 @@ def large_collection() -> list[str]:
             search(query, K, LARGE, None)
         return (_cpu_s(servers) - began) / QUERIES * 1e3
 
-    exact_ms, exact = searched_ms(super(Large, held).search), (_memory_bytes(me) - before) / own
+    exact_ms, exact = searched_ms(super(FaissVectors, held).search), (_memory_bytes(me) - before) / own
     if not has_faiss():
         raise ImportError("there is no faiss")
 
@@ -307,11 +311,11 @@ def large_collection() -> list[str]:
     node_ms, both_ms = searched_ms(held.search), searched_ms(held.search, process)
     node, beside = (_memory_bytes(me) - before) / own, _memory_bytes(process) / 1e6
     return [
-        f"| with {LARGE:,} items of {DIMS} numbers at a node | numpy alone | with faiss |",
+        f"| with {LARGE:,} items of {DIMS} dimensions per node | numpy alone | with faiss |",
         "|---|---|---|",
-        f"| CPU ms of one comparison | {exact_ms:.1f} | {both_ms:.1f}, of which the node takes {node_ms:.1f} |",
-        f"| memory of the node for the vectors, of their own bytes | {exact:.2f} | {node:.2f} |",
-        f"| memory of the process | | {beside:.0f} MB |",
+        f"| CPU ms per search | {exact_ms:.1f} | {both_ms:.1f}, of which the node takes {node_ms:.1f} |",
+        f"| node memory for the vectors, relative to their size | {exact:.2f} | {node:.2f} |",
+        f"| memory of the faiss process | | {beside:.0f} MB |",
     ]
 
 
@@ -328,18 +332,29 @@ def _write(page: Path, name: str, lines: list[str]) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--items", type=int, default=8000)
-    parser.add_argument("--servers", type=Path, help="the folder with the programs of PostgreSQL and Redis")
+    parser.add_argument("--start-items", type=int, default=LARGE, help="for the time to the first hit; 0 skips it")
+    parser.add_argument("--start-dir", type=Path, help="keeps those items here, for later runs of the same size")
+    parser.add_argument("--servers", type=Path, help="the directory with the PostgreSQL and Redis binaries")
     parser.add_argument("--stores", default=",".join(STORES))
     parser.add_argument("--docs", type=Path, help="writes the table into this page")
     given = parser.parse_args()
+
+    def show(name: str, table: list[str]) -> None:
+        print(*table, "", sep="\n", flush=True)
+        if given.docs is not None:
+            _write(given.docs, name, table)
+
     try:  # It comes first, since this process has no memory to spare yet.
-        table = large_collection()
+        show("large", large_collection())
+        data = Data.of(LARGE)
+        show("filters", asyncio.run(search_filters.table(data.vectors, data.queries)))
     except ImportError as error:
         print(f"the large collection is left out: {error}", file=sys.stderr)
-    else:
-        print(*table, "", sep="\n")
-        if given.docs is not None:
-            _write(given.docs, "large", table)
+    if given.start_items:
+        data = Data.of(given.start_items)
+        with tempfile.TemporaryDirectory() as folder:
+            search_start.fill(given.start_dir or Path(folder), data.vectors, data.queries, data.groups)
+            show("start", search_start.table(given.start_dir or Path(folder)))
     data, lines = Data.of(given.items), [HEAD]
     print(HEAD, flush=True)
     for name in filter(None, given.stores.split(",")):

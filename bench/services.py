@@ -1,15 +1,15 @@
-"""Measures the services of `agi.core.dht.cognitive` on three nodes, of which one is killed.
+"""Measures the `agi.core.dht.cognitive` services on three nodes, one of which is killed.
 
     python bench/services.py [--rounds 5] [--seconds 5] [--clients 1] [--json FILE]
 
-One caller: appends to a session take turns with compare-and-sets of 100 bytes, and reads of the newest 20 turns with
-plain reads. So all meet the same load of the machine. The report has medians, and the medians of their ratios by round.
+One caller: session appends are interleaved with 100-byte compare-and-sets, and reads of the latest 20 turns with plain
+reads, so that all see the same machine load. The report shows the medians, and the medians of the per-round ratios.
 
-Many callers: 32 writers append one turn at a time to one session, through one client or more. A node is killed after a
-third of the time. The report says how many turns a second were acknowledged, the longest wait of a writer, and how many
-turns are missing or doubled.
+Many callers: 32 writers append one turn at a time to the same session, through one or more clients. A node is killed a
+third of the way through. The report shows acknowledged turns per second, the longest wait of any writer, and the number
+of lost or duplicated turns.
 
-Plans: 100 callers ask for the same plan at once. The report says how often the model was called.
+Plans: 100 callers request the same plan concurrently. The report shows how often the model was called.
 """
 
 from __future__ import annotations

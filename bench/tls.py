@@ -1,9 +1,9 @@
-"""Measures what certificates cost: calls a second with and without them, side by side, and the judging of rights alone.
+"""Measures the cost of mutual TLS (throughput with and without it) and of permission checks.
 
     python bench/tls.py [--rounds 5] [--seconds 1] [--json FILE]
 
-Two clusters of three nodes run at once, and rounds alternate between them, because the speed of a shared machine
-drifts. Clients use TCP. A call is half a put and half a get of 100 bytes.
+Two three-node clusters run concurrently, and rounds alternate between them because the speed of a shared machine
+drifts. Clients use TCP. The calls are half puts and half gets of 100 bytes.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from statistics import median
 
 import uvloop
 
-from agi.core.dht.cli.measuring import Load, measure, preload
+from agi.core.dht.cli.loadgen import Load, measure, preload
 from agi.core.dht.client import DHTClient
 from agi.core.dht.local import LocalCluster
-from agi.core.dht.protocol.access import BUILT_IN, Rights
+from agi.core.dht.protocol.access import BUILT_IN, Permissions
 from agi.core.dht.protocol.catalog import refused
 from agi.core.dht.protocol.messages import Get, Message, ReplicaPut
 
@@ -29,7 +29,7 @@ LOAD = Load(keys=10_000, value_bytes=100, batch=1000)
 
 
 async def compare(rounds: int, seconds: float) -> dict[str, dict[str, float]]:
-    """Returns by number of callers the calls a second of both clusters, and the median of their ratios."""
+    """Returns both clusters' calls per second and the median of their ratios, by number of callers."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         for each in ("plain", "tls"):
@@ -66,10 +66,10 @@ async def compare(rounds: int, seconds: float) -> dict[str, dict[str, float]]:
 
 
 def judging_us() -> dict[str, float]:
-    """Returns the processor time in us that the judging of one message takes."""
-    agent = Rights((b"skill:", b"agent:ann:"), (b"agent:ann:",), (b"agent:ann:",))
+    """Returns the CPU time in us of the permission check for one message."""
+    agent = Permissions((b"skill:", b"agent:ann:"), (b"agent:ann:",), (b"agent:ann:",))
     one, many = [b"agent:ann:1"], [b"agent:ann:%d" % number for number in range(1000)]
-    cases: dict[str, tuple[Rights, Message]] = {
+    cases: dict[str, tuple[Permissions, Message]] = {
         "writer, 1 key": (BUILT_IN["writer"], ReplicaPut(1, 1, "", 1, 1, one, one)),
         "own role, 1 key": (agent, ReplicaPut(1, 1, "", 1, 1, one, one)),
         "own role, get of 1 key": (agent, Get(1, 1, 1, one)),
@@ -77,11 +77,11 @@ def judging_us() -> dict[str, float]:
         "own role, 1000 keys": (agent, ReplicaPut(1, 1, "", 1, 1, many, many)),
     }
     taken = {}
-    for name, (rights, message) in cases.items():
+    for name, (permissions, message) in cases.items():
         times = 200_000 // len(getattr(message, "keys"))  # noqa: B009  # not every message has keys
         began = time.process_time()
         for _ in range(times):
-            refused(rights, message)
+            refused(permissions, message)
         taken[name] = (time.process_time() - began) / times * 1e6
     return taken
 

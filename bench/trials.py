@@ -1,6 +1,6 @@
-"""Measures an Optuna trial with its journal in a cluster, beside one with a local journal file. Both take turns.
+"""Compares the time per Optuna trial with the journal in a cluster and in a local file, alternating between the two.
 
-Run it where the extra `optuna` is installed: python bench/trials.py [--rounds 10] [--trials 20]
+It needs the `optuna` extra: python bench/trials.py [--rounds 10] [--trials 20]
 """
 
 from __future__ import annotations

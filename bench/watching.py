@@ -1,7 +1,7 @@
-"""How long a change takes to reach many watchers, and what it costs: `make bench-watch`.
+"""Measures the latency and CPU cost of delivering a change to many watchers: `make bench-watch`.
 
-Three nodes in memory, and clients in a few processes. Each client watches one prefix, as an agent of its own does. CPU
-times count also on a busy machine. Of the delays only those of an idle one say anything.
+It runs three in-memory nodes, and clients in a few processes. Each client watches one prefix, like an independent
+agent. The CPU times are valid on a busy machine too, but the latencies only on an idle one.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ PAUSE_S = 0.1
 
 
 async def watch(clients: int, puts: int, addresses: list[str]) -> None:
-    """Runs watchers, and prints what they heard as [put's number, seconds]. All processes share a clock."""
+    """Runs watchers, and prints each event as [put number, seconds]. All processes share a clock."""
     told: list[tuple[int, float]] = []
 
     async def one() -> None:

@@ -3,7 +3,7 @@
     python bench/where.py [--storage memory,rocksdb] [--seconds 6] [--docs docs/benchmarks.md] [--json FILE]
 
 There are three nodes with N=3, QUORUM and 100-byte values, over TCP on loopback. The workloads are half puts and half
-gets, and puts bound to a version. During each, py-spy samples the client and one node, since the nodes share the work
+gets, and conditional puts. During each, py-spy samples the client and one node, since the nodes share the work
 evenly.
 
 The kernel reports each process's CPU time for an operation. The table splits that time among the parts of the code, in
@@ -27,12 +27,12 @@ from pathlib import Path
 
 import uvloop
 
-from agi.core.dht.cli.measuring import Load, measure, preload
+from agi.core.dht.cli.loadgen import Load, measure, preload
 from agi.core.dht.client import DHTClient
 from agi.core.dht.local import LocalCluster
 
 RATE = 500
-"""Samples a second."""
+"""Samples per second."""
 WORKLOADS = (
     ("1 caller", "a", 1),
     ("32 callers", "a", 32),
@@ -46,16 +46,18 @@ LOOP, OTHER = "event loop", "everything else"
 PARTS = {
     "sockets and frames": ("transport/native", "transport/base", "transport/handshake", "transport/memory"),
     "encoding and decoding": ("transport/codec", "protocol/messages", "proto/"),
-    "records and versions": ("protocol/record", "protocol/versioning", "protocol/consensus", "clock"),
+    "records and versions": ("protocol/record", "protocol/hlc", "protocol/consensus", "runtime/clock"),
     "client: calls and batches": ("client/",),
-    "ring and placement": ("ring", "joint", "topology", "client/routing"),
+    "ring and placement": ("ring/",),
     "coordination and quorums": (
-        "coordinator/", "handlers/", "links/", "node", "protocol/quorum", "protocol/dedup", "protocol/timers",
+        "coordinator/", "node/", "protocol/quorum", "protocol/dedup", "protocol/timers",
         "protocol/admission", "protocol/latency",
     ),
-    "replica and storage": ("replica/", "repair/", "storage/", "protocol/commit", "protocol/hints", "protocol/merkle"),
+    "replica and storage": (
+        "replica/", "repair/", "storage/", "protocol/group_commit", "protocol/hints", "protocol/merkle",
+    ),
     "metrics": ("observability/",),
-    "the benchmark's callers": ("bench",),
+    "the benchmark's callers": ("cli/loadgen",),
     LOOP: ("server",),
 }  # fmt: skip
 """Maps each part to its modules below agi.core.dht, by the beginning of their names. The longest match counts."""
@@ -143,7 +145,7 @@ async def profile(storage: str, seconds: float) -> dict[str, Row]:
 
 def table(rows: dict[str, Row]) -> list[str]:
     """Returns a Markdown table with a column for each workload."""
-    lines = ["| us of CPU an operation | " + " | ".join(rows) + " |", "|---|" + "---:|" * len(rows)]
+    lines = ["| us of CPU per operation | " + " | ".join(rows) + " |", "|---|" + "---:|" * len(rows)]
     for who in ("client", "nodes"):
         costs = [getattr(row, who) for row in rows.values()]
         totals = " | ".join(f"**{each.total_us:.1f}**" for each in costs)

@@ -1,6 +1,6 @@
-# Certificates for the nodes of docker-compose.dht.yaml, which they make themselves:
+# Enables TLS for the nodes in docker-compose.dht.yaml, which generate their own certificates:
 #   docker compose -f docker-compose.dht.yaml -f docker/certs.yaml up -d --build
-# The identity of an admin, for programs on this machine:
+# To get an admin identity for clients on this machine:
 #   (umask 077; docker compose -f docker-compose.dht.yaml exec -T dht-node-1 cat /var/lib/agi/certs/admin.pem >admin.pem)
 #   agi-dht --identity admin.pem status --connect localhost:7001
 x-node: &node

@@ -1,4 +1,4 @@
-# Two more nodes for the cluster of docker-compose.dht.yaml, which they join:
+# Adds two nodes to the cluster in docker-compose.dht.yaml:
 #   docker compose -f docker-compose.dht.yaml -f docker/more-nodes.yaml up -d --build
 x-node: &node
   build: {context: ., dockerfile: docker/Dockerfile.dht}

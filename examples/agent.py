@@ -1,6 +1,6 @@
-"""An agent whose conversation survives the death of a node, and of the agent itself.
+"""An agent whose conversation survives a node failure and a restart of the agent itself.
 
-Run `python examples/agent.py`. It starts three nodes of its own and kills one of them in the middle.
+Run `python examples/agent.py`. It starts a three-node cluster and kills one node halfway through.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ from agi.core.dht.local import LocalCluster
 
 
 def model(turns: Sequence[Turn], text: str) -> str:
-    """Stands for a language model. It knows only what it is given: the turns so far."""
+    """A stand-in for a language model. It knows only the turns that it is given."""
     if "what is my name" in text.lower():
         names = [found[1] for turn in turns if (found := re.search(r"my name is (\w+)", turn.text, re.IGNORECASE))]
         return f"Your name is {names[-1]}." if names else "You have not told me."
@@ -23,7 +23,7 @@ def model(turns: Sequence[Turn], text: str) -> str:
 
 
 async def agent(addresses: list[str], session_id: str, said: list[str]) -> None:
-    """One run of the agent. It keeps nothing in its own memory."""
+    """One run of the agent. It keeps no local state."""
     async with DHTClient() as client:
         await client.connect(addresses)
         sessions = Sessions(client)
@@ -39,7 +39,7 @@ async def main() -> None:
         async with LocalCluster(3, Path(folder)) as cluster:
             await agent(cluster.addresses, "s1", ["Hello, my name is Ada.", "I like tea."])
             await cluster.kill(0)
-            print("(a node was killed, and the agent is started again)")
+            print("(a node was killed, and the agent is restarted)")
             await agent(cluster.addresses, "s1", ["What is my name?"])
 
 

@@ -1,7 +1,7 @@
-"""Answers questions about this project from its own documentation, by meaning, while a node dies.
+"""Answers questions from this project's documentation with semantic search, through a node failure.
 
-Run `python examples/answer_from_docs.py`. It starts three nodes of its own, and kills one of them. It needs
-`pip install 'agi-hpc[search]' onnxruntime 'tokenizers<1' huggingface_hub`, and downloads a small public model (23 MB).
+Run `python examples/answer_from_docs.py`. It starts a three-node cluster and kills one node. It requires `pip install
+'agi-hpc[search]' onnxruntime 'tokenizers<1' huggingface_hub`, and downloads a small public model (23 MB).
 """
 
 import asyncio
@@ -27,7 +27,7 @@ QUESTIONS = [
 
 
 class Embedder:
-    """Turns texts into vectors of 384 numbers."""
+    """Computes text embeddings with 384 dimensions."""
 
     def __init__(self) -> None:
         self.session = onnxruntime.InferenceSession(hf_hub_download(MODEL, "onnx/model_quantized.onnx"))
@@ -68,7 +68,7 @@ async def main() -> None:
             for number, question in enumerate(QUESTIONS):
                 if number == 1:
                     await cluster.kill(0)
-                    print("(a node was killed, and the others go on)")
+                    print("(a node was killed, and the others keep serving)")
                 best = (await docs.search(embed([question])[0], 1))[0]
                 print(f"\n{question}\n  docs/{best.fields['page']}.md: {best.value.decode()[:160]} ...")
 

@@ -1,9 +1,9 @@
-"""The transcript of a Claude agent survives the machine that ran it, and a node that dies.
+"""A Claude agent's transcript survives the loss of its machine and a node failure.
 
-Run `python examples/claude_agent_session.py`. It starts three nodes of its own, and kills one of them.
+Run `python examples/claude_agent_session.py`. It starts a three-node cluster and kills one node.
 
-It needs the extra `claude-agent` (docs/integrations.md), but no model: `work` stores what the SDK stores while an agent
-works. A real agent gets the same store by `ClaudeAgentOptions(session_store=store)`, and goes on by `resume=SESSION`.
+It requires the `claude-agent` extra (docs/integrations.md) but no model: `work` writes the entries that the SDK would.
+A real agent uses the store with `ClaudeAgentOptions(session_store=store)`, and resumes with `resume=SESSION`.
 """
 
 import asyncio

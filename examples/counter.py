@@ -1,6 +1,6 @@
-"""Count page views from several workers at once, and lose none.
+"""Count page views from concurrent workers without losing updates.
 
-Start a node with `agi-dht serve`, then run `python examples/counter.py`. Its arguments are addresses of the cluster.
+Start a node with `agi-dht serve`, then run `python examples/counter.py`. Optional arguments are node addresses.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ async def main(addresses: list[str]) -> None:
 
         await asyncio.gather(*(worker() for _ in range(WORKERS)))
         after = await client.incr("views", 0)
-        print(f"{after - before} views counted, {after} in all")
+        print(f"{after - before} views counted, {after} in total")
 
 
 if __name__ == "__main__":

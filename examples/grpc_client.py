@@ -1,6 +1,6 @@
-"""Use the store from any language that has gRPC. This program imports nothing of the package.
+"""Use the store from any language that supports gRPC. This program does not import the package.
 
-Make the two modules from the contract, then run the program against a node of `agi-dht serve`:
+Generate the stubs from the .proto file, then run the program against a node started with `agi-dht serve`:
 
     pip install grpcio-tools
     python -m grpc_tools.protoc -Isrc/agi/core/dht/proto --python_out=. --grpc_python_out=. dht.proto
@@ -27,12 +27,12 @@ def main(address: str) -> None:
         swap = pb.CompareAndSetRequest(key="job:7", expected=b"queued", value=b"running")
         store.CompareAndSet(swap, timeout=5)
         try:
-            store.CompareAndSet(swap, timeout=5)  # the job runs already
+            store.CompareAndSet(swap, timeout=5)  # the job is already running
         except grpc.RpcError as error:
             detail = pb.ErrorDetail.FromString(dict(error.trailing_metadata())["dht-error-bin"])
             if detail.code != CONFLICT:
                 raise
-            print("somebody else took the job")
+            print("another worker took the job")
 
 
 if __name__ == "__main__":

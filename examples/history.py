@@ -1,6 +1,6 @@
-"""Record what clients see, and check that one order of all operations explains it.
+"""Record a history of client operations, and check that it is linearizable.
 
-Run `python examples/history.py`. It starts three nodes of its own, and lets two clients count at once.
+Run `python examples/history.py`. It starts a three-node cluster, and two clients increment a counter concurrently.
 """
 
 import asyncio
@@ -21,9 +21,9 @@ async def count(history: OperationHistory, process: str, addresses: list[str]) -
             try:
                 operation.ok(await client.incr("hits", 2))
             except Unavailable:
-                operation.fail()  # certainly not done
+                operation.fail()  # definitely did not take effect
             except DHTError:
-                operation.info()  # perhaps done
+                operation.info()  # may have taken effect
 
 
 async def record(file: Path) -> None:

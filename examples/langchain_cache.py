@@ -1,8 +1,8 @@
-"""A model of LangChain is asked once, although the second question comes from another machine, after a node has died.
-That machine also reads the document that the first one has stored.
+"""A shared LangChain cache: the model is called once, although another machine repeats the prompt after a node failure.
+That machine also reads a document that the first one stored.
 
-Run `python examples/langchain_cache.py`. It starts three nodes of its own, and kills one of them. It needs the extra
-`langchain` (docs/integrations.md).
+Run `python examples/langchain_cache.py`. It starts a three-node cluster and kills one node. It requires the `langchain`
+extra (docs/integrations.md).
 """
 
 import asyncio
@@ -17,7 +17,7 @@ from agi.core.dht.local import LocalCluster
 
 
 async def ask(addresses: list[str], answer: str) -> None:
-    """Asks a model that would give this answer, on a machine that knows nothing of the ones before."""
+    """Simulates a new machine that prompts a model, which would give this answer on a cache miss."""
     async with DHTCache.connect(addresses, ttl_seconds=86_400) as cache:
         model = GenericFakeChatModel(messages=iter([AIMessage(answer)]), cache=cache)
         print((await model.ainvoke("How many stars are there?")).content)
@@ -40,7 +40,7 @@ async def main() -> None:
             await store(cluster.addresses, "We see 6,000 of them.")
             await ask(cluster.addresses, "As many as I was paid to count.")
             await cluster.kill(0)
-            print("(a node was killed, and another machine asks the same)")
+            print("(a node was killed, and another machine sends the same prompt)")
             await read(cluster.addresses)
             await ask(cluster.addresses, "This answer would cost money again.")
 

@@ -1,7 +1,7 @@
-"""A LangGraph graph waits for a person, and goes on elsewhere after a node has died.
+"""A LangGraph graph pauses for human input, and resumes on another machine after a node failure.
 
-Run `python examples/langgraph_agent.py`. It starts three nodes of its own, and kills one of them while the graph waits.
-It needs the extra `langgraph` (docs/integrations.md).
+Run `python examples/langgraph_agent.py`. It starts a three-node cluster and kills one node while the graph is paused.
+It requires the `langgraph` extra (docs/integrations.md).
 """
 
 import asyncio
@@ -22,7 +22,7 @@ class State(TypedDict):
 
 
 def write(state: State) -> dict[str, str]:
-    return {"text": "Dear Ada, the experiment is done."}  # Stands for a call of a model.
+    return {"text": "Dear Ada, the experiment is done."}  # A stand-in for a model call.
 
 
 def review(state: State) -> dict[str, bool]:
@@ -45,7 +45,7 @@ async def main() -> None:
                 state = await builder.compile(checkpointer=saver).ainvoke({}, thread)
                 print(state["__interrupt__"][0].value)
             await cluster.kill(0)
-            print("(a node was killed, and another machine goes on)")
+            print("(a node was killed, and another machine continues)")
             async with DHTSaver.connect(cluster.addresses) as saver:
                 state = await builder.compile(checkpointer=saver).ainvoke(Command(resume="yes"), thread)
                 print("sent" if state["approved"] else "not sent")

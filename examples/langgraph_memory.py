@@ -1,7 +1,7 @@
-"""An agent of LangGraph remembers a person in another thread, after a node has died.
+"""A LangGraph agent remembers a user across threads, after a node failure.
 
-Run `python examples/langgraph_memory.py`. It starts three nodes of its own, and kills one of them. It needs the extra
-`langgraph` (docs/integrations.md).
+Run `python examples/langgraph_memory.py`. It starts a three-node cluster and kills one node. It requires the
+`langgraph` extra (docs/integrations.md).
 """
 
 import asyncio
@@ -16,7 +16,7 @@ from agi.core.dht.local import LocalCluster
 
 
 async def answer(state: MessagesState, runtime: Runtime) -> dict[str, list[str]]:
-    """Stands for a model with a memory."""
+    """A stand-in for a model with long-term memory."""
     text = state["messages"][-1].content
     if text.startswith("I like "):
         await runtime.store.aput(("people", "ada"), "likes", {"what": text.removeprefix("I like ")})
@@ -42,7 +42,7 @@ async def main() -> None:
         async with LocalCluster(3, Path(folder)) as cluster:
             await chat(cluster.addresses, "I like tea.")
             await cluster.kill(0)
-            print("(a node was killed, and another machine goes on)")
+            print("(a node was killed, and another machine continues)")
             await chat(cluster.addresses, "What do I like?")
 
 

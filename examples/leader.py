@@ -1,7 +1,7 @@
-"""Elect one leader among several processes, and keep a former leader from writing.
+"""Leader election among several processes, with fencing to keep a former leader from writing.
 
-Start a node with `agi-dht serve`, then run `python examples/leader.py NAME` in two terminals. One of them leads. End
-it, and the other takes over. Further arguments are addresses of the cluster.
+Start a node with `agi-dht serve`, then run `python examples/leader.py NAME` in two terminals. One process leads; stop
+it, and the other takes over. Further arguments are node addresses.
 """
 
 import asyncio
@@ -10,11 +10,11 @@ import sys
 from agi.core.dht import DHTClient, FenceRejected, LockLost
 
 TERMS = 3
-"""How often this process leads before it ends."""
+"""How many terms this process leads before it exits."""
 
 
 async def lead(client: DHTClient, name: str) -> None:
-    """One term. The lock is a lease: it is renewed while the block runs, and passes on if this process dies."""
+    """Leads for one term. The lock's lease is renewed while the block runs, and expires if this process crashes."""
     async with client.lock("leader", ttl=5) as lock:
         print(f"{name} leads with token {lock.token}", flush=True)
         for step in range(3):

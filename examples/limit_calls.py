@@ -1,7 +1,7 @@
-"""Agents that never make more than three model calls at a time, while a node of the cluster dies.
+"""Limit agents to three concurrent model calls, through a node failure.
 
-Run `python examples/limit_calls.py` where the extra `pydantic-ai` is installed. It starts three nodes of its own.
-Agents in other processes and on other hosts would keep to the same limit.
+Run `python examples/limit_calls.py` with the `pydantic-ai` extra installed. It starts a three-node cluster. Agents in
+other processes and on other hosts would share the same limit.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ running = most = 0
 
 
 async def answer(messages: list[ModelMessage], info: AgentInfo) -> ModelResponse:
-    """Stands for a model."""
+    """A stand-in for a model."""
     global running, most
     running += 1
     most = max(most, running)

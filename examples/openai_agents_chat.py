@@ -1,7 +1,7 @@
-"""An agent of the OpenAI Agents SDK remembers a person after a node has died, on another machine.
+"""An OpenAI Agents SDK conversation continues on another machine after a node failure.
 
-Run `python examples/openai_agents_chat.py`. It starts three nodes of its own, and kills one of them. It needs the extra
-`openai-agents` (docs/integrations.md). A scripted model stands for a real one.
+Run `python examples/openai_agents_chat.py`. It starts a three-node cluster and kills one node. It requires the
+`openai-agents` extra (docs/integrations.md), and uses a scripted model instead of a real one.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ from agi.core.dht.local import LocalCluster
 
 
 async def chat(addresses: list[str], text: str, answer: str) -> None:
-    """One run on a machine that knows nothing of the ones before."""
+    """Simulates one run on a new machine with no local state."""
     agent = Agent("guide", model=ScriptedModel([[assistant_message(answer)]]))
     async with DHTSession.connect(addresses, session_id="ada") as session:
         result = await Runner.run(agent, text, session=session)
@@ -29,7 +29,7 @@ async def main() -> None:
         async with LocalCluster(3, Path(folder)) as cluster:
             await chat(cluster.addresses, "Hello, my name is Ada.", "Hello, Ada.")
             await cluster.kill(0)
-            print("(a node was killed, and another machine goes on)")
+            print("(a node was killed, and another machine continues)")
             await chat(cluster.addresses, "What is my name?", "Your name is Ada.")
 
 

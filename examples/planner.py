@@ -1,7 +1,7 @@
-"""Several planners with the same request ask the model once.
+"""Several planners with the same request share one model call.
 
 Start a node with `agi-dht serve`, then run `python examples/planner.py NAME` in two terminals at the same time. One of
-them asks the model, which takes 2 s here, and both have its plan. Further arguments are addresses of the cluster.
+them calls the model, which takes 2 s here, and both get its plan. Further arguments are node addresses.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
-"""Two jobs that share the results of a function by joblib, while a node of the cluster dies.
+"""Two jobs share a function's results through joblib, across a node failure.
 
-Run `python examples/share_results.py` where the extra `joblib` is installed. It starts three nodes of its own.
+Run `python examples/share_results.py` with the `joblib` extra installed. It starts a three-node cluster.
 """
 
 import os
@@ -14,7 +14,7 @@ from agi.core.dht.local import LocalCluster
 
 
 def job() -> None:
-    register()  # AGI_DHT_CONNECT names the cluster.
+    register()  # Connects to the cluster in AGI_DHT_CONNECT.
     memory = Memory("primes", backend="dht", verbose=0)
 
     @memory.cache

@@ -1,4 +1,4 @@
-"""Share out work among the tasks of a batch job. A task that dies loses no piece.
+"""Distribute work among the tasks of a batch job with a job queue. No work is lost if a task crashes.
 
 `sbatch examples/slurm.sh` runs it on three hosts. On one machine: `agi-dht launch -- python examples/share_work.py`.
 """
@@ -17,14 +17,17 @@ def main() -> None:
         client.connect()  # `agi-dht launch` has set AGI_DHT_CONNECT.
         queue = client.queue("pieces")
         for piece in range(PIECES):
-            queue.add(str(piece).encode(), key=str(piece))  # Each task adds all of them, and the key keeps one.
+            queue.add(str(piece).encode(), key=str(piece))  # Every task adds every job; `key` deduplicates them.
 
         def compute(job: bytes) -> None:
             piece = int(job)
             client.put(f"result:{piece}", str(piece**2).encode())
 
-        done = queue.work(compute, idle=2)
+        done = queue.work(compute, idle=2)  # This also waits for other tasks' jobs, which come back if a task dies.
+        failed = queue.status().dead
     print(f"{me} did {done} of {PIECES} pieces")
+    if failed:
+        raise SystemExit(f"{failed} pieces failed: see `agi-dht queue pieces --dead`")
 
 
 if __name__ == "__main__":

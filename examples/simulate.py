@@ -1,6 +1,6 @@
-"""Test a program of your own against a cluster whose nodes lose power, in virtual time.
+"""Test your own program against a simulated cluster whose nodes lose power, in virtual time.
 
-Run `python examples/simulate.py`. It needs no node: the whole cluster lives in this process. A seed replays exactly.
+Run `python examples/simulate.py`. The whole cluster runs in this process, and the same seed replays the same run.
 """
 
 from agi.core.dht import DHTClient
@@ -10,7 +10,7 @@ SEED = 7
 
 
 async def program(client: DHTClient) -> None:
-    """Your program. It must keep all ten steps, although a node dies meanwhile."""
+    """Your program. All ten steps must survive the node failure."""
     for step in range(10):
         await client.update("steps", lambda value, step=step: (value or b"") + b"%d " % step)
 
@@ -31,7 +31,7 @@ async def main(sim: Simulation) -> None:
     sim.hosts["n2"].kill(power_loss=True)
     await host.wait_end()
     assert found == [b"0 1 2 3 4 5 6 7 8 9 "], found
-    print("all steps were kept")
+    print("no step was lost")
 
 
 if __name__ == "__main__":

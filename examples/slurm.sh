@@ -4,7 +4,7 @@
 #SBATCH --ntasks-per-node=2
 #SBATCH --time=00:10:00
 
-# Activate the Python environment here if `agi-dht` is not on the PATH. All hosts need it at the same place.
+# Activate the Python environment here if `agi-dht` is not on the PATH. It must have the same path on all hosts.
 
-# A node on each of the three hosts, and two tasks of the program beside it. All ends with the program.
+# Runs one node and two tasks on each of the three hosts. The cluster stops when the program exits.
 agi-dht launch -- srun python examples/share_work.py

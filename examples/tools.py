@@ -1,6 +1,6 @@
-"""Two FastMCP servers that share answers of tools, while a node of the cluster dies.
+"""Two FastMCP servers share cached tool results, across a node failure.
 
-Run `python examples/tools.py` where the extra `keyvalue` and `fastmcp` are installed. It starts three nodes of its own.
+Run `python examples/tools.py` with the `keyvalue` extra and `fastmcp` installed. It starts a three-node cluster.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ from agi.core.dht.local import LocalCluster
 
 
 def server(name: str, store: DHTKeyValue) -> FastMCP:
-    """One of the servers behind a balancer."""
+    """One of the servers behind a load balancer."""
     server = FastMCP(name, session_state_store=store)
     server.add_middleware(ResponseCachingMiddleware(cache_storage=store))
 

@@ -1,6 +1,6 @@
-"""Train with torchrun, and go on when hosts die: agents and checkpoints keep everything in the cluster.
+"""Elastic training with torchrun that survives host failures: rendezvous and checkpoints are stored in the cluster.
 
-Run `python examples/train.py` where the extra `torchrun` is installed. It starts three nodes and two agents of its own,
+Run `python examples/train.py` with the `torchrun` extra installed. It starts a three-node cluster and two agents,
 and kills a node and an agent. In a batch job each host starts one agent:
 
     torchrun --nnodes=2:4 --nproc-per-node=1 --max-restarts=9 --rdzv-id=$SLURM_JOB_ID --rdzv-backend=dht \\
@@ -27,7 +27,7 @@ pause = threading.Event()
 
 
 def train() -> None:
-    """One worker, which torchrun starts. It learns that y = 3x."""
+    """One worker, started by torchrun. It learns that y = 3x."""
     job = os.environ["TORCHELASTIC_RUN_ID"]
     if job == "none":
         sys.exit("start torchrun with an --rdzv-id, under which the job finds its checkpoints again")
@@ -37,7 +37,7 @@ def train() -> None:
     weight = torch.zeros(1, requires_grad=True)
     step = 0
     with SyncDHTClient() as client:
-        client.connect()  # AGI_DHT_CONNECT names the cluster.
+        client.connect()  # Connects to the cluster in AGI_DHT_CONNECT.
         if saved := client.get_large(name):
             step, weight.data = torch.load(io.BytesIO(saved), weights_only=True)
         print(f"rank {rank} of {world} begins at step {step}", flush=True)
@@ -52,7 +52,7 @@ def train() -> None:
                 torch.save((step, weight.data), data := io.BytesIO())
                 client.put_large(name, data.getvalue())
                 print(f"saved step {step}", flush=True)
-    print(f"rank {rank} ends with the weight {weight.item():.2f}", flush=True)
+    print(f"rank {rank} finished with weight {weight.item():.2f}", flush=True)
     dist.destroy_process_group()
 
 
@@ -64,7 +64,7 @@ def start_agent() -> subprocess.Popen[bytes]:
 
 
 def kill(agent: subprocess.Popen[bytes]) -> None:
-    """Ends an agent with its workers, as the end of their host would."""
+    """Kills an agent and its workers, as a host failure would."""
     workers = " ".join(each.read_text() for each in Path(f"/proc/{agent.pid}/task").glob("*/children"))
     for process in (agent.pid, *map(int, workers.split())):
         os.kill(process, signal.SIGKILL)

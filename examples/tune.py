@@ -1,6 +1,6 @@
-"""Tune parameters from several processes at once with Optuna, while a node of the cluster dies.
+"""Tune parameters with Optuna from several processes in parallel, through a node failure.
 
-Run `python examples/tune.py` where the extra `optuna` is installed. It starts three nodes of its own.
+Run `python examples/tune.py` with the `optuna` extra installed. It starts a three-node cluster.
 """
 
 from concurrent.futures import ProcessPoolExecutor, wait
@@ -20,7 +20,7 @@ def study_in(addresses: list[str]) -> optuna.Study:
 
 
 def work(addresses: list[str]) -> None:
-    """One worker. In a batch job each task of it would do this."""
+    """One worker. In a batch job, each task would run this."""
     optuna.logging.set_verbosity(optuna.logging.WARNING)
     study_in(addresses).optimize(lambda trial: (trial.suggest_float("x", -10, 10) - 2) ** 2, n_trials=TRIALS_EACH)
 

@@ -1,6 +1,6 @@
-"""A Parsl workflow that is started twice, while a node of the cluster dies. The second run computes nothing again.
+"""A Parsl workflow runs twice, with a node failure in between. The second run reuses all results.
 
-Run `python examples/workflow.py` where the extra `parsl` is installed. It starts three nodes of its own.
+Run `python examples/workflow.py` with the `parsl` extra installed. It starts a three-node cluster.
 """
 
 import tempfile
@@ -20,7 +20,7 @@ def simulate(seed: int) -> float:
 
 
 def run(addresses: list[str], folder: str) -> None:
-    """One run of the workflow, as in an allocation of its own."""
+    """One run of the workflow, as if in its own allocation."""
     executors = [ThreadPoolExecutor(max_threads=2)]
     with parsl.load(Config(executors=executors, memoizer=DHTMemoizer.connect(addresses), run_dir=folder)):
         print("results:", [each.result() for each in [simulate(seed) for seed in range(4)]])

@@ -1,21 +1,24 @@
-"""The laboratory of agi.core.dht: programs that test the package, and are not installed with it.
+"""Test programs for agi.core.dht. They are not installed with the package.
 
-`make sim` runs seeds of the cluster simulation (docs/simulation.md):
+`make sim` runs the deterministic cluster simulation (docs/simulation.md):
 
-- run.py: the command line
-- trial.py: `run_seed` runs one seed of a cluster; formation.py: `run_formation`, one of a cluster's first start
-- frame.py: what all seeds share; report.py: the result of one
-- workload.py: the clients of plain keys
-- conditional.py: their operations under consensus; locking.py: programs that compete for locks
-- watching.py: programs that watch keys; caching.py: programs that read through a cache
-- transacting.py, queueing.py, searching.py: programs that share one thing each; serializability.py judges transactions
+- lab/run.py: the command line
+- lab/seed.py: `run_seed` runs the main workload; lab/formation.py: `run_formation` runs a cluster bootstrap
+- lab/harness.py: code shared by all runs; lab/report.py: the result of a run
+- lab/workload.py: clients that use plain keys
+- lab/conditional.py: their operations under consensus; lab/locks.py: clients that contend for locks
+- lab/watches.py: clients that watch keys; lab/caches.py: clients that read through a cache
+- lab/transactions.py, lab/queues.py, lab/search.py: one workload per feature; lab/serializability.py checks transaction
+  histories
 
-`make chaos` runs chaos/: real processes under real faults (docs/chaos.md).
+`make soak` runs soak/, which makes the swarm's calls on real processes.
+`make chaos` runs chaos/, which injects real faults into real processes (docs/chaos.md).
 
-`make sim-scale` runs scale.py, which measures failure detection and the ring at thousands of members (docs/growth.md):
+`make sim-scale` runs lab/scale.py, which measures failure detection and the ring with thousands of members
+(docs/growth.md):
 
-- scale_members.py, on the failure detectors of membership.py; scale_ring.py
-- scale_plots.py, on plots.py, which the benchmarks use, too
+- lab/scale_members.py, which uses the failure detector simulator in lab/membership.py; lab/scale_ring.py
+- lab/scale_plots.py, which shares lab/plots.py with the benchmarks
 
-workers.py spreads seeds over processes.
+lab/workers.py distributes seeds across processes.
 """

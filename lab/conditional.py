@@ -1,11 +1,10 @@
 """Operations on keys under consensus in a simulated cluster. Every call is recorded for the linearizability checker.
 
-Registers get compare-and-set, conditional and plain writes, deletes and reads. Counters get additions and reads. Sets
-get and lose members, by compare-and-set and by `update`. They are also deleted, and begun again where they are absent.
+Registers get compare-and-set, conditional and plain writes, deletes and reads. Counters get increments and reads. Sets
+gain and lose members through compare-and-set and `update`, and are also deleted and recreated.
 
-A plain write can take effect twice while its key may not be under consensus yet (V2). The history then has a second
-write of unknown outcome. With `fresh_s`, workers change to new registers all the time, while others still use the old
-ones.
+A plain write can take effect twice if its key is not yet under consensus (V2), so the history then gets a second write
+with an unknown outcome. With `fresh_s`, workers keep switching to new registers while others still use the old ones.
 """
 
 from __future__ import annotations
@@ -16,6 +15,7 @@ from collections.abc import Callable, Sequence
 from enum import StrEnum
 
 from agi.core.dht.client import DHTClient
+from agi.core.dht.client.api.base import core_of
 from agi.core.dht.errors import ClockSkew, DHTError, InvalidRequest, Unavailable, VersionConflict
 from agi.core.dht.testing.checks import Finding
 from agi.core.dht.testing.history import Function, OpenOperation, OperationHistory
@@ -23,19 +23,19 @@ from agi.core.dht.testing.linearizability import Verdict, check
 from agi.core.dht.types import Consistency
 
 CHECK_LIMIT = 200_000
-"""The checker looks at this many configurations of one key before it gives up."""
+"""Maximum number of configurations that the checker explores per key."""
 RACE_SHARE = 0.5
-"""This share of a worker's first calls on a new key is a pair at once: a put, and a create that makes a register."""
+"""Fraction of a worker's first calls on a new key that race a plain put against a create, which makes it a register."""
 TWICE = b"~"
 """Values with this prefix may have been written twice, and so have two versions."""
 MEMBERS_MAX = 4
-"""Limit of members in a set."""
+"""Maximum number of members in a set."""
 REMOVE_SHARE = 0.3
-"""This share of changes takes a member out, if the set has room for more."""
+"""Fraction of updates that remove a member from a set that is not full."""
 
 
 class _Present(Exception):
-    """Ends an update that only begins a set, because there is one."""
+    """Aborts an update that would create a set, because the set already exists."""
 
 
 class _Do(StrEnum):
@@ -62,11 +62,11 @@ _WEIGHTS = {
 
 
 class ConditionalWork:
-    """The operations of one worker on registers, counters and sets.
+    """One worker's operations on registers, counters and sets.
 
     Args:
-        value_of: makes a value that nobody has written before.
-        fresh_s: how long a register is used before the next one of its name; 0 for ever.
+        value_of: returns a new unique value.
+        fresh_s: how long a register is used before a new one replaces it; 0 to never replace it.
     """
 
     def __init__(
@@ -187,7 +187,7 @@ class ConditionalWork:
             self._knows(key, value)
 
     async def _change_set(self, client: DHTClient, key: str, timeout: float) -> None:
-        """Adds a member, takes one out, reads, deletes the set, or begins it."""
+        """Adds or removes a member, or reads, deletes or creates the set."""
         drawn = self.rng.random()
         if drawn < 0.15:
             await self.read(client, key, Consistency.QUORUM, timeout)
@@ -206,10 +206,11 @@ class ConditionalWork:
             await self._update(client, key, timeout)
 
     async def _update(self, client: DHTClient, key: str, timeout: float) -> None:
-        """Changes a set by `update`. Each attempt is a compare-and-set from the value that the function got.
+        """Modifies a set with `update`, recording each attempt as a compare-and-set from the value passed to the
+        function.
 
-        An attempt that another write overtook changed nothing. It does not prove that the value differed, though,
-        because the old value may be back by then. The value that it got may even never have been written.
+        An attempt that lost to another write changed nothing. It does not prove that the value differed, though,
+        because the old value may have been restored since. The value passed in may never even have been committed.
         """
         swap: OpenOperation | None = None
 
@@ -235,8 +236,8 @@ class ConditionalWork:
             self._knows(key, after)
 
     async def _begin(self, client: DHTClient, key: str, timeout: float) -> DHTError | None:
-        """Stores a value if there is none, by `update` with a function that raises otherwise. Its exception is a read:
-        it counts only if the function got the newest value. Returns the error if the call failed."""
+        """Creates the key with an `update` whose function raises if the key exists. That exception counts as a read, so
+        it is only correct if the function saw the latest value. Returns the error if the call failed."""
         read, value = self._invoke(Function.READ, key, None), self._value_of()
         swap: OpenOperation | None = None
 
@@ -267,12 +268,12 @@ class ConditionalWork:
         return None
 
     async def begin_again(self, client: DHTClient, key: str, timeout: float) -> str:
-        """Deletes a key and stores a value where nothing is, in two ways. Nobody else writes. Returns what went wrong,
-        if anything did."""
-        view = client._live().cluster
+        """Deletes a key and recreates it, in two ways, with no concurrent writers. Returns a description of any
+        failure."""
+        view = core_of(client).live().cluster
         for create in (False, True, False):
             usual = view.decider(key.encode())
-            if usual is not None:  # Another node deletes the key, and the usual one remembers the old value.
+            if usual is not None:  # Delete through another node, so that the usual coordinator has a stale value.
                 view.mark_silent(usual)
             deleted = await self._delete(client, key, timeout)
             if usual is not None:
@@ -289,7 +290,7 @@ class ConditionalWork:
         return ""
 
     def _other(self, value: bytes | None) -> bytes | None:
-        """The set with one member more or less; None if no member is left."""
+        """Returns the set with one member added or removed, or None if it becomes empty."""
         members = [] if value is None else value.decode().split(",")
         if len(members) >= MEMBERS_MAX or (members and self.rng.random() < REMOVE_SHARE):
             members.remove(self.rng.choice(members))
@@ -298,9 +299,9 @@ class ConditionalWork:
         return ",".join(sorted(members)).encode() or None
 
     async def _versioned(self, client: DHTClient, key: str, timeout: float) -> None:
-        """Reads a value and writes over its version, which is a compare-and-set from that value.
+        """Reads a value and overwrites it conditionally on its version, recorded as a compare-and-set from that value.
 
-        If the value may have been written twice, a conflict does not prove that another value is there.
+        If the value may have been written twice, a conflict does not prove that the value has changed.
         """
         handle = self._invoke(Function.READ, key, None)
         try:
@@ -355,7 +356,7 @@ class ConditionalWork:
             handle.ok(total)
 
     def _invoke(self, function: Function, key: str, value: str | int | list[str | None] | None) -> OpenOperation:
-        # A call of unknown outcome may still go on, so each call counts as a process of its own.
+        # A call with an unknown outcome may still be running, so record each call as a separate process.
         self._calls += 1
         given = list(value) if isinstance(value, list) else value
         return self._history.invoke(f"{self._process}.{self._calls}", function, key, given)  # type: ignore[arg-type]  # a list of str is a list of values
@@ -371,8 +372,7 @@ def _text(value: bytes | None) -> str | None:
 
 
 def record_failure(handle: OpenOperation, error: BaseException) -> None:
-    """Records the end of an operation that raised this error. Only some errors promise that nothing was written
-    (D3)."""
+    """Records an operation that raised this error. Only some errors guarantee that nothing was written (D3)."""
     if isinstance(error, Unavailable | InvalidRequest | ClockSkew):
         handle.fail()
     else:
@@ -380,7 +380,7 @@ def record_failure(handle: OpenOperation, error: BaseException) -> None:
 
 
 def judge(history: OperationHistory) -> list[Finding]:
-    """Findings for everything that is not linearizable or was not decided."""
+    """Returns a Finding for each object that is not linearizable or is undecided."""
     result = check(history.operations, limit=CHECK_LIMIT)
     if result.verdict is Verdict.LINEARIZABLE:
         return []

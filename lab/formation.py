@@ -1,11 +1,11 @@
-"""Runs one seed of a cluster's first start: nodes form a cluster while everything fails, and disks may be lost.
+"""Simulates a cluster bootstrap under faults, which may include disk loss.
 
-Nodes start in a random order, some very late. Links are cut, and processes die. Now and then a dead node comes back
-with an empty disk. Two different first topologies must never be stored (T11). If no disk was lost, all
-nodes must have formed soon after the healing. After a lost disk they may rightly wait for an operator.
+Nodes start in random order, some very late. Links are cut, processes crash, and a node occasionally restarts with an
+empty disk. Two different initial topologies must never be stored (T11). If no disk was lost, the cluster must form soon
+after the faults are healed. After a disk loss, nodes may legitimately wait for an operator.
 
-In some seeds the nodes know only one name, which stands for all of them and gives wrong answers until the healing.
-Mostly they also know their number. Without it they may wait for ever.
+In some seeds the nodes know only one DNS name for the whole cluster, which resolves incorrectly until the faults are
+healed. They usually also know the cluster size; without it they may wait forever.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from agi.core.dht.testing.faults import FaultDriver, FaultKind, FaultMix, FaultP
 from agi.core.dht.testing.network import LinkFaults
 from agi.core.dht.testing.scenario import SLOW_DISK, Scenario, address_of
 from agi.core.dht.testing.simulation import Simulation
-from lab.frame import count_faults, guarded
+from lab.harness import count_faults, guarded
 from lab.report import Report
 
 LIMIT_S = 200.0
 WATCH_S = 10.0
-"""After the healing, nodes that may wait for ever are watched for this long."""
+"""How long to observe nodes that may wait forever, after the faults are healed."""
 SERVICE = "service:7000"
 SERVICE_SHARE, UNCOUNTED_SHARE = 0.3, 0.3
-"""Share of the seeds with one name for all nodes, and share of these in which no node knows their number."""
+"""Fraction of seeds that use one DNS name, and fraction of those in which the cluster size is not configured."""
 _MIX = FaultMix(
     every_s={FaultKind.PARTITION: 1.0, FaultKind.ONE_WAY: 4.0, FaultKind.CLOG: 3.0, FaultKind.CRASH: 1.0},
     for_s=(0.1, 4.0),
@@ -44,11 +44,11 @@ class _Plan:
     wipe_chance: float
     """The chance that a node's disk is lost when the node is booted again."""
     service: bool
-    """Whether the peer lists have only one name, which stands for all nodes."""
+    """Whether the peer lists contain just one DNS name that resolves to all nodes."""
 
     @property
     def may_wait(self) -> bool:
-        """Whether the nodes may rightly form no cluster."""
+        """Whether it is legitimate for the cluster not to form."""
         return self.service and not self.scenario.settings["cluster.expected_nodes"]
 
 
@@ -71,7 +71,7 @@ def _draw(seed: int) -> _Plan:
 
 
 def run_formation(seed: int, *, trace_path: Path | None = None) -> Report:
-    """Runs one seed. The arguments are those of `run_seed`."""
+    """Runs one seed of the bootstrap simulation. See `run_seed` for the arguments."""
     plan = _draw(seed)
     title = f"seed {seed}: formation of {len(plan.scenario.nodes)} nodes"
     title += " of one name" if plan.service else ""
@@ -95,7 +95,8 @@ async def _run(sim: Simulation, plan: _Plan, report: Report) -> None:
     healed = False
 
     def look_up() -> list[str]:
-        """Answers with some of the nodes, or none, in any order. After the healing it answers with all."""
+        """Resolves the name to a random subset of the nodes, in any order, or to all of them once the faults are
+        healed."""
         names = scenario.nodes
         return [
             address_of(name) for name in naming.sample(names, len(names) if healed else naming.randint(0, len(names)))

@@ -1,6 +1,7 @@
-"""Failure detectors alone, on a queue of events in virtual time: without an event loop, links and nodes.
+"""A discrete-event simulator for the failure detector alone, without an event loop, links or nodes.
 
-It reaches what the cluster simulation cannot: thousands of members, hours of time, and control over single messages.
+It covers what the cluster simulation cannot: thousands of members, hours of virtual time, and control over individual
+messages.
 
     net = MemberNet(5, seed=1)
     net.run(2.0)
@@ -15,8 +16,8 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from heapq import heappop, heappush
 
-from agi.core.dht.protocol.membership import Effect, Membership, Pace, Roster, Send, StatusChange
 from agi.core.dht.protocol.messages import Message
+from agi.core.dht.protocol.swim.detector import Effect, Membership, Pace, Roster, Send, StatusChange
 from agi.core.dht.transport.codec import encode
 from agi.core.dht.types import MemberStatus
 
@@ -67,7 +68,7 @@ class MemberNet:
         self.reports: list[tuple[float, str, StatusChange]] = []
         self.messages = self.bytes = self.largest = 0
         self.dropped: Callable[[str, str, Message], bool] = lambda src, dst, message: False
-        """A test's own rule for lost messages."""
+        """A custom predicate for dropping messages."""
         self._rng = random.Random(f"net/{seed}")
         self._seed = seed
         self._links = links
@@ -87,7 +88,7 @@ class MemberNet:
     # --- time
 
     def run(self, for_s: float) -> None:
-        """Lets this much time pass."""
+        """Advances virtual time by `for_s`."""
         self._run(self.now + for_s, None)
 
     def run_until(self, condition: Callable[[], bool], *, within_s: float) -> float:
@@ -118,10 +119,10 @@ class MemberNet:
         self._count += 1
         heappush(self._queue, (self.now + delay_s, self._count, action, arguments))
 
-    # --- what happens to members
+    # --- faults
 
     def kill(self, name: str) -> None:
-        """Ends a member without a word to the others."""
+        """Kills a member without notifying the others."""
         del self.members[name]
         self._paused.pop(name, None)
         if self._links:
@@ -129,7 +130,7 @@ class MemberNet:
                 self.at(self._delay(), self._link_down, other, name)
 
     def restart(self, name: str) -> None:
-        """Starts a member again that is down."""
+        """Restarts a member that is down."""
         self._boots[name] += 1
         self._start(name)
         if self._links:
@@ -139,16 +140,16 @@ class MemberNet:
                     self.at(self._delay(), self._link_up, name, other)
 
     def leave(self, name: str) -> None:
-        """Stops a member in good order."""
+        """Shuts a member down gracefully."""
         self._perform(name, self.members[name].leave(self.now))
         self.kill(name)
 
     def pause(self, name: str) -> None:
-        """Stops a member's process. Messages to it wait."""
+        """Pauses a member's process. Messages to it are queued."""
         self._paused.setdefault(name, self.now)
 
     def resume(self, name: str) -> None:
-        """Lets a paused member go on. Overdue timers run first, as in event loops, then the waiting messages arrive."""
+        """Resumes a paused member. As in an event loop, overdue timers run before the queued messages arrive."""
         began = self._paused.pop(name, None)
         if began is None or name not in self.members:
             return
@@ -178,7 +179,7 @@ class MemberNet:
                     if self._cut(one, other):
                         self.at(self._delay(), tell, one, other)
 
-    # --- what they hold
+    # --- the members' views
 
     def all_hold(self, name: str, status: MemberStatus) -> bool:
         """Whether all other running members give this member that status."""
@@ -197,7 +198,7 @@ class MemberNet:
         """(where, member) for each time that a member was declared dead."""
         return [(where, what.node) for _, where, what in self.reports if what.status is MemberStatus.DEAD]
 
-    # --- within
+    # --- internals
 
     def _start(self, name: str) -> None:
         rng = random.Random(f"{self._seed}/{name}/{self._boots[name]}")
@@ -246,7 +247,7 @@ class MemberNet:
             self._perform(dst, member.receive(src, message, self.now))
 
     def _waits(self, name: str, action: Callable[[], None]) -> bool:
-        """Whether that member is paused. The action then waits for its resume."""
+        """If the member is paused, defers the action until it resumes and returns True."""
         if name in self._paused:
             self._inbox.setdefault(name, []).append(action)
         return name in self._paused

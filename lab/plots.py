@@ -1,7 +1,7 @@
-"""Draws plots for documents: SVG files that are equal for equal figures.
+"""Draws reproducible SVG plots for the documentation: the same data gives the same file.
 
-Only this module needs matplotlib, and imports it only when plots are wanted. A caller gives a table of file name ->
-(panels, function). Each function draws its figures into a `Plot`:
+Only this module needs matplotlib, and imports it lazily. The caller passes a mapping of file name -> (panels,
+function), and each function draws its data into a `Plot`:
 
     write({"growth": (1, draw)}, figures, folder, salt="growth")
 """
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9")
-"""These colours differ even for people who confuse red and green (Okabe and Ito, "Color Universal Design")."""
+"""A colour-blind-safe palette (Okabe and Ito, "Color Universal Design")."""
 MARKERS = ("o", "s", "^", "D", "v", "P")
 WIDTH_IN, HEIGHT_IN = 4.6, 4.2
 """The size of one panel."""
@@ -52,10 +52,10 @@ def check() -> None:
 def write(
     plots: Mapping[str, tuple[int, Callable[[Plot, T], None]]], figures: T, folder: Path, *, salt: str
 ) -> list[Path]:
-    """Writes an SVG file for each plot, and makes the folder. Raises PlotsUnavailable.
+    """Writes an SVG file for each plot, creating the directory if needed. Raises PlotsUnavailable.
 
-    Every series is a group, whose id consists of the plot's name and its own, such as `detection-p99`. Other ids are
-    derived from `salt`, since they would otherwise be different each time.
+    Each series is an SVG group whose id joins the plot's name and its own, such as `detection-p99`. Other ids are
+    derived from `salt`, because they would otherwise be random.
     """
     check()
     import matplotlib.style
@@ -99,8 +99,8 @@ class Plot:
         dashed: bool = False,
         again: bool = False,
     ) -> None:
-        """Adds a series. With `dashed` it is drawn as a reference for the others. With `again` it shows the same thing
-        as the series before it, and has the same colour."""
+        """Adds a series. `dashed` draws it as a reference line, and `again` reuses the previous series' colour for
+        related data."""
         self._count[axes] += not again
         number = (self._count[axes] - 1) % len(COLOURS)
         axes.plot(

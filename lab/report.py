@@ -17,7 +17,7 @@ MUST_HAPPEN = (
     "leaves",
     "reclaimed",
 )
-"""A run of several seeds must have seen each of these at least once, or it has tested nothing."""
+"""Events that a multi-seed run must see at least once, or it has tested too little."""
 RARE = {
     "removals": 200,
     "evictions": 200,
@@ -28,19 +28,18 @@ RARE = {
     "retired": 200,
     "new disks": 3000,
 }
-"""A run of at least this many seeds must have seen these too. A new disk in the place of a lost one comes once in some
-500 seeds."""
+"""Rare events that are required from this many seeds on. Replacing a lost disk occurs about once in 500 seeds."""
 
 
 @dataclass(slots=True)
 class Report:
-    """The result of a seed. The seed is good if there are no findings.
+    """The result of one seed, which passed if there are no findings.
 
     Attributes:
-        title, plan: the scenario that was drawn.
-        replay: the arguments of `make sim` that run it again.
-        counts: number of events by name. MUST_HAPPEN are among them.
-        hash: that of the trace; empty if the simulation failed.
+        title, plan: the generated scenario.
+        replay: the `make sim` arguments that replay it.
+        counts: number of events by name, including those in MUST_HAPPEN.
+        hash: the trace hash, or "" if the simulation failed.
     """
 
     seed: int

@@ -1,13 +1,14 @@
 """Runs seeds of the cluster simulation from the command line.
 
-    python -m lab.run --seeds 1000             many seeds, over all processors
-    python -m lab.run --seed 42                one seed, with all events
-    python -m lab.run --seed 42 --trace t.txt  writes its trace as text, to read or to compare
+    python -m lab.run --seeds 1000                many seeds, on all processors
+    python -m lab.run --seed 42                   one seed, with all events
+    python -m lab.run --seed 42 --trace t.txt     also writes its trace as text, to read or to compare
     python -m lab.run --profile churn --turn lag  only clusters of one kind
+    python -m lab.run --swarm --seeds 200         only the swarm
 
-Each of many seeds runs a cluster (trial.py), the first start of another one (formation.py), one whose clients make
-transactions (transacting.py), one whose clients share a queue of work (queueing.py), and one whose clients search by
-meaning (searching.py). The exit code is 1 if a seed failed, or if a fault that the run must cover never
+Each seed runs seven clusters: the main workload (lab/seed.py), a bootstrap (lab/formation.py), transactions
+(lab/transactions.py), a job queue (lab/queues.py), vector search (lab/search.py), snapshots (lab/snapshots.py), and the
+swarm (lab/swarm/run.py). The exit code is 1 if a seed failed, or if a fault that the run must cover never
 occurred.
 """
 
@@ -24,29 +25,34 @@ from pathlib import Path
 
 from agi.core.dht.testing.scenario import Profile, Turn
 from lab.formation import run_formation
-from lab.queueing import run_queues
+from lab.queues import run_queues
 from lab.report import MUST_HAPPEN, RARE, Report
-from lab.searching import run_searches
-from lab.transacting import run_transactions
-from lab.trial import run_seed
+from lab.search import run_searches
+from lab.seed import run_seed
+from lab.snapshots import run_snapshots
+from lab.swarm.run import run_swarm, shrink
+from lab.transactions import run_transactions
 from lab.workers import in_processes
 
 WORKER_SEEDS = 100
-"""A process ends after this many seeds, and a new one takes its place."""
+"""Each worker process is replaced after this many seeds."""
 
 
-def run_all(seed: int, profile: Profile | None = None, turn: Turn | None = None) -> list[Report]:
-    """Runs all five clusters of one seed. With a profile it runs only the first one, with that profile."""
+def run_all(seed: int, profile: Profile | None = None, turn: Turn | None = None, swarm: bool = False) -> list[Report]:
+    """Runs all the clusters of one seed. With `swarm` it runs only the swarm, and with a profile only the main one."""
+    if swarm:
+        return [run_swarm(seed, profile)]
     if profile is not None:
         return [run_seed(seed, profile=profile, turn=turn)]
-    return [run_seed(seed), run_formation(seed), run_transactions(seed), run_queues(seed), run_searches(seed)]
+    runs = run_seed, run_formation, run_transactions, run_queues, run_searches, run_snapshots, run_swarm
+    return [run(seed) for run in runs]
 
 
 def run_seeds(
-    seeds: Sequence[int], jobs: int, profile: Profile | None = None, turn: Turn | None = None
+    seeds: Sequence[int], jobs: int, profile: Profile | None = None, turn: Turn | None = None, swarm: bool = False
 ) -> Iterator[Report]:
     """Runs these seeds in `jobs` processes, and returns their reports as they come."""
-    run = partial(run_all, profile=profile, turn=turn)
+    run = partial(run_all, profile=profile, turn=turn, swarm=swarm)
     if jobs == 1:
         for seed in seeds:
             yield from run(seed)
@@ -56,7 +62,7 @@ def run_seeds(
 
 
 def missing(counts: Counter[str], seeds: int) -> list[str]:
-    """Events that a run of this many seeds must have seen, and has not."""
+    """Returns the events that are required for a run of this many seeds but never occurred."""
     expected = [*MUST_HAPPEN, *(name for name, least in RARE.items() if seeds >= least)]
     return [name for name in expected if not counts[name]]
 
@@ -69,34 +75,47 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--first", type=int, default=1, help="the first of the N seeds (default 1)")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="processes (default: all processors)")
     parser.add_argument("--trace", type=Path, metavar="FILE", help="with --seed: write the trace as text")
-    parser.add_argument("--formation", action="store_true", help="with --seed: run its first start, not its cluster")
     parser.add_argument(
-        "--transactions", action="store_true", help="with --seed: run its transactions, not its cluster"
+        "--formation", action="store_true", help="with --seed: run its bootstrap instead of the main workload"
     )
-    parser.add_argument("--queues", action="store_true", help="with --seed: run its queue of work, not its cluster")
-    parser.add_argument("--searches", action="store_true", help="with --seed: run its searches, not its cluster")
+    parser.add_argument("--transactions", action="store_true", help="with --seed: run its transaction workload")
+    parser.add_argument("--queues", action="store_true", help="with --seed: run its job queue workload")
+    parser.add_argument("--searches", action="store_true", help="with --seed: run its vector search workload")
+    parser.add_argument("--snapshots", action="store_true", help="with --seed: run its snapshot workload")
+    parser.add_argument("--swarm", action="store_true", help="run only the swarm")
+    parser.add_argument("--shrink", action="store_true", help="with --swarm --seed: minimize the changed constants")
     parser.add_argument("--profile", type=Profile, choices=list(Profile), help="clusters of this profile only")
-    parser.add_argument(
-        "--turn", type=Turn, choices=list(Turn), help="with --profile churn: clusters of this turn only"
-    )
+    parser.add_argument("--turn", type=Turn, choices=list(Turn), help="with --profile churn: only this churn variant")
     given = parser.parse_args(argv)
     if given.turn is not None and given.profile is not Profile.CHURN:
         parser.error("--turn needs --profile churn")
+    if given.swarm and given.turn is not None:
+        parser.error("--turn cannot be combined with --swarm")
+    if given.shrink and (not given.swarm or given.seed is None or given.profile is not None):
+        parser.error("--shrink needs --swarm and --seed, and cannot be combined with --profile")
     if given.seed is not None:
-        others = {"transactions": run_transactions, "queues": run_queues, "searches": run_searches}
+        others = {
+            "transactions": run_transactions,
+            "queues": run_queues,
+            "searches": run_searches,
+            "snapshots": run_snapshots,
+        }
         chosen = next((others[name] for name in others if getattr(given, name)), run_seed)
         run = partial(chosen, profile=given.profile, turn=given.turn)
+        run = partial(run_swarm, profile=given.profile) if given.swarm else run
         report = (run_formation if given.formation else run)(given.seed, trace_path=given.trace)
         _say(f"{report}\n\n{report.plan}")
+        if given.shrink and report.findings:
+            _say(f"\nIt also fails with only these constants: {shrink(given.seed, report.findings[0].check)}")
         return 1 if report.findings else 0
-    return _run_many(range(given.first, given.first + given.seeds), given.jobs, given.profile, given.turn)
+    return _run_many(range(given.first, given.first + given.seeds), given.jobs, given.profile, given.turn, given.swarm)
 
 
-def _run_many(seeds: Sequence[int], jobs: int, profile: Profile | None, turn: Turn | None) -> int:
+def _run_many(seeds: Sequence[int], jobs: int, profile: Profile | None, turn: Turn | None, swarm: bool) -> int:
     began = time.perf_counter()
     counts: Counter[str] = Counter()
     failed: list[Report] = []
-    for report in run_seeds(seeds, jobs, profile, turn):
+    for report in run_seeds(seeds, jobs, profile, turn, swarm):
         counts.update(report.counts)
         if report.findings:
             failed.append(report)
@@ -106,7 +125,7 @@ def _run_many(seeds: Sequence[int], jobs: int, profile: Profile | None, turn: Tu
     _say("in all: " + ", ".join(f"{count} {name}" for name, count in counts.items()))
     for report in failed:
         _say(f"FAILED: {report.findings[0].check}; replay it with {_replay(report, profile, turn)}")
-    lacking = missing(counts, len(seeds)) if profile is None else []
+    lacking = missing(counts, len(seeds)) if profile is None and not swarm else []
     if lacking:
         _say(f"FAILED: the run tested too little, since these never happened: {', '.join(lacking)}")
     return 1 if failed or lacking else 0

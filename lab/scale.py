@@ -1,12 +1,12 @@
-"""Measures failure detection, the topology and the ring at sizes that no test machine runs: 10 to 5000 members.
+"""Measures failure detection, the topology and the ring for clusters too large to run for real: 10 to 5000 members.
 
     python -m lab.scale                                  10, 100, 1000, 5000 (`make sim-scale`)
-    python -m lab.scale --sizes 10,100 --result r.json   other sizes, and the figures as JSON
-    python -m lab.scale --read r.json --plots folder     table and plots of earlier figures
+    python -m lab.scale --sizes 10,100 --result r.json   other sizes, with the results as JSON
+    python -m lab.scale --read r.json --plots DIR        table and plots from stored results
 
-scale_members.py measures deaths, news, traffic and stalls in virtual time, with the same results for a seed on every
-machine. scale_ring.py measures the ring and the topology, and its times depend on the machine. docs/growth.md has the
-figures.
+lab/scale_members.py measures detection time, gossip, traffic and stalls in virtual time, so a seed gives the same
+results on every machine. lab/scale_ring.py measures the ring and the topology, and its timings depend on the machine.
+The results are in docs/growth.md.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ import msgspec
 
 from agi.core.dht.config import load_config
 from agi.core.dht.config.schema import PRESETS
-from agi.core.dht.protocol.membership import Pace
+from agi.core.dht.protocol.swim.detector import Pace
 from lab import scale_plots
 from lab.scale_members import STALLS_S, Detection, Stalls, measure_detection, measure_stalls, stalls_of
-from lab.scale_ring import RingFigures, Shape, measure_ring
+from lab.scale_ring import RingResults, Shape, measure_ring
 from lab.workers import in_processes
 
 SIZES = (10, 100, 1000, 5000)
@@ -40,27 +40,27 @@ MEMBERS_MIN, MEMBERS_MAX = 3, 20_000
 
 @dataclass(slots=True)
 class Scale:
-    """The figures for one size.
+    """The results for one cluster size.
 
     Attributes:
-        stalls: one for each kind that is tried at this size, with Lifeguard and then without.
-        took_s: processor time of all measurements.
+        stalls: one entry for each stall duration tested at this size, first with Lifeguard and then without.
+        took_s: total CPU time of the measurements.
     """
 
     members: int
     detection: Detection
     stalls: list[Stalls]
-    ring: RingFigures
+    ring: RingResults
     took_s: float
 
     def stalled(self, still_s: tuple[float, float], lifeguard: bool) -> Stalls | None:
-        """The figures for this kind of stall. None if it was not tried."""
+        """Returns the results for this stall duration, or None if it was not tested."""
         return next((each for each in self.stalls if (each.still_s, each.lifeguard) == (still_s, lifeguard)), None)
 
 
 @dataclass(slots=True)
 class ScaleResult:
-    """One run: its settings, and the figures for each size, ascending."""
+    """One run: its settings, and the results for each size in ascending order."""
 
     preset: str
     seed: int
@@ -87,21 +87,21 @@ class _Work:
         return f"{self.members} members, {self.what}{kind}"
 
 
-_Part: TypeAlias = Detection | Stalls | RingFigures
+_Part: TypeAlias = Detection | Stalls | RingResults
 
 
 def span(still_s: tuple[float, float]) -> str:
-    """The duration of a stall, for people."""
+    """Formats a range of stall durations."""
     return f"{still_s[0]:g} to {still_s[1]:g} s"
 
 
 def guard(lifeguard: bool) -> str:
-    """The name of the failure detector, for people."""
+    """Returns the failure detector's display name."""
     return "Lifeguard" if lifeguard else "plain SWIM"
 
 
 def _works(members: int, pace: Pace, shape: Shape, seed: int) -> list[_Work]:
-    """The parts for one size. The longest ones come first."""
+    """Returns the measurements to run for one size, longest first."""
     stalls = [
         _Work(members, "stalls", pace, shape, seed, still_s, lifeguard)
         for still_s, lifeguard in product(stalls_of(members), (True, False))
@@ -110,10 +110,10 @@ def _works(members: int, pace: Pace, shape: Shape, seed: int) -> list[_Work]:
 
 
 def _do(work: _Work) -> tuple[_Work, _Part, float]:
-    """Measures a part and writes a line about it to stderr. Returns it with its processor seconds."""
+    """Runs one measurement and logs it to stderr. Returns the work item, its result and its CPU seconds."""
     began = time.process_time()
     enabled = gc.isenabled()
-    gc.disable()  # Nothing here becomes garbage before the end, and the search for it would double the time.
+    gc.disable()  # Nothing becomes garbage before the end, and collecting would double the run time.
     try:
         part: _Part
         if work.what == "detection":
@@ -131,7 +131,7 @@ def _do(work: _Work) -> tuple[_Work, _Part, float]:
 
 
 def measure(sizes: Iterable[int], pace: Pace, shape: Shape, seed: int, jobs: int) -> list[Scale]:
-    """Measures everything for these sizes, in `jobs` processes at a time; 0 stands for this process."""
+    """Runs all measurements for these sizes in `jobs` parallel processes, or in this process if `jobs` is 0."""
     ordered = sorted(set(sizes))
     works = [work for size in reversed(ordered) for work in _works(size, pace, shape, seed)]
     if jobs == 0:
@@ -150,7 +150,7 @@ def _gathered(members: int, found: Sequence[tuple[_Work, _Part, float]]) -> Scal
             (part for part in parts if isinstance(part, Stalls)),
             key=lambda stalls: (stalls.still_s, not stalls.lifeguard),
         ),
-        ring=next(part for part in parts if isinstance(part, RingFigures)),
+        ring=next(part for part in parts if isinstance(part, RingResults)),
         took_s=sum(took_s for _, _, took_s in found),
     )
 
@@ -169,20 +169,20 @@ def _percent(share: float) -> str:
 
 
 MEMBER_ROWS: tuple[Row, ...] = (
-    ("death known to the first, s", lambda s: f"{s.detection.first_s:.2f}"),
-    ("death known to a member, p50, s", lambda s: f"{s.detection.p50_s:.2f}"),
-    ("death known to a member, p99, s", lambda s: f"{s.detection.p99_s:.2f}"),
-    ("worst death known to all, s", lambda s: f"{s.detection.all_s:.2f}"),
-    ("death, as the settings promise, s", lambda s: f"{s.detection.expected_s:.2f}"),
-    ("deaths tried", lambda s: f"{s.detection.deaths}"),
-    ("news known to a member, p50, s", lambda s: f"{s.detection.news_p50_s:.2f}"),
-    ("news known to a member, p99, s", lambda s: f"{s.detection.news_p99_s:.2f}"),
-    ("worst news known to all, s", lambda s: f"{s.detection.news_all_s:.2f}"),
-    ("leave known to all, s", lambda s: f"{s.detection.leave_all_s:.2f}"),
-    ("messages a member a second, at peace", lambda s: f"{s.detection.messages:.2f}"),
-    ("bytes a member a second, at peace", lambda s: f"{s.detection.bytes:.0f}"),
-    ("messages a member that one death adds", lambda s: f"{s.detection.death_messages:.1f}"),
-    ("bytes a member that one death adds", lambda s: f"{s.detection.death_bytes:.0f}"),
+    ("failure: first detection, s", lambda s: f"{s.detection.first_s:.2f}"),
+    ("failure: detection by a member, p50, s", lambda s: f"{s.detection.p50_s:.2f}"),
+    ("failure: detection by a member, p99, s", lambda s: f"{s.detection.p99_s:.2f}"),
+    ("failure: detection by all, worst, s", lambda s: f"{s.detection.all_s:.2f}"),
+    ("failure: expected detection, s", lambda s: f"{s.detection.expected_s:.2f}"),
+    ("failures tested", lambda s: f"{s.detection.deaths}"),
+    ("update: reaches a member, p50, s", lambda s: f"{s.detection.news_p50_s:.2f}"),
+    ("update: reaches a member, p99, s", lambda s: f"{s.detection.news_p99_s:.2f}"),
+    ("update: reaches all, worst, s", lambda s: f"{s.detection.news_all_s:.2f}"),
+    ("leave: reaches all, s", lambda s: f"{s.detection.leave_all_s:.2f}"),
+    ("steady state: messages/s per member", lambda s: f"{s.detection.messages:.2f}"),
+    ("steady state: bytes/s per member", lambda s: f"{s.detection.bytes:.0f}"),
+    ("failure: extra messages per member", lambda s: f"{s.detection.death_messages:.1f}"),
+    ("failure: extra bytes per member", lambda s: f"{s.detection.death_bytes:.0f}"),
     ("largest message, bytes", lambda s: f"{s.detection.largest_bytes}"),
 )
 
@@ -190,22 +190,22 @@ RING_ROWS: tuple[Row, ...] = (
     ("ring: points", lambda s: f"{s.ring.points}"),
     ("ring: build, s", lambda s: f"{s.ring.build_s:.3f}"),
     ("ring: all replica sets, s", lambda s: f"{s.ring.fill_s:.3f}"),
-    ("ring: lookup of the replicas of a key, us", lambda s: f"{s.ring.lookup_us:.2f}"),
+    ("ring: replica lookup, us", lambda s: f"{s.ring.lookup_us:.2f}"),
     ("ring: memory as built, MiB", lambda s: _mib(s.ring.built_bytes)),
     ("ring: memory with all replica sets, MiB", lambda s: _mib(s.ring.filled_bytes)),
     ("fullest node / mean, as first replica", lambda s: f"{s.ring.primary_max:.2f}"),
     ("emptiest / mean, as first replica", lambda s: f"{s.ring.primary_min:.2f}"),
     ("fullest / mean, all replicas", lambda s: f"{s.ring.held_max:.2f}"),
     ("emptiest / mean, all replicas", lambda s: f"{s.ring.held_min:.2f}"),
-    ("joins tried", lambda s: f"{s.ring.joins}"),
+    ("joins tested", lambda s: f"{s.ring.joins}"),
     ("join: stored data that moves, mean, %", lambda s: _percent(s.ring.moved)),
-    ("join: stored data that moves, most, %", lambda s: _percent(s.ring.moved_max)),
+    ("join: stored data that moves, max, %", lambda s: _percent(s.ring.moved_max)),
     ("join: ideal, 1 / (n + 1), %", lambda s: _percent(s.ring.moved_ideal)),
-    ("join: moves to others than the newcomer, %", lambda s: _percent(s.ring.moved_else)),
-    ("join: keys with another first replica, %", lambda s: _percent(s.ring.primary_moved)),
+    ("join: data moved between existing nodes, %", lambda s: _percent(s.ring.moved_else)),
+    ("join: keys whose first replica changes, %", lambda s: _percent(s.ring.primary_moved)),
     ("topology, encoded, KiB", lambda s: f"{s.ring.topology_bytes / 1024:.1f}"),
-    ("join: adopting it, both rings, s", lambda s: f"{s.ring.adopt_s:.3f}"),
-    ("join: adopting its end, s", lambda s: f"{s.ring.final_s:.3f}"),
+    ("join: applying its start (both rings), s", lambda s: f"{s.ring.adopt_s:.3f}"),
+    ("join: applying its end, s", lambda s: f"{s.ring.final_s:.3f}"),
     ("join: memory of both rings, MiB", lambda s: _mib(s.ring.joint_bytes)),
 )
 
@@ -223,24 +223,24 @@ def _stall_bytes(still_s: tuple[float, float], lifeguard: bool, scale: Scale) ->
 
 
 def stall_rows() -> list[Row]:
-    """Rows for each kind of stall and detector. False deaths are given in total, and in brackets per member of that
-    kind and hour."""
+    """Returns rows for each stall duration and detector: total false positives, with the rate per member-hour in
+    brackets."""
     rows: list[Row] = [
         ("members that stall", lambda s: f"{s.stalls[0].stalled}"),
-        ("for, virtual s", lambda s: f"{s.stalls[0].seconds:.0f}"),
+        ("duration, virtual s", lambda s: f"{s.stalls[0].seconds:.0f}"),
     ]
     for still_s, lifeguard in product(STALLS_S, (True, False)):
         name = f"{span(still_s)}, {guard(lifeguard)}"
         rows += [
-            (f"{name}: sound members declared dead", partial(_false_deaths, still_s, lifeguard, 0)),
+            (f"{name}: healthy members declared dead", partial(_false_deaths, still_s, lifeguard, 0)),
             (f"{name}: stalled members declared dead", partial(_false_deaths, still_s, lifeguard, 1)),
-            (f"{name}: bytes a member a second", partial(_stall_bytes, still_s, lifeguard)),
+            (f"{name}: bytes/s per member", partial(_stall_bytes, still_s, lifeguard)),
         ]
     return rows
 
 
 def table(scales: Sequence[Scale]) -> str:
-    """The figures as Markdown, with one column for each size."""
+    """Formats the results as Markdown, with one column per size."""
     sections = (
         ("failure detection; members", MEMBER_ROWS),
         ("5 % stall; members", stall_rows()),
@@ -280,11 +280,9 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument(
         "--jobs", type=int, default=os.cpu_count() or 1, help="processes at a time (default: all processors); 0: none"
     )
-    parser.add_argument("--result", type=Path, help="file that gets the figures as JSON")
-    parser.add_argument("--plots", type=Path, help="folder that gets the plots as SVG; needs matplotlib")
-    parser.add_argument(
-        "--read", type=Path, help="show the figures of this file from an earlier run, and measure nothing"
-    )
+    parser.add_argument("--result", type=Path, help="write the results to this file as JSON")
+    parser.add_argument("--plots", type=Path, help="write SVG plots to this directory; needs matplotlib")
+    parser.add_argument("--read", type=Path, help="show the results stored in this file instead of measuring")
     given = parser.parse_args(argv)
     if given.plots is not None:
         try:

@@ -1,7 +1,7 @@
-"""Measures failure detection at sizes that no test machine runs: deaths, news, traffic and stalls in virtual time.
+"""Measures failure detection in very large clusters, in virtual time: detection time, gossip, traffic and stalls.
 
-The state machines are the shipped ones (protocol/membership.py), without links. Real nodes notice a broken link and so
-detect a death faster. No message is lost, and each takes 0.2 to 2 ms.
+It runs the production state machines (protocol/swim/detector.py) without links. Real nodes notice a broken link, and so
+detect a failure faster. No message is lost, and each takes 0.2 to 2 ms.
 """
 
 from __future__ import annotations
@@ -11,48 +11,45 @@ from dataclasses import dataclass, replace
 from itertools import chain
 
 from agi.core.dht.protocol.latency import quantile
-from agi.core.dht.protocol.membership import Pace, StatusChange
-from agi.core.dht.protocol.suspicion import bounds
+from agi.core.dht.protocol.swim.detector import Pace, StatusChange
+from agi.core.dht.protocol.swim.suspicion import bounds
 from agi.core.dht.types import MemberStatus
 from lab.membership import MemberNet
 
 WARM_S, PEACE_S, DETECT_S_MAX, NEWS_S_MAX = 5.0, 30.0, 120.0, 60.0
-"""Virtual seconds: the warm-up, the measurement at peace, and the limits for a death and for news."""
+"""In virtual seconds: the warm-up, the steady-state measurement, and the timeouts for detection and for gossip."""
 DEATHS_MIN, DEATHS_MAX, DEATHS_MEMBERS = 5, 20, 10_000
-"""Members are killed one after the other. Their number times the size is about the last value, within the limits of the
-first two."""
+"""The number of members killed, one at a time, is DEATHS_MEMBERS / size, clamped to the minimum and maximum."""
 LEAVES = 3
 CURVE = 40
-"""Steps of the curve that shows how the knowledge of a death spreads."""
+"""Number of steps in the curve that shows how the report of a failure spreads."""
 STALLED_SHARE = 0.05
 STALLS_S = ((0.5, 1.0), (0.5, 2.0), (0.5, 4.0), (0.5, 8.0))
-"""Least and greatest duration of a stall, for each kind."""
+"""The tested ranges of stall durations, as (minimum, maximum)."""
 STALLS_MEMBERS_MAX = 100
-"""Up to this size each kind of stall is tried. Above it only the last one is, since each takes minutes."""
+"""All stall durations are tested up to this size. Above it only the last is, because each takes minutes."""
 RUN_S = (0.1, 1.0)
-"""Least and greatest time that a member runs between two stalls."""
+"""Minimum and maximum time that a member runs between stalls."""
 STALLED_S_MIN, STALLED_S_MAX, STALLED_MEMBER_S = 15.0, 300.0, 30_000
-"""Duration of the measurement: the last value divided by the size, in virtual seconds, within the limits of the first
-two."""
+"""The measurement lasts STALLED_MEMBER_S / size virtual seconds, clamped to the minimum and maximum."""
 
 
 @dataclass(slots=True)
 class Detection:
-    """Figures for deaths, news and traffic. Times are in virtual seconds. p50 and p99 are over all pairs of a death and
-    a member.
+    """Results for failure detection, gossip and traffic. Times are in virtual seconds, and p50 and p99 are over all
+    (failure, member) pairs.
 
     Attributes:
-        deaths: number of members that were killed and came back, one after the other.
-        expected_s: the time for a death that the documentation of the settings promises (config/schema.py,
-            HealthConfig).
-        first_s: median time from a death until the first other member knows of it.
-        p50_s, p99_s: time until a member knows of it.
-        all_s: time until the last member knows of it, in the worst case.
+        deaths: number of members that were killed and restarted, one at a time.
+        expected_s: the detection time documented for the settings (HealthConfig).
+        first_s: median time until the first other member detects a failure.
+        p50_s, p99_s: time until a member knows of a failure.
+        all_s: worst-case time until the last member knows of it.
         known_s: [CURVE + 1] times by which 0, 1 / CURVE, ... 1 of the members know of it.
-        news_p50_s, news_p99_s, news_all_s: the same from a restart, of which only the restarted member tells.
-        leave_all_s: median time until all members know of a leave, which the leaving member tells to some of them.
-        messages, bytes: per member and second at peace.
-        death_messages, death_bytes: further traffic of a member because of one death, until all know of it.
+        news_p50_s, news_p99_s, news_all_s: the same for a restart, which only the restarted member announces.
+        leave_all_s: median time until all members know of a leave, which the leaving member announces to a few.
+        messages, bytes: per member per second, in the steady state.
+        death_messages, death_bytes: extra traffic per member caused by one failure, until all know of it.
         largest_bytes: size of the largest message.
     """
 
@@ -76,18 +73,18 @@ class Detection:
 
 @dataclass(slots=True)
 class Stalls:
-    """Figures for members that stall again and again, and may be declared dead although they run.
+    """Results for members that stall repeatedly, and so may be falsely declared dead.
 
     Attributes:
-        still_s: least and greatest duration of a stall.
-        lifeguard: whether the detector has Lifeguard: self-doubt, long suspicions, and a sense of its own stalls.
-            Otherwise it is plain SWIM.
+        still_s: minimum and maximum duration of a stall.
+        lifeguard: whether the detector uses Lifeguard (local health awareness, dynamic suspicion timeouts and detection
+            of its own stalls) or plain SWIM.
         stalled: number of members that stall.
         seconds: virtual duration of the measurement.
-        false_sound: number of deaths declared of members that never stalled. Each incarnation counts once, however many
+        false_sound: number of times a healthy member was declared dead. Each incarnation counts once, however many
             members declared it dead.
-        false_stalled: the same for members that stalled.
-        messages, bytes: per member and second during the measurement.
+        false_stalled: the same for stalling members.
+        messages, bytes: per member per second during the measurement.
     """
 
     still_s: tuple[float, float]
@@ -100,14 +97,13 @@ class Stalls:
     bytes: float
 
     def rates(self, members: int) -> tuple[float, float]:
-        """(sound, stalled): false deaths per hour and member of that kind."""
+        """Returns the false positives per member-hour, as (healthy, stalling)."""
         hours = self.seconds / 3600
         return self.false_sound / hours / (members - self.stalled), self.false_stalled / hours / self.stalled
 
 
 class _Watch:
-    """Receives the reports of all members and keeps only what is measured. All reports would need more memory than the
-    members."""
+    """Aggregates the status changes of all members, because storing them would take more memory than the members do."""
 
     def __init__(self) -> None:
         self.net: MemberNet | None = None
@@ -127,7 +123,7 @@ class _Watch:
 
     @property
     def times(self) -> list[float]:
-        """[members that know of it] seconds since `expect`, ascending."""
+        """Returns, for each member that has learned the status, the seconds since `expect`, in ascending order."""
         return list(self._heard.values())
 
     def __call__(self, now: float, where: str, what: StatusChange) -> None:
@@ -138,7 +134,7 @@ class _Watch:
 
 
 def expected_s(members: int, pace: Pace) -> float:
-    """The time by which a death should be known: the failed rounds, then the shortest suspicion."""
+    """Returns the expected detection time: the failed probe rounds plus the minimum suspicion timeout."""
     least_s, _ = bounds(members, pace.heartbeat_s, pace.suspicion_mult, pace.suspicion_max_mult)
     return pace.failure_threshold * pace.heartbeat_s + least_s
 
@@ -197,12 +193,12 @@ def measure_detection(members: int, pace: Pace, seed: int) -> Detection:
 
 
 def stalls_of(members: int) -> tuple[tuple[float, float], ...]:
-    """The kinds of stalls that are tried in a cluster of this size."""
+    """Returns the stall durations to test in a cluster of this size."""
     return STALLS_S if members <= STALLS_MEMBERS_MAX else STALLS_S[-1:]
 
 
 def measure_stalls(members: int, pace: Pace, seed: int, still_s: tuple[float, float], *, lifeguard: bool) -> Stalls:
-    """Lets 5 % of the members stall again and again, and at least one. The times do not depend on the detector."""
+    """Repeatedly stalls 5% of the members (at least one). The stall times are the same for both detectors."""
     watch = _Watch()
     net = MemberNet(
         members,
@@ -243,5 +239,6 @@ def measure_stalls(members: int, pace: Pace, seed: int, still_s: tuple[float, fl
 
 
 def without_lifeguard(pace: Pace) -> Pace:
-    """The pace of plain SWIM: no self-doubt, suspicions of one length, and a suspicion after one failed round."""
+    """Returns the settings for plain SWIM: no local health awareness, a fixed suspicion timeout, and suspicion after
+    one failed round."""
     return replace(pace, awareness_max=0, suspicion_max_mult=1, failure_threshold=1)

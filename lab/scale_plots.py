@@ -1,4 +1,4 @@
-"""Draws the figures of scale.py, with the tools of plots.py."""
+"""Plots the results of lab/scale.py."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DETECTORS = ((True, "Lifeguard"), (False, "plain SWIM"))
 
 
 def write(scales: Scales, folder: Path) -> list[Path]:
-    """Writes an SVG file for each of PLOTS, and makes the folder. Raises PlotsUnavailable."""
+    """Writes an SVG file for each of PLOTS, creating the directory if needed. Raises PlotsUnavailable."""
     return write_plots(PLOTS, scales, folder, salt="scale")
 
 
@@ -38,19 +38,17 @@ def _sizes(plot: Plot, panel: int, scales: Scales, title: str, y: str) -> Axes:
 
 
 def _detection(plot: Plot, scales: Scales) -> None:
-    axes = _sizes(plot, 0, scales, "A death is known", "s after the death")
+    axes = _sizes(plot, 0, scales, "Failure detection time", "s after the failure")
     members = [scale.members for scale in scales]
-    for series, label in (("all", "to all, worst"), ("p99", "p99"), ("p50", "p50"), ("first", "to the first")):
+    for series, label in (("all", "all members, worst"), ("p99", "p99"), ("p50", "p50"), ("first", "first member")):
         plot.line(axes, series, label, members, [getattr(scale.detection, f"{series}_s") for scale in scales])
-    plot.line(
-        axes, "expected", "as the settings promise", members, [s.detection.expected_s for s in scales], dashed=True
-    )
+    plot.line(axes, "expected", "expected", members, [s.detection.expected_s for s in scales], dashed=True)
     axes.set_ylim(bottom=0)
     plot.legend(axes)
 
 
 def _known(plot: Plot, scales: Scales) -> None:
-    axes = plot.axes(0, "Who knows of a death", "s after the death", "% of the members")
+    axes = plot.axes(0, "Members that have detected a failure", "s after the failure", "% of the members")
     for scale in scales:
         shares = [100 * step / CURVE for step in range(CURVE + 1)]
         plot.line(axes, f"{scale.members}", f"{scale.members:,} members", scale.detection.known_s, shares)
@@ -60,23 +58,23 @@ def _known(plot: Plot, scales: Scales) -> None:
 
 def _gossip(plot: Plot, scales: Scales) -> None:
     members = [scale.members for scale in scales]
-    axes = _sizes(plot, 0, scales, "News is known", "s after it is told first")
-    for series, label in (("news_all", "to all, worst"), ("news_p99", "p99"), ("news_p50", "p50")):
+    axes = _sizes(plot, 0, scales, "Gossip propagation", "s after the update")
+    for series, label in (("news_all", "all members, worst"), ("news_p99", "p99"), ("news_p50", "p50")):
         plot.line(axes, series, label, members, [getattr(scale.detection, f"{series}_s") for scale in scales])
     plot.line(axes, "leave_all", "a leave, to all", members, [scale.detection.leave_all_s for scale in scales])
     axes.set_ylim(bottom=0)
     plot.legend(axes)
-    axes = _sizes(plot, 1, scales, "What a member sends", "")
-    plot.line(axes, "messages", "messages a second, at peace", members, [s.detection.messages for s in scales])
-    plot.line(axes, "bytes", "bytes a second, at peace", members, [s.detection.bytes for s in scales])
-    plot.line(axes, "death_messages", "messages for one death", members, [s.detection.death_messages for s in scales])
-    plot.line(axes, "death_bytes", "bytes for one death", members, [s.detection.death_bytes for s in scales])
+    axes = _sizes(plot, 1, scales, "Traffic per member", "")
+    plot.line(axes, "messages", "messages/s, steady state", members, [s.detection.messages for s in scales])
+    plot.line(axes, "bytes", "bytes/s, steady state", members, [s.detection.bytes for s in scales])
+    plot.line(axes, "death_messages", "messages per failure", members, [s.detection.death_messages for s in scales])
+    plot.line(axes, "death_bytes", "bytes per failure", members, [s.detection.death_bytes for s in scales])
     axes.set_yscale("log")
     plot.legend(axes)
 
 
 def _stalls(plot: Plot, scales: Scales) -> None:
-    axes = plot.axes(0, "Stalled members declared dead", "longest stall, s", "a stalled member and hour")
+    axes = plot.axes(0, "Stalled members declared dead", "longest stall, s", "per stalled member per hour")
     kinds = sorted({each.still_s for scale in scales for each in scale.stalls})
     axes.set_xticks([longest for _, longest in kinds])
     for scale in scales:
@@ -94,7 +92,7 @@ def _stalls(plot: Plot, scales: Scales) -> None:
     axes.set_ylim(bottom=0)
     plot.legend(axes)
     least, most = kinds[-1]
-    axes = _sizes(plot, 1, scales, f"Stalls of {least:g} to {most:g} s", "deaths a member and hour")
+    axes = _sizes(plot, 1, scales, f"Stalls of {least:g} to {most:g} s", "false positives per member-hour")
     for index, whom in enumerate(("sound", "stalled")):
         for lifeguard, detector in DETECTORS:
             stalls = [next(each for each in reversed(s.stalls) if each.lifeguard is lifeguard) for s in scales]
@@ -116,10 +114,10 @@ def _id(detector: str) -> str:
 
 def _ring(plot: Plot, scales: Scales) -> None:
     members = [scale.members for scale in scales]
-    axes = _sizes(plot, 0, scales, "Time of a node's processor", "s")
+    axes = _sizes(plot, 0, scales, "CPU time per node", "s")
     for series, label in (
-        ("adopt", "adopting a join, both rings"),
-        ("final", "adopting its end"),
+        ("adopt", "applying a join's start (both rings)"),
+        ("final", "applying its end"),
         ("fill", "all replica sets of a ring"),
         ("build", "building a ring"),
     ):

@@ -19,7 +19,7 @@ from typing import TypeVar
 
 import xxhash
 
-from agi.core.dht.node.process import COLLECT_AT
+from agi.core.dht.node.lifecycle.process import COLLECT_AT
 from agi.core.dht.ring import TOKENS, Ring
 from agi.core.dht.ring.topology import JOINING, Member, Topology, unpack
 from agi.core.dht.ring.transition import JointRing, JointSet
@@ -27,7 +27,7 @@ from agi.core.dht.ring.transition import JointRing, JointSet
 KEYS, ROUNDS = 100_000, 3
 """The number of keys that are looked up in a round, and the number of rounds. The best round counts."""
 JOINS_MIN, JOINS_MAX, JOINS_MEMBERS = 3, 10, 1_000
-"""Nodes join, each alone. Their number times the size is about the last value, within the limits of the first two."""
+"""The number of separate joins measured is JOINS_MEMBERS / size, clamped to the minimum and maximum."""
 
 T = TypeVar("T")
 
@@ -42,29 +42,28 @@ class Shape:
 
 
 @dataclass(slots=True)
-class RingFigures:
-    """Figures for a ring of equal nodes, and for the changes by one more. Times are seconds of the processor, and sizes
-    are bytes.
+class RingResults:
+    """Results for a ring of equally weighted nodes, and for adding one more. Times are CPU seconds and sizes are bytes.
 
     Attributes:
-        points: number of points on the ring, which is virtual_nodes for each node.
+        points: number of points on the ring: virtual_nodes per node.
         build_s: time to build the ring from a topology.
-        fill_s: time to make the replica sets of all arcs. Otherwise each is made when it is first needed.
-        lookup_us: microseconds to find the replicas of a key whose arc has its set already.
-        built_bytes, filled_bytes: memory of all objects of the ring, before and after `fill_s`.
-        primary_max, primary_min: share of the fullest and the emptiest node over the mean, of the keys of which it is
-            the first replica.
-        held_max, held_min: the same for the keys of which it is any replica.
-        joins: number of nodes that joined, each alone. The figures below are means and maxima over them.
-        moved, moved_max: mean and greatest share of all stored data that a join moves, with all replicas.
-        moved_ideal: the newcomer's fair share of it, 1 / (n + 1).
-        primary_moved: share of the keys that get another first replica.
-        moved_else: share of all stored data that moves to nodes other than the newcomer.
-        topology_bytes: size of the topology as it is sent and stored.
-        adopt_s: median time to adopt the topology of a join: reading it, its digests, the joint ring, and one pass over
-            all arcs. A node does that in one go, and nothing else meanwhile.
-        final_s: the same for the topology that ends the join.
-        joint_bytes: memory of all objects of the joint ring, which holds both rings.
+        fill_s: time to compute the replica sets of all arcs, which are normally computed lazily.
+        lookup_us: microseconds to find a key's replicas once its replica set is computed.
+        built_bytes, filled_bytes: the ring's total memory, before and after `fill_s`.
+        primary_max, primary_min: the largest and smallest share of keys for which a node is the first replica, relative
+            to the mean.
+        held_max, held_min: the same for all replicas.
+        joins: number of separate joins measured. The values below are means and maxima over them.
+        moved, moved_max: mean and maximum fraction of all stored data, including replicas, that a join moves.
+        moved_ideal: the new node's fair share, 1 / (n + 1).
+        primary_moved: fraction of keys whose first replica changes.
+        moved_else: fraction of all stored data that moves to nodes other than the new one.
+        topology_bytes: size of the serialized topology.
+        adopt_s: median time to adopt a join's topology: decoding, digests, the joint ring and one pass over all arcs.
+            This blocks the node's event loop.
+        final_s: the same for the topology that completes the join.
+        joint_bytes: total memory of the joint ring, which contains both rings.
     """
 
     points: int
@@ -89,7 +88,7 @@ class RingFigures:
     joint_bytes: int
 
 
-def measure_ring(members: int, shape: Shape) -> RingFigures:
+def measure_ring(members: int, shape: Shape) -> RingResults:
     """Builds and uses a ring of this many nodes, and lets further ones join it."""
     with _collecting():
         topology = _topology(members, shape)
@@ -101,7 +100,7 @@ def measure_ring(members: int, shape: Shape) -> RingFigures:
         lookup_s = min(_timed(lambda: [ring.replicas(key) for key in keys])[1] for _ in range(ROUNDS))
         primary, held = ring.ownership(1).values(), ring.ownership(shape.factor).values()
         joins = [_join(topology, number) for number in range(_joins(members))]
-        return RingFigures(
+        return RingResults(
             points=ring.vnode_count,
             build_s=build_s,
             fill_s=fill_s,
@@ -164,8 +163,8 @@ def _join(topology: Topology, number: int) -> _Join:
 
 
 def _adopt(data: bytes, me: str) -> tuple[Ring | JointRing, list[tuple[int, int]]]:
-    """Adopts a topology as a node does (epochs.py, node.py), without the store and the links. Returns the ring, and the
-    token ranges that the node gains."""
+    """Adopts a topology as a node does (membership/epochs.py, node/node.py), without the store and the links. Returns
+    the ring, and the token ranges that the node gains."""
     topology = unpack(data)
     assert topology.digest and topology.placement
     ring = topology.ring()

@@ -1,14 +1,14 @@
-"""Judges histories of transactions that append to lists and read them.
+"""An Elle-style checker for strict serializability of list-append transactions.
 
-Each element is appended once in a history. A list therefore shows the order of its writers, and a read shows after
-which of them it came. These facts, and the true times, make a graph of what must come before what. Strict
-serializability means that the graph has no cycle (Adya, 1999; Kingsbury and Alvaro, 2020).
+Each element is appended only once in a history, so a list shows the order of its writers, and a read shows which of
+them preceded it. Together with real time, this gives a dependency graph. The history is strictly serializable if the
+graph has no cycle (Adya, 1999; Kingsbury and Alvaro, 2020).
 
-    before            after             because
-    writer of x       writer of y       y follows x in a list
-    writer of x       reader of [.., x] it saw x
-    reader of [.., x] writer of y       it did not see y, which follows x
-    a                 b                 a returned before b was called
+    before             after              because
+    writer of x        writer of y        y follows x in a list
+    writer of x        reader of [.., x]  it saw x
+    reader of [.., x]  writer of y        it did not see y, which follows x
+    a                  b                  a returned before b was called
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Txn:
 
 
 def check(txns: list[Txn], final: dict[str, tuple[int, ...]]) -> Iterator[Finding]:
-    """Yields what contradicts strict serializability. `final` has every list as it was read at rest."""
+    """Yields the violations of strict serializability. `final` has every list as read at rest."""
     writers = {(key, element): txn for txn in txns for key, element in txn.appends.items()}
     broken = False
     for key, elements in final.items():
@@ -103,7 +103,7 @@ def _cycles(
                 edge(writers[key, seen[-1]], txn, f"{key}: saw {seen[-1]}")
             if len(seen) < len(elements):
                 edge(txn, writers[key, elements[len(seen)]], f"{key}: did not see {elements[len(seen)]}")
-    # The moments of returns form a chain of their own. It says in few edges what came before what in true time.
+    # Chain the return times as extra nodes, which encodes the real-time order with few edges.
     ends = sorted({txn.returned for txn in took if txn.returned < NEVER})
     moment = {at: -1 - index for index, at in enumerate(ends)}
     for at, later in pairwise(ends):

@@ -1,7 +1,7 @@
-"""Works through a list in several processes, and notices when one of them is killed.
+"""A parallel map over processes that detects a killed worker.
 
-`multiprocessing.Pool` waits for ever for the result of a killed process. A ProcessPoolExecutor that replaces its own
-processes can hang. Here each thread therefore has an executor with one process, and replaces the executor.
+`multiprocessing.Pool` waits forever for a killed process, and a ProcessPoolExecutor that recycles its own processes can
+hang. So each thread here has a single-process executor, and replaces the whole executor.
 """
 
 from __future__ import annotations
@@ -20,11 +20,10 @@ Result = TypeVar("Result")
 def in_processes(
     do: Callable[[Work], Result], works: Iterable[Work], jobs: int, works_each: int = 1
 ) -> Iterator[Result]:
-    """Does the works in `jobs` processes. Returns the results in the order of the works, each as soon as it and all
-    before it are there.
+    """Runs `do` on each item in `jobs` processes, and yields the results in input order as they become available.
 
-    A process is replaced after `works_each` works, which frees its memory. Raises the exceptions of `do`. Raises
-    BrokenProcessPool if a process was killed, after the works under way have ended.
+    A process is replaced after `works_each` items to free its memory. Exceptions from `do` propagate. Raises
+    BrokenProcessPool if a process was killed, once the running items have finished.
     """
     mine = threading.local()
 

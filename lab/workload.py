@@ -1,7 +1,7 @@
-"""Clients of a simulated cluster: real `DHTClient`s whose calls are all recorded.
+"""The clients of a simulated cluster: real `DHTClient`s whose calls are all recorded.
 
-A client host runs a few workers, and each has one call under way at a time. Values are unique in a history, so the
-result of a read names the write that it saw.
+A client host runs a few workers, each with one call in flight at a time. Values are unique in a history, so a read's
+result identifies the write that it saw.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.client.direct_reads import LARGE_BYTES
+from agi.core.dht.client.batching.direct_reads import LARGE_BYTES
 from agi.core.dht.errors import BatchError, ClockSkew, DHTError, InvalidRequest, Unavailable
 from agi.core.dht.protocol.timers import TICK_S
 from agi.core.dht.testing.checks import Action, Call, History, Outcome
@@ -24,8 +24,7 @@ from agi.core.dht.types import Consistency
 from lab.conditional import ConditionalWork
 
 DEADLINE_SLACK_S = 2 * TICK_S
-"""A call may end this much after its deadline. The timer wheel rounds a deadline up to a tick, and looks only once a
-tick."""
+"""How far a call may overrun its deadline. The timer wheel rounds deadlines up to a tick, and checks once per tick."""
 CONNECT_TIMEOUT_S = 3.0
 WIDE_MIN = 8
 """A batch with at least this many keys counts as wide."""
@@ -67,14 +66,14 @@ class Recorder:
 
 
 def _may_be_written(error: DHTError) -> bool:
-    """Whether the write may have happened. Only these errors promise the contrary (D3)."""
+    """Whether the write may have taken effect. Only the errors listed here guarantee that it did not (D3)."""
     return not isinstance(error, Unavailable | InvalidRequest | ClockSkew)
 
 
 async def connected(
     make: Callable[[], DHTClient], addresses: Sequence[str], stopped: Callable[[], bool]
 ) -> DHTClient | None:
-    """Returns a connected client as soon as a cluster answers, or None if `stopped` is true before."""
+    """Returns a connected client as soon as the cluster responds, or None if `stopped` becomes true first."""
     while not stopped():
         client = make()
         try:
@@ -89,7 +88,7 @@ async def connected(
 
 
 class HostProgram(abc.ABC):
-    """The program of one client host. `main` ends soon after `stop` was set, once every call has returned."""
+    """The program on one client host. After `stop` is set, `main` exits as soon as every call has returned."""
 
     def __init__(self, host: Host, make: Callable[[], DHTClient], addresses: Sequence[str], rng: random.Random) -> None:
         self.host = host
@@ -105,7 +104,7 @@ class HostProgram(abc.ABC):
             await client.close()
 
     async def connected(self) -> DHTClient | None:
-        """Returns a connected client as soon as a cluster answers, or None if it must stop before."""
+        """Returns a connected client as soon as the cluster responds, or None if `stop` is set first."""
         return await connected(self._make, self._addresses, lambda: self.stop)
 
     @abc.abstractmethod
@@ -116,7 +115,7 @@ class Client(HostProgram):
     """Makes the calls of a workload.
 
     Args:
-        value_of: makes a value that nobody has written before.
+        value_of: returns a new unique value.
     """
 
     def __init__(
@@ -259,8 +258,8 @@ class Client(HostProgram):
                 self._recorder.ok(call, call.value, version)
 
     def _partly(self, calls: Iterable[Call], failed: Mapping[str, DHTError]) -> None:
-        """Records a batch of which some keys failed. For the other keys the client returns no results, only that they
-        took effect."""
+        """Records a partially failed batch. For the keys that succeeded, the client reports only success, with no
+        result."""
         for call in calls:
             error = failed.get(call.key)
             if error is not None:
@@ -293,7 +292,7 @@ class Client(HostProgram):
 
 
 def fresh_values(large: bool = False) -> Callable[[], bytes]:
-    """Makes a source of different values, whose sizes differ too. `large` is that of Workload."""
+    """Returns a generator function for unique values of varying size. See Workload for `large`."""
     count = 0
 
     def make() -> bytes:

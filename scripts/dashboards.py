@@ -1,4 +1,4 @@
-"""Writes the Grafana dashboards from the tables below.
+"""Generates the Grafana dashboards from the tables below.
 
 .venv/bin/python scripts/dashboards.py configs/monitoring/grafana
 """
@@ -25,13 +25,13 @@ from grafana_foundation_sdk.models.dashboard import (
 
 
 class Chart(NamedTuple):
-    """One panel: a chart over time, or with `colours` a single number.
+    """One panel: a time series, or a single number if `colours` is set.
 
     Attributes:
-        queries: PromQL -> the name of its lines. @ stands for the nodes that the reader has chosen.
-        colours: of 0, and of greater numbers.
-        words: numbers -> the text that is shown instead.
-        across: this many charts stand in one line.
+        queries: PromQL -> legend. @ is replaced by the selector for the chosen nodes.
+        colours: the colours for 0 and for values of at least 1.
+        words: value -> the text to display instead.
+        across: the number of charts per row.
     """
 
     title: str
@@ -54,64 +54,64 @@ def rate(metric: str, *labels: str) -> str:
 
 GROWS = ("red", "green")
 CLUSTER = {
-    "Is it whole?": [
+    "Health": [
         Chart("Replication", "none", {"min(dht_replication_whole{@})": ""},
-              "/readyz of a node, and agi-dht status, say what is missing.", GROWS, {0: "not whole", 1: "whole"}),
+              "See /readyz or agi-dht status for details.", GROWS, {0: "under-replicated", 1: "fully replicated"}),
         Chart("Failures tolerated now", "none", {"min(dht_failures_tolerated{@})": ""},
-              "How many more nodes may fail, whichever they are, before some keys have no quorum.", GROWS),
-        Chart("Nodes that serve", "none", {"sum(dht_ready{@})": ""}, colours=GROWS),
-        Chart("Nodes that do not answer", "none", {"count(up{@} == 0) or vector(0)": ""}, colours=("green", "red")),
+              "How many more nodes can fail, in the worst case, with every key keeping its quorum.", GROWS),
+        Chart("Ready nodes", "none", {"sum(dht_ready{@})": ""}, colours=GROWS),
+        Chart("Unreachable nodes", "none", {"count(up{@} == 0) or vector(0)": ""}, colours=("green", "red")),
         Chart("Replication lag", "s", {"dht_replication_lag_seconds{@}": "{{instance}}"},
-              "The age of the oldest write that a replica is known to lack.", across=2),
-        Chart("Writes kept for absent nodes", "none", {"dht_hints_pending{@}": "{{instance}}"}, across=2),
+              "The age of the oldest write that a replica is known to be missing.", across=2),
+        Chart("Pending hints", "none", {"dht_hints_pending{@}": "{{instance}}"}, across=2),
     ],
-    "What callers see": [
-        Chart("Calls a second", "ops", {rate("dht_client_operations", "operation"): "{{operation}}"}),
-        Chart("Slowest of a hundred calls", "s", {p99("dht_client_operation_duration", "operation"): "{{operation}}"},
-              "p99 of the time for which callers waited, with all tries."),
-        Chart("Failed calls a second", "ops", {rate("dht_client_errors", "error"): "{{error}}"},
-              "docs/errors.md says what each error means."),
+    "Client requests": [
+        Chart("Request rate", "ops", {rate("dht_client_operations", "operation"): "{{operation}}"}),
+        Chart("Latency, p99", "s", {p99("dht_client_operation_duration", "operation"): "{{operation}}"},
+              "Latency as seen by the caller, including retries."),
+        Chart("Error rate", "ops", {rate("dht_client_errors", "error"): "{{error}}"},
+              "docs/errors.md describes each error."),
     ],
-    "Why is it slow?": [
-        Chart("Slowest of a hundred disk syncs", "s", {p99("dht_sync_duration", "instance"): "{{instance}}"}),
+    "Sources of latency": [
+        Chart("Disk sync latency, p99", "s", {p99("dht_sync_duration", "instance"): "{{instance}}"}),
         Chart("Event loop lag, p99", "s", {p99("dht_event_loop_lag", "instance"): "{{instance}}"},
-              "How late a node gets to its work because its process is busy."),
-        Chart("Processor time", "percentunit",
+              "How long work is delayed because the process is busy."),
+        Chart("CPU usage", "percentunit",
               {"rate(process_cpu_seconds_total{@}[$__rate_interval])": "{{instance}}"},
-              "A node uses one core, and a little more for its disk."),
+              "A node uses one core, and a little more for disk I/O."),
     ],
-    "Is there room?": [
+    "Capacity": [
         Chart("Free disk space", "percentunit", {"dht_disk_free_bytes{@} / dht_disk_bytes{@}": "{{instance}}"}),
         Chart("Memory", "bytes", {"process_resident_memory_bytes{@}": "{{instance}}"}),
-        Chart("Records", "none", {"dht_records{@}": "{{instance}}"}, "Tombstones are included."),
+        Chart("Records", "none", {"dht_records{@}": "{{instance}}"}, "Includes tombstones."),
     ],
 }  # fmt: skip
 NODE = {
     "Requests": [
-        Chart("Keys coordinated a second", "ops", {rate("dht_operations", "operation"): "{{operation}}"},
-              "The direct ones are keys that clients read and wrote at this replica themselves."),
-        Chart("p99 of coordinated requests", "s", {p99("dht_operation_duration", "operation"): "{{operation}}"}),
-        Chart("p99 of a replica's answer", "s", {p99("dht_replica_duration", "operation"): "{{operation}}"}),
-        Chart("Refused conditions a second", "ops", {rate("dht_refused", "error"): "{{error}}"}),
-        Chart("Requests under way", "bytes", {"dht_pending_bytes{@}": "bytes"}),
-        Chart("Keys refused a second because of too much work", "ops", {rate("dht_overloaded"): "Overloaded"}),
+        Chart("Keys coordinated per second", "ops", {rate("dht_operations", "operation"): "{{operation}}"},
+              "Direct operations are fast-path reads and writes that clients sent to this replica."),
+        Chart("Coordinator latency, p99", "s", {p99("dht_operation_duration", "operation"): "{{operation}}"}),
+        Chart("Replica latency, p99", "s", {p99("dht_replica_duration", "operation"): "{{operation}}"}),
+        Chart("Unmet conditions per second", "ops", {rate("dht_refused", "error"): "{{error}}"}),
+        Chart("In-flight requests", "bytes", {"dht_pending_bytes{@}": "bytes"}),
+        Chart("Keys rejected by admission control per second", "ops", {rate("dht_overloaded"): "Overloaded"}),
     ],
     "Replication": [
-        Chart("Hints a second", "ops",
-              {rate("dht_hints_stored"): "kept", rate("dht_hints_replayed"): "delivered",
-               rate("dht_hints_dropped"): "given up"}),
-        Chart("Repaired records a second", "ops", {rate("dht_repair_keys", "direction"): "{{direction}}",
-                                                   rate("dht_read_repairs"): "by reads"}),
-        Chart("Time since the last full comparison", "s", {"dht_repair_round_age_seconds{@}": "age"}),
-        Chart("Records moved here a second", "ops", {rate("dht_migration_keys"): "records"},
+        Chart("Hints per second", "ops",
+              {rate("dht_hints_stored"): "stored", rate("dht_hints_replayed"): "replayed",
+               rate("dht_hints_dropped"): "dropped"}),
+        Chart("Records repaired per second", "ops", {rate("dht_repair_keys", "direction"): "{{direction}}",
+                                                   rate("dht_read_repairs"): "read repair"}),
+        Chart("Time since the last anti-entropy round", "s", {"dht_repair_round_age_seconds{@}": "age"}),
+        Chart("Records received by rebalancing per second", "ops", {rate("dht_migration_keys"): "records"},
               "Data moves while members join, leave or change their weight."),
     ],
     "Members": [
-        Chart("Members by state", "none", {"dht_members{@}": "{{status}}"}, "As this node sees them."),
-        Chart("Doubts a minute", "none",
+        Chart("Members by state", "none", {"dht_members{@}": "{{status}}"}, "As seen by this node."),
+        Chart("Failure detector events per minute", "none",
               {f"60 * {rate('dht_probes_failed')}": "failed probes", f"60 * {rate('dht_suspicions')}": "suspicions",
-               f"60 * {rate('dht_false_deaths')}": "wrong deaths"}),
-        Chart("Links and files", "none", {"dht_links{@}": "links", "process_open_fds{@}": "open files"}),
+               f"60 * {rate('dht_false_deaths')}": "false positives"}),
+        Chart("Connections and open files", "none", {"dht_links{@}": "links", "process_open_fds{@}": "open files"}),
     ],
 }  # fmt: skip
 SOURCE = DataSourceRef(type_val="prometheus", uid="${datasource}")
@@ -159,7 +159,7 @@ def build(name: str, title: str, rows: dict[str, list[Chart]], nodes: str, *more
 
 
 def dashboards() -> dict[str, str]:
-    """Returns the dashboards by their file names."""
+    """Returns the dashboards, keyed by file name."""
     one = variable("instance", 'label_values(dht_node_info{job="$job"}, instance)')
     return {
         "agi-dht.json": build("agi-dht", "agi-dht", CLUSTER, 'job="$job"'),

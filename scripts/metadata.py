@@ -1,9 +1,9 @@
-"""Writes the package's description and links for an index, where the relative links of README.md lead nowhere. Takes
-the pages of docs/ along for `agi-dht docs`, and compiles a part if that is wanted.
+"""Build hooks: generate the description and links for a package index, where the README's relative links would break;
+bundle the pages in docs/ for `agi-dht docs`; and optionally compile the C extension.
 
-The environment variable AGI_DHT_REPOSITORY names the page of the published repository, such as
+The environment variable AGI_DHT_REPOSITORY holds the URL of the published repository, such as
 https://github.com/NAME/agi-hpc. Without it the description has no links to other files. If AGI_DHT_COMPILE is set, the
-packing of records is compiled (protocol/_packing.c).
+record encoder is compiled (protocol/_packing.c).
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def described(readme: str, repository: str, version: str) -> str:
 
 
 def compiled(folder: Path) -> Path:
-    """Compiles protocol/_packing.c into this folder. Raises OSError without a compiler, CalledProcessError."""
+    """Compiles protocol/_packing.c into the directory. Raises OSError (no compiler) or CalledProcessError."""
     source = Path(__file__).parents[1] / "src/agi/core/dht/protocol/_packing.c"
     module = folder / f"_packing{sysconfig.get_config_var('EXT_SUFFIX')}"
     words = [os.environ.get("CC", "cc"), "-O2", "-shared", "-fPIC", f"-I{sysconfig.get_paths()['include']}"]
@@ -65,7 +65,7 @@ class Contents(BuildHookInterface[Any]):
             try:
                 module = compiled(Path(self.root, "src/agi/core/dht/protocol"))
             except (OSError, subprocess.SubprocessError) as error:
-                raise SystemExit(f"AGI_DHT_COMPILE needs a C compiler and the headers of Python: {error}") from None
+                raise SystemExit(f"AGI_DHT_COMPILE needs a C compiler and the Python headers: {error}") from None
             build_data["pure_python"], build_data["infer_tag"] = False, True
             build_data["artifacts"].append(f"/{module.relative_to(self.root)}")
         if version != "editable":  # There the pages are read where they lie.

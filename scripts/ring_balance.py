@@ -1,7 +1,7 @@
-"""Measures how evenly the ring deals out keys: the tables of docs/ring.md.
+"""Measures how evenly the ring distributes keys, for the tables in docs/ring.md.
 
 .venv/bin/python scripts/ring_balance.py            the balance table (exact, the same on every machine)
-.venv/bin/python scripts/ring_balance.py --time     what building and looking up cost on this machine
+.venv/bin/python scripts/ring_balance.py --time     build and lookup times on this machine
 """
 
 import statistics
@@ -13,7 +13,7 @@ from agi.core.dht.ring import HASH_ALGORITHMS, Ring
 from agi.core.dht.types import Node
 
 NAME_SETS = 20
-"""Rings of each kind. The shares depend on the node ids, so one ring says little."""
+"""Rings per configuration. The shares depend on the node ids, so a single ring is not representative."""
 CASES = ((10, 50), (10, 150), (10, 600), (100, 150))
 """(nodes, virtual nodes)"""
 FACTOR = 3

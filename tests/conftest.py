@@ -3,13 +3,22 @@
 from __future__ import annotations
 
 import gc
+import os
 import signal
 
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-# The time of an example depends on the machine, not on the code.
+from agi.core.dht import system
+
+SYSTEMS = {"linux": ("Linux",), "posix": ("Linux", "macOS"), "root": ("Linux",)}
+"""The systems on which the tests with each marker run."""
+
+if system.NAME == "macOS":  # Its TMPDIR leaves no room for the paths of Unix sockets.
+    os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", "/tmp")
+
+# An example's duration depends on the machine, not on the code.
 settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("untimed")
 
@@ -19,9 +28,12 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Starts the longest tests first, so that no worker begins one of them last."""
+    """Runs the longest tests first, so that no worker starts one of them last. Skips those for other systems."""
     for item in items:
-        if "integration" in item.path.parts or item.get_closest_marker("long") is not None:
+        for marker, systems in SYSTEMS.items():
+            if system.NAME not in systems and item.get_closest_marker(marker) is not None:
+                item.add_marker(pytest.mark.skip(reason=f"needs {' or '.join(systems)}"))
+        if {"integration", "local_mode"} & set(item.path.parts) or item.get_closest_marker("long") is not None:
             item.add_marker("heavy")
     items.sort(key=lambda item: (item.get_closest_marker("heavy") is None, "simulation" not in item.path.parts))
 
@@ -29,11 +41,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 @settings(max_examples=1, database=None)
 @given(st.none())
 def first_property(_nothing: None) -> None:
-    """Lets Hypothesis make its random numbers, whose holder it cannot find once that is frozen."""
+    """Makes Hypothesis create its random generator now, because it cannot find the generator's owner after
+    `gc.freeze`."""
 
 
 def pytest_collection_finish() -> None:
-    """Excludes all present objects from garbage collection. Otherwise it stops tests for 0.4 s at a time."""
+    """Excludes all existing objects from garbage collection, which would otherwise pause tests for 0.4 s at a time."""
     first_property()
     gc.collect()
     gc.freeze()

@@ -29,7 +29,7 @@ FULL_BUDGET_S = 8 * 3600.0
 def main() -> None:
     parser = argparse.ArgumentParser(
         prog="python -m bench.growth",
-        description="Throughput, latency, CPU, memory, disk and start-up as work grows, held against theory.",
+        description="Throughput, latency, CPU, memory, disk and start-up as work grows, compared with cost models.",
     )
     parser.add_argument("--dimensions", default=",".join(DIMENSIONS), help="what to vary, out of %(default)s")
     parser.add_argument(
@@ -37,7 +37,7 @@ def main() -> None:
     )
     parser.add_argument("--quick", action="store_true", help="fewer points and rounds, at most 5 minutes")
     parser.add_argument("--rounds", type=int, help="how many: 5, quick 2")
-    parser.add_argument("--seconds", type=float, help="for each figure in each round: 1.5, quick 0.4")
+    parser.add_argument("--seconds", type=float, help="per measurement in each round: 1.5, quick 0.4")
     parser.add_argument(
         "--folder", type=Path, default=Path(tempfile.gettempdir()), help="for the data of the run: %(default)s"
     )
@@ -58,7 +58,7 @@ def main() -> None:
             for results in runs:
                 plots.write(results, given.docs.with_suffix(""))
     except (PlotsUnavailable, ValueError, OSError) as error:
-        parser.error(str(error) or f"{type(error).__name__}: a cluster did not come to rest")
+        parser.error(str(error) or f"{type(error).__name__}: a cluster did not become idle")
     print("\n\n".join(map(report.text, runs)))
 
 
@@ -79,7 +79,7 @@ def _run(given: argparse.Namespace) -> Results:
     scoped = scope(quick=given.quick, keys_max=given.keys_max or (QUICK_KEYS_MAX if given.quick else KEYS_MAX))
     scoped = replace(scoped, rounds=given.rounds or scoped.rounds, seconds=given.seconds or scoped.seconds)
     if scoped.rounds < 1 or scoped.seconds <= 0:
-        raise ValueError("at least 1 round, and more than 0 seconds")
+        raise ValueError("--rounds must be at least 1 and --seconds must be above 0")
     chosen = sites(scoped, given.dimensions.split(","))
     if lacking := shortage(chosen, free_bytes(given.folder)):
         raise ValueError(lacking)

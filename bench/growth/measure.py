@@ -1,4 +1,4 @@
-"""One measurement: callers get, or put, one key after the other. The sample has the cost for all processes."""
+"""One measurement: callers get or put keys sequentially, and the sample records the cost across all processes."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ GET, PUT = "get", "put"
 WARM_SHARE = 0.25
 """The warm-up takes this share of a measurement's time."""
 REFUSED_PAUSE_S = 0.01
-"""How long a caller waits after a refusal. Refusals can come at once, and the next call would follow at once too."""
+"""Backoff after a refused call. Refusals can be immediate, so a caller would otherwise spin."""
 USE_TIMES, USE_KEYS = 4, 1000
 GRACE_S = 60.0
-"""Limits the time of the last calls."""
+"""Timeout for the calls still in flight at the end."""
 
 
 class WrongAnswer(Exception):

@@ -40,7 +40,7 @@ PER_HOST = (1, 2, 4)
 
 @dataclass(frozen=True, slots=True)
 class Base:
-    """The point around which one thing at a time varies."""
+    """The baseline, from which one parameter at a time is varied."""
 
     nodes: int = 3
     factor: int = 3
@@ -61,13 +61,14 @@ class Data:
         return self.keys * (self.value_bytes + KEY_BYTES + RECORD_HEADER_BYTES)
 
     def key(self, number: int) -> str:
-        """Returns a key. All have the same length, so that only the intended figure varies."""
+        """Returns a key. All keys have the same length, so that only the intended parameter varies."""
         return f"{self.value_bytes:08d}:{number:09d}"
 
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """One point of a dimension. `used` is the number of keys that are asked for, spread evenly. None means all."""
+    """One point of a dimension. `used` is the size of the working set, spread evenly over the keys; None means all
+    keys."""
 
     dimension: str
     x: int
@@ -77,11 +78,11 @@ class Cell:
 
     @property
     def keys(self) -> int:
-        """The number of keys that are asked for."""
+        """The number of keys in the working set."""
         return self.data.keys if self.used is None else self.used
 
     def key(self, number: int) -> str:
-        """Returns one of the keys that are asked for."""
+        """Returns a key from the working set."""
         return self.data.key(number * (self.data.keys // self.keys))
 
 
@@ -126,7 +127,7 @@ class Scope:
 def scope(*, quick: bool, keys_max: int) -> Scope:
     """Returns the points to measure. Raises ValueError if `keys_max` leaves nothing to compare."""
     if not 10 * KEYS_MIN <= keys_max <= KEYS_MAX:
-        raise ValueError(f"keys go up to {10 * KEYS_MIN} at least and {KEYS_MAX} at most")
+        raise ValueError(f"--keys-max must be between {10 * KEYS_MIN} and {KEYS_MAX}; got {keys_max}")
     keys = tuple(10**power for power in range(4, 8) if 10**power <= keys_max)
     if keys[-1] != keys_max:
         keys = (*keys, keys_max)

@@ -1,4 +1,4 @@
-"""The plots of docs/growth/results.md: one file for each dimension, with the theories beside the figures."""
+"""The plots for docs/growth/results.md: one file per dimension, showing the results and their cost models."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from lab.plots import write as write_plots
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-CPU = ("CPU of an operation, all processes", "us", ("get CPU", "put CPU"))
-TAIL = ("99 of 100 calls take at most", "ms", ("get p99", "put p99"))
+CPU = ("CPU per operation, all processes", "us", ("get CPU", "put CPU"))
+TAIL = ("p99 latency", "ms", ("get p99", "put p99"))
 STORED = ("Memory and disk", "bytes", ("memory of a node", "disk of all nodes"))
 MEMORY = ("Memory", "bytes", ("memory of a node",))
-STARTS = ("A node starts", "s", ("start, ready", "start after kill -9, ready", "start, trees built"))
+STARTS = ("Startup time", "s", ("start, ready", "start after kill -9, ready", "start, trees built"))
 PANELS: dict[str, tuple[tuple[str, str, tuple[str, ...]], ...]] = {
     "keys": (CPU, TAIL, STORED, STARTS),
     "memory": (MEMORY,),

@@ -1,4 +1,4 @@
-"""The report as Markdown: a table for each dimension, and a comparison of each figure with its theory."""
+"""The Markdown report: a table for each dimension, and a comparison of each metric with its cost model."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ FIGURES: dict[str, Callable[[Point], list[float]]] = {
     "start after kill -9, ready": lambda point: [start.ready_s for start in point.killed],
     "start, trees built": lambda point: [start.trees_s for start in point.starts if start.trees_s is not None],
 }
-"""The figures that theories describe, with one value for each round."""
+"""The metrics that have cost models, each as a function that returns one value per round."""
 Row: TypeAlias = tuple[str, Callable[[Point], str]]
 
 
@@ -59,12 +59,12 @@ def _refused(point: Point) -> str:
 
 
 CALLS: tuple[Row, ...] = (
-    ("get, operations a second", _middle(lambda point: [sample.ops_per_s for sample in point.get])),
+    ("get, operations per second", _middle(lambda point: [sample.ops_per_s for sample in point.get])),
     ("get, p50, ms", _middle(lambda point: [sample.p50_ms for sample in point.get])),
     ("get, p99, ms", _middle(lambda point: [sample.p99_ms for sample in point.get])),
     ("get, CPU of the nodes, us", _middle(lambda point: [sample.node_cpu_us for sample in point.get])),
     ("get, CPU of the client, us", _middle(lambda point: [sample.client_cpu_us for sample in point.get])),
-    ("put, operations a second", _middle(lambda point: [sample.ops_per_s for sample in point.put])),
+    ("put, operations per second", _middle(lambda point: [sample.ops_per_s for sample in point.put])),
     ("put, p50, ms", _middle(lambda point: [sample.p50_ms for sample in point.put])),
     ("put, p99, ms", _middle(lambda point: [sample.p99_ms for sample in point.put])),
     ("put, CPU of the nodes, us", _middle(lambda point: [sample.node_cpu_us for sample in point.put])),
@@ -74,25 +74,25 @@ CALLS: tuple[Row, ...] = (
 
 
 def _with_cores(of: Callable[[Point], Sequence[float]]) -> Callable[[Point], str]:
-    """Operations a second if each node had a core of its own, and clients had others."""
+    """Estimates operations per second if each node had a dedicated core."""
     return _middle(lambda point: [point.nodes * 1e6 / cpu_us for cpu_us in of(point)])
 
 
 PER_HOST: tuple[Row, ...] = (
-    ("get, a second with a core a node", _with_cores(lambda point: [sample.node_cpu_us for sample in point.get])),
-    ("put, a second with a core a node", _with_cores(lambda point: [sample.node_cpu_us for sample in point.put])),
+    ("get, per second with one core per node", _with_cores(lambda point: [sample.node_cpu_us for sample in point.get])),
+    ("put, per second with one core per node", _with_cores(lambda point: [sample.node_cpu_us for sample in point.put])),
 )
 STORED: tuple[Row, ...] = (
     ("largest node, MiB", _middle(lambda point: [rss / (1 << 20) for rss in point.rss_bytes])),
-    ("its memory a key, beyond an empty node's, bytes", _per_key(_memory, lambda point: 1)),
+    ("memory per key, above an empty node, bytes", _per_key(_memory, lambda point: 1)),
 )
 KEPT: tuple[Row, ...] = (
-    ("disk a key and replica, bytes", _per_key(FIGURES["disk of all nodes"], lambda point: point.factor)),
+    ("disk per key and replica, bytes", _per_key(FIGURES["disk of all nodes"], lambda point: point.factor)),
     ("start: listens, s", _middle(lambda point: [start.listens_s for start in point.starts])),
     ("start: ready, s", _middle(FIGURES["start, ready"])),
-    ("start: hash trees built, s", _middle(FIGURES["start, trees built"])),
+    ("start: Merkle trees built, s", _middle(FIGURES["start, trees built"])),
     ("start after kill -9: ready, s", _middle(FIGURES["start after kill -9, ready"])),
-    ("keys stored a second, to fill", _middle(lambda point: [each.keys / each.seconds for each in point.filled])),
+    ("initial load, keys per second", _middle(lambda point: [each.keys / each.seconds for each in point.filled])),
 )
 ROWS: dict[str, tuple[Row, ...]] = {
     "keys": CALLS + STORED + KEPT,
@@ -107,9 +107,9 @@ def base_of(results: Results) -> Base:
 
 
 def thinning(results: Results, figure: str) -> Callable[[int], float] | None:
-    """Returns a function of the number of nodes. It tells how much a call's cost grows when the same callers are spread
-    over more nodes, because each node then serves fewer callers. The dimension of callers provides the costs. Returns
-    None if it was not measured."""
+    """Returns a function from the number of nodes to the factor by which a call's cost grows because each node serves
+    fewer callers, and so batches less. The costs come from the callers dimension; returns None if that was not
+    measured."""
     of = FIGURES[figure.replace("p99", "CPU")]
     points = [(float(point.x), median(of(point))) for point in results.dimensions.get("callers", []) if of(point)]
     if len(points) < 2:
@@ -120,7 +120,7 @@ def thinning(results: Results, figure: str) -> Callable[[int], float] | None:
 
 
 def verdicts(results: Results, dimension: str) -> list[Verdict]:
-    """Judges each figure of a dimension, if there is enough to compare."""
+    """Compares each metric of a dimension with its model, if there are enough points."""
     found = []
     for rule in RULES[dimension]:
         rounds = [(point.x, FIGURES[rule.figure](point)) for point in results.dimensions[dimension]]
@@ -131,9 +131,9 @@ def verdicts(results: Results, dimension: str) -> list[Verdict]:
 
 
 def faster(results: Results) -> list[str]:
-    """Lists the figures that grow faster than their theories."""
+    """Lists the metrics that grow faster than their models predict."""
     return [
-        f"{dimension}: {each.figure} from {each.where[0]:,} to {each.where[1]:,}, {each.strain:.2f} times the theory"
+        f"{dimension}: {each.figure} from {each.where[0]:,} to {each.where[1]:,}, {each.strain:.2f} times the model"
         for dimension in results.dimensions
         for each in verdicts(results, dimension)
         if each.faster
@@ -141,21 +141,21 @@ def faster(results: Results) -> list[str]:
 
 
 def text(results: Results, plots: str = "results") -> str:
-    """Returns the generated part of the document. Its plots lie in the folder `plots` beside it."""
+    """Returns the generated part of the document. It links to plots in the sibling directory `plots`."""
     base = base_of(results)
     lines = [
         f"{results.hardware[0]}, {', '.join(results.hardware[1:])}; {results.date}, load {results.load} at the start.",
-        f"Medians of {results.rounds} round{'s' if results.rounds != 1 else ''} of {results.seconds:g} s a figure"
-        f"{', a quick run' if results.quick else ''}; the whole took {results.took_s / 60:.0f} minutes. Base point: "
+        f"Medians of {results.rounds} round{'s' if results.rounds != 1 else ''} of {results.seconds:g} s per point"
+        f"{', a quick run' if results.quick else ''}; the run took {results.took_s / 60:.0f} minutes. Baseline: "
         f"{base.nodes} nodes, {base.factor} replicas, {base.value_bytes} B values, {base.callers} callers, "
         f"{base.keys:,} keys, RocksDB, `wal_sync: group`, QUORUM.",
         "",
     ]
     found = faster(results)
     if found:
-        lines += ["**Faster than the theory:**", "", *(f"- {each}" for each in found), ""]
+        lines += ["**Growing faster than the model:**", "", *(f"- {each}" for each in found), ""]
     else:
-        lines += ["No figure grows faster than its theory.", ""]
+        lines += ["No metric grows faster than its model.", ""]
     for dimension, points in results.dimensions.items():
         head = [DIMENSIONS[dimension], *(f"{point.x:,}" for point in points)]
         rows = [[label, *(cell(point) for point in points)] for label, cell in ROWS.get(dimension, CALLS)]
@@ -163,7 +163,7 @@ def text(results: Results, plots: str = "results") -> str:
         lines += [*_table(head, rows), ""]
         judged = verdicts(results, dimension)
         if judged:
-            head = ["last point / first", "measured", "theory", "slope", "theory's", "strain", "verdict"]
+            head = ["last point / first", "measured", "model", "slope", "model slope", "strain", "verdict"]
             lines += [*_table(head, [_verdict(each) for each in judged]), ""]
         lines += [f"![{_title(dimension)}]({plots}/{dimension}.svg)", ""]
     return "\n".join(lines).rstrip()
@@ -177,7 +177,7 @@ def _title(dimension: str) -> str:
 
 
 def _verdict(each: Verdict) -> list[str]:
-    judgement = "as the theory says"
+    judgement = "matches the model"
     if each.faster:
         judgement = f"**faster**, {each.where[0]:,} to {each.where[1]:,}"
     return [
@@ -203,7 +203,7 @@ def _table(head: list[str], rows: list[list[str]]) -> list[str]:
 
 
 def write(runs: Sequence[Results], document: Path) -> None:
-    """Writes the figures of these runs between the document's marks. Raises ValueError if it has no marks."""
+    """Writes the results of these runs between the document's markers. Raises ValueError if they are missing."""
     known = document.read_text()
     before, begin, rest = known.partition(BEGIN)
     _, end, after = rest.partition(END)

@@ -1,4 +1,4 @@
-"""Runs rounds. In each round every cluster is started, measured and stopped. Each round begins with another cluster."""
+"""Runs the rounds. Each round starts, measures and stops every cluster, beginning with a different one each time."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from bench.peers.machine import hardware
 
 
 class Point(msgspec.Struct):
-    """One point of a dimension, with one sample or figure for each round."""
+    """One point of a dimension, with one sample or value per round."""
 
     x: int
     nodes: int
@@ -68,9 +68,9 @@ async def run(
     say: Callable[[str], None],
     keep: Callable[[Results], None],
 ) -> Results:
-    """Runs all rounds, or as many whole ones as the budget allows, but at least one. The data lies in a new folder
-    below `folder`, which is removed at the end. `keep` gets the results after every turn, so that they survive an
-    interrupted run."""
+    """Runs all rounds, or as many complete ones as the budget allows, but at least one. Data is stored in a temporary
+    directory below `folder`. `keep` is called with the results after each cluster, so that they survive an
+    interruption."""
     began = time.monotonic()
     base = scope.base
     results = Results(
@@ -95,7 +95,7 @@ async def run(
                 stack.push_async_callback(cluster.end)
                 clusters.append(cluster)
                 if cluster.keeps:
-                    with _told(cluster, say):
+                    with _logs_on_failure(cluster, say):
                         await _form(cluster, results)
                         await cluster.stop()
                     say(_filled(cluster))
@@ -108,7 +108,7 @@ async def run(
                 shift = number * len(clusters) // scope.rounds
                 for cluster in clusters[shift:] + clusters[:shift]:
                     turn = time.monotonic()
-                    with _told(cluster, say):
+                    with _logs_on_failure(cluster, say):
                         await _turn(cluster, scope, number, results)
                     say(f"round {number + 1} of {scope.rounds}: {cluster.site.name}, {time.monotonic() - turn:.1f} s")
                     results.rounds = number + 1
@@ -119,7 +119,7 @@ async def run(
 
 
 @contextmanager
-def _told(cluster: Cluster, say: Callable[[str], None]) -> Iterator[None]:
+def _logs_on_failure(cluster: Cluster, say: Callable[[str], None]) -> Iterator[None]:
     """If the block fails, prints the ends of the nodes' logs, because those are removed afterwards."""
     try:
         yield
@@ -129,7 +129,7 @@ def _told(cluster: Cluster, say: Callable[[str], None]) -> Iterator[None]:
 
 
 def _points(sites: list[Site]) -> dict[str, list[Point]]:
-    """Returns the points of these sites in the order of DIMENSIONS, without figures."""
+    """Returns empty points for these sites, in the order of DIMENSIONS."""
     points: dict[str, list[Point]] = {name: [] for name in DIMENSIONS}
     for site in sites:
         held = sum(data.keys for data in site.data)

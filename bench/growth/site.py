@@ -1,7 +1,7 @@
 """One cluster of processes on loopback. It is formed and filled once, then started and stopped in every round.
 
 Every start times the last node while the others run already. It records when that node listens, when `/readyz` reports
-ready, and when its hash trees are built. The other nodes build their trees as fast as they can, to save time. The last
+ready, and when it has its Merkle trees. The other nodes build their trees as fast as they can, to save time. The last
 one uses the default rate.
 """
 
@@ -39,7 +39,7 @@ FILL_CALLERS = 4
 FILL_KEYS, FILL_BYTES = 2500, 1 << 20
 """Limits a batch that fills the cluster. More keys bring no gain."""
 FILL_PAUSE_S, FILL_TIMEOUT_S = 0.05, 120.0
-"""The pause between two tries of a refused batch, and the limit for all its tries."""
+"""The backoff between attempts at a refused batch, and the overall timeout."""
 POOL_BYTES = 1 << 20
 SETTINGS = {
     "storage.wal_sync": "group",
@@ -51,7 +51,7 @@ FAST_TREES = {"repair.build_keys_per_s": "10000000"}
 
 
 class Start(msgspec.Struct, frozen=True):
-    """Seconds from the start of a process. `trees_s` is None if nobody waited for the trees."""
+    """Startup times, in seconds since the process began. `trees_s` is None if the Merkle tree build was not awaited."""
 
     listens_s: float
     ready_s: float
@@ -93,7 +93,7 @@ class Cluster:
 
     async def form(self) -> Filled:
         """Starts all nodes for the first time and stores every key."""
-        # A memory store has forgotten everything, so its node is a stranger under its old name.
+        # A memory store has lost its identity, so its node cannot rejoin under its old name.
         if not self.keeps and self.filled is not None:
             await self._cluster.stop()
             self._cluster = self._make()
@@ -155,7 +155,7 @@ class Cluster:
             raise DHTError(f"nodes of {self.site.name} ended with {codes}")
 
     def disk_bytes(self) -> int:
-        """The size of all data folders together."""
+        """The size of all data directories together."""
         folders = (self._folder / f"n{i}" for i in range(self.site.nodes))
         return sum(path.stat().st_blocks * 512 for folder in folders for path in folder.rglob("*") if path.is_file())
 
@@ -194,8 +194,8 @@ async def fill(client: DHTClient, data: Data) -> None:
 
 
 async def _store(client: DHTClient, items: dict[str, bytes]) -> None:
-    """Stores these items and repeats what fails, even after an unknown outcome, because that does no harm here. Raises
-    errors that no pause can cure, and BatchError after FILL_TIMEOUT_S."""
+    """Stores these items, retrying even after an unknown outcome because the puts are idempotent here. Raises
+    non-retryable errors immediately, and BatchError after FILL_TIMEOUT_S."""
     until = time.perf_counter() + FILL_TIMEOUT_S
     while items:
         try:
@@ -213,7 +213,7 @@ async def _store(client: DHTClient, items: dict[str, bytes]) -> None:
 
 
 async def trees_built(client: DHTClient, nodes: range | list[int]) -> None:
-    """Waits until these nodes have built all their hash trees. They must be ready."""
+    """Waits until these nodes have built all their Merkle trees. They must be ready."""
     names = {f"n{i}" for i in nodes}
     async with asyncio.timeout(TREES_TIMEOUT_S):
         while True:
@@ -226,7 +226,7 @@ async def trees_built(client: DHTClient, nodes: range | list[int]) -> None:
 
 
 async def settle(client: DHTClient) -> None:
-    """Waits until the nodes have finished their work: compactions have ended, and the hash trees have all changes."""
+    """Waits until the nodes are idle: compactions have finished and the Merkle trees are up to date."""
     async with asyncio.timeout(SETTLE_TIMEOUT_S):
         used = cpu_s(await client.stats())
         while True:
@@ -265,6 +265,6 @@ async def _is_ready(address: str) -> bool:
 
 
 def free_bytes(folder: Path) -> int:
-    """Returns how much a user may still write in this folder."""
+    """Returns the free space available to the user in this directory."""
     space = os.statvfs(folder)
     return space.f_bavail * space.f_frsize

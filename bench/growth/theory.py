@@ -1,14 +1,14 @@
-"""Says how each figure may grow, and judges whether it does.
+"""Cost models that say how each metric may grow, and the comparison of measurements with them.
 
-A theory is a measure of work for each point: copies of a write, bytes of a value, or 1 if nothing should grow. A figure
-may be `fixed + share x work`. Both parts are fitted, and neither is below 0.
+A model gives the work at each point: copies of a write, bytes of a value, or 1 if nothing should grow. A metric is
+expected to be `fixed + share x work`, where both terms are fitted and non-negative.
 
-The strain of a point is its figure divided by the fitted one. A figure grows faster than its theory if the strain rises
-from any point to a later one. The rise must exceed both a tolerance and the scatter of the rounds.
+A point's strain is its measured value divided by the fitted one. A metric grows faster than its model if the strain
+rises from any point to a later one by more than both a tolerance and the variation between rounds.
 
-    work      1    2    3    5             figures  12   22   32   52:  2 + 10 x work, no strain: as the theory says
-    work      1    2    3    5             figures  12   24   48  130:  strain rises by 1.9: faster
-    work      1    1    1                  figures  50   51   80:       strain rises by 1.6: faster
+    work      1    2    3    5        measured  12   22   32   52:  2 + 10 x work, no strain: matches the model
+    work      1    2    3    5        measured  12   24   48  130:  strain rises by 1.9: faster
+    work      1    1    1             measured  50   51   80:       strain rises by 1.6: faster
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ TOLERANCE, TAIL_TOLERANCE = 1.3, 2.0
 BOUNDED_BYTES = (64 + 24) << 20
 """The default caches and write buffers of RocksDB (docs/limits.md)."""
 ENTRY_BYTES, TREE_BYTES = 210, 2
-"""The memory of a cached record besides its bytes, and of a key in the hash trees."""
+"""The memory of a cached record besides its bytes, and of a key in the Merkle trees."""
 
 
 def constant(x: int, base: Base) -> float:
@@ -46,7 +46,7 @@ def quorum(copies: int) -> int:
 
 def kept_in_memory(x: int, base: Base) -> float:
     """Returns the memory that a node with RocksDB may use for this many keys. Records count until caches and buffers
-    are full, and hash trees always."""
+    are full, and Merkle trees always."""
     records = x * (base.value_bytes + KEY_BYTES + RECORD_HEADER_BYTES + ENTRY_BYTES)
     return min(records, BOUNDED_BYTES) + TREE_BYTES * x
 
@@ -65,8 +65,8 @@ def quorum_of_copies(x: int, base: Base) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """How one figure of a dimension may grow. With `thinned` it may grow more, because the same callers spread over
-    more nodes and frames hold fewer keys. The dimension of callers tells how much that costs."""
+    """The cost model for one metric of a dimension. With `thinned` it may grow further, because the same callers spread
+    over more nodes put fewer keys in each frame. The callers dimension shows how much that costs."""
 
     figure: str
     work: Work
@@ -90,12 +90,12 @@ SENTENCES = {
     "fewer keys into each frame.",
     "nodes-scaled": "With callers in proportion to the nodes, frames stay full, and from 3 nodes on an operation costs "
     "the same.",
-    "per-host": "With one replica a key, the nodes of a host share out its work, and an operation costs the same. A "
+    "per-host": "With one replica per key, the nodes on a host share its work, and an operation costs the same. A "
     "host with enough cores serves in proportion to its nodes.",
     "replicas": "A put costs a fixed part, and a write for each replica. A get costs a fixed part, and a read for each "
     "replica of a quorum: 1, 2, 2, 3, 3.",
     "keys": "An operation costs the same among more keys, and so does a key's disk. Memory is a fixed part and 2 bytes "
-    "a key. A start does not depend on the keys, but the hash trees are built after it, at a constant rate.",
+    "per key. Startup time is constant, but the Merkle trees are built afterwards, at a constant rate.",
     "keys-in-use": f"An operation on one of {KEYS_MIN:,} keys costs the same however many others are stored.",
     "memory": "The memory store takes the same memory for each key.",
     "values": "An operation costs a fixed part, and a constant part for each byte of its value.",
@@ -134,10 +134,9 @@ class Fit:
 
 
 def fit(works: Sequence[float], figures: Sequence[float]) -> Fit:
-    """Returns the fit with the least squares of relative errors. Neither part is below 0. All figures must be above
-    0."""
+    """Returns the non-negative least-squares fit of the relative errors. All values must be positive."""
     if len(works) != len(figures) or not works or min(figures) <= 0:
-        raise ValueError("a fit needs as many works as figures, all of these above nothing")
+        raise ValueError("a fit needs as many works as measurements, and all measurements must be positive")
     # This minimises sum((fixed * u + share * v - 1)^2) with u = 1 / figure, v = work / figure.
     u = [1 / figure for figure in figures]
     v = [work / figure for work, figure in zip(works, figures, strict=True)]
@@ -178,10 +177,10 @@ def interpolate(x: float, points: Sequence[tuple[float, float]]) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The comparison of one figure with its theory.
+    """The comparison of one metric with its model.
 
-    `strain` is its highest rise over the fit, and `where` has the two points of that rise. `factor` and `theory` are
-    the last point divided by the first, as measured and as fitted.
+    `strain` is its largest rise relative to the fit, between the two points in `where`. `factor` and `theory` are the
+    ratio of the last point to the first, as measured and as fitted.
     """
 
     figure: str
@@ -198,8 +197,8 @@ class Verdict:
 def judge(
     rule: Rule, base: Base, rounds: Sequence[tuple[int, Sequence[float]]], thinning: Callable[[int], float] | None
 ) -> Verdict | None:
-    """Judges one figure. `rounds` has ascending points with a figure for each round. Returns None if there are fewer
-    than two points with all figures above 0."""
+    """Compares one metric with its model. `rounds` has ascending points with one value per round. Returns None if fewer
+    than two points have only positive values."""
     usable = [(x, figures) for x, figures in rounds if figures and min(figures) > 0]
     if len(usable) < 2 or (rule.thinned and thinning is None):
         return None

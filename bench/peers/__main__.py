@@ -69,7 +69,7 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Result
     if rounds < 1 or seconds <= 0 or keys < BATCH_KEYS:
         parser.error(f"at least 1 round, more than 0 seconds, {BATCH_KEYS} keys")
     if options.bare is not None and not options.bare.is_file():
-        parser.error(f"{options.bare} is no file")
+        parser.error(f"{options.bare} is not a file")
     peers = tuple(peer for peer in PEERS if not quick or peer.facts.name not in QUICK_SKIPS)
     if options.peers:
         try:

@@ -1,7 +1,7 @@
-"""Compares our figures with a bare loop as the limit.
+"""Runs the bare loop, a minimal replication program that gives an upper bound for our results.
 
-The bare loop is any program that takes `--store memory|rocksdb-fsync --seconds S --json` and prints one JSON object.
-That object has `ops_per_s` for "1", "32", "256" callers (half puts, half gets), "batch_put" and "batch_get".
+It can be any program that takes `--store memory|rocksdb-fsync --seconds S --json` and prints one JSON object with
+`ops_per_s` for "1", "32" and "256" callers (half puts, half gets), "batch_put" and "batch_get".
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ START_S = 60.0
 
 
 def measure(program: Path, store: str, seconds: float) -> dict[str, float]:
-    """Returns operations a second for each section. Raises PeerFailed."""
+    """Returns operations per second for each section. Raises PeerFailed."""
     try:
         done = subprocess.run(
             [sys.executable, str(program), "--store", store, "--seconds", str(seconds), "--json"],

@@ -23,7 +23,7 @@ CALLERS_MAX = 256
 CALL_TIMEOUT_S = 15.0
 """For clients that take their own timeout. Each cell has another one."""
 SERVER_FOLDERS = ("/usr/sbin", "/sbin")
-"""Debian puts some servers here, and a user's PATH may lack these folders."""
+"""Debian installs some servers here, and these directories may not be on a user's PATH."""
 
 
 class PeerFailed(Exception):
@@ -32,7 +32,7 @@ class PeerFailed(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """The facts that a reader needs to judge a peer's figures."""
+    """The context that a reader needs to interpret a peer's results."""
 
     name: str
     """The name in `--peers` and in the results."""
@@ -40,7 +40,7 @@ class Facts:
     guarantee: str
     durability: str
     against: str
-    """The variant of ours that promises about the same: ours-memory, ours-interval or ours-group."""
+    """Our variant with the closest guarantees: ours-memory, ours-interval or ours-group."""
     modules: tuple[str, ...] = ()
     """Modules that must be importable."""
     distributions: tuple[str, ...] = ()
@@ -75,7 +75,7 @@ class Calls:
     """Compare-and-set. Stores the value if the key has the expected state, and returns the next expected state. Raises
     otherwise."""
     lock: Callable[[str], Awaitable[object]] | None = None
-    """Acquires a lock that nobody holds, and releases it."""
+    """Acquires a lock that is free, and releases it."""
     scan: Callable[[str], Awaitable[list[bytes]]] | None = None
     """Returns the values of all keys under a prefix."""
 
@@ -98,7 +98,7 @@ class Peer(Protocol):
     def facts(self) -> Facts: ...
 
     def running(self, folder: Path) -> AbstractAsyncContextManager[Running]:
-        """Starts servers in an empty folder and connects a client. Raises PeerFailed, or the client's errors."""
+        """Starts servers in an empty directory and connects a client. Raises PeerFailed, or the client's errors."""
 
 
 def program(name: str) -> str | None:

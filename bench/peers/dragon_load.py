@@ -1,6 +1,6 @@
-"""The load process of systems/dragon.py. `dragon -s dragon_load.py PORT` runs it inside Dragon's runtime.
+"""The load process for systems/dragon.py. `dragon -s dragon_load.py PORT` runs it inside Dragon's runtime.
 
-It makes the dictionary, connects to the harness and follows its orders. It ends when the harness closes the connection.
+It creates the dictionary, then executes the harness's commands until the harness closes the connection.
 """
 
 from __future__ import annotations

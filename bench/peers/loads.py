@@ -1,11 +1,11 @@
-"""The workloads, and one measurement of one of them.
+"""The workloads, and how each is measured.
 
-a, b and c are YCSB's with uniform keys, as in `agi-dht bench`: half reads, 95 % reads, only reads. `put` is only
-writes. A batch is one call for 1,000 keys, and a scan is one call for the 1,000 keys under a prefix. Their operations
-count keys. `cas` is a successful compare-and-set, each caller on its own key. `lock` acquires and releases a lock that
-nobody else wants. A caller is a loop of such calls, one after the other.
+a, b and c are the YCSB workloads with uniform keys, as in `agi-dht bench`: 50%, 95% and 100% reads. `put` is
+write-only. A batch is one call for 1,000 keys, and a scan is one call for the 1,000 keys under a prefix; both count
+each key as an operation. `cas` is a successful compare-and-set, with each caller on its own key. `lock` acquires and
+releases an uncontended lock. A caller is a sequential loop of such calls.
 
-Every answer is checked. A value of the wrong length, or a scan without all its keys, counts as an error of the peer.
+Every response is checked. A value of the wrong length, or an incomplete scan, counts as an error of the peer.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ import msgspec
 from bench.peers.base import Calls, Facts, PeerFailed
 from bench.peers.processes import cost
 
-from agi.core.dht.cli.measuring import WORKLOADS as READ_SHARES
+from agi.core.dht.cli.loadgen import WORKLOADS as READ_SHARES
 from agi.core.dht.protocol.latency import quantile
 
 BATCH_KEYS = 1000
@@ -33,14 +33,14 @@ SMALL, MEDIUM, LARGE = 100, 1024, 65_536
 FILL_BYTES_MAX = 16 << 20
 """Limits the values of one size together. Large values therefore have fewer keys."""
 FILL_CALL_BYTES_MAX = 256 << 10
-"""Limits one call that fills. It is below every peer's limit of a message."""
+"""Maximum size of one call that preloads data. It is below every peer's message size limit."""
 FILL_TIMEOUT_S = 150.0
 CELL_GRACE_S = 30.0
-"""Limits the last calls of a cell. A batch may take seconds if each write is synced alone."""
+"""Timeout for a cell's last calls. A batch may take seconds if each write is synced separately."""
 ERRORS_MAX = 20
 """A caller gives up after this many errors."""
 ERROR_SHARE_MAX = 0.01
-"""Limits the share of failed calls. Beyond it a figure would tell how fast a peer fails."""
+"""Maximum fraction of failed calls. Above it, a result would only show how fast the peer fails."""
 SHARES = {**READ_SHARES, "put": 0.0}
 
 
@@ -50,7 +50,7 @@ class WrongAnswer(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """One thing to measure."""
+    """One combination of workload, value size and number of callers."""
 
     workload: str
     value_bytes: int

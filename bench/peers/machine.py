@@ -60,7 +60,7 @@ def _system() -> str:
 
 
 def _sync_ms() -> float:
-    """Measures in the folder where the servers keep their data."""
+    """Measures the latency of fdatasync in the directory where the servers store their data."""
     block, times = bytes(4096), []
     with tempfile.TemporaryFile(prefix="peers-") as file:
         for _ in range(SYNCS):

@@ -1,7 +1,7 @@
-"""Node processes of libraries without a server. Each runs until it is killed.
+"""Node processes for the libraries that have no server. Each runs until it is killed.
 
-python -m bench.peers.nodes kademlia PORT [PORT OF A RUNNING NODE] python -m bench.peers.nodes pysyncobj PORT PARTNER
-PARTNER
+python -m bench.peers.nodes kademlia PORT [PORT OF A RUNNING NODE]
+python -m bench.peers.nodes pysyncobj PORT PARTNER PARTNER
 """
 
 from __future__ import annotations

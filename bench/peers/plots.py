@@ -1,4 +1,4 @@
-"""Plots a run as SVG files. Equal figures give equal files."""
+"""Plots a run as SVG files. The same results give identical files."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ ONE_CALL = {
 
 
 def write(results: Results, folder: Path) -> list[Path]:
-    """Writes a file for each of PLOTS, and makes the folder. Raises PlotsUnavailable."""
+    """Writes a file for each of PLOTS, creating the directory if needed. Raises PlotsUnavailable."""
     return write_plots(PLOTS, results, folder, salt="peers")
 
 
 def _callers(plot: Plot, results: Results) -> None:
     """Plots workload a by callers, with a panel for each class."""
     for panel, (ours, title) in enumerate(CLASSES.items()):
-        axes = plot.axes(panel, f"Workload a, {SMALL} B: {title}", "callers", "" if panel else "operations a second")
+        axes = plot.axes(panel, f"Workload a, {SMALL} B: {title}", "callers", "" if panel else "operations per second")
         axes.set_xscale("log", base=2)
         axes.set_yscale("log")
         axes.set_xticks(CALLERS, [str(callers) for callers in CALLERS])
@@ -95,7 +95,7 @@ def _one_call(plot: Plot, results: Results) -> None:
     for panel, (load, title) in enumerate(ONE_CALL.items()):
         cell = cells[load]
         callers = cell.rpartition("/")[2]
-        unit = "operations a second" if load in ("cas", "lock") else "keys a second"
+        unit = "operations per second" if load in ("cas", "lock") else "keys a second"
         axes = plot.axes(panel, f"{title}, callers: {callers}", unit, "")
         figures = [spread(values(results.peers[name], cell, "ops_per_s")) for name in names]
         known = [found.median for found in figures if found is not None]
@@ -124,12 +124,14 @@ def _most_callers(results: Results, load: str) -> str:
 
 
 def _ratios(plot: Plot, results: Results) -> None:
-    """Plots our figures divided by each peer's, with a line at 1."""
+    """Plots our throughput divided by each peer's, with a line at 1."""
     names = [
         name for name, peer in reversed(results.peers.items()) if name not in CLASSES and peer.against in results.peers
     ]
     _resize(plot, RATIOS_WIDTH_IN, 2 * ROW_IN * len(names))
-    axes = plot.axes(0, "Ours over each peer", "operations a second, ours / peer: right of 1 ours is faster", "")
+    axes = plot.axes(
+        0, "Our throughput relative to each peer", "operations per second, ours / peer: right of 1 ours is faster", ""
+    )
     axes.axvline(1.0, color="#555555", linewidth=1)
     axes.set_yticks(range(len(names)), [results.peers[name].title for name in names])
     found = [ratios(results, name) for name in names]

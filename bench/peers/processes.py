@@ -1,4 +1,4 @@
-"""Server processes on loopback. They start in a folder and end by pid, and their cost is measured."""
+"""Starts and stops server processes on loopback, and measures their CPU time and memory."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ PROBE_S = 0.05
 PROBE_TIMEOUT_S = 2.0
 LOG_TAIL_BYTES = 600
 MARK = "BENCH_PEERS_TURN"
-"""An environment variable that marks every process of a turn, even one that has left its parents."""
+"""An environment variable that tags every process of a peer's turn, even a daemonized one."""
 PORT_TRIES_MAX = 200
 HOST = "127.0.0.1"
 ROOT = Path(__file__).parents[2]
@@ -50,8 +50,7 @@ class Servers:
     async def spawn(
         self, name: str, *command: str | Path | int, env: Mapping[str, str] | None = None, session: bool = True
     ) -> asyncio.subprocess.Process:
-        """Starts a process whose output goes to NAME.log in the folder. Without `session` it joins the session of this
-        process."""
+        """Starts a process whose output goes to NAME.log. Without `session` it stays in this process's session."""
         path = program(str(command[0])) or str(command[0])
         with (self.folder / f"{name}.log").open("ab") as log:
             process = await asyncio.create_subprocess_exec(
@@ -86,8 +85,7 @@ class Servers:
         return " | ".join(line.strip() for line in text.splitlines() if line.strip())
 
     async def stop(self) -> None:
-        """Ends every process. Those that do not end in time are killed, and so are processes that they have left
-        behind."""
+        """Stops every process. Kills those that do not exit in time, and any orphans that they leave behind."""
         await asyncio.gather(*(_end(process) for process in self._processes.values()))
         for pid in await asyncio.to_thread(marked, self.mark):
             with contextlib.suppress(ProcessLookupError):

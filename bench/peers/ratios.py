@@ -1,6 +1,6 @@
-"""Compares ours with each peer, as ratios of operations a second in the same run.
+"""Computes the ratio of our throughput to each peer's in the same run.
 
-Each peer is compared with the variant of ours that promises about the same (`Facts.against`).
+Each peer is compared with our variant that has the closest guarantees (`Facts.against`).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ COLUMNS = {
 
 
 def ratios(results: Results, name: str) -> list[float | None]:
-    """Returns our figure divided by the peer's for each of COLUMNS, or None if either was not measured."""
+    """Returns our throughput divided by the peer's for each of COLUMNS, or None where either was not measured."""
     peer = results.peers[name]
     ours = results.peers.get(peer.against)
     if ours is None:
@@ -29,7 +29,7 @@ def ratios(results: Results, name: str) -> list[float | None]:
 
 
 def wins(results: Results, name: str) -> dict[str, float]:
-    """Returns the ratio of each cell in which a peer does more operations a second than ours."""
+    """Returns the ratio of each cell in which a peer does more operations per second than ours."""
     peer = results.peers[name]
     ours = results.peers.get(peer.against)
     if ours is None or ours is peer:

@@ -1,7 +1,7 @@
-"""The report on a run: Markdown tables, and the part of a document that they replace.
+"""Formats a run as Markdown tables, and writes them into a document.
 
-Every figure is a median over the rounds, with the extremes in brackets. A dash stands for a missing figure, and the
-reasons follow the tables.
+Each result is the median over the rounds, with the range in brackets. A dash marks a missing result, and the reasons
+follow the tables.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ OF_ONE_CALL = {
     "batch_get": "batch get of 1,000",
     "scan": "prefix scan of 1,000",
 }
-LOADS = {"a": "Workload a, half reads", "b": "Workload b, 95 % reads", "c": "Workload c, reads alone"}
+LOADS = {"a": "Workload a, half reads", "b": "Workload b, 95 % reads", "c": "Workload c, reads only"}
 
 
 class NoPlace(ValueError):
-    """The document lacks the marks between which a report goes."""
+    """The document lacks the markers for the generated report."""
 
 
 def write(results: Results, document: Path) -> list[Path]:
@@ -48,7 +48,7 @@ def write(results: Results, document: Path) -> list[Path]:
 
 
 def replace(document: Path, generated: str | None, marks: tuple[str, str] = (BEGIN, END)) -> None:
-    """Replaces what lies between the marks of a document; None only looks for them. Raises NoPlace."""
+    """Replaces the text between a document's markers, or with None only checks that they exist. Raises NoPlace."""
     text_before = document.read_text(encoding="utf-8")
     head, begin, rest = text_before.partition(marks[0])
     _, end, tail = rest.partition(marks[1])
@@ -112,7 +112,7 @@ def _peers(results: Results) -> str:
         for peer in results.peers.values()
     ]
     return (
-        "### What is compared\n\n" + table(["", "guarantee", "durability", "versions", "to know"], rows) if rows else ""
+        "### What is compared\n\n" + table(["", "guarantee", "durability", "versions", "notes"], rows) if rows else ""
     )
 
 
@@ -127,7 +127,7 @@ def _median(peer: Named, cell: str, field: str) -> str:
 
 
 def _best(results: Results, cell: str) -> Named | None:
-    """Returns the peer with the most operations a second."""
+    """Returns the peer with the most operations per second."""
     known = [
         (found.median, peer)
         for peer in results.peers.values()
@@ -137,7 +137,7 @@ def _best(results: Results, cell: str) -> Named | None:
 
 
 def _ops(results: Results, cells: Sequence[str], peer: Named) -> list[str]:
-    """Returns a peer's row. The fastest figure of a column is bold."""
+    """Returns a peer's row, with the best result of each column in bold."""
     return [
         f"**{_figures(peer, cell, 'ops_per_s')}**"
         if _best(results, cell) is peer
@@ -154,10 +154,10 @@ def _workloads(results: Results) -> list[str]:
             cells = [cell for cell in results.cells if cell.startswith(f"{load}/{size}/")]
             if not cells:
                 continue
-            head = ["operations a second", *(_callers(cell) for cell in cells)]
+            head = ["operations per second", *(_callers(cell) for cell in cells)]
             costly = COST_CELL in cells
             if costly:
-                head += ["p50 / p99 ms at 32", "CPU us an operation, servers + client", "MiB, servers + client"]
+                head += ["p50 / p99 ms at 32", "CPU us per operation, servers + client", "MiB, servers + client"]
             rows = []
             for peer in results.peers.values():
                 if any(peer.cells.get(cell) for cell in cells):
@@ -226,8 +226,9 @@ def _ratios(results: Results) -> str:
         )
     if not rows:
         return ""
-    return "### Ours over each peer\n\nMedians of workload a and of batches. Below 1 the peer is faster.\n\n" + table(
-        ["", *COLUMNS.values()], rows
+    return (
+        "### Our throughput relative to each peer\n\nMedians of workload a and of batches. Below 1 the"
+        " peer is faster.\n\n" + table(["", *COLUMNS.values()], rows)
     )
 
 
@@ -239,7 +240,7 @@ def _wins(results: Results) -> str:
             lines.append(f"- {_title(peer)} against {results.peers[peer.against].title}: {each}\n")
     if not lines:
         return ""
-    return "### Where a peer is faster\n\nIn brackets ours over the peer's.\n\n" + "".join(lines)
+    return "### Where a peer is faster\n\nOur throughput divided by the peer's is in brackets.\n\n" + "".join(lines)
 
 
 def _ceiling(results: Results) -> str:
@@ -252,8 +253,9 @@ def _ceiling(results: Results) -> str:
     if peer is not None:
         rows.append([f"{peer.title}, workload c", *_row(peer, cells)])
     return (
-        "### The ceiling of grpc.aio\n\nNo client that is made of grpc.aio does more calls a second than this from one"
-        " process.\n\n" + table(["calls a second", *(_callers(cell) for cell in cells)], rows)
+        "### The ceiling of grpc.aio\n\nNo client that is made of grpc.aio does more calls per second"
+        " than this from one"
+        " process.\n\n" + table(["calls per second", *(_callers(cell) for cell in cells)], rows)
     )
 
 
@@ -262,7 +264,7 @@ def _row(peer: Named, cells: Sequence[str]) -> list[str]:
 
 
 def _bounds(results: Results) -> str:
-    """Compares our figures with those of the bare loop."""
+    """Compares our results with the bare loop's."""
     rows = []
     for store, name in bare.STORES.items():
         ours, theirs = results.peers.get(name), results.bare.get(store)
@@ -276,11 +278,13 @@ def _bounds(results: Results) -> str:
     if not rows:
         return ""
     heads = [COLUMNS[cell] for cell in bare.SECTIONS.values()]
-    return "### Ours over the bare loop\n\nIn brackets the bare loop's own figures.\n\n" + table(["", *heads], rows)
+    return "### Our throughput relative to the bare loop\n\nThe bare loop's own results are in brackets.\n\n" + table(
+        ["", *heads], rows
+    )
 
 
 def _absent(results: Results) -> str:
-    """Lists the missing figures, with the reasons."""
+    """Lists the missing results, with the reasons."""
     lines = [f"- {name}: {why}\n" for name, why in results.skipped.items()]
     for name, errors in results.failed.items():
         lines.append(f"- {name}: {'; '.join(dict.fromkeys(errors))}\n")

@@ -7,7 +7,7 @@ from bench.peers.loads import Sample
 
 
 class Named(msgspec.Struct):
-    """A peer."""
+    """One peer's description and results."""
 
     title: str
     guarantee: str
@@ -37,13 +37,13 @@ class Results(msgspec.Struct):
     took_s: float = 0.0
     peers: dict[str, Named] = {}
     skipped: dict[str, str] = {}
-    """The reason for each peer without figures."""
+    """Why each skipped peer has no results."""
     failed: dict[str, list[str]] = {}
     """The errors of each peer in single turns."""
     bare: dict[str, dict[str, list[float]]] = {}
-    """Operations a second of the bare loop: store -> section -> one figure for each round."""
+    """The bare loop's operations per second: store -> section -> one value per round."""
 
 
 def values(peer: Named, cell: str, field: str) -> list[float]:
-    """Returns one figure of a cell for each round. The list is empty if it was not measured."""
+    """Returns one field of a cell's samples, with one value per round, or an empty list if it was not measured."""
     return [float(getattr(sample, field)) for sample in peer.cells.get(cell, [])]

@@ -1,4 +1,4 @@
-"""Runs rounds. In each round every peer is started, measured and stopped. Each round begins with another peer."""
+"""Runs the rounds. Each round starts, measures and stops every peer, beginning with a different one each time."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ async def run(peers: Sequence[Peer], options: Options) -> Results:
                     await _turn(peer, plan, number, results)
             except TimeoutError:
                 _note(results, name, PeerFailed(f"round {number + 1}: its turn did not end in time"))
-            # A client may raise anything, and the others still have their turns.
+            # A client may raise anything, which must not stop the other peers.
             except Exception as error:  # noqa: BLE001
                 _note(results, name, error)
             longest[name] = max(longest.get(name, 0.0), time.monotonic() - start)
@@ -125,7 +125,7 @@ async def _turn(peer: Peer, plan: Plan, number: int, results: Results) -> None:
             for cell in cells:
                 try:
                     sample = await _measure(running, plan, cell, number)
-                except TimeoutError:  # The time of the turn is over.
+                except TimeoutError:  # The turn timed out.
                     raise
                 except Exception as error:  # The preparation raises any error of the client.
                     failures += 1

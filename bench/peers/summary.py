@@ -1,6 +1,7 @@
-"""Writes the tables of README.md and docs/benchmarks.md from the page of all figures.
+"""Generates the summary tables in README.md and docs/benchmarks.md from the full results page.
 
-`make bench-peers DOCS=docs/benchmarks/results.md` does so after a run. Without one: `python -m bench.peers.summary`.
+`make bench-peers DOCS=docs/benchmarks/results.md` does this after a run. To do it separately, run `python -m
+bench.peers.summary`.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from bench.peers import report
 
 ROOT = Path(__file__).parents[2]
 RESULTS = ROOT / "docs/benchmarks/results.md"
-MIXED, RATIOS = "### Workload a, half reads, 100 B", "### Ours over each peer"
+MIXED, RATIOS = "### Workload a, half reads, 100 B", "### Our throughput relative to each peer"
 STORES = {
     "ours, memory": "memory",
     "ours, interval": "RocksDB, fsync every 100 ms (`wal_sync: interval`)",
@@ -20,7 +21,7 @@ STORES = {
 ETCD = "ours, group / etcd (aetcd)"
 PEERS = {
     "ours, interval / Redis Cluster 3+3, everysec": "Redis Cluster 3+3, fsync every second",
-    "ours, interval / Redis Cluster 3+3, WAIT 1, everysec": "the same with WAIT 1, which our writes always promise",
+    "ours, interval / Redis Cluster 3+3, WAIT 1, everysec": "the same with WAIT 1, which matches our write guarantee",
     ETCD: "etcd",
     "ours, interval / NATS JetStream KV": "NATS JetStream KV",
     "ours, group / ZooKeeper (threads)": "ZooKeeper",
@@ -40,18 +41,19 @@ def summaries(page: str) -> dict[str, str]:
     speed = [[name, *map(_rounded, mixed[key][:3]), f"{mixed[key][3]} ms"] for key, name in STORES.items()]
     peers = [[name, *map(_ratio, compared[key])] for key, name in PEERS.items() if key in compared]
     headline = [
-        ["in memory, 256 callers", f"{speed[0][3]} operations a second"],
-        ["fsync before every answer, 256 callers", f"{speed[2][3]} operations a second"],
+        ["in memory, 256 callers", f"{speed[0][3]} operations per second"],
+        ["fsync before every acknowledgement, 256 callers", f"{speed[2][3]} operations per second"],
     ]
     if ETCD in compared:
         low, *_, high = sorted(compared[ETCD][:3], key=float)
-        times = f"{_ratio(low)} to {_ratio(high)} times its operations"
-        headline.append(["beside etcd with equal durability, 1 to 256 callers", times])
+        times = f"{_ratio(low)} to {_ratio(high)} times its throughput"
+        headline.append(["compared with etcd at equal durability, 1 to 256 callers", times])
     callers = ["1 caller", "32 callers", "256 callers"]
     return {
-        "README.md": report.table(["", "figure"], headline),
+        "README.md": report.table(["", "result"], headline),
         "docs/benchmarks.md": report.table(["store", *callers, "p50 / p99 at 32 callers"], speed)
-        + "\n## Beside other stores\n\nThe same run. Each figure is our operations a second over the peer's, with equal"
+        + "\n## Compared with other stores\n\nEach value is our throughput divided by the peer's, in the"
+        " same run and with equal"
         " durability. Below 1 the peer is\nfaster.\n\n"
         + report.table(["peer", *callers, "batch put", "batch get"], peers),
     }

@@ -1,21 +1,21 @@
-"""Runs real nodes under real faults, and checks every operation of their clients at the end (docs/chaos.md).
+"""Chaos tests: runs real nodes under real faults, and checks every client operation (docs/chaos.md).
 
-Processes are killed and frozen, networks are cut, a disk is filled, power is lost, clocks are wrong, and members come
-and go.
+The faults are killed and frozen processes, network partitions, a full disk, power loss, clock skew and membership
+changes.
 
-- plan.py: which faults a seed causes, and when; pure
-- auditor.py: records plain operations and judges them; pure
-- network.py: a network of namespaces that ends with the process that made it
-- disk.py: disks that can be filled, or lose power
-- skew.py: wall clocks that are wrong
-- nodes.py: starts, kills, freezes and restarts node processes
-- faults.py: performs a plan
-- load.py: the clients of plain keys
-- histories.py: the clients of keys under consensus, and the judgement of their history
-- holder.py: a client process that holds locks and can be frozen; holders.py manages all of them
-- settle.py: checks after the faults that the cluster is whole, its replicas are equal, and no data is missing
-- report.py: counts, the table, and the lines of JSON
-- run.py: the command line
+- lab/chaos/plan.py: generates the fault schedule from a seed; pure
+- lab/chaos/auditor.py: records and checks plain operations; pure
+- lab/chaos/network.py: a private network of namespaces that disappears with the run
+- lab/chaos/disk.py: disks that can be filled or lose power
+- lab/chaos/skew.py: skewed wall clocks
+- lab/chaos/nodes.py: starts, kills, freezes and restarts node processes
+- lab/chaos/faults.py: executes a plan
+- lab/chaos/load.py: clients that use plain keys
+- lab/chaos/histories.py: clients that use keys under consensus, and the linearizability check
+- lab/chaos/holder.py: a lock-holding client process that can be frozen; lab/chaos/holders.py manages these
+- lab/chaos/convergence.py: checks afterwards that the cluster recovered, its replicas agree and no data is missing
+- lab/chaos/report.py: statistics, the summary table and the JSON event log
+- lab/chaos/run.py: the command line
 
 Run it with `make chaos CHAOS_SECONDS=180 SEED=7`.
 """

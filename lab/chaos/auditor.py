@@ -1,18 +1,18 @@
-"""Records every operation of a run, and finds those for which the cluster broke a promise. Pure: no I/O, no clock.
+"""Records every plain operation of a run and detects violated guarantees. Pure: no I/O and no clock.
 
-Each key has one writer, which waits for the end of one call before it begins the next. The writes of a key are
-therefore in order, and the auditor knows what a read may return:
+Each key has a single writer that makes one call at a time, so the key's writes are ordered and the auditor knows what a
+read may return:
 
     put a    acknowledged, version 10
     put b    outcome unknown
     read  -> a at 10, or b above 10; anything else is a violation
     delete   acknowledged
-    read  -> nothing; a would be resurrected, but b above 10 may still come
+    read  -> nothing; a would be resurrected, but b above 10 may still appear
 
-A write of unknown outcome may take effect at any time after it began, even after later writes. A frozen coordinator,
-for example, carries it out when it wakes (docs/consistency.md). Its version tells this case from a loss: it is above
-all that was acknowledged or read before. The auditor counts such writes as `late`. A write that was reported as not
-written must never be seen.
+A write with an unknown outcome may take effect at any time after it began, even after later writes, for example when a
+frozen coordinator resumes (docs/consistency.md). Its version distinguishes this from data loss, because it is higher
+than every version acknowledged or read before. The auditor counts such writes as `late`. A write that definitely failed
+must never be visible.
 """
 
 from __future__ import annotations
@@ -28,50 +28,50 @@ class WriteOutcome(enum.StrEnum):
     PENDING = "pending"
     OK = "ok"
     FAILED = "failed"
-    """The error promises that nothing was written."""
+    """The error guarantees that nothing was written."""
     UNKNOWN = "unknown"
 
 
 class PromiseKind(enum.StrEnum):
-    """How a promise was broken."""
+    """The kind of violation."""
 
     LOST = "lost"
     """At the end, an acknowledged or read value is missing."""
     RESURRECTED = "resurrected"
     """A deleted value is back."""
     STALE = "stale"
-    """During the run, a read returned less than an earlier acknowledged write or read."""
+    """During the run, a read returned something older than an earlier acknowledged write or read."""
     PHANTOM = "phantom"
-    """A read returned a value that nobody wrote, or that was reported as not written."""
+    """A read returned a value that was never written, or whose write definitely failed."""
     ORDER = "order"
-    """A later write got no greater version, or the version of a write changed."""
+    """A later write did not get a higher version, or a write's version changed."""
     UNEQUAL = "unequal"
     """At rest, the replicas of a key differ."""
     SCAN = "scan"
     """At rest, a scan differs from the reads of its keys."""
     COPY = "copy"
-    """At rest, a program that watched all the time has other values than a scan returns."""
+    """At rest, a live copy that watched throughout the run differs from a scan."""
     TORN = "torn"
-    """Somebody saw a part of a transaction."""
+    """A client saw only part of a transaction."""
     UNREADABLE = "unreadable"
     """At rest, a key cannot be read."""
     UNHEALTHY = "unhealthy"
-    """The cluster did not become whole again."""
+    """The cluster did not recover."""
     DIED = "died"
-    """A node ended, or did not start, although no fault hit it."""
+    """A node exited or failed to start without an injected fault."""
     HUNG = "hung"
-    """A call went on long after its deadline."""
+    """A call was still running long after its deadline."""
     NOT_LINEARIZABLE = "not linearizable"
     """No order of the recorded operations on a key or lock explains their results."""
     UNDECIDED = "undecided"
     """The checker reached its limit before it found such an order or ruled it out."""
     RAISED = "raised"
-    """A callback or a task of the client library raised an error that no caller saw."""
+    """A callback or background task of the client library raised an unhandled error."""
 
 
 @dataclass(frozen=True, slots=True)
 class BrokenPromise:
-    """One broken promise. `subject` is a key or a node."""
+    """One violated guarantee. `subject` is a key or a node."""
 
     kind: PromiseKind
     subject: str
@@ -121,11 +121,11 @@ class Held:
 
 @dataclass(slots=True)
 class _History:
-    """The writes of one key, and the newest known fact about it.
+    """The writes of one key, and its latest known state.
 
     Attributes:
-        anchor: the last write that is known to have taken effect, because it was acknowledged or a read returned it.
-        floor: the greatest version that was acknowledged or read. An acknowledged delete lies above it.
+        anchor: the last write known to have taken effect, because it was acknowledged or a read returned it.
+        floor: the highest version that was acknowledged or read. An acknowledged delete has a higher version.
     """
 
     writes: list[KeyWrite] = field(default_factory=list)
@@ -135,7 +135,7 @@ class _History:
 
 
 def same(replicas: Mapping[str, Held]) -> bool:
-    """Whether all replicas answered and hold the same."""
+    """Whether all replicas responded and store the same record."""
     return len(set(replicas.values())) == 1 and all(held.state != "unreachable" for held in replicas.values())
 
 
@@ -148,7 +148,7 @@ class PromiseChecker:
         self._keys: dict[str, _History] = {}
         self._writes = 0
 
-    # --- what happens
+    # --- recording
 
     def begin(self, key: str, value: bytes | None, now: float) -> KeyWrite:
         """Records a put, or a delete if `value` is None, that is about to be sent. Values must be unique."""
@@ -162,7 +162,8 @@ class PromiseChecker:
         return write
 
     def settle(self, write: KeyWrite, outcome: WriteOutcome, now: float, version: int = 0) -> None:
-        """Records the end of a write. `version` is that of an acknowledged put, or 0 if the client did not get it."""
+        """Records a write's outcome. `version` is an acknowledged put's version, or 0 if the client did not receive
+        it."""
         write.outcome, write.version, write.ended_s = outcome, version, now
         if outcome is not WriteOutcome.OK:
             return
@@ -174,12 +175,12 @@ class PromiseChecker:
         history.anchor = write
 
     def read(self, key: str, value: bytes | None, version: int, now: float) -> None:
-        """Judges a QUORUM read by the key's writer, which had no other call under way."""
+        """Checks a QUORUM read by the key's writer, which had no other call in flight."""
         self.reads += 1
         self._judge(key, value, version, now, PromiseKind.STALE)
 
     def final(self, key: str, value: bytes | None, version: int, replicas: Mapping[str, Held], now: float) -> None:
-        """Judges a QUORUM read at rest. `replicas` holds the state of the replicas just before it."""
+        """Checks a QUORUM read at rest. `replicas` is the state of the replicas just before the read."""
         self.checked += 1
         if not same(replicas):
             told = ", ".join(f"{name} {held.state} {held.version:x}" for name, held in sorted(replicas.items()))
@@ -198,14 +199,20 @@ class PromiseChecker:
         live = {key: value for key, value in read.items() if value is not None}
         for key in sorted(found.keys() | live.keys()):
             if found.get(key) != live.get(key):
-                what = "is missing" if key not in found else "is too much" if key not in live else "has another value"
+                what = (
+                    "is missing"
+                    if key not in found
+                    else "is unexpected"
+                    if key not in live
+                    else "has a different value"
+                )
                 self.found(PromiseKind.SCAN, key, f"{what} in a scan at rest", now)
 
     def found(self, kind: PromiseKind, subject: str, text: str, now: float) -> None:
         """Records a violation."""
         self.violations.append(BrokenPromise(kind, subject, text, now))
 
-    # --- what is known
+    # --- results
 
     @property
     def keys(self) -> list[str]:
@@ -218,7 +225,7 @@ class PromiseChecker:
     def tally(self) -> Counter[PromiseKind]:
         return Counter(violation.kind for violation in self.violations)
 
-    # --- the judgement
+    # --- checks
 
     def _judge(self, key: str, value: bytes | None, version: int, now: float, less: PromiseKind) -> None:
         history = self._keys.setdefault(key, _History())
@@ -227,7 +234,7 @@ class PromiseChecker:
             return
         write = history.by_digest.get(_digest(value))
         if write is None:
-            self.found(PromiseKind.PHANTOM, key, f"a value of {len(value)} bytes that nobody wrote", now)
+            self.found(PromiseKind.PHANTOM, key, f"a value of {len(value)} bytes that was never written", now)
         elif write.outcome is WriteOutcome.FAILED:
             self.found(PromiseKind.PHANTOM, key, f"{write} was reported as not written, and is there", now)
         else:
@@ -256,7 +263,7 @@ class PromiseChecker:
             history.anchor, history.floor = write, version
             return
         if write is anchor and version > floor:
-            if not write.version:  # Acknowledged without its version, in a batch of which another part failed.
+            if not write.version:  # Acknowledged without a version, in a partially failed batch.
                 write.version = history.floor = version
                 return
             self.found(PromiseKind.ORDER, key, f"{write} has become version {version:x}", now)

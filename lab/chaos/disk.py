@@ -1,15 +1,14 @@
-"""Disks for nodes: they can be filled to the last byte, and some can lose power.
+"""Node disks that can be filled completely or lose power.
 
-A disk is mounted in the run's own mount namespace, so it ends with the run. The data folder lies below the mount point,
-so that the node can rename it. Without loop mounts a disk is a tmpfs, which can only be filled. With them it is an ext4
-in a file, which can also lose power.
+Disks are mounted in the run's own mount namespace, so they disappear with the run. The data directory is below the
+mount point, so that the node can rename it. Without loop mounts a disk is a tmpfs, which can only be filled. With them
+it is an ext4 image, which can also lose power.
 
-`xfs_io -x -c shutdown` ends such a file system at once. Without `-f` nothing is flushed first: neither written pages
-nor the part of the journal that is still in memory. Everything unsynced is therefore gone. The file system is then
-mounted again, which replays the journal.
+`xfs_io -x -c shutdown` shuts such a file system down immediately. Without `-f` it flushes neither dirty pages nor the
+in-memory part of the journal, so all unsynced data is lost. Remounting then replays the journal.
 
-Each run first tests that the file system really forgets. It writes two files, syncs one, cuts the power, and must find
-only the synced one (`obstacle`).
+Each run first verifies that this works: it writes two files, syncs one, cuts the power, and must find only the synced
+file (`obstacle`).
 """
 
 from __future__ import annotations
@@ -42,9 +41,9 @@ TOOLS = {"xfs_io": "xfsprogs", "mkfs.ext4": "e2fsprogs"}
 
 
 async def open_platters(folder: Path) -> None:
-    """Mounts the memory that holds the files of ext4 disks. It ends with the run.
+    """Mounts the tmpfs that stores the ext4 images for the duration of the run.
 
-    In memory, a disk is not slowed down by a second file system below it, and the machine's own disk stays unused.
+    Keeping them in memory avoids the cost of a second file system underneath, and spares the machine's own disk.
     """
     await asyncio.to_thread(folder.mkdir, exist_ok=True)
     await command("mount", "-t", "tmpfs", "tmpfs", str(folder))
@@ -80,10 +79,10 @@ class Disk:
             with self._image.open("wb") as file:
                 file.truncate(self._size_mb << 20)
             await command("mkfs.ext4", "-q", "-F", "-m", "0", "-J", f"size={JOURNAL_MB}", str(self._image))
-        await _whole(self._mount())
+        await _uncancellable(self._mount())
 
     async def close(self) -> None:
-        """Removes the disk. A file system that is still in use ends with its last user."""
+        """Removes the disk. A file system that is still in use disappears when its last user exits."""
         if self._mounted:
             await command("umount", "--lazy", str(self.folder))
             self._mounted = False
@@ -105,10 +104,10 @@ class Disk:
         return self.full or self.freed_s >= then_s
 
     async def lose_power(self, end: Callable[[], Awaitable[None]]) -> None:
-        """Cuts the power: everything unsynced is gone.
+        """Cuts the power, which loses all unsynced data.
 
-        `end` then ends the processes that have files open there. Returns when the file system is mounted again. Raises
-        DHTError if it cannot be mounted.
+        `end` must then kill the processes with open files on the disk. Returns once the file system is remounted.
+        Raises DHTError if that fails.
         """
         assert self._image is not None, "a tmpfs cannot lose power"
 
@@ -119,7 +118,7 @@ class Disk:
             await self._mount()
 
         async with self._busy:
-            await _whole(lose())
+            await _uncancellable(lose())
 
     async def _mount(self) -> None:
         if self._image is None:
@@ -161,7 +160,7 @@ class Disk:
             os.close(file)
 
 
-async def _whole(steps: Coroutine[Any, Any, None]) -> None:
+async def _uncancellable(steps: Coroutine[Any, Any, None]) -> None:
     """Finishes the steps even if the caller is cancelled, so that no disk stays half mounted."""
     task = asyncio.create_task(steps)
     try:
@@ -172,7 +171,7 @@ async def _whole(steps: Coroutine[Any, Any, None]) -> None:
 
 
 class _NoBlock(Exception):
-    """No block of this size is left."""
+    """There is no space for another block of this size."""
 
 
 def _grow(file: int, size: int, block: int) -> int:
@@ -186,7 +185,7 @@ def _grow(file: int, size: int, block: int) -> int:
 
 
 async def obstacle(folder: Path) -> str:
-    """Says why no disk can lose power here; empty if one can. Call it in the run's own namespaces."""
+    """Returns why power loss cannot be injected here, or "" if it can. Call it inside the run's namespaces."""
     absent = [tool for tool in TOOLS if shutil.which(tool) is None]
     if absent:
         packages = " ".join(sorted({TOOLS[tool] for tool in absent}))
@@ -194,8 +193,8 @@ async def obstacle(folder: Path) -> str:
     disk = Disk(folder / "trial", TRIAL_MB, folder / "trial.ext4")
     synced, written = disk.folder / "synced", disk.folder / "written"
 
-    async def nobody() -> None:
-        """The trial disk has no processes to end."""
+    async def no_processes() -> None:
+        """The test disk has no processes to kill."""
 
     try:
         await disk.open()
@@ -204,7 +203,7 @@ async def obstacle(folder: Path) -> str:
             file.flush()
             os.fsync(file.fileno())
         written.write_bytes(b"x")
-        await disk.lose_power(nobody)
+        await disk.lose_power(no_processes)
         kept = [path.name for path in (synced, written) if path.exists()]
     except DHTError as error:
         return f"no ext4 can be mounted from a file and shut down here: {error.message}"

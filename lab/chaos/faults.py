@@ -1,4 +1,4 @@
-"""Performs a plan: begins each fault, waits, undoes it, and reports it."""
+"""Executes a fault plan: injects each fault, waits, heals it and reports it."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ from lab.chaos.skew import OFFSETS_S
 JOIN_TIMEOUT_S = 25.0
 LEAVE_TIMEOUT_S = 20.0
 POLL_S = 0.3
-HOLDER_PATIENCE_S = 30.0
+HOLDER_TIMEOUT_S = 30.0
 """How long a fault waits until some process holds a lock. Such processes may still be starting on a busy machine."""
-PATIENCE_S = 5.0
-"""How long a fault waits for a node to hit while all nodes are down."""
+TARGET_TIMEOUT_S = 5.0
+"""How long a fault waits for a target while all nodes are down."""
 SPARES = 2
-"""This many nodes may join in addition to the first ones."""
+"""How many nodes may join in addition to the initial ones."""
 
 
 class Faults:
-    """Performs the steps of a plan on nodes, links, disks, clocks and lock holders.
+    """Injects a plan's faults into nodes, links, disks, clocks and lock holders.
 
     Args:
         holders: the processes that hold locks.
-        client: sends orders to the cluster, no data.
-        small: the node whose disk is filled; empty if there is none.
+        client: used only for administrative commands.
+        small: the node whose disk is filled, or "" for none.
         nodes_min: no node leaves if fewer members than this would remain.
     """
 
@@ -57,15 +57,15 @@ class Faults:
         self._hit: set[str] = set()
 
     async def run(self, steps: Sequence[PlannedFault]) -> None:
-        """Performs the steps of one lane. A step begins at once if the one before it took too long."""
+        """Executes the steps of one lane. A step starts immediately if the previous one overran."""
         for step in steps:
             await asyncio.sleep(max(0.0, step.at_s - self._journal.now))
             await self._perform(step)
 
     async def undo(self) -> None:
-        """Undoes whatever is left: cut links, full disks, wrong clocks, and frozen or stopped nodes."""
+        """Heals all remaining faults: cut links, full disks, skewed clocks, and frozen or stopped nodes."""
         if self._network is not None:
-            await self._network.mend_all()
+            await self._network.restore_all()
         for node in self._nodes.all.values():
             if node.disk is not None:
                 await node.disk.free()
@@ -96,10 +96,10 @@ class Faults:
                 await self._hit_one(step)
 
     async def _hit_one(self, step: PlannedFault) -> None:
-        until = self._journal.now + PATIENCE_S
+        until = self._journal.now + TARGET_TIMEOUT_S
         while not (candidates := [node for node in self._nodes.running() if node.name not in self._hit]):
             if self._journal.now > until:
-                self._skipped(step, "no node was left to be hit")
+                self._skipped(step, "no target node was available")
                 return
             await asyncio.sleep(POLL_S)
         node = candidates[step.picks[0] % len(candidates)]
@@ -155,13 +155,13 @@ class Faults:
             where = f"{', '.join(inner)} | {', '.join(outer)}"
         await self._network.cut(cuts)
         await self._lasts(step, where)
-        await self._network.mend(cuts)
+        await self._network.restore(cuts)
 
     async def _lose_power(self, step: PlannedFault, victims: Sequence[ChaosNode]) -> None:
-        """Cuts the power of all victims at once.
+        """Cuts the power of all victims simultaneously.
 
-        In half of the cases the process is stopped first, so it ends at the same moment as its file system. Otherwise
-        it sees its disk fail for some moments, and must not acknowledge any write by it.
+        In half of the cases the process is stopped first, so it dies together with its file system. Otherwise it
+        briefly sees its disk fail, and must not acknowledge any write to it.
         """
         stopped_first = step.picks[-1] % 2 == 0
 
@@ -204,7 +204,7 @@ class Faults:
         offset_s = OFFSETS_S[step.picks[1] % len(OFFSETS_S)]
         restarted = step.picks[2] % 2 == 0
         await self._set_clock(node, offset_s, restarted=restarted)
-        how = "started again" if restarted else "while it runs"
+        how = "restarted" if restarted else "while it runs"
         await self._lasts(step, f"{node.name}, {abs(offset_s):g} s {'ahead' if offset_s > 0 else 'behind'}, {how}")
         await self._set_clock(node, 0.0, restarted=restarted)
 
@@ -221,7 +221,7 @@ class Faults:
             self._nodes.release(node)
 
     async def _hit_holder(self, step: PlannedFault) -> None:
-        candidates = await self._holders.holding(HOLDER_PATIENCE_S)
+        candidates = await self._holders.holding(HOLDER_TIMEOUT_S)
         if not candidates:
             self._skipped(step, "no process held a lock")
             return
@@ -288,7 +288,7 @@ class Faults:
         while not outcome and self._journal.now - began < timeout_s:
             outcome = await done()
             await asyncio.sleep(POLL_S)
-        self._journal.fault(step.fault, node.name, began, outcome or "still under way")
+        self._journal.fault(step.fault, node.name, began, outcome or "still in progress")
 
     async def _state_of(self, name: str) -> str:
         try:

@@ -1,10 +1,11 @@
-"""Performs operations under consensus through the real client, and judges their history for linearizability.
+"""Runs operations under consensus through the real client, and checks their history for linearizability.
 
-Workers in this process use registers and counters. Registers see compare-and-set, conditional writes, plain and
-linearizable writes and reads, and deletes. Holder processes take locks and write the keys that these guard (holder.py).
+Workers in this process use registers and counters. Registers get compare-and-set, conditional writes, plain and
+linearizable reads and writes, and deletes. Holder processes take locks and write the keys that those guard
+(lab/chaos/holder.py).
 
-All processes record CLOCK_MONOTONIC before and after each call, so their records can be merged. Of two equal times, an
-invocation comes before a completion. That can hide a violation, but never invents one (docs/histories.md).
+All processes record CLOCK_MONOTONIC before and after each call, so their histories can be merged. On equal times, an
+invocation sorts before a completion, which can hide a violation but never invents one (docs/histories.md).
 """
 
 from __future__ import annotations
@@ -33,14 +34,14 @@ WORKERS, HOLDERS = 4, 3
 REGISTERS, COUNTERS = 3, 2
 LOCKS = ("lock-0", "lock-1")
 PERIOD_S = 8.0
-"""Workers change to new registers and counters after this time. Keys therefore keep coming under consensus, and the
-history of a key stays short enough for the checker to decide."""
+"""Workers switch to new registers and counters at this interval. That keeps bringing new keys under consensus, and
+keeps each key's history short enough to check."""
 THINK_S = 0.03
 LIMIT = 1_000_000
-"""The checker looks at this many configurations of one key before it gives up."""
+"""Maximum number of configurations that the checker explores per key."""
 FINAL_TIMEOUT_S = 10.0
-QUESTIONS_MAX = 16
-"""Limit of final reads under way at once."""
+IN_FLIGHT_MAX = 16
+"""Maximum number of concurrent final reads."""
 
 
 class Worker:
@@ -66,7 +67,7 @@ class Worker:
         self._work: ConditionalWork
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Works until `stop` is set, and finishes the call under way."""
+        """Runs until `stop` is set, then finishes the current call."""
         while not stop.is_set():
             period = int(self._journal.now / PERIOD_S)
             if period != self._period:
@@ -98,17 +99,17 @@ def conditional_work(
     rng: random.Random,
     value_of: Callable[[], bytes],
 ) -> ConditionalWork:
-    """Makes the operations of one worker, on keys that stay the same."""
+    """Creates one worker's operations on a fixed set of keys."""
     return ConditionalWork(process, history, registers, counters, rng, value_of, 0.0, lambda: 0.0)
 
 
 async def read_all(history: OperationHistory, client: DHTClient, auditor: PromiseChecker, journal: RunJournal) -> None:
-    """At rest, reads every key once more, since acknowledged writes must be there."""
+    """Reads every key once more at rest, so that the history exposes lost writes."""
     keys = sorted({operation.key for operation in history.operations})
     keys += [guarded(lock) for lock in LOCKS]
     counters = [key for key in keys if key.startswith("counter")]
     work = conditional_work("final", history, [], counters, random.Random(0), bytes)
-    places = asyncio.Semaphore(QUESTIONS_MAX)
+    places = asyncio.Semaphore(IN_FLIGHT_MAX)
 
     async def read(key: str) -> None:
         async with places:

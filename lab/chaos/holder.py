@@ -1,15 +1,14 @@
 """A client process that takes locks and writes the keys that they guard: `python -m lab.chaos.holder`.
 
-It is a process of its own so that it can be frozen for longer than its lease. That may happen at any point: during a
-write, between its check of the lock and the write, or while it waits for the lock. It therefore writes with its fencing
-token whether or not it still holds the lock, and at times long after its release. Only the key may refuse a write that
-comes too late.
+It is a separate process so that it can be frozen for longer than its lease, at any point: during a write, between
+checking the lock and writing, or while waiting for the lock. It writes with its fencing token whether or not it still
+holds the lock, sometimes long after releasing it, so only the fence on the key can stop a late write.
 
-It records all operations in a history file of its own (docs/histories.md). If it is killed, the operation under way has
-no end there.
+It records all operations in its own history file (docs/histories.md). If it is killed, the in-flight operation has no
+completion there.
 
-On stdout it tells which lock it holds, as lines of JSON: {"holds": "lock-0"} or {"holds": null}. It ends when its stdin
-closes, after its current turn. The exit code is 0 unless a call raised an error that it must not raise.
+It reports the lock that it holds on stdout, as JSON lines: {"holds": "lock-0"} or {"holds": null}. When stdin closes,
+it finishes the current lock cycle and exits. The exit code is 0 unless a call raised an unexpected error.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.client.locks import Lock
+from agi.core.dht.client.api.locks import Lock
 from agi.core.dht.errors import DHTError, FenceRejected, InvalidRequest, LockHeld, LockLost
 from agi.core.dht.testing.history import Function, Value
 from agi.core.dht.types import Fence
@@ -36,11 +35,11 @@ CONNECT_TIMEOUT_S = 60.0
 TIMEOUT_S = 3.0
 LOCK_TIMEOUT_S = 3.0
 CYCLE_S_MAX = 40.0
-"""Limit of one turn with a lock, which may include a freeze. It is far above the sum of the turn's deadlines."""
+"""Timeout for one lock cycle, which may include a freeze. It is far above the sum of the cycle's deadlines."""
 PAUSE_S_MAX = 0.3
 WRITES_MAX = 4
 LATE_SHARE = 0.4
-"""After this share of its turns it writes once more, with the token of the lock that it released or lost."""
+"""Fraction of cycles followed by one more write, with the token of the released or lost lock."""
 LATE_S_MAX = 2.0
 
 
@@ -72,7 +71,7 @@ class HistoryFile:
 
 
 class HistoryCall:
-    """An operation under way."""
+    """A handle for an in-flight operation."""
 
     def __init__(self, recorder: HistoryFile, function: Function, key: str) -> None:
         self._recorder = recorder
@@ -83,7 +82,7 @@ class HistoryCall:
         self._end("ok", value)
 
     def failed(self, error: DHTError) -> None:
-        """Ends the call. Its outcome is unknown unless the error promises that nothing was written."""
+        """Records a failure. The outcome is unknown unless the error guarantees that nothing was written."""
         self._end("fail" if nothing_written(error) else "info", None)
 
     def fail(self) -> None:
@@ -125,7 +124,7 @@ class Holder:
         lock = self._client.lock(name, ttl=self._lease_s, timeout=LOCK_TIMEOUT_S)
         call = self._recorder.invoke(Function.LOCK, name)
         try:
-            # The lock was lost. The last write is recorded by then, and the fence judges it.
+            # The lock was lost. The last write is already recorded, and is checked against the fence.
             with contextlib.suppress(LockLost):
                 await self._hold(lock, call)
         except LockHeld:

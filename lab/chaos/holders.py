@@ -1,4 +1,4 @@
-"""Starts, freezes, kills and ends the processes that hold locks (holder.py)."""
+"""Starts, freezes, kills and stops the lock holder processes (lab/chaos/holder.py)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from lab.chaos.plan import LEASE_S
 PROGRAM = ("-m", "lab.chaos.holder")
 """Arguments of the Python interpreter."""
 STOP_TIMEOUT_S = 40.0
-"""How long a process may take to end after its stdin closed. It finishes its turn first."""
+"""How long a process may take to finish its lock cycle and exit after its stdin closes."""
 LOOK_S = 0.02
 LOG_TAIL_BYTES = 1500
 
@@ -74,7 +74,7 @@ class Holders:
         self._on_raised = on_raised
 
     async def add(self) -> Holding:
-        """Starts one more process, which begins its work at once."""
+        """Starts another holder process."""
         name = f"holder-{self.begun}"
         self.begun += 1
         history, path = self._folder / f"{name}.jsonl", self._folder / f"{name}.log"
@@ -97,8 +97,7 @@ class Holders:
         return holding
 
     async def holding(self, timeout_s: float, lock: str | None = None) -> list[Holding]:
-        """Returns the processes that hold a lock right now, or hold `lock` if it is given. Waits until there is one,
-        and returns none if there is none in time."""
+        """Waits until some process holds a lock (`lock`, if given) and returns all that do, or none on timeout."""
         until = asyncio.get_running_loop().time() + timeout_s
         while True:
             found = [each for each in self.all if each.runs and not each.frozen and each.holds is not None]
@@ -123,7 +122,7 @@ class Holders:
         await self._ended(holding)
 
     async def stop(self) -> None:
-        """Thaws all processes, and lets each finish its turn and end."""
+        """Thaws all processes, and lets each finish its lock cycle and exit."""
         await asyncio.gather(*map(self._stop, self.all))
         self.all.clear()
 
@@ -154,7 +153,7 @@ class Holders:
 
     def _signal(self, holding: Holding, number: signal.Signals) -> None:
         if holding.runs:
-            with contextlib.suppress(ProcessLookupError):  # it has just ended
+            with contextlib.suppress(ProcessLookupError):  # It has just exited.
                 holding.process.send_signal(number)
 
 

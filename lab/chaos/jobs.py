@@ -1,7 +1,7 @@
-"""Counts the jobs of a queue while its workers are killed: each job whose addition was acknowledged must be done.
+"""Kills a job queue's workers, and checks that every acknowledged job still runs.
 
-The workers are processes of their own, `python -m lab.chaos.jobs`, so that SIGKILL can end them at any step. Each
-appends the jobs that it has done to a file.
+The workers are separate processes (`python -m lab.chaos.jobs`), so that SIGKILL can hit them at any step. Each appends
+its completed jobs to a file.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from lab.chaos.auditor import PromiseChecker, PromiseKind, WriteOutcome
 from lab.chaos.load import TIMEOUT_S, nothing_written
 from lab.chaos.nodes import guard
 from lab.chaos.report import RunJournal
-from lab.whereabouts import tell_missing
+from lab.job_locations import describe_missing
 
 WORKERS = 2
 LEASE_S = 2.0
@@ -40,11 +40,23 @@ def queue_of(client: DHTClient) -> Queue:
     return client.queue("chaos", lease=LEASE_S, tries=TRIES)
 
 
+async def drain(queue: Queue) -> Counter[str]:
+    """Runs all remaining jobs, and returns how often each one ran."""
+    done: Counter[str] = Counter()
+
+    async def function(body: bytes) -> None:
+        done[body.decode()] += 1
+
+    await queue.work(function, concurrency=16, idle=3 * LEASE_S)
+    return done
+
+
 class JobCounter:
-    """
+    """Adds jobs, kills their workers, and tracks which jobs were completed.
+
     Args:
-        folder: for the files of the workers.
-        nodes: returns the addresses of the nodes that should run.
+        folder: the directory for the workers' files.
+        nodes: returns the addresses of the nodes that should be running.
     """
 
     def __init__(
@@ -84,7 +96,7 @@ class JobCounter:
             await asyncio.sleep(rng.expovariate(1.0 / THINK_S))
 
     async def _worker(self, number: int, stop: asyncio.Event) -> None:
-        """Runs one process after the other, and kills each."""
+        """Repeatedly starts a worker process and kills it."""
         with (self._folder / f"jobs-{number}.log").open("wb") as log:
             while not stop.is_set():
                 done = self._folder / f"jobs-{number}.done"
@@ -100,19 +112,21 @@ class JobCounter:
                     await process.wait()
                 self._killed += 1
 
+    def added(self) -> set[str]:
+        """Returns the jobs whose addition has been acknowledged so far."""
+        return set(self._added)
+
+    def completed(self) -> Counter[str]:
+        """Returns how often the workers have completed each job so far."""
+        files = self._folder.glob("jobs-*.done")
+        return Counter(name for path in files for name in path.read_text(encoding="utf-8").split())
+
     async def judge(self, operator: DHTClient) -> None:
-        """Does what is left, and looks whether all jobs were done."""
-        done: Counter[str] = Counter()
-
-        async def function(body: bytes) -> None:
-            done[body.decode()] += 1
-
+        """Drains the queue, and checks that every job was completed."""
         queue = queue_of(operator)
-        await queue.work(function, concurrency=16, idle=3 * LEASE_S)
-        for path in self._folder.glob("jobs-*.done"):
-            done.update(path.read_text(encoding="utf-8").split())
+        done = await drain(queue) + self.completed()
         if lost := sorted(self._added - done.keys()):
-            where = await tell_missing(queue._adding, lost)
+            where = await describe_missing(queue._adding, lost)
             text = f"{len(lost)} of {len(self._added)} jobs were never done: {where}"
             self._auditor.found(PromiseKind.LOST, "queue", text, self._journal.now)
         figures = self._journal.figures
@@ -121,7 +135,7 @@ class JobCounter:
 
 
 async def work(nodes: str, file: IO[str]) -> None:
-    """Does jobs until it is killed."""
+    """Runs jobs until the process is killed."""
 
     async def function(body: bytes) -> None:
         await asyncio.sleep(0.001)
@@ -134,8 +148,8 @@ async def work(nodes: str, file: IO[str]) -> None:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="python -m lab.chaos.jobs", description=__doc__.split("\n")[0])
-    parser.add_argument("nodes", help="addresses, with commas between them")
-    parser.add_argument("done", help="the file to which it appends the jobs that it has done")
+    parser.add_argument("nodes", help="comma-separated node addresses")
+    parser.add_argument("done", help="file to append completed jobs to")
     given = parser.parse_args()
     with Path(given.done).open("a", buffering=1, encoding="utf-8") as done:
         asyncio.run(work(given.nodes, done))

@@ -1,4 +1,4 @@
-"""The clients of plain keys: each writer owns some keys, and reports every call to the auditor."""
+"""The plain-key workload: each writer owns some keys, and reports every call to the auditor."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from lab.chaos.report import RunJournal
 PREFIX = "chaos:"
 TIMEOUT_S = 3.0
 HUNG_S = 12.0
-"""A call hangs if it exceeds its deadline by this much, which is far more than the pauses of this process."""
+"""A call counts as hung if it exceeds its deadline by this much, which is far longer than any stall of this process."""
 BATCH_KEYS_MAX = 6
 SMALL_BYTES_MAX = 400
 LARGE_SHARE = 0.005
-"""This share of puts has a value large enough for the bulk link."""
+"""Fraction of puts with a value large enough for the bulk link."""
 OPERATIONS = {"put": 40, "put_many": 8, "delete": 14, "get": 38}
 
 
 class KeyWriter:
-    """Makes one call at a time, on keys that nobody else writes, through any of the clients.
+    """Makes one call at a time through any of the clients, on keys that only it writes.
 
     Args:
-        think_s: mean time between two calls.
+        think_s: mean time between calls.
     """
 
     def __init__(
@@ -52,7 +52,7 @@ class KeyWriter:
         """When its last call was acknowledged."""
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Works until `stop` is set, and finishes the call under way."""
+        """Runs until `stop` is set, then finishes the current call."""
         names, weights = list(OPERATIONS), list(OPERATIONS.values())
         while not stop.is_set():
             operation = self._rng.choices(names, weights)[0]
@@ -146,6 +146,5 @@ class KeyWriter:
 
 
 def nothing_written(error: DHTError) -> bool:
-    """Whether the error promises that nothing was written (docs/consistency.md). After all others the outcome is
-    unknown."""
+    """Whether the error guarantees that nothing was written (docs/consistency.md). Otherwise the outcome is unknown."""
     return isinstance(error, Unavailable | InvalidRequest | ClockSkew)

@@ -55,18 +55,18 @@ Cut = tuple[str, str]
 
 
 def unshare() -> list[str]:
-    """Words that run a command in namespaces of its own when they are put before it."""
+    """Returns the command prefix that runs a command in new namespaces."""
     users = [] if os.geteuid() == 0 else ["--user", "--map-root-user"]
     return ["unshare", *users, "--net", "--mount", "--propagation", "private"]
 
 
 def add_sbin() -> None:
-    """Adds the folders of the system's tools to PATH, since not every user has them there."""
+    """Adds the sbin directories to PATH, because not every user has them."""
     os.environ["PATH"] = os.pathsep.join([os.environ.get("PATH", ""), "/usr/sbin", "/sbin"])
 
 
 def obstacle() -> str:
-    """Says why no such network can be made here; empty if it can."""
+    """Returns why the network cannot be created here, or "" if it can."""
     add_sbin()
     absent = [tool for tool in TOOLS if shutil.which(tool) is None]
     if absent:
@@ -90,8 +90,7 @@ def namespace() -> str:
 
 
 def enter(arguments: Sequence[str]) -> NoReturn:
-    """Replaces this process by the same program in namespaces of its own. The program is told which namespace it
-    left."""
+    """Re-executes this program in new namespaces, and passes it the id of the original network namespace."""
     module = "lab.chaos"
     command = [*unshare(), sys.executable, "-m", module, *arguments, "--came-from", namespace()]
     os.execvp(command[0], command)
@@ -121,7 +120,7 @@ class Network:
         await command("ip", "link", "set", "bridge0", "up")
 
     async def close(self) -> None:
-        """Removes the network, in which nothing may run any more. Another can be opened afterwards."""
+        """Removes the network, which must no longer be in use. A new one can be opened afterwards."""
         for number, name in enumerate(self._addresses, 1):
             if name != CLIENTS:
                 await command("ip", "link", "delete", f"port{number}")
@@ -135,7 +134,7 @@ class Network:
         if name not in self._addresses:
             number = len(self._addresses) + 1
             if number > NODES_MAX:
-                raise ConfigError(f"a run has at most {NODES_MAX} nodes")
+                raise ConfigError(f"a run supports at most {NODES_MAX} nodes")
             address, port = f"{SUBNET}.{number}", f"port{number}"
             await command("ip", "netns", "add", name)
             await command("ip", "link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", name)
@@ -148,23 +147,23 @@ class Network:
 
     @staticmethod
     def inside(name: str) -> list[str]:
-        """Words that run a command at that node when they are put before it."""
+        """Returns the command prefix that runs a command in this node's namespace."""
         return [] if name == CLIENTS else ["nsenter", f"--net=/run/netns/{name}", "--"]
 
     async def cut(self, cuts: Iterable[Cut]) -> None:
-        """Cuts links. If a link is cut several times, it works again after as many calls of `mend`."""
+        """Cuts links. Cuts are counted, so a link works again only after as many calls to `restore`."""
         async with self._changing:
             cuts = list(cuts)
             await self._change("-A", [each for each in cuts if not self._cuts[each]])
             self._cuts.update(cuts)
 
-    async def mend(self, cuts: Iterable[Cut]) -> None:
+    async def restore(self, cuts: Iterable[Cut]) -> None:
         async with self._changing:
             cuts = list(cuts)
             await self._change("-D", [each for each in cuts if self._cuts[each] == 1])
             self._cuts -= Counter(cuts)
 
-    async def mend_all(self) -> None:
+    async def restore_all(self) -> None:
         async with self._changing:
             self._cuts.clear()
             for place in self._addresses:

@@ -1,7 +1,8 @@
-"""The node processes of a run. One task, `supervise`, starts nodes that should run, and sees how each process ends.
+"""The node processes of a run. A single task, `supervise`, starts the nodes that should be running and handles their
+exits.
 
-Faults only say what they need (`kill`, `release`) and never start a process themselves. Several faults can therefore
-hit one node without a race. With setpriv, the kernel kills all nodes when this process dies, even frozen ones.
+Faults only declare the desired state (`kill`, `release`) and never start a process, so several can hit one node without
+a race. With setpriv, the kernel kills all nodes, even frozen ones, when this process dies.
 """
 
 from __future__ import annotations
@@ -27,9 +28,9 @@ START_TIMEOUT_S = 40.0
 STOP_TIMEOUT_S = 30.0
 LOOK_S = 0.1
 REFUSALS_MAX = 20
-"""A node is given up after this many failed starts in a row."""
+"""Stop restarting a node after this many consecutive failed starts."""
 FULL_S = 10.0
-"""A node may still end for lack of space until this long after its disk was freed."""
+"""A node may still exit for lack of space until this long after its disk was freed."""
 LOG_TAIL_BYTES = 1500
 PORT = 7000
 SERVER = ("-X", "faulthandler", "-m", "agi.core.dht.server")
@@ -37,7 +38,7 @@ SERVER = ("-X", "faulthandler", "-m", "agi.core.dht.server")
 SETTINGS = {
     "replication.factor": "3",
     "network.unix_socket": "",
-    "reclaim.interval_ms": "4000",  # Far more often than the default, so that rounds meet all faults.
+    "reclaim.interval_ms": "4000",  # Far shorter than the default, so that rounds overlap all faults.
     "reclaim.lag_ms": "1000",
 }
 
@@ -47,14 +48,14 @@ class ChaosNode:
     """One node and its process.
 
     Attributes:
-        wanted: whether it should run while no fault holds it down.
-        held: how many faults hold it down right now.
-        frozen: how many faults hold it still right now.
-        killed: whether a fault ends the present process.
-        started_s: when its process was started last, by the loop's clock.
-        refusals: failed starts in a row.
-        disk: the run's own disk that holds its data, if any.
-        clock: its wall clock, if that can be shifted.
+        wanted: whether it should be running when no fault keeps it down.
+        held: number of faults that currently keep it down.
+        frozen: number of faults that currently keep it frozen.
+        killed: whether a fault is responsible for the current process's exit.
+        started_s: when its process was last started, on the loop's clock.
+        refusals: number of consecutive failed starts.
+        disk: the run's own disk that stores its data, if any.
+        clock: its wall clock, if that can be skewed.
     """
 
     name: str
@@ -86,12 +87,12 @@ class ChaosNodes:
     """All nodes of a run.
 
     Args:
-        folder: for data and logs.
-        network: None for loopback and free ports.
-        on_died: called as (node, what happened) when a node ends that should not.
-        on_event: called as (node, what happened) when a node ends for a good reason.
-        disk_of: makes the disk of a node, without opening it. None stands for a plain folder.
-        clocks: whether wall clocks can be shifted.
+        folder: the directory for data and logs.
+        network: None to use free ports on loopback.
+        on_died: called with (node, description) when a node exits unexpectedly.
+        on_event: called with (node, description) when a node exits for a valid reason.
+        disk_of: creates a node's disk without opening it, or returns None for a plain directory.
+        clocks: whether wall clocks can be skewed.
     """
 
     def __init__(
@@ -151,7 +152,7 @@ class ChaosNodes:
         """Addresses of the nodes that should run."""
         return [node.address for node in self.all.values() if node.wanted]
 
-    # --- what faults want
+    # --- used by faults
 
     def kill(self, node: ChaosNode) -> None:
         """Kills the node with SIGKILL. It stays down until every `kill` and `hold` has its `release`."""
@@ -159,8 +160,8 @@ class ChaosNodes:
         self._signal(node, signal.SIGKILL)
 
     def hold(self, node: ChaosNode) -> None:
-        """Keeps the node down once it ends, until every `hold` has its `release`. However it ends now, the fault did
-        it."""
+        """Keeps the node down after it exits, until every `hold` has its `release`. Any exit now counts as the
+        fault's."""
         node.held += 1
         node.killed = node.killed or node.runs
 
@@ -188,7 +189,7 @@ class ChaosNodes:
             node.process.send_signal(number)
 
     def running(self) -> list[ChaosNode]:
-        """Nodes that listen, and that no fault holds down or still."""
+        """Returns the nodes that are listening, and neither killed nor frozen by a fault."""
         return [node for node in self.all.values() if node.listens and not node.held and not node.frozen]
 
     # --- processes
@@ -215,7 +216,7 @@ class ChaosNodes:
                 env=environment,
                 start_new_session=True,  # A Ctrl-C at the terminal must reach this process alone.
             )
-        if node.held:  # A fault came while the process was being made.
+        if node.held:  # A fault hit while the process was being spawned.
             node.killed = True
             node.process.send_signal(signal.SIGKILL)
         if node.frozen:
@@ -234,15 +235,14 @@ class ChaosNodes:
             await node.process.wait()
 
     def _ended(self, node: ChaosNode, code: int) -> None:
-        """Records the end of a process. The reason is a fault, an order of the cluster (exit code 0), a full disk, or
-        an error of its own."""
+        """Records a process's exit, caused by a fault, removal from the cluster (exit code 0), a full disk or a bug."""
         was_announced = node.announced is not None
         node.process, node.announced = None, None
         if node.killed or not node.wanted:
             return
         if code == 0 and was_announced:
             node.wanted = False
-            self._on_event(node.name, "was let go")
+            self._on_event(node.name, "was removed")
             return
         what = f"{'ended' if was_announced else 'did not start'}, exit code {code}: {self.tail(node)}"
         node.refusals += 1
@@ -261,8 +261,8 @@ class ChaosNodes:
         return errors[-1] if errors else text
 
     async def stop(self) -> dict[str, int]:
-        """Ends every process in good order, after `supervise` has ended. Returns the exit codes other than 0. A process
-        that did not end in time has -6."""
+        """Shuts all processes down gracefully; call it after `supervise` has stopped. Returns the nonzero exit codes,
+        with -6 for a process that did not exit in time."""
         codes = await asyncio.gather(*(self._stop(node, signal.SIGTERM) for node in self.all.values()))
         return {name: code for name, code in zip(self.all, codes, strict=True) if code}
 
@@ -296,7 +296,7 @@ class ChaosNodes:
 
 
 def guard() -> list[str]:
-    """Words that let a command end with this process when they are put before it."""
+    """Returns the command prefix that makes a command die with this process."""
     return ["setpriv", "--pdeathsig", "KILL"] if shutil.which("setpriv") else []
 
 

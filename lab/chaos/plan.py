@@ -1,9 +1,9 @@
-"""Which faults a seed causes, and when. Pure: a plan is drawn before the run and does not depend on it.
+"""Generates the fault schedule from a seed. Pure: the plan is fixed before the run and does not depend on it.
 
-Lanes of faults run beside each other. Two have troubles of nodes and links, the second less often, so some of them
-overlap. The others have wrong clocks, changes of the members, and faults of lock holders. Each lane deals its kinds of
-fault in shuffled rounds, so a run of about two minutes meets all of them. A step chooses its victims by `picks`:
-numbers that are taken modulo the count of candidates at that moment.
+Faults run in concurrent lanes. Two lanes have node and link faults, the second less often, so that some overlap. The
+others have clock skew, membership changes and lock holder faults. Each lane cycles through its kinds of fault in
+shuffled order, so a run of about two minutes covers all of them. A step selects its victims with `picks`: numbers taken
+modulo the number of candidates at that moment.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ LEASE_S = 1.0
 
 class ChaosFault(enum.StrEnum):
     KILL = "kill"
-    """One node gets SIGKILL, and starts again at the end of the fault."""
+    """One node gets SIGKILL, and restarts when the fault ends."""
     KILL_ALL = "kill-all"
     """Every node gets SIGKILL at once."""
     FREEZE = "freeze"
@@ -33,11 +33,11 @@ class ChaosFault(enum.StrEnum):
     FULL_DISK = "full-disk"
     """The small disk of one node is filled, then freed."""
     POWER_LOSS = "power-loss"
-    """A node ends, and its file system forgets what was not synced."""
+    """A node dies, and its file system loses all unsynced data."""
     POWER_LOSS_ALL = "power-loss-all"
-    """Every node at once loses power in the same way."""
+    """All nodes lose power simultaneously."""
     SKEW = "skew"
-    """A node's wall clock is wrong. It jumps while the node runs, or the node is started again with it."""
+    """A node's wall clock is skewed, either by a jump while it runs or across a restart."""
     JOIN = "join"
     LEAVE = "leave"
     HOLDER_FREEZE = "holder-freeze"
@@ -58,9 +58,9 @@ class PlannedFault:
     """One fault of the plan.
 
     Attributes:
-        at_s: when it begins, from the start of the plan.
-        lasts_s: how long until it is undone. Changes of the members have 0, since they take as long as they need.
-        picks: numbers that choose its victims.
+        at_s: when it begins, relative to the start of the plan.
+        lasts_s: how long until it is healed. 0 for membership changes, which take as long as they need.
+        picks: numbers that select its victims.
     """
 
     at_s: float
@@ -149,11 +149,11 @@ PICK_MAX = 1 << 16
 
 
 EACH_LASTS_S, EACH_PAUSE_S = 1.5, 0.7
-"""Duration of each fault and of the pause after it, where every fault happens once. The duration exceeds a lease."""
+"""Duration of each fault and of the pause after it, in the plan from `each`. The duration exceeds a lease."""
 EACH = (
     (ChaosFault.HOLDER_KILL, ChaosFault.SKEW, ChaosFault.HOLDER_FREEZE),
     (
-        # Changes of the members come first, since they wait for every node. Faults of all nodes at once come last.
+        # Membership changes come first, because they wait for every node. Faults that hit all nodes come last.
         *(ChaosFault.JOIN, ChaosFault.LEAVE),
         *(ChaosFault.FULL_DISK, ChaosFault.FREEZE, ChaosFault.DEAF, ChaosFault.MUTE, ChaosFault.PARTITION),
         *(ChaosFault.KILL, ChaosFault.POWER_LOSS, ChaosFault.KILL_ALL, ChaosFault.POWER_LOSS_ALL),
@@ -161,11 +161,11 @@ EACH = (
 )
 EACH_PICKS = (3, 1, 1, 1, 1, 1, 1, 1)
 """With these picks a node joins and leaves again, a clock jumps while its node runs, and a disk fails before its node
-ends."""
+dies."""
 
 
 def each(*, without: Collection[ChaosFault] = ()) -> dict[str, list[PlannedFault]]:
-    """Every fault once, in a fixed order. A step that is late begins when the one before it ends."""
+    """Returns a plan with every fault once, in a fixed order. A delayed step begins when the previous one ends."""
     plan = {}
     for number, faults in enumerate(EACH):
         at_s, steps = EACH_PAUSE_S, []
@@ -182,8 +182,8 @@ def each(*, without: Collection[ChaosFault] = ()) -> dict[str, list[PlannedFault
 def draw(
     seed: int, seconds: float, *, without: Collection[ChaosFault] = (), lanes: Sequence[Lane] = LANES
 ) -> dict[str, list[PlannedFault]]:
-    """Draws the steps of each lane. Every fault is undone before `seconds`. `without` has the faults that this machine
-    does not allow."""
+    """Generates each lane's steps, all of which end before `seconds`. `without` lists faults that this machine does not
+    support."""
     plan = {}
     for lane in lanes:
         rng = random.Random(f"{seed}:{lane.name}")

@@ -1,4 +1,4 @@
-"""Reports a run: counts, the table at its end, and a line of JSON for each event."""
+"""Reporting for a run: statistics, the summary table, and a JSON line for each event."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from lab.chaos.auditor import PromiseChecker, PromiseKind, WriteOutcome
 from lab.chaos.plan import MEMBERS, ChaosFault
 
 LINES_MAX = 20
-"""Limit of violations that the table shows. The JSON has all."""
+"""Maximum number of violations in the table. The JSON lists all of them."""
 
 
 class Tally:
@@ -45,7 +45,7 @@ class Tally:
         self.errors[type(error).__name__] += 1
 
     def end(self, now: float) -> None:
-        """Notes that a call was acknowledged, or that the load is over."""
+        """Ends the current availability gap, because a call was acknowledged or the load has stopped."""
         if now - self._last_s > self.gap_s:
             self.gap_s, self.gap_ended_s = now - self._last_s, now
         self._last_s = now
@@ -76,7 +76,7 @@ class RunJournal:
         self.figures: dict[str, object] = {}
         """Further measurements, by name."""
         self.absent: dict[str, str] = {}
-        """Faults that this machine does not allow, with the reason."""
+        """Faults that this machine does not support, with the reason."""
         self.histories: dict[str, Counter[str]] = {}
         """How the operations of the history ended, by kind of operation."""
         self._clock = clock
@@ -113,7 +113,7 @@ class RunJournal:
         if self._file is not None:
             self._file.close()
 
-    # --- the end
+    # --- summary
 
     def summary(self, auditor: PromiseChecker, seed: int, nodes: int) -> dict[str, object]:
         """Writes the violations and the summary as lines of JSON, and returns the summary."""
@@ -159,7 +159,7 @@ class RunJournal:
         return fields
 
     def table(self, auditor: PromiseChecker, seed: int, nodes: int) -> str:
-        """The report for people."""
+        """Returns the human-readable summary."""
         tally, found = self.tally, auditor.tally()
         rows = [
             f"seed {seed}, {nodes} nodes",

@@ -1,8 +1,8 @@
-"""Runs chaos tests from the command line: `python -m lab.chaos --seconds 120 --nodes 3,5 --seed 7`.
+"""The command line for chaos tests: `python -m lab.chaos --seconds 120 --nodes 3,5 --seed 7`.
 
-Nodes and clients run in namespaces of their own (network.py). With --no-network they run on loopback, without cut
-links, the full disk, power losses and wrong clocks. The exit code is 0 if nothing was violated, 1 if something was, and
-2 if the run could not be made.
+Nodes and clients run in private namespaces (lab/chaos/network.py). With --no-network they run on loopback, without
+partitions, the full disk, power loss or clock skew. The exit code is 0 without violations, 1 with violations, and 2 if
+the test could not run.
 """
 
 from __future__ import annotations
@@ -26,12 +26,15 @@ from typing import Any
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import DHTError
+from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.testing.history import OperationHistory
 from lab.chaos import disk as disks
 from lab.chaos import histories, plan, skew
 from lab.chaos import network as namespaces
 from lab.chaos.auditor import PromiseChecker, PromiseKind
-from lab.chaos.banker import BANKERS, Banker, open_accounts
+from lab.chaos.backups import BackupTaker
+from lab.chaos.bank import BANKERS, Banker, open_accounts
+from lab.chaos.convergence import compare_copy, settle
 from lab.chaos.disk import Disk
 from lab.chaos.faults import Faults
 from lab.chaos.holders import Holders
@@ -39,7 +42,6 @@ from lab.chaos.jobs import JobCounter
 from lab.chaos.load import PREFIX, KeyWriter
 from lab.chaos.nodes import ChaosNodes
 from lab.chaos.report import RunJournal
-from lab.chaos.settle import compare_copy, settle
 
 SECONDS, NODES, WRITERS, KEYS = 120.0, "3,5", 8, 40
 NODES_MIN, NODES_MAX = 3, 12
@@ -53,12 +55,12 @@ RECOVERED_TIMEOUT_S = 60.0
 
 
 class Chaos:
-    """One run: makes its parts, uses them, and removes them.
+    """One chaos run, including its setup and teardown.
 
     Args:
-        size: number of nodes at the start.
-        folder: for data and logs.
-        reports: the folder for reports; None for the folder above.
+        size: initial number of nodes.
+        folder: the directory for data and logs.
+        reports: the directory for reports; None to use `folder`.
     """
 
     def __init__(self, given: argparse.Namespace, size: int, folder: Path, reports: Path | None) -> None:
@@ -92,7 +94,7 @@ class Chaos:
                 self._network = namespaces.Network(given.came_from)
                 stack.push_async_callback(self._network.close)
                 await self._network.open()
-            await self._look_around(stack)
+            await self._detect_unsupported(stack)
             clocks = plan.ChaosFault.SKEW not in self._without
             nodes = self._nodes = ChaosNodes(
                 self._folder, self._network, self._died, self._event, self._disk_of, clocks=clocks
@@ -118,8 +120,8 @@ class Chaos:
             self._report("txt").write_text(table + "\n", encoding="utf-8")
             say("\n" + table)
 
-    async def _look_around(self, stack: AsyncExitStack) -> None:
-        """Finds out which faults this machine does not allow. They are left out, and the report says why."""
+    async def _detect_unsupported(self, stack: AsyncExitStack) -> None:
+        """Detects the faults that this machine does not support. They are skipped, and the report says why."""
         if self._network is None:
             self._lacks(plan.NAMESPACES, "the run is on loopback (--no-network)")
             return
@@ -172,6 +174,7 @@ class Chaos:
         ]
         jobs_rng = random.Random(f"{given.seed}:jobs")
         jobs = JobCounter(self._folder, self._nodes.wanted, clients[0], self.auditor, journal, jobs_rng)
+        backups = BackupTaker(self._folder, operator, jobs, self.auditor, journal)
         for _ in range(histories.HOLDERS):
             await holders.add()
         nodes_min = max(3, self._size - 1)
@@ -189,19 +192,21 @@ class Chaos:
             for banker in bankers:
                 group.create_task(banker.run(stop))
             group.create_task(jobs.run(stop))
-            await self._suffer(faults, lanes.values())
+            group.create_task(backups.run(stop))
+            await self._inject_faults(faults, lanes.values())
             await self._recovered()
             await holders.stop()
             stop.set()
         journal.tally.end(journal.now)
         await settle(self._nodes, operator, self.auditor, journal)
         await bankers[0].count(operator)
-        await jobs.judge(operator)
+        await backups.ensure_one()
+        await all_of([jobs.judge(operator), backups.judge()])
         await compare_copy(copy, operator, self.auditor, journal)
         await histories.read_all(self._history, operator, self.auditor, journal)
 
-    async def _suffer(self, faults: Faults, lanes: Iterable[Sequence[plan.PlannedFault]]) -> None:
-        """Performs all lanes beside each other to their ends, then undoes every fault."""
+    async def _inject_faults(self, faults: Faults, lanes: Iterable[Sequence[plan.PlannedFault]]) -> None:
+        """Runs all lanes concurrently to completion, then heals every fault."""
         began = self.journal.now
         async with asyncio.TaskGroup() as group:
             for steps in lanes:
@@ -221,7 +226,7 @@ class Chaos:
         self.journal.figures["recovered_s"] = round(self.journal.now - healed, 2)
 
     def raised(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """Reports an error that nobody caught in the clients' event loop."""
+        """Reports an unhandled error in the clients' event loop."""
         error = context.get("exception")
         text = "".join(traceback.format_exception(error)) if error is not None else str(context)
         self.journal.line("raised", text=text)
@@ -243,7 +248,7 @@ class Chaos:
 
 
 async def _run(given: argparse.Namespace, size: int, folder: Path, reports: Path | None) -> bool:
-    """Makes one run. Returns whether anything was violated."""
+    """Executes one run. Returns whether it found a violation."""
     task = asyncio.current_task()
     assert task is not None
     loop = asyncio.get_running_loop()
@@ -265,10 +270,10 @@ def parser() -> argparse.ArgumentParser:
     made.add_argument(
         "--nodes", default=NODES, help=f"nodes at the start; each of several numbers makes a run (default {NODES})"
     )
-    made.add_argument("--writers", type=int, default=WRITERS, help=f"writers at once (default {WRITERS})")
+    made.add_argument("--writers", type=int, default=WRITERS, help=f"concurrent writers (default {WRITERS})")
     made.add_argument("--seed", type=int, help="chooses the faults (default: a random one, which is shown)")
     made.add_argument(
-        "--report", type=Path, metavar="FOLDER", help="folder for the report, the history and the events of each run"
+        "--report", type=Path, metavar="FOLDER", help="directory for the report, the history and the events of each run"
     )
     made.add_argument(
         "--no-network", action="store_true", help="run on loopback: no cut links, full disk, power loss or wrong clocks"
@@ -315,7 +320,7 @@ def main(argv: list[str] | None = None) -> int:
 
 
 def _one(given: argparse.Namespace, size: int) -> int:
-    """Makes one run, and returns its exit code."""
+    """Executes one run, and returns its exit code."""
     folder = Path(tempfile.mkdtemp(prefix=f"dht-chaos-{os.getpid()}-"))
     keep = True
     try:

@@ -1,7 +1,7 @@
-"""Wall clocks that are wrong: each node's program runs under libfaketime, and a file per node holds the error.
+"""Skewed wall clocks: each node runs under libfaketime, which reads the offset from a per-node file.
 
-Only the wall clock is shifted. Timeouts and leases use CLOCK_MONOTONIC and CLOCK_BOOTTIME, which stay true. The library
-reads the file once a second, so a clock can also jump while its node works.
+Only the wall clock is shifted. Timeouts and leases use CLOCK_MONOTONIC and CLOCK_BOOTTIME, which are unaffected. The
+library rereads the file once a second, so a clock can also jump while its node is running.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ TRIAL = "import time; print(time.time(), time.monotonic(), time.clock_gettime(ti
 
 
 def library() -> Path | None:
-    """Finds the libfaketime for programs with threads."""
+    """Finds the multithreaded build of libfaketime."""
     found = (path for place in PLACES for name in NAMES for path in sorted(Path(place).glob(name)))
     return next(found, None)
 
 
 def obstacle(folder: Path) -> str:
-    """Says why no clock can be shifted here; empty if one can. Writes a file into the folder to find out."""
+    """Returns why clocks cannot be skewed here, or "" if they can. The test writes a file into `folder`."""
     if library() is None:
         return f"libfaketime not found (apt-get install {PACKAGE})"
     clock = SkewedClock(folder / "clock-trial")
@@ -74,7 +74,7 @@ class SkewedClock:
         part.replace(self._path)
 
     def before(self) -> list[str]:
-        """Words that give a command this clock when they are put before it."""
+        """Returns the command prefix that runs a command with this clock."""
         settings = {
             "LD_PRELOAD": str(library()),
             "FAKETIME_TIMESTAMP_FILE": str(self._path),

@@ -1,7 +1,7 @@
-"""A container engine for these tests, and the image of a node. `make test-containers` runs them.
+"""Fixtures for a container engine and the node image. `make test-containers` runs these tests.
 
-They skip where the engine cannot run. It ends with pytest, and leaves nothing. To try out changes faster, let one run
-in another terminal, and name its folder:
+They are skipped where the engine cannot run. The engine exits with pytest and leaves nothing behind. To iterate faster,
+run one in another terminal and pass its directory:
 
     tests/containers/stack run /tmp/engine
     make test-containers ENGINE=/tmp/engine

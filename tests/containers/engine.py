@@ -1,4 +1,4 @@
-"""Runs commands beside containers. The program `stack` explains the engine."""
+"""Runs commands on the container engine's host. The `stack` script describes the engine."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Engine:
         self.folder = folder
 
     def try_out(self, *command: object, action: str = "in", timeout: float = 120) -> subprocess.CompletedProcess[str]:
-        """Runs a command to its end, whatever its exit code."""
+        """Runs a command to completion without checking its exit code."""
         words = [str(STACK), action, str(self.folder), *map(str, command)]
         environ = {name: value for name, value in os.environ.items() if not name.startswith(("DHT_", "AGI_DHT_"))}
         return subprocess.run(

@@ -1,5 +1,7 @@
-"""More large values at once than small nodes have memory for: flood.py ADDRESSES SECONDS. Prints how often each result
-came. Any error but those of the package ends it."""
+"""Sends more large values concurrently than small nodes have memory for: flood.py ADDRESSES SECONDS.
+
+Prints a count of each outcome. Exits on any error that is not a DHTError.
+"""
 
 from __future__ import annotations
 

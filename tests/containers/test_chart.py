@@ -1,6 +1,6 @@
-"""The Helm chart: checked by Helm, and by Kubernetes' schemas. Its pods run as containers, with the same environment,
-user, read-only root and volumes. Scheduling, probes, Services and updates need a Kubernetes, so nothing tests them.
-"""
+"""Validates the Helm chart with Helm and the Kubernetes schemas, and runs its pods as containers with the same
+environment, user, read-only root and volumes. Scheduling, probes, Services and updates need Kubernetes and are
+untested."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Tools:
         return self._run(self._folder / "helm", *arguments)
 
     def check(self, resources: str) -> None:
-        """Checks them against Kubernetes' schemas, which know every key."""
+        """Validates the manifests against the Kubernetes schemas, which reject unknown keys."""
         file = self._folder / "resources.yaml"
         file.write_text(resources)
         self._run(sys.executable, self._folder / "checker" / "bin" / "kubernetes-validate", "--strict", file)
@@ -79,8 +79,22 @@ def test_helm_and_the_schemas_of_kubernetes_accept_the_chart(tools: Tools, value
     tools.check(tools.helm("template", RELEASE, CHART, *given))
 
 
+def test_a_schedule_adds_a_backup_job_to_which_no_service_routes(tools: Tools) -> None:
+    values = "--set", "backup.schedule=0 3 * * *,certs=ca,backup.identity=admin"
+    with pytest.raises(AssertionError, match=r"backup\.claim must name"):
+        tools.helm("template", RELEASE, CHART, *values)
+    resources = tools.helm("template", RELEASE, CHART, *values, "--set", "backup.claim=backups")
+    tools.check(resources)
+    [job] = [each for each in yaml.safe_load_all(resources) if each and each["kind"] == "CronJob"]
+    pod = job["spec"]["jobTemplate"]["spec"]["template"]
+    assert pod["spec"]["containers"][0]["command"] == ["agi-dht", "snapshot", "--to", "/backup/mydht", "--keep", "14"]
+    assert not stateful_set(resources)["spec"]["selector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
+    [node] = stateful_set(resources)["spec"]["template"]["spec"]["containers"]
+    assert {"name": "DHT_STORAGE_SNAPSHOTS_EXPECTED", "value": "true"} in node["env"]
+
+
 def test_numbers_of_a_values_file_reach_the_node_as_they_were_written(tools: Tools, tmp_path: Path) -> None:
-    """Helm reads them as floats, as it does those of an earlier release (`--reuse-values`)."""
+    """Helm parses these numbers as floats, as it does with the values of an earlier release (`--reuse-values`)."""
     given = {"DHT_BYTES": 134217728, "DHT_MANY": 10**15, "DHT_NONE": 0, "DHT_LESS": -3000000, "DHT_PART": 0.25}
     given |= {"DHT_TEXT": "134217728", "DHT_YES": True}
     (tmp_path / "values.yaml").write_text(yaml.safe_dump({"settings": given}))
@@ -94,7 +108,7 @@ def test_numbers_of_a_values_file_reach_the_node_as_they_were_written(tools: Too
 
 
 def test_openshift_chooses_the_user(tools: Tools) -> None:
-    """It refuses pods that name one outside of the project's range."""
+    """OpenShift refuses pods whose user id is outside the project's range."""
     for wish in ("--api-versions", "security.openshift.io/v1"), ("--set", "anyUser=true"):
         nodes = stateful_set(tools.helm("template", RELEASE, CHART, *wish))
         assert not {"runAsUser", "runAsGroup", "fsGroup"} & {*nodes["spec"]["template"]["spec"]["securityContext"]}
@@ -107,7 +121,7 @@ def test_the_chart_refuses_fewer_nodes_than_it_waits_for(tools: Tools) -> None:
 
 @pytest.fixture
 def pods(engine: Engine, image: str, tools: Tools, tmp_path: Path) -> Iterator[list[str]]:
-    """The pods of three nodes, started one after the other. The last one has a user as OpenShift chooses it."""
+    """The pods of three nodes, started in sequence. The last one runs as an arbitrary user, as on OpenShift."""
     nodes = stateful_set(tools.helm("template", RELEASE, CHART, "--set", f"image={image}"))
     engine.run("podman", "network", "create", "kube")
     names = [f"{RELEASE}-{number}" for number in range(nodes["spec"]["replicas"])]
@@ -133,7 +147,7 @@ def test_its_pods_form_a_cluster(engine: Engine, pods: list[str]) -> None:
     assert engine.run("podman", "exec", last, "id", "-u") == "1000680000"
 
 
-def test_the_folders_of_the_image_are_open_to_any_user(engine: Engine, image: str) -> None:
+def test_the_directories_of_the_image_are_open_to_any_user(engine: Engine, image: str) -> None:
     folders = ("/var/lib/agi", "/var/lib/agi/dht", "/var/lib/agi/certs")
     anybody = ("podman", "run", "--rm", "--user", "1000680000:0", "--entrypoint", "touch")
     engine.run(*anybody, image, *(f"{folder}/x" for folder in folders))
@@ -153,7 +167,7 @@ def pod_of(nodes: dict[str, Any], number: int) -> list[dict[str, Any]]:
     [container] = pod["spec"]["containers"]
     for key in ("ports", "startupProbe", "livenessProbe", "readinessProbe"):  # podman would publish the ports
         container.pop(key)
-    for variable in container["env"]:  # podman knows no labels of machines, and expands no $(NAME)
+    for variable in container["env"]:  # podman has no node labels, and does not expand $(NAME)
         if "labels" in str(variable.get("valueFrom")):
             del variable["valueFrom"]
             variable["value"] = ""

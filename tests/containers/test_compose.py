@@ -1,4 +1,4 @@
-"""The compose file as its users run it: three nodes, then five, some killed, stopped, removed and made again."""
+"""The compose file as users run it: three nodes, then five, with some killed, stopped, removed and recreated."""
 
 from __future__ import annotations
 
@@ -63,8 +63,8 @@ def test_a_node_runs_as_an_ordinary_user_on_a_read_only_root(engine: Engine, sta
     assert stack.inside(1, "ready") == ""  # the health check
 
 
-def test_programs_outside_need_only_the_published_ports(engine: Engine, stack: Stack) -> None:
-    """As with Docker Desktop or from another machine, the containers' own addresses lead nowhere."""
+def test_external_clients_need_only_the_published_ports(engine: Engine, stack: Stack) -> None:
+    """The containers' own addresses are unreachable, as with Docker Desktop or from another machine."""
     rule = ("OUTPUT", "-d", "10.0.0.0/8", "-m", "conntrack", "!", "--ctstate", "DNAT", "-j", "DROP")
     engine.run("iptables", "-I", *rule)
     try:
@@ -112,9 +112,8 @@ def test_two_nodes_join_and_one_leaves_for_good(engine: Engine, stack: Stack) ->
     assert stack.members() == {f"node-{number}" for number in range(1, 6)}
     stack.dht("leave", "node-5")
     engine.run("podman", "restart", f"{PROJECT}_dht-node-5_1")
-    engine.run("sleep", "3")
     reason = stack.inside(5, "python3", "-c", READ_READY)
-    assert "told to leave" in reason and "/var/lib/agi/dht/left" in reason
+    assert "was decommissioned" in reason and "/var/lib/agi/dht/left" in reason
     assert stack.members() == {f"node-{number}" for number in range(1, 5)}
     stack.inside(5, "rm", "/var/lib/agi/dht/left")
     engine.run("sleep", "1")
@@ -139,7 +138,7 @@ def test_nodes_make_certificates_for_each_other_and_their_clients(engine: Engine
     stack.compose("down", "-v", files=(FILE, MORE))
     stack.compose("up", "-d", "--no-build", files=(FILE, CERTS))
     try:
-        for _ in range(100):  # The first node makes the identity of an admin while it starts.
+        for _ in range(100):  # The first node creates an admin identity on startup.
             if engine.try_out("podman", "exec", f"{PROJECT}_dht-node-1_1", "ready").returncode == 0:
                 break
         secured = ("podman", "exec", "-e", "AGI_DHT_IDENTITY=/var/lib/agi/certs/admin.pem", f"{PROJECT}_dht-node-1_1")
@@ -152,14 +151,22 @@ def test_nodes_make_certificates_for_each_other_and_their_clients(engine: Engine
         engine.run(*outside, "put", "greeting", "hello", "--connect", PUBLISHED)
         assert engine.run(*outside, "get", "greeting", "--connect", PUBLISHED) == "hello"
         stranger = engine.try_out(AGI_DHT, "get", "greeting", "--connect", PUBLISHED)
-        assert stranger.returncode not in (0, 3), stranger.stdout  # 3 would say that there is no such key
+        assert stranger.returncode not in (0, 3), stranger.stdout  # 3 would mean that the key was not found
     finally:
         stack.compose("down", "-v", files=(FILE, CERTS))
 
 
 READ_READY = """
-import http.client
-page = http.client.HTTPConnection("127.0.0.1", 7000, timeout=5)
-page.request("GET", "/readyz")
-print(page.getresponse().read().decode())
+import http.client, time
+for _ in range(120):  # The node is still starting.
+    page = http.client.HTTPConnection("127.0.0.1", 7000, timeout=5)
+    try:
+        page.request("GET", "/readyz")
+        reason = page.getresponse().read().decode()
+    except OSError as error:
+        reason = repr(error)
+    if "decommissioned" in reason:
+        break
+    time.sleep(0.5)
+print(reason)
 """

@@ -1,4 +1,4 @@
-"""Real nodes for the drop-ins."""
+"""Real nodes for the framework tests."""
 
 from __future__ import annotations
 
@@ -32,5 +32,5 @@ def client(nodes):
 
 @pytest.fixture
 def prefix() -> str:
-    """Keys that no other test uses."""
+    """A key prefix that no other test uses."""
     return f"{uuid.uuid4().hex}:"

@@ -1,11 +1,11 @@
-"""What drop-ins and programs written for Redis keep in a cluster: the same with a released version and with today's.
+"""Writes and reads the same data through integrations and Redis clients, with a released version or the current one.
 
-Run as a program, it writes the folder of one node. `released/VERSION/programs.tar.xz` holds that of a released package,
-made with the environment of `make test-frameworks`:
+Run as a script, it writes one node's data directory. `released/VERSION/programs.tar.xz` holds the one from a released
+package, created in the environment of `make test-frameworks`:
 
     NO_FAKE_STAT=1 FAKETIME_DONT_FAKE_MONOTONIC=1 faketime -f -700d \\
-        env PYTHONPATH=PACKAGE python tests/frameworks/released_programs.py FOLDER
-    tar -C FOLDER --exclude=LOG -c n0 | xz -9e > tests/core/dht/released/VERSION/programs.tar.xz
+        env PYTHONPATH=PACKAGE python tests/frameworks/released_programs.py DIRECTORY
+    tar -C DIRECTORY --exclude=LOG -c n0 | xz -9e > tests/core/dht/released/VERSION/programs.tar.xz
 """
 
 from __future__ import annotations
@@ -14,30 +14,34 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import langgraph.checkpoint.conformance  # noqa: F401  # It is there only with the frameworks.
+import langgraph.checkpoint.conformance  # noqa: F401  # Fails without the frameworks.
 import redis
 
-import agi.core.dht.integrations.langchain as langchain_drop_ins
-import agi.core.dht.integrations.langgraph as langgraph_drop_ins
+import agi.core.dht.integrations.langchain as langchain_integrations
+import agi.core.dht.integrations.langgraph as langgraph_integrations
 from agi.core.dht.local import LocalCluster
 
-ADDED = {langchain_drop_ins: "DHTVectorStore", langgraph_drop_ins: "DHTNodeCache"}
-"""Version 0.6.1 does not have these drop-ins."""
+ADDED = {langchain_integrations: "DHTVectorStore", langgraph_integrations: "DHTNodeCache"}
+"""Version 0.6.1 does not have these integrations."""
 LACKING = {name for module, name in ADDED.items() if not hasattr(module, name)}
 for module, name in ADDED.items():
     if name in LACKING:
         setattr(module, name, type(name, (), {}))
 
-from drop_ins import CASES  # noqa: E402
+from integration_cases import CASES  # noqa: E402
 
 PREFIXES = (None, "mine:")
+SKIPPED = {("DHTNodeCache", None), ("DHTVectorStore", "mine:")}
+"""The node cache requires a prefix, and the vector store would use the same key as the byte store."""
 SETTINGS = {"redis.port": "0", "replication.factor": "1", "health.preset": "local"}
 FAR_MS = 100 * 365 * 86_400_000
 
 
-def write_by_drop_ins(address: str) -> None:
+def write_by_integrations(address: str) -> None:
     for name, case in CASES.items():
         for prefix in PREFIXES if case.keeps and name not in LACKING else ():
+            if (name, prefix) in SKIPPED:
+                continue
             with case.kind.connect(address, prefix=prefix, **case.settings) as made:
                 case.store(made, "a", f"by {name} at {prefix}")
 
@@ -77,5 +81,5 @@ def read_by_redis(port: int) -> dict[str, Any]:
 if __name__ == "__main__":
     with LocalCluster(1, Path(sys.argv[1]), settings=SETTINGS) as cluster:
         write_by_redis(cluster._cluster.node(0).announced["redis_port"])
-        write_by_drop_ins(cluster.addresses[0])
+        write_by_integrations(cluster.addresses[0])
         sys.stdout.write(f"{read_by_redis(cluster._cluster.node(0).announced['redis_port'])}\n")

@@ -1,4 +1,4 @@
-"""The SDK's own suite for stores of sessions, and its calls that read from them."""
+"""The SDK's own conformance suite for session stores, and the SDK calls that read from them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def test_the_public_suite(client, prefix) -> None:
 
 
 def entries(session: str, count: int, size: int = 10):
-    """A conversation whose messages follow each other."""
+    """Returns a conversation in which each message is the child of the previous one."""
     ids = [str(uuid.uuid4()) for _ in range(count)]
     for number, (id, parent) in enumerate(zip(ids, [None, *ids], strict=False)):
         role = "assistant" if number % 2 else "user"
@@ -60,7 +60,7 @@ async def test_the_calls_of_the_sdk_see_what_they_see_in_memory(client, prefix) 
     assert [*client.iterate_keys(prefix), *client.iterate_keys(f"journal:{prefix[:-1]}")] == []
 
 
-async def test_a_call_that_the_sdk_repeats_counts_once(client, prefix) -> None:
+async def test_a_call_that_the_sdk_retries_is_deduplicated(client, prefix) -> None:
     store, session = DHTSessionStore(client, prefix=prefix), str(uuid.uuid4())
     key = {"project_key": "p", "session_id": session}
     said = [*entries(session, 4)]
@@ -68,7 +68,7 @@ async def test_a_call_that_the_sdk_repeats_counts_once(client, prefix) -> None:
     assert await store.load(key) == said
 
 
-def test_programs_of_trio(nodes, client, prefix) -> None:
+def test_works_under_trio(nodes, client, prefix) -> None:
     """The SDK runs under trio, too."""
     key = {"project_key": "p", "session_id": "s"}
 

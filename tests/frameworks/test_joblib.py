@@ -1,4 +1,4 @@
-"""Results of joblib.Memory are shared by processes, and trouble ends no computation."""
+"""joblib.Memory results are shared between processes, and cache errors never fail a computation."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import numpy
 import pytest
 from joblib import Memory
 
-from agi.core.dht import SyncDHTClient
+from agi.core.dht import InvalidRequest, SyncDHTClient
 from agi.core.dht.integrations import joblib as module
 
 PROGRAM = """
@@ -31,14 +31,22 @@ if __name__ == "__main__":
 """
 
 
-def test_a_second_process_computes_nothing_again(nodes, prefix, tmp_path):
-    """The values have 12 MB, and workers of joblib take part."""
+def test_a_second_process_recomputes_nothing(nodes, prefix, tmp_path):
+    """The values are 12 MB, and joblib's worker processes are involved."""
     (tmp_path / "program.py").write_text(PROGRAM)
     command = [sys.executable, tmp_path / "program.py", nodes, prefix]
     first, second = [
         subprocess.run(command, capture_output=True, text=True, timeout=100, check=True).stdout for _ in range(2)
     ]
     assert (first.count("ran"), second) == (4, "[0, 1, 2, 3]\n")
+
+
+def test_no_option_is_silently_ignored(client, prefix):
+    module.register(client, prefix=prefix)
+    with pytest.raises(InvalidRequest, match="ttl_seconds"):
+        Memory("results", backend="dht", backend_options={"ttl_seconds": 60})
+    with pytest.warns(module.CacheWarning, match="mmap_mode"):
+        Memory("results", backend="dht", mmap_mode="r")
 
 
 @pytest.fixture
@@ -55,7 +63,7 @@ def square(client, prefix):
     return cached
 
 
-def test_what_cannot_be_read_is_computed_again(square, client, prefix, caplog):
+def test_an_unreadable_result_is_recomputed(square, client, prefix, caplog):
     assert [square(2), square(2)] == [4, 4]
     (result,) = [entry.key for entry in client.iterate(prefix) if entry.key.endswith("output.pkl")]
     client.put(result, b"broken")
@@ -110,7 +118,7 @@ for line in sys.stdin:
 
 
 def test_functions_of_one_name_do_not_mix(nodes, prefix, tmp_path):
-    """Both programs have compared the code before the other one stores its own."""
+    """Each application has checked the source before the other stores its own."""
     programs = {}
     for name, code in {"ada": "number * 2", "grace": "number + 100"}.items():
         (tmp_path / name).mkdir()

@@ -1,4 +1,4 @@
-"""The store for py-key-value does what its MemoryStore does."""
+"""The py-key-value store behaves like the library's MemoryStore."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ async def test_errors_are_those_of_the_framework(nodes, client, prefix):
 
 
 async def test_servers_of_fastmcp_share_answers(client, prefix):
-    """As behind a balancer, which sends the second call to another server."""
+    """As behind a load balancer, which sends the second call to another server."""
     ran = []
     for name in ("first", "second"):
         server = FastMCP(name)
@@ -97,7 +97,7 @@ async def test_servers_of_fastmcp_share_answers(client, prefix):
 
 
 async def test_servers_without_a_prefix_keep_apart(client, prefix):
-    """Those of one program share answers, also after a restart."""
+    """Servers of the same application share responses, even after a restart."""
     store = DHTKeyValue(client)
 
     def server(name, answer):

@@ -1,4 +1,4 @@
-"""LangChain's own suites for caches and stores, and what they leave out."""
+"""LangChain's own suites for caches and stores, plus the cases that they do not cover."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from langchain_tests.integration_tests import (
 
 from agi.core.dht import DHTClient
 from agi.core.dht.integrations.langchain import DHTByteStore, DHTCache
-from agi.core.dht.integrations.langchain import answers as module
+from agi.core.dht.integrations.langchain import cache as module
 from agi.core.dht.local import LocalCluster
 
 
@@ -59,7 +59,7 @@ class TestAsyncStore(BaseStoreAsyncTests[bytes]):
 
 def test_a_chat_model_is_asked_once(client, prefix) -> None:
     answers = [AIMessage("first", response_metadata={"tokens": 7}), AIMessage("second")]
-    for _ in range(2):  # The second one is another process, for which the first has paid.
+    for _ in range(2):  # The second iteration simulates another process, which hits the cache.
         model = GenericFakeChatModel(messages=iter(answers), cache=DHTCache(client, prefix=prefix))
         said = model.invoke("hello")
         assert (said.content, said.response_metadata) == ("first", {"tokens": 7})
@@ -81,10 +81,10 @@ def test_a_cache_that_is_damaged_asks_the_model(client, prefix, caplog) -> None:
     for key in client.iterate_keys(prefix):
         client.put(key, b'{"lc": 1, "type": "constructor", "id": ["subprocess", "Popen"], "kwargs": {}}')
     assert cache.lookup("p", "m") is None
-    assert "cannot be read, so the model is asked" in caplog.text
+    assert "cannot be read, so the model is called" in caplog.text
 
 
-async def test_a_cache_whose_cluster_is_away_asks_the_model(tmp_path, caplog) -> None:
+async def test_an_unreachable_cache_falls_back_to_the_model(tmp_path, caplog) -> None:
     async with LocalCluster(1, tmp_path, storage="memory") as cluster, DHTClient(timeout=0.5) as client:
         await client.connect(cluster.addresses)
         cache = DHTCache(client)
@@ -95,7 +95,7 @@ async def test_a_cache_whose_cluster_is_away_asks_the_model(tmp_path, caplog) ->
 
 
 def test_large_values_and_odd_keys(client, prefix) -> None:
-    """As the store in memory, which takes any text."""
+    """Like the in-memory store, it accepts any string as a key."""
     ours, theirs = DHTByteStore(client, prefix=prefix), InMemoryByteStore()
     keys = ["a", "large", "", "x" * 2000, "x" * 1999 + "y", "x" * 50, "half \ud800", "a~" + "0" * 64, "%3A:?", "\0"]
     pairs = [(key, bytes(9 << 20) if key == "large" else key[-5:].encode(errors="replace")) for key in keys]
@@ -128,7 +128,7 @@ def test_an_answer_runs_no_code(client, prefix, caplog) -> None:
     for key in client.iterate_keys(prefix):
         client.put(key, module.PICKLED + pickle.dumps([Command()]))
     assert cache.lookup("p", "m") is None
-    assert "subprocess.check_output is no part of an answer" in caplog.text
+    assert "subprocess.check_output is not allowed in a cached response" in caplog.text
 
 
 def test_values_expire(client, prefix) -> None:

@@ -69,5 +69,5 @@ def test_a_graph_never_fails_because_of_its_cache(nodes, prefix, client, caplog)
     cache.close()
     assert program.invoke({"number": 3}) == {"number": 9} and runs == [3, 3, 3]
     assert {record.levelno for record in caplog.records} == {logging.WARNING}
-    with pytest.raises(InvalidRequest, match="other programs may have nodes of the same names"):
+    with pytest.raises(InvalidRequest, match="other applications may use the same node names"):
         DHTNodeCache(client)

@@ -1,4 +1,4 @@
-"""LangGraph's own suite for checkpointers, over the methods for asyncio and over those for threads."""
+"""LangGraph's own checkpointer suite, run against both the async and the sync methods."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from agi.core.dht.integrations.langgraph import DHTSaver
 
 
 class Threads(DHTSaver):
-    """Answers the asynchronous calls by the methods for threads."""
+    """Implements the async methods by calling the sync ones."""
 
     async def aget_tuple(self, *args):
         return await asyncio.to_thread(self.get_tuple, *args)
@@ -64,7 +64,7 @@ async def test_the_public_suite(kind, client, prefix) -> None:
 
 
 class Counted:
-    """A client that writes down which calls it gets."""
+    """A client that records its calls."""
 
     def __init__(self, client) -> None:
         self._client = client
@@ -81,7 +81,7 @@ class State(TypedDict):
 
 
 def graph(saver):
-    """Two tasks side by side, then one that asks a person."""
+    """Two parallel tasks, followed by one that asks for human input."""
     builder = StateGraph(State)
     builder.add_node("a", lambda state: {"messages": ["a"], "total": 1})
     builder.add_node("b", lambda state: {"messages": ["b"], "total": 10})
@@ -93,7 +93,7 @@ def graph(saver):
     return builder.compile(checkpointer=saver)
 
 
-def test_a_thread_goes_as_in_memory(client, prefix) -> None:
+def test_a_thread_behaves_as_with_the_in_memory_saver(client, prefix) -> None:
     """Delta channels, forks and histories."""
     ours, theirs = DHTSaver(client, prefix=prefix), InMemorySaver()
     seen = []
@@ -115,7 +115,7 @@ def test_a_thread_goes_as_in_memory(client, prefix) -> None:
     assert [*client.iterate_keys(prefix)] == []
 
 
-def test_a_task_that_is_repeated_keeps_its_writes_but_not_its_errors(client, prefix) -> None:
+def test_a_retried_task_keeps_its_writes_but_not_its_errors(client, prefix) -> None:
     thread = {"configurable": {"thread_id": "1", "checkpoint_ns": ""}}
     written = []
     for saver in (DHTSaver(client, prefix=prefix), InMemorySaver()):
@@ -137,7 +137,7 @@ def test_a_task_that_is_repeated_keeps_its_writes_but_not_its_errors(client, pre
 def test_the_cost_of_a_step(client, prefix) -> None:
     counted = Counted(client._inner)
     saver = DHTSaver(client, prefix=prefix)
-    assert saver.get_tuple({"configurable": {"thread_id": "1"}}) is None  # The first call looks for the prefix.
+    assert saver.get_tuple({"configurable": {"thread_id": "1"}}) is None  # The first call resolves the prefix.
     saver._keys._client = lambda: counted
     channels = {f"channel-{number}": number for number in range(10)}
     thread = {"configurable": {"thread_id": "1", "checkpoint_ns": ""}}
@@ -166,7 +166,7 @@ def test_large_values(client, prefix) -> None:
     assert found.pending_writes == [("a", "a", large), ("a", "b", "a"), ("b", "a", large), ("b", "b", "b")]
 
 
-def test_a_writer_that_died_leaves_nothing_half(client, prefix, monkeypatch) -> None:
+def test_a_crashed_writer_leaves_no_partial_checkpoint(client, prefix, monkeypatch) -> None:
     """Its step is stored without one of the values, or without the head."""
     saver = DHTSaver(client, prefix=prefix)
     program, thread = graph(saver), {"configurable": {"thread_id": "1"}}
@@ -187,7 +187,7 @@ def test_a_writer_that_died_leaves_nothing_half(client, prefix, monkeypatch) -> 
 
 
 class Cipher:
-    """Stands for one with a key."""
+    """A stand-in for a real cipher."""
 
     def encrypt(self, text: bytes) -> tuple[str, bytes]:
         return "backwards", text[::-1]
@@ -210,8 +210,8 @@ def test_a_value_that_cannot_be_restored(client, prefix) -> None:
     assert [*DHTSaver(client, prefix=prefix).list({"configurable": {"thread_id": "2"}})] == []
 
 
-def test_a_thread_that_is_deleted_during_an_answer_goes_on(client, prefix) -> None:
-    """As in memory: what the answer writes afterwards stays, and the rest is gone."""
+def test_a_thread_deleted_during_a_run_continues(client, prefix) -> None:
+    """As with the in-memory saver, later writes are kept and everything earlier is deleted."""
     said = []
     for saver in (DHTSaver(client, prefix=prefix), InMemorySaver()):
         cleared = []
@@ -235,7 +235,7 @@ def test_a_thread_that_is_deleted_during_an_answer_goes_on(client, prefix) -> No
 
 
 def test_a_thread_whose_newest_step_was_deleted_too_begins_again(client, prefix) -> None:
-    """The writer of that step moved the head after the deletion had passed it."""
+    """That step's writer advanced the head after the deletion had passed it."""
     saver, thread = DHTSaver(client, prefix=prefix), {"configurable": {"thread_id": "1"}}
     graph(saver).invoke({"messages": [], "total": 0}, thread)
     client.delete_many([key for key in client.iterate_keys(prefix) if ":h:" not in key])
@@ -245,7 +245,7 @@ def test_a_thread_whose_newest_step_was_deleted_too_begins_again(client, prefix)
 
 
 async def test_many_tasks_of_one_step(client, prefix) -> None:
-    """Their writes are in a few values, and none of these is large."""
+    """Their writes are batched into a few values, none of which is large."""
     saver = DHTSaver(client, prefix=prefix)
     thread = {"configurable": {"thread_id": "1", "checkpoint_ns": ""}}
     place = await saver.aput(thread, generate_checkpoint(checkpoint_id="1"), generate_metadata(), {})

@@ -1,4 +1,4 @@
-"""The store answers as LangGraph's own one in memory."""
+"""The store behaves like LangGraph's in-memory store."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LABELS = ["a", "b", "a:b", "50%", "~c", "long " * 40]
 
 
 def shown(result):
-    """What counts of a result. The order of items, and their times, are each store's own matter."""
+    """Normalizes a result for comparison. Item order and timestamps are up to each store."""
     if isinstance(result, list):
         return sorted(map(shown, result))
     if result is None or isinstance(result, tuple):
@@ -32,7 +32,7 @@ def random_op(rng: random.Random, store: InMemoryStore):
     if what < 0.45:
         value = {"n": rng.randint(0, 9), "who": {"name": rng.choice("xy"), "tags": [1, rng.randint(0, 1)]}}
         return PutOp(namespace, key, value if rng.random() < 0.8 else None)
-    if what < 0.6 and namespace in store._data:  # Reading makes namespaces there.
+    if what < 0.6 and namespace in store._data:  # Reads create namespaces in the in-memory store.
         return GetOp(namespace, key)
     if what < 0.9:
         number = {rng.choice(["$gt", "$gte", "$lt", "$lte", "$eq", "$ne"]): rng.randint(0, 9)}
@@ -49,7 +49,7 @@ def test_random_calls_answer_as_in_memory(client, prefix) -> None:
     for _ in range(150):
         ops = [random_op(rng, theirs) for _ in range(rng.randint(1, 4))]
         for namespace in [each for each, items in theirs._data.items() if not items]:
-            del theirs._data[namespace]  # It would go on listing what is empty.
+            del theirs._data[namespace]  # It would keep listing empty namespaces.
         ops = [op for op in ops if not isinstance(op, GetOp) or op.namespace in theirs._data]
         assert [*map(shown, ours.batch(ops))] == [*map(shown, theirs.batch(ops))], ops
 
@@ -88,18 +88,18 @@ def test_reading_renews_the_time_to_live(client, prefix) -> None:
 
 def test_bad_input(client, prefix) -> None:
     store = DHTStore(client, prefix=prefix)
-    with pytest.raises(InvalidNamespaceError, match="too long labels"):
+    with pytest.raises(InvalidNamespaceError, match="namespace is too long"):
         store.put(("x" * 100,) * 12, "k", {})
     with pytest.raises(TypeError):
         store.batch([PutOp(("a",), "k", {}), PutOp(("a",), "l", {"x": object()})])
-    with pytest.raises(ValueError, match="not '\\$in'"):
+    with pytest.raises(ValueError, match="got '\\$like'"):
         store.put(("b",), "k", {"x": 1})
-        store.search(("b",), filter={"x": {"$in": [1]}})
+        store.search(("b",), filter={"x": {"$like": [1]}})
     assert store.get(("a",), "k") is None
 
 
 def test_values_that_json_lacks(client, prefix) -> None:
-    """Also beside the word that marks them."""
+    """Even in an item that contains the marker string."""
     ours, theirs = DHTStore(client, prefix=prefix), InMemoryStore()
     when = datetime.now(UTC)
     values = [

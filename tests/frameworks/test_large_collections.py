@@ -1,4 +1,4 @@
-"""Searches in large collections, for which a process with faiss names candidates."""
+"""Vector search in large collections, where a faiss helper process selects the candidates."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ import numpy as np
 import pytest
 
 from agi.core.dht import DHTClient
-from agi.core.dht.client.collections import NewItem
+from agi.core.dht.client.api.search import NewItem
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.protocol.vectors import METRICS, Definition
-from agi.core.dht.search import dense, large
-from agi.core.dht.search.dense import Dense, compared, unit
-from agi.core.dht.search.eight_bits import EightBits
-from agi.core.dht.search.large import Large
+from agi.core.dht.search import dense, faiss_index
+from agi.core.dht.search.dense import DenseVectors, compared, unit
+from agi.core.dht.search.faiss_index import FaissVectors
+from agi.core.dht.search.faiss_worker import QuantizedIndex
 
 DIMS = 32
 CENTRES = np.random.default_rng(3).normal(size=(20, DIMS))
@@ -33,8 +33,8 @@ def near_centres(rng: np.random.Generator, count: int) -> np.ndarray:
 
 @pytest.mark.parametrize("metric", METRICS)
 def test_no_other_vector_is_above_the_bound(metric: str) -> None:
-    """Vectors are replaced meanwhile, and some are far out of the range that was learnt."""
-    rng, held = np.random.default_rng(7), EightBits(DIMS, metric)
+    """Vectors are replaced in the meantime, and some are far outside the quantizer's trained range."""
+    rng, held = np.random.default_rng(7), QuantizedIndex(DIMS, metric)
     vectors = near_centres(rng, 2000)
     vectors = unit(vectors) if metric == "cosine" else vectors
     held.learn(vectors[:500])
@@ -54,16 +54,33 @@ def test_no_other_vector_is_above_the_bound(metric: str) -> None:
         assert len(named) < 300 and fitting[named].all()
 
 
+@pytest.mark.parametrize("metric", ["dot", "euclid"])
+@pytest.mark.parametrize("scale", [1e-12, 1, 1e16])
+def test_one_pass_settles_a_search_whatever_its_filter(metric: str, scale: float) -> None:
+    rng, held = np.random.default_rng(7), QuantizedIndex(DIMS, metric)
+    vectors, query = near_centres(rng, 20_000) * scale, near_centres(rng, 1)[0] * scale
+    held.learn(vectors)
+    held.keep(np.arange(20_000), vectors)
+    scores, draws = compared(metric, vectors, query).astype(float), rng.random(20_000)
+    filters = [draws < share for share in (0.0002, 0.001, 0.07, 0.2, 0.5, 1)]
+    for fitting in (*filters, np.arange(20_000) > 15_000, scores < np.quantile(scores, 0.99)):
+        named, bound = held.name(query, 10, 20_000, np.packbits(fitting, bitorder="little"))
+        others = np.setdiff1d(np.flatnonzero(fitting), named)
+        assert fitting[named].all() and scores[others].max(initial=-np.inf) <= bound
+        if metric == "euclid" or scale >= 1:  # Smaller dot products are close to underflow.
+            assert np.count_nonzero(scores[named] > bound) >= min(10, np.count_nonzero(fitting))
+
+
 @pytest.fixture
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A few thousand vectors are a large collection."""
-    monkeypatch.setattr(large, "LARGE", 1)
-    monkeypatch.setattr(large, "AGAIN_S", 0.0)
-    monkeypatch.setattr(large, "ANSWER_S", 10.0)
+    """Lowers the threshold, so that a few thousand vectors count as a large collection."""
+    monkeypatch.setattr(faiss_index, "LARGE", 1)
+    monkeypatch.setattr(faiss_index, "AGAIN_S", 0.0)
+    monkeypatch.setattr(faiss_index, "ANSWER_S", 10.0)
     monkeypatch.setattr(dense, "BLOCK_BYTES", 500 * 4 * DIMS)
 
 
-def wait_for_process(vectors: Large) -> None:
+def wait_for_process(vectors: FaissVectors) -> None:
     until = time.monotonic() + 60
     while vectors._found(CENTRES[0].astype(np.float32), 1, 3000, None) is None:
         assert time.monotonic() < until
@@ -78,7 +95,7 @@ def is_same(mine: tuple[np.ndarray, np.ndarray] | None, exact: tuple[np.ndarray,
 @pytest.mark.parametrize("metric", METRICS)
 def test_finds_what_the_exact_search_finds(metric: str, small: None) -> None:
     rng = np.random.default_rng(7)
-    mine, exact = Large(Definition(DIMS, metric)), Dense(Definition(DIMS, metric))
+    mine, exact = FaissVectors(Definition(DIMS, metric)), DenseVectors(Definition(DIMS, metric))
     rows = 3000
     for each in (mine, exact):
         each.put(range(rows), near_centres(np.random.default_rng(8), rows))
@@ -93,44 +110,59 @@ def test_finds_what_the_exact_search_finds(metric: str, small: None) -> None:
         assert is_same(mine._found(query, 10, rows, fitting), exact.search(query, 10, rows, fitting)), step
 
 
+@pytest.mark.parametrize("copies", [30, 1500])
+def test_all_ties_are_returned_even_if_the_helper_cannot_name_them(copies: int, small: None) -> None:
+    rng, mine = np.random.default_rng(7), FaissVectors(Definition(DIMS))
+    vectors, tied = near_centres(rng, 3000), np.sort(rng.permutation(3000)[:copies])
+    vectors[tied] = query = near_centres(rng, 1)[0]
+    mine.put(range(3000), vectors)
+    until = time.monotonic() + 60
+    while not mine.has_process:
+        assert time.monotonic() < until
+        threading.Event().wait(0.05)
+        mine.search(query, 10, 3000, None)
+    assert mine.search(query, 10, 3000, None)[0].tolist() == tied.tolist() and mine.has_process
+
+
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
 def test_a_process_that_fails_costs_no_search(fault: signal.Signals, small: None, monkeypatch) -> None:
     rng = np.random.default_rng(7)
-    mine, exact = Large(Definition(DIMS)), Dense(Definition(DIMS))
+    mine, exact = FaissVectors(Definition(DIMS)), DenseVectors(Definition(DIMS))
     for each in (mine, exact):
         each.put(range(3000), near_centres(np.random.default_rng(8), 3000))
+        each.search(near_centres(rng, 1)[0], 10, 3000, None)  # The first search never uses the helper.
     for _ in range(2):
         wait_for_process(mine)
         os.kill(mine._finder._process.pid, fault)
-        monkeypatch.setattr(large, "ANSWER_S", 0.2)
+        monkeypatch.setattr(faiss_index, "ANSWER_S", 0.2)
         query = near_centres(rng, 1)[0]
         assert is_same(mine.search(query, 10, 3000, None), exact.search(query, 10, 3000, None))
         assert not mine.has_process
-        monkeypatch.setattr(large, "ANSWER_S", 10.0)
+        monkeypatch.setattr(faiss_index, "ANSWER_S", 10.0)
 
 
 def children(cluster: LocalCluster) -> list[int]:
-    """The processes with faiss of these nodes."""
+    """Returns the faiss helper processes of these nodes."""
     nodes = {cluster.node(i).announced["pid"] for i in range(3)}
     found = []
     for folder in Path("/proc").glob("[0-9]*"):
         try:
             parent = int((folder / "stat").read_text().rsplit(")", 1)[1].split()[1])
-            if parent in nodes and b"eight_bits" in (folder / "cmdline").read_bytes():
+            if parent in nodes and b"faiss_worker" in (folder / "cmdline").read_bytes():
                 found.append(int(folder.name))
         except OSError:
-            continue  # It has ended.
+            continue  # The process has exited.
     return found
 
 
 def helped(cluster: LocalCluster) -> int:
-    """How many nodes have a process that names candidates."""
+    """Returns how many nodes have a faiss helper process."""
     pages = [f"http://{cluster.node(i).announced['http_address']}/metrics" for i in range(3)]
     return sum("dht_search_faiss 1.0" in urlopen(page, timeout=10).read().decode() for page in pages)
 
 
 async def test_searches_stay_right_while_the_processes_of_all_nodes_are_killed(tmp_path: Path) -> None:
-    """With the real size from which on nodes start them."""
+    """Uses the real size threshold at which nodes start the helpers."""
     dims, count = 16_384, 1_300
     vectors = np.random.default_rng(5).normal(size=(count, dims)).astype(np.float32)
     vectors /= np.linalg.norm(vectors, axis=1, keepdims=True)
@@ -142,8 +174,9 @@ async def test_searches_stay_right_while_the_processes_of_all_nodes_are_killed(t
 
         async def search(number: int) -> None:
             query = vectors[number] + vectors[number + 1] / 2
-            hits = await notes.search(query, 5)
-            assert [int(hit.value) for hit in hits] == np.argsort(-(vectors @ query))[:5].tolist()
+            hits = await notes.search(query, 5, timeout=30)
+            scores = await asyncio.to_thread(np.einsum, "ij,j->i", vectors, query)  # It would stall the other searches.
+            assert [int(hit.value) for hit in hits] == np.argsort(-scores)[:5].tolist()
 
         async with asyncio.timeout(60):
             number = 0

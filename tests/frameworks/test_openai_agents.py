@@ -1,4 +1,4 @@
-"""A session answers as the SDK's own one in SQLite, and carries a run of an agent."""
+"""A session behaves like the SDK's SQLite session, and supports a full agent run."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def test_random_calls_answer_as_sqlite_does(client, prefix, limit) -> None
     theirs.close()
 
 
-async def test_a_run_goes_on_where_the_last_one_ended(client, prefix) -> None:
+async def test_a_run_continues_the_previous_conversation(client, prefix) -> None:
     set_tracing_disabled(True)
 
     @function_tool

@@ -1,4 +1,4 @@
-"""Optuna's own suite for storages, and what it leaves out."""
+"""Optuna's own storage suite, plus the cases that it does not cover."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from optuna.storages.journal._storage import JournalOperation
 from optuna.testing.pytest_storages import StorageTestCase
 
 from agi.core.dht.integrations import optuna as module
-from agi.core.dht.integrations.optuna import DELETE_STUDY, PATIENT, SET_PARAM, DHTJournalBackend
+from agi.core.dht.integrations.optuna import BUFFERED_OPS, DELETE_STUDY, SET_PARAM, DHTJournalBackend
 
 
 class TestStorage(StorageTestCase):
@@ -32,7 +32,7 @@ def journal(address, prefix):
 
 def test_the_numbers_of_operations():
     waits = {"SET_TRIAL_PARAM", "SET_TRIAL_INTERMEDIATE_VALUE", "SET_TRIAL_USER_ATTR", "SET_TRIAL_SYSTEM_ATTR"}
-    assert {operation.name for operation in JournalOperation if operation in PATIENT} == waits
+    assert {operation.name for operation in JournalOperation if operation in BUFFERED_OPS} == waits
     assert (JournalOperation.DELETE_STUDY, JournalOperation.SET_TRIAL_PARAM) == (DELETE_STUDY, SET_PARAM)
 
 
@@ -63,7 +63,7 @@ def test_one_backend_serves_several_storages(client, prefix):
     backend = DHTJournalBackend(client, prefix=prefix)
     first = optuna.create_study(study_name="s", storage=JournalStorage(backend))
     trial = first.ask()
-    trial.suggest_float("x", 0, 1)  # This waits for a write when the second storage comes.
+    trial.suggest_float("x", 0, 1)  # Still buffered when the second storage is created.
     second = optuna.load_study(study_name="s", storage=JournalStorage(backend))
     other = second.ask()
     other.suggest_float("x", 0, 1)
@@ -102,7 +102,7 @@ if __name__ == "__main__":
 
 
 def test_a_program_that_closes_nothing_stores_all(nodes, prefix):
-    """Also its forked workers."""
+    """This includes its forked workers."""
     subprocess.run([sys.executable, "-c", ASK, nodes, prefix], check=True, timeout=60)
     trials = optuna.load_study(study_name="s", storage=journal(nodes, prefix)).trials
     assert len({trial.user_attrs["process"] for trial in trials}) == 2
@@ -135,8 +135,8 @@ def test_errors_are_those_of_optuna(nodes, prefix):
         study.set_user_attr("model", "y")
 
 
-def test_a_storage_that_was_overtaken_saves_no_snapshot(nodes, prefix, monkeypatch):
-    """Its own attribute came too late for the journal, so it knows more than others will."""
+def test_a_diverged_storage_saves_no_snapshot(nodes, prefix, monkeypatch):
+    """Its attribute reached the journal too late to apply, so its state differs from what others replay."""
     monkeypatch.setattr(module, "DELAY_S", 600)
     monkeypatch.setattr(module, "FRESH_S", 0)
     storages = [journal(nodes, prefix) for _ in range(2)]
@@ -180,7 +180,7 @@ def test_a_journal_that_was_deleted_says_so(client, prefix):
 
 
 def test_threads_that_begin_a_journal_together(client, prefix):
-    """Some of them look at it before its first line is stored, and learn its name from the others."""
+    """Some read the journal before its first line is stored, and learn its id from the others."""
     for turn in range(8):
         backend = DHTJournalBackend(client, prefix=f"{turn}{prefix}")
 

@@ -1,4 +1,4 @@
-"""Runs of Parsl share results, and trouble ends no run."""
+"""Parsl runs share results, and cache errors never fail a run."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ with parsl.load(config):
 """
 
 
-def test_a_second_run_computes_nothing_again(nodes, prefix, tmp_path):
+def test_a_second_run_recomputes_nothing(nodes, prefix, tmp_path):
     """The values have 10 MB."""
     (tmp_path / "program.py").write_text(PROGRAM)
     command = [sys.executable, tmp_path / "program.py", nodes, prefix, tmp_path / "runs"]
@@ -49,7 +49,7 @@ def task():
     return {"memoize": True, "ignore_for_cache": [], "kwargs": {}, "args": (1,), "func": double, "func_name": "double"}
 
 
-def test_what_cannot_be_read_is_computed_again(client, prefix, task, caplog):
+def test_an_unreadable_result_is_recomputed(client, prefix, task, caplog):
     memoizer = DHTMemoizer(client, prefix=prefix)
     assert memoizer.check_memo(task) is None
     memoizer.update_memo_result(task, "result")
@@ -71,14 +71,14 @@ def test_apps_run_without_the_cluster(nodes, task, caplog):
 
 
 def named_double(source):
-    """Returns a function of the same name and module, as another program has it."""
+    """Returns a function with the same name and module, as another application might define it."""
     scope = {"__name__": "__main__"}
     exec(source, scope)
     return scope["double"]
 
 
 def test_apps_of_one_name_do_not_mix(client, prefix, task):
-    """Nor do those that get functions of one name."""
+    """Nor do apps whose arguments are different functions with the same name."""
     mine, theirs = named_double("def double(n): return 2 * n"), named_double("def double(n): return n + n")
     for prefixed in ({"prefix": prefix}, {}):
         memoizer = DHTMemoizer(client, **prefixed)

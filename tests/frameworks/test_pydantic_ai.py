@@ -1,4 +1,4 @@
-"""One limit of model calls holds for all processes."""
+"""The concurrency limit for model calls applies across all processes."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_two_processes_keep_to_one_limit(nodes, prefix, tmp_path):
     assert max(sum(began <= now < ended for began, ended in spans) for now, _ in spans) == 3
 
 
-def test_the_place_of_a_dead_process_comes_back(nodes, client, prefix):
+def test_the_slot_of_a_crashed_process_is_freed(nodes, client, prefix):
     hold = f"""
 import asyncio
 from agi.core.dht.integrations.pydantic_ai import DHTConcurrencyLimiter
@@ -71,7 +71,7 @@ input()
 
 
 @pytest.mark.parametrize("kind", ["asyncio", "threads"])
-async def test_a_caller_that_gives_up_keeps_no_place(nodes, client, prefix, kind):
+async def test_a_cancelled_caller_holds_no_slot(nodes, client, prefix, kind):
     async with DHTClient() as other:
         await other.connect(nodes)
         limiter = DHTConcurrencyLimiter(other if kind == "asyncio" else client, prefix=prefix, max_running=2)
@@ -89,5 +89,5 @@ async def test_a_caller_that_gives_up_keeps_no_place(nodes, client, prefix, kind
 
 def test_a_wrong_limit(client):
     for wrong in (0, -1, 1.5, "3", True):
-        with pytest.raises(InvalidRequest, match="max_running is a whole number"):
+        with pytest.raises(InvalidRequest, match="max_running must be a positive integer"):
             DHTConcurrencyLimiter(client, max_running=wrong)

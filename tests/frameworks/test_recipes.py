@@ -1,4 +1,4 @@
-"""The recipes of docs/integrations.md hold while processes die."""
+"""The recipes in docs/integrations.md keep working while processes crash."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def dht(nodes):
 
 
 def process_of(heading: str, nodes: str, work: str) -> subprocess.Popen[bytes]:
-    """Another process, which does this with the functions of a recipe, says so, and then stands still."""
+    """Starts a process that runs this code with a recipe's functions, reports it, and then hangs."""
     program = (
         recipe(heading).partition("async def main()")[0]
         + f"""
@@ -53,10 +53,10 @@ asyncio.run(main())
     return process
 
 
-async def test_a_leader_that_dies_is_followed(dht, nodes):
+async def test_a_crashed_leader_is_replaced(dht, nodes):
     work = "lock = await client.lock('leader', ttl=2).__aenter__()"
-    leader = await asyncio.to_thread(process_of, "Elect a leader", nodes, work)
-    following = asyncio.create_task(functions("Elect a leader")["lead"](dht, "b"))
+    leader = await asyncio.to_thread(process_of, "Leader election", nodes, work)
+    following = asyncio.create_task(functions("Leader election")["lead"](dht, "b"))
     done, _ = await asyncio.wait([following], timeout=3)
     assert not done
     former = (await dht.lock_status("leader")).token
@@ -69,7 +69,7 @@ async def test_a_leader_that_dies_is_followed(dht, nodes):
 
 
 async def test_no_more_calls_than_the_rate(dht, prefix):
-    permit = functions("Limit a rate")["permit"]
+    permit = functions("Rate limiting")["permit"]
     await asyncio.gather(*(permit(dht, prefix, limit=4, seconds=1) for _ in range(10)))
     asked = [int(entry.value) for entry in await dht.scan(f"rate:{prefix}")]
     assert len(asked) >= 3 and sum(min(4, each) for each in asked) == 10

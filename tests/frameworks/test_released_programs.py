@@ -1,40 +1,44 @@
-"""Programs find all that they stored in a released version."""
+"""Applications can read everything that they stored with a released version."""
 
 from __future__ import annotations
 
 import pytest
 import redis
-from drop_ins import CASES
+from integration_cases import CASES
 from released.unpacked import programs
-from released_programs import PREFIXES, SETTINGS, read_by_redis
+from released_programs import PREFIXES, SETTINGS, SKIPPED, read_by_redis
 
 from agi.core.dht.local import LocalCluster
 
+VERSIONS = ("0.6.1", "0.7.1")
 NEWER = {"DHTVectorStore", "DHTNodeCache"}
 EXPIRED = {"DHTRendezvousBackend"}
 RUNS_AGAIN = ("DHTMemoizer", None)
-"""Under the default prefix, 0.6.1 mixed the results of programs. So nobody takes them from there."""
+"""Version 0.6.1 mixed the results of different applications under the default prefix, so those are never read."""
 WRITTEN = [
-    (name, prefix)
+    (version, name, prefix)
+    for version in VERSIONS
     for name, case in CASES.items()
     for prefix in PREFIXES
-    if case.keeps and name not in NEWER | EXPIRED and (name, prefix) != RUNS_AGAIN
+    if case.keeps and name not in EXPIRED and (name, prefix) not in SKIPPED
+    if version != "0.6.1" or (name not in NEWER and (name, prefix) != RUNS_AGAIN)
 ]
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    with LocalCluster(1, programs("0.6.1", tmp_path_factory.mktemp("released")), settings=SETTINGS) as cluster:
+def cluster(request, tmp_path_factory):
+    with LocalCluster(1, programs(request.param, tmp_path_factory.mktemp("released")), settings=SETTINGS) as cluster:
         yield cluster
 
 
-@pytest.mark.parametrize(("name", "prefix"), WRITTEN)
-def test_drop_ins_find_what_those_of_a_released_version_stored(cluster, name: str, prefix: str | None) -> None:
+@pytest.mark.parametrize(("cluster", "name", "prefix"), WRITTEN, indirect=["cluster"], scope="module")
+def test_integrations_read_the_data_of_released_versions(cluster, name: str, prefix: str | None) -> None:
     case = CASES[name]
     with case.kind.connect(cluster.addresses[0], prefix=prefix, **case.settings) as made:
         assert case.find(made, "a") == f"by {name} at {prefix}"
 
 
+@pytest.mark.parametrize("cluster", VERSIONS, indirect=True)
 def test_the_redis_port_has_what_that_of_a_released_version_stored(cluster) -> None:
     port = cluster._cluster.node(0).announced["redis_port"]
     numbers = [b"%d" % i for i in range(500)]

@@ -1,4 +1,4 @@
-"""The rendezvous of torchrun: what its backends and stores have to do, and a job whose first host dies."""
+"""The torchrun rendezvous: the backend and store contracts, and a job whose first host fails."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ import pytest
 from torch.distributed import DistNetworkError, DistStoreError, PrefixStore
 from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousConnectionError, RendezvousParameters
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
+from torch.distributed.launcher import LaunchConfig
 
 from agi.core.dht import SyncDHTClient
 from agi.core.dht.integrations.torchrun import AgentStore, DHTRendezvousBackend
@@ -74,7 +75,7 @@ def test_compare_set(store):
 
 
 def test_a_store_waits_for_keys(store):
-    with pytest.raises(DistStoreError, match=r"nobody has set round/a within 0\.05 s"):
+    with pytest.raises(DistStoreError, match=r"timed out waiting for round/a after 0\.05 s"):
         store.wait(["a"], timedelta(seconds=0.05))
     timer = threading.Timer(0.1, store.set, ("a", "1"))
     timer.start()
@@ -95,6 +96,19 @@ def test_errors_are_those_of_torch(nodes):
         get_rendezvous_handler(RendezvousParameters("dht", "no port", "job", 1, 1))
 
 
+def test_every_option_is_honoured_or_reported_and_none_fails_the_job(nodes, prefix, caplog):
+    def timeouts(**options) -> list[float]:
+        job = RendezvousParameters("dht", nodes, "job", 1, 1, "127.0.0.1", prefix=prefix, **options)
+        found = get_rendezvous_handler(job).settings.timeout
+        return [each.total_seconds() for each in (found.join, found.last_call, found.close, found.heartbeat)]
+
+    assert timeouts(**LaunchConfig(1, 1, 1).rdzv_configs) == timeouts()
+    assert timeouts(join_timeout="6", last_call_timeout="7", close_timeout="8", heartbeat_timeout="9") == [6, 7, 8, 9]
+    assert not caplog.records
+    assert timeouts(timeout="7", read_timeout="7", is_host="1", store_type="tcp", identiy="ann.pem") == timeouts()
+    assert "have no effect: identiy, is_host, read_timeout, store_type, timeout. " in caplog.text
+
+
 def test_a_finished_job_says_so(nodes, prefix):
     for _ in range(2):
         job = RendezvousParameters("dht", nodes, "job", 1, 1, "127.0.0.1", prefix=prefix, last_call_timeout=1)
@@ -106,7 +120,7 @@ def test_a_finished_job_says_so(nodes, prefix):
         handler.next_rendezvous()
 
 
-def test_jobs_without_an_id_do_not_meet(nodes, prefix, monkeypatch, caplog):
+def test_jobs_without_an_id_are_isolated(nodes, prefix, monkeypatch, caplog):
     def handler(agents: int):
         job = RendezvousParameters("dht", nodes, "none", agents, agents, "127.0.0.1", prefix=prefix)
         return get_rendezvous_handler(job)
@@ -126,15 +140,24 @@ def test_jobs_without_an_id_do_not_meet(nodes, prefix, monkeypatch, caplog):
     assert "give each an --rdzv-id" in caplog.text
 
 
-def test_an_agent_for_whom_no_place_came_free_says_so(nodes, prefix):
-    job = RendezvousParameters("dht", nodes, "job", 1, 1, "127.0.0.1", prefix=prefix, keep_alive_interval=1)
+def test_an_agent_that_never_got_a_slot_reports_it(nodes, prefix):
+    patient = {"keep_alive_interval": 1, "keep_alive_max_attempt": 60}
+    job = RendezvousParameters("dht", nodes, "job", 1, 1, "127.0.0.1", prefix=prefix, **patient)
     first, late = get_rendezvous_handler(job), get_rendezvous_handler(job)
     first.next_rendezvous()
-    timer = threading.Timer(2.5, first.shutdown)
-    timer.start()
-    with pytest.raises(RendezvousClosedError, match="all its places were taken"):
+
+    def end_once_the_other_waits():
+        for _ in range(300):
+            time.sleep(0.1)  # noqa: TID251  # torch signals nothing
+            if first._state_holder.state.redundancy_list:
+                break
+        first.shutdown()
+
+    ending = threading.Thread(target=end_once_the_other_waits)
+    ending.start()
+    with pytest.raises(RendezvousClosedError, match="ended before a slot became free"):
         late.next_rendezvous()
-    timer.join()
+    ending.join()
 
 
 def test_torch_knows_the_backend_whichever_is_imported_first():
@@ -152,7 +175,7 @@ def children(process: int) -> list[int]:
 
 
 def test_training_survives_its_first_host(nodes, tmp_path):
-    """Three agents, as on three hosts. That of rank 0 dies, and a fourth takes its place."""
+    """Three agents simulate three hosts. The rank 0 agent is killed, and a fourth replaces it."""
     command = [sys.executable, "-m", "torch.distributed.run", "--nnodes=3", "--nproc-per-node=1", "--max-restarts=3"]
     command += [
         f"--rdzv-id={tmp_path.name}",
@@ -171,7 +194,7 @@ def test_training_survives_its_first_host(nodes, tmp_path):
         agents.append((agent, log))
 
     def until(pattern: str) -> int:
-        """Returns the agent that has said this."""
+        """Returns the agent that printed this text."""
         end = time.monotonic() + 90
         while time.monotonic() < end:
             for number, (_, log) in enumerate(agents):

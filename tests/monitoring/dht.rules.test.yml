@@ -1,19 +1,22 @@
-# promtool test rules: each alert fires in one case, and none does in a healthy cluster or a rolling restart.
+# promtool test rules: each alert fires in one case, and none fires in a healthy cluster or during a rolling restart.
 rule_files: [../../configs/monitoring/dht.rules.yml]
 evaluation_interval: 1m
 tests:
-  - name: a healthy cluster is silent
+  - name: a healthy cluster fires no alert
     interval: 1m
     input_series:
       - {series: 'up{job="dht",instance="a"}', values: '1x420'}
       - {series: 'dht_ready{job="dht",instance="a"}', values: '1x420'}
       - {series: 'dht_store_up{job="dht",instance="a"}', values: '1x420'}
+      - {series: 'dht_write_stall_seconds{job="dht",instance="a"}', values: '0 6 0x418'}
       - {series: 'dht_members{job="dht",instance="a",status="alive"}', values: '3x420'}
       - {series: 'dht_failures_tolerated{job="dht",instance="a"}', values: '1x420'}
       - {series: 'dht_replication_lag_seconds{job="dht",instance="a"}', values: '0 2 0 1x417'}
       - {series: 'dht_hints_dropped_total{job="dht",instance="a",reason="old"}', values: '7x420'}
       - {series: 'dht_hints_dropped_total{job="dht",instance="a",reason="topology"}', values: '0+5x420'}
       - {series: 'dht_repair_round_age_seconds{job="dht",instance="a"}', values: '20x420'}
+      - {series: 'dht_snapshot_age_seconds{job="dht",instance="a"}', values: '60000+60x420'}
+      - {series: 'dht_snapshot_age_seconds{job="dht",instance="b"}', values: '200000x420'}
       - {series: 'dht_client_operations_total{job="dht",instance="a",operation="put"}', values: '0+6000x420'}
       - {series: 'dht_client_failures_total{job="dht",instance="a",operation="put"}', values: '0+10x420'}
       - {series: 'dht_client_operation_duration_seconds_bucket{job="dht",instance="a",operation="put",le="0.005"}', values: '0+6000x420'}
@@ -37,7 +40,7 @@ tests:
       - {expr: 'ALERTS', eval_time: 5h}
       - {expr: 'ALERTS', eval_time: 7h}
 
-  - name: neither is a rolling restart of three nodes for an upgrade a reason to wake anybody
+  - name: a rolling upgrade of three nodes fires no alert
     interval: 1m
     input_series:
       - {series: 'up{job="dht",instance="a"}', values: '1x5 0 1x60'}
@@ -53,7 +56,7 @@ tests:
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 12m}
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 60m}
 
-  - name: two members tolerate no failure, and that is no news
+  - name: a two-member cluster does not alert on tolerating no failure
     interval: 1m
     input_series:
       - {series: 'dht_members{job="dht",instance="a",status="alive"}', values: '2x60'}
@@ -61,7 +64,7 @@ tests:
     promql_expr_test:
       - {expr: 'ALERTS', eval_time: 30m}
 
-  - name: all nodes die, and report nothing more
+  - name: all nodes crash and stop reporting
     interval: 1m
     input_series:
       - {series: 'up{job="dht",instance="a"}', values: '1x5 0x60'}
@@ -72,9 +75,9 @@ tests:
         alertname: DhtClusterDown
         exp_alerts:
           - exp_labels: {severity: critical, job: dht}
-            exp_annotations: {summary: most nodes do not answer, runbook: docs/operations.md#alerts}
+            exp_annotations: {summary: most nodes are unreachable, runbook: docs/operations.md#alerts}
 
-  - name: the platform takes all dead nodes off the list of targets
+  - name: the platform removes all dead nodes from the scrape targets
     interval: 1m
     input_series:
       - {series: 'up{job="dht",instance="a"}', values: '1x5 stale'}
@@ -83,9 +86,9 @@ tests:
         alertname: DhtClusterDown
         exp_alerts:
           - exp_labels: {severity: critical, job: dht}
-            exp_annotations: {summary: most nodes do not answer, runbook: docs/operations.md#alerts}
+            exp_annotations: {summary: most nodes are unreachable, runbook: docs/operations.md#alerts}
 
-  - name: a node dies and stays away
+  - name: a node crashes and stays down
     interval: 1m
     input_series:
       - {series: 'up{job="dht",instance="c"}', values: '1x5 0x60'}
@@ -99,24 +102,24 @@ tests:
         alertname: DhtNodeDown
         exp_alerts:
           - exp_labels: {severity: warning, job: dht, instance: c}
-            exp_annotations: {summary: c does not answer, runbook: &runbook docs/operations.md#alerts}
+            exp_annotations: {summary: c is unreachable, runbook: &runbook docs/operations.md#alerts}
       - eval_time: 20m
         alertname: DhtNoFailureTolerated
         exp_alerts:
           - exp_labels: {severity: critical, job: dht}
-            exp_annotations: {summary: 'if one more node fails, some keys cannot be read or written', runbook: *runbook}
+            exp_annotations: {summary: 'if one more node fails, some keys will be unavailable', runbook: *runbook}
       - eval_time: 30m
         alertname: DhtReplicationLag
         exp_alerts:
           - exp_labels: {severity: warning, job: dht}
-            exp_annotations: {summary: a replica lacks writes that are 24m 0s old, runbook: *runbook}
+            exp_annotations: {summary: a replica is missing writes that are 24m 0s old, runbook: *runbook}
       - eval_time: 35m
         alertname: DhtHintsDropped
         exp_alerts:
           - exp_labels: {severity: warning, job: dht, instance: a, reason: old}
-            exp_annotations: {summary: 'a gave up hints (old), so repair has to find those writes', runbook: *runbook}
+            exp_annotations: {summary: 'a dropped hints (old), so anti-entropy repair must recover those writes', runbook: *runbook}
 
-  - name: calls fail and take long
+  - name: requests fail and are slow
     interval: 1m
     input_series:
       - {series: 'dht_client_operations_total{job="dht",instance="a",operation="put"}', values: '0+6000x60'}
@@ -134,39 +137,41 @@ tests:
         alertname: DhtCallsFail
         exp_alerts:
           - exp_labels: {severity: critical, job: dht}
-            exp_annotations: {summary: "5% of the clients' calls fail", runbook: *runbook}
+            exp_annotations: {summary: "5% of client requests are failing", runbook: *runbook}
       - eval_time: 30m
         alertname: DhtCallsSlow
         exp_alerts:
           - exp_labels: {severity: warning, job: dht}
-            exp_annotations: {summary: one call in a hundred takes longer than 2.35s, runbook: *runbook}
+            exp_annotations: {summary: p99 client latency is 2.35s, runbook: *runbook}
       - eval_time: 30m
         alertname: DhtDiskSlow
         exp_alerts:
           - exp_labels: {severity: warning, job: dht, instance: a}
-            exp_annotations: {summary: one disk sync in a hundred takes a over 235ms, runbook: *runbook}
+            exp_annotations: {summary: p99 disk sync latency on a is 235ms, runbook: *runbook}
       - eval_time: 30m
         alertname: DhtTransactionStuck
         exp_alerts:
           - exp_labels: {severity: warning, job: dht, instance: a}
-            exp_annotations: {summary: calls at a wait for a transaction whose deciding key has no quorum, runbook: *runbook}
+            exp_annotations: {summary: requests on a are blocked by a transaction whose anchor key has no quorum, runbook: *runbook}
       - eval_time: 30m
         alertname: DhtJobsWait
         exp_alerts:
           - exp_labels: {severity: warning, job: dht, queue: jobs}
-            exp_annotations: {summary: the next job of the queue jobs has waited for 30m 0s, runbook: *runbook}
+            exp_annotations: {summary: the next job in queue jobs has waited for 30m 0s, runbook: *runbook}
 
-  - name: each of the others fires when its time has come
+  - name: each remaining alert fires after its delay
     interval: 1m
     input_series:
       - {series: 'dht_ready{job="dht",instance="a"}', values: '1x5 0x190'}
       - {series: 'dht_store_up{job="dht",instance="a"}', values: '1x5 0x190'}
+      - {series: 'dht_write_stall_seconds{job="dht",instance="a"}', values: '0x5 20+60x190'}
       - {series: 'dht_repair_round_age_seconds{job="dht",instance="a"}', values: '21000+60x195'}
       - {series: 'dht_change_under_way{job="dht",instance="a"}', values: '1x195'}
       - {series: 'dht_migration_keys_total{job="dht",instance="a"}', values: '0+100x20 2000x175'}
       - {series: 'dht_topology_epoch{job="dht",instance="a"}', values: '4x195'}
       - {series: 'dht_topology_epoch{job="dht",instance="b"}', values: '4x5 5x190'}
       - {series: 'dht_disk_free_bytes{job="dht",instance="a"}', values: '10x195'}
+      - {series: 'dht_damaged_ranges{job="dht",instance="a"}', values: '1x195'}
       - {series: 'dht_disk_bytes{job="dht",instance="a"}', values: '100x195'}
       - {series: 'dht_certificate_end_seconds{job="dht",instance="a",of="node"}', values: '87000x140'}
       - {series: 'dht_certificate_refused{job="dht",instance="a"}', values: '0x2 1x190'}
@@ -179,39 +184,70 @@ tests:
     alert_rule_test:
       - eval_time: 8m
         alertname: DhtNotReady
-        exp_alerts: [{exp_labels: {severity: critical, job: dht, instance: a}, exp_annotations: {summary: a serves no requests, runbook: *runbook}}]
+        exp_alerts: [{exp_labels: {severity: critical, job: dht, instance: a}, exp_annotations: {summary: a is not ready, runbook: *runbook}}]
+      - eval_time: 6m
+        alertname: DhtWritesStalled
+        exp_alerts: [{exp_labels: {severity: critical, job: dht, instance: a}, exp_annotations: {summary: writes on a have made no progress for 20s, runbook: *runbook}}]
       - eval_time: 8m
         alertname: DhtStoreDown
-        exp_alerts: [{exp_labels: {severity: critical, job: dht, instance: a}, exp_annotations: {summary: the store of a does not answer, runbook: *runbook}}]
+        exp_alerts: [{exp_labels: {severity: critical, job: dht, instance: a}, exp_annotations: {summary: storage on a is not responding, runbook: *runbook}}]
       - eval_time: 20m
         alertname: DhtTopologiesDiffer
-        exp_alerts: [{exp_labels: {severity: critical, job: dht}, exp_annotations: {summary: nodes have held different topologies for 10 minutes, runbook: *runbook}}]
+        exp_alerts: [{exp_labels: {severity: critical, job: dht}, exp_annotations: {summary: nodes have disagreed on the topology for 10 minutes, runbook: *runbook}}]
       - eval_time: 10m
         alertname: DhtDiskFull
-        exp_alerts: [{exp_labels: {severity: warning, job: dht, instance: a}, exp_annotations: {summary: 10% of the disk of a is free, runbook: *runbook}}]
+        exp_alerts: [{exp_labels: {severity: warning, job: dht, instance: a}, exp_annotations: {summary: 10% of the disk on a is free, runbook: *runbook}}]
+      - eval_time: 10m
+        alertname: DhtDataDamaged
+        exp_alerts: [{exp_labels: {severity: warning, job: dht, instance: a}, exp_annotations: {summary: a has damaged data that it cannot restore, runbook: *runbook}}]
       - eval_time: 40m
         alertname: DhtRepairStale
-        exp_alerts: [{exp_labels: {severity: warning, job: dht, instance: a}, exp_annotations: {summary: a last compared all replicas 6h 30m 0s ago, runbook: *runbook}}]
+        exp_alerts: [{exp_labels: {severity: warning, job: dht, instance: a}, exp_annotations: {summary: a last completed anti-entropy repair 6h 30m 0s ago, runbook: *runbook}}]
       - eval_time: 18m
         alertname: DhtChangeStuck
       - eval_time: 60m
         alertname: DhtChangeStuck
-        exp_alerts: [{exp_labels: {severity: warning, job: dht}, exp_annotations: {summary: a change of the members has moved nothing for half an hour, runbook: *runbook}}]
+        exp_alerts: [{exp_labels: {severity: warning, job: dht}, exp_annotations: {summary: a membership change has moved no data for 30 minutes, runbook: *runbook}}]
       - eval_time: 10m
         alertname: DhtClockWrong
-        exp_alerts: [{exp_labels: {severity: warning, job: dht, instance: a}, exp_annotations: {summary: the clock of a is wrong, runbook: *runbook}}]
+        exp_alerts: [{exp_labels: {severity: warning, job: dht, instance: a}, exp_annotations: {summary: the clock on a is skewed, runbook: *runbook}}]
       - eval_time: 10m
         alertname: DhtCertificateEnds
-        exp_alerts: [{exp_labels: {severity: warning, job: dht, instance: a, of: node}, exp_annotations: {summary: a certificate of a ends in 1d 0h 0m 0s, runbook: *runbook}}]
+        exp_alerts: [{exp_labels: {severity: warning, job: dht, instance: a, of: node}, exp_annotations: {summary: a certificate on a expires in 1d 0h 0m 0s, runbook: *runbook}}]
       - eval_time: 10m
         alertname: DhtCertificateRefused
         exp_alerts: [{exp_labels: {severity: warning, job: dht, instance: a}, exp_annotations: {summary: a cannot use its newest certificate, runbook: *runbook}}]
       - eval_time: 10m
         alertname: DhtFilesLow
-        exp_alerts: [{exp_labels: {severity: warning, job: dht, instance: a}, exp_annotations: {summary: a has 87.89% of its files and sockets open, runbook: *runbook}}]
+        exp_alerts: [{exp_labels: {severity: warning, job: dht, instance: a}, exp_annotations: {summary: a is using 87.89% of its file descriptors, runbook: *runbook}}]
       - eval_time: 75m
         alertname: DhtRestarts
-        exp_alerts: [{exp_labels: {severity: warning, job: dht, instance: a}, exp_annotations: {summary: a has restarted 4 times in half an hour, runbook: *runbook}}]
+        exp_alerts: [{exp_labels: {severity: warning, job: dht, instance: a}, exp_annotations: {summary: a has restarted 4 times in 30 minutes, runbook: *runbook}}]
       - eval_time: 130m
         alertname: DhtVersionsDiffer
-        exp_alerts: [{exp_labels: {severity: warning, job: dht}, exp_annotations: {summary: nodes run 2 different versions, runbook: *runbook}}]
+        exp_alerts: [{exp_labels: {severity: warning, job: dht}, exp_annotations: {summary: nodes are running 2 different versions, runbook: *runbook}}]
+  - name: the daily backup has never succeeded
+    interval: 5m
+    input_series:
+      - {series: 'dht_snapshots_expected{job="dht",instance="a"}', values: '1x100 stale _x2 1x230'}
+      - {series: 'dht_snapshots_expected{job="unscheduled",instance="a"}', values: '0x333'}
+      - {series: 'dht_snapshot_age_seconds{job="dht",instance="b"}', values: '_x324 0+300x9'}
+    alert_rule_test:
+      - eval_time: 25h
+        alertname: DhtSnapshotMissing
+      - eval_time: 26h30m
+        alertname: DhtSnapshotMissing
+        exp_alerts: [{exp_labels: {severity: warning, job: dht}, exp_annotations: {summary: 'backups are scheduled, but no snapshot has succeeded yet', runbook: *runbook}}]
+      - eval_time: 27h10m
+        alertname: DhtSnapshotMissing
+  - name: the daily backup has stopped
+    interval: 1m
+    input_series:
+      - {series: 'dht_snapshot_age_seconds{job="dht",instance="a"}', values: '93000+60x30'}
+      - {series: 'dht_snapshot_age_seconds{job="dht",instance="b"}', values: '200000x30'}
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: DhtSnapshotOld
+      - eval_time: 20m
+        alertname: DhtSnapshotOld
+        exp_alerts: [{exp_labels: {severity: warning, job: dht}, exp_annotations: {summary: the last snapshot was taken 1d 2h 10m 0s ago, runbook: *runbook}}]

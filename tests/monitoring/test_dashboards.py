@@ -1,4 +1,4 @@
-"""The Grafana dashboards: their source, and every query of theirs against a real Prometheus."""
+"""Checks that the Grafana dashboards match their source, and runs every query against a real Prometheus."""
 
 from __future__ import annotations
 
@@ -28,13 +28,18 @@ MONITORING = ROOT / "configs/monitoring"
 DASHBOARDS = sorted((MONITORING / "grafana").glob("*.json"))
 WINDOW_S = 5
 """Grafana chooses at least four scrapes for $__rate_interval."""
-ONLY_SOME = {"dht_certificate_end_seconds", "dht_certificate_refused", "dht_queue_oldest_seconds"}
-"""Nodes without certificates, or without queues, do not have these."""
+ONLY_SOME = {
+    "dht_snapshot_age_seconds",
+    "dht_certificate_end_seconds",
+    "dht_certificate_refused",
+    "dht_queue_oldest_seconds",
+}
+"""Metrics that are absent on nodes without certificates, queues or snapshots."""
 OFTEN = {"repair.interval_ms": "1000"}
 
 
 @pytest.mark.filterwarnings("ignore:Prefer using dashboardv2")  # Only the newest Grafana reads those.
-def test_dashboards_are_made_from_their_source() -> None:
+def test_dashboards_are_generated_from_their_source() -> None:
     made = runpy.run_path(str(ROOT / "scripts/dashboards.py"))["dashboards"]()
     assert made == {file.name: file.read_text("utf-8") for file in DASHBOARDS}, "run scripts/dashboards.py"
 
@@ -55,7 +60,7 @@ class Prometheus:
         return (await asyncio.to_thread(answer)).get("data")
 
     async def ready(self) -> None:
-        """Waits until the server answers queries. It listens before that."""
+        """Waits until the server answers queries. It starts listening earlier."""
 
         def answers() -> bool:
             try:
@@ -65,19 +70,19 @@ class Prometheus:
                 return False
 
         async with asyncio.timeout(60):
-            while not await asyncio.to_thread(answers):  # noqa: ASYNC110  # nobody signals
+            while not await asyncio.to_thread(answers):  # noqa: ASYNC110  # there is no event to wait on
                 await asyncio.sleep(0.1)
 
     async def until(self, query: str) -> None:
         """Waits until a query has a result."""
         async with asyncio.timeout(60):
-            while not (await self.ask("/api/v1/query", query=query))["result"]:  # noqa: ASYNC110  # nobody signals
+            while not (await self.ask("/api/v1/query", query=query))["result"]:  # noqa: ASYNC110  # there is no event to wait on
                 await asyncio.sleep(0.2)
 
 
 @contextlib.asynccontextmanager
 async def prometheus(folder: Path, targets: list[str]) -> AsyncIterator[Prometheus]:
-    """Runs the configuration of the repository with these targets."""
+    """Runs the repository's Prometheus configuration with these targets."""
     config = yaml.safe_load((MONITORING / "prometheus.yml").read_text())
     config["global"] = {"scrape_interval": "1s", "evaluation_interval": "1s"}
     config["rule_files"] = [str(MONITORING / name) for name in config["rule_files"]]
@@ -93,7 +98,7 @@ async def prometheus(folder: Path, targets: list[str]) -> AsyncIterator[Promethe
         async with asyncio.timeout(60):
             while not (found := re.search(rb'"Listening on" address=(\S+)', said)):
                 said = await process.stderr.readline()
-                assert said, "it has ended"
+                assert said, "Prometheus has exited"
         server = Prometheus(found[1].decode())
         await server.ready()
         yield server
@@ -118,7 +123,7 @@ async def work(client: DHTClient) -> None:
         await asyncio.sleep(0.01)
 
 
-@pytest.mark.heavy
+@pytest.mark.long
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="prometheus is not installed: make system-packages")
 async def test_every_query_has_an_answer_while_a_node_is_down(tmp_path: Path) -> None:
     async with LocalCluster(3, tmp_path, settings=OFTEN) as cluster, DHTClient() as client:
@@ -127,7 +132,7 @@ async def test_every_query_has_an_answer_while_a_node_is_down(tmp_path: Path) ->
             await client.connect(cluster.addresses)
             load = asyncio.create_task(work(client))
             await server.until("sum(dht_ready) == 3 and sum(dht_repair_round_age_seconds) > 0")
-            # Clients report their calls now and then.
+            # Clients report their counters periodically.
             await server.until(f"sum(rate(dht_client_operation_duration_seconds_count[{WINDOW_S}s])) > 0")
             began = time.time()
             await asyncio.sleep(WINDOW_S)

@@ -20,14 +20,14 @@ RULES = ROOT / "configs/monitoring/dht.rules.yml"
         ("check", "config", ROOT / "configs/monitoring/prometheus.yml"),
         ("test", "rules", Path(__file__).with_name("dht.rules.test.yml")),
     ],
-    ids=["the configuration is right", "alerts fire in time"],
+    ids=["the configuration is valid", "alerts fire in time"],
 )
 def test_promtool(command: tuple[str | Path, ...]) -> None:
     done = subprocess.run(["promtool", *command], capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_every_alert_is_tested_and_has_its_action() -> None:
+def test_every_alert_is_tested_and_has_a_runbook_entry() -> None:
     alerts = re.findall(r"- alert: (\w+)", RULES.read_text())
     tested = re.findall(r"alertname: (\w+)", Path(__file__).with_name("dht.rules.test.yml").read_text())
     actions = re.findall(r"^\| `(Dht\w+)` \|", (ROOT / "docs/operations.md").read_text(), re.M)

@@ -15,8 +15,12 @@ SETTINGS = {"redis.port": "0", "redis.flush": "true", "health.preset": "local"}
 PATIENT = Retry(ConstantBackoff(0.1), 100)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--backlog", type=float, default=0, help="run the backlog tests at this fraction of their size")
+
+
 def port_of(cluster: ClusterOfThreads, i: int) -> int:
-    """Returns the Redis port of a node that takes connections."""
+    """Returns the Redis port of a node that accepts connections."""
     number: int = cluster._cluster.node(i).announced["redis_port"]
     redis.Redis(port=number, retry=PATIENT).ping()
     return number

@@ -1,4 +1,4 @@
-"""Tasks of each program, for workers in processes of their own. Each notes its number in the set `done`."""
+"""Tasks for each task queue library, run by worker processes. Each task adds its number to the set `done`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ URL = os.environ["REDIS_URL"]
 
 def note(number: int) -> None:
     """The work of a task."""
-    time.sleep(0.05)  # noqa: TID251  # It stands for work.
+    time.sleep(0.05)  # noqa: TID251  # Simulates work.
     redis.Redis.from_url(URL).sadd("done", number)
 
 

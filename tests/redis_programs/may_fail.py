@@ -1,4 +1,4 @@
-"""A plugin of pytest for the tests of redis-py. Those in `may_fail.toml` have to fail, and all others to pass."""
+"""A pytest plugin for redis-py's test suite. The tests in `may_fail.toml` must fail, and all others must pass."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 
-@pytest.hookimpl(tryfirst=True)  # Before any test is left out.
+@pytest.hookimpl(tryfirst=True)  # Run before any test is deselected.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     with Path(__file__).with_name("may_fail.toml").open("rb") as file:
         groups = tomllib.load(file)

@@ -1,4 +1,4 @@
-"""Programs written for Redis, each by its settings in docs/redis.md."""
+"""Third-party Redis clients and libraries, each configured as docs/redis.md describes."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ def several() -> Iterator[ClusterOfThreads]:
 
 
 def test_celery_gets_its_results_while_a_node_is_killed(several: ClusterOfThreads) -> None:
-    """The worker writes its results at one node, and the caller hears of them at another one."""
+    """The worker writes its results at one node, and the caller is notified at another."""
     ports = [port_of(several, i) for i in range(2)]
 
     def app(port: int) -> Celery:

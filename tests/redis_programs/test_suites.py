@@ -1,4 +1,4 @@
-"""The tests that redis-py and Django have for themselves, from their source archives (scripts/test_redis)."""
+"""Runs redis-py's and Django's own test suites from their source archives (scripts/test_redis)."""
 
 from __future__ import annotations
 

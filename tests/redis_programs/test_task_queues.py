@@ -1,4 +1,4 @@
-"""Task queues with a worker and a node that are killed: no task is lost."""
+"""Task queues lose no task when a worker and a node are killed."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def cluster() -> Iterator[ClusterOfThreads]:
 
 @pytest.fixture
 def url(cluster: ClusterOfThreads) -> str:
-    """Names an empty database at one node. The workers use another node."""
+    """Returns the URL of an empty database at one node. The workers use another node."""
     return f"redis://127.0.0.1:{port_of(cluster, 0)}/{next(DATABASES)}"
 
 
@@ -46,7 +46,7 @@ def elsewhere(cluster: ClusterOfThreads, url: str) -> str:
 
 
 def jobs(program: str, url: str) -> Any:
-    """Returns the module with the tasks, for this program."""
+    """Returns the tasks module, configured for this test."""
     os.environ.update(REDIS_URL=url, PROGRAM=program)
     sys.modules.pop("jobs", None)
     return importlib.import_module("jobs")
@@ -56,7 +56,7 @@ def survive(
     cluster: ClusterOfThreads, url: str, program: str, add: Callable[[int], object], *words: str, idle: bool = False,
     later: Callable[[], object] = lambda: None,
 ) -> None:  # fmt: skip
-    """Adds tasks, and kills a worker and a node while they are done. With `idle` the worker has no task then."""
+    """Adds tasks, and kills a worker and a node while they run. With `idle`, the worker is killed between tasks."""
     client = redis.Redis.from_url(url)
     env = {**os.environ, "PROGRAM": program, "REDIS_URL": elsewhere(cluster, url)}
 
@@ -116,9 +116,9 @@ def test_rq(cluster: ClusterOfThreads, url: str) -> None:
     looks: Counter[str] = Counter()
     tasks = jobs("rq", url)
 
-    def give_back() -> None:  # A worker does so once the lease of another one is over, after a minute and a half.
+    def give_back() -> None:  # A worker normally does this when another's lease expires, after 90 s.
         StartedJobRegistry(queue=queue).cleanup(time.time() + 80)
-        # It also looks after jobs whose worker died before it began them, a minute after it saw them first.
+        # It also recovers jobs whose worker died before starting them, a minute after it first sees them.
         looks.update(left := between.get_job_ids())
         if stuck := [job for job in left if looks[job] > 40]:
             queue.connection.mset(dict.fromkeys(map(between.get_first_seen_key, stuck), 0))
@@ -131,7 +131,7 @@ def test_rq(cluster: ClusterOfThreads, url: str) -> None:
 
 
 def test_huey(cluster: ClusterOfThreads, url: str) -> None:
-    """It loses the task that a killed worker has, also with Redis. So the worker is killed between two."""
+    """Huey loses a killed worker's task even on Redis, so the worker is killed between tasks."""
     task = jobs("huey", url).task
     survive(cluster, url, "huey", task, "huey.bin.huey_consumer", "jobs.huey", idle=True)
 
@@ -143,7 +143,7 @@ def test_dramatiq(cluster: ClusterOfThreads, url: str) -> None:
 
 
 def test_arq(cluster: ClusterOfThreads, url: str) -> None:
-    """Another worker takes a job of a killed one after its timeout and 10 s."""
+    """Another worker takes over a killed worker's job 10 s after the job's timeout."""
     from arq import create_pool
     from arq.connections import RedisSettings
 

@@ -29,7 +29,7 @@ LINE_BYTES_MAX = 1 << 20
 
 
 class Order(msgspec.Struct, frozen=True):
-    """An order to the load process. Without a cell it stores the keys."""
+    """A command for the load process. Without a cell, it preloads the keys."""
 
     plan: Plan
     cell: Cell | None = None
@@ -61,7 +61,7 @@ class Dragon:
                 # The launcher finds its parts, and `python3`, along PATH.
                 path = os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)])
                 load = Path(__file__).parents[1] / "dragon_load.py"
-                # The launcher waits for ever if it leads a session.
+                # The launcher hangs if it is a session leader.
                 process = await servers.spawn(
                     "dragon", launcher(), "-s", load, port, env={"PYTHONPATH": str(ROOT), "PATH": path}, session=False
                 )
@@ -90,7 +90,7 @@ class Dragon:
 
                 async def measure(plan: Plan, cell: Cell, seed: int) -> Sample:
                     sample = await order(Order(plan, cell, seed), plan.seconds + 2 * CELL_GRACE_S)
-                    assert sample is not None  # The answer to an order with a cell has a sample or an error.
+                    assert sample is not None  # The reply to a command with a cell has a sample or an error.
                     return sample
 
                 try:
@@ -137,7 +137,7 @@ PEERS = (
             callers_max=CALLERS_MAX,
             keys_max=BATCH_KEYS,
             lacks={
-                "batch_get": "one key a call",
+                "batch_get": "one key per call",
                 "cas": "it has none",
                 "lock": "it has none",
                 "scan": "its keys have no order, all of them or none",

@@ -93,8 +93,8 @@ PEERS = (
             value_bytes_max=VALUE_BYTES_MAX,
             callers_max=CALLERS_MAX,
             lacks={
-                "batch_put": "one key a call",
-                "batch_get": "one key a call",
+                "batch_put": "one key per call",
+                "batch_get": "one key per call",
                 "cas": "it has none",
                 "lock": "it has none",
                 "scan": "keys are hashed",

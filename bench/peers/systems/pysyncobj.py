@@ -125,7 +125,7 @@ def _calls(store: Any) -> Calls:
 
     async def lock(name: str) -> None:
         if not await applied(store.locks.tryAcquire, name):
-            raise Refused("the lock was not to be had")
+            raise Refused("the lock was not available")
         await applied(store.locks.release, name)
 
     async def scan(prefix: str) -> list[bytes]:

@@ -202,7 +202,7 @@ async def _form(ports: list[int]) -> None:
 
 
 async def _replicating(client: Any) -> None:
-    """Waits until every primary has its replica in step."""
+    """Waits until every primary's replica is in sync."""
     try:
         async with asyncio.timeout(START_TIMEOUT_S):
             await client.initialize()
@@ -212,7 +212,7 @@ async def _replicating(client: Any) -> None:
                     return
                 await asyncio.sleep(POLL_S)
     except TimeoutError:
-        raise PeerFailed("the replicas are not in step with their primaries") from None
+        raise PeerFailed("the replicas are not in sync with their primaries") from None
 
 
 def _in_step(state: dict[str, Any]) -> bool:

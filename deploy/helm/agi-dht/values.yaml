@@ -1,9 +1,9 @@
-# The image of docker/Dockerfile.dht, in a registry that the cluster can reach.
+# The image built from docker/Dockerfile.dht, in a registry that the cluster can reach.
 image: agi-dht:latest
 imagePullSecrets: []
-# The number of nodes. To have fewer, let the last one leave first: docs/deployment.md.
+# The number of nodes. Before scaling down, decommission the last node (docs/deployment.md).
 replicas: 3
-# This many first nodes form the cluster, and the others find it through them. It is fixed once the cluster runs.
+# The number of seed nodes, which bootstrap the cluster and let other nodes discover it. Do not change it afterwards.
 seeds: 3
 storage:
   size: 10Gi
@@ -11,11 +11,17 @@ storage:
 resources:
   requests: {cpu: 250m, memory: 512Mi}
   limits: {memory: 1Gi}
-# A Secret with ca.key and ca.crt (docs/security.md). With it every port speaks TLS, and clients need a certificate.
+# A Secret with ca.key and ca.crt (docs/security.md). Enables TLS on every port and requires client certificates.
 certs: ""
-# Other settings of docs/configuration.md, such as DHT_REPLICATION_FACTOR: 5
+# Scheduled backups (docs/backup.md).
+backup:
+  schedule: ""  # such as "0 3 * * *"; empty disables them
+  claim: ""  # an existing PersistentVolumeClaim, which outlives the release
+  keep: 14
+  identity: ""  # with `certs`: a Secret whose key identity.pem is an admin's identity file
+# Other settings from docs/configuration.md, such as DHT_REPLICATION_FACTOR: 5
 settings: {}
-# Whether Kubernetes chooses the user and the groups of the nodes. OpenShift does so in any case.
+# Let Kubernetes choose the pods' user and groups. This always applies on OpenShift.
 anyUser: false
 nodeSelector: {}
 tolerations: []

@@ -19,8 +19,8 @@ KINDS = [message for message in SAMPLES if not isinstance(message, (Hello, Ping,
 
 
 def absurd(rng: random.Random, kinds: Sequence[Message] = KINDS, epoch: int = 1) -> Message:
-    """Returns a message of one of these kinds. Its fields have any values that their types allow. Most messages have
-    this epoch, because others are refused before their content matters."""
+    """Returns a message of one of these kinds, with arbitrary values of the right types in its fields. Most messages
+    carry the given epoch, because any other is refused before the content is examined."""
     while True:
         sample = rng.choice(kinds)
         fields = msgspec.to_builtins(sample, builtin_types=(bytes,))

@@ -1,5 +1,5 @@
-"""Certificates for tests: an authority in a folder, and identities that it made. The admin is called `client`, like the
-usual host of clients in tests."""
+"""Test certificates: a CA in a directory, and the identities that it issues. The admin is called `client`, like the
+default client host in tests."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from cryptography.x509.oid import NameOID
 
 from agi.core.dht.protocol.access import NODE, USER, Principal
 from agi.core.dht.security.authority import issue_to_file, open_authority
-from agi.core.dht.security.identity import Identity, identity_of, shown_on
+from agi.core.dht.security.identity import Identity, identity_of, peer_principal
 
 
 class Certificates:
@@ -29,7 +29,7 @@ class Certificates:
         self.make("client", "admin")
 
     def make(self, name: str, *roles: str, days: float = 1, kind: str = USER, cluster: str = "") -> Path:
-        """Writes an identity and returns its path. A negative number of days makes one that has ended."""
+        """Writes an identity and returns its path. A negative number of days creates an expired one."""
         return issue_to_file(
             self.authority, self.folder, Principal(cluster or self.cluster, kind, name, roles), ["127.0.0.1"], days
         )
@@ -40,7 +40,7 @@ class Certificates:
         return identity
 
     def user(self, name: str) -> Identity:
-        """Returns the identity of a user that was made before."""
+        """Returns the previously issued identity of a user."""
         return identity_of(self.folder / f"{name}.pem")
 
 
@@ -50,8 +50,8 @@ PARTS = re.compile(rb"-----BEGIN [^-]+-----.*?-----END [^-]+-----\n", re.DOTALL)
 def site_authority(
     key: PrivateKeyTypes | None = None, *, above: tuple[PrivateKeyTypes, bytes] | None = None, days: float = 90
 ) -> tuple[PrivateKeyTypes, bytes]:
-    """Returns a key and its certificate as tools make them by default. `above` is an authority that vouches for it. A
-    negative number of days makes one that has ended."""
+    """Returns a key and a certificate with the defaults of common tools. `above` is the issuing CA. A negative number
+    of days creates an expired certificate."""
     key = key or ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"site {id(key)}")])
     now, signer = datetime.now(UTC), above[0] if above else key
@@ -70,7 +70,7 @@ def site_authority(
 
 
 def shake_hands(node: Identity, user: Identity) -> None:
-    """Lets two sides make a TLS connection in memory. Raises ssl.SSLError if one of them does not trust the other."""
+    """Performs a TLS handshake in memory. Raises ssl.SSLError if either side does not trust the other."""
     ways = [ssl.MemoryBIO() for _ in range(4)]
     sides = (
         user.client.wrap_bio(ways[0], ways[1], server_hostname=node.server_name),
@@ -83,4 +83,4 @@ def shake_hands(node: Identity, user: Identity) -> None:
             ways[2].write(ways[1].read())
             ways[0].write(ways[3].read())
     known = sides[1].getpeercert()
-    assert known is not None and shown_on(known) == user.principal
+    assert known is not None and peer_principal(known) == user.principal

@@ -2,22 +2,27 @@
 
     async with Cluster(3) as cluster:
         client = await cluster.client()
-        cluster.rule(lambda src, dst, message: [] if dst == "n2" else None)    # n2 hears nothing any more
+        cluster.rule(lambda src, dst, message: [] if dst == "n2" else None)    # drops all messages to n2
 
 By default the nodes resume a stored topology, so a cluster is up in milliseconds. A node that goes `down` loses its
-links at once, like a killed process. It keeps its store for `up`.
+links immediately, like a killed process. It keeps its store for `up`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import math
+import os
 import random
+import signal
+import sys
 import threading
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self, cast
+from unittest import mock
 
 import msgspec
 from certificates import Certificates
@@ -25,11 +30,12 @@ from certificates import Certificates
 from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.config import Config, load_config
 from agi.core.dht.errors import DHTError
-from agi.core.dht.node.auditing import Auditor
+from agi.core.dht.node.auth.audit import Auditor
 from agi.core.dht.node.node import ClusterNode
+from agi.core.dht.protocol.hlc import from_ms, writer_id
 from agi.core.dht.protocol.messages import Hello, Message
 from agi.core.dht.protocol.record import pack
-from agi.core.dht.protocol.versioning import from_ms, writer_id
+from agi.core.dht.repair.pacing import Demand
 from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.ring.topology import Member, Topology
@@ -46,7 +52,7 @@ from agi.core.dht.types import PROTOCOL_VERSION
 CLOCK = SystemClock()
 """The clock of nodes and clients in these tests (still_time.py)."""
 WAIT_S = 10.0
-"""Limits every wait of a test. It is far above the usual time."""
+"""The timeout for every wait in a test, far above the usual duration."""
 LOST: Sequence[float] = ()
 Rule = Callable[[str, str, Message], Sequence[float] | None]
 """(source, destination, message) -> the delay of each copy. `LOST` means no copy, and None leaves the decision to other
@@ -55,8 +61,16 @@ rules."""
 
 async def until(condition: Callable[[], object]) -> None:
     async with asyncio.timeout(WAIT_S):
-        while not condition():  # noqa: ASYNC110  # nobody signals what tests look for
+        while not condition():  # noqa: ASYNC110  # there is no event to wait for
             await asyncio.sleep(0.002)
+
+
+def press_ctrl_c() -> None:
+    """Interrupts the main thread from another one."""
+    if sys.platform == "win32":  # There, `os.kill` would terminate the process.
+        signal.raise_signal(signal.SIGINT)
+    else:
+        os.kill(os.getpid(), signal.SIGINT)
 
 
 class HostClock(SystemClock):
@@ -80,14 +94,14 @@ class HostClock(SystemClock):
 
 
 class KeptStore(MemoryStore):
-    """A memory store that takes the place of a disk: its records outlive its node."""
+    """A memory store that stands in for a disk: its records outlive its node."""
 
     async def close(self) -> None:
         """Does nothing. The next start and the test itself still use the store."""
 
 
 class Wire:
-    """A link to one node. The test thus chooses the coordinator and the ids."""
+    """A raw link to one node, which lets the test choose the coordinator and the request ids."""
 
     def __init__(self) -> None:
         self.heard: list[Any] = []
@@ -114,7 +128,7 @@ class Wire:
 
 
 class Door:
-    """Accepts the links of one address for the node that lives there now."""
+    """Accepts links at one address on behalf of the node that currently has it."""
 
     def __init__(self) -> None:
         self.node: ClusterNode | None = None
@@ -300,7 +314,7 @@ class Cluster:
             auditor=self._auditor(i) if self._auditor is not None else None,
             identity=transport.identity,
         )
-        self.clocks[i].on_set = node.clock.check_again  # Tests check the effect at once.
+        self.clocks[i].on_set = node.clock.check_again  # Tests check the effect immediately.
         await node.start()
         self.nodes[i] = self._doors[i].node = node
         if wait:
@@ -308,7 +322,7 @@ class Cluster:
         return node
 
     async def add(self, *, wait: bool = True, address: str = "") -> ClusterNode:
-        """Starts one more node, which the others' peer lists do not name. Waits until it is a member and all know it.
+        """Starts an extra node that is not in the others' peer lists, and waits until all nodes know it as a member.
         `address` is its advertised address, if that differs from its real one."""
         i = self.count
         self.count += 1
@@ -333,7 +347,7 @@ class Cluster:
         return await self.up(i, wait=False)
 
     async def settled(self) -> None:
-        """Waits until all nodes that are up are members of one topology, and no change is under way."""
+        """Waits until all running nodes are members of one topology, and no membership change is in progress."""
 
         def done() -> bool:
             topologies = [node.topology for node in self.living()]
@@ -347,7 +361,7 @@ class Cluster:
         await until(done)
 
     async def down(self, i: int, *, noticed: bool = True) -> None:
-        """Kills a node. With `noticed`, its peers' links break at once."""
+        """Kills a node. With `noticed`, its peers' links break immediately."""
         node = self.node(i)
         self.network.crash(self.names[i], 0.0 if noticed else None)
         await self._stop(i, node)
@@ -378,14 +392,14 @@ class Cluster:
     # --- faults
 
     def upgrade(self) -> None:
-        """From now on each node takes the others for ones of version 0.6.1, which know no transactions."""
+        """Makes each node treat its peers as version 0.6.1, which does not support transactions."""
         for node in self.living():
             for peer in node.peers.all.values():
                 assert isinstance(peer.hello, Hello)
                 peer.hello = msgspec.structs.replace(peer.hello, transacts=False)
 
     def rule(self, rule: Rule) -> Callable[[], None]:
-        """Adds a rule for messages. It decides before the older ones. Returns a function that removes it."""
+        """Adds a message rule that takes precedence over older ones. Returns a function that removes it."""
         self._rules.insert(0, rule)
         return lambda: self._rules.remove(rule)
 
@@ -410,10 +424,10 @@ class Cluster:
         )
         self._clients.append(client)
         await client.connect([self.addresses[i] for i in seeds or range(self.count)])
-        if client._live().cluster.resting and not fresh:
+        if client._core.live().cluster.resting and not fresh:
             await client.status()
         if coordinated:
-            client._live().cluster.coordinators_until = math.inf
+            client._core.live().cluster.coordinators_until = math.inf
         return client
 
     async def wire(self, i: int, name: str = "c", hello: Hello | None = None) -> Wire:
@@ -428,13 +442,13 @@ class Cluster:
     # --- what the nodes hold
 
     def pass_time(self, ms: int) -> None:
-        """Moves every wall clock forward by this time, and tells each node the others' clocks."""
+        """Advances every wall clock by this time, and updates each node's view of its peers' clocks."""
         for host in self.clocks:
             host.ahead_ms += ms
         for node in self.living():
             for peer in node.peers.all.values():
                 peer.wall_ms = None if peer.wall_ms is None else peer.wall_ms + ms
-            node.peers._hold_clock()
+            node.peers._bound_clock()
 
     def see_ahead(self, i: int, ms: int) -> None:
         """Makes that node see a version this far ahead."""
@@ -446,18 +460,38 @@ class Cluster:
 
     def holders(self, key: str) -> list[int]:
         """Returns the indexes of the key's replicas."""
-        topology = self.node(0).topology
+        topology = self.living()[0].topology
         assert topology is not None
         return [self.names.index(name) for name in topology.ring().preference(key.encode(), topology.replica_count)]
 
+    @contextlib.contextmanager
+    def busy(self) -> Iterator[None]:
+        """Makes all nodes behave as if they were serving clients, so that their rate limits apply."""
+        with mock.patch.object(Demand, "busy", True):
+            yield
+
     def plant(
-        self, i: int, key: str, value: bytes, *, at_ms: int, flags: int = 0, expires_ms: int = 0, writer: int = 0
+        self,
+        i: int,
+        key: str,
+        value: bytes,
+        *,
+        at_ms: int,
+        flags: int = 0,
+        expires_ms: int = 0,
+        writer: int = 0,
+        tracked: bool = True,
     ) -> bytes:
-        """Puts a record into one node's store behind its back, and returns it. `writer` 0 means the node itself."""
+        """Injects a record directly into one node's store, and returns it. `writer` 0 means the node itself. Unless
+        it is `tracked`, the node's Merkle trees do not learn of it."""
         raw = key.encode()
         record = pack(raw, value, from_ms(at_ms), writer or writer_id(self.names[i], 1), at_ms, expires_ms, flags)
-        store = self.stores[i]
-        store.write(RecordBatch({raw: record}, [raw] if store.read([raw])[0] is None else []))
+        store, node = self.stores[i], self.nodes[i]
+        before = store.read([raw])
+        inserts = [raw] if before[0] is None else []
+        if tracked and node is not None and node.replica.on_change is not None:
+            node.replica.on_change([raw], before, inserts)
+        store.write(RecordBatch({raw: record}, inserts))
         return record
 
 

@@ -1,4 +1,4 @@
-"""Fixtures of several test files."""
+"""Fixtures shared by several test files."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from still_time import StillLoop
 
 @pytest.fixture
 def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Lets the nodes of this process check the progress of a change at once, tell each other, and repeat unanswered
-    questions. In memory no answer takes as long as the default pauses."""
+    """Shortens the intervals at which nodes poll, report and retry during a membership change. The defaults are far
+    longer than any in-memory reply takes."""
     monkeypatch.setattr("agi.core.dht.membership.changes.STEP_S", 0.05)
+    monkeypatch.setattr("agi.core.dht.membership.joins.QUIET_S", 0.05)
     monkeypatch.setattr("agi.core.dht.membership.epochs.EXCHANGE_S", 0.2)
     monkeypatch.setattr("agi.core.dht.membership.migration.REPLY_TIMEOUT_S", 0.3)
     monkeypatch.setattr("agi.core.dht.membership.migration.RETRY_MAX_S", 0.2)
@@ -22,7 +23,7 @@ def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(scope="module")
 def nodes() -> Iterator[ThreadedCluster]:
-    """A cluster in memory, for clients of threads."""
+    """An in-memory cluster for synchronous clients."""
     cluster = ThreadedCluster()
     yield cluster
     cluster.stop()
@@ -31,6 +32,8 @@ def nodes() -> Iterator[ThreadedCluster]:
 def pytest_asyncio_loop_factories(
     config: pytest.Config, item: pytest.Item
 ) -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
-    """Uses a loop whose time stands still while code runs. Tests of whole processes have real clocks instead."""
-    whole = {"benchmarks", "cli", "integration", "integrations", "released"} & set(item.path.parts)
+    """Uses a loop with virtual time, which does not advance while code runs. Tests of real processes use real
+    clocks."""
+    parts = item.path.relative_to(config.rootpath).parts  # The checkout's own path may contain these names.
+    whole = {"benchmarks", "cli", "integration", "integrations", "local_mode", "released"} & set(parts)
     return {"asyncio": asyncio.new_event_loop} if whole else {"still": StillLoop}

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import random
 
-from agi.core.dht.protocol import queue
-from agi.core.dht.protocol.queue import (
+from agi.core.dht.protocol import queues
+from agi.core.dht.protocol.chunked_list import MEMBERS, PIECE, Segment, decode_index, encode_chunk, members_of, packed
+from agi.core.dht.protocol.queues import (
     AddJobs,
     IndexRead,
+    InFlightJob,
     JobClaim,
     NextJobs,
     PieceStored,
     QueueAnswer,
     QueueCommand,
-    TakenJob,
     WorkersLeft,
     answer_of,
     head_of,
     pack,
 )
-from agi.core.dht.protocol.runs import MEMBERS, PIECE, PieceRun, members_of, packed, piece_of, runs_of
 
 
 class PiecesAndHead:
@@ -54,7 +54,7 @@ class PiecesAndHead:
         return answer
 
     def _once(self, command: QueueCommand) -> QueueAnswer:
-        self.value, told = queue.carried_out(self.value, pack(command), self.now_ms)
+        self.value, told = queues.apply_encoded(self.value, pack(command), self.now_ms)
         answer = answer_of(told)
         for piece in answer.gone:
             self.pieces.pop(piece, None)
@@ -74,16 +74,16 @@ class PiecesAndHead:
         if not apart:
             self.do(AddJobs(self.new_id(), list(jobs)))
             return
-        self.pieces[piece := self.new_id()] = piece_of(list(jobs))
-        self.do(AddJobs(self.new_id(), runs=[PieceRun(len(jobs), PIECE, piece)]))
+        self.pieces[piece := self.new_id()] = encode_chunk(list(jobs))
+        self.do(AddJobs(self.new_id(), runs=[Segment(len(jobs), PIECE, piece)]))
 
-    def job(self, taken: TakenJob) -> bytes:
+    def job(self, taken: InFlightJob) -> bytes:
         run = taken.run
         return run.members[0] if run.level == MEMBERS else members_of(self.pieces[run.id])[run.start]
 
     def take(self, worker: str, number: int, **others: list[JobClaim] | bool) -> QueueAnswer:
         while (answer := self.do(NextJobs(worker, [number], **others))).open:  # type: ignore[arg-type]
-            self.do(IndexRead(answer.open, runs_of(self.pieces[answer.open])))
+            self.do(IndexRead(answer.open, decode_index(self.pieces[answer.open])))
             others = {}
         return answer
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from agi.core.dht import types
-from agi.core.dht.protocol import messages, node_messages
+from agi.core.dht.protocol import messages, node_messages, search_messages
 from agi.core.dht.protocol.messages import Message
 from agi.core.dht.protocol.record import pack
 
@@ -24,7 +24,7 @@ SAMPLES: list[Message] = [
     messages.DeleteReply(id=3, existed=[True, False]),
     messages.Scan(id=4, consistency=2, timeout_ms=7, start=b"a", end=b"", limit=10),
     messages.ScanReply(id=4, keys=[b"a"], records=[RECORD], next=b"b"),
-    messages.Nearest(
+    search_messages.Nearest(
         4,
         consistency=2,
         timeout_ms=7,
@@ -36,7 +36,7 @@ SAMPLES: list[Message] = [
         vector=bytes(4),
         limit=10,
     ),
-    messages.NearestReply(id=4, keys=[b"a:b"], records=[RECORD], scores=[0.5], rounds=1),
+    search_messages.NearestReply(id=4, keys=[b"a:b"], records=[RECORD], scores=[0.5], rounds=1),
     messages.Query(id=5, what="locate", timeout_ms=100, key=b"k"),
     messages.QueryReply(id=5, body=b"\x80"),
     messages.ReplicaRead(id=6, epoch=3, trace="c:1", keys=[b"a"]),
@@ -74,7 +74,7 @@ SAMPLES: list[Message] = [
     messages.RegisterPromises(id=8, records=[None, RECORD], refusals=[(1, b"\x80" + bytes(15))]),
     messages.RegisterAccept(id=8, epoch=3, trace="", keys=[b"k"], records=[b"\x80" + bytes(50)]),
     messages.RegisterAccepted(id=8, refusals=None, error=(42, "epoch", 0, 0)),
-    messages.ReplicaNearest(
+    search_messages.ReplicaNearest(
         8,
         epoch=3,
         trace="",
@@ -88,7 +88,7 @@ SAMPLES: list[Message] = [
         where=b"",
         now_ms=1 << 40,
     ),
-    messages.ReplicaNearestReply(id=8, keys=[b"a:b"], scores=[0.5], floor=0.25, complete=False),
+    search_messages.ReplicaNearestReply(id=8, keys=[b"a:b"], scores=[0.5], floor=0.25, complete=False),
     messages.ReplicaScan(id=8, epoch=3, trace="", start=b"", end=b"z", limit=5, bytes_max=1000),
     messages.ReplicaScanReply(id=8, keys=[], records=[], complete=True),
     node_messages.Probe(seq=1, boot=3, incarnation=2, gossip=[CLAIM]),
@@ -124,8 +124,12 @@ SAMPLES: list[Message] = [
         start=3,
         end=1 << 63,
     ),
+    node_messages.ArcRead(id=14, epoch=2, trace="", first=0, last=(1 << 64) - 1, after=b"k"),
+    node_messages.ArcReadReply(id=14, keys=[b"k"], records=[RECORD], complete=True, busy=True, occupied=True),
+    node_messages.ArcSums(id=14, epoch=2, trace="", spans=bytes(16)),
+    node_messages.ArcSumsReply(id=14, sums=[((1 << 64) - 1, 3), None], watermarks=bytes(40)),
     node_messages.ArcList(id=14, epoch=2, trace="", spans=bytes(16)),
-    node_messages.ArcListReply(id=14, entries=bytes(24), complete=True, heights=bytes(40)),
+    node_messages.ArcListReply(id=14, entries=bytes(24), complete=True, watermarks=bytes(40)),
     node_messages.ChangeState(id=15, epoch=2),
     node_messages.ChangeStateReply(id=15, ready=True, arcs=3, arcs_done=2, keys=9, bytes=900),
     node_messages.TreeRecordsReply(id=12, missing=[0], extra=bytes(16), nodes=1, up_to=1 << 63),

@@ -1,14 +1,14 @@
-"""An event loop whose clock does not depend on the speed of the machine. On a busy one nothing is late.
+"""An event loop with virtual time, so that timers are never late on a busy machine.
 
-By that clock each turn of the loop takes the same time, however long its code runs. If only the loop itself can end a
-wait (no sockets are open, and no other threads run), it does not wait. Its clock jumps to the next timer, so an hour
-takes no time.
+Each loop iteration takes a fixed time, however long its code runs. If nothing external can end a wait (no sockets are
+open, and no other threads run), the clock jumps to the next timer, so an hour passes instantly.
 """
 
 from __future__ import annotations
 
 import asyncio
 import selectors
+import sys
 import threading
 import time
 from typing import Any
@@ -19,7 +19,7 @@ from agi.core.dht.runtime.clock import SystemClock
 START_S = 1000.0
 """This is far from the value of `time.monotonic()`, so that code which compares the two fails."""
 TURN_S = 5e-5
-"""The time of one turn."""
+"""The duration of one loop iteration."""
 
 
 class _Waits(selectors.DefaultSelector):
@@ -32,10 +32,14 @@ class _Waits(selectors.DefaultSelector):
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         self.passed_s += TURN_S
+        # Check the threads first, because one may post its result and end right after the poll.
+        alone = timeout == 0 or self._known.issuperset(threading.enumerate())
+        if sys.platform == "win32" and timeout == 0 and len(self.get_map()) == 1:
+            return []  # The loop's own socket only ends waits, and under Wine a poll is very slow.
         ready = super().select(0)
         if ready or timeout == 0:
             return ready
-        if timeout is None or len(self.get_map()) > 1 or not self._known.issuperset(threading.enumerate()):
+        if timeout is None or len(self.get_map()) > 1 or not alone:
             began = time.monotonic()  # One of the files is the loop's own.
             ready = super().select(timeout)
             self.passed_s += time.monotonic() - began
@@ -56,7 +60,7 @@ class StillLoop(asyncio.SelectorEventLoop):
         return START_S + self._waits.passed_s
 
     def take(self, seconds: float) -> None:
-        """Moves the clock as if the running code took this long, or the process stood still."""
+        """Advances the clock as if the running code took this long, or the process stalled."""
         self._waits.passed_s += seconds
 
     def _wall_ms(self) -> int:

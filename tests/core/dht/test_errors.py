@@ -16,7 +16,7 @@ import pytest
 import agi.core.dht
 from agi.core.dht import errors
 from agi.core.dht.errors import BatchError, DHTError, StorageFull, Unavailable, from_wire
-from agi.core.dht.runtime.exits import run
+from agi.core.dht.runtime.entry_point import run
 
 REPOSITORY = Path(__file__).parents[3]
 CATALOGUE = runpy.run_path(str(REPOSITORY / "scripts/error_catalogue.py"))
@@ -41,6 +41,7 @@ CODES = {
     "OutcomeUnknown": (40, 15, False),
     "NotACounter": (16, 10, False),
     "WrongFence": (17, 10, False),
+    "ReadOnly": (18, 10, False),
     "VersionConflict": (43, 27, False),
     "FenceRejected": (44, 28, False),
     "LockLost": (45, 29, False),
@@ -107,7 +108,7 @@ def test_the_reference_of_the_clients_is_current() -> None:
 
 def test_the_grpc_contract_lists_every_code() -> None:
     contract = (REPOSITORY / "src/agi/core/dht/proto/dht.proto").read_text(encoding="utf-8")
-    listed = re.search(r"// Stable number of the kind of error: ([^;]*?)  uint32 code = 1;", contract)
+    listed = re.search(r"// The stable error code: ([^;]*?)  uint32 code = 1;", contract)
     assert listed is not None
     codes: list[int] = []
     for first, last in re.findall(r"\b(\d+)(?:-(\d+))?\b", listed[1]):
@@ -162,7 +163,7 @@ def test_wire_round_trip(kind: type[DHTError]) -> None:
     assert again.to_wire() == error.to_wire() and str(again) == str(error)
 
 
-def test_a_file_name_that_is_no_text_travels() -> None:
+def test_an_undecodable_file_name_survives_the_wire() -> None:
     error = StorageFull("cannot write /data/\udcff: é")
     assert str(error) == "cannot write /data/\\udcff: é" and error.to_wire()[1].encode()
 
@@ -173,7 +174,7 @@ def test_a_code_of_a_newer_version_is_still_an_error() -> None:
     assert (error.message, error.needed, error.answered) == ("new", 3, 2)
 
 
-def test_messages_say_how_far_short() -> None:
+def test_messages_state_the_shortfall() -> None:
     assert str(Unavailable("no quorum", needed=2, answered=1)) == "no quorum (needed 2 replicas, 1 answered)"
     assert str(Unavailable("no quorum")) == "no quorum"
     assert str(DHTError()) == ""
@@ -184,7 +185,7 @@ def test_batch_error_names_each_key() -> None:
     error = BatchError(failed)
     assert error.failed == failed and error.failed is not failed
     assert str(error) == "2 keys failed, first 'a': full"
-    again = from_wire(*error.to_wire())  # The errors of the keys travel beside it, so it comes back as a plain one.
+    again = from_wire(*error.to_wire())  # Per-key errors are sent separately, so this one is decoded as a plain error.
     assert type(again) is DHTError and again.message == str(error)
 
 

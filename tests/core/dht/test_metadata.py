@@ -1,4 +1,4 @@
-"""The package's description on an index."""
+"""The package's metadata, as shown on a package index."""
 
 from __future__ import annotations
 

@@ -61,7 +61,7 @@ except ImportError as error:
 """
 
 
-@pytest.mark.parametrize(("beside", "said"), [(True, "lab.trial"), (False, "run_seed tests agi.core.dht itself")])
+@pytest.mark.parametrize(("beside", "said"), [(True, "lab.seed"), (False, "run_seed tests agi.core.dht itself")])
 def test_the_package_names_the_place_of_what_tests_itself(tmp_path: Path, beside: bool, said: str) -> None:
     environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3]) if beside else ""}
     done = subprocess.run(

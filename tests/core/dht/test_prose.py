@@ -1,4 +1,4 @@
-"""Comments and pages keep their promises: cited rules exist, links lead somewhere, and plain words are used."""
+"""Checks comments and docs: cited rules exist, links resolve, and standard terms are used."""
 
 from __future__ import annotations
 
@@ -19,11 +19,19 @@ CODE = [
     for path in sorted((ROOT / folder).rglob("*.py"))
     if "_pb2" not in path.name and path != Path(__file__)
 ]
-RULE = re.compile(r"(?<![\w./-])([PIVDTHGRLWM]\d{1,2})(?![\w.(/=])")
+RULE = re.compile(r"(?<![\w./-])([PIVDTHGRXQLWCMB]\d{1,2})(?![\w.(/=])")
 """A citation such as T5. Hosts, paths and names of variables that look alike have other neighbours."""
 NO_RULES = {"test_quorum.py", "test_linearizability.py"}
 """Files in which such a word also names something else."""
-UNCLEAR = re.compile(r"(?i:\banew\b|\bso (?:many|much|long|few|often) (?!that|as))|\bPROTOCOLS\b|\bDESIGN section\b")
+MODULE_PATH = re.compile(r"(?<![\w/.*{}-])(?:[\w-]+/)*\w+\.py\b")
+NOT_OURS = {"func_code.py", "queue.py", "train.py"}
+"""Files of joblib, or of the user in an example."""
+UNCLEAR = re.compile(
+    r"\b(?:mend(?:s|ed|ing)?|by meaning|under way|for ever|laid aside|queues? of work|changes? of the members"
+    r"|short cuts?|anew)\b",
+    re.IGNORECASE,
+)
+"""Phrases that always have a standard replacement, such as "fix", "vector search", "in flight" or "fast path"."""
 
 
 def _lines(paths: list[Path], pattern: re.Pattern[str]) -> Iterator[tuple[str, str]]:
@@ -34,7 +42,10 @@ def _lines(paths: list[Path], pattern: re.Pattern[str]) -> Iterator[tuple[str, s
 
 
 def test_every_cited_rule_is_in_the_rule_book() -> None:
-    known = set(re.findall(r"^- \*\*([A-Z]\d+)\.\*\*", (ROOT / "docs/protocol.md").read_text(), re.M))
+    page = (ROOT / "docs/protocol.md").read_text(encoding="utf-8")
+    known = set(re.findall(r"^- \*\*([A-Z]\d+)\.\*\*", page, re.M))
+    assert set(re.findall(r"^\| \[([A-Z])\]", page, re.M)) == {rule[0] for rule in known}, "the table lists each group"
+    assert all(RULE.fullmatch(rule) for rule in known), "RULE matches citations of each group"
     assert {"P1", "I1", "V1", "D1", "T1", "H1", "G1", "R1", "L1"} <= known
     cited = [
         each for each in _lines([*CODE, *PAGES], RULE) if each[0].partition(":")[0].rpartition("/")[2] not in NO_RULES
@@ -44,7 +55,8 @@ def test_every_cited_rule_is_in_the_rule_book() -> None:
 
 
 def test_prose_uses_plain_words() -> None:
-    assert list(_lines([*CODE, *PAGES], UNCLEAR)) == []
+    pages = [page for page in PAGES if page.name != "CHANGELOG.md"]  # Old entries keep their wording.
+    assert list(_lines([*CODE, *pages], UNCLEAR)) == []
 
 
 def test_the_page_of_limits_is_current() -> None:
@@ -55,6 +67,14 @@ def test_the_page_of_limits_is_current() -> None:
 def _has_heading(page: Path, anchor: str) -> bool:
     heads = re.findall(r"^#+ (.+)$", page.read_text(encoding="utf-8"), re.M)
     return anchor in {re.sub(r"[^\w\- ]", "", head.lower()).replace(" ", "-") for head in heads}
+
+
+def test_modules_that_comments_cite_exist() -> None:
+    sources = [path for path in CODE if path.relative_to(ROOT).parts[0] in ("src", "lab")]
+    cited = [each for each in _lines(sources, MODULE_PATH) if each[1] not in NOT_OURS]
+    assert len(cited) > 20, "the pattern finds paths"
+    missing = [each for each in cited if not any((top / each[1]).exists() for top in (ROOT / "src/agi/core/dht", ROOT))]
+    assert missing == [], "give the path from the package root, or from the repository root"
 
 
 def test_pages_that_the_code_names_exist() -> None:

@@ -1,15 +1,14 @@
-"""`repr` tells the state of what people look at in a debugger, in one line."""
+"""`repr` summarizes an object's state in one line, for debugging."""
 
 from __future__ import annotations
 
 from cluster import Cluster
 
 from agi.core.dht import DHTClient, SyncDHTClient
-from agi.core.dht.client.batch_steps import BatchKind
-from agi.core.dht.client.batches import Batch, Futures
-from agi.core.dht.client.for_threads import SyncLock
-from agi.core.dht.client.locks import Lock
-from agi.core.dht.observability.client_calls import ClientCalls
+from agi.core.dht.client.batching.batch import Batch, Futures
+from agi.core.dht.client.batching.state_machine import BatchKind
+from agi.core.dht.client.sync.wrappers import SyncLock
+from agi.core.dht.observability.client_stats import ClientCalls
 from agi.core.dht.ring import HashRing, Ring
 from agi.core.dht.ring.transition import JointRing, SurvivorRing
 from agi.core.dht.types import Consistency, Node
@@ -36,7 +35,7 @@ async def test_clients_locks_and_nodes() -> None:
 
 def test_those_for_threads() -> None:
     assert repr(SyncDHTClient()) == "<SyncDHTClient: not connected>"
-    assert repr(SyncLock(Lock(DHTClient(), "l", 1000, None), lambda call: call)) == "<SyncLock 'l': was not acquired>"
+    assert repr(SyncLock(DHTClient().lock("l", ttl=1), lambda call: call)) == "<SyncLock 'l': was not acquired>"
 
 
 def test_a_batch_says_what_may_have_happened_to_it() -> None:

@@ -1,4 +1,4 @@
-"""A node inside a program, in the event loops that programs have."""
+"""A node that runs inside an application's event loop."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import errno
 import gc
-import resource
 import signal
 import socket
 import threading
@@ -16,15 +15,15 @@ from typing import Any
 
 import pytest
 import structlog
-import uvloop
 
+from agi.core.dht import system
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import ConfigError, ConnectFailed, DHTError, InvalidRequest, StorageFull
-from agi.core.dht.node import process
+from agi.core.dht.node.lifecycle import process
 from agi.core.dht.server import DHTServer, DHTServerConfig
-from agi.core.dht.storage.large_records import LARGE_BYTES
-from agi.core.dht.storage.rocksdb import RocksStore
-from agi.core.dht.storage.value_files import ValueFiles
+from agi.core.dht.storage.rocksdb.large_records import LARGE_BYTES
+from agi.core.dht.storage.rocksdb.store import RocksStore
+from agi.core.dht.storage.rocksdb.value_files import ValueFiles
 
 pytestmark = pytest.mark.heavy
 Run = Callable[[Coroutine[Any, Any, None]], None]
@@ -37,25 +36,24 @@ def server_at(folder: Path, name: str = "a", port: int = 0) -> DHTServer:
 def around() -> dict[str, object]:
     """Returns what a node could leave behind in its process."""
     gc.collect()  # gRPC keeps two sockets until its last object is gone.
-    files = [str(link.readlink()) for link in Path("/proc/self/fd").iterdir() if link.is_symlink()]
     return {
         "tasks": asyncio.all_tasks(),
-        "sockets": sorted(file for file in files if file.startswith("socket:")),
+        "sockets": sorted(file.stat().st_ino for file in list(Path("/dev/fd").glob("*")) if file.is_socket()),
         "signals": [signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)],
         "gc": gc.get_threshold(),
-        "limits": resource.getrlimit(resource.RLIMIT_NOFILE),
+        "limits": system.file_limit(),
         "logs": structlog.get_config()["processors"],
     }
 
 
-@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+@pytest.mark.parametrize("run", [asyncio.run, system.run], ids=["asyncio", "best"])
 def test_server_startup(run: Run, tmp_path: Path) -> None:
     async def main() -> None:
         before, frozen = around(), gc.get_freeze_count()
         server = server_at(tmp_path)
         for turn in range(3):
             await server.start()
-            with pytest.raises(InvalidRequest, match="runs already"):
+            with pytest.raises(InvalidRequest, match="is already running"):
                 await server.start()
             async with DHTClient() as client:
                 await client.connect([server.address])
@@ -75,13 +73,14 @@ def test_server_startup(run: Run, tmp_path: Path) -> None:
     run(main())
 
 
-@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+@pytest.mark.long
+@pytest.mark.parametrize("run", [asyncio.run, system.run], ids=["asyncio", "best"])
 def test_a_start_that_fails_or_is_given_up_leaves_nothing(run: Run, tmp_path: Path) -> None:
     async def main() -> None:
         before = around()
         with socket.create_server(("127.0.0.1", 0)) as taken:
             server = server_at(tmp_path, port=taken.getsockname()[1])
-            with pytest.raises(ConnectFailed, match="another program has this port"):
+            with pytest.raises(ConnectFailed, match="another program is using this port"):
                 await server.start()
         assert around() == before
         for steps in (0, 1, 3, 10, 30, 100):
@@ -122,7 +121,7 @@ async def test_wrong_settings(tmp_path: Path) -> None:
     server = server_at(tmp_path)
     server.config.settings = {"storage.engine": "x"}
     config = DHTServerConfig("a", "127.0.0.1", 0, str(tmp_path), settings={"node.numa": "0"})
-    with pytest.raises(ConfigError, match="would bind the whole program"):
+    with pytest.raises(ConfigError, match="would bind the whole application"):
         await DHTServer(config).start()
     with pytest.raises(ConfigError, match=r"unknown key dht\.storage\.engine"):
         await server.start()

@@ -4,13 +4,13 @@
 {{- $labels := dict "app.kubernetes.io/name" .Chart.Name "app.kubernetes.io/instance" $name }}
 {{- $scheme := ternary "HTTPS" "HTTP" (not (empty .Values.certs)) }}
 {{- if lt (int .Values.replicas) (int .Values.seeds) }}
-{{- fail (printf "replicas (%v) is below seeds (%v): the first nodes would wait for the others for ever" .Values.replicas .Values.seeds) }}
+{{- fail (printf "replicas (%v) is below seeds (%v): the seed nodes would wait forever for the missing ones" .Values.replicas .Values.seeds) }}
 {{- end }}
 {{- $seeds := list }}
 {{- range $i := until (int .Values.seeds) }}
 {{- $seeds = append $seeds (printf "%s-%d.%s:7000" $name $i $domain) }}
 {{- end }}
-# The names of the single nodes. Nodes look for each other while none of them is ready yet.
+# DNS names for the individual nodes, which must discover each other before any is ready.
 apiVersion: v1
 kind: Service
 metadata: {name: {{ $nodes }}, labels: {{ toJson $labels }}}
@@ -19,8 +19,8 @@ spec:
   publishNotReadyAddresses: true
   selector: {{ toJson $labels }}
   ports:
-    - {name: grpc, port: 7000, appProtocol: tcp}  # a mesh that takes it for gRPC alone would break the other protocols
-    - {name: http, port: 9000, targetPort: 7000}  # for scrapers that were set up for version 0.6.1
+    - {name: grpc, port: 7000, appProtocol: tcp}  # a service mesh that treats it as gRPC only would break the other protocols
+    - {name: http, port: 9000, targetPort: 7000}  # for scrapers configured for version 0.6.1
 ---
 # The address for clients: any node that is ready.
 apiVersion: v1
@@ -44,15 +44,15 @@ metadata: {name: {{ $name }}, labels: {{ toJson $labels }}}
 spec:
   serviceName: {{ $nodes }}
   replicas: {{ .Values.replicas }}
-  podManagementPolicy: Parallel  # in order, the first node would wait for ever for the second
-  minReadySeconds: 10  # an update waits until a restarted node has caught up, before it restarts the next
+  podManagementPolicy: Parallel  # with OrderedReady, the first node would wait forever for the second
+  minReadySeconds: 10  # lets a restarted node catch up before a rolling update restarts the next
   selector: {matchLabels: {{ toJson $labels }}}
   template:
     metadata: {labels: {{ toJson $labels }}}
     spec:
       enableServiceLinks: false
       automountServiceAccountToken: false
-      terminationGracePeriodSeconds: 30  # a node that stops finishes its requests first
+      terminationGracePeriodSeconds: 30  # time to drain in-flight requests
       securityContext:
         runAsNonRoot: true
         {{- if not (or .Values.anyUser (.Capabilities.APIVersions.Has "security.openshift.io/v1")) }}
@@ -79,19 +79,22 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
-          # Nothing here depends on the number of replicas. Otherwise scaling would restart every node.
+          # Nothing here may depend on the number of replicas, or scaling would restart every node.
           env:
             - {name: DHT_NODE_ID, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: DHT_NODE_ADVERTISE, value: $(DHT_NODE_ID).{{ $domain }}:7000}
-            # Kubernetes gives pods this label from 1.35 on. Without it the node has no zone.
+            # Kubernetes 1.35 and later set this label on pods. Without it the node has no zone.
             - {name: DHT_NODE_ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
             - {name: DHT_PEERS, value: {{ join "," $seeds | quote }}}
             - {name: DHT_CLUSTER_NAME, value: {{ $name }}}
             {{- if .Values.certs }}
             - {name: DHT_SECURITY_CERTS, value: /etc/agi-dht/certs}
             {{- end }}
+            {{- if .Values.backup.schedule }}
+            - {name: DHT_STORAGE_SNAPSHOTS_EXPECTED, value: "true"}
+            {{- end }}
             {{- range $key, $value := .Values.settings }}
-            {{- /* Numbers of a file are floats here, and a large one would become 1.34217728e+08. */}}
+            {{- /* Numbers from a values file are floats, so a large one would render as 1.34217728e+08. */}}
             {{- if and (kindIs "float64" $value) (eq $value (float64 (int64 $value))) }}
             {{- $value = int64 $value }}
             {{- end }}

@@ -1,4 +1,4 @@
-"""The name by which programs import failure detection for groups of their own (agi_hpc/gossip.py)."""
+"""The public import path for gossip-based failure detection among an application's processes (agi_hpc/gossip.py)."""
 
 from agi.core.dht.agi_hpc.gossip import GossipProtocol, NodeState, NodeStatus
 

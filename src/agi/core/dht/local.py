@@ -1,4 +1,4 @@
-"""A cluster of node processes on this machine's loopback, for demos, benchmarks and tests.
+"""A cluster of node processes on loopback, for demos, benchmarks and tests.
 
     async with LocalCluster(3, folder) as cluster:
         client = DHTClient()
@@ -6,11 +6,11 @@
         await cluster.kill(0)
         await cluster.start_node(0)
 
-    with LocalCluster(3) as cluster:  # for threads: its calls wait for their result
+    with LocalCluster(3) as cluster:  # the synchronous API
         cluster.client().put("greeting", b"hello")
 
-This process holds the ports bound while the cluster lives, so a restarted node gets its own port again. The nodes
-watch their stdin, and end when this process ends in any way.
+This process keeps the ports reserved while the cluster exists, so a restarted node gets the same port. The nodes exit
+when their stdin closes, so they never outlive this process.
 """
 
 from __future__ import annotations
@@ -18,8 +18,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import signal
-import socket
 import sys
 import threading
 from collections.abc import Coroutine, Mapping
@@ -27,6 +25,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Self, TypeVar
 
+from agi.core.dht import system
 from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.errors import ConfigError, DHTError, NotReady
 from agi.core.dht.runtime.tasks import all_of
@@ -34,13 +33,15 @@ from agi.core.dht.runtime.tasks import all_of
 T = TypeVar("T")
 
 START_TIMEOUT_S = 20.0
+LISTEN_TIMEOUT_S = 60.0
+"""How long a node's process may take to listen. A virus scanner slows down its first imports."""
 STOP_TIMEOUT_S = 20.0
 LOG_TAIL_BYTES = 2000
 SOCKET_PATH_BYTES_MAX = 100
 
 
 class NodeProcess:
-    """One process of a node. `announced` is the JSON line of its start: ports, addresses and pid."""
+    """A node's process. `announced` is its JSON startup message, with ports, addresses and pid."""
 
     def __init__(self, process: asyncio.subprocess.Process, announced: dict[str, Any]) -> None:
         self.process = process
@@ -52,17 +53,17 @@ class NodeProcess:
 
 
 class LocalCluster:
-    """Starts and stops the nodes.
+    """Starts and stops a cluster of local node processes.
 
     Args:
-        count: the number of nodes; their ids are n0, n1, ...
-        folder: for data, logs and sockets of the nodes. It must exist, and is not deleted. None takes a new one, and
-            deletes it at the end.
-        storage: rocksdb, memory or redis. A node in memory cannot come back once it has ended.
-        settings: other settings for all nodes, by dotted key.
-        per_node: settings of single nodes by index. They override those for all. A change counts from the node's next
+        count: the number of nodes. Their ids are n0, n1, ...
+        folder: an existing directory for the nodes' data, logs and sockets, which is kept afterwards. None uses a
+            temporary directory.
+        storage: rocksdb, memory or redis. An in-memory node cannot rejoin once it has exited.
+        settings: additional settings for all nodes, by dotted key.
+        per_node: settings for individual nodes, by index, which override `settings`. Changes apply at the node's next
             start.
-        identity: the certificate with which `wait_ready` asks the nodes, if they want one.
+        identity: the certificate that `wait_ready` uses, if the nodes require one.
     """
 
     def __init__(
@@ -76,7 +77,7 @@ class LocalCluster:
         identity: str | os.PathLike[str] | None = None,
     ) -> None:
         if not 1 <= count <= 64:
-            raise ConfigError(f"a local cluster has 1 to 64 nodes, not {count}")
+            raise ConfigError(f"a local cluster must have 1 to 64 nodes; got {count}")
         self._temporary: TemporaryDirectory[str] | None = None
         if folder is None:
             self._temporary = TemporaryDirectory(prefix="agi-dht-")
@@ -87,8 +88,9 @@ class LocalCluster:
         self._settings = dict(settings or {})
         self._per_node = per_node if per_node is not None else {}
         self.identity = identity
-        self._held = [_reserve_port() for _ in range(count)]
-        self.addresses = [f"127.0.0.1:{held.getsockname()[1]}" for held in self._held]
+        reserved = [system.reserve_port() for _ in range(count)]
+        self._held = [held for _, held in reserved]
+        self.addresses = [f"127.0.0.1:{port}" for port, _ in reserved]
 
     async def __aenter__(self) -> Self:
         try:
@@ -103,18 +105,18 @@ class LocalCluster:
         await self.stop()
 
     def log(self, i: int) -> Path:
-        """The file with the node's stderr, from all its starts."""
+        """Returns the path of the log file of node number `i`, which collects its stderr across all restarts."""
         return self.folder / f"n{i}.log"
 
     def node(self, i: int) -> NodeProcess:
-        """The running process. Raises DHTError if there is none."""
+        """Returns the operating system process of node number `i`. Raises DHTError if that node is not running."""
         node = self.nodes[i]
         if node is None or not node.alive:
-            raise DHTError(f"n{i} does not run")
+            raise DHTError(f"n{i} is not running")
         return node
 
     def command(self, i: int) -> list[str]:
-        """The command line of a node."""
+        """Returns the command line that starts node number `i`."""
         settings = {
             "network.reuse_port": "true",
             "network.data_port": "0",
@@ -132,9 +134,9 @@ class LocalCluster:
         return [sys.executable, "-m", "agi.core.dht.server", *arguments]
 
     async def start_node(self, i: int) -> NodeProcess:
-        """Starts a node for the first time or again. Returns once it listens. Raises DHTError with the end of its
-        log."""
+        """Starts or restarts a node, and waits until it is listening. Raises DHTError with the tail of its log."""
         environment = {name: value for name, value in os.environ.items() if not name.startswith("DHT_")}
+        system.hand_over_port(self._held[i])
         with self.log(i).open("ab") as log:
             process = await asyncio.create_subprocess_exec(
                 *self.command(i),
@@ -142,60 +144,60 @@ class LocalCluster:
                 stdout=asyncio.subprocess.PIPE,
                 stderr=log,
                 env=environment,
-                # A Ctrl-C at the terminal then only reaches the launcher, which stops its nodes.
-                start_new_session=True,
+                # Keep Ctrl-C away from the nodes; this process stops them itself.
+                **system.OWN_SESSION,
             )
         assert process.stdout is not None
         try:
-            async with asyncio.timeout(START_TIMEOUT_S):
+            async with asyncio.timeout(LISTEN_TIMEOUT_S):
                 line = await process.stdout.readline()
                 if not line:
                     wrong = await process.wait() == ConfigError.exit_code
                     raise (ConfigError if wrong else DHTError)(f"n{i} did not start: {self._tail(i)}")
             node = self.nodes[i] = NodeProcess(process, json.loads(line))
-        except BaseException:
-            await _end(process, signal.SIGKILL)
+        except BaseException as error:
+            await _end(process, kill=True)
+            if isinstance(error, TimeoutError):
+                raise TimeoutError(f"n{i} did not start within {LISTEN_TIMEOUT_S:g} s: {self._tail(i)}") from None
             raise
         return node
 
     async def add_node(self) -> int:
-        """Starts one more node, which asks to join. Returns its index once it listens. Raises the errors of
+        """Starts a new node that joins the cluster, and returns its index once it is listening. Raises the errors of
         `start_node`."""
-        held = _reserve_port()
+        port, held = system.reserve_port()
         self._held.append(held)
-        self.addresses.append(f"127.0.0.1:{held.getsockname()[1]}")
+        self.addresses.append(f"127.0.0.1:{port}")
         self.nodes.append(None)
         await self.start_node(len(self.nodes) - 1)
         return len(self.nodes) - 1
 
     async def wait_ready(self, timeout_s: float = START_TIMEOUT_S) -> None:
-        """Waits until every running node is ready and connected to all others. Raises NotReady with the missing
-        conditions."""
+        """Waits until every running node is ready and connected to all others. Raises NotReady with the reasons."""
         running = [i for i, node in enumerate(self.nodes) if node is not None and node.alive]
         names = [f"n{i}" for i in running]
         await wait_ready([self.addresses[i] for i in running], names, timeout_s, self.identity)
 
     async def kill(self, i: int) -> None:
-        """Ends a node by SIGKILL."""
-        await _end(self.node(i).process, signal.SIGKILL)
+        """Kills a node with SIGKILL."""
+        await _end(self.node(i).process, kill=True)
 
     def pause(self, i: int) -> None:
-        """Stops a node where it is, by SIGSTOP. It then answers nobody, and its connections stay."""
-        self.node(i).process.send_signal(signal.SIGSTOP)
+        """Suspends a node with SIGSTOP. It stops responding, but its connections stay open."""
+        system.require("pausing a node")
+        system.suspend(self.node(i).process)
 
     def resume(self, i: int) -> None:
-        """Lets a paused node go on."""
-        self.node(i).process.send_signal(signal.SIGCONT)
+        """Resumes a paused node."""
+        system.resume(self.node(i).process)
 
     async def stop_node(self, i: int) -> int:
-        """Ends a node by SIGTERM and returns its exit code."""
-        return await _end(self.node(i).process, signal.SIGTERM)
+        """Stops a node with SIGTERM and returns its exit code."""
+        return await _end(self.node(i).process)
 
     async def stop(self) -> None:
-        """Ends every process, and kills those that do not stop in time."""
-        await asyncio.gather(
-            *(_end(node.process, signal.SIGTERM) for node in self.nodes if node is not None and node.alive)
-        )
+        """Stops all nodes, killing any that do not exit in time."""
+        await asyncio.gather(*(_end(node.process) for node in self.nodes if node is not None and node.alive))
         for held in self._held:
             held.close()
         if self._temporary is not None:
@@ -215,7 +217,7 @@ class LocalCluster:
 
 
 class ClusterOfThreads:
-    """A running `LocalCluster` whose calls may be made from any thread, and wait for their result.
+    """A blocking, thread-safe interface to a running `LocalCluster`.
 
     Attributes:
         addresses: the addresses of the nodes.
@@ -238,34 +240,34 @@ class ClusterOfThreads:
         return self._cluster.addresses
 
     def client(self, **settings: Any) -> SyncDHTClient:
-        """Returns a connected client, which ends with the cluster. `settings` are the arguments of SyncDHTClient."""
+        """Returns a connected client that is closed with the cluster. `settings` are passed to SyncDHTClient."""
         client = SyncDHTClient(**settings)
         self._clients.append(client)
         client.connect(self.addresses)
         return client
 
     def kill(self, i: int) -> None:
-        """Ends a node by SIGKILL."""
+        """Kills a node with SIGKILL."""
         self._wait(self._cluster.kill(i))
 
     def stop_node(self, i: int) -> int:
-        """Ends a node by SIGTERM and returns its exit code."""
+        """Stops a node with SIGTERM and returns its exit code."""
         return self._wait(self._cluster.stop_node(i))
 
     def start_node(self, i: int) -> None:
-        """Starts a node again. Returns once it listens."""
+        """Restarts a node, and waits until it is listening."""
         self._wait(self._cluster.start_node(i))
 
     def add_node(self) -> int:
-        """Starts one more node, which asks to join. Returns its index."""
+        """Starts a new node that joins the cluster, and returns its index."""
         return self._wait(self._cluster.add_node())
 
     def pause(self, i: int) -> None:
-        """Stops a node where it is, by SIGSTOP. It then answers nobody, and its connections stay."""
+        """Suspends a node with SIGSTOP. It stops responding, but its connections stay open."""
         self._cluster.pause(i)
 
     def resume(self, i: int) -> None:
-        """Lets a paused node go on."""
+        """Resumes a paused node."""
         self._cluster.resume(i)
 
     def wait_ready(self, timeout_s: float = START_TIMEOUT_S) -> None:
@@ -273,7 +275,7 @@ class ClusterOfThreads:
         self._wait(self._cluster.wait_ready(timeout_s))
 
     def stop(self) -> None:
-        """Closes the clients and ends the nodes."""
+        """Closes the clients and stops the nodes."""
         for client in self._clients:
             client.close()
         try:
@@ -293,8 +295,8 @@ class ClusterOfThreads:
 async def wait_ready(
     addresses: list[str], node_ids: list[str], timeout_s: float, identity: str | os.PathLike[str] | None = None
 ) -> None:
-    """Waits until these nodes are ready and connected to each other. Raises NotReady with the missing conditions, or
-    the errors of `DHTClient.connect`."""
+    """Waits until these nodes are ready and connected to each other. Raises NotReady with the reasons, or the errors of
+    `DHTClient.connect`."""
     deadline = asyncio.get_running_loop().time() + timeout_s
     async with DHTClient(unix=False, timeout=5.0, identity=identity) as client:
         await client.connect(addresses, timeout=timeout_s)
@@ -305,33 +307,30 @@ async def wait_ready(
 
 
 def _missing(status: dict[str, dict[str, Any]], running: list[str]) -> dict[str, str]:
-    """The reasons why the cluster is not complete, by node."""
+    """Returns node id -> reason, for each node that is not yet ready and fully connected."""
     missing = {}
     for name in running:
-        said = status.get(name, {"error": "not known yet"})
-        if not said.get("ready"):
-            missing[name] = str(said.get("waiting_for") or said.get("error"))
-        elif apart := [peer for peer, link in said["peers"].items() if peer in running and not link["connected"]]:
-            missing[name] = f"not connected to {', '.join(apart)}"
+        state = status.get(name, {"error": "not known yet"})
+        if not state.get("ready"):
+            missing[name] = str(state.get("waiting_for") or state.get("error"))
+        elif disconnected := [
+            peer for peer, link in state["peers"].items() if peer in running and not link["connected"]
+        ]:
+            missing[name] = f"not connected to {', '.join(disconnected)}"
     return missing
 
 
 def _socket_path(path: Path) -> str:
-    """A socket path in the cluster's folder, so that no file is left elsewhere. Empty if the path is too long for a
-    socket."""
+    """Returns the path for a node's Unix socket, or "" if it exceeds the length limit of socket paths. The socket is in
+    the cluster's directory, so that no file is left elsewhere."""
     return str(path) if len(os.fsencode(path)) <= SOCKET_PATH_BYTES_MAX else ""
 
 
-def _reserve_port() -> socket.socket:
-    held = socket.socket()
-    held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-    held.bind(("127.0.0.1", 0))
-    return held
-
-
-async def _end(process: asyncio.subprocess.Process, how: signal.Signals) -> int:
-    if process.returncode is None:
-        process.send_signal(how)
+async def _end(process: asyncio.subprocess.Process, *, kill: bool = False) -> int:
+    if process.returncode is None and kill:
+        process.kill()
+    elif process.returncode is None:
+        system.ask_to_stop(process)
     if process.stdin is not None:
         process.stdin.close()
     try:

@@ -1,4 +1,4 @@
-"""The name by which programs import the migration between stores of their own (agi_hpc/migration.py)."""
+"""The public import path for migrating data between an application's own stores (agi_hpc/migration.py)."""
 
 from agi.core.dht.agi_hpc.migration import ClusterBackend, DataMigrator, MigrationPlan
 

@@ -1,6 +1,6 @@
-"""Fixtures for tests of programs that use a cluster (docs/testing.md). pytest finds them in the installed package.
+"""pytest fixtures for testing applications against a cluster (docs/testing.md). pytest loads them automatically.
 
-Nothing is imported until a test asks for a fixture.
+Nothing is imported until a test requests a fixture.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture(scope="session")
 def dht_cluster() -> Iterator[ClusterOfThreads]:
-    """Three real nodes, for all tests of the run. A test that kills a node starts it again."""
+    """A real three-node cluster, shared by the whole test session. A test that kills a node must restart it."""
     from agi.core.dht.local import LocalCluster
 
     with LocalCluster(3, settings={"storage.wal_sync": "none"}) as cluster:
@@ -26,7 +26,7 @@ def dht_cluster() -> Iterator[ClusterOfThreads]:
 
 @pytest.fixture
 def dht_client(dht_cluster: ClusterOfThreads) -> Iterator[SyncDHTClient]:
-    """A connected client. The test begins without keys, and its keys are deleted at the end."""
+    """A connected client. Each test starts with an empty store, and its keys are deleted afterwards."""
     client = dht_cluster.client()
     yield client
     client.delete_many(list(client.iterate_keys()))

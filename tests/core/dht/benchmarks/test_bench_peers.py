@@ -1,4 +1,4 @@
-"""The side-by-side benchmark: what of it can be looked at without a server."""
+"""The parts of the comparison benchmark that can be tested without a server."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def facts(name: str = "dict", **more: Any) -> Facts:
 
 
 def in_memory() -> Calls:
-    """Everything that a client may offer, on a dictionary."""
+    """A fake client with every optional call, backed by a dictionary."""
     kept: dict[str, bytes] = {}
 
     async def get(key: str) -> bytes | None:
@@ -130,11 +130,11 @@ def test_a_spread_is_a_median_with_its_extremes() -> None:
     ("value", "shown"),
     [(12_345.6, "12,346"), (123.4, "123"), (12.34, "12.3"), (1.234, "1.23"), (7.0, "7"), (0.0, "0"), (0.066, "0.07")],
 )
-def test_a_figure_has_three_digits_that_count(value: float, shown: str) -> None:
+def test_numbers_have_three_significant_digits(value: float, shown: str) -> None:
     assert stats.number(value) == shown
 
 
-def test_a_spread_says_its_extremes_only_where_there_are_some() -> None:
+def test_a_spread_shows_extremes_only_if_it_has_any() -> None:
     assert str(stats.Spread(5.0, 5.0, 5.0)) == "5"
     assert str(stats.Spread(1500.0, 900.0, 2100.5)) == "1,500 (900 to 2,100)"
 
@@ -155,7 +155,7 @@ def test_every_peer_has_a_name_of_its_own_and_a_variant_of_ours_to_be_held_again
     assert {peer.facts.against for peer in PEERS} <= {*names, ""}
     for peer in PEERS:
         unknown = set(peer.facts.lacks) - {cell.workload for cell in FULL}
-        assert not unknown, f"{peer.facts.name} lacks what nobody asks for: {unknown}"
+        assert not unknown, f"{peer.facts.name} lists unknown workloads as unsupported: {unknown}"
 
 
 def test_what_the_machine_lacks_is_named() -> None:
@@ -287,7 +287,7 @@ async def test_a_server_is_ended_by_its_pid(tmp_path: Path) -> None:
     assert cost(servers.pids).rss_bytes == 0
 
 
-async def test_a_server_that_ends_tells_its_last_words(tmp_path: Path) -> None:
+async def test_a_server_that_exits_is_reported_with_its_log(tmp_path: Path) -> None:
     async with Servers(tmp_path) as servers:
         await servers.spawn("bad", sys.executable, "-c", "raise SystemExit('no such option')")
         with pytest.raises(PeerFailed, match="bad ended with 1: no such option"):
@@ -300,7 +300,7 @@ async def test_a_process_that_left_its_parents_is_ended_too(tmp_path: Path) -> N
         process = await servers.spawn("parent", sys.executable, "-c", orphan)
         await asyncio.wait_for(process.wait(), 30)
         assert len(marked(servers.mark)) == 1
-    for _ in range(500):  # init has to take it off the table
+    for _ in range(500):  # init has to reap it
         if not marked(servers.mark):
             break
         await asyncio.sleep(0.01)
@@ -330,7 +330,7 @@ def test_the_cost_of_a_process_has_its_children_but_never_this_one() -> None:
 # --- the bare loop
 
 
-def test_a_bare_loop_is_any_program_that_prints_its_figures(tmp_path: Path) -> None:
+def test_a_bare_loop_is_any_program_that_prints_its_results(tmp_path: Path) -> None:
     program = tmp_path / "loop.py"
     program.write_text(
         "import json, sys\n"
@@ -370,7 +370,7 @@ def test_where_a_peer_is_faster_is_found() -> None:
     assert ratios.wins(compared(), "ours-group") == {}
 
 
-def test_the_report_says_which_is_faster_and_what_lacks() -> None:
+def test_the_report_shows_which_is_faster_and_what_is_missing() -> None:
     found = compared()
     found.skipped["nats"] = "nats-server not found"
     found.peers["etcd"].lacks["scan/100/1"] = "it has none"
@@ -416,7 +416,7 @@ def test_a_report_replaces_the_generated_part_of_a_document_and_nothing_else(tmp
         report.write(compared(), document)
 
 
-def test_the_readme_and_the_page_of_benchmarks_show_the_figures_of_the_last_run(tmp_path: Path) -> None:
+def test_the_readme_and_the_page_of_benchmarks_show_the_results_of_the_last_run(tmp_path: Path) -> None:
     pages = ("README.md", "docs/benchmarks.md")
     (tmp_path / "docs").mkdir()
     for page in pages:

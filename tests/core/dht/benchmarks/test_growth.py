@@ -1,4 +1,4 @@
-"""The benchmark of growth: what it reckons from what it measures, and one small run."""
+"""The scalability benchmark: its cost models, plan and report, and one small run."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_a_fit_finds_the_fixed_part_and_the_share() -> None:
         ([3], [6], None, None),
     ],
 )
-def test_no_part_of_a_fit_is_below_nothing(
+def test_no_part_of_a_fit_is_negative(
     works: list[float], figures: list[float], fixed: float | None, share: float | None
 ) -> None:
     found = fit(works, figures)
@@ -49,14 +49,14 @@ def test_no_part_of_a_fit_is_below_nothing(
 
 
 def test_a_fit_counts_relative_errors() -> None:
-    """Else the largest value would be all that counts, and the smallest could be anything."""
+    """Otherwise the largest value would dominate the fit."""
     works = [16.0, 4096.0, 4_194_304.0]
     found = fit(works, [100, 139, 40_000])
     assert found.at(16) == pytest.approx(100, rel=0.1) and found.at(works[-1]) == pytest.approx(40_000, rel=0.1)
 
 
 @pytest.mark.parametrize(("works", "figures"), [([], []), ([1], [1, 2]), ([1, 2], [0, 1])])
-def test_a_fit_needs_figures(works: list[float], figures: list[float]) -> None:
+def test_a_fit_needs_results(works: list[float], figures: list[float]) -> None:
     with pytest.raises(ValueError, match="as many works"):
         fit(works, figures)
 
@@ -81,7 +81,7 @@ def _rounds(figures: list[float], scatter: float = 0.02) -> list[tuple[int, list
     return [(x, [y * (1 - scatter), y, y * (1 + scatter)]) for x, y in zip((1, 2, 3, 5), figures, strict=True)]
 
 
-def test_what_grows_as_its_work_is_as_the_theory_says() -> None:
+def test_cost_proportional_to_work_matches_the_theory() -> None:
     verdict = judge(Rule("put CPU", itself), BASE, _rounds([12, 22, 32, 52]), None)
     assert verdict is not None and not verdict.faster
     assert verdict.factor == pytest.approx(52 / 12) == pytest.approx(verdict.theory)
@@ -96,12 +96,12 @@ def test_what_grows_faster_is_found_with_where() -> None:
     assert level.theory == pytest.approx(1) and level.strain == pytest.approx(1.6)
 
 
-def test_what_falls_and_rises_again_is_found_too() -> None:
+def test_non_monotonic_growth_is_detected() -> None:
     verdict = judge(Rule("put CPU", constant), BASE, _rounds([100, 40, 40, 80]), None)
     assert verdict is not None and verdict.faster and verdict.factor < 1
 
 
-def test_what_the_rounds_scatter_by_is_no_growth() -> None:
+def test_variation_between_rounds_is_not_growth() -> None:
     verdict = judge(Rule("get CPU", constant), BASE, _rounds([50, 51, 50, 80], scatter=0.4), None)
     assert verdict is not None and not verdict.faster and verdict.strain == pytest.approx(1.6)
 
@@ -160,7 +160,7 @@ def test_keys_go_as_far_as_was_asked() -> None:
     assert scope(quick=False, keys_max=10_000_000).keys == (10**4, 10**5, 10**6, 10**7)
     assert scope(quick=False, keys_max=300_000).keys == (10**4, 10**5, 300_000)
     for wrong in (10_000, 20_000_000):
-        with pytest.raises(ValueError, match="keys go up to"):
+        with pytest.raises(ValueError, match="--keys-max must be between"):
             scope(quick=False, keys_max=wrong)
 
 
@@ -171,7 +171,7 @@ def test_only_what_was_named_is_measured() -> None:
         sites(scoped, ["colours"])
 
 
-def test_a_disk_that_is_too_small_is_said_so_before() -> None:
+def test_a_disk_that_is_too_small_is_reported_up_front() -> None:
     many = sites(scope(quick=False, keys_max=10_000_000), ["keys"])
     assert shortage(many, 1 << 40) == ""
     assert re.search(r"may need \d+\.\d GB of disk, 5\.0 GB are free: lower --keys-max", shortage(many, 5 * 10**9))
@@ -194,7 +194,7 @@ def test_keys_in_use_are_spread_among_all() -> None:
 
 
 def _results(put_us: float = 100.0) -> Results:
-    """All dimensions, every figure as its theory says; puts of the last two cells cost what is given."""
+    """Returns results that match their models in all dimensions, with the given put costs for the last two cells."""
     scoped = scope(quick=True, keys_max=100_000)
     dimensions: dict[str, list[Point]] = {}
     for site in sites(scoped, DIMENSIONS):
@@ -235,18 +235,18 @@ def _sample(cpu_us: float) -> Sample:
 
 def test_a_report_shows_every_dimension_with_its_theory_and_what_is_faster() -> None:
     sound = report.text(_results())
-    assert "No figure grows faster than its theory." in sound
+    assert "No metric grows faster than its model." in sound
     for dimension in DIMENSIONS:
         assert SENTENCES[dimension] in sound and f"results/{dimension}.svg" in sound
     assert "6 Overloaded" not in sound and "12 Overloaded" in sound  # two rounds of gets and puts
     lines = sound.splitlines()
     assert all(a.count("|") == b.count("|") for a, b in pairwise(lines) if a.startswith("|") and b.startswith("|"))
     strained = _results(put_us=250.0)
-    assert report.faster(strained) == ["keys: put CPU from 10,000 to 100,000, 2.49 times the theory"]
+    assert report.faster(strained) == ["keys: put CPU from 10,000 to 100,000, 2.49 times the model"]
     assert "**faster**, 10,000 to 100,000" in report.text(strained)
 
 
-def test_nodes_are_judged_with_the_frames_that_callers_tell_of() -> None:
+def test_nodes_are_allowed_the_cost_of_smaller_frames() -> None:
     results = _results()
     assert {verdict.figure for verdict in report.verdicts(results, "nodes")} == {
         "get CPU",
@@ -273,7 +273,7 @@ def test_a_report_goes_between_the_marks_of_its_document(tmp_path: Path) -> None
         report.write([_results()], document)
 
 
-def test_plots_have_every_figure_and_are_the_same_again(tmp_path: Path) -> None:
+def test_plots_have_every_metric_and_are_reproducible(tmp_path: Path) -> None:
     results = _results()
     results.dimensions = {name: results.dimensions[name] for name in ("keys", "memory")}  # the others have one way
     written = plots.write(results, tmp_path)
@@ -292,7 +292,7 @@ def _series(path: Path) -> set[str]:
     return {name for group in groups if (name := group.get("id", "")).startswith(f"{path.stem}-")}
 
 
-def test_the_document_shows_the_kept_figures() -> None:
+def test_the_document_shows_the_stored_results() -> None:
     kept = sorted((DOCS / "growth").glob("*.json"))
     runs = [msgspec.json.decode(path.read_bytes(), type=Results) for path in kept]
     said = (DOCS / "growth" / "results.md").read_text()

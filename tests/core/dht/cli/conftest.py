@@ -1,4 +1,4 @@
-"""Clusters of real processes for the command line, and ways to run a command: in this process, or as one of its own."""
+"""Real clusters for the CLI tests, and helpers that run a command in-process or as a subprocess."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ async def _all_connected(cluster: LocalCluster) -> bool:
 def local_cluster(
     count: int, folder: Path, *, start: int | None = None, per_node: Mapping[int, Mapping[str, str]] | None = None
 ) -> Iterator[Started]:
-    """Makes nodes with memory stores. If `start` is given, only that many of them run, and nothing waits for them."""
+    """Creates in-memory nodes. If `start` is given, starts only that many and does not wait for readiness."""
     background = Background()
     try:
 
@@ -88,7 +88,7 @@ def local_cluster(
 
 @pytest.fixture(scope="package")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Started]:
-    """Three nodes that no test harms. Each test has keys of its own."""
+    """A shared three-node cluster that tests must not disrupt. Each test uses its own keys."""
     with local_cluster(3, tmp_path_factory.mktemp("nodes")) as started:
         yield started
 
@@ -146,14 +146,14 @@ def command(*arguments: str | bytes) -> list[str | bytes]:
 
 
 def unmeasured(connect: str) -> dict[str, str]:
-    """Returns the environment of a command whose coverage is not measured. A signal could leave coverage's own lock
-    taken for ever, and its files count against the limits of a test."""
+    """Returns an environment with coverage disabled. A signal could leave coverage's lock held forever, and its files
+    would count against a test's resource limits."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("COVERAGE_")}
     return {**environment, "AGI_DHT_CONNECT": connect}
 
 
 def process(connect: str, *arguments: str | bytes, stdin: bytes = b"") -> Run:
-    """Runs a command as a process of its own."""
+    """Runs a command as a subprocess."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("DHT_")}
     done = subprocess.run(
         command(*arguments),
@@ -166,7 +166,7 @@ def process(connect: str, *arguments: str | bytes, stdin: bytes = b"") -> Run:
 
 
 def until(check: Callable[[], T]) -> T:
-    """Waits until the check returns something true, and returns that."""
+    """Polls until the check returns a truthy value, and returns it."""
     deadline = time.monotonic() + WAIT_S
     while not (found := check()):
         assert time.monotonic() < deadline, "it did not come true"

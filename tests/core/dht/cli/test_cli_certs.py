@@ -1,4 +1,4 @@
-"""certs and access: identities, roles, and commands that show who asks."""
+"""The certs and access commands: identities, roles, and authenticating with --identity."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from agi.core.dht.security.names import IDENTITY_VARIABLE
+from agi.core.dht.security.dns_and_env_names import IDENTITY_VARIABLE
 
 
 @pytest.fixture(autouse=True)
 def nobody(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ends each test without an identity, whatever --identity has set."""
+    """Clears any identity that --identity exported during the test."""
     monkeypatch.setenv(IDENTITY_VARIABLE, "")
 
 
@@ -20,7 +20,7 @@ def test_certs_makes_and_shows_identities(run_cli: Any, tmp_path: Path) -> None:
     certs = ("--certs", str(tmp_path / "c"))
     made = run_cli("certs", "user", "ann", "--role", "reader", "--role", "agent", "--days", "2", *certs, "--json").json
     assert run_cli("certs", "user", "bob", "--role", "reader", "--certs", str(tmp_path / "x")).err.startswith(
-        f"{tmp_path / 'x'} was empty, so it has a new authority now."
+        f"{tmp_path / 'x'} was empty, so a new CA was created."
     )
     assert made["file"] == str(tmp_path / "c/ann.pem") and made["roles"] == ["reader", "agent"] and not made["ended"]
     node = run_cli("certs", "node", "n3", "--host", "10.0.0.3", *certs)
@@ -36,21 +36,21 @@ def test_certs_makes_and_shows_identities(run_cli: Any, tmp_path: Path) -> None:
 
 def test_certs_says_what_to_do_between_the_steps_of_a_rotation(run_cli: Any, tmp_path: Path) -> None:
     certs = ("--certs", str(tmp_path / "c"))
-    assert "Then make the identities of all users again, and run this again." in run_cli("certs", "rotate", *certs).text
+    assert "Then reissue all user identities, and run this again." in run_cli("certs", "rotate", *certs).text
     assert run_cli("certs", "rotate", "--drop-old", *certs).code == 11
     assert "Then run this again with --drop-old" in run_cli("certs", "rotate", *certs).text
-    assert "still trusts an earlier authority" in run_cli("certs", "rotate", *certs).err
-    assert "only the new authority is trusted" in run_cli("certs", "rotate", "--drop-old", *certs).text
+    assert "still trusts an earlier CA" in run_cli("certs", "rotate", *certs).err
+    assert "only the new CA is trusted" in run_cli("certs", "rotate", "--drop-old", *certs).text
     assert len(run_cli("certs", "show", *certs, "--json").json) == 2
 
 
 @pytest.mark.parametrize(
     ("arguments", "why"),
     [
-        (("user", "a:b", "--role", "reader"), "a user's name has"),
-        (("user", "ann", "--role", "a b"), "a role's name has"),
-        (("node", "a b"), "a node id has"),
-        (("show",), "there is no folder"),
+        (("user", "a:b", "--role", "reader"), "user name must be"),
+        (("user", "ann", "--role", "a b"), "role name must be"),
+        (("node", "a b"), "node id must be"),
+        (("show",), "does not exist"),
     ],
 )
 def test_wrong_names_are_refused(run_cli: Any, tmp_path: Path, arguments: tuple[str, ...], why: str) -> None:
@@ -59,11 +59,11 @@ def test_wrong_names_are_refused(run_cli: Any, tmp_path: Path, arguments: tuple[
     assert not (tmp_path / "none").exists()
 
 
-def test_what_the_folder_holds_ends_in_a_message(run_cli: Any, tmp_path: Path) -> None:
+def test_unusable_certificate_files_give_a_clear_error(run_cli: Any, tmp_path: Path) -> None:
     certs = ("--certs", str(tmp_path / "c"))
     assert run_cli("certs", "node", "n3", "--host", "b\u00fccher.example", "--days", "1e12", *certs).code == 0
     refused = run_cli("certs", "node", "n3", "--host", "\u00fc" * 70, *certs)
-    assert refused.code == 10 and "is no name or address of a host" in refused.err
+    assert refused.code == 10 and "is not a valid host name or IP address" in refused.err
     (tmp_path / "file").touch()
     for command in (("user", "ann", "--role", "reader"), ("rotate",), ("show",)):
         done = run_cli("certs", *command, "--certs", str(tmp_path / "file"))
@@ -80,7 +80,7 @@ def test_commands_show_an_identity_and_admins_define_roles(run_cli: Any, helpers
     with helpers.local_cluster(1, tmp_path / "node", start=1, per_node=settings) as started:
         connect = ("--connect", started.connect)
         refused = run_cli("get", "k", *connect)
-        assert refused.code == 17 and "speaks TLS only: show an identity with --identity" in refused.err
+        assert refused.code == 17 and "speaks TLS only: provide an identity with --identity" in refused.err
         admin = ("--identity", str(certs / "admin.pem"))
         helpers.until(lambda: run_cli(*admin, "put", "skill:a", "1", *connect).code == 0)
         assert run_cli("access", "show", *connect, *admin).text == "only the roles admin, writer and reader\n"
@@ -91,13 +91,13 @@ def test_commands_show_an_identity_and_admins_define_roles(run_cli: Any, helpers
         assert run_cli("put", "agent:ann:x", "1", *connect, *ann).code == 0
         assert run_cli("put", "skill:a", "2", *connect, *ann).code == 32
         assert run_cli("access", "show", *connect, *ann).code == 32
-        assert "has no identity of 'Anne'" in run_cli("access", "revoke", "Anne", *connect, *admin).err
+        assert "has no identity for 'Anne'" in run_cli("access", "revoke", "Anne", *connect, *admin).err
         revoked = run_cli("access", "revoke", "ann", *connect, *admin, "--json")
         table = revoked.json
         assert revoked.err == ""
         assert table["roles"] == {"agent": {"read": ["skill:"], "write": ["agent:{user}:"], "lock": []}}
         assert run_cli("get", "skill:a", *connect, *ann).code == 17
-        assert "ann is shut out" in run_cli("access", "show", *connect, *admin).text
+        assert "ann is revoked" in run_cli("access", "show", *connect, *admin).text
         run_cli("certs", "user", "ann", "--role", "agent", "--certs", str(certs))
         assert run_cli("get", "skill:a", *connect, *ann).out == b"1", "at once, and whatever the clocks say"
         assert run_cli("access", "remove", "agent", *connect, *admin, "--json").json["roles"] == {}

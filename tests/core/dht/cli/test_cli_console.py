@@ -1,4 +1,4 @@
-"""`console` serves the nodes' page with the rights of its user."""
+"""`console` serves the web console with its user's permissions."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def _get(url: str) -> Any:
         return msgspec.json.decode(answer.read())
 
 
-def test_the_page_of_a_cluster_behind_a_secret(cluster: Any, helpers: Any) -> None:
+def test_console_is_served_behind_a_secret_url(cluster: Any, helpers: Any) -> None:
     command = helpers.command("console", "--connect", cluster.connect)
     with subprocess.Popen(command, stdout=subprocess.PIPE, env=helpers.unmeasured(cluster.connect)) as process:
         try:

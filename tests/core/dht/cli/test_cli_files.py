@@ -1,10 +1,11 @@
-"""Folders: nothing is read or written outside them, whatever the keys and file names are."""
+"""Import and export never read or write outside the directory, whatever the keys and file names."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -12,8 +13,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from agi.core.dht.cli import files
-from agi.core.dht.cli.files import FolderWriter, UnusablePath
+from agi.core.dht import system
+from agi.core.dht.cli.transfer import files
+from agi.core.dht.cli.transfer.files import FolderWriter, UnusablePath
 from agi.core.dht.errors import InvalidRequest, InvalidValue
 
 
@@ -23,7 +25,7 @@ def _tree(folder: Path) -> dict[str, bytes]:
 
 
 def _open_files() -> int:
-    return len(list(Path("/proc/self/fd").iterdir()))
+    return len(list(Path("/dev/fd").iterdir()))
 
 
 names = st.lists(st.sampled_from(["a", "b", ".", "..", "/", "é", "\0", "~", "\n", "\\", "x" * 90]), max_size=8)
@@ -52,24 +54,24 @@ def test_a_key_becomes_its_file_or_is_refused_and_nothing_else_changes(keys: lis
 @pytest.mark.parametrize(
     ("name", "why"),
     [
-        ("", "nothing is left of the key"),
-        ("/etc/passwd", "an empty path segment"),
-        ("a//b", "an empty path segment"),
-        ("a/", "an empty path segment"),
-        ("../up", "a path segment . or .."),
-        ("a/../../up", "a path segment . or .."),
-        ("./a", "a path segment . or .."),
-        ("..", "a path segment . or .."),
-        ("a\0b", "a NUL character"),
+        ("", "the key is empty"),
+        ("/etc/passwd", "the key has an empty path segment"),
+        ("a//b", "the key has an empty path segment"),
+        ("a/", "the key has an empty path segment"),
+        ("../up", "the key has the path segment . or .."),
+        ("a/../../up", "the key has the path segment . or .."),
+        ("./a", "the key has the path segment . or .."),
+        ("..", "the key has the path segment . or .."),
+        ("a\0b", "the key contains a NUL character"),
         ("n" * 256, "too long for this file system"),
         ("d/" + "é" * 128, "too long for this file system"),
-        ("file/below", "is a file or a link already"),
-        ("file/below/that", "is a file or a link already"),
-        ("folder", "is there already"),
-        ("file", "is there already"),
+        ("file/below", "is a file or a symlink"),
+        ("file/below/that", "is a file or a symlink"),
+        ("folder", "already exists"),
+        ("file", "already exists"),
     ],
 )
-def test_what_is_refused_and_why(tmp_path: Path, name: str, why: str) -> None:
+def test_unusable_paths_are_refused_with_a_reason(tmp_path: Path, name: str, why: str) -> None:
     folder = tmp_path / "out"
     with contextlib.closing(FolderWriter(folder, overwrite=False)) as writer:
         writer.write("file", b"1")
@@ -80,7 +82,7 @@ def test_what_is_refused_and_why(tmp_path: Path, name: str, why: str) -> None:
     assert _tree(tmp_path) == {"out/file": b"1", "out/folder/file": b"2", "out/folder/next": b"3"}
 
 
-def test_links_in_the_folder_are_not_followed(tmp_path: Path) -> None:
+def test_links_in_the_directory_are_not_followed(tmp_path: Path) -> None:
     folder, outside = tmp_path / "out", tmp_path / "outside"
     folder.mkdir()
     outside.mkdir()
@@ -91,9 +93,9 @@ def test_links_in_the_folder_are_not_followed(tmp_path: Path) -> None:
     with pytest.raises(InvalidRequest, match="not empty"):
         FolderWriter(folder, overwrite=False)
     with contextlib.closing(FolderWriter(folder, overwrite=True)) as writer:
-        with pytest.raises(UnusablePath, match="a file or a link"):
+        with pytest.raises(UnusablePath, match="a file or a symlink"):
             writer.write("way/precious", b"x")
-        writer.write("file", b"2")  # The file takes the place of the link itself.
+        writer.write("file", b"2")  # The file replaces the symlink itself.
         writer.write("old", b"3")
         with pytest.raises(UnusablePath):
             writer.write("old/deep", b"x")
@@ -102,9 +104,25 @@ def test_links_in_the_folder_are_not_followed(tmp_path: Path) -> None:
         FolderWriter(folder / "old", overwrite=True)
 
 
-def test_an_error_of_the_disk_is_no_refusal_and_leaves_no_half_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("overwrite", [False, True])
+@pytest.mark.parametrize("names", [("Readme", "readme"), ("Docs/a", "docs/b"), ("x/Docs/a", "x/docs/a")])
+def test_keys_that_differ_only_in_case_never_share_a_path(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, names: tuple[str, str], overwrite: bool
 ) -> None:
+    def folded(call: Callable[..., object], *arguments: object, **options: object) -> object:
+        return call(*(each.lower() if isinstance(each, str) else each for each in arguments), **options)
+
+    with contextlib.closing(FolderWriter(tmp_path, overwrite=overwrite)) as writer, monkeypatch.context() as patch:
+        for call in ("open", "mkdir", "stat", "rename"):
+            patch.setattr(os, call, partial(folded, getattr(os, call)))
+        writer.write(names[0], b"first")
+        with pytest.raises(UnusablePath):
+            writer.write(names[1], b"second")
+    assert _tree(tmp_path) == {names[0].lower(): b"first"}
+
+
+@pytest.mark.linux
+def test_a_disk_error_is_raised_and_leaves_no_partial_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     writer = FolderWriter(tmp_path / "out", overwrite=False)
     real = os.open
 
@@ -137,11 +155,13 @@ def _interrupted(monkeypatch: pytest.MonkeyPatch) -> None:
     def sync(_: int) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(os, "fsync", sync)
+    monkeypatch.setattr(system, "sync_file", sync)
 
 
-@pytest.mark.parametrize(("fail", "error"), [(_full, OSError), (_interrupted, KeyboardInterrupt)])
-def test_a_file_stays_until_what_replaces_it_is_on_the_disk(
+@pytest.mark.parametrize(
+    ("fail", "error"), [pytest.param(_full, OSError, marks=pytest.mark.linux), (_interrupted, KeyboardInterrupt)]
+)
+def test_the_old_file_stays_until_its_replacement_is_synced(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     fail: Callable[[pytest.MonkeyPatch], None],
@@ -158,19 +178,21 @@ def test_a_file_stays_until_what_replaces_it_is_on_the_disk(
         writer.write(name, b"new")
         assert _tree(tmp_path) == {name: b"new"}
         (tmp_path / "folder").mkdir()
-        with pytest.raises(UnusablePath, match="is there already"):
+        with pytest.raises(UnusablePath, match="already exists"):
             writer.write("folder", b"x")
     assert _tree(tmp_path) == {name: b"new"}
 
 
-def test_open_folders_are_closed_as_keys_move_on(tmp_path: Path) -> None:
+def test_open_directories_are_closed_as_keys_move_on(tmp_path: Path) -> None:
     before = _open_files()
     with contextlib.closing(FolderWriter(tmp_path / "out", overwrite=False)) as writer:
         for i in range(300):
             writer.write(f"d{i}/e/f", b"")
         assert _open_files() <= before + 3
-        writer.write("/".join("d" * 400), b"")
+        writer.write(deep := "/".join("d" * 400), b"")
     assert _open_files() == before
+    (tmp_path / "out" / deep).unlink()  # pytest would need an open file for each level to delete this.
+    os.removedirs((tmp_path / "out" / deep).parent)
 
 
 def test_a_walk_finds_files_in_order_and_names_what_it_leaves_out(tmp_path: Path) -> None:
@@ -195,7 +217,7 @@ def test_a_walk_finds_files_in_order_and_names_what_it_leaves_out(tmp_path: Path
     ]  # fmt: skip
     skipped = {each.name: each.skipped for each in found if each.skipped}
     assert set(skipped) == {".agi-dht-0f", "l-dir", "l-gone", "l-loop", "l-out", "l-up", "pipe"}
-    assert skipped["l-out"] == skipped["l-up"] == "a link out of the folder"
+    assert skipped["l-out"] == skipped["l-up"] == "a symlink that leads outside the directory"
     read = {each.name: files.read_value(each.path, follow=False) for each in found if not each.skipped}
     assert read == {
         "a.txt": b"a.txt",
@@ -213,7 +235,7 @@ def test_a_walk_finds_files_in_order_and_names_what_it_leaves_out(tmp_path: Path
         list(files.walk(tmp_path / "nowhere"))
 
 
-def test_a_folder_that_cannot_be_read_is_an_error_of_its_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unreadable_directory_has_its_own_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "closed").mkdir()
     (tmp_path / "open").write_bytes(b"")
     real = os.scandir
@@ -247,5 +269,9 @@ def test_reading_is_bounded_and_replacing_is_all_or_nothing(tmp_path: Path, monk
         with pytest.raises(KeyboardInterrupt), files.replacing(target) as file:
             file.write(b"new")
     assert _tree(tmp_path).keys() == {"big", "target"} and target.read_bytes() == b"old"
+
+
+@pytest.mark.linux
+def test_a_device_is_written_in_place() -> None:
     with pytest.raises(OSError, match="No space left"), files.replacing(Path("/dev/full")) as file:
         file.write(b"x")

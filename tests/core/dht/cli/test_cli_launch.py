@@ -1,4 +1,4 @@
-"""`launch` outside of a batch system: a cluster on this host, and a program beside it."""
+"""`launch` without a batch system: a local cluster, and a program that uses it."""
 
 from __future__ import annotations
 
@@ -17,6 +17,8 @@ from typing import Any
 import pytest
 
 from agi.core.dht import ConnectFailed, IdentityRefused
+
+pytestmark = pytest.mark.linux
 
 WAIT_S = 60.0
 LOOK = """
@@ -70,10 +72,12 @@ def test_a_program_finds_the_cluster_and_passes_its_exit_code_on(helpers: Any, t
     assert not Path(json.loads(document)["identity"]).parent.exists()
 
 
-@pytest.mark.heavy
+@pytest.mark.long
 @pytest.mark.parametrize(("options", "code"), [((), IdentityRefused.exit_code), (("--open",), 0)])
-def test_only_programs_of_the_job_get_in(helpers: Any, tmp_path: Path, options: tuple[str, ...], code: int) -> None:
-    """`mpirun` passes on only the variables that its user names, and those were never more than AGI_DHT_CONNECT."""
+def test_only_processes_of_the_job_are_admitted(
+    helpers: Any, tmp_path: Path, options: tuple[str, ...], code: int
+) -> None:
+    """`mpirun` forwards only the variables that the user lists, and existing jobs list only AGI_DHT_CONNECT."""
     dht = shlex.join(helpers.command())
     stranger = f"env -u AGI_DHT_IDENTITY {dht} get k --connect localhost:${{AGI_DHT_CONNECT##*:}}"
     script = f"{dht} put k v && env -u AGI_DHT_IDENTITY {dht} get k && {stranger}"
@@ -92,7 +96,7 @@ def test_certificates_keep_others_out(helpers: Any, tmp_path: Path) -> None:
     assert launched.returncode == IdentityRefused.exit_code and said.endswith("\nv"), notes
 
 
-@pytest.mark.heavy
+@pytest.mark.long
 def test_the_cluster_ends_with_its_launcher_and_keeps_its_data(helpers: Any, tmp_path: Path) -> None:
     for how, code in ((signal.SIGKILL, -signal.SIGKILL), (signal.SIGINT, 0)):
         with start(helpers, tmp_path, "--logs", "logs", "--path", "data") as launched:
@@ -108,11 +112,11 @@ def test_the_cluster_ends_with_its_launcher_and_keeps_its_data(helpers: Any, tmp
     assert '"starting"' in (tmp_path / "logs/dht-0.log").read_text()
 
 
-@pytest.mark.heavy
+@pytest.mark.long
 def test_a_second_job_finds_the_cluster_by_its_name(
     helpers: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The home folder is what both jobs share. Their other variables and folders differ."""
+    """The jobs share only the home directory. Their other variables and directories differ."""
     monkeypatch.setenv("HOME", str(tmp_path))
     dht = shlex.join(helpers.command())
     begin = ("--name", "lab", "--path", "data", "--", "sh", "-c", f"{dht} put k v && touch ready && cat fifo")
@@ -123,7 +127,7 @@ def test_a_second_job_finds_the_cluster_by_its_name(
             second = start(helpers, tmp_path, "--name", "lab", "--", "sh", "-c", f"{dht} get k")
             said, notes = second.communicate(timeout=WAIT_S)
             assert (second.returncode, said) == (0, "v"), notes
-            assert notes.startswith("uses the cluster lab, which runs on this host")
+            assert notes.startswith("reusing the cluster lab, which is running on this host")
             said, notes = start(helpers, tmp_path, "--path", "data").communicate(timeout=WAIT_S)
             assert "data is in use on this host" in notes and "AGI_DHT_CONNECT=" in notes
         first.communicate(timeout=WAIT_S)
@@ -136,11 +140,11 @@ def test_a_second_job_finds_the_cluster_by_its_name(
 def test_wrong_calls_are_refused_before_a_node_starts(run_cli: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "environ", {name: v for name, v in os.environ.items() if not name.startswith("SLURM_")})
     for arguments, code, error in (
-        (["no-such-program"], 127, "no-such-program: there is no such program"),
-        (["--hosts", ""], 11, "--hosts is empty, as an unset variable is"),
-        (["--network", "10.0/99"], 11, "--network takes an interface such as ib0"),
-        (["--open", "--certs", "c"], 11, "--open does without certificates, and --certs names a folder for them"),
-        (["--set", "node.weight"], 11, "--set takes KEY=VALUE, not 'node.weight'"),
+        (["no-such-program"], 127, "no-such-program: command not found"),
+        (["--hosts", ""], 11, "--hosts must not be empty; is a shell variable unset?"),
+        (["--network", "10.0/99"], 11, "--network must be an interface such as ib0"),
+        (["--open", "--certs", "c"], 11, "--open cannot be combined with --certs"),
+        (["--set", "node.weight"], 11, "--set must be KEY=VALUE; got 'node.weight'"),
         (["--set", "node.weight=-1"], 11, "command line: dht.node.weight must be"),
     ):
         refused = run_cli("launch", *arguments)

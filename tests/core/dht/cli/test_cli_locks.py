@@ -17,10 +17,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from agi.core.dht import SyncDHTClient
-from agi.core.dht.cli import jobs
+from agi.core.dht import SyncDHTClient, system
+from agi.core.dht.cli import subprocesses
 from agi.core.dht.cli.output import exact
-from agi.core.dht.client.locks import Lock
+from agi.core.dht.client.api.locks import Lock
 
 SHOW = "import os; print(os.environ['AGI_DHT_LOCK_NAME'], os.environ['AGI_DHT_LOCK_TOKEN'])"
 
@@ -42,7 +42,7 @@ def background(helpers: Any, cluster: Any, *arguments: str) -> Any:
         yield child
     finally:
         child.kill()
-        with contextlib.suppress(subprocess.TimeoutExpired):  # A process that is left may hold its pipes.
+        with contextlib.suppress(subprocess.TimeoutExpired):  # A surviving child may keep the pipes open.
             child.communicate(timeout=5)
 
 
@@ -129,7 +129,7 @@ def test_status_is_a_lock_only_where_a_command_follows(dht: Any) -> None:
      ["--", "NAME", "touch", "MADE"], ["--ttl", "5", "status", "touch", "MADE"],
      ["status", "touch", "--", "MADE"]],
 )  # fmt: skip
-def test_a_command_is_run_only_behind_the_dashes(dht: Any, tmp_path: Path, arguments: list[str]) -> None:
+def test_a_command_must_follow_the_double_dash(dht: Any, tmp_path: Path, arguments: list[str]) -> None:
     made = tmp_path / "made"
     stands_for = {"NAME": "c:dashes", "MADE": str(made)}
     refused = dht("lock", *(stands_for.get(argument, argument) for argument in arguments))
@@ -137,7 +137,7 @@ def test_a_command_is_run_only_behind_the_dashes(dht: Any, tmp_path: Path, argum
     assert not made.exists() and dht("lock", "status", "c:dashes").code == 3
 
 
-def test_all_behind_the_dashes_is_the_command(dht: Any) -> None:
+def test_everything_after_the_double_dash_is_the_command(dht: Any) -> None:
     assert dht("lock", "c:8", "--", "sh", "-c", 'test "$*" = "-- --ttl x"', "sh", "--", "--ttl", "x").code == 0
 
 
@@ -152,9 +152,7 @@ def test_one_command_after_the_other(helpers: Any, cluster: Any, tmp_path: Path)
     assert log.read_text().split() == ["in", "out"] * 4
 
 
-def test_a_command_whose_holder_was_killed_is_followed_by_one_that_looks_once(
-    dht: Any, helpers: Any, cluster: Any
-) -> None:
+def test_a_single_attempt_acquires_the_lock_of_a_killed_holder(dht: Any, helpers: Any, cluster: Any) -> None:
     run = python("import os, time; print(os.getpid(), flush=True); time.sleep(60)")
     with background(helpers, cluster, "lock", "c:cron", "--ttl", "2", *run) as child:
         orphan = int(child.stdout.readline())
@@ -181,21 +179,21 @@ def test_a_signal_ends_the_command_and_frees_the_lock(dht: Any, helpers: Any, cl
 def test_a_lost_lock_ends_the_command(
     dht: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, stubborn: bool
 ) -> None:
-    """The lock is lost only once the command runs. It could not ignore an earlier signal yet."""
+    """The lock is lost only after the command has started, because it cannot ignore a signal before then."""
     runs = tmp_path / "runs"
     monkeypatch.setattr(Lock, "held", property(lambda lock: not runs.exists()))
     ignore = "signal.signal(signal.SIGTERM, signal.SIG_IGN);" if stubborn else ""
     program = f"import signal, time; {ignore} open({str(runs)!r}, 'w').close(); time.sleep(60)"
     ended = dht("lock", f"c:7{stubborn}", "--grace", "0.5", "--json", *python(program))
     took_s = time.time() - runs.stat().st_mtime
-    assert ended.code == 29 and "is lost: the command is ended" in ended.err
+    assert ended.code == 29 and "was lost, so the command was terminated" in ended.err
     assert took_s < 10.0 and (not stubborn or took_s >= 0.5)
     assert '"exit_code":29,"lost":true' in ended.err
 
 
 @pytest.mark.parametrize("stubborn", [False, True])
 def test_a_lost_lock_ends_all_that_the_command_started(helpers: Any, tmp_path: Path, stubborn: bool) -> None:
-    """All nodes freeze. A script runs a program, which holds our stdout open and writes until it is ended."""
+    """All nodes freeze while a script's child holds our stdout open and writes until it is killed."""
     ignore = "signal.signal(signal.SIGTERM, signal.SIG_IGN);" if stubborn else ""
     log, script = tmp_path / "log", tmp_path / "work.sh"
     program = f"""import os, signal, sys, time; {ignore}
@@ -211,8 +209,9 @@ while True: open({str(log)!r}, "a").write("x"); time.sleep(0.01)"""
             try:
                 for node in nodes:
                     os.kill(node, signal.SIGSTOP)
-                out, err = child.communicate(timeout=30)  # This returns when no process is left that could write there.
-                assert child.returncode == 29 and b"is lost: the command is ended" in err and out == b""
+                # Returns once every process that could write to the pipe has exited.
+                out, err = child.communicate(timeout=30)
+                assert child.returncode == 29 and b"was lost, so the command was terminated" in err and out == b""
                 assert state(pid) in "Z" and log.stat().st_size
             finally:
                 for node in nodes:
@@ -221,8 +220,8 @@ while True: open({str(log)!r}, "a").write("x"); time.sleep(0.01)"""
                     os.kill(pid, signal.SIGKILL)
 
 
-def test_a_lost_lock_ends_the_command_though_nobody_reads_of_it(dht: Any, helpers: Any, cluster: Any) -> None:
-    """agi-dht is stopped until another process has the lock."""
+def test_a_lost_lock_terminates_the_command_even_if_stderr_is_unread(dht: Any, helpers: Any, cluster: Any) -> None:
+    """agi-dht is suspended until another process holds the lock."""
     run = python("import os, time; print(os.getpid(), flush=True); time.sleep(60)")
     with background(helpers, cluster, "lock", "c:unread", "--ttl", "1", *run) as child:
         pid = int(child.stdout.readline())
@@ -239,7 +238,7 @@ def test_a_lost_lock_ends_the_command_though_nobody_reads_of_it(dht: Any, helper
 
 
 @pytest.mark.parametrize("stubborn", [False, True])
-def test_whatever_fails_ends_all_that_the_command_started(tmp_path: Path, stubborn: bool) -> None:
+def test_any_failure_terminates_the_whole_process_group(tmp_path: Path, stubborn: bool) -> None:
     started = tmp_path / "pid"
     ignore = "signal.signal(signal.SIGTERM, signal.SIG_IGN);" if stubborn else ""
     program = f"""import os, pathlib, signal, time; {ignore}
@@ -252,7 +251,7 @@ pathlib.Path({str(started)!r}).write_text(str(os.getpid()) + ";"); time.sleep(60
 
     script = f"{shlex.quote(sys.executable)} -c {shlex.quote(program)}; exit 3"
     with pytest.raises(ValueError):
-        jobs.run(["sh", "-c", script], os.environ, allowed, 0.2)
+        subprocesses.run(["sh", "-c", script], os.environ, allowed, 0.2)
     assert state(int(started.read_text()[:-1])) in "Z"
 
 
@@ -267,7 +266,7 @@ def test_a_signal_reaches_all_that_the_command_started(helpers: Any, cluster: An
         assert child.communicate(timeout=10)[0] == b"" and child.returncode == 128 + number
 
 
-def test_what_is_ignored_here_is_not_passed_on(helpers: Any, cluster: Any) -> None:
+def test_ignored_signals_are_not_forwarded(helpers: Any, cluster: Any) -> None:
     """This is the case under nohup."""
     program = "import sys; print('ready', flush=True); sys.stdin.readline(); print('done', flush=True)"
     told = subprocess.Popen(
@@ -308,7 +307,7 @@ SESSION = "import fcntl, os, sys, termios; fcntl.ioctl(0, termios.TIOCSCTTY, 0);
 
 
 class Terminal:
-    """A terminal at which such a shell runs a command of ours. It types, and reads the output."""
+    """A pseudo-terminal on which that shell runs our command. Tests type into it and read its output."""
 
     def __init__(self, environment: dict[str, str], command: list[str]) -> None:
         self._typed, there = os.openpty()
@@ -366,8 +365,7 @@ CTRL_C, CTRL_Z = b"\x03", b"\x1a"
 READ = {"it never reads": "", "it has read": "sys.stdin.readline();"}
 """Whether the command has the terminal."""
 SLEEP = "[time.sleep(0.05) for _ in range(1200)]"
-"""Python handles signals before and after a sleep, but one that comes just as a sleep begins does not wake it. So the
-sleeps are short."""
+"""A signal that arrives just as a sleep begins does not interrupt it, so sleep in short steps."""
 
 
 @pytest.mark.parametrize("read", READ.values(), ids=READ.keys())
@@ -402,7 +400,7 @@ print("read", sys.stdin.readline(), flush=True); {SLEEP}"""
     assert shown.shows(b"ended with ") == b"%d" % (128 + signal.SIGINT)
 
 
-def test_a_command_that_slept_through_its_lock_does_not_wake(
+def test_a_suspended_command_is_not_resumed_after_losing_its_lock(
     terminal: Any, helpers: Any, dht: Any, tmp_path: Path
 ) -> None:
     log = tmp_path / "log"
@@ -416,14 +414,15 @@ while True: open({str(log)!r}, "a").write("x"); time.sleep(0.01)"""
     written = log.stat().st_size
     assert dht("lock", "c:14", "--", "true").code == 0
     shown.type(b"\n")
-    shown.shows(b"is lost: the command is ended")
+    shown.shows(b"was lost, so the command was terminated")
     assert shown.shows(b"ended with ") == b"29"
     assert state(pid) in "Z" and log.stat().st_size == written
 
 
 def state(pid: int) -> str:
-    """Returns the kernel's letter for the state of a process, or nothing if there is none. T is stopped, S asleep, Z
-    ended."""
+    """Returns a process's state letter (T stopped, S sleeping, Z zombie), or nothing if it does not exist."""
+    if system.NAME != "Linux":
+        return subprocess.run(["ps", "-o", "stat=", "-p", str(pid)], capture_output=True, text=True).stdout.strip()[:1]
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except (FileNotFoundError, ProcessLookupError):

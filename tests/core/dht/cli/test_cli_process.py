@@ -28,13 +28,27 @@ GROUPS = {
 OURS = [name for name in COMMANDS if name not in ("serve", "demo", "bench", "console", *GROUPS)]
 
 
-def test_the_list_of_commands_tells_what_their_own_help_tells(run_cli: Any) -> None:
+def test_command_summaries_match_their_own_help(run_cli: Any) -> None:
     shown = run_cli("--help")
     assert shown.code == 0 and shown.err == ""
     for name, place in COMMANDS.items():
         found = run_cli(*name.split(), "--help").text
         assert place.help in " ".join(found.split()), name
         assert f"{name} {place.help}" in " ".join(shown.text.split()), name
+
+
+def test_help_groups_the_commands_with_the_everyday_ones_first(run_cli: Any) -> None:
+    sections = re.findall(r"^(\w[\w, ]+):\n((?:  .*\n)+)", run_cli("--help").text, re.MULTILINE)
+    groups = {title: re.findall(r"^  (\w\S*(?: \w+)?)  ", body, re.MULTILINE) for title, body in sections}
+    assert list(groups)[:3] == ["Options", "Getting started", "Keys"]
+    assert groups["Getting started"][0] == "serve" and groups["Keys"][:3] == ["get", "put", "delete"]
+    assert sorted(name for names in groups.values() for name in names) == sorted(COMMANDS)
+
+
+def test_help_names_the_commands_without_json(run_cli: Any) -> None:
+    assert "all except `serve` and `console` have --json" in " ".join(run_cli("--help").text.split())
+    for name in ("serve", "console", "demo", "bench"):
+        assert ("--json" in run_cli(name, "--help").text) == (name not in ("serve", "console")), name
 
 
 @pytest.mark.parametrize(
@@ -72,7 +86,7 @@ def test_arguments_that_are_not_text(helpers: Any, cluster: Any) -> None:
     ):
         ended = helpers.process(cluster.connect, *arguments)
         assert ended.code == 10 and ended.out == b"" and ended.err.count("\n") == 1, ended
-        assert ended.err.startswith("error: a key must be valid Unicode")
+        assert ended.err.startswith("error: key must be valid Unicode")
     for arguments in ([b"\xff"], [b"get", b"k", b"--\xff"], [b"put", b"k", b"--ttl", b"\xff"]):
         ended = helpers.process(cluster.connect, *arguments)
         assert ended.code == 2 and "Traceback" not in ended.err
@@ -103,7 +117,7 @@ def test_an_error_is_one_line_whatever_is_in_it(run_cli: Any, monkeypatch: pytes
     assert run_cli("get", "k").err == "error: caf\xe9\\nerror: forged\\x1b[2J\\u202e\n"
 
 
-def test_a_reader_that_leaves_ends_a_scan_quietly(helpers: Any, cluster: Any) -> None:
+def test_a_broken_pipe_ends_a_scan_quietly(helpers: Any, cluster: Any) -> None:
     with SyncDHTClient() as client:
         client.connect(cluster.cluster.addresses)
         client.put_many({f"p:head/{i:05}": b"v" * 100 for i in range(3000)})
@@ -123,7 +137,8 @@ def test_a_reader_that_leaves_ends_a_scan_quietly(helpers: Any, cluster: Any) ->
         assert scan.wait(WAIT_S) == 141 and err == b"", arguments
 
 
-def test_a_disk_that_is_full_is_one_line(helpers: Any, cluster: Any) -> None:
+@pytest.mark.linux
+def test_a_full_disk_gives_a_one_line_error(helpers: Any, cluster: Any) -> None:
     for arguments in (["put", "p:full", "v"], ["status"], ["--version"]):
         with Path("/dev/full").open("wb") as full:
             done = subprocess.run(
@@ -136,9 +151,7 @@ def test_a_disk_that_is_full_is_one_line(helpers: Any, cluster: Any) -> None:
         assert done.returncode == 1 and done.stderr == b"error: stdout: No space left on device\n", arguments
 
 
-def test_a_value_of_which_a_file_takes_a_part_is_an_error_without_buffers_too(
-    helpers: Any, cluster: Any, tmp_path: Path
-) -> None:
+def test_a_partial_write_is_an_error_even_when_unbuffered(helpers: Any, cluster: Any, tmp_path: Path) -> None:
     assert helpers.process(cluster.connect, "put", "p:part", stdin=bytes(200_000)).code == 0
     for arguments in (["get", "p:part"], ["dump", "p:part"]):
         with (tmp_path / "part").open("wb") as file:
@@ -165,7 +178,7 @@ def test_an_interrupt_ends_a_command_with_130(helpers: Any, cluster: Any) -> Non
     load.stdin.flush()
     with SyncDHTClient() as client:
         client.connect(cluster.cluster.addresses)
-        helpers.until(lambda: client.exists("p:int/0"))  # The command now reads on and waits for more.
+        helpers.until(lambda: client.exists("p:int/0"))  # The command is now blocked reading more input.
     load.send_signal(signal.SIGINT)
     out, err = load.communicate(timeout=WAIT_S)
     assert load.returncode == 130 and out == b"" and b"Traceback" not in err
@@ -182,7 +195,7 @@ def test_an_interrupt_ends_a_command_with_130(helpers: Any, cluster: Any) -> Non
         (["agi-dht", "get", "k", "--consistency", ""], {"ONE", "QUORUM", "ALL", "LINEARIZABLE"}),
     ],
 )
-def test_the_tab_key(run_cli: Any, typed: list[str], offered: set[str]) -> None:
+def test_shell_completion(run_cli: Any, typed: list[str], offered: set[str]) -> None:
     words = " ".join(map(shlex.quote, typed))
     press = f'COMP_WORDS=({words}) COMP_CWORD={len(typed) - 1}; _agi_dht_completion agi-dht; echo "${{COMPREPLY[@]}}"'
     done = subprocess.run(
@@ -217,14 +230,14 @@ def test_serve_is_a_node(helpers: Any, tmp_path: Path) -> None:
     assert code == 0
 
 
-def test_who_replaces_a_node_names_its_peers(helpers: Any, tmp_path: Path) -> None:
+def test_replacing_a_node_requires_peers(helpers: Any, tmp_path: Path) -> None:
     path = tmp_path / "data"
     told = helpers.process("", "serve", "--port", "0", "--replace", "n1", "--path", str(path))
     assert told.code == 11 and told.out == b"" and not path.exists()
     assert told.err.startswith("error: dht.cluster.replaces (--replace) is 'n1', but") and "--peers" in told.err
 
 
-def test_no_text_begins_a_line_of_its_own(capsysbinary: Any) -> None:
+def test_user_text_cannot_inject_output_lines(capsysbinary: Any) -> None:
     output.line("held by a\nfree\x1b[2J \\ [red]")
     output.row("k\t\\", "v\udcff\n")
     output.table(("node", "state"), [("[/]n1\nn2  ready", "\u202eready")])

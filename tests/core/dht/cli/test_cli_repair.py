@@ -1,4 +1,4 @@
-"""repair: replicas are compared by an operator's order."""
+"""`agi-dht repair`: anti-entropy repair on demand."""
 
 from __future__ import annotations
 
@@ -22,11 +22,12 @@ def test_equal_replicas_are_compared_for_next_to_nothing(dht: Any) -> None:
     text = dht("repair", "--node", "n1").text.splitlines()
     assert text[0].split()[:3] == ["node", "peers", "ranges"] and text[1].split()[:2] == ["n1", "2/2"]
     assert "differences found in " in text[-1]
-    assert dht("status").text.splitlines()[1].split()[9] != "-"  # The node had compared itself with all others.
+    # The node has completed a repair round with every peer.
+    assert dht("status").text.splitlines()[1].split()[9] != "-"
 
 
-def test_how_far_a_repair_is_is_told_on_stderr(dht: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agi.core.dht.cli.repair.PROGRESS_S", 0.0)
+def test_repair_progress_goes_to_stderr(dht: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agi.core.dht.cli.commands.repair.PROGRESS_S", 0.0)
     told = dht("repair")
     assert told.code == 0
     lines = told.err.splitlines()
@@ -40,17 +41,17 @@ def test_a_part_of_the_ring(dht: Any) -> None:
 
 
 @pytest.mark.parametrize("range_", ["5", "5-4", "a-b", "0-0x10000000000000000", "-1-5", "1--5"])
-def test_ranges_that_are_none(dht: Any, range_: str) -> None:
+def test_invalid_ranges_are_refused(dht: Any, range_: str) -> None:
     told = dht("repair", f"--range={range_}")
-    assert told.code == 10 and told.out == b"" and "--range takes FIRST-LAST" in told.err
+    assert told.code == 10 and told.out == b"" and "--range must be FIRST-LAST" in told.err
 
 
-def test_a_node_that_is_none(dht: Any) -> None:
+def test_an_unknown_node_is_refused(dht: Any) -> None:
     told = dht("repair", "--node", "n9")
     assert told.code == 10 and "no node 'n9'" in told.err
 
 
-def test_what_could_not_be_repaired_is_told(
+def test_an_incomplete_repair_is_reported(
     run_cli: Any, helpers: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with helpers.local_cluster(3, tmp_path) as started:

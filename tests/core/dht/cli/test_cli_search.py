@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import date
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,7 @@ from agi.core.dht import NewItem, SyncDHTClient
 
 
 def test_collections_are_defined_listed_and_searched(dht: Any, cluster: Any, tmp_path: Path) -> None:
-    assert dht("search", "cli:", "--dims", 2, "--model", "m").text == "cli:\t2 numbers\tcosine\tm\n"
+    assert dht("search", "cli:", "--dims", 2, "--model", "m").text == "cli:\t2 dimensions\tcosine\tm\n"
     with SyncDHTClient.open(cluster.connect) as client:
         notes = client.collection("cli:", dims=2)
         notes.put("a:1", [1, 0], b"tea", fields={"year": 2026})
@@ -28,3 +29,27 @@ def test_collections_are_defined_listed_and_searched(dht: Any, cluster: Any, tmp
     assert {"collection": "cli:", "dims": 2, "metric": "cosine", "model": "m"} in listed
     assert dht("search", "cli:", "--dims", 3).code == 10 and dht("search", "--like", "a").code == 2
     assert dht("search", "cli:", "--like", "nobody").code == 1 and dht("search", "nothing:").code == 1
+
+
+def test_items_are_counted_listed_and_deleted_by_filter(dht: Any, cluster: Any) -> None:
+    with SyncDHTClient.open(cluster.connect) as client:
+        notes = client.collection("days:", dims=1)
+        notes.put_many({str(n): NewItem([1], b"text", {"on": {"day": date(2026, 1, n)}}) for n in range(1, 6)})
+        assert notes.update_fields("5", {"n": 1}, remove=["on"])
+    late = ("--where", '{"on.day": {"$gt": {"$date": "2026-01-02"}}}')
+    assert dht("search", "days:", "--count", *late).text == "2\n"
+    assert dht("search", "days:", "--list", "--limit", 2, "--after", 1).text == "2\ttext\n3\ttext\n"
+    found = msgspec.json.decode(dht("search", "days:", "--list", "--limit", 1, "--json", *late).text)
+    assert found == {"key": "3", "value": "text", "fields": {"on": {"day": {"$date": "2026-01-03"}}}}
+    for wrong in (("--drop", *late), ("--delete", "--limit", 1, *late), ("--delete", "--drop"), late):
+        assert dht("search", "days:", *wrong).code == 2
+    assert dht("search", "days:", "--delete", "--where", "[]").code == 2 and dht("search", "days:", "--delete").code
+    assert msgspec.json.decode(dht("search", "days:", "--delete", "--json", *late).text) == {"deleted": 2}
+    assert dht("search", "days:", "--count").text == "3\n"
+    changes = ("--fields", '{"due": {"$date": "2026-02-01"}}', "--remove", "on")
+    assert [dht("search", "days:", "--update", key, *changes).code for key in ("1", "nobody")] == [0, 1]
+    found = msgspec.json.decode(dht("search", "days:", "--list", "--limit", 1, "--json").text)
+    assert found == {"key": "1", "value": "text", "fields": {"due": {"$date": "2026-02-01"}}}
+    for wrong in (("--update", "1"), changes, ("--update", "1", "--fields", "[]"), ("--drop", "--model", "m")):
+        assert dht("search", "days:", *wrong).code == 2
+    assert [dht("search", "days:", "--drop").code for _ in range(2)] == [0, 1]

@@ -1,5 +1,4 @@
-"""Commands whose stdin, stdout or stderr is closed or full, or whose reader has gone. They end as usual, or say why
-not."""
+"""With a closed, full or broken stdin, stdout or stderr, a command either finishes normally or reports why not."""
 
 from __future__ import annotations
 
@@ -35,14 +34,14 @@ def _run(helpers: Any, cluster: Any, streams: str, *arguments: str) -> subproces
         ("2>/dev/full", ["wait-healthy"], 0),
     ],
 )
-def test_the_exit_code_is_the_same_whoever_reads(
+def test_the_exit_code_does_not_depend_on_the_reader(
     helpers: Any, cluster: Any, streams: str, arguments: list[str], code: int
 ) -> None:
     assert helpers.process(cluster.connect, "put", "p:streams", "v").code == 0
     assert _run(helpers, cluster, streams, *arguments).returncode == code
 
 
-def test_a_closed_stdin_is_no_empty_value(helpers: Any, cluster: Any) -> None:
+def test_a_closed_stdin_is_not_an_empty_value(helpers: Any, cluster: Any) -> None:
     assert helpers.process(cluster.connect, "put", "p:stdin", "before").code == 0
     ended = _run(helpers, cluster, "<&-", "put", "p:stdin")
     assert (ended.returncode, ended.stderr) == (1, b"error: Bad file descriptor\n")

@@ -1,4 +1,4 @@
-"""What commands show people at a terminal of 80 columns. Pipes get what they always got."""
+"""Command output on an 80-column terminal. Piped output stays stable for scripts."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from typing import Any
 
 import pytest
 
-from agi.core.dht.cli import status
+from agi.core.dht.cli.commands import status
 from agi.core.dht.observability.cluster_state import ClusterState
 
 
 def on_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Makes a terminal of stdout. Call it in the test itself, since pytest changes stdout before that."""
+    """Makes stdout look like a terminal. Call it inside the test, because pytest replaces stdout before that."""
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setenv("TERM", "xterm")
 
 
 def shown(text: str) -> list[str]:
-    """The lines without colours. Each has room on the terminal."""
+    """Returns the lines without colours, checking that each fits the terminal."""
     lines = re.sub(r"\x1b\[[0-9;]*m", "", text).splitlines()
     assert all(len(line) <= 80 for line in lines), lines
     return lines
@@ -72,10 +72,10 @@ def test_status_says_in_words_what_is_wrong(
         return shown(capsysbinary.readouterr().out.decode())
 
     lines = text(topology("n1", "n2", "n3"), {**states, "n3": {"error": "refused"}})
-    assert lines[0] == "Everything works, but no further node may fail."
+    assert lines[0] == "All keys are available, but another node failure cannot be tolerated."
     assert lines[5].split() == ["n3", "n3:7000", "stopped"]
     assert lines[7:] == [
-        "n3 is stopped: start it again. If it never comes back: agi-dht remove n3", "n1 keeps 2 hints for n3",
+        "n3 is stopped: restart it. If it is permanently lost: agi-dht remove n3", "n1 keeps 2 hints for n3",
     ]  # fmt: skip
     alone = text(topology("n1"), {"n1": {**states["n1"], "peers": {}}})
     assert alone[0] == "One copy of each key. With two more nodes, any one can fail."
@@ -86,5 +86,5 @@ def test_status_says_in_words_what_is_wrong(
     faster = {"shared_memory": {"open": True, "values": 7}, "ucx": {"open": False, "bytes": 0}}
     lines = text(topology("n1", "n2"), {**states, "n1": {**states["n1"], "faster": faster}})
     assert lines[-2:] == [
-        "n1: shared memory has given 7 values to programs", "n1: UCX is not in use: the log says why",
+        "n1: shared memory has served 7 values to clients", "n1: UCX is unavailable: see the log",
     ]  # fmt: skip

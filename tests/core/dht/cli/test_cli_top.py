@@ -1,4 +1,4 @@
-"""`top`: what it shows, its keys, and that the terminal is as before when it ends."""
+"""`top`: its display, its keys, and restoring the terminal on exit."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ WAIT_S = 30.0
 ENTER, LEAVE = b"\x1b[?1049h", b"\x1b[?1049l"
 
 
-def test_one_look_says_whether_the_cluster_is_whole(dht: Any) -> None:
+def test_once_reports_whether_the_cluster_is_fully_replicated(dht: Any) -> None:
     assert dht("wait-healthy").code == 0
     shown = dht("top", "--once", "--json")
     assert shown.code == 0 and shown.err == ""
@@ -37,11 +37,11 @@ def test_one_look_says_whether_the_cluster_is_whole(dht: Any) -> None:
 def test_a_wrong_interval_is_refused_before_anything_is_asked(dht: Any) -> None:
     for wrong in ("0", "-1", "nan", "1e9"):
         refused = dht("top", f"--interval={wrong}")
-        assert refused.code == 10 and "an interval is from 0.5 to 3600 seconds" in refused.err
+        assert refused.code == 10 and "--interval must be 0.5 to 3600 seconds" in refused.err
 
 
 class Terminal:
-    """A terminal of our own in which a command runs."""
+    """A pseudo-terminal that runs one command."""
 
     def __init__(self, arguments: list[str], environment: dict[str, str]) -> None:
         self.side, other = pty.openpty()

@@ -1,4 +1,4 @@
-"""`trace` shows the way of one request."""
+"""`trace` shows the path of one request."""
 
 from __future__ import annotations
 
@@ -20,4 +20,4 @@ def test_a_put_and_a_get_name_the_replicas(dht: Any) -> None:
 def test_a_value_is_only_for_a_put(dht: Any) -> None:
     for wrong in (("put", "k"), ("get", "k", "v")):
         refused = dht("trace", *wrong)
-        assert refused.code == 10 and "a put takes a key and a value" in refused.err
+        assert refused.code == 10 and "put requires KEY and VALUE" in refused.err

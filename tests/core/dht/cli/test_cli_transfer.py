@@ -1,4 +1,4 @@
-"""load and dump: folders and JSON lines, in and out, and the reports of keys that were left out."""
+"""load and dump: round trips through directories and JSON lines, and the reports of skipped keys."""
 
 from __future__ import annotations
 
@@ -18,12 +18,13 @@ import pytest
 from tests.core.dht.contract.storage_harness import redis_server
 
 from agi.core.dht import BatchError, SyncDHTClient, Unavailable
-from agi.core.dht.cli import formats, load
+from agi.core.dht.cli.commands import load
 from agi.core.dht.cli.output import keys_text
 from agi.core.dht.cli.progress import ProgressBar
+from agi.core.dht.cli.transfer import formats
 from agi.core.dht.cognitive import SyncSessions
-from agi.core.dht.redis.values import Scores, name_of, prefix_of
-from agi.core.dht.redis.values import load as from_redis_value
+from agi.core.dht.redis.model.values import Scores, name_of, prefix_of
+from agi.core.dht.redis.model.values import load as from_redis_value
 
 
 def _tree(folder: Path) -> dict[str, bytes]:
@@ -47,7 +48,7 @@ def puts(monkeypatch: pytest.MonkeyPatch) -> list[tuple[list[str], int, float | 
 
 @pytest.fixture
 def files(tmp_path: Path) -> Path:
-    """Makes a folder with all kinds of files and names."""
+    """Creates a directory with all kinds of files and names."""
     folder = tmp_path / "files"
     for name, value in {
         "a.txt": b"text\n",
@@ -63,7 +64,7 @@ def files(tmp_path: Path) -> Path:
     return folder
 
 
-def test_a_folder_goes_in_and_comes_out_the_same(dht: Any, files: Path, tmp_path: Path) -> None:
+def test_a_directory_survives_a_round_trip(dht: Any, files: Path, tmp_path: Path) -> None:
     went = dht("load", str(files), "--prefix", "t:f/")
     assert went == (0, b"loaded 7 keys, 289 B\n", "")
     assert dht("get", "t:f/sub/raw").out == bytes(range(256)) and dht("get", "t:f/sub/deep/empty").out == b""
@@ -83,7 +84,7 @@ def test_a_folder_goes_in_and_comes_out_the_same(dht: Any, files: Path, tmp_path
     assert _tree(tmp_path / "third") == _tree(files)
 
 
-def test_what_a_folder_holds_besides_is_named(
+def test_special_files_in_a_directory_are_reported(
     dht: Any, files: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     outside = tmp_path / "outside"
@@ -104,11 +105,11 @@ def test_what_a_folder_holds_besides_is_named(
     went = dht("load", str(files), "--prefix", "t:n/")
     assert went.code == 26 and went.text == "loaded 8 keys, 294 B, 2 skipped\n"
     assert went.err.splitlines() == [
-        "failed: bad\\xff: a key must be valid Unicode: surrogates not allowed at index 7",
+        "failed: bad\\xff: key must be valid Unicode: surrogates not allowed at index 7",
         "failed: closed: Permission denied",
-        "skipped: out: a link out of the folder",
-        "skipped: pipe: no regular file",
-        "error: 2 failed, see above",
+        "skipped: out: a symlink that leads outside the directory",
+        "skipped: pipe: not a regular file",
+        "error: 2 of the files, rows or keys could not be imported; see above",
     ]
     assert dht("get", "t:n/in").out == b"text\n" and dht("get", "t:n/out").code == 3
     went = dht("load", str(files), "--prefix", "t:n/", "--json")
@@ -117,23 +118,24 @@ def test_what_a_folder_holds_besides_is_named(
         "loaded": 8,
         "bytes": 294,
         "failed": [
-            {"source": "bad\\udcff", "error": "a key must be valid Unicode: surrogates not allowed at index 7"},
+            {"source": "bad\\udcff", "error": "key must be valid Unicode: surrogates not allowed at index 7"},
             {"source": "closed", "error": "Permission denied"},
         ],
         "skipped": [
-            {"source": "out", "reason": "a link out of the folder"},
-            {"source": "pipe", "reason": "no regular file"},
+            {"source": "out", "reason": "a symlink that leads outside the directory"},
+            {"source": "pipe", "reason": "not a regular file"},
         ],
         "stopped": None,
     }
     for name in ("bad\udcff", "closed"):
         (files / name).unlink()
-    assert dht("load", str(files), "--prefix", "t:n/").code == 0  # Entries that are no files are not failures.
+    # Entries that are not regular files do not count as failures.
+    assert dht("load", str(files), "--prefix", "t:n/").code == 0
     assert dht("load", str(files), "--prefix", "t:g/", "--glob", "*.txt").text == "loaded 2 keys, 22 B\n"
     assert dht("scan", "t:g/", "--keys-only").text == "t:g/a.txt\nt:g/sub.txt\n"
 
 
-def test_lines_go_in_and_each_wrong_one_is_named(dht: Any, tmp_path: Path) -> None:
+def test_json_lines_are_loaded_and_each_invalid_one_is_reported(dht: Any, tmp_path: Path) -> None:
     lines = [
         b'{"key": "t:l/text", "value": "caf\xc3\xa9 \\u2028 \\ud83d\\ude00"}',
         b'{"key": "t:l/raw", "value_base64": "/wA="}',
@@ -159,7 +161,7 @@ def test_lines_go_in_and_each_wrong_one_is_named(dht: Any, tmp_path: Path) -> No
     assert went.code == 26 and went.text == "loaded 6 keys, 23 B\n"
     named = [line.split(": ")[1] for line in went.err.splitlines() if line.startswith("failed: ")]
     assert named == [f"{file}:{number}" for number in (5, 6, 7, 8, 9, 10, 11, 12, 13, 14)]
-    assert went.err.splitlines()[-1] == "error: 10 failed, see above"
+    assert went.err.splitlines()[-1] == "error: 10 of the files, rows or keys could not be imported; see above"
     assert dht("get", "t:l/text").text == "café \u2028 😀" and dht("get", "t:l/raw").out == b"\xff\0"
     assert dht("get", "t:l/twice").out == b"2" and dht("get", "t:l/last").out == b"last"
     assert dht("get", "t:l/ttl", "--json").json["expires_at"] is not None
@@ -180,7 +182,7 @@ def test_a_line_that_never_ends_is_skipped_whole(dht: Any, monkeypatch: pytest.M
     assert dht("get", "t:short").out == b"v" and dht("get", "t:long").code == 3
 
 
-def test_batches_keep_their_limits_and_what_expires_goes_apart(dht: Any, puts: list[Any]) -> None:
+def test_batches_respect_their_limits_and_are_split_by_ttl(dht: Any, puts: list[Any]) -> None:
     def line(key: str, value: bytes, **more: object) -> bytes:
         return msgspec.json.encode({"key": key, "value_base64": base64.b64encode(value).decode(), **more}) + b"\n"
 
@@ -213,22 +215,23 @@ def test_a_key_that_a_batch_failed_is_named_and_the_rest_is_loaded(dht: Any, mon
     why = "too few (needed 2 replicas, 1 answered)"
     assert went.code == 26 and went.text == "loaded 2998 keys, 2.9 KiB\n"
     assert went.err == (
-        f"failed: -:8 (t:p/0007): {why}\nfailed: -:3000 (t:p/2999): {why}\nerror: 2 failed, see above\n"
+        f"failed: -:8 (t:p/0007): {why}\nfailed: -:3000 (t:p/2999): {why}\n"
+        "error: 2 of the files, rows or keys could not be imported; see above\n"
     )
     bad = {f"t:p/{i:04}" for i in range(1000, 2000)}
     went = dht("load", "-", stdin=lines)
     assert went.code == 26 and went.text == "loaded 1000 keys, 1000 B\n"
     assert went.err.splitlines() == [
         f"failed: all 1000 from -:1001 (t:p/1000) to -:2000 (t:p/1999): {why}",
-        "error: 1000 failed, see above",
-        f"error: stopped after 2000: {why}",
+        "error: 1000 of the files, rows or keys could not be imported; see above",
+        f"error: the import stopped after 2000 items: {why}",
     ]
     told = dht("load", "-", "--json", stdin=lines).json
     assert told["stopped"] == why and len(told["failed"]) == 1000
     assert told["failed"][-1] == {"source": "-:2000 (t:p/1999)", "error": why}
 
 
-def test_a_load_of_keys_that_expire_ends_soon_where_nobody_answers(dht: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loading_expiring_keys_fails_fast_if_the_cluster_is_down(dht: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[int] = []
 
     def put_many(self: SyncDHTClient, items: dict[str, bytes], **_: Any) -> Any:
@@ -238,15 +241,15 @@ def test_a_load_of_keys_that_expire_ends_soon_where_nobody_answers(dht: Any, mon
     monkeypatch.setattr(SyncDHTClient, "put_many", put_many)
     lines = b"".join(b'{"key": "t:x/%d", "value": "v", "ttl_seconds": %d}\n' % (i, 60 + i) for i in range(1500))
     went = dht("load", "-", stdin=lines)
-    assert went.code == 26 and went.err.endswith("error: stopped after 1000: nobody answers\n")
+    assert went.code == 26 and went.err.endswith("error: the import stopped after 1000 items: nobody answers\n")
     assert went.err.startswith("failed: all 1000 from -:1 ") and sum(calls) < 2 * load.CALLS
 
 
 def test_a_file_of_which_nothing_can_be_read_is_one_message(dht: Any, tmp_path: Path) -> None:
     file = tmp_path / "table.csv"
     for text, said in (
-        (b"1,2,3\n" * 5000, "line 1 is no header: there is no field 'key' and no 'value', but '1', '2', '3'"),
-        (b'{"key": "t:half", "value": "v"}\n{"key": "t:half2"\n'.replace(b"}\n{", b"},\n{"), "line 3: this is no JSON"),
+        (b"1,2,3\n" * 5000, "line 1 is not a header: there is no field 'key' and no 'value', only '1', '2', '3'"),
+        (b'{"key": "t:half", "value": "v"}\n{"key": "t:half2"\n'.replace(b"}\n{", b"},\n{"), "line 3: invalid JSON"),
         (b'{"id": "t:half", "value": "v"}\n' * 3, "as in --key-field id"),
         (b"key;value\nt:half;caf\xe9\n", "line 2 is not UTF-8"),
     ):
@@ -257,12 +260,12 @@ def test_a_file_of_which_nothing_can_be_read_is_one_message(dht: Any, tmp_path: 
     assert dht("scan", "t:half").out == b""
 
 
-def test_a_file_that_breaks_off_says_how_far_it_came(dht: Any) -> None:
+def test_a_truncated_file_reports_how_much_was_loaded(dht: Any) -> None:
     rows = b",\n".join(b'{"key": "t:cut/%04d", "value": "v"}' % i for i in range(1500))
     went = dht("load", "-", stdin=b"[" + rows)
     assert went.code == 26 and went.text == "loaded 1500 keys, 1.5 KiB\n"
-    assert (
-        went.err == "error: stopped after 1500: -: line 1500: the file ends within an array: a part of it is missing\n"
+    assert went.err == (
+        "error: the import stopped after 1500 items: -: line 1500: the file ends inside an array, so it is truncated\n"
     )
     assert dht("load", "-", stdin=b"[" + rows + b"]") == (0, went.out, "")
 
@@ -270,23 +273,23 @@ def test_a_file_that_breaks_off_says_how_far_it_came(dht: Any) -> None:
 def test_an_endless_failure_ends_early(dht: Any) -> None:
     went = dht("load", "-", stdin=b'{"key": "t:f", "value": "v"}\n' + b"1,2,3\n" * 5000)
     assert went.code == 26 and went.text == "loaded 0 keys, 0 B\n" and went.err.count("\n") == load.FAILURES_MAX + 2
-    assert went.err.splitlines()[-1] == "error: stopped after 1000: 1000 failures"
+    assert went.err.splitlines()[-1] == "error: the import stopped after 1000 items: 1000 failures"
 
 
 HOSTILE = {
-    "t:h/../up": "a path segment . or ..",
-    "t:h//abs": "an empty path segment",
-    "t:h/a//b": "an empty path segment",
-    "t:h/slash/": "an empty path segment",
-    "t:h/.": "a path segment . or ..",
-    "t:h/nul\0": "a NUL character",
+    "t:h/../up": "the key has the path segment . or ..",
+    "t:h//abs": "the key has an empty path segment",
+    "t:h/a//b": "the key has an empty path segment",
+    "t:h/slash/": "the key has an empty path segment",
+    "t:h/.": "the key has the path segment . or ..",
+    "t:h/nul\0": "the key contains a NUL character",
     "t:h/" + "n" * 300: "a path segment is too long for this file system",
-    "t:h/file/below": "one of its folders is a file or a link already",
-    "t:h/": "nothing is left of the key without the prefix",
+    "t:h/file/below": "one of its parent directories is a file or a symlink",
+    "t:h/": "the key is empty without the prefix",
 }
 
 
-def test_hostile_keys_are_refused_in_a_folder_and_kept_in_lines(dht: Any, cluster: Any, tmp_path: Path) -> None:
+def test_hostile_keys_are_refused_in_a_directory_and_kept_in_lines(dht: Any, cluster: Any, tmp_path: Path) -> None:
     fine = {"t:h/file": b"1", "t:h/ok/deep": b"2", "t:h/~": b"3", "t:h/\\": b"4"}
     with SyncDHTClient() as client:
         client.connect(cluster.cluster.addresses)
@@ -299,7 +302,7 @@ def test_hostile_keys_are_refused_in_a_folder_and_kept_in_lines(dht: Any, cluste
     assert (told["dumped"], told["bytes"], told["refused"]) == (4, 4, len(HOSTILE))
     assert {each["key"]: each["reason"] for each in told["refused_keys"]} == HOSTILE
     assert went.err.count("refused: ") == len(HOSTILE)
-    assert "error: 9 keys cannot be files in the folder: --to FILE.jsonl takes every key" in went.err
+    assert "error: 9 keys cannot be written as files: use --to FILE.jsonl to export every key" in went.err
     file = tmp_path / "all.jsonl"
     assert dht("dump", "t:h/", "--to", str(file)) == (0, b"dumped 13 keys, 40 B\n", "")
     first = file.read_bytes()
@@ -320,7 +323,7 @@ def test_a_backup_holds_no_locks_and_brings_none_back(dht: Any, cluster: Any, tm
         with client.lock("t:backup", ttl=30):
             told = dht("dump", "loc", "--to", str(everything), "--json")
             assert told.json["dumped"] == 1 and told.json["locks"] >= 1
-            assert told.err == f"{keys_text(told.json['locks'])} of locks left out: `agi-dht dump lock:` writes them\n"
+            assert told.err == f"skipped locks ({keys_text(told.json['locks'])}): `agi-dht dump lock:` exports them\n"
             assert [line["key"] for line in map(msgspec.json.decode, everything.read_bytes().splitlines())] == ["loc"]
             told = dht("dump", "lock:t:b", "--to", str(locks), "--json")
             assert (told.json["dumped"], told.json["locks"], told.err) == (1, 0, "")
@@ -331,26 +334,26 @@ def test_a_backup_holds_no_locks_and_brings_none_back(dht: Any, cluster: Any, tm
         assert free is not None and free.holder == ""
 
 
-def test_a_folder_that_is_not_empty_is_written_to_when_asked(dht: Any, tmp_path: Path) -> None:
+def test_a_directory_that_is_not_empty_is_written_to_when_asked(dht: Any, tmp_path: Path) -> None:
     dht("put", "t:o/file", "new")
     out = tmp_path / "out"
     out.mkdir()
     (out / "file").write_bytes(b"old")
     (out / "other").write_bytes(b"other")
     went = dht("dump", "t:o/", "--to", str(out))
-    assert went.code == 10 and went.out == b"" and "the folder is not empty" in went.err
+    assert went.code == 10 and went.out == b"" and "the directory is not empty" in went.err
     assert dht("dump", "t:o/", "--to", str(out), "--overwrite").code == 0
     assert _tree(out) == {"file": b"new", "other": b"other"}
 
 
-def test_what_is_left_of_a_life_is_kept_in_lines_and_its_loss_told_in_folders(dht: Any, tmp_path: Path) -> None:
+def test_ttls_are_kept_in_json_lines_and_reported_lost_in_directories(dht: Any, tmp_path: Path) -> None:
     dht("put", "t:e/1", "v", "--ttl", "1000")
     dht("put", "t:e/2", "v")
     first, second = dht("dump", "t:e/").lines
     assert 990 < first.pop("ttl_seconds") <= 1000
     assert first == {"key": "t:e/1", "value": "v"} and second == {"key": "t:e/2", "value": "v"}
     went = dht("dump", "t:e/", "--to", str(tmp_path / "out"))
-    assert went.code == 0 and went.err == "1 key with a time to live lost it: only JSON lines keep it\n"
+    assert went.code == 0 and went.err == "dropped the TTL of 1 key: only JSON output keeps TTLs\n"
 
 
 def test_a_dump_that_fails_leaves_the_old_file(dht: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -370,7 +373,7 @@ def test_a_dump_that_fails_leaves_the_old_file(dht: Any, tmp_path: Path, monkeyp
     assert file.read_bytes() == before and [path.name for path in tmp_path.iterdir()] == ["file.jsonl"]
 
 
-def test_the_name_of_a_file_says_how_it_is_written(dht: Any, tmp_path: Path) -> None:
+def test_the_file_name_selects_the_output_format(dht: Any, tmp_path: Path) -> None:
     assert dht("load", "-", stdin=b'{"t:n/1": "caf\xc3\xa9", "t:n/2": "v"}').code == 0
     lines = dht("dump", "t:n/").out
     for name, unpack in {
@@ -390,10 +393,10 @@ def test_the_name_of_a_file_says_how_it_is_written(dht: Any, tmp_path: Path) -> 
     assert dht("dump", "t:none", "--to", str(tmp_path / "b.json")).code == 0
     assert (tmp_path / "b.json").read_bytes() == b"[]\n"
     refused = dht("dump", "t:n/", "--to", str(tmp_path / "b.csv"))
-    assert refused.code == 2 and "call the file b.jsonl or b.json" in refused.err and not (tmp_path / "b.csv").exists()
+    assert refused.code == 2 and "use b.jsonl or b.json" in refused.err and not (tmp_path / "b.csv").exists()
 
 
-def test_progress_is_few_plain_lines_where_nobody_looks(capsys: pytest.CaptureFixture[str]) -> None:
+def test_progress_is_a_few_plain_lines_without_a_terminal(capsys: pytest.CaptureFixture[str]) -> None:
     def lines(work: Callable[[ProgressBar], None], total: int | None) -> list[str]:
         with ProgressBar("loaded", total) as progress:
             work(progress)
@@ -422,7 +425,7 @@ def test_progress_is_a_bar_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> Non
     assert "10/10" in shown and "skipped: [red]\\x1b[1m: a pipe\n" in shown
 
 
-def test_large_values_come_out_in_one_piece(dht: Any, tmp_path: Path) -> None:
+def test_large_values_are_exported_whole(dht: Any, tmp_path: Path) -> None:
     values = {"joined": os.urandom(3_000_000), "split": os.urandom(9_000_001), "name": b"small"}
     for name, value in values.items():
         (tmp_path / name).write_bytes(value)
@@ -458,7 +461,10 @@ def test_a_value_is_not_loaded_without_its_parts(
         file = tmp_path / "sessions.jsonl"
         assert dht("dump", "session:t", "--to", str(file)).text.startswith("dumped 6 keys")
         went = dht("dump", "session:t", "--to", str(tmp_path / "folder"))
-        assert went.code == 26 and "refused: 'session:t1': parts of it have keys outside the prefix" in went.err
+        assert (
+            went.code == 26
+            and "refused: 'session:t1': the value spans several keys, and some are outside the prefix" in went.err
+        )
         assert client.delete_prefix("session:t") == 2 and not list(client.iterate_keys("session-part:t"))
         real = SyncDHTClient.put_many
 
@@ -471,7 +477,7 @@ def test_a_value_is_not_loaded_without_its_parts(
         with monkeypatch.context() as patched:
             patched.setattr(SyncDHTClient, "put_many", put_many)
             went = dht("load", str(file))
-        assert went.code == 26 and "its part 'session-part:t1:" in went.err
+        assert went.code == 26 and "part of its value failed to import: 'session-part:t1:" in went.err
         assert len(sessions.turns("t2")) == 90 and sessions.get("t1") is None
         assert dht("load", str(file)).code == 0 and len(sessions.turns("t1")) == 90
         client.delete(next(client.iterate_keys("session-part:t1:")))
@@ -482,7 +488,7 @@ def test_a_value_is_not_loaded_without_its_parts(
 
 
 def test_a_file_that_lacks_parts_says_so(dht: Any, cluster: Any, tmp_path: Path) -> None:
-    """Dumps of earlier versions have the keys as they were stored, and by prefix not the parts."""
+    """Older dumps contain the raw stored keys, and omit the parts when made with a prefix."""
     with SyncDHTClient() as client:
         client.connect(cluster.connect)
         client.put_large("t:o/weights", bytes(3_000_000))
@@ -534,7 +540,7 @@ def test_keys_of_a_redis_server_come_over_with_their_types_and_times(dht: Any, t
     assert dht("get", "resp:db3:many:1199").out == b"1199"
 
 
-def test_a_small_file_is_stored_in_one_step_or_not_at_all(dht: Any) -> None:
+def test_an_atomic_load_stores_all_keys_or_none(dht: Any) -> None:
     lines = [json.dumps({"key": f"once:{i}", "value": str(i)}) for i in range(5)]
     assert dht("load", "-", "--atomic", "--json", stdin="\n".join(lines).encode()).json["loaded"] == 5
     assert dht("get", "once:4").out == b"4"

@@ -1,5 +1,5 @@
-"""One bad item stops no other. It may be an argument or a callback of the caller, an answer of a node, or a fault of
-the client itself. Every call ends by its deadline."""
+"""Fault isolation: a bad argument, callback or reply, or a bug in the client, fails only the call it belongs to. Every
+call finishes by its deadline."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from agi.core.dht import (
     OutcomeUnknown,
     Unavailable,
 )
-from agi.core.dht.client import direct_reads, dispatcher
-from agi.core.dht.client.batches import Batch
-from agi.core.dht.client.members import MemberStates
+from agi.core.dht.client.batching import direct_reads, dispatcher
+from agi.core.dht.client.batching.batch import Batch
+from agi.core.dht.client.cluster.member_states import MemberStates
 from agi.core.dht.protocol.messages import Message, ReplicaPut, ReplicaPutReply, ReplicaRead, ReplicaReadReply
 
 
 class Text(str):
-    """A string whose own methods fail, as those of any other class may."""
+    """A str subclass whose methods raise."""
 
     def encode(self, *_: object) -> bytes:
         raise RuntimeError("not today")
@@ -76,7 +76,7 @@ CALLS: dict[str, Callable[[DHTClient], Any]] = {
 
 
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
-async def test_subclasses_and_numpys_scalars_stand_for_what_they_hold(call: Callable[[DHTClient], Any]) -> None:
+async def test_subclasses_and_numpy_scalars_are_accepted_as_their_values(call: Callable[[DHTClient], Any]) -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         async with asyncio.timeout(WAIT_S):
@@ -130,10 +130,10 @@ async def test_an_iterator_that_raises_half_way_writes_nothing() -> None:
         assert await client.get("a") is None
 
 
-async def test_a_request_that_cannot_be_packed_fails_alone(
+async def test_an_unserializable_request_fails_only_itself(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The client itself has a fault. The other calls of the same turn, and all later ones, are answered."""
+    """Injects a bug into the client. Other calls in the same loop iteration, and all later calls, still succeed."""
     async with Cluster(3) as cluster:
         client = await cluster.client(coordinated=True)
         await client.put("a", b"1")
@@ -155,11 +155,11 @@ async def test_a_request_that_cannot_be_packed_fails_alone(
             with pytest.raises(DHTError, match="could not send"):
                 await client.get("b")
         monkeypatch.undo()
-        assert await client.get("b") == b"1" and not client._live().dispatcher.reads.under_way
+        assert await client.get("b") == b"1" and not client._core.live().dispatcher.reads.in_flight
         assert "could not be sent" in caplog.text
 
 
-async def test_a_fault_after_an_answer_ends_no_other_call(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_bug_in_reply_handling_fails_no_other_call(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
 
@@ -167,16 +167,16 @@ async def test_a_fault_after_an_answer_ends_no_other_call(monkeypatch: pytest.Mo
             batch.fail(Unavailable("few"))
             raise TypeError("too late")
 
-        monkeypatch.setattr(client._live().dispatcher.reads, "start", answer_and_fail)
+        monkeypatch.setattr(client._core.live().dispatcher.reads, "start", answer_and_fail)
         async with asyncio.timeout(WAIT_S):
             found = await asyncio.gather(client.get("a", timeout=5), client.delete("b"), return_exceptions=True)
         assert isinstance(found[0], Unavailable) and found[1] is False
 
 
-async def test_deadlines_are_kept_though_a_look_at_what_is_late_fails(caplog: pytest.LogCaptureFixture) -> None:
+async def test_deadlines_are_enforced_when_a_periodic_check_raises(caplog: pytest.LogCaptureFixture) -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
-        live = client._live()
+        live = client._core.live()
         with mock.patch.object(live.dispatcher.puts, "owing", side_effect=KeyError("n9")):
             cluster.rule(lambda src, dst, m: [] if src == "client" and isinstance(m, ReplicaPut) else None)
             cluster.rule(lambda src, dst, m: [] if src == "client" and type(m).__name__ == "Put" else None)
@@ -184,10 +184,10 @@ async def test_deadlines_are_kept_though_a_look_at_what_is_late_fails(caplog: py
                 for _ in range(2):
                     with pytest.raises(OutcomeUnknown):
                         await client.put("k", b"1", timeout=0.3)
-        assert "a check of what is under way failed" in caplog.text
+        assert "a periodic check of in-flight requests failed" in caplog.text
 
 
-async def test_answers_that_make_no_sense_are_asked_for_elsewhere() -> None:
+async def test_a_malformed_reply_is_retried_at_another_node() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await client.put("k", b"1")
@@ -209,8 +209,8 @@ async def test_answers_that_make_no_sense_are_asked_for_elsewhere() -> None:
             assert await client.get("k", consistency="ALL") == b"2"
 
 
-async def test_a_program_that_is_always_busy_keeps_its_deadlines() -> None:
-    """Each turn of the event loop is late. To the client that looks like a sleep, after which answers wait."""
+async def test_deadlines_are_enforced_in_a_busy_event_loop() -> None:
+    """Every loop iteration is late, which the client cannot tell from a stall with unread replies."""
     async with Cluster(3) as cluster:
         client = await cluster.client()
         loop = asyncio.get_running_loop()
@@ -222,7 +222,7 @@ async def test_a_program_that_is_always_busy_keeps_its_deadlines() -> None:
         assert all(call.done() and isinstance(call.exception(), DHTError) for call in calls)
 
 
-async def test_a_callback_that_fails_does_not_keep_the_client_from_following_the_cluster() -> None:
+async def test_a_failing_callback_does_not_stop_topology_refresh() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         heard: list[str] = []
@@ -235,15 +235,15 @@ async def test_a_callback_that_fails_does_not_keep_the_client_from_following_the
         client.on_member_status(lambda name, status: heard.append(f"{name} {status.name}"))
         client._members.learn([{"node_id": name, "status": "SUSPECT"} for name in "ab"])
         assert heard == ["a", "a SUSPECT", "b", "b SUSPECT"]
-        live = client._live()
+        live = client._core.live()
         with mock.patch.object(live, "adopt", side_effect=[KeyError("state"), None]) as adopt:
             live.cluster.outdated.set()
             await until(lambda: adopt.call_count == 1)
             live.cluster.outdated.set()
-            await until(lambda: adopt.call_count == 2)  # One answer was not understood, so the client asks again.
+            await until(lambda: adopt.call_count == 2)  # The first response was invalid, so the client polls again.
 
 
-def test_a_status_that_a_newer_node_knows_is_passed_over(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_unknown_member_status_is_ignored(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.ERROR)
     heard: list[tuple[str, MemberStatus]] = []
     states = MemberStates()
@@ -252,7 +252,7 @@ def test_a_status_that_a_newer_node_knows_is_passed_over(caplog: pytest.LogCaptu
     assert heard == [("b", MemberStatus.DEAD)]
 
 
-async def test_a_caller_that_gives_up_takes_no_other_with_it() -> None:
+async def test_cancelling_one_call_does_not_affect_its_batch() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         calls = [asyncio.create_task(client.put(f"k{i}", b"%d" % i)) for i in range(20)]

@@ -1,4 +1,4 @@
-"""Calls for any number of keys. They go in parts, few at a time, and have one result or error."""
+"""Multi-key calls of any size. They are sent in parts, a few at a time, and have one result or error."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ import pytest
 from cluster import CLOCK, Cluster, until
 
 from agi.core.dht import BatchError, OutcomeUnknown, TimedOut, Unavailable
-from agi.core.dht.client.batch_steps import BatchEvent, BatchKind
-from agi.core.dht.client.batches import BATCH_KEYS_MAX, Batch
-from agi.core.dht.client.bulk import PARTS_MAX, in_parts
+from agi.core.dht.client.batching.batch import BATCH_KEYS_MAX, Batch
+from agi.core.dht.client.batching.bulk import PARTS_MAX, in_parts
+from agi.core.dht.client.batching.state_machine import BatchEvent, BatchKind
 from agi.core.dht.errors import DHTError
 from agi.core.dht.protocol.messages import Delete, Get, Message, Put, ReplicaPut, ReplicaRead
 from agi.core.dht.types import Consistency
@@ -48,7 +48,7 @@ class Nodes:
         )
 
 
-async def test_few_parts_are_under_way_and_each_has_the_whole_time() -> None:
+async def test_few_parts_are_in_flight_and_each_has_the_full_timeout() -> None:
     nodes = Nodes()
     call = nodes.ask(20 * BATCH_KEYS_MAX)
     rounds = []
@@ -76,7 +76,7 @@ async def test_without_progress_the_rest_is_given_up() -> None:
     nodes.parts[0].part(range(2, BATCH_KEYS_MAX)).fail(late)
     for part in nodes.parts[1:]:
         part.fail(late)
-    await until(lambda: len(nodes.parts) == PARTS_MAX + 1)  # Two keys were answered, so another try is worthwhile.
+    await until(lambda: len(nodes.parts) == PARTS_MAX + 1)  # Two keys were answered, so sending more is worthwhile.
     nodes.now = 4.0
     nodes.parts[-1].fail(late)
     results, errors = await call
@@ -84,25 +84,25 @@ async def test_without_progress_the_rest_is_given_up() -> None:
     assert errors[5 * BATCH_KEYS_MAX - 1] is late and "not sent" in str(errors[5 * BATCH_KEYS_MAX])
 
 
-async def test_large_batches_are_whole() -> None:
+async def test_large_batches_return_every_key() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(timeout=30)
-        under_way: list[int] = []
+        in_flight: list[int] = []
 
         def count(src: str, dst: str, message: Message) -> None:
             if src == "client" and isinstance(message, Get | Put | Delete | ReplicaPut | ReplicaRead):
-                under_way.append(client._admission.pending)
+                in_flight.append(client._core.admission.pending)
 
         cluster.rule(count)
         versions = await client.put_many(dict.fromkeys(KEYS, b"1"))
         assert list(versions) == KEYS and len(set(versions.values())) == len(KEYS)
         assert await client.get_many(KEYS) == dict.fromkeys(KEYS, b"1")
         assert await client.delete_many(iter(KEYS)) == dict.fromkeys(KEYS, True)
-        assert len(under_way) >= 3 * 13 and max(under_way) <= PARTS_MAX * BATCH_KEYS_MAX
-        assert client._admission.pending == 0
+        assert len(in_flight) >= 3 * 13 and max(in_flight) <= PARTS_MAX * BATCH_KEYS_MAX
+        assert client._core.admission.pending == 0
 
 
-async def test_a_cluster_that_does_not_answer_ends_a_large_batch_as_soon_as_a_small_one() -> None:
+async def test_unresponsive_cluster_fails_a_large_batch_as_soon_as_a_small_one() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         cluster.rule(lambda src, dst, m: [] if src == "client" and type(m).__name__ not in ("Ping", "Pong") else None)
@@ -118,4 +118,4 @@ async def test_a_cluster_that_does_not_answer_ends_a_large_batch_as_soon_as_a_sm
                 OutcomeUnknown,
             }
             assert "not sent" in str(errors[KEYS[-1]])
-        assert client._admission.pending == 0
+        assert client._core.admission.pending == 0

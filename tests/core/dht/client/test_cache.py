@@ -1,4 +1,4 @@
-"""Caches of keys that change, on real nodes."""
+"""The client-side cache and its invalidation, on real nodes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from cluster import LOST, Cluster, ThreadedCluster, until
 from agi.core.dht import Cache, ClientClosed, InvalidKey, InvalidRequest
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.protocol.messages import Follow, Get, Message, ReplicaPut, ReplicaRead, ReplicaWrite
-from agi.core.dht.watch.kept import Kept
+from agi.core.dht.watch.cache_entries import CacheEntries
 
 
 @pytest.fixture
@@ -23,7 +23,7 @@ async def cluster() -> AsyncIterator[Cluster]:
 
 
 def _count_reads(cluster: Cluster) -> list[str]:
-    """Returns a list that grows with each message that reads."""
+    """Returns a list that records each read request."""
     reads: list[str] = []
 
     def note(src: str, dst: str, message: Message) -> None:
@@ -35,8 +35,8 @@ def _count_reads(cluster: Cluster) -> list[str]:
 
 
 async def _heard(cache: Cache) -> None:
-    """Waits until all nodes tell of changes."""
-    hearing = cache._ear._hearing
+    """Waits until the cache is subscribed to invalidations from all nodes."""
+    hearing = cache._listener._hearing
     assert hearing is not None
     await until(lambda: len([feed for feed in hearing.feeds.values() if feed.proven > 0]) == 3)
 
@@ -45,7 +45,7 @@ async def test_a_write_is_seen_though_it_began_before_the_first_read_of_the_cach
     client = await cluster.client()
 
     def slow(src: str, dst: str, message: Message) -> Sequence[float] | None:
-        """Nodes get the write late, and nobody else tells the cache of it."""
+        """The nodes receive the write late, so only the client itself can invalidate the cache."""
         return (0.1,) if isinstance(message, ReplicaPut) else LOST if isinstance(message, Follow) else None
 
     cluster.rule(slow)
@@ -57,7 +57,7 @@ async def test_a_write_is_seen_though_it_began_before_the_first_read_of_the_cach
         assert await cache.get("k") == b"new"
 
 
-async def test_a_kept_value_costs_no_read_until_it_changes(cluster: Cluster) -> None:
+async def test_a_cached_value_needs_no_read_until_it_changes(cluster: Cluster) -> None:
     client, other = await cluster.client(), await cluster.client()
     await client.put_many({"config:a": b"1", "config:b": b"2"})
     async with client.cache("config:", max_stale=0.5) as cache:
@@ -72,13 +72,13 @@ async def test_a_kept_value_costs_no_read_until_it_changes(cluster: Cluster) -> 
         for _ in range(20):
             await asyncio.sleep(0.05)
             assert await cache.get("config:b") == b"2" and await cache.get("config:c") is None
-        assert reads == [], "it is older than max_stale, and the nodes have told of nothing"
+        assert reads == [], "it is older than max_stale, but the nodes reported no change"
         await other.put("config:b", b"3")
-        await until(lambda: cache._shown("config:b") is None)
+        await until(lambda: cache._lookup("config:b") is None)
         assert await cache.get("config:b") == b"3" and reads
 
 
-async def test_a_client_sees_its_own_writes_at_once(cluster: Cluster) -> None:
+async def test_a_cache_reflects_its_clients_writes_immediately(cluster: Cluster) -> None:
     client = await cluster.client()
     async with client.cache("", max_stale=60) as cache:
         for number in range(20):
@@ -92,25 +92,25 @@ async def test_a_client_sees_its_own_writes_at_once(cluster: Cluster) -> None:
         assert await cache.get("k") is None
 
 
-async def test_a_value_is_kept_while_a_node_is_down(cluster: Cluster) -> None:
+async def test_a_value_stays_cached_while_a_node_is_down(cluster: Cluster) -> None:
     client = await cluster.client()
     await client.put("k", b"v")
     async with client.cache("", max_stale=0.5) as cache:
         await cache.get("k")
         await _heard(cache)
         await cluster.down(0)
-        await until(lambda: len(client._live().cluster.up) == 2)
+        await until(lambda: len(client._core.live().cluster.up) == 2)
         await asyncio.sleep(0.6)
         await cache.get("k")
         reads = _count_reads(cluster)
         await asyncio.sleep(0.6)
         assert await cache.get("k") == b"v"
-        assert reads == [], "the two others have confirmed it"
+        assert reads == [], "the other two replicas confirmed it"
 
 
-async def test_a_value_rests_on_the_replicas_that_confirmed_it(cluster: Cluster) -> None:
-    """A write is on n0 alone when n1 and n2 confirm the value of before. Then it reaches n1, which the reader cannot
-    hear. Two of three replicas are heard all the time, and neither has anything new to tell."""
+async def test_freshness_depends_on_the_replicas_that_answered_the_read(cluster: Cluster) -> None:
+    """A write has reached only n0 when n1 and n2 confirm the old value. It then reaches n1, whose invalidations the
+    reader does not receive. Two of three replicas stay subscribed throughout, but neither has a change to report."""
     client, writer = await cluster.client(host="reader"), await cluster.client()
     await writer.put("k", b"old", consistency="ALL")
 
@@ -123,7 +123,7 @@ async def test_a_value_rests_on_the_replicas_that_confirmed_it(cluster: Cluster)
         apart = cluster.rule(lose)
         await writer.put("k", b"new", consistency="ONE")
         await asyncio.sleep(0.5)
-        client._live().cluster._reader_turn = 0  # The next read asks n1 and n2.
+        client._core.live().cluster._reader_turn = 0  # The next read asks n1 and n2.
         assert await cache.get("k") == b"old"
         cluster.rule(lambda src, dst, message: LOST if {src, dst} == {"n1", "reader"} else None)
         cluster.rule(
@@ -132,12 +132,12 @@ async def test_a_value_rests_on_the_replicas_that_confirmed_it(cluster: Cluster)
             )
         )
         apart()
-        assert await writer.get("k") == b"new", "the read has brought it to n1"
+        assert await writer.get("k") == b"new", "read repair copied it to n1"
         await asyncio.sleep(0.6)
-        assert cache._shown("k") is None
+        assert cache._lookup("k") is None
 
 
-async def test_values_live_shortly_where_nobody_tells_of_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_entries_expire_after_max_stale_without_invalidations(monkeypatch: pytest.MonkeyPatch) -> None:
     real = ClusterNode.hello
     monkeypatch.setattr(ClusterNode, "hello", lambda self: msgspec.structs.replace(real(self), feeds=False))
     async with Cluster(3) as cluster:
@@ -145,13 +145,13 @@ async def test_values_live_shortly_where_nobody_tells_of_changes(monkeypatch: py
         await other.put("k", b"1")
         async with client.cache("", max_stale=0.3) as cache:
             assert await cache.get("k") == b"1"
-            await until(lambda: cache._ear._hearing is None)
+            await until(lambda: cache._listener._hearing is None)
             await other.put("k", b"2")
             await asyncio.sleep(0.3)
             assert await cache.get("k") == b"2"
 
 
-async def test_wrong_use_is_told_at_once_and_nothing_stays_behind(cluster: Cluster) -> None:
+async def test_misuse_raises_immediately_and_leaks_nothing(cluster: Cluster) -> None:
     client = await cluster.client()
     for wrong in ({"max_stale": 0}, {"max_stale": "1"}, {"cache_bytes": -1}):
         with pytest.raises(InvalidRequest):
@@ -159,24 +159,24 @@ async def test_wrong_use_is_told_at_once_and_nothing_stays_behind(cluster: Clust
     with pytest.raises(InvalidKey):
         client.cache("p" * 1025)
     cache = client.cache("config:")
-    with pytest.raises(InvalidKey, match="begin with 'config:', not 'plan:1'"):
+    with pytest.raises(InvalidKey, match="prefix 'config:'; got 'plan:1'"):
         await cache.get("plan:1")
     await cache.get("config:1")
-    assert client._caches and len(client._live().followings) == 1
+    assert client._core.caches and len(client._core.live().watch_manager) == 1
     del cache
     gc.collect()
-    await until(lambda: not client._caches and not len(client._live().followings))
+    await until(lambda: not client._core.caches and not len(client._core.live().watch_manager))
     cache = client.cache("")
     await cache.get("k")
     await client.close()
     with pytest.raises(ClientClosed):
         await cache.get("k")
     await cache.close()
-    with pytest.raises(InvalidRequest, match="was closed"):
+    with pytest.raises(InvalidRequest, match="cache is closed"):
         await cache.get("k")
 
 
-def test_threads_have_the_same_calls() -> None:
+def test_the_blocking_cache_has_the_same_methods() -> None:
     nodes = ThreadedCluster()
     try:
         with nodes.client() as client, client.cache("config:") as cache:
@@ -189,16 +189,16 @@ def test_threads_have_the_same_calls() -> None:
         nodes.stop()
 
 
-def test_a_cache_hears_of_a_write_of_another_thread_that_began_before_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_cache_is_invalidated_by_another_threads_in_flight_write(monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = ThreadedCluster()
     told: list[bytes] = []
-    monkeypatch.setattr(Kept, "wrote", lambda self, keys: told.extend(keys))
+    monkeypatch.setattr(CacheEntries, "wrote", lambda self, keys: told.extend(keys))
     try:
         with nodes.client() as client:
             caches = []
 
             class Slow:
-                """Stores a value while another thread makes a cache."""
+                """Stores a value while another thread creates a cache."""
 
                 def put(self, key: bytes, value: bytes, ttl_ms: int) -> int:
                     caches.append(client.cache("config:"))

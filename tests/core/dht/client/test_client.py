@@ -1,4 +1,4 @@
-"""The asyncio client as its callers see it: the meaning of each call, batches, failures and deadlines."""
+"""The asyncio client's public behaviour: the semantics of each call, batching, failures and deadlines."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ from agi.core.dht import (
     TimedOut,
     Unavailable,
 )
-from agi.core.dht.client.cluster_view import spread
+from agi.core.dht.client.cluster.view import spread
 from agi.core.dht.coordinator.requests import ReplyTo
 from agi.core.dht.errors import Overloaded, from_wire
-from agi.core.dht.node.queries import QUERIES_MAX
+from agi.core.dht.node.handlers.queries import QUERIES_MAX
 from agi.core.dht.protocol.messages import (
     Delete,
     Get,
@@ -104,7 +104,7 @@ async def test_an_overwrite_keeps_created_at_and_a_delete_resets_it() -> None:
         assert first.created_at == first.updated_at == first_version >> 16
         for clock in cluster.clocks:
             clock.ahead_ms = 50
-        await client.put("other", b"")  # The client learns the clocks from this.
+        await client.put("other", b"")  # The client learns the nodes' clocks from this.
         second_version = await client.put("k", b"2")
         second = await client.get_entry("k")
         assert second is not None and second.version == second_version > first_version
@@ -122,7 +122,8 @@ async def test_versions_grow_whichever_node_coordinates() -> None:
         client = await cluster.client()
         versions = [await client.put("k", b"%d" % i) for i in range(20)]
         assert versions == sorted(set(versions))
-        assert len({node.metrics.operations["put"] > 0 for node in cluster.living()}) == 1  # All of them coordinated.
+        # Every node has coordinated a write.
+        assert len({node.metrics.operations["put"] > 0 for node in cluster.living()}) == 1
 
 
 async def test_delete() -> None:
@@ -140,7 +141,7 @@ async def test_delete() -> None:
         assert all(record is not None and record[16] & TOMBSTONE for record in records)
 
 
-async def test_a_deleted_key_does_not_come_back_from_a_replica_that_was_away() -> None:
+async def test_a_replica_that_was_down_does_not_resurrect_a_deleted_key() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await client.put("k", b"1", consistency="ALL")
@@ -213,7 +214,7 @@ async def test_many_entries_have_versions_and_times() -> None:
         assert set(caught.value.failed) == {"a", "b"}
 
 
-async def test_the_calls_of_one_turn_travel_in_few_frames() -> None:
+async def test_calls_in_one_loop_iteration_are_batched() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         frames: Counter[str] = Counter()
@@ -231,7 +232,7 @@ async def test_the_calls_of_one_turn_travel_in_few_frames() -> None:
         assert frames["Get"] + frames["ReplicaRead"] <= 2
 
 
-async def test_what_one_turn_asks_is_cut_to_frames_that_fit() -> None:
+async def test_a_large_automatic_batch_is_split_into_frames() -> None:
     pad = "k" * (KEY_BYTES_MAX - 8)
     async with Cluster(1, factor=1, settings={"dht.requests.queue_ms": 20_000}) as cluster:
         client = await cluster.client(timeout=20, queue_s=20)
@@ -245,18 +246,18 @@ async def test_what_one_turn_asks_is_cut_to_frames_that_fit() -> None:
                 reads.append(len(message.keys))
 
         cluster.rule(count)
-        keys = [f"{i:08}{pad}" for i in range(17_000)]  # The keys alone have 17 MiB.
+        keys = [f"{i:08}{pad}" for i in range(17_000)]  # The keys alone total 17 MiB.
         await asyncio.gather(*(client.put(key, b"") for key in keys))
         assert all(value == b"" for value in await asyncio.gather(*(client.get(key) for key in keys)))
         assert all(await asyncio.gather(*(client.delete(key) for key in keys)))
         assert len(writes) >= 6 and sum(writes) == 2 * len(keys)
-        assert len(reads) >= 2 and sum(reads) >= len(keys)  # Late ones are asked for again.
+        assert len(reads) >= 2 and sum(reads) >= len(keys)  # Slow reads are hedged.
 
 
 async def test_values_beyond_one_frame_are_split_on_the_way_in_and_out() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(timeout=30)
-        items = {f"k{i}": bytes([i]) * (2 << 20) for i in range(12)}  # These have 24 MiB.
+        items = {f"k{i}": bytes([i]) * (2 << 20) for i in range(12)}  # 24 MiB in total.
         frames: list[int] = []
         cluster.rule(
             lambda src, dst, m: (
@@ -395,7 +396,7 @@ async def test_connect_without_addresses_takes_those_of_the_environment(monkeypa
         client = DHTClient(seed_transport=cluster._transport("x"), data_transport=cluster._transport("x"))
         for unset in ("", " , "):
             monkeypatch.setenv("AGI_DHT_CONNECT", unset)
-            with pytest.raises(InvalidRequest, match="AGI_DHT_CONNECT, which is not set: set it, or pass addresses"):
+            with pytest.raises(InvalidRequest, match="AGI_DHT_CONNECT is not set: set it, or pass addresses"):
                 await client.connect()
         for given in ("n0", "n0:7000,n1"):
             monkeypatch.setenv("AGI_DHT_CONNECT", given)
@@ -414,7 +415,7 @@ async def test_a_client_of_another_cluster_is_refused() -> None:
         assert await (await cluster.client(cluster="dht")).get("k") is None
 
 
-async def test_connect_gives_up_in_time_where_nobody_answers() -> None:
+async def test_connect_times_out_if_no_node_responds() -> None:
     async with Cluster(1, factor=1) as cluster:
         client = DHTClient(seed_transport=cluster._transport("x"), data_transport=cluster._transport("x"))
         started = CLOCK.monotonic()
@@ -425,15 +426,15 @@ async def test_connect_gives_up_in_time_where_nobody_answers() -> None:
             await client.connect(["n0:7000"], timeout=1e-300)
         with pytest.raises(ClientClosed):
             await client.get("k")
-        await client.connect(["n0:7000"])  # A failed attempt does no harm.
+        await client.connect(["n0:7000"])  # The client is still usable after a failed attempt.
         assert await client.get("k") is None
         await client.close()
 
 
-async def test_a_closed_client_says_so_and_fails_what_is_under_way() -> None:
+async def test_close_fails_in_flight_and_later_calls() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
-        with pytest.raises(InvalidRequest, match="connected already"):
+        with pytest.raises(InvalidRequest, match="already connected"):
             await client.connect(["n0:7000"])
         cluster.rule(lambda src, dst, m: LOST if isinstance(m, PutReply | ReplicaPutReply) else None)
         small = asyncio.create_task(client.put("k", b"1", timeout=30))
@@ -458,7 +459,7 @@ async def test_close_fails_calls_that_are_made_while_its_locks_end() -> None:
         cluster.rule(lambda src, dst, m: LOST if isinstance(m, ReplicaReadReply) else None)
         calls = []
         async with asyncio.timeout(WAIT_S):
-            while client._held is None:  # Further calls then wait for others.
+            while client._core._held is None:  # Further calls are now held back.
                 calls.append(asyncio.create_task(client.get("k")))
                 await asyncio.sleep(0)
         calls.append(asyncio.create_task(client.get("k")))  # This one begins only after `close`.
@@ -468,7 +469,7 @@ async def test_close_fails_calls_that_are_made_while_its_locks_end() -> None:
         assert all(isinstance(call.exception(), ClientClosed) for call in ended)
 
 
-async def test_close_fails_calls_that_wait_for_another_try() -> None:
+async def test_close_fails_calls_that_are_waiting_to_retry() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(retry_count=10)
         await cluster.down(1)
@@ -483,7 +484,7 @@ async def test_close_fails_calls_that_wait_for_another_try() -> None:
 # --- failures
 
 
-async def test_the_node_that_was_asked_first_may_go() -> None:
+async def test_the_seed_node_may_go_down() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(0)
         await client.put("k", b"1")
@@ -493,7 +494,7 @@ async def test_the_node_that_was_asked_first_may_go() -> None:
             assert await client.get(f"k{i}") == b"2"
         assert await client.get("k") == b"1"
         await cluster.up(0)
-        await until(lambda: len(client._live().cluster.up) == 3)  # The client uses the node again once it is back.
+        await until(lambda: len(client._core.live().cluster.up) == 3)  # The client uses the node again once it is back.
         await cluster.down(1)
         assert await client.get("k") == b"1"
 
@@ -536,7 +537,7 @@ async def test_lost_acknowledgements_leave_the_outcome_unknown() -> None:
         with pytest.raises(OutcomeUnknown) as failed:
             await client.put("k", b"1", timeout=0.4)
         assert (failed.value.needed, failed.value.answered) == (0, 0) or failed.value.needed == 2
-        assert None not in cluster.held("k")  # The write had happened, so Unavailable would have been wrong.
+        assert None not in cluster.held("k")  # The write was applied, so Unavailable would be wrong.
         with pytest.raises(OutcomeUnknown):
             await client.delete("k", timeout=0.4)
         with pytest.raises(BatchError) as many:
@@ -567,7 +568,7 @@ async def test_every_call_ends_by_its_deadline(silent: str) -> None:
             ]
             if silent != "replicas":
                 calls.append(client.scan(timeout=0.3))
-            due: list[float] = []  # This is late if the machine stands still.
+            due: list[float] = []  # Can be late if the machine stalls.
             asyncio.get_running_loop().call_later(0.3, lambda due=due: due.append(CLOCK.monotonic()))
             results = await asyncio.gather(*calls, return_exceptions=True)
             assert not due or CLOCK.monotonic() - due[0] < 0.25, round_
@@ -577,7 +578,7 @@ async def test_every_call_ends_by_its_deadline(silent: str) -> None:
             assert {type(result) for result in reads} == {TimedOut}
 
 
-async def test_a_put_of_unknown_outcome_is_repeated_only_when_asked_for() -> None:
+async def test_a_put_of_unknown_outcome_is_retried_only_with_retry_unknown() -> None:
     async with Cluster(3) as cluster:
         careful = await cluster.client(coordinated=True)
         careless = await cluster.client(coordinated=True, retry_unknown=True)
@@ -601,7 +602,7 @@ async def test_a_put_of_unknown_outcome_is_repeated_only_when_asked_for() -> Non
             await cluster.up(coordinator)
 
 
-async def test_a_write_whose_link_broke_is_asked_for_again_at_the_same_node_and_written_once() -> None:
+async def test_a_write_whose_link_broke_is_retried_at_the_same_node_and_applied_once() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(coordinated=True)
         puts: list[Put] = []
@@ -611,7 +612,7 @@ async def test_a_write_whose_link_broke_is_asked_for_again_at_the_same_node_and_
         await until(lambda: None not in cluster.held("k"))
         before = cluster.held("k")
         drop()
-        for remote in list(client._live().cluster.up):
+        for remote in list(client._core.live().cluster.up):
             cluster.network.cut(remote.links[0])
         version = await call
         assert [put.retry for put in puts] == [False, True] and puts[0].id == puts[1].id
@@ -619,14 +620,14 @@ async def test_a_write_whose_link_broke_is_asked_for_again_at_the_same_node_and_
         assert version == int.from_bytes(before[0][:8], "big")
 
 
-async def test_a_doubled_reply_of_one_replica_does_not_count_for_two() -> None:
+async def test_a_duplicate_reply_counts_once_towards_the_quorum() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await client.put("k", b"old", consistency="ALL")
         await cluster.down(2)
         await client.put("k", b"new")
         await cluster.up(2)
-        await until(lambda: len(client._live().cluster.up) == 3)
+        await until(lambda: len(client._core.live().cluster.up) == 3)
         stale: list[bool] = []
 
         def rule(src: str, dst: str, message: Message) -> Sequence[float] | None:
@@ -689,7 +690,7 @@ async def test_few_keys_have_one_coordinator_and_many_one_of_their_replicas() ->
     assert all(name in ring.replicas(keys[place]) for name, places in dealt.items() for place in places)
 
 
-async def test_questions_about_the_cluster() -> None:
+async def test_cluster_queries() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await client.put("k", b"1")
@@ -709,12 +710,12 @@ async def test_questions_about_the_cluster() -> None:
 
 
 async def test_a_large_value_does_not_delay_small_ones() -> None:
-    """Large frames travel on links of their own, so no small one waits behind them."""
+    """Large frames use separate links, which avoids head-of-line blocking."""
     async with Cluster(3, loopback=True) as cluster:
         client = await cluster.client(timeout=30)
         bulk = {f"big{i}": b"v" * (6 << 20) for i in range(4)}
         load = [asyncio.create_task(client.put(key, value)) for key, value in bulk.items()]
-        links = {link for remote in client._live().cluster.up for link in remote.links}
+        links = {link for remote in client._core.live().cluster.up for link in remote.links}
         assert len(links) == 6
         small: list[float] = []
         while not all(task.done() for task in load):
@@ -727,8 +728,8 @@ async def test_a_large_value_does_not_delay_small_ones() -> None:
             assert await client.get(key) == value
 
 
-async def test_the_clients_retries_are_the_clusters_unless_it_names_its_own() -> None:
-    """A replica that answers Overloaded is asked again as often as `network.retry_count` says."""
+async def test_retry_count_defaults_to_the_clusters_setting() -> None:
+    """A replica that replies Overloaded is retried `network.retry_count` times."""
     for own, tries in [(None, 2), (0, 1)]:
         async with Cluster(1, factor=1, settings={"dht.network.retry_count": 1}) as cluster:
             client = await cluster.client(coordinated=True, **({} if own is None else {"retry_count": own}))
@@ -746,7 +747,7 @@ async def test_the_clients_retries_are_the_clusters_unless_it_names_its_own() ->
             assert len(asked) == tries
 
 
-async def test_questions_under_way_at_a_node_are_bounded() -> None:
+async def test_in_flight_queries_at_a_node_are_bounded() -> None:
     async with Cluster(1, factor=1) as cluster:
         node, release = cluster.node(0), asyncio.Event()
 

@@ -1,4 +1,4 @@
-"""Tests which values codecs store, and how these come back."""
+"""Which values each codec accepts, and how they are read back."""
 
 from __future__ import annotations
 
@@ -55,14 +55,14 @@ NAN = float("nan")
     ],
 )  # fmt: skip
 def test_json_refuses_what_it_would_lose(value: Any) -> None:
-    with pytest.raises(InvalidValue, match="JSON cannot give back"):
+    with pytest.raises(InvalidValue, match="JSON cannot represent"):
         Json().encode(value)
 
 
-def test_json_names_messagepack_only_for_what_it_restores() -> None:
-    with pytest.raises(InvalidValue, match="cannot give back nan: use MessagePack"):
+def test_json_suggests_messagepack_only_where_it_would_help() -> None:
+    with pytest.raises(InvalidValue, match="cannot represent nan: use MessagePack"):
         Json().encode(NAN)
-    with pytest.raises(InvalidValue, match="cannot give back a set: use a type"):
+    with pytest.raises(InvalidValue, match="cannot represent a set: use a type"):
         Json().encode({1})
 
 
@@ -103,7 +103,7 @@ def test_json_keeps_the_rest_in_its_own_types(value: Any, back: Any) -> None:
         (dict[str, float], {"a": 1}),
     ],
 )
-def test_a_type_brings_back_what_json_does_not_have(kind: Any, value: Any) -> None:
+def test_a_type_restores_what_json_cannot_represent(kind: Any, value: Any) -> None:
     for codec in (Json(kind), MessagePack(kind)):
         assert codec.decode(codec.encode(value)) == value
 
@@ -128,7 +128,7 @@ def test_json_writes_other_types_than_it_reads() -> None:
         Json(list[int]).decode(stored)
 
 
-def test_messagepack_takes_all_that_msgspec_packs() -> None:
+def test_messagepack_accepts_everything_that_msgspec_encodes() -> None:
     codec = MessagePack()
     for value in ({"a": b"x"}, {1: "a"}, math.inf, DAY, {(1, 2): 3}):
         assert codec.decode(codec.encode(value)) == value
@@ -155,28 +155,28 @@ def test_messagepack_takes_all_that_msgspec_packs() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:MessagePack gives")
-def test_keys_that_would_become_one_are_refused() -> None:
+def test_colliding_dict_keys_are_refused() -> None:
     for codec, value in (
         (Json(), [{"a": {1: "a", "1": "b"}}]),
         (Json(), {"a": ({Decimal(1): "a", "1": "b"},)}),
         (MessagePack(), [{Decimal(1): "a", "1": "b"}]),
     ):
-        with pytest.raises(InvalidValue, match="two keys of a dict are the same"):
+        with pytest.raises(InvalidValue, match="two dict keys collide"):
             codec.encode(value)
     assert Json().encode({1: "a", "2": "b"}) == b'{"1":"a","2":"b"}'
 
 
 @pytest.mark.parametrize("kind", [Json, MessagePack])
-def test_numbers_of_numpy_count_as_numbers(kind) -> None:
+def test_numpy_scalars_are_encoded_as_numbers(kind) -> None:
     codec = kind()
     given = {"loss": numpy.float32(0.5), "step": numpy.int64(3), "done": numpy.bool_(True), "mean": numpy.float64(0.1)}
     assert codec.decode(codec.encode(given)) == {"loss": 0.5, "step": 3, "done": True, "mean": 0.1}
-    with pytest.raises(InvalidValue, match=r"ndarray has no such form; .* shows a codec"):
+    with pytest.raises(InvalidValue, match=r"ndarray is not serializable; .* shows a codec"):
         codec.encode(numpy.zeros(2))
 
 
 class Model:
-    """Has the two methods of pydantic models that count."""
+    """A stand-in with the two pydantic model methods that the codecs use."""
 
     def __init__(self, **fields) -> None:
         self.fields = fields
@@ -215,6 +215,6 @@ def test_raw_takes_bytes_alone_and_copies_buffers() -> None:
     ("codec", "value"),
     [(RAW, b"x"), (TEXT, "x"), (Json(), {"a": 1}), (Json(Plan), Plan(1)), (MessagePack(dict[int, int]), {1: 2})],
 )
-def test_codecs_can_be_sent_and_copied(codec: Codec[Any], value: Any) -> None:
+def test_codecs_can_be_pickled_and_copied(codec: Codec[Any], value: Any) -> None:
     for again in (pickle.loads(pickle.dumps(codec)), copy.copy(codec), copy.deepcopy(codec)):
         assert type(again) is type(codec) and again.decode(codec.encode(value)) == value

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from cluster import CLOCK, LOST, Cluster, until
 
-from agi.core.dht.client.direct_puts import APART, BYTES_MAX, LATE_S
+from agi.core.dht.client.batching.direct_puts import APART, BYTES_MAX, LATE_S
 from agi.core.dht.errors import ClockSkew, DHTError, InvalidKey, InvalidRequest, OutcomeUnknown, StaleEpoch, from_wire
+from agi.core.dht.protocol.hlc import from_ms, physical_ms
 from agi.core.dht.protocol.messages import Message, Put, ReplicaDelete, ReplicaPut, ReplicaPutReply, Update
 from agi.core.dht.protocol.record import HEADER, REGISTERED, created_ms_of, expires_ms_of, hlc_of
-from agi.core.dht.protocol.versioning import from_ms, physical_ms
 from agi.core.dht.types import BATCH_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 
 SOON_S = LATE_S / 2
@@ -44,7 +44,7 @@ def versions(cluster: Cluster, key: str) -> set[int]:
     return {0 if held[i] is None else hlc_of(held[i] or b"") for i in cluster.holders(key)}
 
 
-async def test_a_lone_put_leaves_at_once_and_later_ones_share_frames() -> None:
+async def test_single_put_is_sent_immediately_and_later_ones_share_frames() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await client.put("k", b"0")
@@ -56,7 +56,7 @@ async def test_a_lone_put_leaves_at_once_and_later_ones_share_frames() -> None:
         ] + 3 * [9]
 
 
-async def test_all_replicas_get_it_from_the_client_and_hold_the_same() -> None:
+async def test_all_replicas_get_the_same_record_from_the_client() -> None:
     async with Cluster(5) as cluster:
         client = await cluster.client()
         seen = sent(cluster)
@@ -92,7 +92,7 @@ async def test_versions_follow_the_clocks_of_most_replicas(ahead_ms: int) -> Non
             last = version
 
 
-async def test_many_quick_puts_do_not_drive_the_clocks_on() -> None:
+async def test_many_quick_puts_do_not_push_the_clocks_ahead() -> None:
     """Each version comes back to the client as a node's clock, and so decides its next one."""
     async with Cluster(3) as cluster:
         client = await cluster.client()
@@ -113,7 +113,7 @@ async def test_a_client_writes_above_what_coordinators_wrote_for_it() -> None:
             assert {type(message) for _, message in seen} == {ReplicaPut}
 
 
-async def test_what_is_newer_somewhere_is_written_over_by_a_coordinator() -> None:
+async def test_superseded_put_is_rewritten_by_a_coordinator() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         ahead = cluster.clocks[0].wall_ms() + 2_000
@@ -144,7 +144,7 @@ async def test_a_register_is_put_by_its_coordinator() -> None:
 
 
 @pytest.mark.parametrize("heard", [True, False])
-async def test_what_one_replica_missed_it_gets_by_a_coordinator(heard: bool) -> None:
+async def test_replica_that_missed_a_put_gets_it_from_a_coordinator(heard: bool) -> None:
     """The replica may have the put, and only its answer is lost."""
     async with Cluster(3) as cluster:
         client = await cluster.client()
@@ -174,7 +174,7 @@ async def test_a_replica_that_dies_gets_a_hint() -> None:
         await until(lambda: versions(cluster, "k") == {version})
 
 
-async def test_it_is_the_same_put_however_often_it_comes() -> None:
+async def test_put_is_idempotent_when_a_coordinator_resends_it() -> None:
     """Too few answers come, so a coordinator sends the put to the replicas again."""
     async with Cluster(3) as cluster:
         client = await cluster.client(timeout=8.0)
@@ -188,8 +188,8 @@ async def test_it_is_the_same_put_however_often_it_comes() -> None:
         assert all(len({*cluster.held(key)}) == 1 for key in given)
 
 
-async def test_what_was_written_over_meanwhile_does_not_come_back() -> None:
-    """The put had been stored when another one came. Nobody knows whether it was read before that."""
+async def test_retried_put_does_not_overwrite_a_later_write() -> None:
+    """The put was stored before another one arrived. It is unknown whether it was read in between."""
     async with Cluster(3) as cluster:
         client, other = await cluster.client(timeout=8.0), await cluster.client(host="other")
         silent(cluster, "n0", "n1")
@@ -202,8 +202,8 @@ async def test_what_was_written_over_meanwhile_does_not_come_back() -> None:
         assert await other.get("k") == b"later"
 
 
-async def test_what_is_mended_does_not_come_back_over_a_later_put() -> None:
-    """This holds even if the client is told to repeat calls of unknown outcome."""
+async def test_background_repair_of_a_put_does_not_overwrite_a_later_put() -> None:
+    """This holds even if the client is configured to retry calls with an unknown outcome."""
     async with Cluster(3) as cluster:
         client = await cluster.client(retry_unknown=True)
         heard = silent(cluster, "n2")
@@ -212,18 +212,18 @@ async def test_what_is_mended_does_not_come_back_over_a_later_put() -> None:
         last = await client.put("k", b"2")
         await until(lambda: sum(isinstance(message, Put) for _, message in seen) == 2)
         heard()
-        await until(lambda: not client._live().dispatcher.coordinated)
+        await until(lambda: not client._core.live().dispatcher.coordinated)
         assert versions(cluster, "k") == {last} and await client.get("k") == b"2"
 
 
-async def test_after_trouble_coordinators_have_all_puts_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agi.core.dht.client.direct_puts.PAUSE_S", 0.3)
+async def test_after_a_failure_all_puts_use_coordinators_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agi.core.dht.client.batching.direct_puts.PAUSE_S", 0.3)
     async with Cluster(4) as cluster:
         client = await cluster.client()
         heard = silent(cluster, "n0", "n1", "n2", "n3")
         await client.put("k", b"1")
         heard()
-        await client.stats()  # The client has heard of all nodes again now.
+        await client.stats()  # The client has now heard from all nodes again.
         seen = sent(cluster)
         await client.put("k", b"2")
         assert [type(message) for _, message in seen] == [Put]
@@ -233,7 +233,7 @@ async def test_after_trouble_coordinators_have_all_puts_for_a_while(monkeypatch:
         assert {type(message) for _, message in seen} == {ReplicaPut}
 
 
-async def test_what_goes_another_way() -> None:
+async def test_puts_that_cannot_use_the_fast_path() -> None:
     async with Cluster(5) as cluster:
         client = await cluster.client()
         seen = sent(cluster)
@@ -252,7 +252,7 @@ async def test_what_goes_another_way() -> None:
         assert any(isinstance(message, Put) for _, message in seen)
         cluster.see_ahead(cluster.holders("k")[0], physical_ms(APART) + 1000)
         assert await directly()  # The client knows now how far the clocks are apart.
-        await until(lambda: not client._live().dispatcher.puts.pending)
+        await until(lambda: not client._core.live().dispatcher.puts.pending)
         assert not await directly(ttl_seconds=60)
 
 
@@ -260,7 +260,7 @@ async def test_large_batches_go_directly_to_nodes_of_this_machine() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         seen = sent(cluster)
-        nodes = list(client._live().cluster.nodes.values())
+        nodes = list(client._core.live().cluster.nodes.values())
         for near, size, directly in (
             (3, BYTES_MAX + 1, True),
             (3, BATCH_BYTES_MAX + 1, False),
@@ -303,23 +303,23 @@ async def test_bad_requests_change_nothing() -> None:
         assert cluster.stores[0].read([b"k"]) == [None]
 
 
-async def test_who_owes_answers_is_named_in_the_order_of_sending() -> None:
+async def test_nodes_with_outstanding_replies_are_listed_in_send_order() -> None:
     """The order does not depend on the places of objects in memory, because a simulated run must replay."""
     async with Cluster(5) as cluster:
         client = await cluster.client()
         seen = sent(cluster)
         silent(cluster, *cluster.names)
         puts = []
-        for i in range(1, 3):  # Keys of one moment go together, through a coordinator.
+        for i in range(1, 3):  # Concurrent keys are batched and go through a coordinator.
             puts.append(asyncio.create_task(client.put(f"k{i}", b"v")))
             await until(lambda: len(seen) == 3 * len(puts))
-        owing = client._live().dispatcher.puts.owing(CLOCK.monotonic())
+        owing = client._core.live().dispatcher.puts.owing(CLOCK.monotonic())
         assert [node.node_id for node in owing] == [name for name, _ in seen]
         for put in puts:
             put.cancel()
 
 
-async def test_a_deletion_tells_of_the_value_that_only_its_first_try_has_found() -> None:
+async def test_retried_delete_reports_the_value_that_only_its_first_attempt_found() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await client.put("other", b"1")  # The client knows the replicas now.
@@ -329,11 +329,11 @@ async def test_a_deletion_tells_of_the_value_that_only_its_first_try_has_found()
         assert await client.get("k") is None
 
 
-async def test_nodes_that_do_not_know_direct_deletions_get_none() -> None:
+async def test_nodes_without_support_for_direct_deletes_get_none() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await client.put("k", b"1")
-        next(iter(client._live().cluster.up)).deletes = False
+        next(iter(client._core.live().cluster.up)).deletes = False
         kinds: list[type[Message]] = []
         cluster.rule(lambda src, dst, m: kinds.append(type(m)) if src == "client" else None)
         assert await client.delete("k") is True

@@ -9,13 +9,13 @@ from collections.abc import Sequence
 import pytest
 from cluster import LOST, Cluster, until
 
-from agi.core.dht.client.batch_steps import BatchKind
-from agi.core.dht.client.batches import Batch, Futures
-from agi.core.dht.client.cluster_view import readers
-from agi.core.dht.client.direct_reads import LARGE_BYTES, DirectRead
-from agi.core.dht.client.remote import Remote
+from agi.core.dht.client.batching.batch import Batch, Futures
+from agi.core.dht.client.batching.direct_reads import LARGE_BYTES, DirectRead
+from agi.core.dht.client.batching.state_machine import BatchKind
+from agi.core.dht.client.cluster.remote_node import Remote
+from agi.core.dht.client.cluster.view import readers
 from agi.core.dht.errors import ClientClosed
-from agi.core.dht.observability.client_calls import ClientCalls
+from agi.core.dht.observability.client_stats import ClientCalls
 from agi.core.dht.protocol.messages import Get, Message, ReplicaRead, ReplicaReadReply
 from agi.core.dht.protocol.record import HEADER, pack
 from agi.core.dht.ring import Ring
@@ -44,7 +44,7 @@ async def filled(cluster: Cluster) -> None:
             cluster.plant(i, name, ITEMS[name], at_ms=1000, writer=1)
 
 
-async def test_a_batch_asks_each_node_once_and_a_quorum_of_each_keys_replicas() -> None:
+async def test_batch_queries_each_node_once_and_a_quorum_of_each_keys_replicas() -> None:
     async with Cluster(5) as cluster:
         await filled(cluster)
         client = await cluster.client()
@@ -89,7 +89,7 @@ async def test_only_the_keys_on_which_replicas_differ_go_to_a_coordinator() -> N
                 assert sum(record.endswith(b"newer") for record in held) >= 2
 
 
-async def test_a_lone_call_leaves_at_once_and_later_ones_share_frames(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_single_call_is_sent_immediately_and_later_ones_share_frames(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(3) as cluster:
         await filled(cluster)
         client = await cluster.client()
@@ -105,7 +105,7 @@ async def test_a_lone_call_leaves_at_once_and_later_ones_share_frames(monkeypatc
         assert [len(message.keys) for _, message in seen] == [1, 1, 8, 8, 9, 9]
 
 
-async def test_a_lone_call_that_meets_trouble_gets_a_batch() -> None:
+async def test_single_read_that_fails_becomes_a_batch() -> None:
     async with Cluster(3) as cluster:
         await filled(cluster)
         client = await cluster.client()
@@ -137,7 +137,7 @@ async def test_a_lone_call_that_meets_trouble_gets_a_batch() -> None:
                 end()
 
 
-async def test_what_hangs_on_a_clock_goes_to_a_coordinator_alone() -> None:
+async def test_only_keys_with_a_ttl_go_to_a_coordinator() -> None:
     async with Cluster(5) as cluster:
         client = await cluster.client()
         await client.put_many(ITEMS, consistency="ALL")
@@ -160,18 +160,18 @@ async def test_a_node_that_is_lost_or_late_costs_only_its_own_keys() -> None:
         assert fallen and all(1 in cluster.holders(name) for name in fallen)
         hold()
         await cluster.down(1)
-        await until(lambda: len(client._live().cluster.up) == 4)
+        await until(lambda: len(client._core.live().cluster.up) == 4)
         seen.clear()
         assert await client.get_many(NAMES) == ITEMS
         assert all(isinstance(message, ReplicaRead) for _, message in seen)
         await cluster.down(2)
-        await until(lambda: len(client._live().cluster.up) == 3)
+        await until(lambda: len(client._core.live().cluster.up) == 3)
         both = [name for name in NAMES if not {1, 2} <= set(cluster.holders(name))]
         assert await client.get_many(both) == {name: ITEMS[name] for name in both}
 
 
-async def test_where_all_are_late_they_are_not_all_asked_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agi.core.dht.client.direct_reads.SPARED_MAX", 2.0)
+async def test_retry_budget_limits_retries_when_all_reads_are_late(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agi.core.dht.client.batching.direct_reads.SPARED_MAX", 2.0)
     async with Cluster(3) as cluster:
         await filled(cluster)
         client = await cluster.client(timeout=20.0)
@@ -183,8 +183,8 @@ async def test_where_all_are_late_they_are_not_all_asked_twice(monkeypatch: pyte
         assert sum(isinstance(message, ReplicaRead) for _, message in seen) == 6 * 2
         late()
         assert await client.get(NAMES[0]) == ITEMS[NAMES[0]]
-        # One read in time allows two others to be asked again.
-        await until(lambda: client._live().dispatcher.reads._credit >= 2)
+        # Each timely read earns credit for two retries.
+        await until(lambda: client._core.live().dispatcher.reads._credit >= 2)
         cluster.rule(lambda src, dst, m: () if isinstance(m, ReplicaReadReply) and dst == "client" else None)
         seen.clear()
         assert await client.get(NAMES[0], timeout=4.0) == ITEMS[NAMES[0]]
@@ -194,8 +194,8 @@ async def test_where_all_are_late_they_are_not_all_asked_twice(monkeypatch: pyte
         assert sum(isinstance(message, Get) for _, message in seen) == 3
 
 
-async def test_reads_do_not_wait_for_a_node_that_fell_silent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agi.core.dht.client.direct_reads.SPARED_MAX", 0.0)
+async def test_reads_do_not_wait_for_an_unresponsive_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agi.core.dht.client.batching.direct_reads.SPARED_MAX", 0.0)
     async with Cluster(3) as cluster:
         await filled(cluster)
         client = await cluster.client(timeout=30.0)
@@ -203,7 +203,7 @@ async def test_reads_do_not_wait_for_a_node_that_fell_silent(monkeypatch: pytest
         cluster.rule(lambda src, dst, m: () if src == "n1" and dst == "client" else None)
         calls = []
         for i in range(6):
-            # The client notices silence only if a coordinator owes it an answer.
+            # The client detects an unresponsive node only through an outstanding coordinator request.
             calls.append(asyncio.create_task(client.put(f"w{i}", b"v")))
             calls.append(asyncio.create_task(client.get(NAMES[i])))
             await asyncio.sleep(0.01)  # Otherwise the calls would share a batch.
@@ -211,13 +211,13 @@ async def test_reads_do_not_wait_for_a_node_that_fell_silent(monkeypatch: pytest
         assert "n1" in {dst for dst, message in seen if isinstance(message, ReplicaRead)}
         found = await asyncio.gather(*reads)
         # The answer came before the link was given up, and before half of the calls' time.
-        assert len(client._live().cluster.up) == 3
+        assert len(client._core.live().cluster.up) == 3
         assert found == [ITEMS[name] for name in NAMES[:6]]
         for call in calls:
             call.cancel()
 
 
-async def test_of_large_values_one_replica_sends_the_whole_and_another_the_header() -> None:
+async def test_one_replica_sends_a_large_value_and_the_other_its_header() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         large = {name: name.encode() * LARGE_BYTES for name in NAMES[:6]}
@@ -262,7 +262,7 @@ async def test_replicas_that_differ_in_a_large_value_are_found_by_its_header(new
             assert await client.get(name, consistency="ALL") == await client.get(name) == newer
 
 
-def test_headers_confirm_only_what_they_are_of() -> None:
+def test_headers_confirm_only_their_own_records() -> None:
     names = [b"a", b"b", b"c", b"d"]
     records: list[bytes | None] = [pack(name, name * LARGE_BYTES, hlc=1, writer=1) for name in names]
     headers = [record and record[:HEADER] for record in records]
@@ -298,7 +298,7 @@ def test_headers_confirm_only_what_they_are_of() -> None:
     assert compared([damaged, *records[1:]], headers) == ({0}, set())
 
 
-async def test_doubled_replies_do_not_count_for_two() -> None:
+async def test_duplicate_replies_do_not_count_twice() -> None:
     async with Cluster(5) as cluster:
         await filled(cluster)
         client = await cluster.client()
@@ -316,11 +316,11 @@ async def test_doubled_replies_do_not_count_for_two() -> None:
             first = found
 
 
-async def test_a_node_that_is_no_member_any_more_is_asked_nothing_from_that_moment() -> None:
+async def test_removed_member_gets_no_further_requests() -> None:
     async with Cluster(5) as cluster:
         await filled(cluster)
         client = await cluster.client()
-        session = client._live()
+        session = client._core.live()
         members = [member for member in session.cluster.topology["members"] if member["node_id"] != "n4"]
         calls = [asyncio.create_task(client.get_many(NAMES)) for _ in range(3)]
         session.adopt({**session.cluster.topology, "members": members})
@@ -331,7 +331,7 @@ async def test_a_node_that_is_no_member_any_more_is_asked_nothing_from_that_mome
         assert seen and all(dst != "n4" for dst, _ in seen)
 
 
-def test_few_nodes_are_asked_and_none_where_a_key_has_too_few() -> None:
+def test_few_nodes_are_queried_and_none_if_a_key_lacks_a_quorum() -> None:
     nodes = [Node(f"n{i}", "127.0.0.1", 7000) for i in range(8)]
     ring = Ring(nodes, factor=3)
     names = [node.node_id for node in nodes]

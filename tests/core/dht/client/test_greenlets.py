@@ -1,13 +1,14 @@
-"""The client for threads in a program whose threads are greenlets."""
+"""The blocking client under gevent and eventlet."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
-from cluster import WAIT_S, ThreadedCluster
+from cluster import ThreadedCluster
 
 PATCHED = """
 from gevent import monkey
@@ -35,6 +36,19 @@ with client.lock("held", ttl=30):
         print("interrupted", client.get("g0"))
 client.close()
 """
+LOCAL_MODE = """
+from gevent import monkey
+monkey.patch_all()
+import sys
+from agi.core.dht import SyncDHTClient
+
+for _ in range(2):
+    with SyncDHTClient.open(sys.argv[1], timeout=30) as client:
+        client.incr("runs")
+        client.collection("notes:", dims=2).put("east", [1.0, 0.0])
+with SyncDHTClient.open(sys.argv[1], read_only=True, timeout=30) as client:
+    print(client.get("runs"), [hit.key for hit in client.collection("notes:").search([1.0, 0.0])])
+"""
 EVENTLET = """
 import sys, types
 sys.modules["eventlet.patcher"] = types.SimpleNamespace(is_monkey_patched=lambda name: name == "thread")
@@ -52,7 +66,7 @@ def nodes() -> Iterator[ThreadedCluster]:
 
 def _run(program: str, nodes: ThreadedCluster) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-c", program, *nodes.cluster.addresses]
-    return subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S * 2)
+    return subprocess.run(command, capture_output=True, text=True, timeout=90)
 
 
 def test_greenlets_share_a_client(nodes: ThreadedCluster) -> None:
@@ -60,5 +74,10 @@ def test_greenlets_share_a_client(nodes: ThreadedCluster) -> None:
     assert (done.stdout, done.stderr, done.returncode) == ("20\ninterrupted b'19'\n", "", 0)
 
 
-def test_eventlet_is_refused_with_a_way_out(nodes: ThreadedCluster) -> None:
+def test_local_mode_starts_its_node(tmp_path: Path) -> None:
+    done = subprocess.run([sys.executable, "-c", LOCAL_MODE, tmp_path], capture_output=True, text=True, timeout=90)
+    assert (done.stdout, done.stderr, done.returncode) == ("b'2' ['east']\n", "", 0)
+
+
+def test_eventlet_is_refused_with_a_workaround(nodes: ThreadedCluster) -> None:
     assert "InvalidRequest: eventlet has replaced threads" in _run(EVENTLET, nodes).stderr

@@ -1,4 +1,4 @@
-"""`keep_ttl`: a new value expires when the old one would have, also while older nodes serve."""
+"""`keep_ttl` preserves a key's expiry time, including on older nodes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from cluster import LOST, Cluster
 
 from agi.core.dht import DHTClient, Entry, InvalidRequest, OutcomeUnknown, VersionConflict
-from agi.core.dht.coordinator import registers
+from agi.core.dht.coordinator import consensus
 from agi.core.dht.protocol.consensus import EDIT, TOUCH
 from agi.core.dht.protocol.messages import Message, Op, Update, UpdateReply
 
@@ -29,15 +29,15 @@ async def entry(client: DHTClient, key: str = "k") -> Entry:
 
 
 def older(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Lets the nodes know no more operations than those of the version before."""
-    known = registers.validate
+    """Restricts the nodes to the operations of the previous version."""
+    known = consensus.validate
 
     def validate(op: Op) -> None:
         if op.kind > TOUCH:
             raise InvalidRequest(f"unknown operation {op.kind}, or condition {op.condition}")
         known(op)
 
-    monkeypatch.setattr(registers, "validate", validate)
+    monkeypatch.setattr(consensus, "validate", validate)
 
 
 @pytest.mark.parametrize("write", WRITES)
@@ -56,7 +56,7 @@ async def test_the_new_value_expires_when_the_old_one_would_have(write: Callable
 
 
 @pytest.mark.parametrize("write", WRITES)
-async def test_older_nodes_get_the_time_that_is_left(
+async def test_older_nodes_get_the_remaining_ttl(
     write: Callable[[DHTClient, int], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     older(monkeypatch)
@@ -86,7 +86,7 @@ async def test_a_condition_holds_at_older_nodes(monkeypatch: pytest.MonkeyPatch)
         assert (await entry(client)).value == b"1"
 
 
-async def test_a_write_that_moved_to_an_older_node_is_not_made_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_write_that_fails_over_to_an_older_node_is_not_applied_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(3, hasty=True) as cluster:
         client = await cluster.client()
         version = await client.put("k", b"1", ttl_seconds=100, if_absent=True)
@@ -106,7 +106,7 @@ async def test_a_write_that_moved_to_an_older_node_is_not_made_twice(monkeypatch
         assert len(asked) > 1 and (await entry(client)).value == b"2"
 
 
-async def test_updates_that_share_a_write_leave_what_each_alone_would() -> None:
+async def test_combined_updates_leave_the_same_ttl_as_sequential_ones() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
 
@@ -127,7 +127,7 @@ async def test_updates_that_share_a_write_leave_what_each_alone_would() -> None:
         assert (await together((None, None), (b"3", None))).expires_at is None
 
 
-async def test_two_lives_are_refused() -> None:
+async def test_keep_ttl_cannot_be_combined_with_ttl_seconds() -> None:
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
         for call in (

@@ -52,7 +52,7 @@ def test_it_is_a_dict_of_the_keys_under_a_prefix(client: SyncDHTClient) -> None:
     assert list(client.map()) == ["a", "a;", "b:1"]
 
 
-def test_what_is_absent_is_a_key_error(client: SyncDHTClient) -> None:
+def test_an_absent_key_raises_key_error(client: SyncDHTClient) -> None:
     view = client.map("m:")
     with pytest.raises(KeyError, match="'x'"):
         view["x"]
@@ -79,7 +79,7 @@ def test_pop_setdefault_and_update(client: SyncDHTClient) -> None:
     assert len(view) == 0
 
 
-def test_keys_that_cannot_be(client: SyncDHTClient) -> None:
+def test_invalid_keys(client: SyncDHTClient) -> None:
     view: Any = client.map("m:")
     for bad in (7, None, b"x", "\ud800", "x" * 2000):
         assert bad not in view
@@ -131,7 +131,7 @@ def test_codecs(client: SyncDHTClient, codec: Codec[Any], value: Any, stored: by
         (MessagePack(type=Agent), object(), msgspec.msgpack.encode({"steps": 1})),
     ],
 )
-def test_what_cannot_be_translated_is_a_typed_error_and_changes_nothing(
+def test_a_codec_failure_is_a_typed_error_and_changes_nothing(
     client: SyncDHTClient, codec: Codec[Any], bad_value: Any, bad_bytes: bytes | None
 ) -> None:
     view = client.map("c:", codec=codec)
@@ -146,7 +146,7 @@ def test_what_cannot_be_translated_is_a_typed_error_and_changes_nothing(
             view["k"]
         with pytest.raises(InvalidValue):
             list(view.items())
-        assert "k" in view and list(view) == ["k"]  # The key is there all the same.
+        assert "k" in view and list(view) == ["k"]  # The key still exists.
         view.clear()
         assert client.get("c:k") is None
 

@@ -14,7 +14,7 @@ from cluster import CLOCK, LOST, Cluster, until
 from still_time import StillLoop
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.client.updates import Memory, Updates
+from agi.core.dht.client.core.read_modify_write import RecentValues, Updates
 from agi.core.dht.errors import BatchError, OutcomeUnknown, Unavailable
 from agi.core.dht.protocol.dedup import RequestTable
 from agi.core.dht.protocol.messages import Delete, Hello, OpResult, Put, ReplicaPut, Update
@@ -87,11 +87,11 @@ async def test_an_update_waits_for_its_write_though_its_time_passed_meanwhile() 
         await asyncio.sleep(0.1)
         return OpResult(version=1)
 
-    updates = Updates(b"k", Memory(), read, write, SystemClock(), random.Random(1), lambda: None)
+    updates = Updates(b"k", RecentValues(), read, write, SystemClock(), random.Random(1), lambda: None)
     assert await updates.run(lambda value: b"1", None, 2.0) == b"1"
 
 
-async def test_a_program_that_is_always_busy_still_ends_its_calls() -> None:
+async def test_calls_finish_even_if_the_event_loop_is_always_busy() -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client(coordinated=True)
         cluster.rule(lambda src, dst, message: LOST if dst == "n0" and isinstance(message, Delete) else None)
@@ -110,12 +110,12 @@ async def test_what_no_node_got_by_the_deadline_is_certainly_not_stored(call: st
     async with Cluster(1) as cluster:
         client = await cluster.client(timeout=1.0)
         await cluster.down(0)
-        await until(lambda: not client._live().cluster.up)
+        await until(lambda: not client._core.live().cluster.up)
         with pytest.raises((Unavailable, BatchError)) as caught:
             await WRITES[call](client, None)
         errors = caught.value.failed.values() if isinstance(caught.value, BatchError) else [caught.value]
         assert all(isinstance(error, Unavailable) for error in errors)
-        address = client._live().cluster.nodes["n0"].address
+        address = client._core.live().cluster.nodes["n0"].address
         assert {str(error) for error in errors} == {f"no node is reachable at {address}"}
 
 
@@ -134,7 +134,7 @@ async def test_a_write_that_was_lost_with_its_link_is_done_when_the_link_is_back
         cluster.rule(rule)
         pending = asyncio.ensure_future(WRITES[call](client, None))
         await until(lambda: lost)
-        cluster.network.cut(client._live().cluster.nodes[lost[0]].links[0])
+        cluster.network.cut(client._core.live().cluster.nodes[lost[0]].links[0])
         assert await pending in (False, 1) or call == "put_many"
 
 

@@ -1,4 +1,4 @@
-"""`touch`: a new time to live, while the value stays whatever happens."""
+"""`touch` resets a key's TTL and never changes its value, even during failures."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 from cluster import LOST, Cluster
 
 from agi.core.dht import DHTClient, Entry, InvalidKey, InvalidRequest, InvalidTTL, Unavailable
-from agi.core.dht.coordinator import registers
+from agi.core.dht.coordinator import consensus
 from agi.core.dht.protocol.consensus import LOOK, TOUCH
 from agi.core.dht.protocol.messages import Message, Op, Update, UpdateReply
 from agi.core.dht.types import TTL_MS_MAX
@@ -80,7 +80,7 @@ async def test_a_touch_survives_its_node_and_happens_once() -> None:
         cluster.rule(rule)
         before = (await entry(client, "k")).version
         touching = asyncio.create_task(client.touch("k", 60))
-        while not answers:  # noqa: ASYNC110  # nobody signals it
+        while not answers:  # noqa: ASYNC110  # there is no event to wait on
             await asyncio.sleep(0.002)
         written = (await entry(client, "k")).version
         await cluster.down(cluster.names.index(answers[0]))
@@ -99,12 +99,12 @@ async def test_without_a_majority_it_has_changed_nothing() -> None:
             await client.touch("k", 60, timeout=0.5)
 
 
-async def test_older_nodes_take_the_value_again_and_refuse_nothing_else(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_touch_falls_back_to_rewriting_the_value_on_older_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     def validate(op: Op) -> None:
         if op.kind > LOOK:
             raise InvalidRequest(f"unknown operation {op.kind}, or condition {op.condition}")
 
-    monkeypatch.setattr(registers, "validate", validate)
+    monkeypatch.setattr(consensus, "validate", validate)
     async with Cluster(3) as cluster:
         client = await cluster.client()
         refused: list[Message] = []

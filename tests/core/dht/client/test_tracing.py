@@ -1,4 +1,4 @@
-"""Spans of a traced program reach the nodes, and others cost nothing."""
+"""A traced application's spans propagate to the nodes, and untraced calls create none."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from agi.core.dht.errors import BatchError, DHTError, StorageCorrupt, Unavailabl
 from agi.core.dht.observability.tracing import Parent
 from agi.core.dht.protocol.messages import ReplicaRead
 from agi.core.dht.ring import token_bytes
-from agi.core.dht.storage.rocksdb import RocksStore
+from agi.core.dht.storage.rocksdb.store import RocksStore
 
 
 class Program:
-    """A program that traces itself."""
+    """An application with OpenTelemetry tracing."""
 
     def __init__(self, *, sampled: bool = True) -> None:
         self.provider = TracerProvider(sampler=ALWAYS_ON if sampled else ALWAYS_OFF)
@@ -50,7 +50,7 @@ def _ids(span: ReadableSpan) -> tuple[str, str]:
     return f"{span.context.trace_id:032x}", f"{span.context.span_id:016x}"
 
 
-async def test_the_nodes_work_hangs_under_the_span_of_the_call(program: Program) -> None:
+async def test_node_spans_are_children_of_the_calls_span(program: Program) -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(tracing=program.provider)
         with program.tracer.start_as_current_span("work"):
@@ -85,7 +85,9 @@ async def test_each_kind_of_call_has_one_span(program: Program) -> None:
                 await client.put("a", b"1", if_absent=True)
     names = [span.name.split()[0] for span in program.spans()]
     assert names == ["put", "get", "delete", "update", "put_many", "scan", "update"]
-    assert all(span.status.status_code is StatusCode.UNSET for span in program.spans()), "a conflict is an answer"
+    assert all(span.status.status_code is StatusCode.UNSET for span in program.spans()), (
+        "a conflict is not a span error"
+    )
 
 
 async def test_a_failed_call_says_why(program: Program) -> None:
@@ -162,7 +164,7 @@ async def test_updates_that_share_a_task_belong_to_their_own_callers(program: Pr
         later: list[asyncio.Task[None]] = []
 
         def change(value: bytes | None) -> bytes:
-            if not later:  # The first update is about to be written, and another one comes.
+            if not later:  # A second update arrives just before the first is written.
                 later.append(asyncio.create_task(work("second")))
             return (value or b"") + b"x"
 
@@ -178,7 +180,7 @@ async def test_updates_that_share_a_task_belong_to_their_own_callers(program: Pr
     assert set(parents) == {"first", "second"}
 
 
-async def test_a_value_that_the_client_keeps_is_not_asked_for_again_in_a_trace(program: Program) -> None:
+async def test_tracing_does_not_bypass_the_write_once_cache(program: Program) -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(tracing=program.provider, once=("plan:",))
         await client.put("plan:1", b"v")
@@ -213,7 +215,7 @@ def test_the_span_of_a_thread_counts_for_its_calls(program: Program) -> None:
         cluster.stop()
 
 
-def test_calls_of_threads_take_the_short_cut_unless_they_are_traced(program: Program) -> None:
+def test_blocking_calls_use_the_fast_path_unless_traced(program: Program) -> None:
     cluster = ThreadedCluster()
     try:
         with cluster.client(tracing=program.provider) as client:
@@ -241,7 +243,7 @@ def test_calls_of_threads_take_the_short_cut_unless_they_are_traced(program: Pro
         ("", False),
     ],
 )
-def test_only_a_whole_and_recorded_parent_counts(trace: str, found: bool) -> None:
+def test_only_a_valid_sampled_parent_counts(trace: str, found: bool) -> None:
     parent: Any = Parent.found_in(trace)
     assert (parent is not None) == found
 
@@ -250,17 +252,17 @@ def test_only_a_whole_and_recorded_parent_counts(trace: str, found: bool) -> Non
 async def _traced(
     cluster: Cluster, program: Program
 ) -> AsyncIterator[tuple[DHTClient, dict[str, list[dict[str, Any]]]]]:
-    """Yields a client, and a dictionary that has the nodes' parts by name once the block has ended."""
+    """Yields a client, and a dict that holds the nodes' spans by name after the block exits."""
     told: dict[str, list[dict[str, Any]]] = {}
     client = await cluster.client(tracing=program.provider, retry_count=0)
     with program.tracer.start_as_current_span("work") as work:
         yield client, told
-    await asyncio.sleep(0.05)  # The last replicas end their parts.
+    await asyncio.sleep(0.05)  # Wait for the last replicas to end their spans.
     for span in await client.spans(f"{work.get_span_context().trace_id:032x}"):
         told.setdefault(span["name"], []).append(span)
 
 
-async def test_replicas_that_vote_hang_under_their_coordinator(program: Program) -> None:
+async def test_acceptor_spans_are_children_of_the_coordinators_span(program: Program) -> None:
     async with Cluster(3) as cluster:
         async with _traced(cluster, program) as (client, told):
             await client.incr("n")
@@ -273,7 +275,7 @@ async def test_replicas_that_vote_hang_under_their_coordinator(program: Program)
             assert sorted(below) == ["replica promise"] * 2 + ["replica vote"] * 2
 
 
-async def test_a_write_tells_how_long_it_waited_for_the_disk(program: Program, tmp_path: Path) -> None:
+async def test_a_write_span_records_its_disk_wait(program: Program, tmp_path: Path) -> None:
     cluster = Cluster(1, factor=1, store=lambda _: RocksStore(tmp_path, token_bytes("xxh3")))
     async with cluster, _traced(cluster, program) as (client, told):
         await client.put("k", b"v")
@@ -282,7 +284,7 @@ async def test_a_write_tells_how_long_it_waited_for_the_disk(program: Program, t
     assert 0 < write["sync_us"] <= write["took_us"] and read["sync_us"] == 0
 
 
-async def test_a_part_that_failed_says_how(program: Program) -> None:
+async def test_a_failed_node_span_records_the_error(program: Program) -> None:
     async with Cluster(3) as cluster:
         await cluster.down(1)
         async with _traced(cluster, program) as (client, told):
@@ -292,7 +294,7 @@ async def test_a_part_that_failed_says_how(program: Program) -> None:
             with pytest.raises(VersionConflict):
                 await client.put("k", b"v", if_absent=True)
         assert {span["error"] for span in told["coordinate put"]} == {"Unavailable"}
-        assert {span["error"] for span in told["coordinate update"]} == {""}, "a conflict is an answer"
+        assert {span["error"] for span in told["coordinate update"]} == {""}, "a conflict is not a span error"
         silent: dict[str, str] = {}
         await client.spans("0" * 32, silent=silent)
         assert silent == {"n1": "n1 is not connected"}

@@ -1,4 +1,4 @@
-"""A cluster in memory for the services."""
+"""An in-memory cluster for the service tests."""
 
 from __future__ import annotations
 

@@ -41,7 +41,7 @@ async def test_updates_lose_nothing(cluster: Cluster) -> None:
     assert stored is not None and stored.value.data["n"] == 20
 
 
-async def test_a_look_at_a_missing_field_leaves_no_trace(client: DHTClient) -> None:
+async def test_reading_a_missing_field_does_not_create_it(client: DHTClient) -> None:
     def look(state: AgentState) -> None:
         with pytest.raises(ValueError, match="not set"):
             state.data["missing"]
@@ -71,12 +71,12 @@ async def test_wrong_states_change_nothing(client: DHTClient) -> None:
     for error, state in wrong:
         with pytest.raises(error):
             await agents.put(state)
-    with pytest.raises(InvalidRequest, match="may not set agent_id"):
+    with pytest.raises(InvalidRequest, match="must not modify agent_id"):
         await agents.update("a", lambda state: setattr(state, "agent_id", "b"))
     assert await client.scan() == []
 
 
-def test_threads_have_the_same_calls(sync_client: SyncDHTClient) -> None:
+def test_sync_api_matches_the_async_api(sync_client: SyncDHTClient) -> None:
     agents = SyncAgentStates(sync_client)
     for i in range(250):
         agents.put({"agent_id": f"{i:03}"})
@@ -94,5 +94,5 @@ async def test_a_coroutine_function_cannot_change_a_state(client: DHTClient) -> 
     async def change(state) -> None:
         state.data["a"] = 1
 
-    with pytest.raises(InvalidRequest, match="plain function"):
+    with pytest.raises(InvalidRequest, match="must not be async"):
         await AgentStates(client).update("a", change)

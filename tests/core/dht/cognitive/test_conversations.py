@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from cluster import Cluster
@@ -53,14 +54,14 @@ async def test_turns_come_back_in_order(client: DHTClient) -> None:
     assert as_dict(found)["data"] == {"mood": "calm", "step": 3}
 
 
-async def test_a_turn_counts_once(client: DHTClient) -> None:
+async def test_turns_are_deduplicated_by_id(client: DHTClient) -> None:
     sessions = Sessions(client)
     await sessions.create("s")
     assert await sessions.append("s", said(0, 3)) == 3
     assert await sessions.append("s", said(1, 3)) == 3
     assert await sessions.append("s", said(2, 5)) == 5, "the part that is new is added"
     before = await held(client)
-    with pytest.raises(AlreadyExists, match="another turn 't1'"):
+    with pytest.raises(AlreadyExists, match="a different turn with the id 't1'"):
         await sessions.append("s", [*said(5, 6), {"turn_id": "t1", "text": "something else"}])
     with pytest.raises(AlreadyExists, match="two of the turns"):
         await sessions.append("s", said(7, 8) * 2)
@@ -68,7 +69,7 @@ async def test_a_turn_counts_once(client: DHTClient) -> None:
     assert ids(await sessions.turns("s")) == [f"t{i}" for i in range(5)]
 
 
-async def test_older_turns_move_to_pieces(cluster: Cluster, client: DHTClient) -> None:
+async def test_older_turns_spill_to_chunks(cluster: Cluster, client: DHTClient) -> None:
     writers = [Sessions(client), Sessions(await cluster.client())]
     await writers[0].create("s")
     for i in range(0, 500, 5):
@@ -116,7 +117,7 @@ async def test_large_turns_leave_the_head_small(client: DHTClient) -> None:
     assert head is not None and len(head) < 5_000_000
 
 
-async def test_writers_at_once_lose_and_double_nothing(cluster: Cluster) -> None:
+async def test_concurrent_writers_neither_lose_nor_duplicate_turns(cluster: Cluster) -> None:
     clients = [await cluster.client() for _ in range(4)]
     await Sessions(clients[0]).create("s")
     writers = [Sessions(client) for client in clients for _ in range(4)]
@@ -131,10 +132,10 @@ async def test_writers_at_once_lose_and_double_nothing(cluster: Cluster) -> None
     for name in range(len(writers)):
         own = [turn for turn in turns if turn.startswith(f"{name}-")]
         assert own == [f"{name}-{i}{b}" for i in range(10) for b in ("", "-b")], "in order"
-    assert all(turns[turns.index(turn) + 1] == f"{turn}-b" for turn in turns if turn[-1] != "b"), "a batch is whole"
+    assert all(turns[turns.index(turn) + 1] == f"{turn}-b" for turn in turns if turn[-1] != "b"), "a batch is atomic"
 
 
-async def test_an_append_of_unknown_outcome_is_repeated(client: DHTClient, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_append_of_unknown_outcome_is_retried(client: DHTClient, monkeypatch: pytest.MonkeyPatch) -> None:
     sessions = Sessions(client)
     await sessions.create("s")
     update, failures = client.update, [True, False]
@@ -154,12 +155,12 @@ async def test_an_append_of_unknown_outcome_is_repeated(client: DHTClient, monke
 @pytest.mark.parametrize(
     ("errors", "raised", "text"),
     [
-        ([VersionConflict("behind")], Unavailable, r"other writers were faster .*; nothing was written"),
+        ([VersionConflict("behind")], Unavailable, r"timed out retrying after write conflicts; nothing was written"),
         ([OutcomeUnknown("the link broke"), VersionConflict("behind")], OutcomeUnknown, "the link broke"),
         ([Overloaded("too much")], Overloaded, "too much"),
     ],
 )
-async def test_an_append_ends_with_what_is_known(
+async def test_a_failed_append_reports_whether_its_outcome_is_known(
     client: DHTClient, monkeypatch: pytest.MonkeyPatch, errors: list[DHTError], raised: type[DHTError], text: str
 ) -> None:
     sessions = Sessions(client)
@@ -173,7 +174,7 @@ async def test_an_append_ends_with_what_is_known(
         await sessions.append("s", said(0, 1), timeout=3)
 
 
-async def test_fields_change_beside_appends(client: DHTClient) -> None:
+async def test_field_updates_run_concurrently_with_appends(client: DHTClient) -> None:
     sessions = Sessions(client)
     await sessions.create("s", data={"n": 0})
 
@@ -190,7 +191,7 @@ async def test_fields_change_beside_appends(client: DHTClient) -> None:
         lambda session: setattr(session, "session_id", "other"),
         lambda session: setattr(session.recent[0], "text", "never said"),
     ):
-        with pytest.raises(InvalidRequest, match="may not set"):
+        with pytest.raises(InvalidRequest, match="must not modify"):
             await sessions.update("s", change)
     assert await sessions.get("s") == session
 
@@ -207,13 +208,29 @@ async def test_a_session_ends_with_all_its_turns(client: DHTClient) -> None:
     assert await sessions.append("s", said(0, 1)) == 1, "the new session knows nothing of the old one"
 
 
-async def test_an_end_that_breaks_off_leaves_no_turns(client: DHTClient, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_interrupted_end_leaves_no_turns(client: DHTClient, monkeypatch: pytest.MonkeyPatch) -> None:
     sessions = Sessions(client)
     await sessions.create("s")
     for i in range(0, 300, 50):
         await sessions.append("s", said(i, i + 50))
     monkeypatch.setattr(client, "delete_many", None)
     assert await sessions.end("s") and await held(client) == []
+
+
+@pytest.mark.parametrize("limit", ["KEYS_MAX", "ATOMIC_END_RUNS"], ids=["long", "contended"])
+async def test_a_long_or_contended_session_is_deleted_head_first(
+    client: DHTClient, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    sessions = Sessions(client)
+    await sessions.create("s")
+    for i in range(0, 300, 50):
+        await sessions.append("s", said(i, i + 50))
+    chunks = {key for key, _ in await held(client)} - {"session:s"}
+    monkeypatch.setattr(module, limit, {"KEYS_MAX": len(chunks), "ATOMIC_END_RUNS": 0}[limit])
+    with patch.object(client, "delete_many", wraps=client.delete_many) as delete_many:
+        assert await sessions.end("s")
+    assert set(delete_many.call_args.args[0]) == chunks
+    assert await held(client) == []
 
 
 async def test_sessions_and_memories_change_while_a_cluster_is_upgraded(cluster: Cluster, client: DHTClient) -> None:
@@ -256,13 +273,13 @@ async def test_the_first_append_of_a_process_reads_no_older_turns(
     assert await fresh.append("s", said(70, 73)) == 601
     with pytest.raises(AlreadyExists):
         await fresh.append("s", [{"turn_id": "t71", "text": "something else"}])
-    assert len(read) == 1, "the piece with these turns"
+    assert len(read) == 1, "the chunk with these turns"
     assert await fresh.append("s", said(601, 602)) == 602 and len(read) == 1
 
 
 @pytest.mark.parametrize("gone", ["ids", "all ids so far", "a piece"])
-async def test_turns_are_recognised_though_something_is_gone(client: DHTClient, gone: str) -> None:
-    """Sessions of earlier versions have no ids, and a copy may lack a piece."""
+async def test_deduplication_survives_a_missing_index_or_chunk(client: DHTClient, gone: str) -> None:
+    """Sessions of earlier versions have no id index, and a restored dump may lack a chunk."""
     sessions = Sessions(client)
     await sessions.create("s")
     for i in range(0, 300, 60):
@@ -298,7 +315,7 @@ async def test_ids_with_the_same_hash_are_told_apart(client: DHTClient, monkeypa
     assert await Sessions(client).append("s", said(3, 201)) == 201
 
 
-async def test_a_process_that_was_away_for_long_knows_the_newest_turns(
+async def test_a_long_idle_process_deduplicates_the_newest_turns(
     client: DHTClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(known_turns, "KNOWN_TURNS", 100)
@@ -313,8 +330,8 @@ async def test_a_process_that_was_away_for_long_knows_the_newest_turns(
         assert len(writer._older["s"]) <= 100 and writer._older["s"].end == 580
 
 
-async def test_pieces_that_nobody_names_are_deleted_by_their_writer(cluster: Cluster, client: DHTClient) -> None:
-    """Writers at once cut the same turns differently, and only one of them succeeds."""
+async def test_unreferenced_chunks_are_deleted_by_their_writer(cluster: Cluster, client: DHTClient) -> None:
+    """Concurrent writers spill the same turns with different boundaries, and only one succeeds."""
     sessions = Sessions(client)
     await sessions.create("s")
     heads = []
@@ -323,7 +340,7 @@ async def test_pieces_that_nobody_names_are_deleted_by_their_writer(cluster: Clu
         heads.append(await sessions.get("s"))
     first, last, later = (head for head in heads if head is not None and 25 < head.turns < 45)
     before = await held(client)
-    assert len(before) == 3, "one piece is there already, and the ids of its turns"
+    assert len(before) == 3, "one chunk already exists, and the ids of its turns"
     for head in (first, last, later):
         await sessions._move(head)
     assert await held(client) == before
@@ -332,7 +349,7 @@ async def test_pieces_that_nobody_names_are_deleted_by_their_writer(cluster: Clu
     assert await held(client) == []
 
 
-async def test_a_writer_that_was_suspended_names_no_piece_that_may_be_gone(
+async def test_a_suspended_writer_never_references_a_collected_chunk(
     client: DHTClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sessions = Sessions(client)
@@ -341,7 +358,7 @@ async def test_a_writer_that_was_suspended_names_no_piece_that_may_be_gone(
 
     async def slow(items: dict[str, bytes], **options: Any) -> dict[str, int]:
         nonlocal late
-        late += module.NAMED_WITHIN_S + 1
+        late += module.REFERENCE_WITHIN_S + 1
         return await put_many(items, **options)
 
     real = module.boottime
@@ -380,17 +397,17 @@ async def test_one_of_two_creates_a_session(client: DHTClient) -> None:
 @pytest.mark.parametrize(
     ("turns", "error"),
     [
-        ([], "takes a list of turns"),
-        ("hello", "takes a list of turns"),
-        ({"text": "hello"}, "takes a list of turns"),
-        (Turn(), "takes a list of turns"),
-        ([Session()], "takes a Turn or a dict of its fields, not Session"),
-        (["hello"], "takes a Turn or a dict of its fields, not str"),
+        ([], "turns must be a non-empty list"),
+        ("hello", "turns must be a non-empty list"),
+        ({"text": "hello"}, "turns must be a non-empty list"),
+        (Turn(), "turns must be a non-empty list"),
+        ([Session()], "expected a Turn or a dict of its fields; got Session"),
+        (["hello"], "expected a Turn or a dict of its fields; got str"),
         ([{"txt": "hello"}], 'no field named "txt"'),
         ([{"text": 3}], "text"),
-        ([{"turn_id": "x" * 513}], "turn_id has at most 512 bytes, this one 513"),
-        ([{"text": "x" * 131_072}], "a turn has at most 131072 bytes"),
-        ([{"text": "x" * 131_000}] * 17, "one append has at most 2097152 bytes"),
+        ([{"turn_id": "x" * 513}], "turn_id must be at most 512 bytes; got 513"),
+        ([{"text": "x" * 131_072}], "a turn must be at most 131072 bytes"),
+        ([{"text": "x" * 131_000}] * 17, "an append must be at most 2097152 bytes"),
     ],
 )
 async def test_wrong_turns_change_nothing(client: DHTClient, turns: Any, error: str) -> None:
@@ -411,15 +428,15 @@ async def test_wrong_arguments(client: DHTClient) -> None:
         with pytest.raises(InvalidRequest, match="limit"):
             await sessions.turns("s", limit)  # type: ignore[arg-type]
     for data, error in (
-        ({"n": 2**53 + 1}, r"data.n holds whole numbers up to 2\^53"),
-        ({"l": [{"n": float("nan")}]}, "data.l.n cannot hold nan"),
+        ({"n": 2**53 + 1}, r"integers in data.n must be within 2\^53"),
+        ({"l": [{"n": float("nan")}]}, "numbers in data.l.n must be finite; got nan"),
         ({"b": b"bytes"}, "bytes"),
         ("text", "data"),
     ):
         with pytest.raises(InvalidValue, match=error):
             await sessions.create("s", data=data)  # type: ignore[arg-type]
     await client.put("session:broken", b"\xff\xff")
-    with pytest.raises(InvalidValue, match="the stored value is no Session"):
+    with pytest.raises(InvalidValue, match="the stored value is not a valid Session"):
         await sessions.get("broken")
 
 
@@ -436,7 +453,7 @@ async def test_a_session_expires(cluster: Cluster, client: DHTClient) -> None:
     assert await sessions.get("s") is None
 
 
-def test_threads_have_the_same_calls(sync_client: SyncDHTClient) -> None:
+def test_sync_api_matches_the_async_api(sync_client: SyncDHTClient) -> None:
     sessions = SyncSessions(sync_client)
     sessions.create("s", user_id="ada")
     assert sessions.append("s", said(0, 3)) == 3
@@ -446,5 +463,5 @@ def test_threads_have_the_same_calls(sync_client: SyncDHTClient) -> None:
     with pytest.raises(NotFound):
         sessions.turns("other")
     assert sessions.end("s")
-    with pytest.raises(InvalidRequest, match="takes a SyncDHTClient, not SyncSessions"):
+    with pytest.raises(InvalidRequest, match="requires a SyncDHTClient; got SyncSessions"):
         SyncSessions(sessions)  # type: ignore[arg-type]

@@ -26,7 +26,7 @@ async def test_many_are_found_by_key(client: DHTClient) -> None:
     assert await memories.get_many("episode", []) == {} and await memories.get("fact", "e:1") is None
 
 
-async def test_a_deletion_that_is_repeated_tells_that_there_was_something(
+async def test_a_retried_delete_reports_that_the_reference_existed(
     client: DHTClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     memories, transact = MemoryIndex(client), client.transact
@@ -71,7 +71,7 @@ async def test_references_of_one_millisecond_are_each_on_one_page(
     client: DHTClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     memories = MemoryIndex(client)
-    for i in range(70):  # 35 of one time between older and newer ones
+    for i in range(70):  # 35 with the same timestamp, between older and newer ones
         made_ms = 1000 + (i < 10) - (i >= 45) * (i - 44)
         await memories.put({"memory_type": "m", "key": f"e{i:02}", "created_ms": made_ms, "tags": ["odd"] * (i % 2)})
     wanted = [f"e{i:02}" for i in range(70)]
@@ -92,13 +92,13 @@ async def test_references_of_one_millisecond_are_each_on_one_page(
     assert len(await memories.newest("m", limit=12)) == 17
 
 
-async def test_a_changed_reference_is_found_only_by_what_it_says(client: DHTClient) -> None:
+async def test_a_changed_reference_is_found_only_by_its_current_labels(client: DHTClient) -> None:
     memories = MemoryIndex(client)
     await memories.put({"memory_type": "m", "key": "k", "session_id": "old", "created_ms": 5})
     stale = dict(await client.scan("mem-by:"))
     await memories.put({"memory_type": "m", "key": "k", "session_id": "new", "created_ms": 6})
     assert len(await client.scan("mem-by:")) == 2, "old entries are gone"
-    await client.put_many(stale)  # As if their writer had died in the middle.
+    await client.put_many(stale)  # As if their writer had crashed halfway.
     assert await memories.newest("m", session_id="old") == []
     assert keys(await memories.newest("m")) == keys(await memories.newest("m", session_id="new")) == ["k"]
     assert await memories.delete("m", "k") and not await memories.delete("m", "k")
@@ -112,7 +112,7 @@ async def test_references_expire_with_their_entries(cluster: Cluster, client: DH
     assert await client.scan() == []
 
 
-async def test_references_are_found_by_meaning(client: DHTClient) -> None:
+async def test_references_are_found_by_vector_search(client: DHTClient) -> None:
     memories = MemoryIndex(client)
     for i in range(20):
         ref = {"memory_type": "near", "key": f"e:{i}", "tags": ["odd"] * (i % 2), "session_id": f"s{i % 3}"}
@@ -151,11 +151,11 @@ async def test_wrong_references_change_nothing(client: DHTClient) -> None:
     for options in ({"limit": 0}, {"before_ms": 0}, {"before_ms": 5, "after": ref}, {"after": MemoryRef(key="k")}):
         with pytest.raises(InvalidRequest):
             await memories.newest("m", **options)
-    with pytest.raises(InvalidRequest, match="takes a list of keys"):
+    with pytest.raises(InvalidRequest, match="keys must be a list"):
         await memories.get_many("m", "k")
 
 
-def test_threads_have_the_same_calls(sync_client: SyncDHTClient) -> None:
+def test_sync_api_matches_the_async_api(sync_client: SyncDHTClient) -> None:
     memories = SyncMemoryIndex(sync_client)
     ref = memories.put({"memory_type": "m", "key": "k"})
     assert memories.get("m", "k") == ref == memories.get_many("m", ["k"])["k"] == memories.newest("m")[0]
@@ -178,7 +178,7 @@ async def test_references_are_copied_and_deleted_with_their_index(client: DHTCli
 
 
 class Killed(BaseException):
-    """The process ends."""
+    """Simulates a crash of the process."""
 
 
 async def test_a_reference_never_changes_without_its_index(cluster: Cluster) -> None:

@@ -31,7 +31,7 @@ from agi.core.dht.protocol.messages import Update
 
 
 class Maker:
-    """Makes numbered plans, and takes its time. `failures` are raised by the first calls."""
+    """A slow planner that returns numbered plans. Its first calls raise `failures`."""
 
     def __init__(self, *failures: BaseException, seconds: float = 1.0, plan_id: str = "") -> None:
         self.calls = 0
@@ -97,7 +97,7 @@ async def test_a_hundred_callers_make_one_plan(cluster: Cluster) -> None:
     assert await claims(caches[0]._client) == []
 
 
-async def test_those_who_wait_in_a_process_share_its_error(cluster: Cluster) -> None:
+async def test_waiters_in_one_process_share_the_error(cluster: Cluster) -> None:
     here, there = PlanCache(await cluster.client()), PlanCache(await cluster.client())
     fails, works = Maker(ValueError("no model")), Maker()
     calls = [asyncio.ensure_future(here.get_or_make("r", fails)) for _ in range(10)]
@@ -133,7 +133,7 @@ async def test_another_process_takes_over_from_a_dead_one(cluster: Cluster) -> N
     await asyncio.gather(first, return_exceptions=True)
 
 
-async def test_who_waits_hears_of_the_plan_and_does_not_ask_all_the_time(cluster: Cluster) -> None:
+async def test_waiters_are_notified_instead_of_polling(cluster: Cluster) -> None:
     here, there = PlanCache(await cluster.client()), PlanCache(await cluster.client())
     first = asyncio.ensure_future(here.get_or_make("r", Maker(seconds=11.3)))
     await asyncio.sleep(1)
@@ -169,12 +169,12 @@ async def test_a_claim_outlives_failed_renewals(
     assert (await first).goal_text == "plan 1" and not failures and (make.calls, other.calls) == (1, 0)
 
 
-async def test_a_caller_waits_no_longer_than_it_wants(cluster: Cluster) -> None:
+async def test_a_waiting_caller_times_out(cluster: Cluster) -> None:
     here, there = PlanCache(await cluster.client()), PlanCache(await cluster.client())
     first = asyncio.ensure_future(here.get_or_make("r", Maker(seconds=30)))
     await asyncio.sleep(1)
     for plans in (here, there):
-        with pytest.raises(LockHeld, match="another caller has not made the plan within 2 s"):
+        with pytest.raises(LockHeld, match="timed out after 2 s waiting for another caller's plan"):
             await plans.get_or_make("r", Maker(), timeout=2)
     assert (await first).goal_text == "plan 1"
 
@@ -207,7 +207,7 @@ async def test_plans_may_be_dicts(client: DHTClient) -> None:
     plan = await plans.put({"plan_id": "p1", "steps": [{"params": {"deep": [1, 2.5]}}]}, request="r")
     assert await plans.find("r") == plan == {"plan_id": "p1", "steps": [{"params": {"deep": [1, 2.5]}}]}
     assert (await plans.put({"goal": "x"}))["plan_id"]
-    with pytest.raises(InvalidValue, match="the stored value is no PlanGraph"):
+    with pytest.raises(InvalidValue, match="the stored value is not a valid PlanGraph"):
         await PlanCache(client).get("p1")
 
 
@@ -223,7 +223,7 @@ async def test_plans_may_be_messages_of_another_package(client: DHTClient) -> No
     made = await theirs.put(other(plan_id="p1", goal_text="tidy up"), request="r")
     assert type(made) is other and await theirs.find("r") == made
     assert await PlanCache(client).get("p1") == PlanGraph(plan_id="p1", goal_text="tidy up")
-    with pytest.raises(InvalidValue, match="takes a PlanGraph or a dict"):
+    with pytest.raises(InvalidValue, match="expected a PlanGraph or a dict"):
         await theirs.put(PlanGraph(plan_id="p2"))
 
 
@@ -234,15 +234,15 @@ async def test_wrong_arguments_change_nothing(client: DHTClient) -> None:
         return Session()
 
     calls: list[tuple[type[Exception], str, Callable[[], Any]]] = [
-        (InvalidValue, "takes a PlanGraph or a dict of its fields, not Session", lambda: plans.put(Session())),  # type: ignore[arg-type]
-        (InvalidValue, "takes a PlanGraph or a dict", lambda: plans.get_or_make("r", wrong)),
+        (InvalidValue, "expected a PlanGraph or a dict of its fields; got Session", lambda: plans.put(Session())),  # type: ignore[arg-type]
+        (InvalidValue, "expected a PlanGraph or a dict", lambda: plans.get_or_make("r", wrong)),
         (InvalidValue, 'no field named "goal"', lambda: plans.put({"goal": "x"})),
-        (InvalidKey, "plan_id has at most 512 bytes", lambda: plans.put({"plan_id": "x" * 513})),
+        (InvalidKey, "plan_id must be at most 512 bytes", lambda: plans.put({"plan_id": "x" * 513})),
         (InvalidKey, "plan_id", lambda: plans.get("")),
-        (InvalidValue, "a request is text, or what JSON can hold", lambda: plans.find({"x": object()})),
-        (InvalidValue, "a request is text", lambda: plans.put({}, request=[float("nan")])),
-        (InvalidTTL, "a lease is 1 to 3600 seconds", lambda: plans.get_or_make("r", Maker(), lease=0)),
-        (InvalidTTL, "a timeout", lambda: plans.get_or_make("r", Maker(), timeout="x")),  # type: ignore[arg-type]
+        (InvalidValue, "request must be a string or JSON-serializable", lambda: plans.find({"x": object()})),
+        (InvalidValue, "request must be a string", lambda: plans.put({}, request=[float("nan")])),
+        (InvalidTTL, "lease must be 1 to 3600 seconds", lambda: plans.get_or_make("r", Maker(), lease=0)),
+        (InvalidTTL, "timeout must be", lambda: plans.get_or_make("r", Maker(), timeout="x")),  # type: ignore[arg-type]
         (InvalidRequest, "plan", lambda: PlanCache(client, codec=Json()).put([1])),  # type: ignore[misc]
     ]
     for error, text, call in calls:

@@ -52,7 +52,7 @@ async def test_statistics_do_not_touch_the_skill(client: DHTClient) -> None:
     assert not (await skills.stats("grab")).executions
 
 
-async def test_skills_are_found_by_what_they_are_for(client: DHTClient) -> None:
+async def test_find_filters_and_ranks_skills(client: DHTClient) -> None:
     skills = SkillRegistry(client)
     await skills.register(GRASP)
     await skills.register({"skill_id": "pour", "name": "Pour", "description": "Pour tea into a cup"})
@@ -81,7 +81,7 @@ async def _finds(skills: SkillRegistry, count: int) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_a_search_knows_new_skills_at_once(client: DHTClient, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_find_sees_new_skills_immediately(client: DHTClient, monkeypatch: pytest.MonkeyPatch) -> None:
     here, there = SkillRegistry(client, fresh_seconds=60), SkillRegistry(client)
     await here.register(GRASP)
     assert len(await here.find()) == 1
@@ -104,14 +104,14 @@ async def test_a_search_knows_new_skills_at_once(client: DHTClient, monkeypatch:
     await _finds(here, 1)
 
 
-async def test_a_copy_of_no_age_has_all_that_others_have_done(client: DHTClient) -> None:
+async def test_zero_fresh_seconds_sees_all_writes_of_other_clients(client: DHTClient) -> None:
     here, there = SkillRegistry(client, fresh_seconds=0), SkillRegistry(client)
     for number in range(5):
         await there.register({"skill_id": f"s{number}"})
         assert len(await here.find()) == number + 1
 
 
-async def test_skills_are_read_where_the_cluster_cannot_tell_of_them(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_skills_are_scanned_if_watches_are_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
     real = ClusterNode.hello
     monkeypatch.setattr(ClusterNode, "hello", lambda self: msgspec.structs.replace(real(self), feeds=False))
     async with Cluster() as cluster:
@@ -141,11 +141,11 @@ async def test_wrong_skills_change_nothing(client: DHTClient) -> None:
         with pytest.raises(InvalidRequest):
             await skills.record("grasp", **bad)  # type: ignore[arg-type]
     await client.put("skill:beef", GRASP.SerializeToString())
-    with pytest.raises(InvalidValue, match="'beef' has another hash"):
+    with pytest.raises(InvalidValue, match="'beef' does not match its hash"):
         await skills.get("beef")
 
 
-def test_threads_have_the_same_calls(sync_client: SyncDHTClient) -> None:
+def test_sync_api_matches_the_async_api(sync_client: SyncDHTClient) -> None:
     skills = SyncSkillRegistry(sync_client)
     name = skills.register(GRASP)
     assert skills.get(name) == skills.current("grasp") == GRASP == skills.find(text="cup")[0]

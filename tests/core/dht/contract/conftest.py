@@ -10,7 +10,7 @@ import pytest
 import uvloop
 from storage_harness import KINDS, Site, redis_server
 
-from agi.core.dht.storage import value_files
+from agi.core.dht.storage.rocksdb import value_files
 
 
 def pytest_asyncio_loop_factories(

@@ -16,11 +16,11 @@ import xxhash
 from agi.core.dht.protocol import record as records
 from agi.core.dht.protocol.hints import Hint
 from agi.core.dht.storage.base import RecordBatch, RecordStore, WalSync
+from agi.core.dht.storage.encryption import RecordCipher
 from agi.core.dht.storage.key_file import new_key, write_keys
 from agi.core.dht.storage.memory import MemoryStore
-from agi.core.dht.storage.redis import RedisStore
-from agi.core.dht.storage.rocksdb import RocksStore
-from agi.core.dht.storage.sealing import Sealer
+from agi.core.dht.storage.redis.store import RedisStore
+from agi.core.dht.storage.rocksdb.store import RocksStore
 
 KINDS = ("memory", "rocksdb", "rocksdb files", "redis", "rocksdb sealed", "redis sealed")
 """`files`: every record counts as large, and value files are tiny."""
@@ -82,8 +82,8 @@ async def all_promises(store: RecordStore, limit: int = 100) -> dict[bytes, byte
 
 
 class RedisServer:
-    """A real server with its own folder. `restart` is a crash, in which the server loses everything that it has not
-    stored."""
+    """A real server with its own directory. `restart` simulates a crash, which loses everything that is not
+    persisted."""
 
     def __init__(self, folder: Path, *options: str) -> None:
         self._folder = folder
@@ -131,6 +131,11 @@ def redis_server(folder: Path, *options: str) -> Iterator[RedisServer]:
         server.kill()
 
 
+def copy_store(folder: Path, to: Path) -> Path:
+    """Copies an open store's files, as a kill would leave them. Windows lets no one else read its lock file."""
+    return shutil.copytree(folder, to, ignore=shutil.ignore_patterns("LOCK"))
+
+
 class Site:
     """A place for one store. Each call of `make` returns a new store object with the same data."""
 
@@ -147,7 +152,7 @@ class Site:
             write_keys(self._key_file, [new_key()])
 
     async def damage_hint(self, store: RecordStore, name: bytes) -> None:
-        """Flips a bit of a stored hint behind the store's back. The memory store has no such place."""
+        """Flips a bit of a stored hint, bypassing the store. The memory store does not support this."""
         if isinstance(store, RocksStore):
             family = store._open_engine().hints
             packed = family[name]
@@ -158,7 +163,7 @@ class Site:
             await client.hset(store._in_hints, name, packed[:-1] + bytes([packed[-1] ^ 1]))  # type: ignore[misc]
 
     async def damage_promise(self, store: RecordStore, key: bytes, damage: Callable[[bytes], bytes]) -> None:
-        """Changes the stored bytes of a promise behind the store's back."""
+        """Changes the stored bytes of a promise, bypassing the store."""
         if isinstance(store, RocksStore):
             family = store._open_engine().promises
             family[key] = damage(family[key])
@@ -170,12 +175,12 @@ class Site:
     def make(self) -> RecordStore:
         if self.kind == "memory":
             return MemoryStore(token_of)
-        sealer = Sealer(self._key_file) if self.sealed else None
+        cipher = RecordCipher(self._key_file) if self.sealed else None
         if self.kind == "rocksdb":
-            store = RocksStore(self._folder, token_of, wal_sync=WalSync.NONE, sealer=sealer)
+            store = RocksStore(self._folder, token_of, wal_sync=WalSync.NONE, cipher=cipher)
             store.large_bytes = 0 if self.files else store.large_bytes
             return store
-        return RedisStore(self.redis_url, self._prefix, token_of, sealer=sealer)
+        return RedisStore(self.redis_url, self._prefix, token_of, cipher=cipher)
 
 
 async def all_by_key(store: RecordStore, limit: int) -> list[tuple[bytes, bytes]]:

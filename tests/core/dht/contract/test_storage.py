@@ -94,7 +94,7 @@ async def write(store: RecordStore, batch: RecordBatch) -> None:
             await synced
 
 
-async def test_a_store_answers_at_once(store: RecordStore) -> None:
+async def test_a_store_answers_synchronously(store: RecordStore) -> None:
     await write(store, inserts({b"a": rec(b"a", b"1"), b"big": rec(b"big", b"x" * 10_000)}))
     assert store.read([b"a", b"none", b"big"]) == [rec(b"a", b"1"), None, rec(b"big", b"x" * 10_000)]
     headers = store.headers([b"big", b"none"])
@@ -224,6 +224,23 @@ async def test_token_ranges(store: RecordStore) -> None:
     assert not below.complete
 
 
+@pytest.mark.parametrize("values", [True, False])
+async def test_bulk_reads_are_scans_with_a_size_limit(store: RecordStore, values: bool) -> None:
+    content = many(300) | {b"large%d" % at: rec(b"large%d" % at, b"x" * 20_000) for at in range(5)}
+    await store.apply(inserts(content))
+    tokens = sorted(token(key) for key in content)
+    for first, last, limit in ((tokens[50], tokens[-50], 7), (0, TOKEN_MAX, 1000), (tokens[9], tokens[9], 1)):
+        found: list[tuple[bytes, bytes]] = []
+        complete = False
+        while not complete:
+            page = await store.read_tokens(first, last, limit, found[-1][0] if found else None, 5000, values=values)
+            assert len(page.items) <= limit and sum(len(record) for _, record in page.items[:-1]) < 5000
+            found, complete = found + page.items, page.complete
+        expected = by_token({key: record for key, record in content.items() if first <= token(key) <= last})
+        cut = None if values else 40
+        assert [(key, record[:cut]) for key, record in found] == [(key, record[:cut]) for key, record in expected]
+
+
 async def test_listings_are_scans_without_values(store: RecordStore) -> None:
     content = many(500) | {b"large%d" % at: rec(b"large%d" % at, b"x" * (MIB // 2)) for at in range(5)}
     await store.apply(inserts(content))
@@ -311,7 +328,7 @@ async def test_a_purge_removes_every_trace(store: RecordStore) -> None:
     assert await store.count() == Count(250, True)
 
 
-@pytest.mark.heavy
+@pytest.mark.long
 async def test_a_hundred_thousand_keys(store: RecordStore) -> None:
     content = many(100_000)
     items = list(content.items())
@@ -386,7 +403,7 @@ async def test_meta_is_apart_from_records(store: RecordStore) -> None:
     assert await all_by_key(store, 10) == []
 
 
-async def test_hints_are_apart_from_records_and_found_whole(store: RecordStore) -> None:
+async def test_hints_are_stored_intact_and_separately_from_records(store: RecordStore) -> None:
     assert await all_hints(store) == ([], [])
     kept = [hint(1), hint(2, "n2"), hint(3)]
     await store.save_hints(kept, [])
@@ -486,7 +503,7 @@ async def test_promises_are_apart_from_records(store: RecordStore) -> None:
     assert await all_hints(store) == ([hint(1)], [])
 
 
-async def test_a_purge_leaves_promises_alone_unless_told(store: RecordStore) -> None:
+async def test_a_purge_keeps_promises_by_default(store: RecordStore) -> None:
     content = many(3)
     first, second, third = content
     await store.apply(RecordBatch(dict(content), list(content), promises=dict.fromkeys(content, promise(1))))
@@ -496,7 +513,7 @@ async def test_a_purge_leaves_promises_alone_unless_told(store: RecordStore) -> 
 
 
 @pytest.mark.parametrize("wrong", [b"x", bytes(15), bytes(17)])
-async def test_a_batch_with_what_is_no_promise_is_refused_whole(store: RecordStore, wrong: bytes) -> None:
+async def test_a_batch_with_a_malformed_promise_is_refused_entirely(store: RecordStore, wrong: bytes) -> None:
     await store.apply(RecordBatch(promises={b"kept": promise(1)}))
     batch = RecordBatch({b"a": rec(b"a", expires_ms=1)}, [b"a"], promises={b"a": promise(2), b"b": wrong, b"kept": b""})
     with pytest.raises(ValueError, match="16 bytes"):
@@ -538,7 +555,7 @@ async def test_a_damaged_promise_is_refused(site: Site, store: RecordStore, dama
     kept = {b"key:%d" % number: promise(number) for number in range(5)}
     await store.apply(RecordBatch(promises=kept))
     await site.damage_promise(store, b"key:3", damage)
-    with pytest.raises(StorageCorrupt, match="promise of b'key:3'"):
+    with pytest.raises(StorageCorrupt, match="promise of key b'key:3'"):
         await all_promises(store, 2)
     await store.apply(RecordBatch(promises={b"key:3": promise(3)}))
     assert await all_promises(store) == kept
@@ -583,7 +600,7 @@ async def test_what_persists_is_there_after_reopening(site: Site) -> None:
     await again.close()
 
 
-async def test_what_is_set_aside_is_not_there_for_the_next_node(site: Site) -> None:
+async def test_retired_data_is_invisible_to_the_next_node(site: Site) -> None:
     for turn in range(3):
         store = site.make()
         await store.open()

@@ -1,4 +1,4 @@
-"""Random calls of every store behave like those of a dict."""
+"""Model-based test: every store behaves like a dict under random calls."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ class Model(RuleBasedStateMachine):
         self.open()
 
 
-@pytest.mark.heavy
+@pytest.mark.long
 def test_a_store_behaves_like_a_dict(site: Site, tmp_path: Path) -> None:
     class Fresh(Model):
         def __init__(self) -> None:

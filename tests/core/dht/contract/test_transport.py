@@ -27,12 +27,13 @@ from agi.core.dht.errors import (
     ProtocolMismatch,
 )
 from agi.core.dht.protocol.messages import Ping
-from agi.core.dht.transport import accepting, native
+from agi.core.dht.transport import listener as accepting
+from agi.core.dht.transport import native
 from agi.core.dht.transport.base import SEND_BUFFER_BYTES_MAX, Link
 from agi.core.dht.transport.codec import MAGIC, encode
-from agi.core.dht.transport.handshake import Nobody
+from agi.core.dht.transport.handshake import NullLinkHandler
+from agi.core.dht.transport.keepalive import IDLE_PING_INTERVALS
 from agi.core.dht.transport.native import NativeTransport
-from agi.core.dht.transport.silence import RESTS
 from agi.core.dht.types import FRAME_BYTES_MAX, VALUE_BYTES_MAX
 
 MIB = 1024 * 1024
@@ -57,7 +58,7 @@ async def wire(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
 
 
 async def _settled(wire: Wire, pair: Pair) -> None:
-    """Returns when the other links of this pair have told everything."""
+    """Returns once the pair's other links have delivered all their events."""
     fresh = await wire.another(pair)
     for number in (1, 2):
         fresh.far.send(question(number))
@@ -164,15 +165,15 @@ async def test_a_silent_peer_is_found_within_the_idle_timeout(wire: Wire) -> Non
         link.send(question(1))
 
 
-async def test_whoever_waits_for_an_answer_finds_a_silent_peer_sooner(wire: Wire) -> None:
-    """Links on which nobody waits ask more seldom."""
+async def test_a_pending_request_detects_an_unresponsive_peer_sooner(wire: Wire) -> None:
+    """Links with no pending request ping less often."""
     pace = {"ping_interval_s": 0.3, "idle_timeout_s": 0.6}
     recorder = Recorder()
     link = await wire.connect_to_silent(wire.transport("client", **pace), recorder)
     start = asyncio.get_running_loop().time()
     link.send(question(1))
     await recorder.until(lambda: recorder.closed)
-    assert asyncio.get_running_loop().time() - start < RESTS * pace["ping_interval_s"]
+    assert asyncio.get_running_loop().time() - start < IDLE_PING_INTERVALS * pace["ping_interval_s"]
 
 
 @with_raw_bytes
@@ -181,7 +182,7 @@ async def test_half_a_message_does_not_rest(wire: Wire) -> None:
     listener = await wire.listen(Recorder(), wire.transport("server", **pace))
     start = asyncio.get_running_loop().time()
     await wire.throw(listener.address, encode(question(1)) + encode(question(2))[:-1])
-    assert asyncio.get_running_loop().time() - start < RESTS * pace["ping_interval_s"]
+    assert asyncio.get_running_loop().time() - start < IDLE_PING_INTERVALS * pace["ping_interval_s"]
 
 
 @pytest.mark.parametrize("wire", ["native-tcp"], indirect=True)
@@ -217,7 +218,7 @@ async def test_closing_towards_a_peer_that_does_not_read_ends(wire: Wire) -> Non
 
 @pytest.mark.parametrize("hasty", ["client", "server"])
 async def test_pings_keep_a_quiet_link_open(wire: Wire, hasty: str) -> None:
-    """One side pings. The other is too patient to ping, and its answers keep the link open."""
+    """One side pings. The other has too long a timeout to ping, and its pongs keep the link open."""
     pair = await wire.pair(
         client=HASTY if hasty == "client" else PATIENT, server=HASTY if hasty == "server" else PATIENT
     )
@@ -229,7 +230,7 @@ async def test_pings_keep_a_quiet_link_open(wire: Wire, hasty: str) -> None:
     await pair.server.until(lambda: pair.server.ids() == [0, 1])
 
 
-async def test_nobody_there_fails_at_once(wire: Wire) -> None:
+async def test_connecting_without_a_listener_fails_immediately(wire: Wire) -> None:
     address = await wire.nobody()
     transport = wire.transport("client", **PATIENT)
     async with asyncio.timeout(5):
@@ -280,7 +281,7 @@ async def test_an_announced_frame_over_the_limit_ends_the_link_at_its_header(wir
 
 
 @pytest.mark.parametrize("side", ["link", "far"])
-async def test_an_orderly_end_is_told_once_to_each_side(wire: Wire, side: str) -> None:
+async def test_a_clean_close_is_reported_once_to_each_side(wire: Wire, side: str) -> None:
     pair = await wire.pair()
     closing: Link = getattr(pair, side)
     other_side = pair.far if side == "link" else pair.link
@@ -303,7 +304,7 @@ async def test_an_orderly_end_is_told_once_to_each_side(wire: Wire, side: str) -
     assert pair.client.after_close == pair.server.after_close == []
 
 
-async def test_both_sides_may_close_at_once(wire: Wire) -> None:
+async def test_both_sides_may_close_concurrently(wire: Wire) -> None:
     pair = await wire.pair()
     pair.link.close()
     pair.far.close()
@@ -327,36 +328,36 @@ async def test_the_error_of_close_reaches_the_own_handler(wire: Wire) -> None:
 async def test_what_was_queued_before_close_arrives(wire: Wire, side: str) -> None:
     pair = await wire.pair()
     closing: Link = getattr(pair, side)
-    hears, before = (pair.server, 1) if side == "link" else (pair.client, 0)
+    receiver, before = (pair.server, 1) if side == "link" else (pair.client, 0)
     for number in range(1, 2001):
         closing.send(question(number))
     closing.send(large(2001, VALUE_BYTES_MAX))
     closing.close()
-    await hears.until(lambda: hears.closed)
-    assert hears.ids()[before:] == list(range(1, 2002))
-    assert [error for _, error in hears.closed] == [None]
+    await receiver.until(lambda: receiver.closed)
+    assert receiver.ids()[before:] == list(range(1, 2002))
+    assert [error for _, error in receiver.closed] == [None]
 
 
 @pytest.mark.parametrize("side", ["link", "far"])
 async def test_what_was_queued_before_close_arrives_though_the_other_side_talks(wire: Wire, side: str) -> None:
-    """The closing side may leave bytes unread. The other side must still get the last words, such as a refusal."""
+    """The closing side may leave bytes unread. Its peer must still receive the final messages, such as a refusal."""
     pair = await wire.pair()
-    closing, talking, hears = (
+    closing, talking, receiver = (
         (pair.link, pair.far, pair.server) if side == "link" else (pair.far, pair.link, pair.client)
     )
-    before = len(hears.heard)
+    before = len(receiver.heard)
     for number in range(1, 4):
         talking.send(large(number, MIB))
     await asyncio.sleep(0)
     closing.send(question(4))
     closing.close()
-    await hears.until(lambda: hears.closed)
-    assert hears.ids()[before:] == [4]
-    assert [error for _, error in hears.closed] == [None]
+    await receiver.until(lambda: receiver.closed)
+    assert receiver.ids()[before:] == [4]
+    assert [error for _, error in receiver.closed] == [None]
 
 
 @pytest.mark.parametrize("wire", ["native-tls"], indirect=True)
-async def test_the_last_words_arrive_at_a_peer_that_reads_them_once_it_has_spoken(wire: Wire) -> None:
+async def test_final_messages_reach_a_peer_that_writes_before_it_reads(wire: Wire) -> None:
     recorder = Recorder()
     listener = await wire.listen(recorder, wire.transport("server", **PATIENT))
     closed, never = threading.Event(), threading.Event()
@@ -402,7 +403,7 @@ async def test_a_handler_that_raises_loses_its_link_alone(wire: Wire) -> None:
     assert not other.link.closed
 
 
-async def test_a_handler_may_close_its_link_while_it_is_told(wire: Wire) -> None:
+async def test_a_handler_may_close_its_link_from_a_callback(wire: Wire) -> None:
     pair = await wire.pair(lambda link, message: link.close() if message.id == 3 else None)
     for number in (1, 2, 3, 4, 5):
         pair.link.send(question(number))
@@ -465,7 +466,7 @@ def _busy(link: Link, message: msgspec.Struct) -> None:
 
 
 @with_raw_bytes
-async def test_who_sends_much_leaves_others_their_turns(wire: Wire) -> None:
+async def test_a_heavy_sender_does_not_starve_other_links(wire: Wire) -> None:
     pair = await wire.pair(_busy)
     other = await wire.another(pair)
     for number in range(1, 301):
@@ -490,7 +491,7 @@ async def test_a_busy_side_gets_all_that_was_sent_before_the_end(wire: Wire) -> 
 
 @with_raw_bytes
 async def test_a_slow_side_gets_all_that_was_sent_before_the_end(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A closed link waits as long as its peer goes on reading."""
+    """A closed link keeps flushing for as long as its peer keeps reading."""
     for module in (native, accepting):
         monkeypatch.setattr(module, "LINGER_S", 0.2)
     last = large(2, VALUE_BYTES_MAX)
@@ -507,7 +508,7 @@ async def test_a_slow_side_gets_all_that_was_sent_before_the_end(wire: Wire, mon
 
 
 @with_raw_bytes
-async def test_who_waits_for_his_turns_is_not_held_to_be_silent(wire: Wire) -> None:
+async def test_a_throttled_link_does_not_time_out(wire: Wire) -> None:
     pair = await wire.pair(_busy, server=HASTY)
     for number in range(1, 1001):  # a second, more than twice the idle timeout
         pair.link.send(question(number))
@@ -516,7 +517,7 @@ async def test_who_waits_for_his_turns_is_not_held_to_be_silent(wire: Wire) -> N
 
 
 @with_raw_bytes
-async def test_after_a_standstill_of_its_own_a_side_does_not_hold_the_other_to_be_silent(wire: Wire) -> None:
+async def test_a_local_stall_does_not_time_out_the_peer(wire: Wire) -> None:
     pair = await wire.pair(client=HASTY, server=HASTY)
     await asyncio.sleep(0.1)  # Between two pings nothing waits to be read.
     _stand_still(2 * HASTY["idle_timeout_s"])
@@ -526,7 +527,7 @@ async def test_after_a_standstill_of_its_own_a_side_does_not_hold_the_other_to_b
 
 
 @with_raw_bytes
-async def test_a_link_that_is_closed_between_its_turns_says_no_more(wire: Wire) -> None:
+async def test_a_link_closed_while_throttled_delivers_nothing_more(wire: Wire) -> None:
     pair = await wire.pair(_busy)
     for number in range(1, 301):
         pair.link.send(question(number))
@@ -553,7 +554,7 @@ async def test_a_socket_file_left_behind_is_replaced(wire: Wire, tmp_path: Path)
 
 
 @pytest.mark.parametrize("wire", ["native-tcp"], indirect=True)
-async def test_a_link_that_was_reset_unheard_closes_all_the_same(wire: Wire) -> None:
+async def test_a_link_closes_after_an_unnoticed_reset(wire: Wire) -> None:
     pair = await wire.pair()
     await _settled(wire, pair)
     taken = pair.link._socket.get_extra_info("socket").fileno()  # type: ignore[attr-defined]  # of the native link
@@ -580,14 +581,12 @@ async def test_a_link_that_never_says_hello_is_closed(wire: Wire, said: bytes, m
                 sock.send(said)
             await asyncio.sleep(0.01)
     assert [type(error) for _, error in pair.server.closed] == [LinkClosed]
-    assert "hello" in str(pair.server.closed[0][1])
-    assert not pair.link.closed and not pair.far.closed, "the one has spoken, and the other need not"
+    assert "did not complete the handshake" in str(pair.server.closed[0][1])
+    assert not pair.link.closed and not pair.far.closed, "one link has sent its Hello, and the other needs none"
 
 
 @pytest.mark.parametrize("wire", ["native-tcp", "native-unix"], indirect=True)
-async def test_what_links_hold_before_they_have_said_hello_is_bounded(
-    wire: Wire, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_buffering_before_the_hello_is_bounded(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(native, "HELLOS_BYTES_MAX", 150_000)
     pair = await wire.pair()
     loop = asyncio.get_running_loop()
@@ -597,7 +596,7 @@ async def test_what_links_hold_before_they_have_said_hello_is_bounded(
         await wire.throw(pair.listener.address, start)
         await pair.server.until(lambda: pair.server.closed)
         assert [type(error) for _, error in pair.server.closed] == [Overloaded]
-        pair.link.send(large(1, MIB))  # The limit does not concern links that have spoken.
+        pair.link.send(large(1, MIB))  # The limit does not apply to links that have sent a Hello.
         await pair.server.until(lambda: pair.server.ids(pair.far) == [0, 1])
     await pair.server.until(lambda: len(pair.server.closed) == 2)
     with await wire.raw_link(pair.listener.address) as third:  # type: ignore[attr-defined]
@@ -606,17 +605,17 @@ async def test_what_links_hold_before_they_have_said_hello_is_bounded(
     await pair.server.until(lambda: len(pair.server.closed) == 3)
 
 
-def test_a_connection_that_is_given_up_while_it_is_made_is_forgotten(tmp_path: Path) -> None:
-    """uvloop, which nodes use, does not report the end of such a link. Without care the transport would write to it for
-    ever."""
+def test_a_cancelled_connect_leaves_no_link(tmp_path: Path) -> None:
+    """uvloop, which nodes use, does not report that such a link has closed, so the transport could write to it
+    forever."""
 
     async def give_up() -> list[int]:
         """Returns how many links are still known after each abandoned connection."""
         left = []
-        listener = await NativeTransport().listen(f"unix:{tmp_path / 'a.sock'}", Nobody())
+        listener = await NativeTransport().listen(f"unix:{tmp_path / 'a.sock'}", NullLinkHandler())
         for turns in range(4):
             client = NativeTransport()
-            connecting = asyncio.create_task(client.connect(listener.address, Nobody()))
+            connecting = asyncio.create_task(client.connect(listener.address, NullLinkHandler()))
             for _ in range(turns):
                 await asyncio.sleep(0)
             connecting.cancel()

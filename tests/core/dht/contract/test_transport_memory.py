@@ -1,4 +1,4 @@
-"""The faults that only the simulated network can produce, and its promise of repeatable runs."""
+"""The faults that only the simulated network can produce, and its guarantee of deterministic runs."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ async def test_messages_are_copies(two: Two) -> None:
 
 
 async def test_a_reply_is_never_delivered_within_send(two: Two) -> None:
-    """A handler that answers may not be called again before it has returned."""
+    """A handler that replies must not be re-entered."""
     depth = []
 
     def answer(link: Link, message: object) -> None:
@@ -114,9 +114,9 @@ async def test_a_crash_with_notice(two: Two) -> None:
     with pytest.raises(LinkClosed):
         two.far.send(question(2))
     await two.client.until(lambda: two.client.closed)
-    assert two.client.ids() == [1], "what had left arrives"
+    assert two.client.ids() == [1], "messages already sent arrive"
     assert [type(error) for error in two.client.errors(two.link)] == [LinkClosed]
-    assert two.server.closed == [], "the dead are told nothing"
+    assert two.server.closed == [], "a crashed host gets no callback"
     with pytest.raises(ConnectFailed, match="refused"):
         await two.transport.connect("b:7000", Recorder())
 
@@ -131,7 +131,7 @@ async def test_a_crash_without_notice_leaves_links_half_open() -> None:
     assert two.server.ids() == [0]
 
 
-async def test_a_crashed_host_can_start_again_and_its_old_self_stays_dead(two: Two) -> None:
+async def test_a_crashed_host_restarts_and_its_old_incarnation_stays_dead(two: Two) -> None:
     old = two.listener
     two.network.crash("b", notice_after_s=0.0)
     await two.client.until(lambda: two.client.closed)
@@ -149,7 +149,7 @@ async def test_a_crashed_host_can_start_again_and_its_old_self_stays_dead(two: T
     assert two.server.ids() == [0]
 
 
-async def test_a_cut_link_is_told_to_both_sides(two: Two) -> None:
+async def test_a_cut_link_is_reported_to_both_sides(two: Two) -> None:
     other = await two.transport.connect("b:7000", two.client)
     two.network.cut(two.far)
     await two.client.until(lambda: two.client.closed)
@@ -171,7 +171,7 @@ async def test_closing_behind_a_partition_leaves_the_other_side_half_open() -> N
     assert "silent" in str(two.server.errors(two.far)[0])
 
 
-async def test_the_end_comes_after_what_is_still_under_way(two: Two) -> None:
+async def test_close_arrives_after_in_flight_messages(two: Two) -> None:
     two.network.policy = lambda src, dst, message: [0.2 - message.id / 10]  # type: ignore[attr-defined]
     two.link.send(question(1))
     two.link.send(question(2))
@@ -181,7 +181,7 @@ async def test_the_end_comes_after_what_is_still_under_way(two: Two) -> None:
     assert two.server.errors(two.far) == [None]
 
 
-async def test_a_host_that_crashes_while_it_closes_is_told_nothing(two: Two) -> None:
+async def test_a_host_that_crashes_while_closing_gets_no_callback(two: Two) -> None:
     two.far.close()
     two.network.crash("b")
     await two.client.until(lambda: two.client.closed)
@@ -214,7 +214,7 @@ async def test_ports_and_addresses() -> None:
 
 
 def _run(seed: int) -> list[str]:
-    """Returns the trace of three hosts that talk under random faults. The loop has its own time, not the machine's."""
+    """Returns the trace of three hosts that exchange messages under random faults, on virtual time."""
     trace: list[str] = []
 
     async def main() -> None:

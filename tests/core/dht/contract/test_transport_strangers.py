@@ -16,10 +16,11 @@ from transport_harness import DEADLINE_S, PATIENT, WIRES, Recorder, Wire, large,
 
 from agi.core.dht.errors import DHTError, HelloRefused, Overloaded, ProtocolMismatch
 from agi.core.dht.protocol.messages import Hello, Ping, Refused
-from agi.core.dht.transport import accepting, base, native
+from agi.core.dht.transport import base, native
+from agi.core.dht.transport import listener as accepting
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.codec import encode
-from agi.core.dht.transport.handshake import Nobody, greet
+from agi.core.dht.transport.handshake import NullLinkHandler, greet
 from agi.core.dht.types import PROTOCOL_VERSION
 
 HTTP = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n"
@@ -44,7 +45,7 @@ class Doorkeeper:
 
     def message(self, link: Link, message: msgspec.Struct) -> None:
         if not isinstance(message, Hello):
-            raise ProtocolMismatch("the first message of a link is a Hello")
+            raise ProtocolMismatch("the first message on a connection must be the Hello handshake")
         link.send(Refused(HelloRefused("not you").to_wire()))
         link.close()
 
@@ -77,12 +78,12 @@ async def test_refused_links_leave_nothing_to_the_garbage_collector(
 
 
 @on_sockets
-async def test_whoever_is_refused_keeps_nothing_of_it_either(wire: Wire, without_collector: None) -> None:
+async def test_a_refused_client_leaks_nothing_either(wire: Wire, without_collector: None) -> None:
     listener = await wire.listen(Doorkeeper())  # type: ignore[arg-type]
     transport = wire.transport("client", **PATIENT)
     handlers = []
     for _ in range(5):
-        handler = Nobody()
+        handler = NullLinkHandler()
         handlers.append(weakref.ref(handler))
         with pytest.raises(HelloRefused):
             await greet(transport, listener.address, HELLO, handler)
@@ -104,7 +105,7 @@ async def test_who_speaks_another_protocol_is_shown_the_way(wire: Wire, sent: by
     loop = asyncio.get_running_loop()
     answer = b""
     with await wire.raw_link(listener.address) as sock:  # type: ignore[attr-defined]
-        for at in range(0, len(sent), 5):  # The bytes may also arrive in pieces.
+        for at in range(0, len(sent), 5):  # The bytes may also arrive in fragments.
             await loop.sock_sendall(sock, sent[at : at + 5])
             await asyncio.sleep(0.01)
             if recorder.closed:
@@ -124,13 +125,13 @@ async def test_who_speaks_another_protocol_is_shown_the_way(wire: Wire, sent: by
 
 
 @on_sockets
-async def test_of_too_many_links_that_say_no_hello_the_oldest_ends(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(native, "STRANGERS_MAX", 3)
+async def test_too_many_links_without_a_hello_evict_the_oldest(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(native, "PENDING_HELLOS_MAX", 3)
     pair = await wire.pair()
     with contextlib.ExitStack() as stack:
         for count in range(1, 6):
             silent = stack.enter_context(await wire.raw_link(pair.listener.address))  # type: ignore[attr-defined]
-            silent.send(encode(HELLO)[:9])  # Before its first bytes, a TCP connection is no link yet.
+            silent.send(encode(HELLO)[:9])  # A TCP connection becomes a link only with its first bytes.
             await pair.server.until(lambda count=count: len(pair.server.closed) == max(0, count - 3))
         assert [type(error) for _, error in pair.server.closed] == [Overloaded] * 2
         pair.link.send(question(1))
@@ -139,9 +140,7 @@ async def test_of_too_many_links_that_say_no_hello_the_oldest_ends(wire: Wire, m
 
 
 @pytest.mark.parametrize("wire", ["native-tcp", "native-tls"], indirect=True)
-async def test_of_too_many_connections_that_say_nothing_the_oldest_ends(
-    wire: Wire, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_too_many_idle_connections_evict_the_oldest(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(accepting, "ARRIVING_MAX", 3)
     pair = await wire.pair()
     loop = asyncio.get_running_loop()
@@ -174,11 +173,11 @@ async def test_a_peer_that_talks_and_reads_nothing_is_closed(wire: Wire, monkeyp
                 with contextlib.suppress(ConnectionError):
                     sock.send(encode(Ping()))
                 await asyncio.sleep(0.02)
-    assert "reads nothing" in str(pair.server.errors(deaf)[0])
+    assert "has stopped reading" in str(pair.server.errors(deaf)[0])
     assert not pair.link.closed
 
 
-def test_a_backlog_is_stuck_only_while_nothing_of_it_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_backlog_is_stuck_only_while_it_makes_no_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(base, "UNREAD_PINGS", 3)
     backlog = base.Backlog()
     assert [backlog.stuck(mark) for mark in (None, None, None, None, 9, 9, 9, 8, 8, 8, 8)] == [False] * 10 + [True]
@@ -199,7 +198,7 @@ class _Socket:
         self.written.append(data)
 
 
-async def test_a_large_write_is_a_view_so_that_no_event_loop_copies_its_rest_again_and_again() -> None:
+async def test_a_large_write_is_a_memoryview_to_avoid_repeated_copies() -> None:
     link = native.NativeLink(native.NativeTransport(), Recorder())
     link.connection_made(_Socket())  # type: ignore[arg-type]
     for size in (10, native.LARGE_BYTES):

@@ -26,9 +26,9 @@ from agi.core.dht.transport.ucx import UcxUnusable
 from agi.core.dht.transport.ucx_links import UcxLink, UcxTransport
 
 DEADLINE_S = 20.0 * float(os.environ.get("TEST_PATIENCE", "1"))
-"""Limits every wait of a test. It is far above the usual time. An emulated machine needs more of it."""
+"""The timeout for every wait in a test, far above the usual duration. An emulated machine needs a longer one."""
 PATIENT = {"ping_interval_s": 5.0, "idle_timeout_s": 60.0}
-"""Timeouts that play no part in a test."""
+"""Timeouts too long to affect a test."""
 HASTY = {"ping_interval_s": 0.05, "idle_timeout_s": 0.4}
 STALL_S = 1.0
 
@@ -67,7 +67,7 @@ class Recorder:
         return [message.id for heard, message in self.heard if link is None or heard is link]
 
     def errors(self, link: Link) -> list[DHTError | None]:
-        """Returns an entry for each report of the link's end."""
+        """Returns one entry for each time that the link was reported closed."""
         return [error for closed, error in self.closed if closed is link]
 
     async def until(self, condition: Callable[[], object]) -> None:
@@ -80,7 +80,7 @@ class Recorder:
 async def until(condition: Callable[[], object]) -> None:
     """Waits for a condition that no Recorder reports."""
     async with asyncio.timeout(DEADLINE_S):
-        while not condition():  # noqa: ASYNC110  # nobody could set an event
+        while not condition():  # noqa: ASYNC110  # there is no event to wait for
             await asyncio.sleep(0.005)
 
 
@@ -93,7 +93,7 @@ class StalledPeer:
         self.received: list[Message] = []
 
     def take(self, messages: list[Message]) -> None:
-        """Keeps what was sent to a handler. A link that waits for long also pings."""
+        """Records what a handler would receive. A link that waits long enough also pings."""
         self.received += [message for message in messages if not isinstance(message, Ping)]
 
 
@@ -114,7 +114,7 @@ class Wire(abc.ABC):
 
     @abc.abstractmethod
     async def nobody(self) -> str:
-        """Returns an address where nobody listens."""
+        """Returns an address with no listener."""
 
     @abc.abstractmethod
     async def stalled_peer(self) -> StalledPeer: ...
@@ -150,9 +150,9 @@ class Wire(abc.ABC):
         server: Mapping[str, float] = PATIENT,
     ) -> Pair:
         """Returns two linked sides with these timeouts. The first message, with id 0, has already arrived."""
-        hears = Recorder(answer)
-        listener = await self.listen(hears, self.transport("server", **server))
-        return await self.another(Pair(self.transport("client", **client), listener, Recorder(), hears))
+        receiver = Recorder(answer)
+        listener = await self.listen(receiver, self.transport("server", **server))
+        return await self.another(Pair(self.transport("client", **client), listener, Recorder(), receiver))
 
     async def another(self, pair: Pair) -> Pair:
         """Returns another link between the same two sides."""
@@ -274,7 +274,7 @@ class NativeTcp(_SocketWire):
         return host, int(port)
 
     async def nobody(self) -> str:
-        # A bound socket that does not listen refuses connections, and nobody else can take its port.
+        # A bound socket that does not listen refuses connections, and keeps its port reserved.
         sock = socket.socket(self.family)
         self.stack.callback(sock.close)
         return self._bind(sock)
@@ -295,7 +295,7 @@ class NativeTcp(_SocketWire):
 
 
 class Ucx(NativeTcp):
-    """Frames of every size travel by UCX, once both sides have told their addresses."""
+    """Frames of every size use UCX once both sides have exchanged addresses."""
 
     def transport(self, host: str, **timeouts: float) -> Transport:
         try:
@@ -366,7 +366,7 @@ class NativeTls(NativeTcp):
 
 
 class NativeUnix(_SocketWire):
-    family = socket.AF_UNIX
+    family = getattr(socket, "AF_UNIX", None)  # Windows has none.
     _count = 0
 
     def free_address(self) -> str:

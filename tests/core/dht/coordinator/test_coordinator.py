@@ -1,4 +1,4 @@
-"""One coordinator with one request: quorums, repair, versions, hedges, retries, bounds, refusals."""
+"""Single requests at a coordinator: quorums, read repair, versions, hedging, retries, limits and refusals."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def value_of(reply: GetReply) -> bytes | None:
     return None if record is None else record[HEADER:]
 
 
-# --- repair
+# --- read repair
 
 
 async def test_a_quorum_read_stores_what_it_returns_on_a_quorum_first() -> None:
@@ -86,7 +86,7 @@ async def test_a_quorum_read_stores_what_it_returns_on_a_quorum_first() -> None:
 
 
 @pytest.mark.parametrize("kind", ["value", "tombstone", "absent"])
-async def test_repair_brings_whatever_is_newest(kind: str) -> None:
+async def test_read_repair_spreads_the_newest_record(kind: str) -> None:
     async with Cluster(3) as cluster:
         if kind != "absent":
             cluster.plant(0, "k", b"old", at_ms=1000)
@@ -133,8 +133,8 @@ async def test_a_repair_moves_on_when_the_stale_replica_is_lost() -> None:
         assert len(set(repaired)) == 2 and cluster.held("k").count(new) == 2
 
 
-async def test_doubled_replies_do_no_harm() -> None:
-    """The same holds during a repair, when a second copy of a stale replica's answer arrives before its
+async def test_duplicate_replies_are_harmless() -> None:
+    """This also holds during read repair, when a duplicate of a stale replica's reply arrives before its
     acknowledgement."""
     async with Cluster(3) as cluster:
         for i in range(3):
@@ -166,7 +166,7 @@ async def test_a_read_at_one_does_not_wait_for_repair() -> None:
         assert value_of(await wire.ask(get(level=ONE))) == b"mine"
 
 
-async def test_late_replies_do_no_harm() -> None:
+async def test_late_replies_are_harmless() -> None:
     async with Cluster(3) as cluster:
         delay = cluster.rule(
             lambda src, dst, m: (0.3,) if isinstance(m, ReplicaWriteReply | ReplicaReadReply) else None
@@ -199,7 +199,7 @@ async def test_a_put_begun_after_an_acknowledged_one_wins_whatever_the_clocks_sa
         assert versions == sorted(versions)
 
 
-async def test_in_a_batch_only_what_is_held_of_a_clock_ahead_is_stamped_above_it() -> None:
+async def test_batch_bumps_version_only_for_keys_with_a_future_timestamp() -> None:
     async with Cluster(3) as cluster:
         now = cluster.clocks[0].wall_ms()
         for i in range(3):
@@ -238,7 +238,7 @@ async def test_a_coordinator_that_missed_the_newer_write_writes_again_above_it()
         assert [hlc_of(record) for record in got.records] == batch.versions
 
 
-async def test_two_writes_at_once_never_have_one_version() -> None:
+async def test_concurrent_writes_never_share_a_version() -> None:
     """Otherwise a reader of one could overwrite the other by `if_version`."""
     async with Cluster(3) as cluster:
         cluster.rule(lambda src, dst, m: (0.001,) if isinstance(m, ReplicaWrite) else None)
@@ -302,10 +302,10 @@ async def test_a_fresh_write_ahead_of_a_replica_is_refused_but_a_repair_is_not()
 # --- hedging
 
 
-async def test_a_slow_replica_does_not_hold_up_a_read_within_the_budget() -> None:
+async def test_hedging_hides_a_slow_replica_within_the_budget() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.wire(0)
-        for i in range(200):  # These reads earn credit and teach the usual latency.
+        for i in range(200):  # These reads earn hedging credit and set the latency baseline.
             await client.ask(get(f"k{i}"))
         cluster.rule(lambda src, dst, m: (1.0,) if src == "n1" and isinstance(m, ReplicaReadReply) else None)
         metrics = cluster.node(0).metrics
@@ -313,7 +313,7 @@ async def test_a_slow_replica_does_not_hold_up_a_read_within_the_budget() -> Non
         started = CLOCK.monotonic()
         for _ in range(8):
             assert value_of(await client.ask(get())) is None
-        assert CLOCK.monotonic() - started < 0.9  # One unrescued read would take a second.
+        assert CLOCK.monotonic() - started < 0.9  # A single unhedged read would take a second.
         assert metrics.hedges > before
 
 
@@ -335,8 +335,9 @@ async def test_no_hedge_without_a_budget() -> None:
 
 
 @pytest.mark.parametrize("silent", [ReplicaReadReply, ReplicaWrite])
-async def test_a_silent_replica_fails_no_read_though_there_is_no_budget(silent: type[Message]) -> None:
-    """The silent replica may be the one that is read or the one that is repaired. One more replica answers in time."""
+async def test_unresponsive_replica_fails_no_read_even_without_a_hedge_budget(silent: type[Message]) -> None:
+    """The unresponsive replica may be the one that is read or the one that is repaired. Another replica replies in
+    time."""
     async with Cluster(3, settings={"dht.requests.hedge_budget": 0}) as cluster:
         asked: list[str] = []
 
@@ -352,7 +353,7 @@ async def test_a_silent_replica_fails_no_read_though_there_is_no_budget(silent: 
         replies = await asyncio.gather(*(wire.ask(get(f"k{i}")) for i in range(8)))
         assert [value_of(reply) for reply in replies] == [b"v"] * 8
         assert asked.count("n1") == 4
-        # Each read that n1 did not answer asked once more.
+        # Each read that n1 did not answer queried one more replica.
         assert len(asked) == 8 + (4 if silent is ReplicaReadReply else 0)
 
 
@@ -360,7 +361,7 @@ async def test_a_silent_replica_fails_no_read_though_there_is_no_budget(silent: 
 
 
 @pytest.mark.parametrize("kind", [Put, Delete])
-async def test_a_retry_under_the_same_name_is_not_a_second_write(kind: type[Put] | type[Delete]) -> None:
+async def test_retry_with_the_same_id_is_not_a_second_write(kind: type[Put] | type[Delete]) -> None:
     def request(retry: bool) -> Put | Delete:
         if kind is Put:
             return Put(7, QUORUM, 2000, [b"k"], [b"once"], 0, retry)
@@ -379,14 +380,14 @@ async def test_a_retry_under_the_same_name_is_not_a_second_write(kind: type[Put]
         assert cluster.held("k") == held and again.versions == [hlc_of(held[0] or b"")]
         assert cluster.node(0).metrics.retries_deduplicated == 4
         stranger = await cluster.wire(0, "stranger")
-        written = await stranger.ask(request(True))  # Its first try was lost with its link.
+        written = await stranger.ask(request(True))  # Its first attempt was lost with its link.
         assert written.error is None and not written.errors
         assert cluster.held("k") != held  # The client's name counts too, not only the number.
         held = cluster.held("k")
         assert await stranger.ask(request(True)) == written and cluster.held("k") == held
 
 
-async def test_a_retry_while_the_first_try_runs_gets_its_answer() -> None:
+async def test_retry_during_the_first_attempt_gets_its_reply() -> None:
     async with Cluster(3) as cluster:
         hold = cluster.rule(lambda src, dst, m: (0.2,) if isinstance(m, ReplicaWriteReply) else None)
         first = await cluster.wire(0, "writer")
@@ -401,7 +402,7 @@ async def test_a_retry_while_the_first_try_runs_gets_its_answer() -> None:
 
 
 @pytest.mark.parametrize("kind", [Put, Delete])
-async def test_a_doubled_frame_is_not_taken_after_its_first_copy_was_refused(kind: type[Put] | type[Delete]) -> None:
+async def test_duplicate_frame_is_refused_after_the_original_was_refused(kind: type[Put] | type[Delete]) -> None:
     def request() -> Put | Delete:
         return Put(7, QUORUM, 500, [b"k"], [b"twice"]) if kind is Put else Delete(7, QUORUM, 500, [b"k"])
 
@@ -419,7 +420,7 @@ async def test_a_doubled_frame_is_not_taken_after_its_first_copy_was_refused(kin
         assert (await wire.ask(put(b"after"))).errors is None
 
 
-async def test_a_doubled_frame_is_not_taken_once_the_node_is_ready_or_has_room() -> None:
+async def test_duplicate_frame_stays_refused_once_the_node_is_ready_or_has_capacity() -> None:
     async with Cluster(3) as cluster:
         node = cluster.node(0)
         assert node.coordinator is not None
@@ -439,7 +440,7 @@ async def test_a_doubled_frame_is_not_taken_once_the_node_is_ready_or_has_room()
         assert (await wire.ask(put(b"once", number=9))).errors is None
 
 
-async def test_what_has_left_the_table_is_refused_not_repeated() -> None:
+async def test_retry_evicted_from_the_dedup_table_is_refused_not_reexecuted() -> None:
     async with Cluster(1, factor=1, settings={"dht.requests.dedup_entries": 10}) as cluster:
         wire = await cluster.wire(0)
         await wire.ask(put(b"once", number=1))
@@ -450,10 +451,10 @@ async def test_what_has_left_the_table_is_refused_not_repeated() -> None:
         assert type(error_of(reply)) is OutcomeUnknown and cluster.held("k") == held
 
 
-# --- bounds and refusals
+# --- limits and refusals
 
 
-async def test_past_the_bound_of_pending_bytes_requests_are_refused_until_others_end() -> None:
+async def test_requests_over_the_pending_bytes_limit_are_refused_until_others_finish() -> None:
     async with Cluster(3, settings={"dht.requests.pending_bytes_max_mb": 16}) as cluster:
         cut = cluster.rule(lambda src, dst, m: LOST if isinstance(m, ReplicaWriteReply) else None)
         wire = await cluster.wire(0)
@@ -466,7 +467,7 @@ async def test_past_the_bound_of_pending_bytes_requests_are_refused_until_others
         for reply in await asyncio.gather(*running):
             assert type(error_of(reply)) is OutcomeUnknown
         cut()
-        for _ in range(4):  # The whole bound is free again.
+        for _ in range(4):  # The whole budget is free again.
             reply = await wire.ask(put(big, "k2"))
             assert reply.errors is None and reply.error is None
 
@@ -487,7 +488,7 @@ async def test_a_batch_too_large_for_a_frame_between_nodes_is_answered_with_an_e
         await until(lambda: cluster.node(0).coordinator.pending == 0)  # type: ignore[union-attr]
 
 
-async def test_requests_that_no_client_of_ours_sends_are_refused_and_the_link_lives() -> None:
+async def test_malformed_requests_are_refused_and_the_link_stays_open() -> None:
     async with Cluster(3) as cluster:
         wire = await cluster.wire(0)
         long = b"x" * (KEY_BYTES_MAX + 1)
@@ -524,7 +525,7 @@ async def test_a_message_of_another_epoch_is_refused_and_changes_nothing() -> No
         newer = pack(b"k", b"2", 2000 << 16, 1)
         reader = await cluster.wire(0)
         peer = await cluster.wire(0, hello=cluster.node(1).hello())
-        # A node keeps messages of a newer epoch from a member until it knows that epoch.
+        # A node buffers a member's messages of a newer epoch until it has adopted that epoch.
         for wire, epoch in ((reader, 2), (reader, 0), (peer, 0)):
             reply = await wire.ask(ReplicaRead(0, epoch, "t", [b"k"]))
             assert from_wire(*reply.error).__class__ is StaleEpoch and reply.records == []
@@ -553,7 +554,7 @@ async def test_only_members_write_to_replicas() -> None:
         assert isinstance(ProtocolMismatch(), DHTError)
 
 
-async def test_a_node_that_has_not_formed_says_so() -> None:
+async def test_node_without_a_cluster_reports_not_ready() -> None:
     async with Cluster(3, formed=False) as cluster:
         cluster.network.can_connect = lambda src, dst: src == "client"
         wire = await cluster.wire(0)
@@ -589,7 +590,7 @@ async def test_a_replica_that_answers_with_half_a_header_is_replaced_in_a_read(
             replica = cluster.node(i).replica
             monkeypatch.setattr(replica, "read_batch", lambda keys, done: done([b"short"] * len(keys), None))
         wire = await cluster.wire(0)
-        for _ in range(2):  # Reads take turns, so one of two asks n1 first.
+        for _ in range(2):  # Reads rotate, so one of the two queries n1 first.
             reply = await wire.ask(get())
             if len(broken) == 1:
                 assert value_of(reply) == b"1"

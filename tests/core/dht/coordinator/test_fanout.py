@@ -1,4 +1,4 @@
-"""Batches with more nodes than replicas. All groups of a batch ask a peer with one message, and each group keeps its
+"""Batches with more nodes than replicas: a batch's groups share one message per peer, but keep their own quorum
 rules."""
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from agi.core.dht.types import BULK_VALUE_BYTES, Consistency
 
 QUORUM, ALL = Consistency.QUORUM, Consistency.ALL
 UNHEDGED = {"dht.requests.hedge_budget": 0.0}
-"""No replica is asked because another one is late."""
+"""Disables hedged reads."""
 NAMES = [f"k{i}" for i in range(60)]
 KEYS = [name.encode() for name in NAMES]
 
@@ -73,7 +73,7 @@ async def test_each_peer_gets_one_message_with_the_keys_that_it_holds() -> None:
         assert cluster.node(0).coordinator.pending == 0  # type: ignore[union-attr]
 
 
-async def test_a_read_asks_few_peers() -> None:
+async def test_read_queries_few_peers() -> None:
     async with Cluster(5, settings=UNHEDGED) as cluster:
         wire = await cluster.wire(0)
         assert (await wire.ask(put([b"1"] * 60))).errors is None
@@ -97,7 +97,7 @@ async def test_a_link_that_breaks_leaves_nothing_behind() -> None:
         await until(lambda: cluster.node(0).coordinator.pending == 0)  # type: ignore[union-attr]
 
 
-async def test_groups_are_by_the_set_of_replicas_not_by_their_order() -> None:
+async def test_keys_are_grouped_by_replica_set_regardless_of_order() -> None:
     async with Cluster(5, settings={"dht.ring.virtual_nodes": 64}) as cluster:
         coordinator = cluster.node(0).coordinator
         assert coordinator is not None
@@ -113,7 +113,7 @@ async def test_groups_are_by_the_set_of_replicas_not_by_their_order() -> None:
         assert len(entered) == 10 + 1  # Five nodes allow ten sets of three, and the fan-out adds one.
 
 
-async def test_each_key_hears_what_is_in_its_own_way() -> None:
+async def test_superseded_replies_affect_only_their_own_keys() -> None:
     async with Cluster(5, settings={"dht.versions.max_clock_skew_ms": 600_000}) as cluster:
         for clock in cluster.clocks[1:]:  # A clock that is set back would keep its time.
             clock.ahead_ms = 300_000
@@ -134,7 +134,7 @@ async def test_each_key_hears_what_is_in_its_own_way() -> None:
         assert max(others) < min(first.versions)  # No other key got a new version.
 
 
-async def test_a_delete_tells_of_each_key_whether_it_existed() -> None:
+async def test_delete_reports_for_each_key_whether_it_existed() -> None:
     async with Cluster(5) as cluster:
         wire = await cluster.wire(0)
         there = KEYS[::3]
@@ -144,7 +144,7 @@ async def test_a_delete_tells_of_each_key_whether_it_existed() -> None:
         assert reply.errors is None and reply.existed == [key in there for key in KEYS]
 
 
-async def test_who_missed_a_batch_gets_a_hint_of_its_keys_alone() -> None:
+async def test_replica_that_missed_a_batch_gets_hints_only_for_its_keys() -> None:
     async with Cluster(5) as cluster:
         wire = await cluster.wire(0)
         missed: list[str] = []
@@ -164,7 +164,7 @@ async def test_who_missed_a_batch_gets_a_hint_of_its_keys_alone() -> None:
         assert cluster.node(0).coordinator.pending == 0  # type: ignore[union-attr]
 
 
-async def test_a_lost_peer_fails_where_it_was_asked_and_nowhere_else() -> None:
+async def test_lost_peer_fails_only_the_groups_that_used_it() -> None:
     async with Cluster(5, settings=UNHEDGED) as cluster:
         wire = await cluster.wire(0)
         assert (await wire.ask(put([b"1"] * 60))).errors is None
@@ -189,7 +189,7 @@ async def test_a_lost_peer_fails_where_it_was_asked_and_nowhere_else() -> None:
         assert {wire[0] for _, wire in reply.errors} == {Unavailable.code}
 
 
-async def test_doubled_and_late_replies_do_no_harm() -> None:
+async def test_duplicate_and_late_replies_are_harmless() -> None:
     async with Cluster(5) as cluster:
         cluster.rule(
             lambda src, dst, m: (0.0, 0.004, 0.1) if isinstance(m, ReplicaReadReply | ReplicaWriteReply) else None

@@ -1,4 +1,4 @@
-"""Fences: the nodes that decide on a key refuse writes of a lock's former holder (L3)."""
+"""Fencing tokens: a key's replicas refuse writes from a lock's former holder (L3)."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ from agi.core.dht.protocol.consensus import (
     REMOVE,
     Body,
     State,
-    apply,
     ballot,
     register_of,
     state_of,
 )
 from agi.core.dht.protocol.messages import Op, RegisterAccepted, Update
+from agi.core.dht.protocol.operations import apply
 
 NOW_MS = 1_700_000_000_000
 LOCK, OTHER = b"lock:l", b"lock:m"
@@ -54,7 +54,7 @@ def op(kind: int, token: int = 0, lock: bytes = LOCK, **fields: int) -> Op:
 
 
 @pytest.mark.parametrize("kind", [PUT, REMOVE, LOOK])
-def test_the_mark_rises_and_never_falls(kind: int) -> None:
+def test_stored_token_never_decreases(kind: int) -> None:
     state, error = step(State(), op(kind, 5))
     assert error is None and state.fence == (LOCK, 5)
     state, error = step(state, op(kind, 5))
@@ -68,14 +68,14 @@ def test_the_mark_rises_and_never_falls(kind: int) -> None:
         assert type(error) is WrongFence and after == state
 
 
-def test_what_has_no_fence_passes_and_leaves_the_mark() -> None:
+def test_unfenced_write_passes_and_keeps_the_stored_token() -> None:
     state, _ = step(State(), op(PUT, 5))
     for kind in (PUT, LOOK, REMOVE):
         state, error = step(state, op(kind))
         assert error is None and state.fence == (LOCK, 5)
 
 
-def test_a_look_keeps_the_version_that_writes_are_bound_to() -> None:
+def test_fenced_read_does_not_change_the_version() -> None:
     state, _ = step(State(), op(PUT, 5))
     seen, _ = step(state, op(LOOK, 6))
     assert seen == state._replace(fence=(LOCK, 6))
@@ -83,13 +83,13 @@ def test_a_look_keeps_the_version_that_writes_are_bound_to() -> None:
     assert error is None and after.version > state.version
 
 
-def test_a_condition_that_fails_does_not_raise_the_mark() -> None:
+def test_failed_condition_does_not_raise_the_stored_token() -> None:
     state, _ = step(State(), op(PUT, 5))
     after, error = step(state, op(PUT, 6, condition=IF_VERSION, version=1))
     assert type(error) is VersionConflict and after == state
 
 
-def test_the_mark_outlives_expiry_and_deletion() -> None:
+def test_stored_token_outlives_expiry_and_deletion() -> None:
     state, _ = step(State(), op(PUT, 5, ttl_ms=1000))
     seen, error = step(state, op(LOOK), NOW_MS + 2000)
     assert error is None and seen.value is None and seen.fence == (LOCK, 5)
@@ -99,7 +99,7 @@ def test_the_mark_outlives_expiry_and_deletion() -> None:
     assert type(step(state, op(PUT, 4))[1]) is FenceRejected
 
 
-def test_the_mark_is_in_the_record_and_older_records_have_none() -> None:
+def test_token_is_stored_in_the_record_and_older_records_have_none() -> None:
     for value in (b"v", None):
         state = State(7, value, 0, NOW_MS, (), (LOCK, 5))
         assert state_of(register_of(b"k", ballot(NOW_MS, 1), state)) == state
@@ -148,7 +148,7 @@ async def test_a_get_keeps_former_holders_out_too() -> None:
         assert await client.get("nothing", consistency=Consistency.LINEARIZABLE) is None
 
 
-async def test_a_get_that_may_have_raised_the_mark_does_not_say_that_nothing_was_written() -> None:
+async def test_fenced_get_that_may_have_raised_the_token_reports_an_unknown_outcome() -> None:
     async with Cluster(3) as cluster:
         wire = await cluster.wire(0)
         looks = [Op(b"look" * 4, key, LOOK, fence=(LOCK, 5)) for key in (b"k", b"absent")]
@@ -162,7 +162,7 @@ async def test_a_get_that_may_have_raised_the_mark_does_not_say_that_nothing_was
         assert {from_wire(*result.error).code for result in reply.results} == {FenceRejected.code}
 
 
-async def test_the_mark_outlives_its_coordinator_and_a_ttl() -> None:
+async def test_stored_token_outlives_its_coordinator_and_a_ttl() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await client.put("k", b"1", fence=Fence("l", 9), ttl_seconds=100)

@@ -1,4 +1,4 @@
-"""Calls under consensus with values so large that only a few fit one frame."""
+"""Consensus operations on values so large that only a few fit one frame."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from agi.core.dht.types import BATCH_BYTES_MAX, Fence
 MIB = 1 << 20
 
 
-async def test_looks_at_large_values_are_answered_however_many_are_made_at_once() -> None:
+async def test_concurrent_linearizable_reads_of_large_values_all_succeed() -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client(timeout=WAIT_S)
         values = {f"k{n}": bytes([n]) * (5 * MIB) for n in range(4)}
@@ -24,7 +24,7 @@ async def test_looks_at_large_values_are_answered_however_many_are_made_at_once(
         assert lengths == [b"%d" % (5 * MIB)] * 4
 
 
-async def test_a_reply_to_looks_is_bounded_and_not_kept() -> None:
+async def test_reply_to_linearizable_reads_is_bounded_and_not_cached() -> None:
     async with Cluster(1) as cluster:
         client, wire = await cluster.client(), await cluster.wire(0)
         await client.put_many({f"k{n}": bytes(MIB) for n in range(8)})
@@ -38,7 +38,7 @@ async def test_a_reply_to_looks_is_bounded_and_not_kept() -> None:
                 assert result.record or (result.error and isinstance(from_wire(*result.error), Truncated))
 
 
-async def test_large_comparisons_do_not_fail_each_other_nor_what_is_called_beside_them() -> None:
+async def test_large_compare_and_sets_fail_neither_each_other_nor_concurrent_calls() -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client(timeout=WAIT_S)
         large = bytes(3 * MIB)
@@ -48,7 +48,7 @@ async def test_large_comparisons_do_not_fail_each_other_nor_what_is_called_besid
         assert await client.get_many([f"k{n}" for n in range(6)]) == {f"k{n}": b"small" for n in range(6)}
 
 
-async def test_what_is_compared_with_counts_among_the_bytes_under_way() -> None:
+async def test_expected_values_count_towards_in_flight_bytes() -> None:
     async with Cluster(3, settings={"dht.requests.pending_bytes_max_mb": 16}) as cluster:
         wire = await cluster.wire(0)
         cluster.rule(lambda src, dst, message: LOST if isinstance(message, RegisterPromises) else None)
@@ -58,7 +58,7 @@ async def test_what_is_compared_with_counts_among_the_bytes_under_way() -> None:
         assert isinstance(from_wire(*reply.error), Overloaded)
 
 
-async def test_promises_over_large_values_come_in_answers_that_fit() -> None:
+async def test_promises_with_large_values_are_split_into_replies_that_fit() -> None:
     async with Cluster(3) as cluster:
         client, wire = await cluster.client(timeout=WAIT_S), await cluster.wire(0)
         versions = await client.put_many({f"k{n}": bytes(2 * MIB) for n in range(10)}, consistency="ALL")
@@ -78,5 +78,5 @@ async def test_promises_over_large_values_come_in_answers_that_fit() -> None:
         reply = await wire.ask(Update(0, 10_000, writes))
         assert not any(result.error for result in reply.results)
         await until(lambda: asked == answered)
-        assert len(asked) > 2  # Each of two peers was asked again.
+        assert len(asked) > 2  # Each of the two peers was queried again.
         assert await client.get_many(versions) == dict.fromkeys(versions, b"small")

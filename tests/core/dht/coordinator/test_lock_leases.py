@@ -1,4 +1,4 @@
-"""How long a lock stays held without news of its holder, and which client gets it next."""
+"""Lock leases: how long a lock stays held without renewal, and which client gets it next."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def test_renewals_keep_the_token_and_the_lock_beyond_its_lease() -> None:
 
 
 @pytest.mark.parametrize("cut", ["replies", "link"])
-async def test_a_holder_that_cannot_renew_knows_before_anybody_else_can_have_it(cut: str) -> None:
+async def test_holder_that_cannot_renew_loses_the_lock_before_another_can_take_it(cut: str) -> None:
     async with Cluster(3) as cluster:
         holder, waiter = await cluster.client(host="holder"), await cluster.client()
         events: list[str] = []
@@ -61,7 +61,7 @@ async def test_a_holder_that_cannot_renew_knows_before_anybody_else_can_have_it(
         assert events == ["held", "lost", "knows", "taken"]
 
 
-async def test_lock_lost_takes_the_place_of_its_own_cancellation_alone() -> None:
+async def test_lock_lost_replaces_only_its_own_cancellation() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         current = asyncio.current_task()
@@ -115,7 +115,7 @@ async def test_lock_lost_takes_the_place_of_its_own_cancellation_alone() -> None
 
 
 @pytest.mark.parametrize("hours", [-1, 1])
-async def test_a_dead_holder_is_followed_a_lease_after_one_has_seen_it_whatever_the_wall_shows(hours: int) -> None:
+async def test_dead_holder_is_replaced_one_lease_after_it_is_seen_regardless_of_wall_clock(hours: int) -> None:
     async with Cluster(3, settings={"dht.versions.max_clock_skew_ms": 3_600_000}) as cluster:
         clock, later = Clock(hours * 3_600_000), Clock(-hours * 3_600_000)
         holder = await cluster.client()
@@ -139,7 +139,7 @@ async def test_a_dead_holder_is_followed_a_lease_after_one_has_seen_it_whatever_
         assert lock.held and (await record(waiter, "l")).holder == lock._holder
 
 
-async def test_clients_that_look_but_once_follow_a_dead_holder() -> None:
+async def test_clients_that_try_only_once_take_over_from_a_dead_holder() -> None:
     async with aging() as cluster:
         dead = await (await cluster.client()).try_lock("l", ttl=600)
         assert dead is not None
@@ -158,7 +158,7 @@ async def test_clients_that_look_but_once_follow_a_dead_holder() -> None:
             assert third.token > lock.token
 
 
-async def test_who_comes_late_to_a_dead_holder_waits_for_what_is_left_of_its_lease() -> None:
+async def test_late_waiter_waits_only_for_the_rest_of_a_dead_holders_lease() -> None:
     async with aging() as cluster:
         dead = await (await cluster.client()).try_lock("l", ttl=60)
         assert dead is not None
@@ -168,7 +168,7 @@ async def test_who_comes_late_to_a_dead_holder_waits_for_what_is_left_of_its_lea
             assert lock.token > dead.token
 
 
-async def test_a_node_that_comes_to_decide_on_a_lock_knows_it_since_somebody_asked() -> None:
+async def test_new_coordinator_ages_a_lock_from_the_first_query() -> None:
     async with aging() as cluster:
         dead = await (await cluster.client()).try_lock("l", ttl=600)
         assert dead is not None
@@ -183,7 +183,7 @@ async def test_a_node_that_comes_to_decide_on_a_lock_knows_it_since_somebody_ask
         assert await (await cluster.client((at + 1) % 3)).try_lock("l") is not None
 
 
-async def test_a_renewal_is_another_version_whose_age_begins_anew() -> None:
+async def test_renewal_is_a_new_version_and_resets_the_age() -> None:
     async with aging() as cluster:
         lock = await (await cluster.client()).try_lock("l", ttl=1.5)
         assert lock is not None
@@ -196,7 +196,7 @@ async def test_a_renewal_is_another_version_whose_age_begins_anew() -> None:
 
 
 @pytest.mark.parametrize("answer", ["none", "an error"])
-async def test_a_lock_is_to_be_had_though_nobody_says_how_old_its_record_is(answer: str) -> None:
+async def test_lock_can_be_taken_when_no_node_reports_its_age(answer: str) -> None:
     async with Cluster(3) as cluster:
 
         def rule(src: str, dst: str, message: object) -> tuple[float, ...] | None:
@@ -215,7 +215,7 @@ async def test_a_lock_is_to_be_had_though_nobody_says_how_old_its_record_is(answ
             assert lock.token > dead.token
 
 
-async def test_a_renewal_starts_the_count_of_those_who_wait_anew() -> None:
+async def test_renewal_restarts_the_waiters_countdown() -> None:
     async with Cluster(3) as cluster:
         clock = Clock()
         holder, waiter = await cluster.client(), await cluster.client(clock=clock)
@@ -229,7 +229,7 @@ async def test_a_renewal_starts_the_count_of_those_who_wait_anew() -> None:
         await lock.release()
 
 
-async def test_a_holder_that_slept_knows_it_at_once() -> None:
+async def test_suspended_holder_detects_the_lost_lease_immediately() -> None:
     async with Cluster(3) as cluster:
         clock = Clock()
         client = await cluster.client(clock=clock)
@@ -245,7 +245,7 @@ async def test_a_holder_that_slept_knows_it_at_once() -> None:
         assert await other.try_lock("l") is None
 
 
-async def test_the_holders_count_begins_before_its_request_is_sent() -> None:
+async def test_holders_lease_starts_before_its_request_is_sent() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         sent: list[float] = []

@@ -1,4 +1,4 @@
-"""Locks for programs with threads."""
+"""Locks in the synchronous client."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_a_lock_for_threads(nodes: ThreadedCluster) -> None:
             client.put("k", b"late", fence=lock)
         with second:
             second.check()
-            with pytest.raises(InvalidRequest, match="entered before"), second:
+            with pytest.raises(InvalidRequest, match="already entered"), second:
                 raise AssertionError
             second.check()
         with pytest.raises(InvalidRequest):
@@ -47,7 +47,7 @@ def test_a_lock_for_threads(nodes: ThreadedCluster) -> None:
             client.lock("s", ttl=0)
 
 
-def test_a_thread_hears_that_its_lock_is_lost_at_the_next_look(nodes: ThreadedCluster) -> None:
+def test_thread_gets_lock_lost_at_its_next_check(nodes: ThreadedCluster) -> None:
     clock = Clock()
     with nodes.client(clock=clock) as client:
         with pytest.raises(LockLost), client.lock("t", ttl=30) as lock:
@@ -67,7 +67,7 @@ def test_a_thread_hears_that_its_lock_is_lost_at_the_next_look(nodes: ThreadedCl
 def test_an_interrupt_at_the_end_of_a_block_leaves_no_lock_behind(
     nodes: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The client's thread is busy, so it learns of the end and of the interrupt at once."""
+    """The client's thread is busy, so it sees the end of the block and the interrupt together."""
 
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt

@@ -26,7 +26,7 @@ from agi.core.dht import (
     Unavailable,
     VersionConflict,
 )
-from agi.core.dht.client import locks
+from agi.core.dht.client.api import locks
 from agi.core.dht.protocol.consensus import state_of
 from agi.core.dht.protocol.locks import LockRecord, pack_lock, unpack_lock
 from agi.core.dht.protocol.messages import LockWait, Message, Update, UpdateReply
@@ -70,7 +70,7 @@ def age(cluster: Cluster, seconds: float) -> None:
 
 
 def decides(cluster: Cluster) -> int:
-    """Returns the node that decides on the lock "l"."""
+    """Returns the node that coordinates the lock "l"."""
     (node,) = [n for n in cluster.living() if n.coordinator and n.coordinator.registers.chosen.get(b"lock:l")]
     return cluster.names.index(node.node_id)
 
@@ -96,7 +96,7 @@ async def record(client: DHTClient, name: str) -> LockRecord:
 # --- exclusion and order
 
 
-async def test_one_at_a_time_each_token_above_the_last_and_nobody_starves() -> None:
+async def test_locks_are_exclusive_with_increasing_tokens_and_no_starvation() -> None:
     contenders, rounds = 16, 6
     async with Cluster(3) as cluster:
         clients = [await cluster.client() for _ in range(4)]
@@ -120,8 +120,8 @@ async def test_one_at_a_time_each_token_above_the_last_and_nobody_starves() -> N
             for me in range(contenders):
                 group.create_task(contend(me))
         assert tokens == sorted(set(tokens)) and len(tokens) == contenders * rounds
-        # Counts how often others came in between two turns of one client. Nobody waits much longer than one round of
-        # all.
+        # Counts the acquisitions by other clients between two of the same client. No client waits much longer than one
+        # full round.
         turns = [[i for i, who in enumerate(order) if who == me] for me in range(contenders)]
         waits = [b - a for places in turns for a, b in itertools.pairwise(places)]
         assert max(waits) <= 2 * contenders, waits
@@ -140,7 +140,7 @@ async def test_waiting_costs_no_polling() -> None:
             waiter = other.lock("l", ttl=30)
             task = asyncio.create_task(waiter.__aenter__())
             await asyncio.sleep(0.5)
-            # The first question asks for the lock's age, and the second stands in line.
+            # The first request gets the lock's age, and the second joins the wait queue.
             assert [m.timeout_ms > 0 for m in asked if isinstance(m, LockWait)] == [False, True]
             assert not any(isinstance(m, Update) for m in asked)
             released = CLOCK.monotonic()
@@ -169,7 +169,7 @@ async def test_try_lock_never_waits() -> None:
         assert status is not None and status.holder == "" and status.token == again.token
 
 
-async def test_a_lock_is_taken_again_without_a_look_unless_another_has_had_it() -> None:
+async def test_reacquiring_needs_no_read_unless_another_client_held_the_lock() -> None:
     async with Cluster(3) as cluster:
         client, other = await cluster.client(), await cluster.client()
         async with client.lock("l") as first:
@@ -212,11 +212,11 @@ async def test_a_timeout_ends_the_wait_with_nothing_changed() -> None:
             assert await client.get_entry("lock:l") == before and lock.held
 
 
-# --- what goes wrong
+# --- failures
 
 
 @pytest.mark.parametrize("late", [False, True])
-async def test_the_outcome_of_an_attempt_is_found_out(late: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unknown_outcome_of_an_acquire_is_resolved(late: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(locks, "STEP_S_MAX", 0.4)
     async with Cluster(3) as cluster:
         clock = Clock()
@@ -236,32 +236,32 @@ async def test_the_outcome_of_an_attempt_is_found_out(late: bool, monkeypatch: p
         cluster.rule(rule)
         lock = await client.try_lock("l", ttl=20)
         assert lost and lock is not None and lock.held
-        # If the first answer comes too late, the client takes the lock once more, from itself.
+        # If the first reply is too late, the client acquires the lock again, from itself.
         assert len(asked) == (2 if late else 1)
         entry = await client.get_entry("lock:l")
         assert entry is not None and entry.version == lock.token
         await lock.release()
 
 
-async def test_who_gives_up_while_the_outcome_is_not_known_leaves_no_lock_behind() -> None:
+async def test_cancelled_acquire_with_unknown_outcome_leaves_no_lock_behind() -> None:
     async with Cluster(3) as cluster:
         client, other = await cluster.client(host="holder"), await cluster.client()
         end = cluster.rule(lambda src, dst, m: LOST if dst == "holder" and isinstance(m, UpdateReply) else None)
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.3), client.lock("l", ttl=20):
-                raise AssertionError("nobody said so")
+                raise AssertionError("the acquire was never confirmed")
         end()
         async with asyncio.timeout(10), other.lock("l", ttl=10) as lock:
             lock.check()
 
 
 @pytest.mark.parametrize("late", [False, True])
-async def test_a_program_that_ends_while_it_takes_a_lock_leaves_none_behind(
+async def test_client_closed_during_an_acquire_leaves_no_lock_behind(
     late: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its attempt took effect, but it did not learn of that. If `late`, the attempt arrives after the client has
     closed."""
-    monkeypatch.setattr(locks, "GIVE_BACK_S", WAIT_S)
+    monkeypatch.setattr(locks, "CLOSE_WAIT_S", WAIT_S)
     async with Cluster(3) as cluster:
         client, other = await cluster.client(host="holder"), await cluster.client()
         async with other.lock("l"):
@@ -276,7 +276,7 @@ async def test_a_program_that_ends_while_it_takes_a_lock_leaves_none_behind(
 
         async def program() -> None:
             async with client, client.lock("l", ttl=3600):
-                raise AssertionError("nobody said so")
+                raise AssertionError("the acquire was never confirmed")
 
         ended = False
         cluster.rule(lose)
@@ -324,7 +324,7 @@ async def test_without_a_quorum_there_is_no_lock_and_a_held_one_is_lost() -> Non
                 raise AssertionError("there is no quorum")
 
 
-async def test_a_lock_outlives_the_node_that_decides_on_it() -> None:
+async def test_lock_outlives_its_coordinator() -> None:
     async with Cluster(3) as cluster:
         client, other = await cluster.client(), await cluster.client()
         async with client.lock("l", ttl=6) as lock:
@@ -343,7 +343,7 @@ async def test_a_lock_outlives_the_node_that_decides_on_it() -> None:
         await taken.release()
 
 
-async def test_release_is_for_the_holder_and_once() -> None:
+async def test_only_the_holder_can_release_and_only_once() -> None:
     async with Cluster(3) as cluster:
         client, other = await cluster.client(), await cluster.client()
         lock = await client.try_lock("l")
@@ -375,7 +375,7 @@ async def test_release_is_for_the_holder_and_once() -> None:
             await lock._acquire(wait=False)
 
 
-async def test_one_lock_object_lets_one_block_in() -> None:
+async def test_lock_object_is_not_reentrant() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         inside: list[int] = []
@@ -395,16 +395,16 @@ async def test_one_lock_object_lets_one_block_in() -> None:
             ended = await asyncio.gather(*(work(lock, n) for n in range(3)), return_exceptions=True)
             assert sorted(type(end).__name__ for end in ended) == ["InvalidRequest", "InvalidRequest", "NoneType"]
             assert peak == 1 and not lock.held
-            with pytest.raises(InvalidRequest, match="entered before"):
+            with pytest.raises(InvalidRequest, match="already entered"):
                 await work(lock, 9)
         async with client.lock("nested") as lock:
-            with pytest.raises(InvalidRequest, match="entered before"):
+            with pytest.raises(InvalidRequest, match="already entered"):
                 async with lock:
                     raise AssertionError
             lock.check()  # The outer block goes on.
 
 
-async def test_who_lost_a_lock_cannot_show_it_though_nobody_has_followed() -> None:
+async def test_lost_lock_cannot_be_used_as_a_fence_even_without_a_successor() -> None:
     async with Cluster(3) as cluster:
         clock = Clock()
         client = await cluster.client(clock=clock)
@@ -421,13 +421,13 @@ async def test_who_lost_a_lock_cannot_show_it_though_nobody_has_followed() -> No
         await client.put("k", b"3", fence=fence)  # The fence itself is only refused after a later holder has used one.
 
 
-async def test_a_holder_whose_record_was_taken_does_not_release_the_next_ones() -> None:
+async def test_former_holder_does_not_release_its_successors_lock() -> None:
     async with Cluster(3) as cluster:
         clock = Clock()
         holder, waiter = await cluster.client(), await cluster.client(clock=clock)
         lock = await holder.try_lock("l", ttl=60)
         assert lock is not None and await waiter.try_lock("l") is None
-        clock.slept_s += 61.0  # This moves the waiter's clock alone. Leases cannot bear such a fault.
+        clock.slept_s += 61.0  # Only the waiter's clock jumps, a fault that leases cannot tolerate.
         taken = await waiter.try_lock("l", ttl=60)
         assert taken is not None
         before = await waiter.get_entry("lock:l")

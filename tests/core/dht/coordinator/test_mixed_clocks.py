@@ -96,8 +96,8 @@ class Worker:
             self._seen[key] = value
 
     async def _over_version(self) -> None:
-        """Reads a key and writes it bound to the found version. That is a compare-and-set, because no value comes
-        twice."""
+        """Reads a key and writes it conditionally on that version. This is a compare-and-set, because no value
+        recurs."""
         key = self._key()
         read = self._invoke(Function.READ, key, None)
         try:
@@ -153,7 +153,7 @@ class Worker:
 
 
 async def disturb(cluster: Cluster, rng: random.Random, repairs: list[dict[str, Any]]) -> None:
-    """Cuts off a node and heals it, kills another and starts it again, and compares replicas meanwhile."""
+    """Partitions and heals one node, kills and restarts another, and runs anti-entropy repair meanwhile."""
     client = await cluster.client(timeout=TIMEOUT_S)
     cut = rng.randrange(3)
     await asyncio.sleep(0.2)
@@ -190,7 +190,7 @@ def jitter(cluster: Cluster, rng: random.Random) -> None:
 
 
 def keys_by_first_holder(cluster: Cluster) -> list[str]:
-    """Returns a key for each node to decide on, while all nodes are there."""
+    """Returns one key for each node to coordinate while all nodes are up."""
     found: dict[int, str] = {}
     for number in itertools.count():
         found.setdefault(cluster.holders(f"k{number}")[0], f"k{number}")
@@ -200,7 +200,7 @@ def keys_by_first_holder(cluster: Cluster) -> list[str]:
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-async def test_mixed_calls_of_keys_under_consensus_are_linearizable_whatever_the_clocks_show(seed: int) -> None:
+async def test_mixed_calls_on_registers_are_linearizable_regardless_of_clocks(seed: int) -> None:
     rng, history, repairs = random.Random(seed), OperationHistory(time.monotonic_ns), list[dict[str, Any]]()
     async with Cluster(3, hasty=True, settings={"dht.versions.max_clock_skew_ms": 600_000}) as cluster:
         cluster.clocks[0].ahead_ms = AHEAD_MS
@@ -234,8 +234,9 @@ async def test_mixed_calls_of_keys_under_consensus_are_linearizable_whatever_the
 
 
 @pytest.mark.parametrize("seed", [3, 4])
-async def test_a_key_that_comes_under_consensus_amid_plain_puts_loses_none_that_counts(seed: int) -> None:
-    """A conditional call creates each key. Meanwhile others put and delete it plainly, through nodes with any clock."""
+async def test_key_becoming_a_register_during_plain_puts_loses_no_acknowledged_write(seed: int) -> None:
+    """A conditional call creates each key, while other clients run plain puts and deletes through nodes with any
+    clock."""
     rng, history = random.Random(seed), OperationHistory(time.monotonic_ns)
     async with Cluster(3, settings={"dht.versions.max_clock_skew_ms": 600_000}) as cluster:
         clients = [await cluster.client(i) for i in range(3)]
@@ -245,7 +246,7 @@ async def test_a_key_that_comes_under_consensus_amid_plain_puts_loses_none_that_
             await asyncio.sleep(rng.uniform(0, 0.01))
             value = f"{who}"
             handle = history.invoke(f"{key}/{who}", Function.WRITE, key, value)
-            # Before the key comes under consensus, a superseded put may take effect and then be written again.
+            # Before the key becomes a register, a superseded put may take effect and then be written again.
             history.invoke(f"{key}/{who} again", Function.WRITE, key, value).info()
             await clients[who].put(key, value.encode(), timeout=WAIT_S)
             handle.ok()

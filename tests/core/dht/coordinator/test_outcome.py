@@ -1,5 +1,5 @@
-"""A register's value remembers recent operations. These tests ask it about an operation that two coordinators may have
-tried."""
+"""A register's value records its recent operations. These tests use that log to find the outcome of an operation that
+two coordinators may have attempted."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ from hypothesis import strategies as st
 from agi.core.dht.errors import OutcomeUnknown, Unavailable, VersionConflict
 from agi.core.dht.protocol.consensus import (
     ADD,
-    ANYHOW,
     IF_EQUALS,
     IF_VERSION,
     LOOK,
     NOTHING,
     PUT,
+    UNCONDITIONAL,
     WINDOW,
     Done,
     State,
-    apply,
     ballot,
-    is_retired,
+    is_reclaimable,
     newest_of,
     outcome,
     register_of,
 )
+from agi.core.dht.protocol.hlc import HLC
 from agi.core.dht.protocol.messages import Op, OpResult
-from agi.core.dht.protocol.versioning import HLC
+from agi.core.dht.protocol.operations import apply
 
 OURS = b"ours".ljust(16)
 
@@ -46,7 +46,7 @@ REPEATED = NEWEST._replace(version=114)
 
 
 def op(*, since: int = 99, retry: bool = False, version: int = 0, kind: int = ADD) -> Op:
-    condition = IF_VERSION if version else ANYHOW
+    condition = IF_VERSION if version else UNCONDITIONAL
     return Op(OURS, b"k", kind, condition, version=version, delta=1, retry=retry, since=since)
 
 
@@ -67,7 +67,7 @@ def op(*, since: int = 99, retry: bool = False, version: int = 0, kind: int = AD
         (op(retry=True), FULL, NEWEST, 0, 0, False),
     ],
 )
-def test_it_is_applied_where_it_cannot_be_hidden(
+def test_operation_is_applied_if_it_cannot_have_been_displaced(
     operation: Op, state: State, seen: Done | None, sent: int, floor: int, late: bool
 ) -> None:
     assert outcome(operation, state, state, seen, sent, floor, late=late) is None
@@ -86,7 +86,7 @@ def test_it_is_applied_where_it_cannot_be_hidden(
         (op(retry=True, version=114), None, 0, False, OutcomeUnknown),
     ],
 )
-def test_it_is_refused_where_it_may_be_hidden(
+def test_operation_is_refused_if_it_may_have_been_displaced(
     operation: Op, seen: Done | None, sent: int, late: bool, error: type[Exception]
 ) -> None:
     result = outcome(operation, FULL, FULL, seen, sent, 0, late=late)
@@ -97,13 +97,13 @@ def test_it_is_refused_where_it_may_be_hidden(
     ("operation", "seen", "sent", "late"),
     [(op(), None, 0, True), (op(), NOTHING, 0, True), (op(), NOTHING, 100, False), (op(retry=True), None, 0, False)],
 )
-def test_it_is_refused_where_it_may_have_been_taken_away(
+def test_operation_is_refused_if_its_register_may_have_been_reclaimed(
     operation: Op, seen: Done | None, sent: int, late: bool
 ) -> None:
     assert outcome(operation, State(), State(), seen, sent, 100, late=late) is not None
 
 
-def test_a_refusal_is_remembered_and_forgotten_like_an_effect() -> None:
+def test_refusals_are_logged_and_evicted_like_successes() -> None:
     refused = FULL._replace(done=(*FULL.done[1:], Done(OURS, -116, VersionConflict.code)))
     result = outcome(op(), refused, refused, None, 0, 0, late=False)
     assert result is not None and result.error is not None
@@ -112,11 +112,11 @@ def test_a_refusal_is_remembered_and_forgotten_like_an_effect() -> None:
     assert outcome(op(since=99, retry=True), oldest, oldest, None, 0, 0, late=True) is not None
     assert outcome(op(since=100, retry=True), oldest, oldest, None, 0, 0, late=True) is None
     absent = refused._replace(value=None)
-    assert is_retired(register_of(b"k", ballot(0, 1), absent), 116)
-    assert not is_retired(register_of(b"k", ballot(0, 1), absent), 115)
+    assert is_reclaimable(register_of(b"k", ballot(0, 1), absent), 116)
+    assert not is_reclaimable(register_of(b"k", ballot(0, 1), absent), 115)
 
 
-def test_what_the_round_does_before_it_hides_nothing() -> None:
+def test_earlier_operations_in_the_same_round_displace_nothing() -> None:
     later = tuple(Done(name(number), number, 0) for number in range(200, 200 + WINDOW))
     assert outcome(op(), FULL._replace(done=later), FULL, NEWEST, 0, 0, late=True) is None
     shifted = FULL._replace(done=(Done(OURS, 100, 7), *FULL.done[1:]))
@@ -124,7 +124,7 @@ def test_what_the_round_does_before_it_hides_nothing() -> None:
     assert found is not None and found.number == 7
 
 
-def test_it_is_found_where_it_is_named() -> None:
+def test_logged_operation_is_found_by_its_id() -> None:
     state = FULL._replace(done=(*FULL.done[:-1], Done(OURS, 115, 7)))
     for late in (False, True):
         result = outcome(op(retry=True), state, state, None, 0, 0, late=late)
@@ -133,7 +133,7 @@ def test_it_is_found_where_it_is_named() -> None:
 
 @dataclass
 class Coordinator:
-    """A coordinator with the operation. It may judge by any state that was chosen before."""
+    """A coordinator that has the operation. It may start from any previously chosen state."""
 
     operation: Op
     hlc: HLC
@@ -186,7 +186,7 @@ TIMES = {"clocks": (200, 0, 0), "ahead": 200, "moves_at": 1, "old": False}
     by_value=True,
     **TIMES,
 )
-@example(  # As above, and the value has forgotten that.
+@example(  # As above, but the refusal has left the operation log.
     steps=[("others", 1, False), ("second", 1, False), ("others", WINDOW + 1, False), ("first", 1, False)],
     before=1,
     by_value=True,
@@ -201,7 +201,7 @@ TIMES = {"clocks": (200, 0, 0), "ahead": 200, "moves_at": 1, "old": False}
     old=st.booleans(),
     by_value=st.booleans(),
 )
-def test_it_takes_effect_once_however_two_coordinators_and_their_clocks_behave(
+def test_operation_takes_effect_once_with_any_two_coordinators_and_clocks(
     steps: list[tuple[str, int, bool]],
     clocks: tuple[int, int, int],
     before: int,

@@ -1,4 +1,4 @@
-"""Nodes tell waiting clients of a lock's release, in order."""
+"""Nodes notify waiting clients of a lock's release, in FIFO order."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import pytest
 from cluster import CLOCK, Cluster, until
 
 from agi.core.dht import InvalidRequest
-from agi.core.dht.coordinator.lock_lines import PLACES_MAX, _Place
+from agi.core.dht.coordinator.locks import PLACES_MAX, _LockWaiter
 from agi.core.dht.errors import from_wire
 from agi.core.dht.protocol.messages import LockWait
 
 
-async def test_watches_are_answered_in_order_one_for_each_release(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agi.core.dht.coordinator.lock_lines.PLACE_S", 1.0)
+async def test_each_release_wakes_one_waiter_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agi.core.dht.coordinator.locks.PLACE_S", 1.0)
     async with Cluster(3) as cluster:
         client = await cluster.client()
         lock = await client.try_lock("l", ttl=30)
@@ -49,10 +49,10 @@ async def test_watches_are_answered_in_order_one_for_each_release(monkeypatch: p
         assert (await wire.ask(LockWait(30, 1, b"k", 1, "w"))).error[0] == 32
         line._places -= PLACES_MAX
         await until(lambda: line.places == 0)
-        assert not line._lines and _Place().reply is None
+        assert not line._lines and _LockWaiter().reply is None
 
 
-async def test_who_was_overtaken_keeps_his_place() -> None:
+async def test_overtaken_waiter_keeps_its_position() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         lock = await client.try_lock("l", ttl=30)
@@ -76,13 +76,13 @@ async def test_who_was_overtaken_keeps_his_place() -> None:
         assert coordinator is not None
         wire.link.send(LockWait(4, 20_000, b"lock:m", 0, "w"))
         await until(lambda: coordinator.registers.lines.places == 3)
-        coordinator.registers.adopt()  # In another epoch another node may decide.
+        coordinator.registers.adopt()  # In a new epoch, the key may have a different coordinator.
         await until(lambda: {reply.id for reply in wire.heard} >= {2, 4})
         assert not any(reply.free for reply in wire.heard if reply.id in (2, 4))
         assert coordinator.registers.lines.places == 0
 
 
-async def test_a_node_that_stops_sends_who_waits_elsewhere() -> None:
+async def test_stopping_node_releases_its_waiters() -> None:
     async with Cluster(3) as cluster:
         client, other = await cluster.client(), await cluster.client()
         lock = await client.try_lock("l", ttl=30)
@@ -100,7 +100,7 @@ async def test_a_node_that_stops_sends_who_waits_elsewhere() -> None:
         cluster.nodes[at] = None
         await node.stop(5.0)
         cluster._doors[at].node = None
-        assert CLOCK.monotonic() - started < 1.5  # The node owed nobody an answer.
+        assert CLOCK.monotonic() - started < 1.5  # The node had no outstanding replies.
         await until(waited_for)
         await lock.release()
         async with asyncio.timeout(3):

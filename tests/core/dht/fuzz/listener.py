@@ -1,4 +1,4 @@
-"""A node that gets absurd messages: from clients, from members, and as answers to its own questions."""
+"""Fuzzes a node with absurd messages: from clients, from members, and as replies to its own requests."""
 
 from __future__ import annotations
 
@@ -37,6 +37,8 @@ from agi.core.dht.protocol.messages import (
 )
 from agi.core.dht.protocol.node_messages import (
     ArcList,
+    ArcRead,
+    ArcSums,
     ChangeState,
     ChangeStateReply,
     EpochAccept,
@@ -74,7 +76,7 @@ class Ear(Link):
 
 
 class Found(Exception):
-    """A message had another effect than an answer or a refusal."""
+    """A message caused something other than a reply or a refusal."""
 
 
 async def hear(node: ClusterNode, link: Ear, message: Message) -> None:
@@ -100,7 +102,7 @@ def greeted(cluster: Cluster, kind: str) -> Ear:
 
 
 def fitting(cluster: Cluster) -> list[Message]:
-    """Returns questions that this cluster answers. With small changes they get further than others."""
+    """Returns valid requests for this cluster. Small mutations of them reach deeper code than random messages do."""
     last = (1 << 64) - 1
     topology = cluster.node(0).known_topology
     ranges = len(cluster.node(0).antientropy.keeper.shared("n1", (0, last)))
@@ -113,6 +115,8 @@ def fitting(cluster: Cluster) -> list[Message]:
         TreeRecords(3, 1, "", 0, last, 3, [0], [shift], [0], [1], bytes(4), 0, last),
         TreeFetch(4, 1, "", bytes(16)),
         ArcList(5, 1, "", bytes(8) + b"\xff" * 8),
+        ArcSums(5, 1, "", bytes(8) + b"\xff" * 8),
+        ArcRead(5, 1, "", 0, last, b"k"),
         EpochPrepare(6, 2, (1, 7), topology.packed),
         EpochAccept(7, 2, (1, 7), news),
         *(Query(8, what, 500, b"k") for what in ("topology", "history", "status", "stats", "locate", "repair_state")),
@@ -175,8 +179,8 @@ ANSWERS = {
 
 
 async def fuzz_answers(seed: int, rounds: int) -> None:
-    """Sometimes answers n0's questions to n1 with nonsense. That may cost links, and calls time. Raises Found if it
-    ends the node."""
+    """Replies to some of n0's requests to n1 with nonsense, which may break links and delay calls. Raises Found if the
+    node crashes."""
     rng = random.Random(seed)
     samples = {kind: [sample for sample in SAMPLES if type(sample) is kind] for kind in ANSWERS.values()}
     async with Cluster(3, settings={"dht.repair.interval_ms": 100}) as cluster:

@@ -1,4 +1,4 @@
-"""Makes bytes from valid samples by a seeded generator: flips bits, cuts or doubles parts, changes lengths."""
+"""Mutates valid samples with a seeded generator: flips bits, removes or duplicates slices, and changes lengths."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def mutated(rng: random.Random, corpus: Sequence[bytes], steps_max: int = 4) -> 
                 del data[at:]
             case 4:
                 data[at:at] = data[at:end] * rng.choice((1, 1, 2, 40))
-            case 5:  # A part of another sample replaces one of this.
+            case 5:  # Splice in a slice of another sample.
                 other = rng.choice(corpus)
                 begin = rng.randrange(len(other) + 1)
                 data[at:end] = other[begin : begin + rng.choice((1, 4, 16, 1024))]

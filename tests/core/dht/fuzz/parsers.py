@@ -19,20 +19,23 @@ import msgspec
 import xxhash
 from samples import SAMPLES
 
-from agi.core.dht.cli import load
-from agi.core.dht.cli.records import Columns
-from agi.core.dht.cli.values import Broken
+from agi.core.dht.cli.commands import load
+from agi.core.dht.cli.transfer.json_stream import Broken
+from agi.core.dht.cli.transfer.rows import Columns
 from agi.core.dht.config import load_config
 from agi.core.dht.errors import ConfigError, DHTError, FrameTooLarge, InvalidRequest, ProtocolMismatch, StorageCorrupt
 from agi.core.dht.protocol import consensus, hints, record
-from agi.core.dht.protocol.heights import unpack as unpack_heights
-from agi.core.dht.redis import items, replies, requests, values
-from agi.core.dht.redis.one_key import ONE_KEY
+from agi.core.dht.protocol.watermarks import unpack as unpack_watermarks
+from agi.core.dht.redis.datatypes.single_key_table import ONE_KEY
+from agi.core.dht.redis.model import item as items
+from agi.core.dht.redis.model import values
+from agi.core.dht.redis.resp import parser as requests
+from agi.core.dht.redis.resp import replies
 from agi.core.dht.replica import identity
 from agi.core.dht.ring.topology import Member, Topology, unpack
 from agi.core.dht.testing.history import MalformedHistory, OperationHistory
 from agi.core.dht.transport.codec import MAGIC, FrameReader, encode
-from agi.core.dht.transport.first_bytes import GREETING_BYTES_MAX, offered, speaks
+from agi.core.dht.transport.sniff import CLIENT_HELLO_BYTES_MAX, alpn_protocols, detect_protocol
 from agi.core.dht.types import format_address, parse_address
 
 
@@ -47,11 +50,11 @@ class Parser:
 
 
 DEEP = struct.pack("<IBB", 2002, MAGIC, 3) + b"\x91" * 2000
-"""A ping with a field of a newer version, nested without end."""
+"""A ping with a very deeply nested field from a newer version."""
 
 
 def frames(data: bytes) -> None:
-    """The messages are the same however the bytes are cut. Packed and read again, they stay the same."""
+    """Parsing does not depend on how the bytes are split, and the messages survive a round trip."""
     got: list[object] = []
     reader = FrameReader()
     step = data[0] % 50 + 1 if data else 1
@@ -69,7 +72,7 @@ def _plain(messages: list[object]) -> bytes:
 
 
 def greeting(*names: str) -> bytes:
-    """Returns how a TLS client begins that offers these protocols."""
+    """Returns the ClientHello of a TLS client that offers these protocols."""
     context, sent = ssl.create_default_context(), ssl.MemoryBIO()
     context.set_alpn_protocols(list(names))
     with contextlib.suppress(ssl.SSLWantReadError):
@@ -78,13 +81,13 @@ def greeting(*names: str) -> bytes:
 
 
 def greetings(data: bytes) -> None:
-    """Each look asks for more than there is, so it comes to an end. More bytes then change nothing."""
-    speaks(data)
-    if isinstance(found := offered(data), int):
-        assert len(data) < found <= GREETING_BYTES_MAX
-        offered(data + bytes(found - len(data)))
+    """Each attempt asks for more bytes than it has, so sniffing terminates. Further bytes do not change the result."""
+    detect_protocol(data)
+    if isinstance(found := alpn_protocols(data), int):
+        assert len(data) < found <= CLIENT_HELLO_BYTES_MAX
+        alpn_protocols(data + bytes(found - len(data)))
     else:
-        assert offered(data + b"\x16\x03") == found
+        assert alpn_protocols(data + b"\x16\x03") == found
 
 
 # --- what is stored
@@ -109,7 +112,7 @@ REGISTER = consensus.register_of(
 
 
 def broken_register(expires_ms: int) -> bytes:
-    """Returns a register that no program of ours writes."""
+    """Returns a register that no client of ours writes."""
     body = msgspec.msgpack.encode([1 << 60, expires_ms, [], b"value"])
     return record.pack(b"k", body, 1 << 63, 7, flags=record.REGISTER)
 
@@ -121,7 +124,7 @@ def records(data: bytes) -> None:
 
 
 def records_forged(data: bytes) -> None:
-    """The checksum is made to fit, because any program may write such a record."""
+    """Fixes up the checksum, because any client may write such a record."""
     body = data[:24], data[32:]
     if len(data) >= record.HEADER:
         sealed = body[0] + record._hash(body[1], record._hash_int(body[0] + b"k")) + body[1]
@@ -135,7 +138,7 @@ def _look_at(data: bytes) -> None:
     state = consensus.state_of(data)
     consensus.as_plain(b"k", data)
     consensus.has_expired(data, 1 << 41)
-    consensus.is_retired(data, 1 << 60)
+    consensus.is_reclaimable(data, 1 << 60)
     assert state.value is None or isinstance(state.value, bytes)
 
 
@@ -146,9 +149,9 @@ def hint(data: bytes) -> None:
     hints.unpack_hint(HINT.name, xxhash.xxh3_64_digest(data) + data)
 
 
-def heights(data: bytes) -> None:
-    found = unpack_heights(data)
-    assert unpack_heights(found.packed).spans == found.spans
+def watermarks(data: bytes) -> None:
+    found = unpack_watermarks(data)
+    assert unpack_watermarks(found.packed).spans == found.spans
 
 
 def facts(data: bytes) -> None:
@@ -165,7 +168,7 @@ def facts(data: bytes) -> None:
             continue
 
 
-# --- what people write
+# --- user input
 
 
 def address(data: bytes) -> None:
@@ -182,7 +185,7 @@ HISTORY = b"""{"process":1,"type":"invoke","f":"cas","key":"k","value":[1,"a"],"
 
 
 def history(data: bytes) -> None:
-    """The history is written, and read again alike."""
+    """The history survives a round trip."""
     lines = list(OperationHistory.parse(data.split(b"\n")).lines())
     assert list(OperationHistory.parse(lines).lines()) == lines
 
@@ -212,9 +215,9 @@ SETTINGS = b"""dht:
 
 
 def settings_file(data: bytes) -> None:
-    with tempfile.NamedTemporaryFile(suffix=".yaml") as file:
-        Path(file.name).write_bytes(data)
-        load_config(Path(file.name), {}, {})
+    with tempfile.TemporaryDirectory() as folder:
+        (path := Path(folder, "settings.yaml")).write_bytes(data)
+        load_config(path, {}, {})
 
 
 def settings_text(data: bytes) -> None:
@@ -238,7 +241,7 @@ def numbers(*values: int) -> bytes:
 
 
 def redis_requests(data: bytes) -> None:
-    """The requests are the same however the bytes are cut, and any of them leaves a key as a command may."""
+    """Parsing does not depend on how the bytes are split, and every request leaves its key in a valid state."""
     got: list[list[bytes]] = []
     parser, step = requests.Parser(), data[0] % 50 + 1 if data else 1
     for at in range(0, len(data), step):
@@ -301,7 +304,7 @@ PARSERS: dict[str, Parser] = {
     "records": Parser(records, (StorageCorrupt,), [PLAIN, REGISTER]),
     "records, forged": Parser(records_forged, (StorageCorrupt,), [PLAIN, REGISTER]),
     "hints": Parser(hint, (StorageCorrupt,), [hints.pack_hint(HINT)[8:]]),
-    "heights": Parser(heights, (StorageCorrupt,), [numbers(0, 49, 30, 20, 10, 50, 99, 40, 20, 10)]),
+    "watermarks": Parser(watermarks, (StorageCorrupt,), [numbers(0, 49, 30, 20, 10, 50, 99, 40, 20, 10)]),
     "facts": Parser(
         facts,
         (),

@@ -23,7 +23,7 @@ from parsers import PARSERS
 
 CASES = 200
 CASE_S_MAX = 1.0
-"""This is far more than any of these inputs takes."""
+"""Far longer than any of these inputs takes."""
 
 
 NODES = {"requests": fuzz_node, "answers": fuzz_answers}

@@ -1,4 +1,4 @@
-"""A well-formed message with any content causes no errors in a node but its own. `make fuzz` tries more of them."""
+"""A well-formed message never causes an unexpected error in a node. `make fuzz` tries more inputs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Any bytes cause no errors in a parser of ours but its own. `make fuzz` tries more of them."""
+"""Each parser raises only its declared errors, whatever the input. `make fuzz` tries more inputs."""
 
 from __future__ import annotations
 

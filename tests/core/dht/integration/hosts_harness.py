@@ -86,8 +86,8 @@ async def _held(name: str, folder: Path) -> AsyncIterator[Host]:
 
 @asynccontextmanager
 async def hosts(folder: Path, count: int) -> AsyncIterator[list[Host]]:
-    """Makes the hosts dht-1, dht-2 ... with the addresses 10.77.1.1, 10.77.1.2 ... The file `hosts` in the folder is
-    /etc/hosts on all of them. Skips the test if the machine does not allow namespaces."""
+    """Creates the hosts dht-1, dht-2 ... with the addresses 10.77.1.1, 10.77.1.2 ... The file `hosts` in the directory
+    is /etc/hosts on all of them. Skips the test if the machine does not allow namespaces."""
     if why := "needs root" if os.geteuid() else obstacle():
         pytest.skip(why)
     names = folder / "hosts"

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Gives this mount namespace an empty /tmp, in which only these folders are left: own_tmp.sh FOLDER...
+# Gives this mount namespace an empty /tmp, in which only these directories remain: own_tmp.sh FOLDER...
 set -eu
 kept=/run/kept
 mkdir -p "$kept"

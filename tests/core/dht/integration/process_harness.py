@@ -32,7 +32,7 @@ from agi.core.dht.types import PROTOCOL_VERSION
 WAIT_S = 20.0
 """The longest wait for any condition, far above the usual time."""
 ONE_CLOCK = {"versions.max_clock_skew_ms": "200", "repair.interval_ms": "2000"}
-"""Settings for nodes of one machine, which share a clock. They know sooner after a change that replicas are equal."""
+"""Settings for nodes that share one machine's clock, and so can confirm sooner that replicas are in sync."""
 ANY_PORTS = ("--set", "network.data_port=0", "--set", "network.http_port=0", "--set", "network.unix_socket=")
 
 
@@ -77,7 +77,7 @@ class NodeProcess:
             return await self.process.wait()
 
     async def end(self, how: signal.Signals = signal.SIGTERM) -> int:
-        """Ends the process in any state, and returns its exit code."""
+        """Terminates the process whatever its state, and returns its exit code."""
         if self.process.returncode is None:
             self.send(signal.SIGCONT)  # The process may be frozen.
             self.send(how)
@@ -98,7 +98,7 @@ def options(settings: Mapping[str, str]) -> list[str]:
 
 
 def environment(**more: str) -> dict[str, str]:
-    """The environment of this process without settings of nodes."""
+    """This process's environment without any node settings."""
     return {name: value for name, value in os.environ.items() if not name.startswith("DHT_")} | more
 
 
@@ -109,8 +109,8 @@ async def start(
     log: Path | None = None,
     before: Sequence[str] = (),
 ) -> NodeProcess:
-    """Starts a node in that folder with exactly these arguments. Returns once it listens. The caller ends it. `before`
-    is a command that runs the node elsewhere."""
+    """Starts a node in that directory with exactly these arguments, and returns once it listens. The caller must stop
+    it. `before` is a command prefix that runs the node elsewhere."""
     log = log or folder / "node.log"
     with log.open("ab") as stderr:
         process = await asyncio.create_subprocess_exec(
@@ -151,21 +151,21 @@ async def node(
 
 @dataclass
 class Refusal:
-    """The end of a node that did not start."""
+    """The outcome of a node that failed to start."""
 
     code: int
     said: str
 
     @property
     def error(self) -> str:
-        """The one line that tells people the error. The log may have more lines, also of gRPC itself."""
+        """The one human-readable error line. The log may contain more lines, including some from gRPC."""
         lines = [line for line in self.said.splitlines() if not re.match(r"\{|E[0-9]{4} [0-9:.]+ ", line)]
         assert len(lines) == 1 and lines[0].startswith("error: "), self.said
         return lines[0].removeprefix("error: ")
 
 
 async def refused(folder: Path, *arguments: object, environ: Mapping[str, str] | None = None) -> Refusal:
-    """Runs a node that must not start. It has to end by itself and in time, without its start message."""
+    """Runs a node that must fail to start. It has to exit promptly, without printing its startup message."""
     process = await asyncio.create_subprocess_exec(
         *command(*arguments),
         cwd=folder,

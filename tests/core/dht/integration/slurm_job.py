@@ -1,4 +1,4 @@
-"""The program of a Slurm job in test_slurm.py. It kills a node, and waits until that is back."""
+"""The Slurm job of test_slurm.py. It kills a node and waits for it to return."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ KEYS = [f"k{i}" for i in range(50)]
 
 
 def process_of(node_id: str) -> Path:
-    """The folder of a node in /proc. The hosts of the lab share their processes."""
+    """A node's directory in /proc. The test hosts share one process namespace."""
     for folder in Path("/proc").glob("[0-9]*"):
         words = (folder / "cmdline").read_text().split("\0")
         if "agi.core.dht.server" in words and node_id in words:

@@ -1,9 +1,9 @@
 #!/bin/bash
 # Runs a command in a Slurm cluster with three hosts, all on this machine: slurm_lab.sh FOLDER COMMAND...
-# SHOWN lists folders that all hosts share, beside the one around FOLDER.
+# SHOWN lists directories that all hosts share, besides the parent of FOLDER.
 #
 # Everything lives in namespaces of its own, and the kernel removes it when this script ends. The hosts n1, n2 and n3 have
-# their own name, network and temporary folders. The command runs on a fourth one, which has the controller. Exit code 77:
+# their own name, network and temporary directories. The command runs on a fourth host, the controller. Exit code 77:
 # Slurm did not start, and the last line on stderr says why.
 set -eu
 if [ $$ != 1 ]; then

@@ -1,4 +1,4 @@
-"""The package in the place of the simulated one in a source tree like that of AGI-HPC, by the commands of
+"""Replaces the simulated DHT in a source tree like AGI-HPC's with this package, using the commands in
 docs/agi-hpc.md."""
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def test_the_package_replaces_the_simulation(tree: Path) -> None:
     assert "No module named 'agi.core.dht.server'" in simulated.stderr, "the tree hides the installed package"
 
     page = (ROOT / "docs/agi-hpc.md").read_text("utf-8")
-    install, *replace = re.findall(r"^ {4}(\S.*)$", page.partition("## Planned names")[0], re.M)
+    install, *replace = re.findall(r"^ {4}(\S.*)$", page.partition("## API differences")[0], re.M)
     assert install == 'pip install "$DHT[dht]"' and len(replace) == 2
     done = run(tree, "sh", "-ec", "\n".join(replace))
     assert done.returncode == 0, done.stderr

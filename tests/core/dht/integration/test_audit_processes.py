@@ -1,4 +1,4 @@
-"""Nodes that log what clients do, under faults."""
+"""Audit logging under faults."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from agi.core.dht.types import Consistency
 AUDITED = ("--set", "audit.level=writes")
 
 
-async def test_every_acknowledged_write_has_its_line_after_a_kill(tmp_path: Path) -> None:
+async def test_every_acknowledged_write_is_in_the_audit_log_after_a_kill(tmp_path: Path) -> None:
     arguments = ["--port", 0, "--node-id", "n", "--path", tmp_path / "n", *ANY_PORTS, *AUDITED]
     acknowledged: set[str] = set()
     for turn in range(3):
@@ -77,7 +77,7 @@ async def test_a_full_disk_refuses_what_would_be_logged(small_disk: Path, tmp_pa
         for number, there in ((refused[0] - 1, True), (refused[0], False)):
             reply = await asker.ask(Get(1000 + number, Consistency.QUORUM, 5000, [b"%d" % number]))
             assert (reply.records[0] is not None) == there, "it was not stored, and reads still work"
-        assert len(running.events("not_audited")) == 1, "one line tells of all"
+        assert len(running.events("not_audited")) == 1, "one log line reports all of them"
         full = await asker.until_status(lambda status: status["audit_trouble"])
         assert "No space left" in full["audit_trouble"] and str(disk) in full["audit_trouble"]
         (disk / "ballast").unlink()

@@ -16,7 +16,8 @@ from pathlib import Path
 import pytest
 from process_harness import ANY_PORTS, NodeProcess, asking, held_ports, node, refused, until
 
-from agi.core.dht.client import DHTClient, connections
+from agi.core.dht.client import DHTClient
+from agi.core.dht.client.cluster import connections
 from agi.core.dht.errors import (
     ClonedNode,
     ConfigError,
@@ -56,6 +57,7 @@ async def serves(running: NodeProcess, keys: int = 0) -> None:
 # --- ports
 
 
+@pytest.mark.long
 async def test_ports_derived_from_one_nodes_that_another_has(tmp_path: Path) -> None:
     with held_ports(3) as (port, data_port, http_port):
         own = ["--set", "network.reuse_port=true", "--set", f"network.data_port={data_port}"]
@@ -72,7 +74,7 @@ async def test_ports_derived_from_one_nodes_that_another_has(tmp_path: Path) -> 
             await serves(running)
 
 
-async def test_further_ports_that_meet_or_do_not_exist_are_left_out(tmp_path: Path) -> None:
+async def test_colliding_or_invalid_extra_ports_are_skipped(tmp_path: Path) -> None:
     with held_ports(2) as (port, further):
         own = ("--port", port, "--set", "network.reuse_port=true")
         for data_port, http_port in ((port, port), (further, further), (0, port)):
@@ -81,11 +83,11 @@ async def test_further_ports_that_meet_or_do_not_exist_are_left_out(tmp_path: Pa
                 await serves(running)
 
 
-# --- folders
+# --- directories
 
 
 @pytest.mark.parametrize("where", ["under a file", "a file", "nowhere"])
-async def test_a_data_folder_that_cannot_be_made(tmp_path: Path, where: str) -> None:
+async def test_a_data_directory_that_cannot_be_made(tmp_path: Path, where: str) -> None:
     file = tmp_path / "file"
     file.write_bytes(b"not a folder")
     path = {"under a file": file / "data", "a file": file, "nowhere": Path("/proc/no/such/folder")}[where]
@@ -104,16 +106,17 @@ async def test_a_unix_socket_that_cannot_be_made(tmp_path: Path) -> None:
     assert file.read_bytes() == b"not a socket"
 
 
-async def test_a_folder_of_another_node_cluster_or_set(tmp_path: Path) -> None:
+@pytest.mark.long
+async def test_a_directory_of_another_node_cluster_or_set(tmp_path: Path) -> None:
     mine = ["--node-id", "mine", "--path", tmp_path / "data"]
     async with node(tmp_path, *mine, storage="rocksdb") as running:
         await serves(running)
     for difference, message in (
         (["--node-id", "other"], "belongs to node mine, not other"),
         (["--set", "cluster.name=other"], "belongs to cluster dht, not other"),
-        (["--set", "replication.factor=5"], "has replication factor 3, the configuration says 5"),
-        (["--set", "ring.virtual_nodes=7"], "has virtual nodes 150, the configuration says 7"),
-        (["--set", "ring.hash_algorithm=md5"], "has hash algorithm xxh3, the configuration says md5"),
+        (["--set", "replication.factor=5"], "has replication factor 3, but 5 is configured"),
+        (["--set", "ring.virtual_nodes=7"], "has virtual nodes 150, but 7 is configured"),
+        (["--set", "ring.hash_algorithm=md5"], "has hash algorithm xxh3, but md5 is configured"),
         (["--peers", "127.0.0.1:1"], "formed by other peers: it does not know 127.0.0.1:1"),
     ):
         ended = await refused(tmp_path, "--port", 0, *ANY_PORTS, *mine, *difference)
@@ -127,7 +130,7 @@ async def test_a_folder_of_another_node_cluster_or_set(tmp_path: Path) -> None:
         await serves(running)
 
 
-async def test_two_processes_on_one_folder(tmp_path: Path) -> None:
+async def test_two_processes_on_one_directory(tmp_path: Path) -> None:
     mine = ["--node-id", "mine", "--path", tmp_path / "data"]
     async with node(tmp_path, *mine, storage="rocksdb") as running:
         ended = await refused(tmp_path, "--port", 0, *ANY_PORTS, *mine)
@@ -135,6 +138,7 @@ async def test_two_processes_on_one_folder(tmp_path: Path) -> None:
         await serves(running)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("certs", [(), ("--certs", "certs", "--set", "security.mode=optional")], ids=["clear", "TLS"])
 async def test_a_node_id_that_another_live_node_has(tmp_path: Path, certs: tuple[str, ...]) -> None:
     mine = ["--node-id", "mine", *certs]
@@ -142,7 +146,7 @@ async def test_a_node_id_that_another_live_node_has(tmp_path: Path, certs: tuple
         await serves(running)
         async with node(tmp_path, *mine, "--peers", running.address, name="second") as second:
             assert await second.ended() == ClonedNode.exit_code
-            assert f"error: another node runs as mine, at {running.address}: give this one another" in second.said()
+            assert f"error: another node runs as mine, at {running.address}: give this one a different" in second.said()
         await serves(running)
 
 
@@ -171,8 +175,8 @@ async def test_a_wrong_configuration_file_names_its_line(tmp_path: Path) -> None
         (["--advertise", ""], "--advertise is empty"),
         (["--node-id", ""], "--node-id is empty"),
         (["--replace", ""], "--replace is empty"),
-        (["--port", "seven"], "dht.network.port must be an integer from 0 to 65535, not 'seven'"),
-        (["--set", "replication.factor"], "--set takes KEY=VALUE, not 'replication.factor'"),
+        (["--port", "seven"], "dht.network.port must be an integer from 0 to 65535; got 'seven'"),
+        (["--set", "replication.factor"], "--set must be KEY=VALUE; got 'replication.factor'"),
         (["--set", "replication.fcator=3"], "unknown key dht.replication.fcator"),
         (["--storage", "disk"], "dht.storage.backend must be one of memory, rocksdb, redis"),
     ],
@@ -195,7 +199,7 @@ async def test_port_0_with_peers_waits_for_them_under_its_real_address(tmp_path:
         assert (await asker.query("status"))["keys"] == 0
 
 
-# --- nodes that do not fit
+# --- incompatible nodes
 
 
 DIFFERENCES = {
@@ -206,7 +210,7 @@ DIFFERENCES = {
 }
 
 
-async def test_nodes_whose_settings_differ_refuse_each_other_and_both_logs_say_in_what(tmp_path: Path) -> None:
+async def test_nodes_with_different_settings_refuse_each_other_and_log_the_difference(tmp_path: Path) -> None:
     with held_ports(1 + len(DIFFERENCES)) as ports:
         addresses = dict(zip(["fits", *DIFFERENCES], (f"127.0.0.1:{port}" for port in ports), strict=True))
         async with AsyncExitStack() as stack:
@@ -223,7 +227,7 @@ async def test_nodes_whose_settings_differ_refuse_each_other_and_both_logs_say_i
                 return "\n".join(str(line[field]) for line in running.events(event))
 
             for name, (_, message) in DIFFERENCES.items():
-                # Each side hears the other's Hello or its refusal. Both messages have both names and values.
+                # Each side receives the other's Hello or its refusal. Both errors include both names and values.
                 said = message.format(theirs=name, ours="fits")
                 key, _, rest = said.partition(" is ")
                 theirs, _, ours = rest.partition(" and ")
@@ -241,7 +245,7 @@ async def test_nodes_whose_settings_differ_refuse_each_other_and_both_logs_say_i
                     assert status["epoch"] == 0 and not status["ready"]
 
 
-# --- strangers on the wire
+# --- foreign protocols
 
 
 @asynccontextmanager
@@ -256,7 +260,7 @@ async def raw(running: NodeProcess) -> AsyncIterator[tuple[asyncio.StreamReader,
 
 
 async def hung_up(reader: asyncio.StreamReader) -> bytes:
-    """Reads until the node ends the connection, which it has to do. Returns the bytes read."""
+    """Reads until the node closes the connection, which it must do. Returns the bytes read."""
     async with asyncio.timeout(20):
         return await reader.read()
 
@@ -266,9 +270,9 @@ GARBAGE = {
     "noise": (bytes(range(256)) * 4, "not a frame of this protocol"),
     "tls": (bytes.fromhex("16030100c8010000c40303") + bytes(200), "not TLS"),
     "an oversized frame": (struct.pack("<IBB", FRAME_BYTES_MAX + 1, MAGIC, 1), f"the limit is {FRAME_BYTES_MAX}"),
-    "a wrong body": (struct.pack("<IBB", 6, MAGIC, 1) + b"\xc1\xc1\xc1\xc1", "a body of the wrong shape"),
-    "a request before the hello": (encode(Get(1, 2, 1000, [b"k"])), "the first message of a link is a Hello"),
-    "a reply": (HELLO + encode(Hello(PROTOCOL_VERSION, "client", "again")), "is no request"),
+    "a wrong body": (struct.pack("<IBB", 6, MAGIC, 1) + b"\xc1\xc1\xc1\xc1", "a malformed message of type"),
+    "a request before the hello": (encode(Get(1, 2, 1000, [b"k"])), "the first message on a link must be a Hello"),
+    "a reply": (HELLO + encode(Hello(PROTOCOL_VERSION, "client", "again")), "is not a valid request"),
     "garbage after the hello": (HELLO + b"\xff" * 64, "not a frame of this protocol"),
 }
 
@@ -303,7 +307,7 @@ async def test_half_a_frame_and_then_silence_is_hung_up_on(tmp_path: Path) -> No
         await serves(running)
         assert time.monotonic() - started < IDLE_TIMEOUT_S  # The node does not wait for these connections.
         await asyncio.gather(hung_up(early), hung_up(late))
-        assert time.monotonic() - started > IDLE_TIMEOUT_S / 2  # Silence ended these connections.
+        assert time.monotonic() - started > IDLE_TIMEOUT_S / 2  # These connections timed out.
         await serves(running)  # The unfinished messages were not written.
 
 
@@ -329,7 +333,7 @@ async def test_another_protocol_version(tmp_path: Path, monkeypatch: pytest.Monk
         started = time.monotonic()
         with pytest.raises(ProtocolMismatch, match=f"speaks {PROTOCOL_VERSION}$"):
             await client.connect([running.address], timeout=20)
-        assert time.monotonic() - started < 10  # At once, since another attempt cannot help.
+        assert time.monotonic() - started < 10  # Immediately, since a retry cannot help.
         await client.close()
         await serves(running)
 

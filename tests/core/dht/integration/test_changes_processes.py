@@ -1,4 +1,4 @@
-"""Processes join a running cluster and leave it, under load, by the commands of users."""
+"""Processes join and leave a running cluster under load, driven by CLI commands."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def cli(*arguments: str) -> tuple[int, str]:
 
 
 PAUSE_S = 0.01
-"""The pause of a caller between its turns. It leaves the nodes time for the subject of the test."""
+"""The pause between a caller's operations, which leaves the nodes CPU time for the membership change."""
 
 
 class Load:
@@ -81,6 +81,8 @@ async def dead(client: DHTClient, name: str) -> None:
                 return
 
 
+@pytest.mark.long
+@pytest.mark.timeout(300)
 async def test_a_process_joins_under_load_and_leaves_again_and_one_is_replaced(tmp_path: Path) -> None:
     settings = {**ONE_CLOCK, "health.heartbeat_interval_ms": "200", "health.probe_timeout_ms": "100"}
     async with LocalCluster(3, tmp_path, settings=settings) as cluster, DHTClient(timeout=10) as client:
@@ -90,10 +92,8 @@ async def test_a_process_joins_under_load_and_leaves_again_and_one_is_replaced(t
         connect = ",".join(cluster.addresses)
         arguments = ("--peers", connect, *options(settings))
         async with node(tmp_path, *arguments, "--node-id", "n3", name="n3", storage="rocksdb") as joiner:
-            assert await cli("wait-healthy", "--connect", joiner.address, "--wait", "30") == (
-                0,
-                "replication is whole\n",
-            )
+            code, said = await cli("wait-healthy", "--connect", joiner.address, "--wait", "30")
+            assert (code, [line for line in said.splitlines() if "has filled" not in line]) == (0, ["fully replicated"])
             members = {member["node_id"]: member["state"] for member in (await client.topology())["members"]}
             assert members == dict.fromkeys(("n0", "n1", "n2", "n3"), "normal")
             located = await client.locate("k0")
@@ -119,7 +119,7 @@ async def test_a_process_joins_under_load_and_leaves_again_and_one_is_replaced(t
             await asyncio.sleep(0.3)  # This load runs with the new replica sets.
             await load.end()
             assert [error for began, error in load.failures if began > known] == []
-            # These calls were under way at the kill.
+            # These calls were in flight at the kill.
             assert {type(error) for _, error in load.failures} <= {OutcomeUnknown}
             assert await client.get_many(VALUES, consistency=Consistency.ALL) == VALUES
             assert await client.get_many(load.written, consistency=Consistency.ALL) == load.written
@@ -131,10 +131,10 @@ async def test_a_process_joins_under_load_and_leaves_again_and_one_is_replaced(t
 
 
 async def member_of(client: DHTClient, name: str) -> set[str]:
-    """The members, once this node is one of them and no change is under way."""
+    """The members, once this node is one of them and no membership change is in progress."""
     async with asyncio.timeout(60):
         while True:
-            with contextlib.suppress(DHTError):  # The asked node is no member yet.
+            with contextlib.suppress(DHTError):  # The queried node is not a member yet.
                 topology = await client.topology()
                 names = {member["node_id"] for member in topology["members"]}
                 if name in names and not topology["in_transition"]:
@@ -143,8 +143,9 @@ async def member_of(client: DHTClient, name: str) -> set[str]:
 
 
 @pytest.mark.long
-async def test_a_joiner_whose_change_another_node_spoils_asks_again_and_joins(tmp_path: Path) -> None:
-    """n3 dies during the join and is evicted. The joining process then starts again and joins without any order."""
+async def test_a_joiner_retries_after_another_node_fails_its_join(tmp_path: Path) -> None:
+    """n3 dies during the join and is evicted. The joining process then restarts and joins without an operator
+    command."""
     settings = {
         **ONE_CLOCK,
         "health.heartbeat_interval_ms": "200",

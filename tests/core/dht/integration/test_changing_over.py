@@ -1,4 +1,4 @@
-"""A running cluster gets certificates, node by node, and gives them up again. No call fails."""
+"""A running cluster enables TLS node by node, and disables it again. No call fails."""
 
 from __future__ import annotations
 
@@ -45,13 +45,14 @@ class _Load:
         assert self.failures == [] and self.calls > 100
 
 
-async def test_the_authority_changes_under_load(tmp_path: Path) -> None:
+@pytest.mark.long
+async def test_the_ca_is_rotated_under_load(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path / "certs")
     identity = certificates.folder / "client.pem"
     settings = {"security.certs": str(certificates.folder)}
 
     async def told() -> None:
-        """Lets all nodes look at their certificates now."""
+        """Makes all nodes reload their certificates now."""
         loaded = [cluster.log(i).read_text().count("certificate_loaded") for i in range(3)]
         for i in range(3):
             cluster.node(i).process.send_signal(signal.SIGHUP)
@@ -75,17 +76,19 @@ async def test_the_authority_changes_under_load(tmp_path: Path) -> None:
         await told()
         drop_old(certificates.folder)
         await told()
-        assert await cluster.stop_node(0) == 0  # All links to it are made again.
+        assert await cluster.stop_node(0) == 0  # All links to it are re-established.
         await cluster.start_node(0)
         await cluster.wait_ready()
         await load.stop()
         identity.write_bytes(old)
         async with DHTClient(identity=identity) as late:
-            with pytest.raises(IdentityRefused, match="an authority that this identity does not trust"):
+            with pytest.raises(IdentityRefused, match="a CA that this identity does not trust"):
                 await late.connect(cluster.addresses, timeout=3)
 
 
-async def test_a_cluster_changes_over_and_back_without_a_failed_call(tmp_path: Path) -> None:
+@pytest.mark.long
+@pytest.mark.timeout(300)
+async def test_tls_is_enabled_and_disabled_without_a_failed_call(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path / "certs")
     identity = certificates.folder / "client.pem"
     optional = {"security.certs": str(certificates.folder), "security.mode": "optional"}
@@ -109,7 +112,7 @@ async def test_a_cluster_changes_over_and_back_without_a_failed_call(tmp_path: P
         old = _Load(plain, "old")
         await restart_all(optional, None)
         await known.connect(cluster.addresses)
-        assert all(link.principal is not None for node in known._live().cluster.up for link in node.links)
+        assert all(link.principal is not None for node in known._core.live().cluster.up for link in node.links)
         new = _Load(known, "new")
         await asyncio.sleep(0.5)
         await old.stop()

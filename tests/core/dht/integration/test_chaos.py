@@ -58,7 +58,7 @@ async def running(folder: Path, *arguments: object) -> AsyncIterator[asyncio.sub
 
 
 def left(folder: Path) -> list[str]:
-    """Files of a run, and processes and loop devices that name its folder."""
+    """A run's files, and the processes and loop devices that reference its directory."""
     found = [str(path) for path in folder.glob("dht-chaos-*")]
     for path in Path("/sys/block").glob("loop*/loop/backing_file"):
         with contextlib.suppress(OSError):  # The device is just being released.
@@ -74,6 +74,7 @@ def left(folder: Path) -> list[str]:
     return found
 
 
+@pytest.mark.long
 async def test_nothing_is_lost_under_faults(tmp_path: Path, form: list[str]) -> None:
     reports = tmp_path / "reports"
     words = ["--nodes", 5, "--seconds", SECONDS, "--seed", SEED, "--report", reports, "--without", ",".join(MEMBERS)]

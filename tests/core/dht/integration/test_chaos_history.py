@@ -1,8 +1,8 @@
-"""Histories of chaos runs: their records, their merge, and a planted bug in node processes that they reveal.
+"""Chaos run histories: recording, merging, and detecting a bug injected into node processes.
 
-In the story a holder process is frozen for longer than its lease. Another process takes the lock and writes. The first
-one wakes, and writes with its old token. If nodes ignore fences, that write takes effect, and no order explains the
-history.
+In the scenario, a lock holder is frozen for longer than its lease. Another process takes the lock and writes. The first
+one resumes and writes with its old token. If nodes ignore fences, that write takes effect, and the history is not
+linearizable.
 """
 
 from __future__ import annotations
@@ -44,9 +44,9 @@ import sys
 import time
 from unittest import mock
 from agi.core.dht import server
-from agi.core.dht.protocol import consensus
+from agi.core.dht.protocol import operations
 
-with mock.patch.object(consensus, "fence_after", lambda op, state: op.fence or state.fence):
+with mock.patch.object(operations, "fence_after", lambda op, state: op.fence or state.fence):
     sys.exit(server.main())
 """
 ALWAYS_LATE = """
@@ -64,7 +64,7 @@ def unexpected(subject: str, what: str) -> None:
 
 
 def unheeded(subject: str, what: str) -> None:
-    """Ignores the end of a process, as it is expected."""
+    """Ignores the exit of a process, which is expected."""
 
 
 @asynccontextmanager
@@ -88,7 +88,7 @@ async def cluster(folder: Path) -> AsyncIterator[list[str]]:
 
 
 async def late_holder(folder: Path) -> tuple[PromiseChecker, RunJournal]:
-    """Plays the story and judges its history."""
+    """Runs the scenario and checks its history."""
     auditor, journal = PromiseChecker(), RunJournal(lambda: 0.0, None, lambda line: None)
     async with asyncio.timeout(STORY_TIMEOUT_S), cluster(folder) as addresses, AsyncExitStack() as stack:
         holders = Holders(folder, lambda: addresses, [LOCK], 1, unexpected)
@@ -122,9 +122,7 @@ def written_since(path: Path, then_ns: int) -> bool:
 
 
 @pytest.mark.long
-async def test_who_was_frozen_for_longer_than_his_lease_is_refused(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_holder_frozen_past_its_lease_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(holder_processes, "PROGRAM", ("-c", ALWAYS_LATE))
     auditor, journal = await late_holder(tmp_path)
     assert auditor.violations == []
@@ -144,7 +142,7 @@ async def test_nodes_that_ignore_fences_are_found(tmp_path: Path, monkeypatch: p
 # --- records
 
 
-def test_a_record_tells_outcomes_and_survives_its_process(tmp_path: Path) -> None:
+def test_a_history_records_outcomes_and_survives_its_process(tmp_path: Path) -> None:
     path = tmp_path / "h.jsonl"
     recorder = HistoryFile(path, "h")
     recorder.invoke(Function.FENCED_WRITE, "k", [1, "a"]).ok()

@@ -20,7 +20,8 @@ WRITERS = 32
 TURNS_EACH = 30
 
 
-async def test_writers_lose_and_double_no_turn_while_a_node_is_killed(tmp_path: Path) -> None:
+@pytest.mark.long
+async def test_writers_neither_lose_nor_duplicate_turns_when_a_node_is_killed(tmp_path: Path) -> None:
     async with LocalCluster(3, tmp_path) as cluster:
         await cluster.wait_ready()
         clients = [DHTClient() for _ in range(2)]
@@ -76,6 +77,7 @@ async def planner(seconds: float, name: str, addresses: list[str]) -> asyncio.su
     )
 
 
+@pytest.mark.long
 async def test_processes_make_one_plan_and_survive_its_maker(tmp_path: Path) -> None:
     async with LocalCluster(3, tmp_path, storage="memory") as cluster, DHTClient() as client:
         first = await planner(600, "never", cluster.addresses)

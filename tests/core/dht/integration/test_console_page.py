@@ -1,4 +1,4 @@
-"""The console's page in a real browser, without a window. What the browser makes of the page is read as text."""
+"""Loads the console in a headless browser, and checks the rendered text."""
 
 from __future__ import annotations
 
@@ -52,16 +52,18 @@ async def _seen(page: str, profile: Path) -> tuple[str, str]:
     return out.decode(), "\n".join(line for line in log.decode().splitlines() if "CONSOLE" in line)
 
 
+@pytest.mark.long
 @pytest.mark.skipif(BROWSER is None, reason="there is no Chromium")
-async def test_every_view_shows_its_figures(tmp_path: Path) -> None:
+@pytest.mark.timeout(300)  # It starts a browser for each view.
+async def test_every_view_shows_its_metrics(tmp_path: Path) -> None:
     expected = {
-        "overview": ("One node can fail without loss.", "reads a second", "n2"),
-        "replication": ("None is under way.", "keeps for others"),
+        "overview": ("One node can fail without loss.", "reads per second", "n2"),
+        "replication": ("None in progress.", "pending hints"),
         "keys": ("list/plan%3A",),
         "list/plan%3A": ("Keys that begin with", "key/plan%3A7"),
         "key/plan%3A7": ("One key and its replicas", "<input", "plan:7 has token", "<pre>"),
         "slow": ("Slow requests",),
-        "locks": ("Nobody holds a lock.",),
+        "locks": ("No locks are held.",),
         "ring": ("100.0 %",),
     }
     async with LocalCluster(3, tmp_path, storage="memory") as cluster, DHTClient() as client:
@@ -71,7 +73,7 @@ async def test_every_view_shows_its_figures(tmp_path: Path) -> None:
         version = await client.put("plan:7", b"x", consistency="ALL")
 
         async def change() -> None:
-            """Answers about the key wait for changes, and the browser's time stands still meanwhile."""
+            """Requests for the key are long polls, during which the browser's virtual time is paused."""
             while True:
                 await asyncio.sleep(0.1)
                 await client.put("plan:7", b"y", consistency="ALL")

@@ -1,4 +1,4 @@
-"""`make run` and `make bench` as a new user runs them: their output, their end, and their leftovers."""
+"""`make run` and `make bench` as a new user runs them: their output, exit and cleanup."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from agi.core.dht.cli import demo as demo_module
 from agi.core.dht.cli import main
+from agi.core.dht.cli.commands import demo as demo_module
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import ConfigError
 
@@ -29,7 +29,7 @@ async def _start(folder: Path, *arguments: str) -> asyncio.subprocess.Process:
 
 
 def _processes(folder: Path) -> list[str]:
-    """Command lines of running processes that name a folder."""
+    """Command lines of the running processes that reference a directory."""
     found = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         try:
@@ -58,6 +58,7 @@ async def test_the_demo_stores_the_library_and_leaves_nothing(tmp_path: Path) ->
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL])
 async def test_a_demo_that_is_ended_takes_its_nodes_along(tmp_path: Path, how: signal.Signals) -> None:
     process = await _start(tmp_path, "-m", "agi.core.dht.cli", "demo")
@@ -96,7 +97,7 @@ def test_a_demo_that_reads_another_byte_fails(
     monkeypatch.setattr(DHTClient, "get", wrong_once)
     monkeypatch.setattr(demo_module, "_library", _some)
     assert main(["demo"]) == 1
-    assert "1 files came back wrong, such as file:abc.py" in capsys.readouterr().err
+    assert "1 files differ from what was stored, such as file:abc.py" in capsys.readouterr().err
 
 
 def _some() -> list[tuple[str, Path]]:
@@ -134,7 +135,7 @@ def test_the_bench_command_emits_json(capsys: pytest.CaptureFixture[str]) -> Non
         ["--batch", "100000"], ["--seconds", "-1"], ["--nodes", "0"], ["--set", "x"], ["--set", "network.nothing=1"],
     ],
 )  # fmt: skip
-def test_a_wrong_bench_is_one_line(wrong: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_bench_arguments_give_a_one_line_error(wrong: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["bench", "--storage", "memory", "--seconds", "0.1", *wrong]) == ConfigError.exit_code
     captured = capsys.readouterr()
     assert captured.err.splitlines()[-1].startswith("error: ") and captured.out == ""

@@ -44,7 +44,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def secured(tmp_path: Path) -> Iterator[str]:
-    """A node with the certificates of the page about security, which lie in ./certs."""
+    """A node with the certificates from docs/security.md, which are stored in ./certs."""
     runner = asyncio.Runner()
     certs = tmp_path / "certs"
     node = LocalCluster(
@@ -80,7 +80,7 @@ def paste(blocks: list[str], address: str, redis: str) -> None:
                     runner.run(result)
             clients[id(session.get("client"))] = session.get("client")
         clients.pop(id(None), None)
-        for client in clients.values():  # A session at a keyboard ends with its process.
+        for client in clients.values():  # An interactive session ends with its process.
             if (closing := client.close()) is not None:
                 runner.run(closing)
 
@@ -97,15 +97,16 @@ def test_programs_run_in_order_and_again(
         paste(programs(page), address, f"localhost:{cluster.node(0).announced['redis_port']}")
 
 
-@pytest.mark.parametrize("name", ["README", "docs/cli", "docs/consensus", "docs/locks", "docs/security"])
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["quickstart", "local-mode", "cli", "consensus", "locks", "security"])
 def test_commands_go_on_from_each_other(
     name: str, cluster: LocalCluster, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
-    """Those that serve and launch have tests of their own."""
-    typed = COMMAND.findall((REPOSITORY / f"{name}.md").read_text(encoding="utf-8"))
+    """`serve` and `launch` have their own tests."""
+    typed = COMMAND.findall((REPOSITORY / f"docs/{name}.md").read_text(encoding="utf-8"))
     commands = [command for command in typed if not re.match(r"agi-dht (serve|launch)\b", command)]
     assert len(commands) > 3
-    address = request.getfixturevalue("secured") if name == "docs/security" else cluster.addresses[0]
+    address = request.getfixturevalue("secured") if name == "security" else cluster.addresses[0]
     environment = {**os.environ, "AGI_DHT_CONNECT": address, "PATH": f"{AGI_DHT.parent}:{os.environ['PATH']}"}
     done = subprocess.run(
         ["bash", "-ex"], input="\n".join(commands), cwd=tmp_path, env=environment, capture_output=True, text=True,

@@ -1,4 +1,4 @@
-"""SIGTERM and Ctrl-C before a node serves end it at once, with exit code 0 and without a traceback."""
+"""SIGTERM or Ctrl-C during startup stops a node immediately, with exit code 0 and no traceback."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hosts_harness import hosts
 from process_harness import WAIT_S, command, environment, held_ports, node
 
 PROMPT_S = 5.0
-"""The longest time for the end, far below the delay of a silent name server."""
+"""The time allowed for exiting, far below the timeout of an unresponsive name server."""
 
 
 async def ended_by(number: signal.Signals, words: list[str], sign: str, folder: Path) -> str:
@@ -52,7 +52,7 @@ async def ended_by(number: signal.Signals, words: list[str], sign: str, folder: 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.parametrize("module", ["agi.core.dht.server", "agi.core.dht.cli"])
-async def test_while_the_program_is_read(tmp_path: Path, module: str, number: signal.Signals) -> None:
+async def test_a_signal_during_imports(tmp_path: Path, module: str, number: signal.Signals) -> None:
     words = [sys.executable, "-X", "importtime", "-m", module]  # This lists the imported modules on stderr.
     words += ["serve"] if module.endswith("cli") else []
     said = await ended_by(number, words, "agi.core.dht.runtime.signals", tmp_path)

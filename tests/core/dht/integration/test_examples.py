@@ -38,7 +38,7 @@ async def run(*arguments: str, path: str = "") -> str:
 
 
 async def test_a_program_is_simulated() -> None:
-    assert await run("examples/simulate.py") == "all steps were kept\n"
+    assert await run("examples/simulate.py") == "no step was lost\n"
 
 
 async def test_a_history_is_recorded_and_judged() -> None:
@@ -50,9 +50,10 @@ async def test_an_agent_survives_a_killed_node() -> None:
     assert said[-2:] == ["user:  What is my name?", "agent: Your name is Ada."]
 
 
+@pytest.mark.long
 async def test_examples_work_on_a_cluster(tmp_path: Path) -> None:
     async with LocalCluster(3, tmp_path, storage="memory") as cluster:
-        assert await run("examples/counter.py", *cluster.addresses) == "200 views counted, 200 in all\n"
+        assert await run("examples/counter.py", *cluster.addresses) == "200 views counted, 200 in total\n"
 
         terms = await asyncio.gather(*(run("examples/leader.py", name, *cluster.addresses) for name in "ab"))
         tokens = sorted(int(line.split()[-1]) for said in terms for line in said.splitlines())
@@ -64,4 +65,4 @@ async def test_examples_work_on_a_cluster(tmp_path: Path) -> None:
         stubs = [f"--python_out={tmp_path}", f"--grpc_python_out={tmp_path}"]
         await run("-m", "grpc_tools.protoc", "-Isrc/agi/core/dht/proto", *stubs, "dht.proto")
         said = await run("examples/grpc_client.py", cluster.addresses[0], path=str(tmp_path))
-        assert said == "hello\nsomebody else took the job\n"
+        assert said == "hello\nanother worker took the job\n"

@@ -49,7 +49,7 @@ async def test_deaths_pauses_and_stops_of_real_processes(tmp_path: Path) -> None
         await cluster.kill(7)
         others = everybody[:7]
         took_s = await _until_held(client, {"n7": "DEAD"}, by=others)
-        assert took_s < 10.0, "its links broke: nobody had to wait for a timeout of the operating system"
+        assert took_s < 10.0, "its links broke: no peer had to wait for a TCP timeout"
         await client.put("k", b"v")
         assert await client.get("k") == b"v"
 

@@ -26,7 +26,7 @@ WAIT_S = 60.0
 
 
 async def run(*arguments: object, path: Path) -> None:
-    """Runs Python with these arguments and only that folder on its path. It has to succeed."""
+    """Runs Python with these arguments and only that directory on its path. It must succeed."""
     process = await asyncio.create_subprocess_exec(
         sys.executable, *map(str, arguments),
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,
@@ -57,7 +57,7 @@ async def test_stubs_from_the_contract_alone_reach_everything(tmp_path: Path) ->
         assert await cluster.stop_node(0) == 0
 
 
-async def test_a_node_that_stops_tells_the_watchers_of_its_health(tmp_path: Path) -> None:
+async def test_a_stopping_node_notifies_its_health_watchers(tmp_path: Path) -> None:
     async with (
         LocalCluster(1, tmp_path, storage="memory") as cluster,
         asyncio.timeout(WAIT_S),
@@ -72,7 +72,7 @@ async def test_a_node_that_stops_tells_the_watchers_of_its_health(tmp_path: Path
         assert await call.read() is aio.EOF
 
 
-async def test_a_call_under_way_at_a_node_that_stops_ends_in_a_typed_error(tmp_path: Path) -> None:
+async def test_an_in_flight_call_at_a_stopping_node_fails_with_a_typed_error(tmp_path: Path) -> None:
     settings = {"network.drain_timeout_ms": "100"}
     async with (
         LocalCluster(3, tmp_path, storage="memory", settings=settings) as cluster,

@@ -9,7 +9,7 @@ from typing import Any
 from agi.core.dht.client import DHTClient
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.ring import token_bytes
-from agi.core.dht.storage.rocksdb import RocksStore
+from agi.core.dht.storage.rocksdb.store import RocksStore
 
 WAIT_S = 30.0
 

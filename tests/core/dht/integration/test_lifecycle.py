@@ -17,7 +17,7 @@ from process_harness import ANY_PORTS, WAIT_S, asking, environment, held_ports, 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import NotReady, Unavailable, from_wire
 from agi.core.dht.local import LocalCluster
-from agi.core.dht.node.process import OPEN_FILES, open_files
+from agi.core.dht.node.lifecycle.limits import OPEN_FILES, open_files
 from agi.core.dht.protocol.messages import Get, Put
 from agi.core.dht.types import Consistency
 
@@ -42,6 +42,7 @@ def is_ready(status: dict[str, Any]) -> bool:
     return bool(status["ready"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("last", [0, 2])
 async def test_nodes_wait_for_the_last_of_their_peers_and_say_so(tmp_path: Path, last: int) -> None:
     with held_ports(3) as ports:
@@ -81,6 +82,7 @@ async def test_nodes_wait_for_the_last_of_their_peers_and_say_so(tmp_path: Path,
             assert len(digests) == 1
 
 
+@pytest.mark.long
 async def test_a_restarted_node_resumes_its_topology_while_the_others_are_down(tmp_path: Path) -> None:
     async with LocalCluster(3, tmp_path) as cluster:
         async with DHTClient() as client:
@@ -135,7 +137,7 @@ async def test_a_stop_and_a_kill_lose_nothing_that_was_acknowledged(tmp_path: Pa
 
 
 async def test_a_node_that_comes_back_at_another_port_is_found_there(tmp_path: Path) -> None:
-    """Its folder is the same, so it is the same node. The others learn its address by a decided epoch."""
+    """It has the same data directory, so it is the same node. Its peers learn the new address from a new epoch."""
     async with LocalCluster(3, tmp_path) as cluster, DHTClient() as client:
         await client.connect(cluster.addresses)
         await client.put("k", b"v", consistency="ALL")
@@ -202,7 +204,7 @@ async def test_a_node_keeps_the_name_that_its_folder_has_at_another_port(tmp_pat
             assert await client.get("k") == b"v"
 
 
-async def test_an_empty_variable_for_the_peers_makes_a_cluster_of_one_and_is_named(tmp_path: Path) -> None:
+async def test_an_empty_peers_variable_forms_a_single_node_cluster_and_is_reported(tmp_path: Path) -> None:
     arguments = ["--port", 0, "--storage", "memory", *ANY_PORTS]
     running = await start(tmp_path, *arguments, environ=environment(DHT_PEERS=""))
     try:
@@ -212,7 +214,7 @@ async def test_an_empty_variable_for_the_peers_makes_a_cluster_of_one_and_is_nam
         assert await running.end() == 0
 
 
-async def test_sighup_ends_no_node_and_its_log_goes_on_in_the_new_file(tmp_path: Path) -> None:
+async def test_sighup_reopens_the_log_without_stopping_the_node(tmp_path: Path) -> None:
     async with node(tmp_path, "--port", "0", "--storage", "memory", *ANY_PORTS) as running:
         moved = running.log.rename(tmp_path / "node.log.1")
         running.send(signal.SIGHUP)

@@ -1,4 +1,4 @@
-"""An operator's work on single node processes: weights, replacement, leaving at SIGTERM, and refused orders."""
+"""Operator tasks on node processes: weights, replacement, leaving on SIGTERM, and refused commands."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def topology(connect: str) -> dict[str, Any]:
 
 
 @pytest.mark.long
-async def test_a_node_is_weighed_and_leaves_when_it_is_told_to_stop(tmp_path: Path) -> None:
+async def test_a_node_is_reweighted_and_leaves_on_sigterm(tmp_path: Path) -> None:
     async with LocalCluster(3, tmp_path, settings=ONE_CLOCK) as cluster, DHTClient(timeout=10) as client:
         await client.connect(cluster.addresses)
         await client.put_many({key: key.encode() for key in KEYS}, consistency=Consistency.ALL)
@@ -60,12 +60,13 @@ async def test_a_node_is_weighed_and_leaves_when_it_is_told_to_stop(tmp_path: Pa
         assert load.failures == []
         assert (tmp_path / "n3.removed-1").is_dir()
         ended = await refused(tmp_path, "--port", 0, *ANY_PORTS, "--node-id", "n3", "--path", tmp_path / "n3")
-        assert ended.code == BootstrapConflict.exit_code, "it would begin another cluster"
+        assert ended.code == BootstrapConflict.exit_code, "it would form another cluster"
         assert str(tmp_path / "n3.removed-1") in ended.error and "--peers" in ended.error
         assert [m["node_id"] for m in (await topology(connect))["members"]] == ["n0", "n1", "n2"]
         assert await client.get_many(KEYS, consistency=Consistency.ALL) == {key: key.encode() for key in KEYS}
 
 
+@pytest.mark.long
 async def test_a_node_on_redis_that_has_left_comes_back_as_a_new_one(tmp_path: Path) -> None:
     alone = ("--set", "replication.factor=1", *JSON_LOG, *options(ONE_CLOCK))
     with redis_server(tmp_path, "--appendonly", "yes", "--appendfsync", "always") as server:
@@ -81,7 +82,8 @@ async def test_a_node_on_redis_that_has_left_comes_back_as_a_new_one(tmp_path: P
             assert [member["node_id"] for member in (await topology(a.address))["members"]] == ["a"]
 
 
-async def test_who_was_removed_while_it_was_down_joins_as_new_when_it_is_started(tmp_path: Path) -> None:
+@pytest.mark.long
+async def test_a_node_removed_while_down_rejoins_as_a_new_member(tmp_path: Path) -> None:
     """This also holds without peers in its configuration, like the first node of a cluster. It does not form another
     cluster."""
     async with LocalCluster(4, tmp_path, settings=QUICK) as cluster, DHTClient(timeout=10) as client:
@@ -114,9 +116,10 @@ async def test_a_node_that_cannot_leave_says_so_and_stops(tmp_path: Path) -> Non
     async with node(tmp_path, "--leave", "--peers", "127.0.0.1:1", *JSON_LOG, name="m") as waiting:
         waiting.send(signal.SIGTERM)
         assert await waiting.ended() == 0
-        assert waiting.events("not_left")[0]["reason"] == "it belongs to no cluster yet"
+        assert waiting.events("not_left")[0]["reason"] == "the node has not joined a cluster yet"
 
 
+@pytest.mark.long
 async def test_a_leave_that_does_not_come_to_its_end_is_bounded(tmp_path: Path) -> None:
     async with LocalCluster(3, tmp_path, settings=ONE_CLOCK) as cluster:
         connect = ",".join(cluster.addresses)
@@ -127,13 +130,13 @@ async def test_a_leave_that_does_not_come_to_its_end_is_bounded(tmp_path: Path) 
                 cluster.node(i).process.send_signal(signal.SIGSTOP)  # Without them the voters have no majority.
             joiner.send(signal.SIGTERM)
             assert await joiner.ended() == 0
-            assert "not let go within 1.5 s" in joiner.events("not_left")[0]["reason"]
+            assert "did not finish within 1.5 s" in joiner.events("not_left")[0]["reason"]
             for i in range(2):
                 cluster.node(i).process.send_signal(signal.SIGCONT)
 
 
 @pytest.mark.long
-async def test_a_dead_node_is_replaced_and_then_a_wiped_one_by_itself(tmp_path: Path) -> None:
+async def test_a_dead_node_is_replaced_and_a_wiped_one_replaces_itself(tmp_path: Path) -> None:
     async with LocalCluster(3, tmp_path, settings=QUICK) as cluster, DHTClient(timeout=10) as client:
         await client.connect(cluster.addresses[:2])
         await client.put_many({key: key.encode() for key in KEYS}, consistency=Consistency.ALL)
@@ -180,6 +183,7 @@ def is_waiting(said: str, status: dict[str, Any]) -> bool:
     return said in status["waiting_for"]
 
 
+@pytest.mark.long
 async def test_nodes_that_may_not_join_are_told_why_and_change_nothing(tmp_path: Path) -> None:
     async with LocalCluster(3, tmp_path, settings=QUICK) as cluster:
         connect = ",".join(cluster.addresses)
@@ -218,9 +222,10 @@ async def test_nodes_that_may_not_join_are_told_why_and_change_nothing(tmp_path:
         assert (await topology(connect))["epoch"] == 1
 
 
-async def test_a_folder_that_was_copied(tmp_path: Path) -> None:
-    """A copy under another name is refused at once. A copy under the same name is refused once the original has started
-    again. This holds for each start of the copy, as long as the original runs."""
+@pytest.mark.long
+async def test_a_directory_that_was_copied(tmp_path: Path) -> None:
+    """A copy with another name is refused immediately. A copy with the same name is refused once the original has
+    restarted. This holds for every start of the copy, as long as the original runs."""
     async with LocalCluster(3, tmp_path, settings=QUICK) as cluster:
         connect = ",".join(cluster.addresses)
         await cluster.stop_node(2)
@@ -229,19 +234,24 @@ async def test_a_folder_that_was_copied(tmp_path: Path) -> None:
         arguments = ["--port", 0, *ANY_PORTS, "--path", tmp_path / "copy", *peers]
         ended = await refused(tmp_path, *arguments, "--node-id", "n3")
         assert ended.code == FolderMismatch.exit_code
-        assert "the data folder belongs to node n2, not n3" in ended.error
+        assert "the data directory belongs to node n2, not n3" in ended.error
         await cluster.start_node(2)
         await cluster.wait_ready()
         await cluster.stop_node(2)
         await cluster.start_node(2)
         await cluster.wait_ready()
-        shutil.copytree(tmp_path / "n2", tmp_path / "running", ignore=shutil.ignore_patterns("*.sock"))
         for name, why in (
-            ("copy", "restored or copied data folder: its boot counter is 2, 3 was seen"),
-            ("copy", "restored or copied data folder: its start 3 was not the one"),
-            ("copy", "restored or copied data folder: its start 3 was not the one"),
-            ("running", "still runs or has only just ended"),
+            ("copy", "restored or copied data directory: its boot counter is 2, 3 was seen"),
+            ("copy", "restored or copied data directory: its start 3 was not the one"),
+            ("copy", "restored or copied data directory: its start 3 was not the one"),
+            ("running", "still running or has only just exited"),
         ):
+            if name == "running":
+                # Once the original has stored the time again, its copy would be refused as outdated instead.
+                await cluster.stop_node(2)
+                await cluster.start_node(2)
+                await cluster.wait_ready()
+                shutil.copytree(tmp_path / "n2", tmp_path / name, ignore=shutil.ignore_patterns("*.sock"))
             async with node(tmp_path, "--node-id", "n2", *peers, name=name, storage="rocksdb") as clone:
                 await until(lambda clone=clone, why=why: why in clone.said(), "")
                 async with asking(clone.data_address) as asker:
@@ -251,13 +261,13 @@ async def test_a_folder_that_was_copied(tmp_path: Path) -> None:
         assert found["epoch"] == 1
 
 
-@pytest.mark.parametrize(
-    "lost", [pytest.param((), marks=pytest.mark.long), (2,)], ids=["all copies", "two of three copies"]
-)
-async def test_copied_folders_form_a_new_cluster_elsewhere_beside_the_old_one(
+@pytest.mark.parametrize("lost", [(), (2,)], ids=["all copies", "two of three copies"])
+@pytest.mark.long
+async def test_copied_directories_form_a_new_cluster_elsewhere_beside_the_old_one(
     tmp_path: Path, lost: tuple[int, ...]
 ) -> None:
-    """Taken from one node after the other, like a nightly backup. The others fill a node whose copy is lost."""
+    """The copies are taken one node at a time, like a nightly backup. Peers stream data to a node whose copy is
+    lost."""
     keys = {f"k{i}": b"%d" % i for i in range(200)}
     (tmp_path / "old").mkdir()
     (tmp_path / "new").mkdir()

@@ -1,4 +1,4 @@
-"""Everything that a node speaks, at one port."""
+"""A node serves all its protocols on one port."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from agi.core.dht.protocol.messages import Hello
 from agi.core.dht.security.identity import identity_of
 from agi.core.dht.transport.base import HELLO_TIMEOUT_S
 from agi.core.dht.transport.codec import encode
-from agi.core.dht.transport.handshake import Nobody, greet
+from agi.core.dht.transport.handshake import NullLinkHandler, greet
 from agi.core.dht.transport.native import NativeTransport
 from agi.core.dht.types import PROTOCOL_VERSION, format_address, parse_address
 
@@ -32,7 +32,7 @@ HELLO = Hello(PROTOCOL_VERSION, "client", "stranger")
 
 
 async def page(address: str, path: str) -> bytes:
-    """Returns the answer to a request that comes in two pieces."""
+    """Returns the response to a request that arrives in two fragments."""
     reader, writer = await asyncio.open_connection(*parse_address(address))
     for piece in (b"G", f"ET {path} HTTP/1.1\r\nHost: here\r\nConnection: close\r\n\r\n".encode()):
         writer.write(piece)
@@ -53,7 +53,7 @@ async def serves_everything(running: NodeProcess, address: str) -> None:
     assert b"dht_" in await page(address, "/metrics")
 
 
-async def test_one_port_serves_everything_and_tells_the_callers_apart(tmp_path: Path) -> None:
+async def test_one_port_detects_and_serves_every_protocol(tmp_path: Path) -> None:
     async with node(tmp_path, "--set", "audit.level=writes") as running:
         announced = running.announced
         assert announced["address"] == announced["data_address"] == announced["http_address"]
@@ -67,11 +67,11 @@ async def test_one_port_serves_everything_and_tells_the_callers_apart(tmp_path: 
         assert [caller.rpartition(":")[0] for caller in logged()] == ["ipv4:127.0.0.1"]
 
 
-async def test_with_certificates_the_names_in_the_greeting_tell(tmp_path: Path) -> None:
-    """Each program offers what it is used to. The greeting comes in pieces, as from a slow network."""
+async def test_with_tls_alpn_selects_the_protocol(tmp_path: Path) -> None:
+    """Each client offers its usual ALPN protocols. The ClientHello arrives in fragments, as on a slow network."""
     async with node(tmp_path, "--certs", tmp_path / "certs") as running:
         admin = identity_of(tmp_path / "certs/admin.pem")
-        link, hello = await greet(NativeTransport(identity=admin), running.data_address, HELLO, Nobody())
+        link, hello = await greet(NativeTransport(identity=admin), running.data_address, HELLO, NullLinkHandler())
         assert hello.name == running.announced["node_id"]
         link.close()
         credentials = grpc.ssl_channel_credentials(admin.parts.trusted, admin.parts.key, admin.parts.certificate)
@@ -123,8 +123,9 @@ HALVES = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("certs", [False, True], ids=["clear", "TLS"])
-async def test_half_a_greeting_and_silence_end_the_connection_in_time(tmp_path: Path, certs: bool) -> None:
+async def test_a_partial_greeting_or_an_idle_connection_times_out(tmp_path: Path, certs: bool) -> None:
     async def ended(sent: bytes) -> float:
         reader, writer = await asyncio.open_connection(*parse_address(running.address))
         writer.write(sent)
@@ -142,7 +143,7 @@ async def test_half_a_greeting_and_silence_end_the_connection_in_time(tmp_path: 
     assert max(took) < 2.5 * HELLO_TIMEOUT_S, dict(zip(HALVES, took, strict=True))
 
 
-async def test_who_comes_without_tls_or_with_it_to_the_wrong_port_learns_why(tmp_path: Path) -> None:
+async def test_a_tls_mismatch_is_explained_to_the_client(tmp_path: Path) -> None:
     async with node(tmp_path, name="clear") as clear, node(tmp_path, "--certs", tmp_path / "certs") as secured:
         refused = await page(secured.address, "/readyz")
         assert refused.startswith(b"HTTP/1.1 421") and HTTPS_ONLY.encode() in refused
@@ -151,17 +152,17 @@ async def test_who_comes_without_tls_or_with_it_to_the_wrong_port_learns_why(tmp
                 await DHTStub(channel).Status(pb.StatusRequest(), timeout=5)
             assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
         with pytest.raises(IdentityRefused, match="speaks TLS only"):
-            await greet(NativeTransport(), secured.address, HELLO, Nobody())
+            await greet(NativeTransport(), secured.address, HELLO, NullLinkHandler())
         with pytest.raises(ssl.SSLError, match=r"(?i)no.application.protocol"):
             await asyncio.open_connection(*parse_address(clear.address), ssl=ssl.create_default_context())
         admin = identity_of(tmp_path / "certs/admin.pem")
-        with pytest.raises(ConnectFailed, match="it may run without certificates"):
-            await greet(NativeTransport(identity=admin), clear.address, HELLO, Nobody())
+        with pytest.raises(ConnectFailed, match="if it runs without TLS"):
+            await greet(NativeTransport(identity=admin), clear.address, HELLO, NullLinkHandler())
 
 
 async def test_the_ports_of_earlier_versions_lead_to_the_same(tmp_path: Path) -> None:
     with socket.socket() as taken:
-        while True:  # Three ports whose distances are the usual ones.
+        while True:  # Three ports at the default offsets.
             with socket.socket() as probe:
                 probe.bind(("127.0.0.1", 0))
                 port = int(probe.getsockname()[1])
@@ -173,6 +174,6 @@ async def test_the_ports_of_earlier_versions_lead_to_the_same(tmp_path: Path) ->
         try:
             for each in (port, port + 2000):
                 await serves_everything(running, format_address("127.0.0.1", each))
-            assert "another program has this port" in running.events("no_further_port")[0]["reason"]
+            assert "another program is using this port" in running.events("no_further_port")[0]["reason"]
         finally:
             await running.end()

@@ -32,7 +32,7 @@ def _lines(cluster: LocalCluster, i: int) -> list[dict[str, Any]]:
     return [json.loads(line) for line in cluster.log(i).read_text().splitlines() if line.startswith("{")]
 
 
-async def test_pages_tell_of_health_and_readiness_and_what_was_done(tmp_path: Path) -> None:
+async def test_http_pages_report_health_readiness_and_metrics(tmp_path: Path) -> None:
     async with LocalCluster(3, tmp_path, storage="memory") as cluster:
         async with DHTClient() as client:
             await client.connect(cluster.addresses)
@@ -73,7 +73,7 @@ async def test_a_correlation_id_goes_from_the_client_to_the_replicas(tmp_path: P
     assert [line["trace"] for line in replicas] == [put["trace"]] * 2  # The coordinator is the third replica.
 
 
-async def test_a_node_that_stops_ends_with_zero_and_a_launcher_that_dies_takes_its_nodes_along(tmp_path: Path) -> None:
+async def test_a_stopped_node_exits_with_zero_and_nodes_exit_with_their_launcher(tmp_path: Path) -> None:
     async with LocalCluster(2, tmp_path, storage="memory", settings={"replication.factor": "1"}) as cluster:
         assert await cluster.stop_node(0) == 0
         node = cluster.node(1).process

@@ -1,4 +1,4 @@
-"""Programs written to the plan of AGI-HPC (docs/agi-hpc.md), on real nodes in this process."""
+"""Programs that use the AGI-HPC compatibility API (docs/agi-hpc.md), on real nodes in this process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The fixtures for tests of users' programs, and clusters for threads."""
+"""The pytest fixtures for applications, and clusters for synchronous code."""
 
 from __future__ import annotations
 
@@ -42,6 +42,7 @@ def test_the_fixtures_as_documented(tmp_path: Path) -> None:
     assert "3 passed" in done.stdout, done.stdout + done.stderr
 
 
+@pytest.mark.long
 def test_a_cluster_for_threads_leaves_nothing_behind() -> None:
     before = set(threading.enumerate())  # Those of earlier tests may end meanwhile.
     with LocalCluster(3) as cluster:

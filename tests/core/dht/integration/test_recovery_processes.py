@@ -1,5 +1,5 @@
-"""Three of five processes are lost for ever. The operator orders a recovery, and a lost node that returns joins as
-new."""
+"""Three of five processes are lost permanently. The operator runs a recovery, and a lost node that returns joins as a
+new member."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def all_held_dead(client: DHTClient, names: Iterable[str]) -> bool:
 
 
 @pytest.mark.long
-async def test_three_of_five_are_lost_for_ever(tmp_path: Path) -> None:
+async def test_three_of_five_are_lost_permanently(tmp_path: Path) -> None:
     async with LocalCluster(5, tmp_path, settings=QUICK) as cluster:
         async with DHTClient(timeout=10) as client:
             await client.connect(cluster.addresses)
@@ -63,13 +63,13 @@ async def test_three_of_five_are_lost_for_ever(tmp_path: Path) -> None:
         plan = json.loads(said)
         assert code == 0 and plan["note"] == "n4 given up for lost" and plan["moves"], said
         code, said = await cli("topology", "recover", "--lost", "n2,n3", "--connect", connect)
-        assert code == 17 and "n4: neither named as lost nor reached from n" in said
+        assert code == 17 and "n4: neither listed as lost nor reachable from n" in said
         code, said = await cli("topology", "recover", "--lost", "n2,n3,n4", "--connect", connect)
         assert code == 0 and "nothing was changed. To begin the recovery, add --confirm dht" in said, said
-        assert "generation 2, epoch 1001" in said and "lost for ever: n2, n3, n4" in said
-        assert "survivors, all of whom have to consent: n0, n1" in said and "no replica left: they are gone" in said
+        assert "generation 2, epoch 1001" in said and "permanently lost: n2, n3, n4" in said
+        assert "survivors, which must all consent: n0, n1" in said and "no replica left: they are gone" in said
         code, said = await cli("topology", "recover", "--lost", "n2,n3,n4", "--confirm", "yes", "--connect", connect)
-        assert code == 10 and "confirmed by the cluster's name" in said
+        assert code == 10 and "confirmed with the cluster's name" in said
         code, said = await cli("topology", "--json", "--connect", connect)
         assert (json.loads(said)["generation"], json.loads(said)["epoch"]) == (1, 1)
 

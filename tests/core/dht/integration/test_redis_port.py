@@ -1,4 +1,4 @@
-"""The process that speaks the Redis protocol beside a node: who gets in, and what goes on while nodes die."""
+"""The Redis sidecar process: authentication, and availability during node failures."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from redis.retry import Retry
 
 from agi.core.dht.local import ClusterOfThreads, LocalCluster
 from agi.core.dht.protocol.access import USER, Principal
-from agi.core.dht.redis.requests import HTTP_ANSWER, TLS_ANSWER
+from agi.core.dht.redis.resp.parser import HTTP_ANSWER, TLS_ANSWER
 from agi.core.dht.security.authority import authority_for_users
 
 pytestmark = pytest.mark.heavy
@@ -69,8 +69,9 @@ def test_without_certificates_only_this_machine_gets_in() -> None:
         ]
 
 
-def test_a_program_goes_on_while_another_node_and_its_own_port_are_killed(cluster: ClusterOfThreads) -> None:
-    """A dead node is no concern of the program. Its port starts again, and the client of Redis tries again."""
+@pytest.mark.long
+def test_a_client_survives_the_kill_of_another_node_and_of_its_sidecar(cluster: ClusterOfThreads) -> None:
+    """A dead node does not affect the application. The sidecar restarts, and the Redis client retries."""
     client = redis.Redis(port=port_of(cluster, 0), retry=PATIENT, socket_timeout=WAIT_S)
     errors = (redis.ConnectionError, redis.TimeoutError)
     client.set_retry(PATIENT)
@@ -88,7 +89,7 @@ def test_a_program_goes_on_while_another_node_and_its_own_port_are_killed(cluste
     assert len(client.hgetall("h")) == 301 and 0 < client.ttl("h") <= 1000
 
 
-def test_messages_and_pushes_reach_programs_at_other_nodes(cluster: ClusterOfThreads) -> None:
+def test_pubsub_and_pushes_reach_clients_at_other_nodes(cluster: ClusterOfThreads) -> None:
     here, there = (redis.Redis(port=port_of(cluster, i), retry=PATIENT, socket_timeout=WAIT_S) for i in (0, 1))
     hearer = here.pubsub(ignore_subscribe_messages=True)
     hearer.subscribe("news")
@@ -104,19 +105,20 @@ def test_messages_and_pushes_reach_programs_at_other_nodes(cluster: ClusterOfThr
         assert popped.result() == (b"jobs", b"job")
 
 
+@pytest.mark.long
 def test_clients_that_know_several_nodes_outlive_the_one_that_they_use(monkeypatch: pytest.MonkeyPatch) -> None:
     settings = {"redis.port": "0", "health.preset": "local"}
     with LocalCluster(4, storage="memory", settings=settings) as cluster:
         ports = [port_of(cluster, i) for i in range(4)]
         asked = redis.Redis(port=ports[1], retry=PATIENT)
         while len(asked.execute_command("CLUSTER SLOTS")) < 4:
-            pass  # The ports have yet to tell each other where they are.
+            pass  # The sidecars have not discovered each other yet.
         sharded = redis.RedisCluster("127.0.0.1", ports[0])
         watched = redis.Sentinel([("127.0.0.1", port) for port in ports[:2]]).master_for("mymaster")
         found = socket.getaddrinfo
 
         def find(host: str, *more: Any) -> Any:
-            """Finds the addresses of two nodes by one name."""
+            """Resolves one host name to the addresses of two nodes."""
             return (
                 [each for port in ports[:2] for each in found("127.0.0.1", port)]
                 if host == "nodes"
@@ -137,7 +139,7 @@ def test_clients_that_know_several_nodes_outlive_the_one_that_they_use(monkeypat
         assert len({node.port for node in sharded.get_nodes()} - {ports[0]}) == 3
 
 
-def test_certificates_and_passwords_let_users_in_with_their_rights(tmp_path: Path) -> None:
+def test_certificates_and_passwords_grant_users_their_permissions(tmp_path: Path) -> None:
     certs = tmp_path / "certs"
     settings = {"redis.port": "0", "security.certs": str(certs), "replication.factor": "1"}
     with LocalCluster(1, storage="memory", settings=settings, identity=certs / "admin.pem") as cluster:
@@ -147,16 +149,15 @@ def test_certificates_and_passwords_let_users_in_with_their_rights(tmp_path: Pat
         password = authority.password(Principal("dht", USER, "bob", ("reader",)))
 
         def client(**who: str) -> redis.Redis:
-            return redis.Redis(
-                port=port, ssl=True, ssl_ca_certs=str(certs / "ca.crt"), ssl_check_hostname=False, retry=ONCE, **who
-            )
+            tls = {"ssl": True, "ssl_ca_certs": str(certs / "ca.crt"), "ssl_check_hostname": False}
+            return redis.Redis(port=port, retry=ONCE, socket_timeout=WAIT_S, **tls, **who)  # The sidecar is starting.
 
         anns = client(ssl_certfile=str(ann), ssl_keyfile=str(ann))
         assert anns.set("k", "v") and anns.rpush("old", *range(1000)) == 1000 and anns.rename("old", "l")
         bob = client(username="bob", password=password)
         assert bob.get("k") == b"v"
         while bob.memory_usage("l") > 2000:
-            pass  # Its members move to pieces, which belong to the port.
+            pass  # Its members spill to chunks, which the sidecar owns.
         assert bob.lrange("l", 0, -1) == [b"%d" % number for number in range(1000)] and anns.lpop("l") == b"0"
         for refused in (
             lambda: bob.set("k", "w"),
@@ -181,9 +182,9 @@ def test_certificates_and_passwords_let_users_in_with_their_rights(tmp_path: Pat
             with pytest.raises(redis.AuthenticationError):
                 stranger.get("k")
         assert said(port, b"GET / HTTP/1.1\r\n\r\n") == HTTP_ANSWER
-        assert said(port, b"PING\r\n").startswith(b"-ERR this port speaks TLS")
+        assert said(port, b"PING\r\n").startswith(b"-ERR this port requires TLS")
         revoke = ["--identity", str(certs / "admin.pem"), "access", "revoke", "bob", "--connect", cluster.addresses[0]]
         subprocess.run([AGI_DHT, *revoke], check=True, capture_output=True)
-        with pytest.raises(redis.AuthenticationError, match="bob was shut out"):
+        with pytest.raises(redis.AuthenticationError, match="bob was revoked"):
             while bob.get("k"):
                 pass  # Its connection ends within some seconds.

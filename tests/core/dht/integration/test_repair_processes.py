@@ -12,14 +12,14 @@ from agi.core.dht.client import DHTClient
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.protocol.record import EXPIRES, FLAGS, TOMBSTONE
 from agi.core.dht.ring import token_bytes
-from agi.core.dht.storage.rocksdb import RocksStore
+from agi.core.dht.storage.rocksdb.store import RocksStore
 
 WAIT_S = 60.0
 YOUNG_S = 0.5
 
 
 async def _round(client: DHTClient, nodes: int) -> None:
-    """Waits until every node has been compared completely with all others, from now on."""
+    """Waits until every node has completed a new round of anti-entropy repair with all its peers."""
     began = time.monotonic()
     async with asyncio.timeout(WAIT_S):
         while True:
@@ -64,8 +64,8 @@ async def test_after_kill_9_and_a_return_all_replicas_become_equal_without_a_rea
             await client.put_many({f"k{i}": b"w" * 100 for i in range(100, 300)}, ttl_seconds=3600)
             await client.put_many({f"new{i}": b"n" for i in range(100)})
             await cluster.start_node(2)
-            await asyncio.sleep(YOUNG_S)  # Repair leaves younger writes alone.
-            # The second round covers writes that a node learnt after its comparison with another one.
+            await asyncio.sleep(YOUNG_S)  # Repair skips more recent writes.
+            # The second round covers writes that a node received after its exchange with a peer.
             for _ in range(2):
                 await _round(client, 3)
             assert await _reads(client) == 0

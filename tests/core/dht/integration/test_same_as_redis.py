@@ -1,6 +1,6 @@
-"""Random commands in random order, at the port and at a real redis-server: both must answer the same.
+"""Differential test: random commands must get the same replies from the Redis port and from a real redis-server.
 
-A failure names its seed. SEED=k replays it.
+A failure prints its seed. SEED=k replays it.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ import itertools
 import json
 import os
 import random
+import re
 import socket
 import subprocess
 import sys
@@ -19,9 +20,13 @@ from shutil import which
 import pytest
 import redis
 
+from agi.core.dht import SyncDHTClient
 from agi.core.dht.local import ClusterOfThreads, LocalCluster
-from agi.core.dht.redis.calls import LEFT_OUT
-from agi.core.dht.redis.one_key import ONE_KEY
+from agi.core.dht.parts.redis_lists import MARK
+from agi.core.dht.parts.redis_trees import HEADS
+from agi.core.dht.redis import read
+from agi.core.dht.redis.datatypes.single_key_table import ONE_KEY
+from agi.core.dht.redis.engine.command_table import LEFT_OUT
 
 pytestmark = pytest.mark.heavy
 COMMANDS = 2000
@@ -146,13 +151,12 @@ def form_of(rng: random.Random, form: str, ids: list[bytes] = IDS) -> list[bytes
 
 
 def unordered(reply: object) -> str:
-    """Shows a reply whose parts may come in any order."""
+    """Normalizes a reply whose elements may come in any order."""
     return str(sorted(map(unordered, reply))) if isinstance(reply, list | set) else repr(reply)
 
 
 def steady(reply: object) -> object:
-    """Leaves out how long entries have waited, how Redis stores them, and how many a group lacks: Redis 7.0 counts some
-    that were trimmed."""
+    """Omits idle times, storage details and a group's lag: Redis 7.0 includes some trimmed entries in the lag."""
     if isinstance(reply, list) and len(reply) == 4 and reply[1] in (b"c1", b"c2"):
         return [*reply[:2], reply[3]]
     if isinstance(reply, list) and len(reply) == 3 and isinstance(reply[1], int) and reply[1] > 1 << 40:
@@ -175,7 +179,7 @@ def answer(client: redis.Connection, words: list[bytes], *, script: bool = False
         client.send_command(*(as_script(words) if script else words))
         reply = client.read_response()
     except redis.ResponseError as error:
-        if words[0].startswith(b"x"):  # Redis has another order of looking at the words.
+        if words[0].startswith(b"x"):  # Redis validates the arguments in a different order.
             return type(error).__name__
         return type(error).__name__, str(error).partition(" script: ")[0]
     if words[0] in (b"xinfo", b"xpending"):
@@ -209,7 +213,7 @@ def test_random_commands_get_the_same_replies(ours: int, real: int, protocol: in
                 *DIFFERENT,
                 b"xinfo",
                 b"xpending",
-            ):  # Those two tell how long entries have waited.
+            ):  # These two report idle times.
                 continue
             queued = words[0] == b"multi" or (queued and words[0] not in (b"exec", b"discard"))
             script = not queued and rng.random() < 0.2 and words[0].decode().upper() in ONE_KEY and len(words) > 1
@@ -262,6 +266,48 @@ def test_long_streams_with_groups_get_the_same_replies(ours: int, real: int) -> 
             client.disconnect()
 
 
+LARGE = """
+    hset H M+ M+ | hset H M M | hdel H M+ | hget H M | hmget H M+ | hgetall H | hlen H | hincrby H M n | hsetnx H M w
+    sadd S M+ | sadd S M | srem S M+ | smembers S | smismember S M+ | smove S S M | sinter S S | sdiff S S | scard S
+    sunionstore S S S | sdiffstore S S S | sintercard 2 S S | zadd Z sM+ | zadd Z gt ch sM+ | zincrby Z s M | zrem Z M+
+    zrank Z M | zrevrank Z M | zrange Z n n withscores | zrange Z (s s byscore limit n n | zrevrangebyscore Z s s
+    zcount Z s (s | zpopmin Z n | zpopmax Z | zremrangebyscore Z s (s | zremrangebyrank Z n n | zinter 2 Z S withscores
+    zunionstore Z 2 Z S | zrangestore Z Z n n | zmpop 2 Z Z max count n | rename H H | copy Z Z replace | rename S S
+    del H | del S | del Z | hget Z M | type S | expire H 1000 | persist H
+"""
+
+
+def test_collections_that_grow_and_shrink_get_the_same_replies(cluster: ClusterOfThreads, ours: int, real: int) -> None:
+    """The members are so long that a few commands turn a collection into a tree, or fill that tree's buffer."""
+    forms = [form.split() for line in LARGE.splitlines() for form in line.split("|") if form.strip()]
+    native, stored = cluster.client(), cluster.client()
+    stored._core.wants_manifests = True
+    for seed in seeds_for(2)[:1]:
+        rng, seen = random.Random(seed), set()
+        clients = [redis.Connection(port=port, db=9, socket_timeout=30) for port in (ours, real)]
+        assert [answer(client, [b"flushdb"]) for client in clients] == [b"OK"] * 2
+        for _ in range(700):
+            words, count = [], rng.randint(1, 60)
+            for part in rng.choice(forms):
+                if part in ("H", "S", "Z"):
+                    words.append(f"{part}{rng.randrange(2)}".encode())
+                elif "M" in part:
+                    for _ in range(count if "+" in part else 1):
+                        words += [rng.choice(SCORES)] * ("s" in part) + [b"%0300d" % rng.randrange(200)]
+                else:
+                    words += form_of(rng, part)
+            script = rng.random() < 0.3 and words[0].decode().upper() in ONE_KEY
+            one, other = (answer(client, words, script=script) for client in clients)
+            assert one == other, f"seed {seed}: {[word[-9:] for word in words]}"
+            if entry := stored.get_entry(f"resp:db9:{words[1].decode()}"):
+                seen.add(entry.value[len(MARK) : len(MARK) + 1])
+        assert seen == {b"h", b"s", b"z", b"H", b"S", b"Z"}, "each type had its small and its large form"
+        assert answer(clients[0], [b"sadd", b"many", *(b"%d" % number for number in range(5000))]) == 5000
+        assert read(native.get("resp:db9:many")) == {b"%d" % number for number in range(5000)}
+        for client in clients:
+            client.disconnect()
+
+
 def test_keys_that_were_loaded_answer_as_before(cluster: ClusterOfThreads, ours: int, real: int) -> None:
     source = redis.Redis(port=real, db=8)
     with source.pipeline() as fill:
@@ -296,17 +342,41 @@ def test_keys_that_were_loaded_answer_as_before(cluster: ClusterOfThreads, ours:
         client.disconnect()
 
 
+def test_large_collections_survive_load_dump_and_load(
+    cluster: ClusterOfThreads, ours: int, real: int, tmp_path: Path
+) -> None:
+    def cli(*words: str) -> bytes:
+        command = [sys.executable, "-m", "agi.core.dht.cli", *words, "--connect", ",".join(cluster.addresses)]
+        return subprocess.run(command, capture_output=True, check=True, timeout=120).stdout
+
+    def contents(client: redis.Redis) -> list[object]:
+        return [client.hgetall("hash"), client.smembers("set"), client.zrange("scores", 0, -1, withscores=True)]
+
+    source, target = (redis.Redis(port=port, db=7, socket_timeout=60) for port in (real, ours))
+    source.hset("hash", mapping={number: bytes([number]) * 100_000 for number in range(90)})
+    source.sadd("set", *range(5000))
+    source.zadd("scores", {str(number): -number for number in range(5000)})
+    cli("load", f"redis://127.0.0.1:{real}/7")
+    (tmp_path / "backup.jsonl").write_bytes(cli("dump", "resp:db7:"))
+    with SyncDHTClient() as native:
+        native.connect(cluster.addresses)
+        assert [whole.entry.value.startswith(HEADS) for whole in native.iterate_whole("resp:db7:")] == [True] * 3
+        assert native.delete_prefix("resp:db7:") == 3 and not list(native.iterate_keys("resp:node:resp%3Adb7"))
+    cli("load", str(tmp_path / "backup.jsonl"))
+    assert contents(target) == contents(source)
+
+
 def described(port: int) -> dict[bytes, object]:
-    """Returns the flags of each command, and the places of its keys."""
+    """Returns each command's flags and key positions."""
     client = redis.Connection(port=port)
     client.send_command("COMMAND")
     return {name: (sorted(flags), *places) for name, _, flags, *places, _, _, _, _ in client.read_response()}
 
 
 def test_commands_are_described_as_in_redis(ours: int, real: int) -> None:
-    """Clients of Redis Cluster choose a node by that."""
+    """Redis Cluster clients route commands by this information."""
     found, wanted = described(ours), described(real)
-    del found[b"sentinel"]  # A server of Redis has it only as a Sentinel.
+    del found[b"sentinel"]  # Redis has this command only in Sentinel mode.
     assert found == {name: wanted[name] for name in found}
     others = {name.decode().upper() for name in wanted if name not in found}
     assert others - LEFT_OUT.keys() == {"PFDEBUG", "PFSELFTEST", "RESTORE-ASKING"}, "say why they are left out"
@@ -330,13 +400,13 @@ class Raw:
         self.socket = socket.create_connection(("127.0.0.1", port), timeout=20)
         self.turns = 0
         self.say([b"hello", b"%d" % protocol])
-        self.heard()  # Each server tells its own name and numbers.
+        self.heard()  # Each server reports its own name and ids.
 
     def say(self, words: list[bytes]) -> None:
         self.socket.sendall(b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words))
 
     def heard(self) -> bytes:
-        """Returns all that has come before the answer to a last question."""
+        """Returns everything received before the reply to a final request."""
         self.turns += 1
         end = b"turn %d" % self.turns
         self.say([b"ping", end])
@@ -349,7 +419,7 @@ class Raw:
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_random_subscribers_hear_the_same(ours: int, real: int, protocol: int) -> None:
+def test_random_subscribers_receive_the_same_messages(ours: int, real: int, protocol: int) -> None:
     parts = [
         [form.strip() for line in text.splitlines() for form in line.split("|") if form.strip()]
         for text in (HEARING, PUBLISHING)
@@ -366,8 +436,34 @@ def test_random_subscribers_hear_the_same(ours: int, real: int, protocol: int) -
                 raw.say(words)
             for pair in pairs:
                 one, other = (raw.heard() for raw in pair)
-                if b"pmessage" in other or len(words) == 1:  # Redis has no order of patterns, nor of subscriptions.
+                if b"pmessage" in other or len(words) == 1:  # Redis does not order patterns or subscriptions.
                     one, other = (b"\r\n".join(sorted(heard.split(b"\r\n"))) for heard in (one, other))
                 assert one == other, f"seed {seed}: {log[-6:]}\nours: {one!r}\nRedis: {other!r}"
         for raw in itertools.chain(*pairs):
             raw.socket.close()
+
+
+def test_wrong_numbers_of_arguments_are_refused_as_in_redis(ours: int, real: int) -> None:
+    """Covers every command and subcommand of the port, with too few arguments and with one too many."""
+    clients = [redis.Connection(port=port, socket_timeout=30) for port in (ours, real)]
+    clients[1].send_command("COMMAND")
+    known, different = described(ours), []
+    for command in clients[1].read_response():
+        for name, arity, *_ in (command[9] or [command]) if command[0] in known else []:
+            if name in (b"zrank", b"zrevrank", b"command|getkeys"):  # Their arity changed in Redis 7.2.
+                continue
+            words = name.split(b"|")
+            for count in (*range(len(words), abs(arity)), *([arity + 1] if arity > 0 else [])):
+                clients[0].send_command(*words, *[b"1"] * (count - len(words)))
+                try:
+                    reply = clients[0].read_response()
+                except redis.ResponseError as error:
+                    reply = error
+                if not re.search("wrong number of arguments|unknown subcommand|not supported", str(reply)):
+                    different.append(f"{name.decode()} with {count} words: {reply!s:.60}")
+    assert not different, "\n".join(different)
+    for question in (b"config set notify-keyspace-events", b"config set notify-keyspace-events A x"):
+        one, other = (answer(client, question.split()) for client in clients)
+        assert one == other, question
+    for client in clients:
+        client.disconnect()

@@ -1,4 +1,4 @@
-"""Node processes with certificates: what each port lets in, and how a running cluster changes over."""
+"""Node processes with TLS: what each port accepts, and certificate rotation in a running cluster."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def _check_roles(secured: LocalCluster) -> None:
 
 
 async def _check_every_port_in_clear(secured: LocalCluster) -> None:
-    """Every port on which a node listens is asked in each language that it could understand."""
+    """Probes every port of a node with each protocol that it might understand."""
     said = secured.node(0).announced
     ports = {int(said[name].rpartition(":")[2]) for name in ("address", "data_address", "http_address")}
     assert _listening(said["pid"]) == ports
@@ -105,7 +105,7 @@ async def _check_pages(secured: LocalCluster, who: str, metrics: int) -> None:
 
 
 async def _check_renewal(secured: LocalCluster) -> None:
-    """A node told by SIGHUP takes the changed file of the authorities, and issues itself a new certificate."""
+    """On SIGHUP, a node reloads the changed CA file and issues itself a new certificate."""
     trusted = secured.folder / "certs/ca.crt"
     other = Certificates(secured.folder / "later")
     trusted.write_bytes(trusted.read_bytes() + (other.folder / "ca.crt").read_bytes())

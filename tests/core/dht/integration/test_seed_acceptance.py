@@ -21,12 +21,14 @@ TRIES_MAX = 10
 """The test cannot reserve a port for a server that binds it alone. If another program takes it first, the test tries
 others."""
 PORTS = range(10_000, 29_000)
-"""These lie below the ports that systems give to outgoing connections."""
+"""These are below the range of ephemeral ports."""
+FIRST_CALL_S = 20.0
+"""The first call waits until the other nodes have stored the new topology, which can take seconds on a busy disk."""
 
 
 @contextmanager
 def short_folder() -> Iterator[Path]:
-    """A folder for TMPDIR with a short name, since a Unix socket's path has at most 107 bytes."""
+    """A short path for TMPDIR, since a Unix socket's path is limited to 107 bytes."""
     folder = Path(tempfile.mkdtemp(prefix="dht"))
     try:
         yield folder
@@ -93,7 +95,7 @@ async def test_three_servers_and_a_client(tmp_path: Path, order: Sequence[int]) 
     with short_folder() as tmp:
         async with three_servers(tmp_path, tmp, order) as ports:
             for port in ports:
-                client = DHTClient()
+                client = DHTClient(timeout=FIRST_CALL_S)
                 await client.connect([f"localhost:{port}"])
                 await client.put("test:key", b"hello world")
                 value = await client.get("test:key")
@@ -105,7 +107,7 @@ async def test_three_servers_and_a_client(tmp_path: Path, order: Sequence[int]) 
 
 async def test_three_servers_and_a_synchronous_client(tmp_path: Path) -> None:
     def use(port: int) -> bytes | None:
-        client = SyncDHTClient()
+        client = SyncDHTClient(timeout=FIRST_CALL_S)
         client.connect([f"localhost:{port}"])
         client.put("test:key", b"hello world")
         value = client.get("test:key")

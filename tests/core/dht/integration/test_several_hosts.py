@@ -26,13 +26,15 @@ for host in sys.argv[1:]:
 
 
 async def serve(stack: AsyncExitStack, folder: Path, host: Host, *more: str) -> NodeProcess:
-    """Starts a node like the README, in a folder that all hosts share, like home folders on clusters."""
+    """Starts a node as the README does, in a directory that all hosts share, like a home directory on an HPC
+    cluster."""
     peers = ",".join(f"{name}:7000" for name in NAMES if name != host.name)
     running = await host.serve(folder, "--port", 7000, "--peers", peers, *more)
     stack.push_async_callback(running.end)
     return running
 
 
+@pytest.mark.long
 async def test_three_hosts_form_a_cluster_that_outlives_a_kill_and_a_new_address(tmp_path: Path) -> None:
     async with hosts(tmp_path, 3) as (one, two, three), AsyncExitStack() as stack:
         starting = [asyncio.create_task(serve(stack, tmp_path, host)) for host in (one, two, three)]

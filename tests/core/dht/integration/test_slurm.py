@@ -25,7 +25,7 @@ LEFT = """srun -N3 sh -c 'find "$TMPDIR" /tmp/agi-dht-* -type f 2>/dev/null || t
 ps -A -o args | grep "[l]aunch.member" || echo nothing is left"""
 
 SHOWN = shlex.join(sorted({str(ROOT), sys.prefix, sys.base_prefix}))
-"""The program's folders. All hosts have them, even if they are in /tmp."""
+"""The program's directories, which all hosts can see even if they are in /tmp."""
 
 REMOTE_SHELL = f"""#!/bin/bash
 host=$1
@@ -74,8 +74,10 @@ def test_the_example_of_a_batch_job_shares_out_its_work(tmp_path: Path) -> None:
     assert "3 nodes serve in Slurm job" in said and said.endswith("\nnothing is left\n"), said
 
 
+@pytest.mark.long
 def test_a_remote_shell_takes_the_place_of_slurm(tmp_path: Path) -> None:
-    """Here the hosts share no folder of the user, so each gets the job's certificates, and removes them."""
+    """The hosts share no home directory here, so each gets a copy of the job's certificates and removes it
+    afterwards."""
     (tmp_path / "rsh").write_text(REMOTE_SHELL)
     (tmp_path / "rsh").chmod(0o755)
     (tmp_path / "hosts").write_text("n1 slots=2\nn3 slots=2\n")
@@ -88,8 +90,9 @@ def test_a_remote_shell_takes_the_place_of_slurm(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.long
 def test_a_job_goes_on_without_a_killed_node_and_leaves_nothing_when_it_is_cancelled(tmp_path: Path) -> None:
-    """Its user has wishes for `srun`, which would cut the nodes off."""
+    """The user has set `srun` options that would cut the nodes off."""
     wishes = "SLURM_LABELIO=1 SLURM_STDOUTMODE=none SLURM_STDINMODE=none SLURM_DEBUG=1"
     launch = f"env {wishes} agi-dht launch --per-host 2 --network 10.77.2.0/24"
     program = f"{sys.executable} {HERE}/slurm_job.py 250; echo over; sleep 60"

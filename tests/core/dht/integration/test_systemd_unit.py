@@ -18,12 +18,14 @@ UNIT = Path(__file__).parents[4] / "configs/agi-dht.service"
 PROGRAM = "/opt/agi-dht/bin/agi-dht"
 
 
-def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
+def test_systemd_accepts_the_units(tmp_path: Path) -> None:
     if shutil.which("systemd-analyze") is None:
         pytest.skip("systemd-analyze is not installed (apt-get install systemd)")
-    unit = tmp_path / UNIT.name
-    unit.write_text(UNIT.read_text().replace(PROGRAM, str(Path(sys.executable).with_name("agi-dht"))))
-    done = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, timeout=60)
+    units = [tmp_path / name for name in (UNIT.name, "agi-dht-backup.service", "agi-dht-backup.timer")]
+    for unit in units:
+        text = UNIT.with_name(unit.name).read_text()
+        unit.write_text(text.replace(PROGRAM, str(Path(sys.executable).with_name("agi-dht"))))
+    done = subprocess.run(["systemd-analyze", "verify", *units], capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 

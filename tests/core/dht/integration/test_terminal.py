@@ -69,5 +69,7 @@ async def test_two_lines_say_what_to_do_next(tmp_path: Path) -> None:
                 ready = r"Ready: 2 nodes\. Connect to localhost:{}, console at\s+http://localhost:\d+\n"
                 await a.shows(ready.format(first))
                 await b.shows(ready.format(second))
-                assert re.fullmatch(rf"Waiting for {peers[1]}: start it\n{ready.format(first)}", a.text), a.text
-                assert re.fullmatch(ready.format(second), b.text), b.text
+                # A step of the bootstrap is shown only if it takes seconds, as it may on a busy machine.
+                slow = r"(Waiting (until|for the vote) .*\n)*"
+                assert re.fullmatch(rf"Waiting for {peers[1]}: start it\n{slow}{ready.format(first)}", a.text), a.text
+                assert re.fullmatch(slow + ready.format(second), b.text), b.text

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.heavy
 KEYS, ROUNDS = 500, 6
 
 
-async def test_clients_of_both_wires_hear_all_changes_of_records_in_redis(tmp_path: Path) -> None:
+async def test_native_and_grpc_watchers_see_all_changes_in_the_redis_store(tmp_path: Path) -> None:
     with redis_server(tmp_path) as server:
         settings = {"storage.redis_url": server.url}
         async with LocalCluster(3, tmp_path, storage="redis", settings=settings) as cluster, DHTClient() as client:

@@ -1,4 +1,4 @@
-"""Real nodes for the suites of frameworks."""
+"""Real nodes for the integration tests."""
 
 from __future__ import annotations
 

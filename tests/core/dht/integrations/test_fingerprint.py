@@ -1,4 +1,4 @@
-"""The names of functions tell programs apart, and are the same in each run."""
+"""Function fingerprints distinguish applications, and are stable across runs."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import types
 
 import pytest
 
-from agi.core.dht.parts.fingerprint import fingerprint
+from agi.core.dht.integrations.fingerprint import fingerprint
 
 PROGRAM = """
 import functools, json, threading
@@ -36,15 +36,17 @@ process = made(5)
 
 
 def name_of(source: str) -> str:
-    """Returns the name of `process` in a program of this text."""
+    """Returns the fingerprint of `process` in a program with this source."""
     module = types.ModuleType("__main__")
     exec(source, module.__dict__)
     return fingerprint(module.__dict__["process"])
 
 
-def test_each_run_of_a_program_gives_the_same_names() -> None:
-    """Python orders sets of text differently in each."""
-    program = f"{PROGRAM}\nfrom agi.core.dht.parts.fingerprint import fingerprint\nprint(fingerprint(process, WORDS))"
+def test_fingerprints_are_stable_across_runs() -> None:
+    """Python orders sets of strings differently in each run."""
+    program = (
+        f"{PROGRAM}\nfrom agi.core.dht.integrations.fingerprint import fingerprint\nprint(fingerprint(process, WORDS))"
+    )
     runs = [
         subprocess.run(
             [sys.executable, "-c", program], env={"PYTHONHASHSEED": seed}, capture_output=True, text=True, check=True
@@ -70,10 +72,10 @@ def test_each_run_of_a_program_gives_the_same_names() -> None:
         ("json.dumps", "json.loads"),
     ],
 )
-def test_a_change_of_what_a_function_does_changes_its_name(old: str, new: str) -> None:
+def test_a_change_of_behaviour_changes_the_fingerprint(old: str, new: str) -> None:
     assert old in PROGRAM
     assert name_of(PROGRAM.replace(old, new)) != name_of(PROGRAM)
 
 
-def test_where_a_function_stands_does_not_count() -> None:
+def test_source_position_does_not_affect_the_fingerprint() -> None:
     assert name_of(f"# A comment.\nother = 7\n{PROGRAM}") == name_of(PROGRAM)

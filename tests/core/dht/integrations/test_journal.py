@@ -1,4 +1,4 @@
-"""A journal holds what was added, in order, whatever moves below."""
+"""A journal returns its records in order, regardless of compaction."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ import msgspec
 import pytest
 from cluster import Cluster
 
-from agi.core.dht import OutcomeUnknown, StorageCorrupt
+from agi.core.dht import OutcomeUnknown, StorageCorrupt, Unavailable
 from agi.core.dht.integrations import journal
 from agi.core.dht.integrations.journal import Journal
 from agi.core.dht.parts import declared, parts_of
-from agi.core.dht.parts.journals import MARK, PIECES
+from agi.core.dht.parts.journals import CHUNKS, MARK
 
 
 @pytest.fixture
 def tiny(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Lets records move all the time."""
+    """Lowers the limits so that compaction runs constantly."""
     for name, value in {
         "SMALL_BYTES": 20,
         "HEAD_BYTES": 60,
-        "HEAD_RUNS": 6,
-        "KEPT_RUNS": 2,
-        "PIECE_BYTES": 100,
+        "HEAD_SEGMENTS": 6,
+        "KEPT_SEGMENTS": 2,
+        "CHUNK_BYTES": 100,
         "LARGE_BYTES": 150,
     }.items():
         monkeypatch.setattr(journal, name, value)
@@ -55,8 +55,8 @@ async def test_random_calls(tiny: None) -> None:
             pieces = {key async for key in client.iterate_keys("journal:")}
             value = await client.get("team:a%b")
             assert pieces == set(parts_of("team:a%b", value) if value else [])
-            assert {PIECES.head(each) for each in pieces} <= {"team:a%b"}
-        assert PIECES in declared()
+            assert {CHUNKS.head(each) for each in pieces} <= {"team:a%b"}
+        assert CHUNKS in declared()
 
 
 async def test_writers_at_the_same_time_lose_nothing(tiny: None) -> None:
@@ -75,7 +75,7 @@ async def test_writers_at_the_same_time_lose_nothing(tiny: None) -> None:
             ]
 
 
-async def test_a_change_of_unknown_outcome_counts_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_retry_after_an_unknown_outcome_applies_once(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         held, update, failures = Journal(client, "j"), client.update, [1, 1]
@@ -95,17 +95,47 @@ async def test_a_change_of_unknown_outcome_counts_once(monkeypatch: pytest.Monke
         assert await held.newest() == [b"a"]
 
 
-async def test_what_is_no_journal() -> None:
+@pytest.mark.parametrize("size", [2, 30], ids=["in the head", "in pieces"])
+async def test_concurrent_pops_each_return_a_different_record(size: int) -> None:
+    records = [bytes([number]) * size for number in range(2 * journal.READS_MAX)]
+    async with Cluster(1) as cluster:
+        held = Journal(await cluster.client(), "j", small_bytes=20)
+        for record in records:
+            await held.append([record])
+        popped = await asyncio.gather(*(held.pop() for _ in records))
+        assert set(popped) == set(records)
+        assert await held.newest() == []
+
+
+async def test_contention_is_reported_as_unavailable_and_a_lost_chunk_as_corruption(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with Cluster(1) as cluster:
+        client = await cluster.client()
+        held = Journal(client, "j", small_bytes=0)
+        await held.append([b"a", b"b"])
+        with monkeypatch.context() as patch:
+            patch.setattr(journal, "CONTENDED_S", 0)
+            results = await asyncio.gather(held.pop(), held.pop(), return_exceptions=True)
+        assert {type(each) for each in results} == {bytes, Unavailable}
+        assert await held.newest() == [b"a"]
+        await client.delete_many([key async for key in client.iterate_keys("journal:")])
+        for call in (held.pop, held.newest, lambda: held.since(0)):
+            with pytest.raises(StorageCorrupt, match="chunks that are missing"):
+                await call()
+
+
+async def test_a_foreign_value_is_not_read_as_a_journal() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await client.put("j", b"text")
-        with pytest.raises(StorageCorrupt, match="another program"):
+        with pytest.raises(StorageCorrupt, match="another application"):
             await Journal(client, "j").append([b"a"])
         assert await client.get("j") == b"text"
 
 
 async def test_earlier_versions_stop_at_a_large_record(tiny: None) -> None:
-    """They read a run by its single piece, which is missing here, and take a piece without a run for forgotten."""
+    """They expect one chunk per segment, which is missing here, and treat unreferenced chunks as orphaned."""
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await Journal(client, "j", small_bytes=20).append([b"a", bytes(330), b"b"])

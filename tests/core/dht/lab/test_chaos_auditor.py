@@ -1,4 +1,4 @@
-"""The auditor of chaos runs notices every kind of broken promise, and accepts everything that is allowed."""
+"""The chaos auditor detects every kind of violation, and accepts every legal history."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ABSENT = {name: Held("absent") for name in ("n0", "n1", "n2")}
 
 
 class Story:
-    """The history of one key, told step by step. Each step takes a second."""
+    """Builds the history of one key. Each step takes a second."""
 
     def __init__(self) -> None:
         self.auditor = PromiseChecker()
@@ -171,7 +171,7 @@ def test_an_uncertain_write_does_not_hide_a_loss(story: Story) -> None:
     assert story.kinds == [PromiseKind.LOST]
 
 
-def test_what_a_read_has_shown_may_not_go_away_again(story: Story) -> None:
+def test_a_value_that_was_read_must_not_disappear(story: Story) -> None:
     story.put(b"a", version=10)
     story.put(b"b", WriteOutcome.UNKNOWN)
     story.read(b"b", 20)
@@ -203,7 +203,7 @@ def test_a_stale_read_is_noticed(story: Story, value: bytes | None, version: int
     assert story.kinds == [PromiseKind.STALE]
 
 
-def test_a_value_that_nobody_wrote_is_noticed(story: Story) -> None:
+def test_a_value_that_was_never_written_is_detected(story: Story) -> None:
     story.put(b"a", version=10)
     story.read(b"x", 11)
     assert story.kinds == [PromiseKind.PHANTOM]
@@ -239,7 +239,7 @@ def test_unequal_replicas_are_noticed(story: Story, third: Held) -> None:
     assert "n2" in story.auditor.violations[0].text
 
 
-def test_replicas_that_nobody_could_name_are_noticed(story: Story) -> None:
+def test_unknown_replicas_are_detected(story: Story) -> None:
     story.put(b"a", version=10)
     story.auditor.final(KEY, b"a", 10, {}, story.now)
     assert story.kinds == [PromiseKind.UNEQUAL]
@@ -270,7 +270,7 @@ def test_a_plan_of_two_minutes_has_every_fault_and_ends_in_time(without: frozens
         assert all(step.at_s > 0 and step.at_s + step.lasts_s < 120 for step in steps)
 
 
-def test_whoever_is_frozen_loses_every_lease_meanwhile() -> None:
+def test_every_freeze_outlasts_a_lease() -> None:
     frozen = {ChaosFault.FREEZE, ChaosFault.HOLDER_FREEZE}
     for seed in range(50):
         steps = [step for lane in plan.draw(seed, 120).values() for step in lane if step.fault in frozen]
@@ -290,7 +290,7 @@ def test_the_longest_time_without_an_acknowledgement_counts_to_the_end() -> None
     assert (tally.gap_s, tally.gap_ended_s) == (4.0, 19.0)
 
 
-def test_the_report_tells_of_violations(story: Story) -> None:
+def test_the_report_lists_violations(story: Story) -> None:
     said: list[str] = []
     journal = RunJournal(lambda: 0.0, None, said.append)
     story.put(b"a", version=10)
@@ -306,7 +306,7 @@ def test_the_report_tells_of_violations(story: Story) -> None:
     assert journal.summary(story.auditor, 1, 3)["violations"] == {
         kind.value: int(kind is PromiseKind.STALE) for kind in PromiseKind
     }
-    journal.fault(ChaosFault.LEAVE, "n1", 0.0, "ChangeRefused: another one is under way")
+    journal.fault(ChaosFault.LEAVE, "n1", 0.0, "ChangeRefused: another one is in progress")
     journal.fault(ChaosFault.KILL, "", 0.0, "skipped: no node")
     assert (journal.faults, journal.skipped) == ({ChaosFault.LEAVE: 1}, {ChaosFault.KILL: 1})
     assert journal.members == {"leave ChangeRefused": 1}

@@ -1,4 +1,4 @@
-"""Measurements of large clusters, at small sizes: they agree with theory, and are equal each time."""
+"""The large-cluster measurements, at small sizes: they match theory and are reproducible."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from xml.etree import ElementTree
 import msgspec
 import pytest
 
-from agi.core.dht.protocol.broadcast import CLAIMS_BYTES_MAX
-from agi.core.dht.protocol.membership import Pace
-from agi.core.dht.protocol.suspicion import bounds
+from agi.core.dht.protocol.swim.broadcast import CLAIMS_BYTES_MAX
+from agi.core.dht.protocol.swim.detector import Pace
+from agi.core.dht.protocol.swim.suspicion import bounds
 from lab import scale, scale_members, scale_plots, scale_ring
 from lab.scale_members import STALLS_S, Detection, Stalls
-from lab.scale_ring import RingFigures, Shape, measure_ring
+from lab.scale_ring import RingResults, Shape, measure_ring
 
 SIZES = [10, 40]
 DOCS = Path(__file__).parents[4] / "docs"
@@ -42,14 +42,14 @@ def _quick() -> Iterator[None]:
 
 @pytest.fixture
 def quick() -> Iterator[None]:
-    """Measures less of everything, to end in seconds."""
+    """Shortens all measurements, so that they finish in seconds."""
     with _quick():
         yield
 
 
 @pytest.fixture(scope="module")
 def result(tmp_path_factory: pytest.TempPathFactory) -> scale.ScaleResult:
-    """The figures for all sizes. They take ten seconds, so one test process makes them for all others."""
+    """The results for all sizes. They take ten seconds, so one test process computes them for all."""
     own = tmp_path_factory.getbasetemp()
     with ((own.parent if "PYTEST_XDIST_WORKER" in os.environ else own) / "scale.json").open("ab+") as kept:
         fcntl.flock(kept, fcntl.LOCK_EX)
@@ -66,7 +66,7 @@ def result(tmp_path_factory: pytest.TempPathFactory) -> scale.ScaleResult:
 
 
 @pytest.mark.heavy
-def test_a_death_is_known_when_the_settings_say(result: scale.ScaleResult) -> None:
+def test_failure_detection_time_follows_the_settings(result: scale.ScaleResult) -> None:
     found = [each.detection for each in result.sizes]
     for members, one in zip(SIZES, found, strict=True):
         least_s, _ = bounds(members, 0.5, 4, 6)
@@ -79,7 +79,7 @@ def test_a_death_is_known_when_the_settings_say(result: scale.ScaleResult) -> No
 
 
 @pytest.mark.heavy
-def test_news_spreads_in_some_gossip_intervals_and_traffic_does_not_grow(result: scale.ScaleResult) -> None:
+def test_updates_spread_in_a_few_gossip_intervals_and_traffic_does_not_grow(result: scale.ScaleResult) -> None:
     for one in (each.detection for each in result.sizes):
         # A probe reaches the members that gossip missed.
         assert 0 < one.news_p50_s <= one.news_p99_s <= one.news_all_s < 10 * 0.5
@@ -95,7 +95,7 @@ def test_news_spreads_in_some_gossip_intervals_and_traffic_does_not_grow(result:
 
 
 @pytest.mark.heavy
-def test_a_measure_is_of_its_seed_alone(quick: None) -> None:
+def test_a_measure_depends_only_on_its_seed(quick: None) -> None:
     def found(seed: int) -> tuple[Detection, Stalls]:
         stalls = scale_members.measure_stalls(12, Pace(), seed, (0.5, 4.0), lifeguard=False)
         return scale_members.measure_detection(12, Pace(), seed), stalls
@@ -120,7 +120,7 @@ def test_lifeguard_declares_fewer_of_those_that_stall_dead(result: scale.ScaleRe
     assert scale_members.stalls_of(1000) == STALLS_S[-1:]
 
 
-def test_a_rate_is_of_the_members_of_its_kind_and_of_an_hour() -> None:
+def test_rates_are_per_member_of_a_kind_and_per_hour() -> None:
     assert Stalls((0.5, 1), True, 2, 1800, 4, 3, 1, 1).rates(10) == (4 / 0.5 / 8, 3 / 0.5 / 2)
 
 
@@ -176,28 +176,28 @@ def test_garbage_is_looked_for_as_before_afterwards() -> None:
 
 
 @pytest.mark.heavy
-def test_the_json_has_every_figure_and_comes_back(result: scale.ScaleResult, tmp_path: Path) -> None:
+def test_the_json_has_every_metric_and_comes_back(result: scale.ScaleResult, tmp_path: Path) -> None:
     data = msgspec.json.encode(result)
     assert msgspec.json.decode(data, type=scale.ScaleResult) == result
     for size in msgspec.json.decode(data)["sizes"]:
-        for kind, shown in ((Detection, size["detection"]), (RingFigures, size["ring"]), (Stalls, size["stalls"][0])):
+        for kind, shown in ((Detection, size["detection"]), (RingResults, size["ring"]), (Stalls, size["stalls"][0])):
             assert set(shown) == {field.name for field in fields(kind)}
 
 
 @pytest.mark.heavy
-def test_the_table_has_every_figure(result: scale.ScaleResult) -> None:
+def test_the_table_has_every_metric(result: scale.ScaleResult) -> None:
     lines = [line.strip("| ").split(" | ") for line in scale.table(result.sizes).splitlines() if line]
     rows = {line[0].strip(): [cell.strip() for cell in line[1:]] for line in lines}
     assert all(len(cells) == len(SIZES) for cells in rows.values())
     assert rows["failure detection; members"] == ["10", "40"]
     expected: dict[str, Callable[[scale.Scale], str]] = {
-        "death known to a member, p50, s": lambda s: f"{s.detection.p50_s:.2f}",
-        "death known to a member, p99, s": lambda s: f"{s.detection.p99_s:.2f}",
-        "worst news known to all, s": lambda s: f"{s.detection.news_all_s:.2f}",
-        "messages a member a second, at peace": lambda s: f"{s.detection.messages:.2f}",
-        "bytes a member a second, at peace": lambda s: f"{s.detection.bytes:.0f}",
+        "failure: detection by a member, p50, s": lambda s: f"{s.detection.p50_s:.2f}",
+        "failure: detection by a member, p99, s": lambda s: f"{s.detection.p99_s:.2f}",
+        "update: reaches all, worst, s": lambda s: f"{s.detection.news_all_s:.2f}",
+        "steady state: messages/s per member": lambda s: f"{s.detection.messages:.2f}",
+        "steady state: bytes/s per member": lambda s: f"{s.detection.bytes:.0f}",
         "ring: build, s": lambda s: f"{s.ring.build_s:.3f}",
-        "ring: lookup of the replicas of a key, us": lambda s: f"{s.ring.lookup_us:.2f}",
+        "ring: replica lookup, us": lambda s: f"{s.ring.lookup_us:.2f}",
         "ring: memory with all replica sets, MiB": lambda s: f"{s.ring.filled_bytes / 2**20:.1f}",
         "fullest / mean, all replicas": lambda s: f"{s.ring.held_max:.2f}",
         "join: stored data that moves, mean, %": lambda s: f"{100 * s.ring.moved:.3g}",
@@ -252,7 +252,7 @@ def _expected_series(sizes: list[int]) -> dict[str, dict[str, int]]:
 
 
 @pytest.mark.heavy
-def test_plots_have_every_series_and_are_the_same_again(
+def test_plots_have_every_series_and_are_reproducible(
     result: scale.ScaleResult, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written = scale_plots.write(result.sizes, tmp_path / "new" / "folder")
@@ -264,7 +264,7 @@ def test_plots_have_every_series_and_are_the_same_again(
     assert again.read_bytes() == (tmp_path / "new" / "folder" / "stalls.svg").read_bytes()
 
 
-def test_without_matplotlib_the_command_says_so_at_once(
+def test_without_matplotlib_the_command_says_so_immediately(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
@@ -277,7 +277,7 @@ def test_without_matplotlib_the_command_says_so_at_once(
 # --- the command
 
 
-def test_the_command_measures_keeps_and_shows_again(
+def test_the_command_measures_saves_and_redisplays_results(
     quick: None, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scale_plots, "PLOTS", {"known": scale_plots.PLOTS["known"]})
@@ -293,7 +293,7 @@ def test_the_command_measures_keeps_and_shows_again(
 
 
 @pytest.mark.parametrize("sizes", ["2", "20001", "10,x", ""])
-def test_sizes_that_cannot_be_are_refused(sizes: str) -> None:
+def test_invalid_sizes_are_refused(sizes: str) -> None:
     with pytest.raises(SystemExit):
         scale.main(["--sizes", sizes])
 
@@ -310,7 +310,7 @@ def test_processes_find_what_one_finds(monkeypatch: pytest.MonkeyPatch) -> None:
 # --- docs/growth.md
 
 
-def test_the_document_shows_the_kept_figures() -> None:
+def test_the_document_shows_the_stored_results() -> None:
     result = msgspec.json.decode((DOCS / "scale" / "result.json").read_bytes(), type=scale.ScaleResult)
     assert [each.members for each in result.sizes] == list(scale.SIZES)
     text = (DOCS / "growth.md").read_text()

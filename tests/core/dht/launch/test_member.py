@@ -1,4 +1,4 @@
-"""What a member does with its node once that runs."""
+"""How a member supervises its node."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from agi.core.dht.launch.messages import LaunchOrder, MemberPlace, Members
 
 MEMBER = """
 import os, sys
-from agi.core.dht.launch import keeping
-keeping.PAUSE_S = 0.01
-sys.exit(keeping.keep_running(["sh", "-c", sys.argv[1], "sh"], ["again"] if len(sys.argv) < 3 else None, os.environ))
+from agi.core.dht.launch import supervisor
+supervisor.BACKOFF_S = 0.01
+sys.exit(supervisor.keep_running(["sh", "-c", sys.argv[1], "sh"], ["again"] if len(sys.argv) < 3 else None, os.environ))
 """
 PLACES = [MemberPlace(0, "n1", "10.0.0.1:5000"), MemberPlace(1, "n2", "10.0.0.2:5000")]
 
@@ -25,19 +25,19 @@ def run(script: str, *more: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, "-c", MEMBER, script, *more], capture_output=True, text=True, timeout=30)
 
 
-def test_a_killed_node_starts_again_with_other_words() -> None:
+def test_a_killed_node_restarts_with_extra_arguments() -> None:
     done = run('echo "begun $1"; [ -n "$1" ] || kill -9 $$; exit 7')
     assert (done.returncode, done.stdout) == (7, "begun \nbegun again\n")
-    assert done.stderr.startswith("SIGKILL has killed a node on ")
+    assert done.stderr.startswith("SIGKILL killed a node on ")
 
 
-def test_a_node_that_would_come_back_empty_stays_away() -> None:
+def test_a_node_that_would_come_back_empty_is_not_restarted() -> None:
     done = run("echo begun; kill -9 $$", "no more")
     assert (done.returncode, done.stdout) == (128 + signal.SIGKILL, "begun\n")
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_ends_the_node_and_does_not_start_it_again(number: signal.Signals) -> None:
+def test_a_signal_stops_the_node_without_a_restart(number: signal.Signals) -> None:
     script = "trap 'echo told; kill -9 $$' TERM INT; echo begun; while :; do sleep 0.01; done"
     with subprocess.Popen([sys.executable, "-c", MEMBER, script], stdout=subprocess.PIPE, text=True) as running:
         assert running.stdout is not None and running.stdout.readline() == "begun\n"
@@ -46,12 +46,12 @@ def test_a_signal_ends_the_node_and_does_not_start_it_again(number: signal.Signa
 
 
 def test_a_member_outlives_its_node_until_the_launch_ends() -> None:
-    """The folder with the job's certificates goes with the member, and other programs of its host need it."""
+    """The member owns the job's certificate directory, which other programs on its host still need."""
     code = """
 import os, sys
-from agi.core.dht.launch import keeping
-keeping.LOOK_S = 0.01
-sys.exit(keeping.keep_running(["sh", "-c", "exit 3"], None, os.environ, lambda code: print(code, flush=True)))
+from agi.core.dht.launch import supervisor
+supervisor.POLL_S = 0.01
+sys.exit(supervisor.keep_running(["sh", "-c", "exit 3"], None, os.environ, lambda code: print(code, flush=True)))
 """
     for end in ("stdin", "signal"):
         with subprocess.Popen(
@@ -67,7 +67,7 @@ sys.exit(keeping.keep_running(["sh", "-c", "exit 3"], None, os.environ, lambda c
             assert running.wait(30) == 3
 
 
-def test_a_node_without_its_memory_takes_its_own_place() -> None:
+def test_a_restarted_in_memory_node_replaces_itself() -> None:
     members = Members("c", PLACES)
     assert member.again(LaunchOrder(), PLACES[1], members) == ["--replace", "dht-1"]
     assert member.again(LaunchOrder(path=str(Path("/data"))), PLACES[1], members) == []

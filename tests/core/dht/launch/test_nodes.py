@@ -1,4 +1,4 @@
-"""What a launch makes of members that fail. Shell scripts stand for them here."""
+"""How a launch handles failing members, simulated here by shell scripts."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ import pytest
 
 from agi.core.dht.errors import ConfigError, DHTError, NotReady
 from agi.core.dht.launch import nodes
+from agi.core.dht.launch.hosts import LaunchPlan
 from agi.core.dht.launch.messages import LaunchOrder, MemberPlace, Seat
 from agi.core.dht.launch.nodes import LaunchedNodes
-from agi.core.dht.launch.places import LaunchPlan
 
 FAILED = """echo '{"type":"failed","rank":1,"host":"n1","code":%d}'"""
 PLACE = """echo '{"type":"place","rank":%d,"host":"n%d","address":"%s"}'"""
@@ -20,7 +20,7 @@ STAY = "; read members; read end"
 
 
 def start(*scripts: str) -> LaunchedNodes:
-    """Starts members that read their order and run these scripts."""
+    """Starts members that read their LaunchOrder and run these scripts."""
     commands = [["sh", "-c", f"read order; {script}"] for script in scripts]
     orders = [LaunchOrder(seat=Seat(rank, 0, f"n{rank}", [])) for rank in range(len(scripts))]
     return LaunchedNodes(
@@ -31,20 +31,24 @@ def start(*scripts: str) -> LaunchedNodes:
 @pytest.mark.parametrize(
     ("scripts", "kind", "error"),
     [
-        (["exit 3", "read end"], DHTError, "exit code 3 from: sh -c 'read order; exit 3'"),
-        (["exit 3"], DHTError, "no node runs on two hosts; the errors above say why"),
-        ([FAILED % 11, "read end"], ConfigError, "the node on n1 ended with exit code 11: its error stands above"),
-        ([FAILED % 18, "read end"], DHTError, "the node on n1 ended with exit code 18: its error stands above"),
+        (
+            ["exit 3", "read end"],
+            DHTError,
+            "starting the nodes failed with exit code 3 from: sh -c 'read order; exit 3'",
+        ),
+        (["exit 3"], DHTError, "no node is running on two hosts; the errors above say why"),
+        ([FAILED % 11, "read end"], ConfigError, "the node on n1 exited with code 11: see its error above"),
+        ([FAILED % 18, "read end"], DHTError, "the node on n1 exited with code 18: see its error above"),
         (
             [PLACE % (0, 0, "10.0.0.1:5000") + STAY, PLACE % (1, 1, "127.0.0.1:5000") + STAY],
             ConfigError,
-            "n1 found 127.0.0.1, at which no other host reaches it: name the interface or network of the nodes by "
-            "--network",
+            "n1 found only the address 127.0.0.1, which other hosts cannot reach: "
+            "choose an interface or network with --network",
         ),
         (
             [PLACE % (0, 0, "127.0.0.1:1") + "; read members; " + FAILED % 20 + "; read end"],
             DHTError,
-            "the node on n1 ended with exit code 20: its error stands above",
+            "the node on n1 exited with code 20: see its error above",
         ),
     ],
 )
@@ -67,8 +71,8 @@ def test_silent_hosts_are_named() -> None:
     assert str(raised.value) == "after 0.1 s 0 of 2 nodes were started on two hosts, not on n0, n1"
 
 
-def test_what_a_host_prints_at_a_login_is_passed_on(capfd: pytest.CaptureFixture[str]) -> None:
-    with start(f"echo Welcome to n0; {FAILED % 1}; read end") as members, pytest.raises(DHTError, match="exit code 1"):
+def test_login_output_of_a_host_is_forwarded(capfd: pytest.CaptureFixture[str]) -> None:
+    with start(f"echo Welcome to n0; {FAILED % 1}; read end") as members, pytest.raises(DHTError, match="with code 1"):
         asyncio.run(members.form(30))
     assert capfd.readouterr().err == "Welcome to n0\n"
 

@@ -1,5 +1,4 @@
-"""Nodes that form a cluster in one thread, without a network. Each has its core, and the world decides who answers
-where."""
+"""An in-memory harness for bootstrap tests: each node runs the state machine, and `World` routes their Hellos."""
 
 from __future__ import annotations
 
@@ -24,7 +23,7 @@ class Disk:
 
 @dataclass
 class Server:
-    """One node's core with its driver. The driver stores the core's effects, and its Hello tells of them."""
+    """One node's bootstrap state machine, with a driver that stores its effects and builds its Hello."""
 
     name: str
     peers: list[str]
@@ -93,7 +92,7 @@ class World:
         """For each name, a function from the asking node to addresses. A name that is missing here is an address."""
 
     def ask(self, name: str) -> None:
-        """Lets one server ask every address that it knows."""
+        """Lets one server poll every address that it knows."""
         server = self.servers[name]
         for entry in server.core.addresses:
             if entry in self.names:

@@ -1,4 +1,4 @@
-"""The agreement on the first topology (T11): case by case, then under any order of messages and crashes."""
+"""Cluster bootstrap (T11): individual cases, then arbitrary orders of messages and crashes."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_three_that_list_each_other_form_one_topology_in_any_order(order: list[s
     assert topologies[0] is not None and topologies[0].epoch == 1
 
 
-def test_nobody_forms_before_the_last_one_has_come() -> None:
+def test_no_cluster_forms_until_all_peers_are_up() -> None:
     world = World(a=ABC, b=ABC, c=ABC)
     world.down = {"c"}
     said = world.rounds(20)
@@ -54,7 +54,7 @@ def test_without_peers_a_node_is_a_cluster_of_one() -> None:
     assert alone.formed() == {"a": ("a",)}
 
 
-def test_a_chain_of_lists_reaches_everybody() -> None:
+def test_nodes_are_discovered_through_a_chain_of_peer_lists() -> None:
     world = World(a=["b:7000"], b=["c:7000", "a:7000"], c=["d:7000", "b:7000"], d=["a:7000", "c:7000"])
     world.rounds(12)
     assert world.formed() == dict.fromkeys("abcd", ("a", "b", "c", "d"))
@@ -91,7 +91,7 @@ def test_a_disk_wiped_before_any_vote_is_just_another_start() -> None:
     assert formed is not None and formed.by_id["b"].disk_id == "disk-b2" and len(world.formed()) == 3
 
 
-def test_a_disk_wiped_after_votes_is_a_conflict_for_people() -> None:
+def test_a_disk_wiped_after_voting_is_a_conflict_for_the_operator() -> None:
     world = World(a=["b:7000"], b=["a:7000"])
     for _ in range(3):  # Both see the same nodes, and only a has voted.
         world.ask("a")
@@ -105,7 +105,7 @@ def test_a_disk_wiped_after_votes_is_a_conflict_for_people() -> None:
             world.ask("a")
             world.servers["a"].act()
     said = world.rounds()
-    assert world.formed() == {} and "voted" in said["a"] and "voted for another first topology" in said["b"]
+    assert world.formed() == {} and "voted" in said["a"] and "voted for a different first topology" in said["b"]
     world.servers["a"].disk = Disk("disk-a2")  # Nothing was stored, so empty folders can start again.
     world.servers["a"].boot()
     world.servers["b"].disk = Disk("disk-b3")
@@ -114,7 +114,7 @@ def test_a_disk_wiped_after_votes_is_a_conflict_for_people() -> None:
     assert world.formed() == dict.fromkeys("ab", ("a", "b"))
 
 
-def test_every_vote_is_needed_and_one_that_saw_them_all_tells_the_rest() -> None:
+def test_every_vote_is_needed_and_a_node_that_has_them_all_informs_the_rest() -> None:
     world = World(a=ABC, b=ABC, c=ABC)
     for _ in range(3):
         for name in "abc":
@@ -134,7 +134,7 @@ def test_every_vote_is_needed_and_one_that_saw_them_all_tells_the_rest() -> None
     assert len(world.formed()) == 3
 
 
-def test_who_voted_and_was_let_go_before_it_heard_of_the_cluster_asks_to_be_taken_in() -> None:
+def test_a_voter_removed_before_it_learned_the_topology_asks_to_join() -> None:
     world = World(a=ABC, b=ABC, c=ABC)
     for _ in range(3):
         for name in "abc":
@@ -149,7 +149,7 @@ def test_who_voted_and_was_let_go_before_it_heard_of_the_cluster_asks_to_be_take
         hello = msgspec.structs.replace(world.servers["a"].hello(), topology=gone.packed)
         with pytest.raises(ClusterError, match="asking to join"):
             world.servers["c"].core.answered("a:7000", hello)
-        # The node asks only the cluster that came of its vote. People have to judge any other.
+        # The node only asks to join the cluster that it voted for. An operator must decide about any other.
         assert world.servers["c"].core.joining is asks
 
 
@@ -243,7 +243,7 @@ def from_backup(world: World, names: str, before: Topology) -> None:
         world.servers[name].boot()
 
 
-def test_restored_folders_form_a_cluster_of_the_same_members_alone() -> None:
+def test_restored_directories_form_a_cluster_of_only_the_same_members() -> None:
     old = World(a=ABC, b=ABC, c=ABC)
     old.rounds()
     before = old.servers["a"].disk.topology
@@ -252,7 +252,7 @@ def test_restored_folders_form_a_cluster_of_the_same_members_alone() -> None:
     from_backup(world, "ab", before)
     world.down = {"c"}
     assert "configured peers (c:7000: refused)" in world.rounds()["a"]
-    world.down = set()  # Without its data the third node would be a replica that has forgotten.
+    world.down = set()  # Without its data, the third node would be a replica that lost writes.
     said = world.rounds()
     assert said["a"].startswith("c and this node do not come from one backup") and "a, b and" in said["c"]
     assert said["a"].endswith("If the copy of c is lost, start it with `--replace c`") and said["c"][-60:] in said["a"]
@@ -262,7 +262,7 @@ def test_restored_folders_form_a_cluster_of_the_same_members_alone() -> None:
     assert world.formed() == dict.fromkeys("abc", ("a", "b", "c"))
 
 
-def test_restored_folders_hold_what_the_ring_gave_each_node() -> None:
+def test_restored_directories_hold_what_the_ring_gave_each_node() -> None:
     old = World(a=ABC, b=ABC, c=ABC)
     old.rounds()
     before = old.servers["a"].disk.topology
@@ -326,14 +326,14 @@ def test_too_few_copies_form_no_cluster() -> None:
     assert world.formed() == {}
 
 
-def test_a_restored_folder_joins_no_running_cluster() -> None:
+def test_a_restored_directory_joins_no_running_cluster() -> None:
     world = World(a=["b:7000"], b=["a:7000"])
     world.rounds()
     running = world.servers["a"].disk.topology
     assert running is not None
     for name in "bn":
         copy = Server(name, ["a:7000"], Disk("disk-copy"), restored=running)
-        with pytest.raises(ClusterError, match="a cluster runs at a:7000 already"):
+        with pytest.raises(ClusterError, match="a:7000 belongs to a running cluster"):
             copy.core.answered("a:7000", world.servers["a"].hello())
         assert not copy.core.joining
 
@@ -342,8 +342,8 @@ def test_a_restored_folder_joins_no_running_cluster() -> None:
 
 
 class BootstrapMachine(RuleBasedStateMachine):
-    """Servers ask, and answers are kept and delivered late. Servers crash, lose disks and come back. Two different
-    topologies are never both stored."""
+    """Servers poll each other, replies are delayed, and servers crash, lose disks and restart. Two different topologies
+    must never be stored."""
 
     @initialize(
         lists=st.lists(st.lists(st.integers(0, 3), max_size=4, unique=True), min_size=2, max_size=4),
@@ -367,7 +367,7 @@ class BootstrapMachine(RuleBasedStateMachine):
 
     @rule(asker=st.integers(0, 3), which=st.integers(0, 9))
     def ask(self, asker: int, which: int) -> None:
-        """One server asks an address. The answer is under way."""
+        """One server polls an address. The reply stays in flight."""
         server = self.pick(asker)
         addresses = server.core.addresses
         if addresses:

@@ -1,5 +1,8 @@
-"""One name for several nodes, such as a headless service. At most one cluster forms, whatever the name answers to each
-node, and when. Lists in which each name is one node need no number."""
+"""Bootstrap with one DNS name for several nodes, such as a headless service.
+
+At most one cluster forms, whatever the name resolves to at each node and at each time. Peer lists in which each name is
+one node do not need `expected_nodes`.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ SERVICE = "dht.svc:7000"
 
 
 def pods(count: int, *entries: str, expected: int = 0) -> World:
-    """Makes nodes with these peers, and an address for each, which the service may or may not name. `{}` is the node's
+    """Creates nodes with these peers, each with an address that the service may or may not return. `{}` is the node's
     name."""
     world = World(**{name: [entry.format(name) for entry in entries] for name in PODS[:count]})
     world.addresses |= {f"10.0.0.{i + 1}:7000": name for i, name in enumerate(PODS[:count])}
@@ -104,7 +107,7 @@ def test_lists_in_which_each_name_is_one_node_need_no_number() -> None:
         assert len(world.formed()) == len(names) and len(origins(world)) == 1, f"seed {seed}: {lists} {said}"
 
 
-# --- what is said, and how it is mended
+# --- error messages, and how an operator fixes the cause
 
 
 def test_a_service_that_names_only_this_node_forms_no_cluster_of_one() -> None:
@@ -165,7 +168,7 @@ def test_joining_and_coming_back_need_no_number() -> None:
     late = pods(4, SERVICE).servers["d"]
     world.servers["d"], world.addresses[address("d")] = late, "d"
     assert "asking to join" in world.rounds(3)["d"]
-    world.servers["b"].disk.topology = None  # It had voted, and did not hear of the result.
+    world.servers["b"].disk.topology = None  # It had voted, but never learned the result.
     world.servers["b"].expected = 0
     world.servers["b"].boot()
     assert world.rounds(3)["b"] == "formed" and len(origins(world)) == 1
@@ -182,7 +185,7 @@ def test_nodes_that_advertise_one_name_are_told_apart() -> None:
 
 
 def test_a_refusal_under_one_of_a_names_addresses_is_not_passed_over() -> None:
-    """A silent address is passed over, as that of a host that listens on only one of its addresses."""
+    """An unresponsive address is skipped, because a host may listen on only one of its addresses."""
     world = World(a=["a:7000", "b:7000"], b=["a:7000", "b:7000"])
     world.names["b:7000"] = lambda asker: ["10.0.0.2:7000", "10.1.0.2:7000"]
     world.addresses["10.0.0.2:7000"] = "b"

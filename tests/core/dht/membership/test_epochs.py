@@ -1,4 +1,4 @@
-"""Epochs of the topology: the voters decide them, nodes store them before they count, and everybody hears of them."""
+"""Topology epochs: voters decide them, nodes store them before using them, and every member learns them."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ async def test_an_epoch_is_decided_adopted_by_all_and_outlives_a_restart() -> No
         assert votes.count(None) <= 1  # A majority voted.
 
 
-async def test_proposals_at_once_become_one_epoch_each() -> None:
+async def test_concurrent_proposals_become_one_epoch_each() -> None:
     async with Cluster(5, factor=3) as cluster:
         done = await asyncio.gather(*(propose(cluster.node(i), f"by n{i}", 20.0) for i in range(3)))
         assert max(topology.epoch for topology in done) >= 4
@@ -103,7 +103,7 @@ async def test_a_minority_of_voters_may_be_down_and_no_more() -> None:
         await everywhere(cluster, 2)  # The value that one voter accepted was not chosen.
 
 
-async def test_whoever_missed_the_news_hears_of_it_by_the_digests(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_node_that_missed_an_epoch_learns_it_from_digests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(epochs, "EXCHANGE_S", 0.02)
     async with Cluster(3) as cluster:
         lost: list[Message] = []
@@ -245,14 +245,16 @@ async def test_messages_of_another_epoch_are_taken_where_they_mean_the_same() ->
 
 
 async def test_requests_that_wait_for_a_newer_epoch_are_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agi.core.dht.node.replica_requests.PARKED_BYTES_MAX", 1000)
+    monkeypatch.setattr("agi.core.dht.node.handlers.replica_requests.PARKED_BYTES_MAX", 1000)
     async with Cluster(3) as cluster:
         calls, replica, base = cluster.node(0).calls, cluster.node(1), cluster.node(0).known_topology
         record = cluster.plant(0, "key", b"v" * 600, at_ms=cluster.clocks[0].wall_ms())
         for epoch in (2, 3):  # Earlier answers no longer count.
             waiting = asyncio.create_task(calls.call("n1", ReplicaWrite(0, epoch, "t", FRESH, [b"key"], [record])))
             await until(lambda: replica.replica_requests._parked)
-            with pytest.raises(Overloaded, match=f"1 requests of .* bytes wait at n1 for epoch {epoch} already"):
+            with pytest.raises(
+                Overloaded, match=f"1 requests of .* bytes are already waiting for n1 to learn topology epoch {epoch}:"
+            ):
                 async with asyncio.timeout(WAIT_S):
                     await calls.call("n1", ReplicaWrite(0, epoch, "t", FRESH, [b"key"], [record]))
             base = base.next(base.members, "as before", 0)
@@ -260,7 +262,7 @@ async def test_requests_that_wait_for_a_newer_epoch_are_bounded_in_bytes(monkeyp
             assert isinstance(await waiting, ReplicaWriteReply)
 
 
-async def test_a_client_has_no_say_in_the_topology() -> None:
+async def test_a_client_cannot_change_the_topology() -> None:
     async with Cluster(3) as cluster:
         topology = cluster.node(0).known_topology
         forged = topology.next(topology.members[:1], "forged", 0)
@@ -276,14 +278,14 @@ async def test_a_topology_of_another_cluster_is_refused_and_two_of_one_epoch_sto
         node = cluster.node(0)
         mine = node.known_topology
         stranger = Topology.first("dht", 3, 8, "xxh3", mine.members[:2]).next(mine.members, "stranger", 0)
-        with pytest.raises(ClusterError, match="another cluster"):
-            node.epochs.hear_of(stranger, "n1")
-        with pytest.raises(ClusterError, match="another cluster"):
+        with pytest.raises(ClusterError, match="a different cluster"):
+            node.epochs.observe_topology(stranger, "n1")
+        with pytest.raises(ClusterError, match="a different cluster"):
             await node.epochs.adopt(stranger)
         assert node.epoch == 1 and not cluster.fatal
         await propose(node, "ours")
-        with pytest.raises(ClusterError, match="another epoch 2"):
-            node.epochs.hear_of(mine.next(mine.members, "theirs", 0), "n1")
+        with pytest.raises(ClusterError, match="conflicting versions of epoch 2"):
+            node.epochs.observe_topology(mine.next(mine.members, "theirs", 0), "n1")
         assert cluster.fatal and isinstance(cluster.fatal[0], ClusterError)
 
 

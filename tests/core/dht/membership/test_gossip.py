@@ -11,14 +11,14 @@ import pytest
 from cluster import LOST, Cluster, ThreadedCluster, until
 from structlog.testing import capture_logs
 
-from agi.core.dht.client import session
+from agi.core.dht.client.core import session
 from agi.core.dht.errors import OutcomeUnknown, Unavailable
 from agi.core.dht.membership.gossip import FailureDetector
 from agi.core.dht.node.node import ClusterNode
-from agi.core.dht.protocol.membership import StatusChange
 from agi.core.dht.protocol.messages import Get, Message, Ping, Pong, Put, ReplicaRead, ReplicaScan, ReplicaWrite, Scan
 from agi.core.dht.protocol.node_messages import Gossip, Probe, ProbeAck
-from agi.core.dht.protocol.view import disk_tag
+from agi.core.dht.protocol.swim.detector import StatusChange
+from agi.core.dht.protocol.swim.view import disk_tag
 from agi.core.dht.types import Consistency, MemberStatus
 
 ALIVE, SUSPECT, DEAD, LEFT = MemberStatus
@@ -36,7 +36,7 @@ SLOW = {
     "dht.health.sync_interval_ms": 3_600_000,
     "dht.health.gossip_nodes": 0,
 }
-"""Nothing happens by itself: no node hears of the status that a test gives another one."""
+"""Disables background gossip, so a status that a test injects into one node does not spread."""
 
 
 def listen(node: ClusterNode, to: str) -> list[MemberStatus]:
@@ -57,7 +57,7 @@ def silence(*names: str) -> object:
 
 
 def told(cluster: Cluster, where: int, who: int, status: MemberStatus) -> None:
-    """Makes a node believe a status of another, as if a third one had told it."""
+    """Injects a status of another member into a node, as if it had arrived by gossip."""
     node = cluster.node(where)
     core = node.detector.core
     assert core is not None
@@ -126,7 +126,7 @@ async def test_calls_that_wait_for_a_node_fail_over_when_it_is_declared_dead() -
         assert not any(call.done() for call in calls)
         told(cluster, 0, 2, DEAD)
         put, get, scan = await asyncio.wait_for(asyncio.gather(*calls), 5)
-        assert put.errors[0][1][0] == OutcomeUnknown.code, "it had been sent: the dead may hold it"
+        assert put.errors[0][1][0] == OutcomeUnknown.code, "it was sent, so the dead node may have stored it"
         assert "declared dead" in put.errors[0][1][1]
         assert get.errors[0][1][0] == Unavailable.code
         assert scan.error[0] == Unavailable.code
@@ -189,7 +189,7 @@ async def test_suspects_are_still_used_but_read_last() -> None:
         assert ("n1", ReplicaWrite) in asked and ("n1", ReplicaRead) in asked
 
 
-async def test_messages_of_clients_and_strangers_say_nothing() -> None:
+async def test_messages_from_clients_and_non_members_are_ignored() -> None:
     async with Cluster(3, settings=SLOW) as cluster:
         await cluster.connected()
         known = cluster.node(0).detector.core.view.get("n1")  # type: ignore[union-attr]  # it has formed
@@ -202,7 +202,7 @@ async def test_messages_of_clients_and_strangers_say_nothing() -> None:
         assert known.disk == disk_tag(cluster.node(1).identity.disk_id)
 
 
-async def test_clients_hear_of_it_with_the_next_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_clients_learn_of_a_status_change_with_the_next_reply(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "REFRESH_S", 0.05)
     async with Cluster(3, settings=SLOW) as cluster:
         await cluster.connected()
@@ -228,7 +228,7 @@ async def test_clients_hear_of_it_with_the_next_answer(monkeypatch: pytest.Monke
         await until(lambda: heard[-1] == ("n1", ALIVE))
 
 
-def test_clients_for_threads_hear_of_it_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sync_clients_learn_of_a_status_change_too(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "REFRESH_S", 0.05)
     threaded = ThreadedCluster()
     try:
@@ -261,7 +261,7 @@ async def test_a_callback_that_raises_is_logged_and_the_others_are_called() -> N
         assert cluster.fatal == []
 
 
-async def test_news_of_a_member_that_cannot_be_taken_in_hide_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_failing_status_update_does_not_hide_others(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(3, settings=SLOW) as cluster:
         detector = cluster.node(0).detector
         heard = listen(cluster.node(0), "n2")
@@ -277,9 +277,9 @@ async def test_news_of_a_member_that_cannot_be_taken_in_hide_no_other(monkeypatc
         assert heard == [DEAD] and "n2" not in cluster.node(0).peers.usable
 
 
-async def test_a_process_that_did_not_run_accuses_nobody_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The clock runs on while the node stands still, as after SIGSTOP. Its probes under way and its suspicions do not
-    expire through that."""
+async def test_a_stalled_process_does_not_suspect_its_peers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The clock keeps running while the node is stalled, as after SIGSTOP. That must not expire its probes or
+    suspicions."""
     patient = {"dht.health.heartbeat_interval_ms": 2000, "dht.health.probe_timeout_ms": 1000}
     async with Cluster(3, settings=patient) as cluster:
         await cluster.connected()
@@ -310,8 +310,8 @@ async def test_a_node_that_has_not_formed_takes_no_part() -> None:
         fresh.stop()
 
 
-async def test_other_members_are_judged_anew() -> None:
-    """Nothing that was heard of a member counts after its disk was replaced. A removed member is no suspect."""
+async def test_other_members_get_a_fresh_status() -> None:
+    """Claims about a member do not apply once its disk is replaced, and a removed member is not suspected."""
     async with Cluster(4, settings=SLOW) as cluster:
         await cluster.connected()
         node = cluster.node(0)

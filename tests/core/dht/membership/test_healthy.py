@@ -1,9 +1,10 @@
-"""`wait_healthy`, `/readyz` and `agi-dht status` report a replica that missed writes, even if no hint is left to bring
+"""`wait_healthy`, `/readyz` and `agi-dht status` report a replica that missed writes, even if no hints remain for
 them."""
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Callable
 from typing import Any
 
@@ -12,15 +13,15 @@ import pytest
 from cluster import CLOCK, LOST, Cluster, until
 
 from agi.core.dht import cli
-from agi.core.dht.cli import asking
+from agi.core.dht.cli import node_queries
 from agi.core.dht.client import DHTClient
-from agi.core.dht.client.changes import wait_healthy
+from agi.core.dht.client.api.membership import wait_healthy
 from agi.core.dht.errors import Unavailable
 from agi.core.dht.node.node import ClusterNode
-from agi.core.dht.node.replication import not_whole
+from agi.core.dht.node.replication_status import under_replication_reasons
 from agi.core.dht.observability.cluster_state import ClusterState
 from agi.core.dht.protocol.messages import Message, Put, Query, ReplicaWrite
-from agi.core.dht.protocol.node_messages import ArcListReply, TreeRoot
+from agi.core.dht.protocol.node_messages import ArcListReply, ArcSumsReply, TreeRoot
 from agi.core.dht.repair import antientropy
 from agi.core.dht.ring import Ring
 from agi.core.dht.ring.topology import Member as Place
@@ -34,17 +35,17 @@ QUICK = {
 }
 NO_HINTS = {**QUICK, "dht.hints.bytes_max_mb": 0}
 NEVER = {"dht.repair.interval_ms": 86_400_000, "dht.hints.bytes_max_mb": 0}
-"""Replicas are compared only when a test begins it."""
+"""Anti-entropy repair runs only when a test starts it."""
 KEYS = [f"k{i}" for i in range(50)]
 
 
 def uncompared(src: str, dst: str, message: Message) -> Any:
-    """No comparison succeeds."""
+    """A rule that makes every anti-entropy exchange fail."""
     return LOST if isinstance(message, TreeRoot) else None
 
 
 def unwritten(src: str, dst: str, message: Message) -> Any:
-    """n2 takes no write of n0."""
+    """A rule that drops n0's writes to n2."""
     return LOST if isinstance(message, ReplicaWrite) and (src, dst) == ("n0", "n2") else None
 
 
@@ -71,11 +72,11 @@ async def compared(node: ClusterNode, *names: str) -> None:
 
 
 async def known(cluster: Cluster) -> None:
-    """Waits until the hash trees are built."""
+    """Waits until the Merkle trees are built."""
     await until(lambda: all(node.antientropy.keeper.unknown == 0 for node in cluster.living()))
 
 
-# --- what no hint brings
+# --- missed writes without hints
 
 
 @pytest.mark.parametrize(
@@ -104,7 +105,7 @@ async def test_what_a_node_missed_without_hints_is_waited_for(
 
 
 async def test_what_a_node_missed_while_it_was_up_is_waited_for() -> None:
-    """No node came back, so only the coordinator's report of its loss gives a reason to compare."""
+    """No node restarted, so only the coordinator's report of lost hints triggers a repair."""
     async with Cluster(4, settings=NO_HINTS) as cluster:
         client = await cluster.client(1, 3)
         assert await client.wait_healthy(10) == []
@@ -120,16 +121,16 @@ async def test_what_a_node_missed_while_it_was_up_is_waited_for() -> None:
             await client.wait_healthy(0.5)
         assert lacking(cluster, 2, keys) == len(keys) and n2.antientropy.not_compared == []
         untold()
-        cluster.node(0).calls.peer_lost("n2", Unavailable("the question was lost"))
+        cluster.node(0).calls.peer_lost("n2", Unavailable("the request was lost"))
         await until(lambda: not cluster.node(0).handoff.hints.lost)
         assert n2.antientropy.not_compared == ["n0", "n1", "n3"]
-        assert not_whole(n2) == ["not all ranges were compared yet with n0, n1, n3"]
+        assert under_replication_reasons(n2) == ["not all ranges were compared yet with n0, n1, n3"]
         hold()
         assert await client.wait_healthy(10) == []
         assert lacking(cluster, 2, keys) == 0
 
 
-async def test_hints_that_died_with_their_coordinator_are_made_up_for() -> None:
+async def test_hints_lost_with_their_coordinator_are_covered_by_repair() -> None:
     async with Cluster(4, settings=QUICK) as cluster:
         client = await cluster.client(1, 3)
         assert await client.wait_healthy(10) == []
@@ -165,10 +166,10 @@ async def test_a_member_that_is_gone_takes_its_hints_along() -> None:
         assert cluster.node(0).antientropy.not_compared == ["n1", "n2"]
 
 
-# --- what counts as compared
+# --- when a peer counts as repaired
 
 
-async def test_a_change_leaves_compared_what_was_and_nothing_where_something_was_not() -> None:
+async def test_a_membership_change_preserves_which_nodes_still_need_repair() -> None:
     async with Cluster(3, settings=NEVER) as cluster:
         cluster.rule(uncompared)
         await known(cluster)
@@ -188,7 +189,7 @@ async def test_a_change_leaves_compared_what_was_and_nothing_where_something_was
         assert n1.antientropy.not_compared == ["n0", "n2", "n3"]  # Other nodes may hold the keys that n1 lacks now.
 
 
-async def test_what_was_too_young_for_the_first_comparison_has_another_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_writes_too_recent_for_the_first_repair_get_another_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(antientropy, "SOON_S", 0.2)
     monkeypatch.setattr(antientropy, "ASKING", 0.0)
     settings = {**NO_HINTS, "dht.repair.interval_ms": 20_000, "dht.network.timeout_ms": 1000}
@@ -200,7 +201,7 @@ async def test_what_was_too_young_for_the_first_comparison_has_another_soon(monk
         assert lacking(cluster, 2, KEYS) == 0
 
 
-async def test_who_came_back_is_compared_soon_however_long_the_interval_is(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_returning_node_is_repaired_soon_regardless_of_the_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(antientropy, "SOON_S", 0.5)
     monkeypatch.setattr(antientropy, "AT_MOST_S", 1.0)
     settings = {**NO_HINTS, "dht.repair.interval_ms": 86_400_000, "dht.network.timeout_ms": 300}
@@ -227,8 +228,8 @@ async def test_what_is_young_is_compared_once_it_is_old() -> None:
         assert (report.young, report.sent) == (0, 1) and node.antientropy.not_compared == []
 
 
-async def test_writes_that_never_end_keep_nobody_waiting() -> None:
-    """A comparison leaves young keys alone. It still settles all that is older, by any clock."""
+async def test_continuous_writes_do_not_block_wait_healthy() -> None:
+    """An exchange skips recently written keys, but still repairs everything that is older by any clock."""
     settings = {**NEVER, "dht.network.timeout_ms": 300, "dht.versions.max_clock_skew_ms": 200}
     async with Cluster(2, factor=2, settings=settings) as cluster:
         repair = cluster.node(0).antientropy
@@ -246,7 +247,7 @@ async def test_writes_that_never_end_keep_nobody_waiting() -> None:
         assert repair.not_compared == []
 
 
-async def test_who_loses_hints_all_the_time_is_not_compared_all_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_continuous_hint_loss_does_not_cause_continuous_repair(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(antientropy, "SOON_S", 0.01)
     async with Cluster(2, factor=2, settings={**NO_HINTS, "dht.repair.interval_ms": 1000}) as cluster:
         repair = cluster.node(0).antientropy
@@ -262,17 +263,31 @@ async def test_who_loses_hints_all_the_time_is_not_compared_all_the_time(monkeyp
         assert 1 <= repair.totals.exchanges - before <= 1 + took / (antientropy.AT_MOST * 1.0)
 
 
-# --- where nothing is wrong, or nothing is looked at
+# --- healthy clusters, and clusters with repair disabled
 
 
-async def test_a_cluster_that_has_just_formed_is_whole_within_seconds() -> None:
+async def test_a_new_cluster_is_fully_replicated_within_seconds() -> None:
     async with Cluster(3, formed=False, settings={"dht.repair.interval_ms": 20_000}) as cluster:
         await cluster.connected()
         client = await cluster.client()
         assert await client.wait_healthy(8) == []  # This takes 4 s, of an interval of 20.
 
 
-async def test_nodes_that_compare_nothing_are_named_and_not_waited_for() -> None:
+async def test_a_cluster_is_healthy_within_seconds_of_each_restart_and_join() -> None:
+    """Each step follows the previous one's repairs at once, as in a rolling restart."""
+    async with Cluster(3, settings={"dht.repair.interval_ms": 20_000}) as cluster:
+        client = await cluster.client()
+        await client.wait_healthy(10)
+        for index in range(3):
+            await cluster.down(index)
+            await cluster.up(index, wait=False)
+            assert await client.wait_healthy(2.5) == []
+        async with asyncio.timeout(4):
+            await cluster.add()
+            assert await client.wait_healthy(4) == []
+
+
+async def test_nodes_with_repair_disabled_are_listed_and_not_waited_for() -> None:
     async with Cluster(3, settings=QUICK, per_node={1: {"dht.repair.interval_ms": 0}}) as cluster:
         client = await cluster.client()
         assert await client.wait_healthy(10) == ["n1"]
@@ -280,11 +295,11 @@ async def test_nodes_that_compare_nothing_are_named_and_not_waited_for() -> None
         cluster.rule(uncompared)
         client = await cluster.client()
         assert await client.wait_healthy(5) == cluster.names
-        assert all(not_whole(node) == [] for node in cluster.living())
+        assert all(under_replication_reasons(node) == [] for node in cluster.living())
 
 
-async def test_one_look_that_finds_nothing_is_not_enough() -> None:
-    """Another node's loss may be on its way to a node, and so in neither answer."""
+async def test_one_clean_poll_is_not_enough() -> None:
+    """A report of lost hints may be in flight between two nodes, and so appear in neither node's status."""
     async with Cluster(2, factor=2) as cluster:
         client = await cluster.client()
         looks = [False, True, False, False]
@@ -301,10 +316,10 @@ async def test_one_look_that_finds_nothing_is_not_enough() -> None:
         assert asked == len(looks)
 
 
-# --- who says so
+# --- where it is reported
 
 
-async def test_a_node_tells_every_reason_that_it_knows() -> None:
+async def test_a_node_reports_every_reason_that_it_knows() -> None:
     settings = {
         **QUICK,
         "dht.health.heartbeat_interval_ms": 50,
@@ -317,21 +332,21 @@ async def test_a_node_tells_every_reason_that_it_knows() -> None:
         client = await cluster.client(0)
         n0 = cluster.node(0)
         await client.wait_healthy(10)
-        assert not_whole(n0) == []
+        assert under_replication_reasons(n0) == []
         hold = cluster.rule(uncompared)
         await cluster.down(2)
-        await until(lambda: "n2 is down" in not_whole(n0))
+        await until(lambda: "n2 is down" in under_replication_reasons(n0))
         await put_at(cluster, 0, KEYS)
-        await until(lambda: any(" hints wait for n2" in line for line in not_whole(n0)))
+        await until(lambda: any(" hints wait for n2" in line for line in under_replication_reasons(n0)))
         await cluster.up(2)
-        await until(lambda: not_whole(n0) == ["not all ranges were compared yet with n1, n2, n3"])
+        await until(lambda: under_replication_reasons(n0) == ["not all ranges were compared yet with n1, n2, n3"])
         hold()
         await client.wait_healthy(10)
-        assert not_whole(n0) == []
-        cluster.rule(lambda src, dst, m: LOST if isinstance(m, ArcListReply) else None)
+        assert under_replication_reasons(n0) == []
+        cluster.rule(lambda src, dst, m: LOST if isinstance(m, ArcListReply | ArcSumsReply) else None)
         await cluster.add(wait=False)
-        await until(lambda: "a change is under way: n4 joins" in not_whole(n0))
-        assert not_whole(cluster.node(4))
+        await until(lambda: "a membership change is in progress: n4 joins" in under_replication_reasons(n0))
+        assert under_replication_reasons(cluster.node(4))
 
 
 class Shown:
@@ -354,8 +369,8 @@ class Shown:
         for name, state in states.items():
             if "error" in state:
                 states[name] = Unavailable(state["error"])
-        found = asking.Survey(topology, states)
-        self._monkeypatch.setattr(asking, "survey", lambda *_: found)
+        found = node_queries.Survey(topology, states)
+        self._monkeypatch.setattr(node_queries, "survey", lambda *_: found)
         for arguments in (["status"], ["status", "--json"]):
             self._capsys.readouterr()
             self.code = cli.main(arguments)
@@ -388,13 +403,13 @@ async def test_status_says_what_is_missing(
             "failures tolerated now: 1 (quorums are 2 of 3 replicas)",
             "replication is whole",
         ]
-        go_on = cluster.rule(lambda src, dst, m: LOST if isinstance(m, ArcListReply) else None)
-        with pytest.raises(Unavailable, match="is not over"):
+        go_on = cluster.rule(lambda src, dst, m: LOST if isinstance(m, ArcListReply | ArcSumsReply) else None)
+        with pytest.raises(Unavailable, match="is still in progress"):
             await client.set_weight("n1", 2, timeout=0.1)
         await until(lambda: all(node.known_topology.in_transition for node in cluster.living()))
         await shown.look()
         assert shown.code == 0 and shown.json["ready"]  # Requests go on.
-        assert shown.json["missing"][0] == "a change is under way: n1 gets weight 2 instead of 1"
+        assert shown.json["missing"][0] == "a membership change is in progress: n1 gets weight 2 instead of 1"
         assert any(" has filled 0 of " in line for line in shown.json["missing"])
         assert shown.text.splitlines()[6:] == ["replication is not whole:", *shown.json["missing"]]
         go_on()
@@ -405,7 +420,7 @@ async def test_status_says_what_is_missing(
         await shown.until(lambda: shown.json["failures_tolerated"] == 0)
         assert shown.code == 13 and "\nfailures tolerated now: 0 (quorums are 2 of 3 replicas)\n" in shown.text
         [silent] = [line for line in shown.json["missing"] if "n2" in line]
-        assert silent.startswith("n2 does not answer: ")  # The reason stands there once.
+        assert silent.startswith("n2 does not answer: ")  # The reason appears once.
         assert "\nn0 to n2: " in shown.text
         await cluster.down(3)
         await shown.until(lambda: shown.json["failures_tolerated"] == -1)
@@ -416,7 +431,7 @@ async def test_status_says_what_is_missing(
         hold()
 
 
-async def test_a_member_on_an_empty_disk_is_none_that_a_failure_leaves(
+async def test_a_member_on_an_empty_disk_does_not_count_towards_fault_tolerance(
     capsysbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(3) as cluster:
@@ -445,7 +460,7 @@ async def test_status_says_that_two_nodes_tolerate_no_failure(
         await shown.look()
         assert shown.json["failures_tolerated"] == 0 and shown.json["unchecked"] == ["n0", "n1"]
         too_few = "2 of 3 replicas exist: 1 more node is needed"
-        assert shown.json["missing"] == not_whole(cluster.node(0)) == [too_few]
+        assert shown.json["missing"] == under_replication_reasons(cluster.node(0)) == [too_few]
         assert shown.text.splitlines()[3:] == [
             "failures tolerated now: 0 (quorums are 2 of 2 replicas, as there are too few nodes for 3)",
             "replication is not whole:",
@@ -465,7 +480,26 @@ async def test_one_node_of_three_replicas_serves_and_is_waited_for_no_longer(
         await shown.look()
         assert (shown.code, shown.json["ready"]) == (0, True) and not cluster.node(0).waiting_for
         assert shown.json["missing"] == ["1 of 3 replicas exist: 2 more nodes are needed"]
-        assert not_whole(cluster.node(0)) == shown.json["missing"]
-        [state] = shown.json["nodes"]  # Nobody has counted tombstones yet.
+        assert under_replication_reasons(cluster.node(0)) == shown.json["missing"]
+        [state] = shown.json["nodes"]  # Tombstones have not been counted yet.
         assert state["reclaim"]["tombstones"] is state["reclaim"]["oldest_tombstone_s"] is None
         assert shown.text.splitlines()[1].split()[-2:] == ["-", "0/0"]
+
+
+async def test_with_default_timers_the_cluster_is_soon_healthy_after_a_restart_or_a_join() -> None:
+    """The time is virtual, so it leaves out the start of a process."""
+    async with Cluster(3, settings={"dht.repair.interval_ms": 20_000}) as cluster:
+        client = await cluster.client()
+        await client.wait_healthy()
+        await asyncio.sleep(10)
+        await cluster.down(2)
+        began = CLOCK.monotonic()
+        await cluster.up(2)
+        await client.wait_healthy()
+        restarted = CLOCK.monotonic()
+        await asyncio.sleep(10)
+        cluster._starts = itertools.count(100)  # The next seed would repeat a disk id.
+        joining = CLOCK.monotonic()
+        await cluster.add()
+        await client.wait_healthy()
+        assert restarted - began < 3 and CLOCK.monotonic() - joining < 5

@@ -1,5 +1,5 @@
-"""A majority of the voters is lost for ever. The tests show which orders an operator may give, and what happens to
-nodes that come back."""
+"""Recovery from permanently losing a majority of the voters: which commands are allowed, and what happens to lost nodes
+that return."""
 
 from __future__ import annotations
 
@@ -22,7 +22,14 @@ from agi.core.dht.errors import (
     Unavailable,
 )
 from agi.core.dht.protocol.messages import Message
-from agi.core.dht.protocol.node_messages import ArcListReply, EpochAccept, EpochReply, TopologyDigest, TopologyNews
+from agi.core.dht.protocol.node_messages import (
+    ArcListReply,
+    ArcSumsReply,
+    EpochAccept,
+    EpochReply,
+    TopologyDigest,
+    TopologyNews,
+)
 from agi.core.dht.ring.topology import GENERATION_EPOCHS
 from agi.core.dht.ring.transition import JointSet
 from agi.core.dht.types import MemberStatus
@@ -31,7 +38,7 @@ pytestmark = pytest.mark.usefixtures("hurried")
 
 
 async def noticed(cluster: Cluster, *dead: int) -> None:
-    """Waits until all living nodes see these as dead."""
+    """Waits until all running nodes see these as dead."""
     names = [f"n{i}" for i in dead]
     await until(
         lambda: all(
@@ -86,10 +93,10 @@ async def test_three_of_five_are_lost_and_the_cluster_goes_on_without_them(monke
         assert set((await client.get_many(KEYS)).values()) == {b"new"}
 
 
-async def test_a_leave_that_a_recovery_undid_is_no_success() -> None:
+async def test_a_leave_that_a_recovery_undid_is_not_reported_as_success() -> None:
     async with Cluster(5, settings=HASTY) as cluster:
         client = await filled(cluster)
-        end = cluster.rule(lambda src, dst, message: () if isinstance(message, ArcListReply) else None)
+        end = cluster.rule(lambda src, dst, message: () if isinstance(message, ArcListReply | ArcSumsReply) else None)
         leaving = asyncio.create_task(client.leave("n4"))
         await until(lambda: all(node.known_topology.in_transition for node in cluster.living()))
         for i in (0, 1, 2):
@@ -107,7 +114,7 @@ async def test_what_cannot_be_a_lost_majority_is_refused_and_changes_nothing() -
         client = await maimed(cluster, 3, 4)
         for lost, kind, said in (
             (["n3", "n4"], ChangeRefused, r"reaches a majority of the voters \(n0, n1, n2\)"),
-            ([], InvalidRequest, "no node is named"),
+            ([], InvalidRequest, "at least one node must be listed"),
             (["n9"], InvalidRequest, "no node 'n9'"),
         ):
             with pytest.raises(kind, match=said):
@@ -117,22 +124,22 @@ async def test_what_cannot_be_a_lost_majority_is_refused_and_changes_nothing() -
         await cluster.down(2)
         await noticed(cluster, 2)
         for lost, kind, said in (
-            (["n3", "n4"], ChangeRefused, "n2: neither named as lost nor reached from n[01]"),
-            (["n1", "n2", "n3", "n4"], DHTError, "n1 cannot be lost: n0 is connected|n1 runs"),
-            (["n0", "n1", "n2", "n3", "n4"], InvalidRequest, "cannot be lost: ask a node that survives"),
+            (["n3", "n4"], ChangeRefused, "n2: neither listed as lost nor reachable from n[01]"),
+            (["n1", "n2", "n3", "n4"], DHTError, "declare n1 lost: still running and connected to n0|n1 runs"),
+            (["n0", "n1", "n2", "n3", "n4"], InvalidRequest, "declare n0 lost: it is running.*a surviving node"),
         ):
             with pytest.raises(kind, match=said):
                 await client.recover(lost, confirm="dht")
-        with pytest.raises(InvalidRequest, match="confirmed by the cluster's name, which is not 'dth'"):
+        with pytest.raises(InvalidRequest, match="confirmed with the cluster's name; got 'dth'"):
             await client.recover(["n2", "n3", "n4"], confirm="dth")
         assert generations(cluster) == {(1, 1)}
 
 
-async def test_who_comes_back_from_the_dead_is_let_go() -> None:
+async def test_a_lost_node_that_returns_is_removed() -> None:
     async with Cluster(5, settings=HASTY) as cluster:
         client = await maimed(cluster, 2, 3, 4)
         await client.recover(["n2", "n3", "n4"], confirm="dht")
-        for i in (2, 3):  # These are no majority of the old voters, so they could not decide anything.
+        for i in (2, 3):  # They are not a majority of the old voters, so they cannot decide anything.
             with contextlib.suppress(NotReady):
                 await cluster.up(i, wait=False)
             await until(lambda: cluster.fatal)
@@ -154,7 +161,7 @@ async def test_two_operators_at_two_nodes_get_one_outcome() -> None:
         assert generations(cluster) == {(2, 2 + GENERATION_EPOCHS)} and not cluster.fatal
 
 
-async def test_two_halves_that_gave_each_other_up_stop_when_they_meet() -> None:
+async def test_two_separately_recovered_halves_stop_when_they_meet() -> None:
     async with Cluster(5, settings=HASTY, hasty=True) as cluster:
         await filled(cluster)
         await cluster.down(4)
@@ -175,9 +182,9 @@ async def test_two_halves_that_gave_each_other_up_stop_when_they_meet() -> None:
         assert one.order == other.order and one.digest != other.digest
         assert not cluster.fatal
         end()
-        cluster.node(0).epochs.hear_of(cluster.node(0).known_topology, "n1")
-        with pytest.raises(ClusterError, match="has another epoch"):
-            cluster.node(0).epochs.hear_of(cluster.node(2).known_topology, "n2")
+        cluster.node(0).epochs.observe_topology(cluster.node(0).known_topology, "n1")
+        with pytest.raises(ClusterError, match="have conflicting versions of epoch"):
+            cluster.node(0).epochs.observe_topology(cluster.node(2).known_topology, "n2")
         assert isinstance(cluster.node(0).fatal, ClusterError)
 
 
@@ -196,7 +203,7 @@ async def test_what_one_operator_began_the_next_one_completes() -> None:
             return () if dst == "n1" and isinstance(message, TopologyNews | TopologyDigest) else None
 
         end = cluster.rule(unheard)
-        with pytest.raises(OutcomeUnknown, match="generation 2 is not agreed"):
+        with pytest.raises(OutcomeUnknown, match=r"did not all confirm the recovery \(generation 2\)"):
             await cluster.node(0).epochs.recovery.propose(["n2", "n3", "n4"], 0.1)
         assert replies and generations(cluster) == {(1, 1)}
         end()
@@ -232,7 +239,7 @@ async def test_a_survivor_that_knows_a_newer_epoch_is_not_overruled() -> None:
         base = cluster.node(0).known_topology
         await cluster.node(1).epochs.adopt(base.next(base.members, "n1 heard of it, n0 did not", 0))
         accept = EpochAccept(1, 1 + GENERATION_EPOCHS, (1, 1), base.recovered(["n2", "n3", "n4"], 0).packed, 2)
-        with pytest.raises(ChangeRefused, match="n1 has come to epoch 2 meanwhile"):
+        with pytest.raises(ChangeRefused, match="n1 has since advanced to epoch 2"):
             await cluster.node(1).epochs.recovery.vote(accept)
         topology = await cluster.node(0).epochs.recovery.propose(["n2", "n3", "n4"], 5.0)
         assert topology.epoch == 2 + GENERATION_EPOCHS  # It is built on the epoch that n1 knew.
@@ -249,7 +256,9 @@ async def test_at_five_replicas_a_write_that_one_survivor_alone_holds_is_found_a
             cluster.plant(i, "k", b"v", at_ms=cluster.clocks[0].wall_ms())
         await cluster.up(2)
         await noticed(cluster, 3, 4)
-        end = cluster.rule(lambda src, dst, message: () if isinstance(message, ArcListReply) and src == "n0" else None)
+        end = cluster.rule(
+            lambda src, dst, message: () if isinstance(message, ArcListReply | ArcSumsReply) and src == "n0" else None
+        )
         base = cluster.node(0).known_topology
         topology = base.without(["n3", "n4"], "n3, n4 given up for lost", 0)
         ring = topology.ring()
@@ -270,7 +279,7 @@ async def test_too_few_replicas_are_left_though_the_voters_are_there() -> None:
         client = await maimed(cluster, 5, 6)
         with pytest.raises(ChangeRefused, match="too few replicas are reachable"):
             await client.remove("n6")
-        end = cluster.rule(lambda src, dst, message: () if isinstance(message, ArcListReply) else None)
+        end = cluster.rule(lambda src, dst, message: () if isinstance(message, ArcListReply | ArcSumsReply) else None)
         first = asyncio.create_task(client.remove("n6", lose_data=True))
         await until(lambda: cluster.node(0).known_topology.recovering)
         with pytest.raises(ChangeRefused, match="a recovery cannot be undone"):

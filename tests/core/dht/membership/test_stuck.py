@@ -1,5 +1,4 @@
-"""Changes that cannot end because a living node is stuck, or because a leaving one dies. They are undone, so nobody
-waits for ever."""
+"""Membership changes are rolled back if they cannot complete, because a live node is stuck or a leaving one dies."""
 
 from __future__ import annotations
 
@@ -9,11 +8,11 @@ from collections.abc import Sequence
 import pytest
 from cluster import LOST, Cluster, KeptStore, until
 from structlog.testing import capture_logs
-from test_changes import HASTY, away, blocked, events, filled
+from test_changes import HASTY, away, blocked, events, filled, placed
 
 from agi.core.dht.errors import ChangeRefused, Removed, StorageCorrupt, StorageFull
 from agi.core.dht.protocol.messages import Message
-from agi.core.dht.protocol.node_messages import ArcListReply, TreeFetchReply
+from agi.core.dht.protocol.node_messages import ArcListReply, ArcReadReply, ArcSumsReply, TreeFetchReply
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.base import Page, RecordBatch
 
@@ -23,7 +22,7 @@ SETTINGS = {**HASTY, "dht.migration.join_timeout_ms": 1000, "dht.migration.evict
 
 @pytest.fixture
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that makes no progress is given up after `join_timeout`, however short that is."""
+    """Removes the minimum timeout, so that a change without progress is rolled back after `join_timeout`."""
     monkeypatch.setattr("agi.core.dht.membership.changes.STUCK_S_MIN", 0.0)
 
 
@@ -73,13 +72,12 @@ async def test_a_joiner_whose_disk_is_full_is_given_up_and_does_not_ask_again() 
         assert isinstance(error, Removed) and not error.asks_again
 
 
-async def test_a_change_is_given_up_when_a_member_cannot_read_what_it_holds() -> None:
+async def test_a_member_that_cannot_scan_what_it_holds_does_not_block_a_change() -> None:
     async with Cluster(3, settings=SETTINGS, store=lambda _: Worn()) as cluster:
         await filled(cluster)
         worn(cluster, 1).corrupt = True
-        await cluster.add(wait=False)
-        await until(lambda: cluster.fatal)
-        assert cluster.node(0).known_topology.note == "given up as n1 came no further: n3 joins"
+        await cluster.add()
+        assert placed(cluster) and cluster.node(1).antientropy.scrubber.damaged
 
 
 async def test_a_member_that_cannot_store_an_epoch_says_that_it_does_not_serve() -> None:
@@ -95,7 +93,7 @@ async def test_a_member_that_cannot_store_an_epoch_says_that_it_does_not_serve()
         assert not node.waiting_for and node.epoch == 2
 
 
-async def test_who_fills_itself_slowly_or_waits_for_who_is_away_for_a_moment_is_not_stuck(
+async def test_a_node_that_streams_slowly_or_waits_briefly_is_not_stuck(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with Cluster(3) as cluster:
@@ -109,36 +107,36 @@ async def test_who_fills_itself_slowly_or_waits_for_who_is_away_for_a_moment_is_
         monkeypatch.setattr(changes, "_state", state)
         monkeypatch.setattr(changes, "_awaited", lambda topology, longer_than_s: gone)
         monkeypatch.setattr(cluster.node(0).clock, "monotonic", lambda: now)
-        assert await changes._filling(topology) == {"n1": 0, "n2": 0}
+        assert await changes._streaming_nodes(topology) == {"n1": 0, "n2": 0}
         now, said["n1"] = 10.0, (False, 2)
-        assert await changes._filling(topology) == {"n1": 0, "n2": 10}
+        assert await changes._streaming_nodes(topology) == {"n1": 0, "n2": 10}
         now, said["n1"] = 20.0, (False, None)
-        assert await changes._filling(topology) == {"n1": 10, "n2": 20}
+        assert await changes._streaming_nodes(topology) == {"n1": 10, "n2": 20}
         now, said["n1"], gone[:] = 30.0, (False, 2), ["n2"]
-        assert await changes._filling(topology) == {"n1": 0, "n2": 0}
+        assert await changes._streaming_nodes(topology) == {"n1": 0, "n2": 0}
         now, gone[:] = 40.0, []
-        assert await changes._filling(topology) == {"n1": 10, "n2": 10}
+        assert await changes._streaming_nodes(topology) == {"n1": 10, "n2": 10}
 
 
-async def test_what_is_only_repeated_after_an_error_does_not_count_as_coming_further(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """The joiner gets no record of the upper half of the ring, so it begins below again and again."""
+@pytest.mark.parametrize("streams", [False, True])
+async def test_work_repeated_after_an_error_is_not_progress(streams: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The joiner gets no record from the upper half of the ring, so it keeps restarting from the lower half."""
     token_of = token_bytes("xxh3")
     lists = lost = 0
 
     def rule(src: str, dst: str, message: Message) -> Sequence[float] | None:
         nonlocal lists, lost
-        if dst != "n3" or not isinstance(message, ArcListReply | TreeFetchReply):
+        lists += dst == "n3" and isinstance(message, ArcListReply | ArcSumsReply)
+        if dst != "n3" or not isinstance(message, ArcReadReply | TreeFetchReply):
             return None
-        lists += isinstance(message, ArcListReply)
-        if isinstance(message, ArcListReply) or all(token_of(key)[0] < 128 for key in message.keys):
+        if all(token_of(key)[0] < 128 for key in message.keys):
             return None
         lost += 1
         return LOST
 
-    monkeypatch.setattr("agi.core.dht.repair.treekeeper.RECORDS_MAX", 4)
-    monkeypatch.setattr("agi.core.dht.repair.treekeeper.PAGE_KEYS_MAX", 4)
+    monkeypatch.setattr("agi.core.dht.membership.migration.can_stream", lambda node, name: streams)
+    monkeypatch.setattr("agi.core.dht.repair.merkle_index.RECORDS_MAX", 4)
+    monkeypatch.setattr("agi.core.dht.repair.merkle_index.PAGE_KEYS_MAX", 4)
     async with Cluster(3) as cluster:
         await filled(cluster)
         end = cluster.rule(rule)
@@ -155,7 +153,7 @@ async def test_what_is_only_repeated_after_an_error_does_not_count_as_coming_fur
         assert joiner.migration.steps > steps
 
 
-async def test_an_eviction_that_came_to_nothing_is_not_begun_again_at_once() -> None:
+async def test_a_cancelled_eviction_is_not_retried_immediately() -> None:
     async with Cluster(5, settings={**HASTY, "dht.migration.eviction_timeout_ms": 1500}) as cluster:
         client = await filled(cluster)
         end = cluster.rule(blocked)
@@ -169,7 +167,7 @@ async def test_an_eviction_that_came_to_nothing_is_not_begun_again_at_once() -> 
         await until(lambda: "n4" not in cluster.node(0).known_topology.by_id)
 
 
-async def test_a_change_is_given_up_when_who_leaves_dies_and_nobody_else_has_what_it_held() -> None:
+async def test_a_leave_is_rolled_back_when_the_only_replica_dies() -> None:
     async with Cluster(4, factor=2, settings=SETTINGS) as cluster:
         client = await filled(cluster)
         end = cluster.rule(blocked)
@@ -178,7 +176,7 @@ async def test_a_change_is_given_up_when_who_leaves_dies_and_nobody_else_has_wha
         await cluster.down(3)
         await away(cluster, 3)
         end()
-        with pytest.raises(ChangeRefused, match=r"another change is under way: n3 leaves; undo it first"):
+        with pytest.raises(ChangeRefused, match=r"another change is in progress: n3 leaves; cancel it first"):
             await client.remove("n3", lose_data=True)
         with pytest.raises(ChangeRefused, match=r"n3 is still a member at epoch 3 \(given up: n3 leaves\)"):
             await leaving

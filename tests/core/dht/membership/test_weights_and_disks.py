@@ -1,4 +1,4 @@
-"""Members that stay but change: another weight, or another disk under the old name. Also plans of such changes."""
+"""Changing a member's weight, replacing its disk under the same name, and dry runs of membership changes."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from cluster import Cluster, KeptStore, until
 from structlog.testing import capture_logs
 from test_changes import HASTY, KEYS, blocked, filled, placed
 
-from agi.core.dht.client.changes import ChangeWatch
+from agi.core.dht.client.api.membership import ChangeMonitor
 from agi.core.dht.errors import ChangeRefused, InvalidRequest, Removed
+from agi.core.dht.membership.joins import Joiner
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.ring.topology import Member, Topology
 from agi.core.dht.types import MemberStatus
@@ -49,10 +50,10 @@ async def test_a_weight_is_cancelled() -> None:
         end = cluster.rule(blocked)
         change = asyncio.create_task(client.set_weight("n1", 4))
         await until(lambda: cluster.node(0).known_topology.in_transition)
-        with pytest.raises(ChangeRefused, match="another change is under way: n1 gets weight 4"):
+        with pytest.raises(ChangeRefused, match="another change is in progress: n1 gets weight 4"):
             await client.set_weight("n2", 2)
         assert (await client.topology())["in_transition"]
-        await until(lambda: not client._live().cluster.steady)  # Only coordinators know both replica sets.
+        await until(lambda: not client._core.live().cluster.steady)  # Only coordinators know both replica sets.
         topology = await client.cancel_change()
         assert {member["weight"] for member in topology["members"]} == {1.0}
         with pytest.raises(ChangeRefused, match=r"n1 has weight 1 at epoch 3 \(given up by order: n1 gets weight 4"):
@@ -63,17 +64,17 @@ async def test_a_weight_is_cancelled() -> None:
 
 
 @pytest.mark.parametrize("weight", [0, -1, float("nan"), float("inf"), 1e9])
-async def test_weights_that_are_none(weight: float) -> None:
+async def test_invalid_weights_are_refused(weight: float) -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
-        with pytest.raises(InvalidRequest, match="a weight is above 0 and at most 8192"):
+        with pytest.raises(InvalidRequest, match="weight must be above 0 and at most 8192"):
             await client.set_weight("n1", weight)
         with pytest.raises(InvalidRequest, match="no node 'n9'"):
             await client.set_weight("n9", 1)
         assert cluster.node(0).epoch == 1
 
 
-# --- what would come
+# --- dry runs
 
 
 async def test_what_a_new_node_would_get_and_what_it_then_gets() -> None:
@@ -95,7 +96,7 @@ async def test_what_a_new_node_would_get_and_what_it_then_gets() -> None:
             ("join", "n1", InvalidRequest, "there is a node 'n1' in the cluster already"),
             ("replace", "n1", ChangeRefused, "n1, which is not known to be dead"),
             ("replace", "n9", InvalidRequest, "'n9', which is not a member"),
-            ("grow", "", InvalidRequest, "unknown change 'grow'"),
+            ("grow", "", InvalidRequest, "unknown membership change 'grow'"),
         ):
             with pytest.raises(kind, match=said):
                 await client.plan(what, name)
@@ -149,7 +150,7 @@ async def test_a_wiped_disk_takes_the_place_of_the_old_one() -> None:
         await cluster.down(1)
         await cluster.up(1)  # The setting is still there, but the node is a member already.
         assert cluster.node(1).epoch == 3
-        # the old disk is a stranger now
+        # The old disk is no longer a member.
         await cluster.down(1)
         cluster.stores[1] = old
         await cluster.up(1, wait=False)
@@ -163,7 +164,7 @@ async def test_a_live_node_is_not_replaced_by_its_own_name() -> None:
         mine = cluster.node(1).known_topology.by_id["n1"]
         topology = cluster.node(0).known_topology
         with pytest.raises(ChangeRefused, match="n1, which is not known to be dead"):
-            cluster.node(0).changes._joined(Member("n1", "another", mine.address), "n1", topology)
+            cluster.node(0).changes._joined([Joiner(Member("n1", "another", mine.address), "n1")], topology)
         assert await client.get_many(KEYS, consistency="ALL") == {key: key.encode() for key in KEYS}
 
 
@@ -214,16 +215,16 @@ def test_a_place_that_is_given_up_goes_back_to_the_old_disk() -> None:
     assert change.in_transition and not change.recovering and change.origin == first.origin
     assert change.undone(0).members == first.members
     assert {m.disk_id for m in change.finished(0).members} == {"disk0", "new", "disk2"}
-    # a recovery amid it undoes it first
+    # A recovery during the change rolls it back first.
     assert {m.node_id: m.disk_id for m in change.recovered(["n1"], 0).members} == {"n0": "disk0", "n2": "disk2"}
 
 
-# --- how far it is
+# --- progress reports
 
 
-async def test_how_far_a_change_is_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agi.core.dht.client.changes.PROGRESS_S", 0.0)
-    monkeypatch.setattr("agi.core.dht.membership.changes.TELL_S", 0.05)
+async def test_the_progress_of_a_change_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agi.core.dht.client.api.membership.PROGRESS_S", 0.0)
+    monkeypatch.setattr("agi.core.dht.membership.changes.PROGRESS_LOG_S", 0.05)
     async with Cluster(4) as cluster:
         client = await filled(cluster)
         told: list[dict[str, Any]] = []
@@ -246,7 +247,7 @@ def test_progress_is_summed_over_nodes_and_counted_from_the_beginning() -> None:
     async def nothing() -> dict[str, Any]:
         return {}
 
-    watch = ChangeWatch(nothing, nothing)
+    watch = ChangeMonitor(nothing, nothing)
     watch._before = {"a": {"keys": 10, "bytes": 100}, "b": {"keys": 50, "bytes": 500}}
     state = {"arcs": 4, "arcs_done": 1}
     found = watch._sum(
@@ -257,4 +258,4 @@ def test_progress_is_summed_over_nodes_and_counted_from_the_beginning() -> None:
             "c": {**state, "keys": 1, "bytes": 10},
         },
     )  # b has restarted meanwhile.
-    assert found == {"note": "n3 leaves", "arcs": 12, "arcs_done": 3, "keys": 6, "bytes": 60}
+    assert found == {"note": "n3 leaves", "arcs": 12, "arcs_done": 3, "keys": 6, "bytes": 60, "left_s": None}

@@ -9,10 +9,10 @@ from cluster import Cluster, until
 
 from agi.core.dht.errors import ClockSkew, DHTError
 from agi.core.dht.protocol.consensus import ADD
+from agi.core.dht.protocol.hlc import from_ms, physical_ms
 from agi.core.dht.protocol.messages import Get, Op, Put, Update
 from agi.core.dht.protocol.node_messages import ReclaimStep
 from agi.core.dht.protocol.record import expires_ms_of
-from agi.core.dht.protocol.versioning import from_ms, physical_ms
 from agi.core.dht.repair.reclaim import SEAL
 from agi.core.dht.types import Consistency
 
@@ -43,7 +43,7 @@ async def test_what_lives_survives_one_clock_that_is_ahead(wrong: int) -> None:
 
 
 @pytest.mark.parametrize("ahead_ms", [2 * HOUR_MS, -2 * HOUR_MS])
-async def test_what_a_wrong_clock_coordinates_has_the_time_of_the_others(ahead_ms: int) -> None:
+async def test_a_coordinator_with_a_wrong_clock_uses_its_peers_time(ahead_ms: int) -> None:
     async with Cluster(3, settings=BY_HAND) as cluster:
         wires = [await cluster.wire(i) for i in range(3)]
         cluster.clocks[0].ahead_ms = ahead_ms
@@ -62,7 +62,7 @@ async def test_what_a_wrong_clock_coordinates_has_the_time_of_the_others(ahead_m
         assert await (await cluster.client()).get("k", consistency=ALL) == b"2"
 
 
-async def test_a_ttl_counts_by_the_time_of_most_where_the_coordinator_s_clock_is_behind() -> None:
+async def test_a_ttl_uses_majority_time_if_the_coordinator_clock_is_behind() -> None:
     cluster = Cluster(3, settings=BY_HAND)
     cluster.clocks[0].ahead_ms = -2 * HOUR_MS
     async with cluster:
@@ -76,15 +76,15 @@ async def test_a_ttl_counts_by_the_time_of_most_where_the_coordinator_s_clock_is
 
 
 @pytest.mark.parametrize("wrong", [0, 1])
-async def test_a_ttl_ends_nothing_early_while_a_coordinator_cannot_tell_whose_clock_is_right(wrong: int) -> None:
-    """The coordinator has heard of one other clock, and either of the two may be wrong. The other nodes have heard of
-    all."""
+async def test_no_key_expires_early_while_the_right_clock_is_unknown(wrong: int) -> None:
+    """The coordinator knows only one other clock, and either of the two may be wrong. The other nodes know all
+    clocks."""
     cluster = Cluster(3, settings=BY_HAND)
     cluster.clocks[wrong].ahead_ms = -2 * HOUR_MS
     async with cluster:
         peers = cluster.node(0).peers
         peers.all["n2"].wall_ms = None
-        peers.heard_wall("n1", cluster.clocks[1].wall_ms())
+        peers.record_wall_clock("n1", cluster.clocks[1].wall_ms())
         wires = [await cluster.wire(i) for i in range(3)]
         reply = await wires[0].ask(Put(0, Consistency.ALL, 5000, [b"session"], [b"v"], HOUR_MS))
         update = Update(0, 5000, [Op(bytes(15) + b"1", b"leader", ADD, delta=1, ttl_ms=HOUR_MS)])
@@ -94,7 +94,7 @@ async def test_a_ttl_ends_nothing_early_while_a_coordinator_cannot_tell_whose_cl
             assert reply.errors is None and None not in reply.records
 
 
-async def test_rounds_led_by_a_clock_that_is_ahead_take_nothing_that_lives() -> None:
+async def test_a_leader_with_a_fast_clock_reclaims_no_live_key() -> None:
     async with Cluster(3, settings=BY_HAND) as cluster:
         client = await cluster.client()
         await client.put("session", b"v", ttl_seconds=1800, consistency=ALL)
@@ -108,11 +108,11 @@ async def test_rounds_led_by_a_clock_that_is_ahead_take_nothing_that_lives() -> 
         cluster.clocks[0].ahead_ms = 0
         for node in cluster.living():
             await node.reclaimer.clear()
-            assert all(height.sealed < soon for _, _, height in node.replica.heights.spans)
+            assert all(height.sealed < soon for _, _, height in node.replica.watermarks.spans)
         assert await client.get("session") == b"v"
 
 
-async def test_nobody_raises_seals_to_a_time_that_is_far_ahead_of_its_own() -> None:
+async def test_a_node_refuses_a_seal_far_ahead_of_its_clock() -> None:
     async with Cluster(3, settings=BY_HAND) as cluster:
         node = cluster.node(1)
         topology = node.known_topology
@@ -120,10 +120,10 @@ async def test_nobody_raises_seals_to_a_time_that_is_far_ahead_of_its_own() -> N
         node.replica._hlc.observe(ahead)  # This holds whatever versions the node has seen.
         with pytest.raises(ClockSkew):
             await node.reclaimer._step("n0", ReclaimStep(0, topology.epoch, SEAL, ahead, []), wait=False)
-        assert not node.replica.heights.spans
+        assert not node.replica.watermarks.spans
 
 
-async def test_who_is_gone_holds_no_clock() -> None:
+async def test_a_departed_node_s_clock_no_longer_counts() -> None:
     async with Cluster(2, factor=2, settings=BY_HAND) as cluster:
         node = cluster.node(0)
         cluster.clocks[0].ahead_ms = HOUR_MS

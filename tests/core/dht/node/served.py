@@ -1,4 +1,4 @@
-"""A node behind its gRPC service, and calls of it."""
+"""Helpers that run a node's gRPC service and call it."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from cluster import LOST, Cluster
 from grpc import aio
 
 from agi.core.dht.errors import DHTError
+from agi.core.dht.node.grpc.service import Service
 from agi.core.dht.node.node import ClusterNode
-from agi.core.dht.node.service.service import Service
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.proto.dht_pb2_grpc import DHTStub
 from agi.core.dht.protocol.messages import Message
@@ -77,7 +77,7 @@ class Served:
 async def serving(
     node: ClusterNode, options: Any = SERVER_OPTIONS, caller: Identity | None = None
 ) -> AsyncIterator[Served]:
-    """Serves a node. If that has certificates, the calls come from `caller`."""
+    """Serves a node over gRPC. If it uses TLS, calls authenticate as `caller`."""
     server = aio.server(options=SERVER_OPTIONS)
     fatal: list[DHTError] = []
     service = Service(node, fatal.append)

@@ -1,4 +1,4 @@
-"""The answers behind the console: who gets them, what they tell, and what they cost."""
+"""The console's JSON endpoints: access control, content and cost."""
 
 from __future__ import annotations
 
@@ -11,12 +11,15 @@ from cluster import CLOCK, WAIT_S, Cluster, until
 
 from agi.core.dht.errors import Unavailable
 from agi.core.dht.node.http import console as module
-from agi.core.dht.node.http import looks
+from agi.core.dht.node.http import long_poll
 from agi.core.dht.node.http.console import WAITING_MAX, Console, refused
+from agi.core.dht.node.http.console_source import NodeSource
+from agi.core.dht.node.http.endpoints import _metrics
 from agi.core.dht.node.http.server import CONNECTIONS_MAX, Answer, HttpServer, PageRequest
-from agi.core.dht.node.http.sources import InsideNode
 from agi.core.dht.node.node import ClusterNode
+from agi.core.dht.protocol.access import Permissions, Principal
 from agi.core.dht.protocol.messages import Message, Query
+from agi.core.dht.transport.sessions import PeerSession
 
 LOCAL = {"host": "localhost:9000"}
 
@@ -28,10 +31,10 @@ async def _ask(console: Console, path: str, query: str = "", headers: Any = LOCA
 
 
 def _console(cluster: Cluster, place: int = 0) -> Console:
-    return Console(InsideNode(cluster.node(place)), CLOCK)
+    return Console(NodeSource(cluster.node(place)), CLOCK)
 
 
-async def test_all_viewers_share_one_round_of_questions() -> None:
+async def test_all_viewers_share_one_round_of_queries() -> None:
     asked: list[str] = []
 
     def count(src: str, dst: str, message: Message) -> None:
@@ -48,7 +51,7 @@ async def test_all_viewers_share_one_round_of_questions() -> None:
         assert status == 200 and state["headline"] == "One node can fail without loss."
         assert [row["state"] for row in state["nodes"]] == ["ready"] * 3
         await asyncio.sleep(0.05)
-        assert len(asked) == 2, "nobody looks, so nobody is asked"
+        assert len(asked) == 2, "without a viewer, no node is queried"
 
 
 async def test_a_dead_node_is_named_and_the_others_are_shown() -> None:
@@ -57,21 +60,21 @@ async def test_a_dead_node_is_named_and_the_others_are_shown() -> None:
         _, state = await _ask(_console(cluster), "/console/state")
     assert not state["whole"] and state["failures_tolerated"] == 0
     assert [row["state"] for row in state["nodes"]] == ["ready", "down", "ready"]
-    assert state["headline"] == "Everything works, but no further node may fail."
+    assert state["headline"] == "All keys are available, but another node failure cannot be tolerated."
     assert state["missing"][0] == "n1 is not connected"
     (remedy, *_) = state["remedies"]
-    assert remedy["why"].startswith("Start n1 again.")
+    assert remedy["why"].startswith("Restart n1.")
     assert remedy["command"] == f"agi-dht replace n1 --connect {state['nodes'][0]['address']}"
 
 
-async def test_too_few_nodes_are_told_how_to_get_another() -> None:
+async def test_too_few_nodes_gives_advice_to_add_one() -> None:
     async with Cluster(1) as cluster:
         _, state = await _ask(_console(cluster), "/console/state")
     assert [remedy["command"] for remedy in state["remedies"]] == ["agi-dht serve --peers n0:7000"]
     assert "start 2 more nodes" in state["remedies"][0]["why"]
 
 
-async def test_keys_are_counted_by_the_beginnings_of_their_names(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_keys_are_counted_by_prefix(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(5) as cluster:
         client = await cluster.client()
         await client.put_many({f"agent:{i}": b"x" * 100 for i in range(300)}, consistency="ALL")
@@ -83,7 +86,7 @@ async def test_keys_are_counted_by_the_beginnings_of_their_names(monkeypatch: py
         assert {prefix: row["keys"] for prefix, row in rows.items()} == {"agent:": 300, "plan/": 1, "": 1}
         assert 30_000 < rows["agent:"]["bytes"] < 60_000
         assert abs(rows["agent:"]["newest_ms"] - cluster.node(0).clock.wall_ms()) < 60_000
-        monkeypatch.setattr("agi.core.dht.node.prefixes.KEYS_MAX", 20)
+        monkeypatch.setattr("agi.core.dht.node.handlers.prefix_stats.KEYS_MAX", 20)
         _, found = await _ask(_console(cluster), "/console/prefixes")
         count = next(row["keys"] for row in found["prefixes"] if row["prefix"] == "agent:")
         assert found["estimated"] and 150 < count < 600
@@ -101,7 +104,7 @@ async def test_a_dead_nodes_keys_are_counted_by_others() -> None:
 
 async def test_a_prefix_opens_and_a_value_is_shown(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "KEYS_MAX", 2)
-    monkeypatch.setattr(module, "SHOWN_BYTES", 4)
+    monkeypatch.setattr(module, "PREVIEW_BYTES", 4)
     async with Cluster(3) as cluster:
         client, console = await cluster.client(), _console(cluster)
         await client.put_many({f"plan:{i}": b"value \xff" for i in range(4)} | {"plan;": b"1", "pla": b"2"})
@@ -122,13 +125,13 @@ async def test_a_prefix_opens_and_a_value_is_shown(monkeypatch: pytest.MonkeyPat
 
 async def test_the_last_hour_is_that_of_all_nodes() -> None:
     async with Cluster(3) as cluster:
-        await until(lambda: all(node.figures._slots for node in cluster.living()))
+        await until(lambda: all(node.stats._slots for node in cluster.living()))
         for place in range(3):
             cluster.node(place).client_calls.ended("get", 0.002, 10 * (place + 1))
         for clock in cluster.clocks:
             clock.ahead_ms += 10_000
         for node in cluster.living():
-            node.figures.tick(CLOCK.monotonic() + 20)
+            node.stats.tick(CLOCK.monotonic() + 20)
         status, past = await _ask(_console(cluster), "/console/hour")
     assert status == 200 and past["slot_s"] == 10
     assert sum(past["reads_s"]) == 6.0, "60 reads in 10 s"
@@ -148,13 +151,13 @@ async def test_a_key_is_shown_with_its_replicas() -> None:
         assert (await _ask(console, "/console/key", "key=a", peer="10.0.0.7"))[0] == 403
 
 
-async def test_an_answer_about_a_key_waits_until_the_key_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(looks, "WAIT_S", 0.5)
-    monkeypatch.setattr(looks, "KEEP_S", 1.0)
+async def test_the_key_view_long_polls_until_the_key_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(long_poll, "WAIT_S", 0.5)
+    monkeypatch.setattr(long_poll, "KEEP_S", 1.0)
     async with Cluster(3) as cluster:
         client, console = await cluster.client(), _console(cluster)
         _, first = await _ask(console, "/console/key", "key=k")
-        (look,) = console._looks._looks.values()
+        (look,) = console._long_polls._watches.values()
         await until(lambda: look.until > 0)
         for number in range(3):
             waiting = [
@@ -168,17 +171,17 @@ async def test_an_answer_about_a_key_waits_until_the_key_changes(monkeypatch: py
             first = found
         _, same = await _ask(console, "/console/key", f"key=k&seen={first['seen']}")
         assert same == first, "nothing has changed, so it comes later"
-        await until(lambda: not console._looks._looks)
+        await until(lambda: not console._long_polls._watches)
         await until(lambda: not any(len(node.feeds) for node in cluster.living()))
 
 
-async def test_a_key_is_asked_for_again_where_nobody_tells_of_its_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_key_view_falls_back_to_polling_without_watches(monkeypatch: pytest.MonkeyPatch) -> None:
     real = ClusterNode.hello
     monkeypatch.setattr(ClusterNode, "hello", lambda self: msgspec.structs.replace(real(self), feeds=False))
     async with Cluster(3) as cluster:
         console = _console(cluster)
         await _ask(console, "/console/key", "key=k")
-        (look,) = console._looks._looks.values()
+        (look,) = console._long_polls._watches.values()
         await until(lambda: look.error)
         status, found = await _ask(console, "/console/key", "key=k")
         assert (status, found["seen"], len(found["replicas"])) == (200, "", 3)
@@ -195,6 +198,12 @@ async def test_collections_are_shown_with_what_each_node_keeps() -> None:
         _, found = await _ask(console, "/console/search")
         assert [row["collection"] for row in found["indexes"]] == ["notes:"] * 3
         assert all(row["dims"] == 2 and row["skipped"] == 0 for row in found["indexes"])
+        client = await cluster.client()
+        await client.put_many({"vectors:idle:": b'{"dims": 5}', "vectors:other": b"not a definition"})
+        await client.drop_collection("notes:")
+        await until(lambda: not any(node.indexes.size_bytes for node in cluster.living()))
+        (row,) = (await _ask(console, "/console/search"))[1]["indexes"]
+        assert (row["collection"], row["dims"], row["node_id"]) == ("idle:", 5, "")
         assert (await _ask(console, "/console/search", headers={"host": "evil.example"}))[0] == 403
 
 
@@ -259,10 +268,12 @@ async def test_probes_are_answered_while_viewers_take_all_connections() -> None:
     server = HttpServer({"/healthz": healthz}, pages=console)
     await server.listen("127.0.0.1", 0)
     viewers = [await asyncio.open_connection("127.0.0.1", server.port) for _ in range(CONNECTIONS_MAX)]
+    lines = [asyncio.create_task(reader.readline()) for reader, _ in viewers]
     try:
         for _, writer in viewers:
             writer.write(b"GET /console/state HTTP/1.1\r\nhost: localhost\r\n\r\n")
-        busy = [await reader.readline() for reader, _ in viewers[WAITING_MAX:]]
+        answers = asyncio.as_completed(lines)  # The system decides which requests are read first.
+        busy = [await next(answers) for _ in range(CONNECTIONS_MAX - WAITING_MAX)]
         assert all(b" 503 " in line for line in busy)
         async with asyncio.timeout(WAIT_S):
             reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
@@ -273,11 +284,12 @@ async def test_probes_are_answered_while_viewers_take_all_connections() -> None:
         for _, each in viewers:
             each.close()
         await server.close()
+        await asyncio.wait(lines)
 
 
-async def test_an_error_is_told_and_the_next_viewer_tries_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_error_is_reported_and_not_cached(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1, factor=1) as cluster:
-        source = InsideNode(cluster.node(0))
+        source = NodeSource(cluster.node(0))
         console, topology = Console(source, CLOCK), source.topology
 
         async def fails() -> dict[str, Any]:
@@ -316,18 +328,62 @@ async def test_the_page_is_small_and_needs_no_other_host() -> None:
     assert size < 100_000 and module._PAGE.name == "page"
 
 
+async def test_finished_queues_do_not_hide_a_waiting_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agi.core.dht.node.queue_stats.FINISHED_MAX", 1)
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client()
+        for name in "abz":
+            await client.queue(name).add(b"job")
+            if name != "z" and (job := await client.queue(name).take()):
+                await job.done()
+        await cluster.node(0).queue_stats.look()
+        assert [(queue.name, queue.waiting) for queue in cluster.node(0).queue_stats.found] == [("a", 0), ("z", 1)]
+
+
+async def test_users_see_only_the_queues_that_they_may_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    ann, permissions = Principal("dht", "user", "ann"), Permissions(read=(b"queue:anns:",))
+    monkeypatch.setattr(NodeSource, "reads", lambda self, who, key: permissions.reads(key))
+    async with Cluster(1, factor=1) as cluster:
+        client, node = await cluster.client(), cluster.node(0)
+        for name in ("anns", "secret"):
+            await client.queue(name).add(b"job")
+        await node.queue_stats.look()
+        request = PageRequest("/console/queues", "", LOCAL, "127.0.0.1", ann)
+        page, session = await _console(cluster)(request), PeerSession("client", "c", "", False, ann, permissions)
+        assert page is not None
+        reply, _ = await node.queries._try_answer(session, Query(1, "queues", 1000))
+        for body in (page.body, (await _metrics(node, request)).body, reply):
+            assert b"anns" in body and b"secret" not in body
+
+
+async def test_a_listing_does_not_reveal_the_names_of_tree_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "KEYS_MAX", 1)
+    monkeypatch.setattr(NodeSource, "reads", lambda self, who, key: False)
+    async with Cluster(1, factor=1) as cluster:
+        await (await cluster.client()).put_many({f"resp:node:secret:{number}": b"" for number in range(3)})
+        for prefix in ("", "resp:", "resp:node:"):
+            bodies = set()
+            for after in ("", "resp:node:secret:0", "resp:node:secret:9"):
+                query = f"prefix={prefix}&after={after}"
+                request = PageRequest("/console/keys", query, LOCAL, "127.0.0.1", Principal("dht", "user", "ann"))
+                page = await _console(cluster)(request)
+                assert page is not None and b"next" in page.body and b"secret" not in page.body
+                bodies |= {page.body} if after else set()
+            assert len(bodies) == 1, "the paging tells whether a guess is too high"
+
+
 async def test_queues_are_counted_once_by_the_nodes_that_lead_them() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await client.queue("big jobs").add_many([b"job"] * 200)
         await client.queue("late").add(b"job", delay=100)
         assert await client.queue("big jobs").take() is not None
-        await client.put("queue:", b"a key of somebody else")
+        await client.put("queue:", b"foreign data")
         await client.put("queue:strange", b"another one")
         for place in range(3):
-            await cluster.node(place).queue_figures.look()
+            await cluster.node(place).queue_stats.look()
         _, told = await _ask(_console(cluster), "/console/queues")
         found = [(queue["name"], queue["waiting"], queue["running"], queue["delayed"]) for queue in told["queues"]]
         assert found == [("big jobs", 199, 1, 0), ("late", 0, 0, 1)]
-        names = [queue.name for place in range(3) for queue in cluster.node(place).queue_figures.found]
+        names = [queue.name for place in range(3) for queue in cluster.node(place).queue_stats.found]
         assert sorted(names) == ["big jobs", "late"]

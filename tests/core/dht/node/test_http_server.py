@@ -1,4 +1,4 @@
-"""The answers of the HTTP server, and its limits."""
+"""The HTTP server's responses and limits."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ async def test_get_and_head_on_one_connection(server: HttpServer) -> None:
         assert (status, headers["content-type"], body) == (200, "text/plain", b"hello")
         status, headers, body = await client.ask(b"HEAD / HTTP/1.1\r\nhost: a\r\n\r\n")
         assert (status, headers["content-length"], body) == (200, "5", b"")
-        for path, status in (("/", 200), ("*", 200), ("/nothing", 404), ("/broken", 500)):  # As GET would say.
+        for path, status in (("/", 200), ("*", 200), ("/nothing", 404), ("/broken", 500)):  # The same status as GET.
             answer = await client.ask(f"OPTIONS {path} HTTP/1.1\r\nhost: a\r\n\r\n".encode())
             assert (answer[0], answer[1]["allow"], answer[2]) == (status, "get, head, options", b"")
         assert (await client.ask(b"GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n"))[0] == 200
@@ -85,11 +85,13 @@ async def test_get_and_head_on_one_connection(server: HttpServer) -> None:
         (b"garbage\r\n\r\n", 400),
         (b"GET /broken HTTP/1.1\r\nhost: a\r\n\r\n", 500),
         (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0", 405),
-        (bytes.fromhex("1603010200010001fc0303") + bytes(32), 400),  # This is the beginning of TLS.
+        (bytes.fromhex("1603010200010001fc0303") + bytes(32), 400),  # The start of a TLS handshake.
         (b"POST / HTTP/1.1\r\nhost: a\r\ncontent-length: " + b"9" * 5000 + b"\r\n\r\n", 400),
     ],
 )
-async def test_bad_requests_are_answered_and_harm_nobody_else(server: HttpServer, request_: bytes, status: int) -> None:
+async def test_bad_requests_get_an_error_and_do_not_affect_other_clients(
+    server: HttpServer, request_: bytes, status: int
+) -> None:
     async with Client(server.port) as client:
         answered, _, body = await client.ask(request_)
         assert answered == status and b"secret" not in body
@@ -115,6 +117,7 @@ async def test_a_silent_connection_is_closed(server: HttpServer, monkeypatch: py
         assert await client.ended()
 
 
+@pytest.mark.posix
 async def test_a_peer_that_reads_no_answers_costs_no_descriptor(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http, "IDLE_TIMEOUT_S", 0.1)
     asked = 0
@@ -131,14 +134,14 @@ async def test_a_peer_that_reads_no_answers_costs_no_descriptor(monkeypatch: pyt
         # The kernel's buffers do not hold this many answers.
         client.writer.write(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n" * 400)
         async with asyncio.timeout(WAIT_S):
-            while not asked or _open_files() > before + 1:  # noqa: ASYNC110  # nobody tells of a descriptor
+            while not asked or _open_files() > before + 1:  # noqa: ASYNC110  # polled
                 await asyncio.sleep(0.01)
         assert asked < 400
     await server.close()
 
 
 def _open_files() -> int:
-    return len(list(Path("/proc/self/fd").iterdir()))
+    return len(list(Path("/dev/fd").iterdir()))
 
 
 async def test_a_new_connection_takes_the_place_of_the_longest_idle_one(

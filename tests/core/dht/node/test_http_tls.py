@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import uvloop
 from certificates import Certificates
 
+from agi.core.dht import system
 from agi.core.dht.node.http.server import HTTPS_ONLY, Answer, HttpServer
 from agi.core.dht.security.identity import Identity
 
@@ -24,8 +24,7 @@ async def _page() -> Answer:
 
 
 async def _asked(port: int, requests: list[bytes], identity: Identity | None) -> list[bytes]:
-    """Sends requests on one connection, each after the answer to the one before, and returns the answers. The last one
-    ends with the connection."""
+    """Sends requests sequentially on one connection and returns the responses. The last one is read until EOF."""
     tls = {} if identity is None else {"ssl": identity.client, "server_hostname": identity.server_name}
     reader, writer = await asyncio.open_connection("127.0.0.1", port, **tls)
     with contextlib.closing(writer):
@@ -39,7 +38,7 @@ async def _asked(port: int, requests: list[bytes], identity: Identity | None) ->
         return answers
 
 
-@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+@pytest.mark.parametrize("run", [asyncio.run, system.run], ids=["asyncio", "best"])
 def test_a_connection_serves_several_requests_and_ends(run: Run, tmp_path: Path) -> None:
     async def main() -> None:
         certificates = Certificates(tmp_path)

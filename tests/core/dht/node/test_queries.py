@@ -1,4 +1,4 @@
-"""Questions to a node over its data wire."""
+"""Administrative queries to a node over the native protocol."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ import pytest
 from cluster import Cluster
 
 from agi.core.dht.errors import DHTError
-from agi.core.dht.node.queries import Queries
-from agi.core.dht.observability.client_calls import ClientCalls
+from agi.core.dht.node.handlers.queries import Queries
+from agi.core.dht.observability.client_stats import ClientCalls
 from agi.core.dht.protocol.messages import Query
 
 
-async def test_a_question_that_cannot_be_answered_stops_no_node(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_failing_query_does_not_stop_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
     async def broken(queries: Queries) -> None:
         raise KeyError("n9")
 
@@ -20,7 +20,7 @@ async def test_a_question_that_cannot_be_answered_stops_no_node(monkeypatch: pyt
     async with Cluster(1) as cluster:
         wire = await cluster.wire(0)
         failed = await wire.ask(Query(1, "stats", 5000))
-        assert failed.error[:2] == (DHTError.code, "n0 cannot answer: KeyError('n9')")
+        assert failed.error[:2] == (DHTError.code, "n0 cannot answer the 'stats' query: KeyError('n9')")
         assert (await wire.ask(Query(2, "status", 5000))).error is None and cluster.fatal == []
 
 
@@ -37,4 +37,4 @@ async def test_a_repeated_report_of_calls_counts_once_and_a_broken_one_not_at_al
         wire.link.send(Query(0, "topology", 1000, msgspec.msgpack.encode(calls.take(2))))
         known = len(wire.heard)
         await wire.ask(Query(0, "topology", 1000))
-        assert len(wire.heard) == known + 1, "a question without an id gets no answer"
+        assert len(wire.heard) == known + 1, "a query without an id gets no reply"

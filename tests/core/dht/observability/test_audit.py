@@ -1,4 +1,4 @@
-"""The audit log as files: what a crash and a full disk leave, and which changes the checker finds."""
+"""Audit log files: recovery from crashes and full disks, and tamper detection."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def keys(folder: Path) -> list[str]:
     return [line["keys"][0] for line in lines if line["what"] == "put"]
 
 
-def test_a_log_goes_on_over_restarts_and_crashes(tmp_path: Path) -> None:
+def test_a_log_continues_across_restarts_and_crashes(tmp_path: Path) -> None:
     log = opened(tmp_path)
     write(log, 0, 3)
     log.close()
@@ -98,7 +98,7 @@ def test_a_changed_log_is_noticed(tmp_path: Path, tamper: Callable[[list[bytes]]
     assert first.startswith("audit-000001.log, line ") and "changed" in first
 
 
-def test_files_follow_each_other_and_the_oldest_go(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_files_rotate_and_the_oldest_are_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log = opened(tmp_path, 40_000)
     for turn in range(30):
         write(log, 20 * turn, 20)
@@ -113,7 +113,7 @@ def test_files_follow_each_other_and_the_oldest_go(tmp_path: Path, monkeypatch: 
     assert checked(tmp_path).problems == [f"{files[2].name}: file {int(files[1].stem[-6:])} before it is missing"]
 
 
-def test_a_removed_file_is_replaced_and_missed(tmp_path: Path) -> None:
+def test_a_removed_file_is_replaced_and_reported(tmp_path: Path) -> None:
     log = opened(tmp_path)
     write(log, 0, 3)
     (tmp_path / "audit-000001.log").unlink()
@@ -159,7 +159,7 @@ def test_a_damaged_file_does_not_keep_the_node_from_starting(tmp_path: Path) -> 
     write(log, 0, 1)
     log.close()
     assert checked(tmp_path / "audit-000002.log").problems == []
-    with pytest.raises(StorageCorrupt, match=r"audit-000001\.log does not begin like an audit log"):
+    with pytest.raises(StorageCorrupt, match=r"audit-000001\.log does not start with an audit log header"):
         check(find_files([tmp_path]))
 
 

@@ -1,4 +1,4 @@
-"""What `agi-dht top` and the console make of the answers of nodes."""
+"""How `agi-dht top` and the console summarize the nodes' statistics."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ def test_rates_are_sums_and_the_worst_node_counts_for_the_state() -> None:
     assert headline(found) == "Replication is not whole. No further failure is tolerated."
 
 
-def test_what_all_say_is_said_once() -> None:
+def test_a_reason_shared_by_all_nodes_is_listed_once() -> None:
     answers = {name: _answer(missing=["c is down"]) for name in "ab"} | {"c": {"error": "c is not connected"}}
     found = summarize([_member(name) for name in "abc"], answers)
     assert found["missing"] == ["c is not connected", "c is down"]
     assert found["nodes"][2]["state"] == "down" and found["nodes"][2]["error"] == "c is not connected"
 
 
-def test_nodes_of_earlier_versions_are_shown_without_what_they_do_not_tell() -> None:
+def test_fields_that_older_nodes_omit_are_not_shown() -> None:
     old = {"node_id": "old", "cpu_s": 1.0, "rss_bytes": 5, "gets": 1, "keys": 3, "bytes": 9}
     found = summarize([_member("a"), _member("old")], {"a": _answer(), "old": old})
     assert found["whole"] and found["reads_s"] == 10
@@ -69,7 +69,7 @@ def test_a_node_that_waits_or_joins_says_so() -> None:
 
 
 @pytest.mark.parametrize(("place", "low", "high"), [(0, 0, 0.0001), (4, 0.001, 0.0025), (15, 5, 10), (16, 10, 10)])
-def test_a_quantile_lies_in_the_bucket_of_its_calls(place: int, low: float, high: float) -> None:
+def test_a_quantile_falls_within_its_bucket(place: int, low: float, high: float) -> None:
     counts = [0] * 17
     assert quantile(counts, 0.5) is None
     counts[place] = 7
@@ -77,6 +77,6 @@ def test_a_quantile_lies_in_the_bucket_of_its_calls(place: int, low: float, high
     assert found is not None and low <= found <= high
 
 
-def test_a_folder_is_served_before_others_join() -> None:
+def test_local_mode_advice_is_to_serve_the_directory_first() -> None:
     topology = {"members": [_member("a") | {"address": NOWHERE}], "factor": 3, "in_transition": False}
     assert [each["command"] for each in remedies(topology, {"a": _answer()})] == ["agi-dht serve --path FOLDER"]

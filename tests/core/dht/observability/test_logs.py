@@ -1,4 +1,4 @@
-"""The logs of a process at its end, in a forked child, and with blocked streams."""
+"""Logging at process exit, in a forked child, and with blocked streams."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ warnings.warn("old")
 
 
 @pytest.mark.parametrize("closed", ["2>&-", "2>/dev/full", "<&- >&- 2>&-"])
-def test_a_stderr_that_takes_nothing_stops_no_process(closed: str, tmp_path: Path) -> None:
+def test_a_blocked_stderr_does_not_stop_the_process(closed: str, tmp_path: Path) -> None:
     program = BEGIN + "log.critical('lost')\nlog.exception('lost')\nopen('went-on', 'w').close()"
     ended = subprocess.run(
         ["sh", "-c", f'exec "$@" {closed}', "sh", sys.executable, "-c", program], cwd=tmp_path, timeout=WAIT_S

@@ -9,6 +9,7 @@ import os
 import urllib.request
 from pathlib import Path
 
+import pytest
 from integration.process_harness import (
     ANY_PORTS,
     WAIT_S,
@@ -26,7 +27,7 @@ from agi.core.dht.types import Consistency
 ALONE = ("--port", "0", "--storage", "memory", *ANY_PORTS)
 
 
-async def test_a_log_that_nobody_reads_stops_no_node(tmp_path: Path) -> None:
+async def test_an_unread_log_does_not_stop_the_node(tmp_path: Path) -> None:
     reader, log = os.pipe()
     fcntl.fcntl(log, fcntl.F_SETPIPE_SZ, 4096)
     process = await asyncio.create_subprocess_exec(
@@ -59,6 +60,7 @@ def _is_ready(port: int) -> bool:
         return False
 
 
+@pytest.mark.linux
 async def test_a_node_without_streams_keeps_its_files_to_itself(tmp_path: Path) -> None:
     with held_ports(1) as (port,):
         served = command(
@@ -78,7 +80,7 @@ async def test_a_node_without_streams_keeps_its_files_to_itself(tmp_path: Path) 
                 assert await process.wait() == 0
 
 
-async def test_a_stdin_that_says_nothing_of_a_launcher_is_refused(tmp_path: Path) -> None:
+async def test_stop_with_stdin_refuses_dev_null(tmp_path: Path) -> None:
     told = await refused(
         tmp_path, *ALONE, "--stop-with-stdin"
     )  # Its stdin is /dev/null, as for a shell's background job.

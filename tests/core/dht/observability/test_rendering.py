@@ -1,4 +1,4 @@
-"""Log lines with arbitrary values. None fails, none is endless, and no value looks like a line of its own."""
+"""Log lines with arbitrary values: rendering never fails, is bounded in length, and prevents log injection."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from agi.core.dht.observability.rendering import LINE_CHARACTERS_MAX, Event, Renderer, for_people, for_programs
+from agi.core.dht.observability.rendering import LINE_CHARACTERS_MAX, Event, Renderer, render_console, render_json
 
 
 class _Broken:
@@ -56,18 +56,18 @@ def _line(form: Callable[[Event], str], **event: Any) -> str:
     return Renderer(form)(None, "info", {"event": "said", **event}).decode()
 
 
-@pytest.mark.parametrize("form", [for_programs, for_people])
+@pytest.mark.parametrize("form", [render_json, render_console])
 @pytest.mark.parametrize("name", VALUES)
 def test_any_value_is_part_of_one_short_line(form: Callable[[Event], str], name: str) -> None:
     line = _line(form, value=VALUES[name], other="kept")
     assert line.endswith("\n") and len(line.splitlines()) == 1
     assert len(line) <= LINE_CHARACTERS_MAX and "said" in line and "kept" in line
-    plain = re.sub(r"\x1b\[\d*m", "", line)  # the colours for people
+    plain = re.sub(r"\x1b\[\d*m", "", line)  # strip the console colours
     assert plain[:-1].isprintable()
 
 
 def test_programs_get_json_that_holds_the_value() -> None:
-    said = json.loads(_line(for_programs, value=FORGED, count=3, names=["a"]))
+    said = json.loads(_line(render_json, value=FORGED, count=3, names=["a"]))
     assert {**said, "timestamp": ""} == {
         "event": "said", "value": FORGED, "count": 3, "names": ["a"], "level": "info", "timestamp": "",
     }  # fmt: skip
@@ -75,14 +75,14 @@ def test_programs_get_json_that_holds_the_value() -> None:
 
 def test_an_error_brings_its_traceback_and_forges_nothing() -> None:
     error = _raised(FORGED)
-    said = json.loads(_line(for_programs, exc_info=error))
+    said = json.loads(_line(render_json, exc_info=error))
     assert said["exception"].startswith("Traceback") and FORGED in said["exception"]
-    first, *others = _line(for_people, exc_info=error).splitlines()
+    first, *others = _line(render_console, exc_info=error).splitlines()
     assert "said" in first and "forged" not in first and "Traceback" in others[0]
     assert all(line.startswith("    ") and line.isprintable() for line in others)
 
 
 def test_of_a_long_traceback_both_ends_are_kept() -> None:
-    said = json.loads(_line(for_programs, exc_info=_raised("x" * 100_000 + " the end")))
+    said = json.loads(_line(render_json, exc_info=_raised("x" * 100_000 + " the end")))
     assert said["exception"].startswith("Traceback") and said["exception"].endswith(" the end")
     assert len(said["exception"]) < LINE_CHARACTERS_MAX

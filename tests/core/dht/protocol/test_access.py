@@ -1,11 +1,11 @@
-"""The table of rights: every kind of message, and every field that names a key."""
+"""Authorization of every message type, and of every field that contains a key."""
 
 from __future__ import annotations
 
 import pytest
 
 from agi.core.dht.protocol import messages
-from agi.core.dht.protocol.access import BUILT_IN, Rights, described, principal_of
+from agi.core.dht.protocol.access import BUILT_IN, Permissions, described, principal_of
 from agi.core.dht.protocol.catalog import KINDS, ROWS, refused
 from agi.core.dht.protocol.consensus import ADD, EDIT, IF_EQUALS, LOOK, PUT, QUEUE, REMOVE, TOUCH
 from agi.core.dht.protocol.messages import (
@@ -13,7 +13,6 @@ from agi.core.dht.protocol.messages import (
     Follow,
     Get,
     LockWait,
-    Nearest,
     Op,
     Put,
     Query,
@@ -25,7 +24,8 @@ from agi.core.dht.protocol.messages import (
     Unfollow,
     Update,
 )
-from agi.core.dht.queues.steps import QueueKeys
+from agi.core.dht.protocol.search_messages import Nearest
+from agi.core.dht.queues.operations import QueueKeys
 
 SAMPLES = {
     "read": [
@@ -50,33 +50,33 @@ SAMPLES = {
     + [Took(1, 1, 1), Unfollow(1)],
 }
 NEEDS = {
-    "read": Rights((b"",)),
-    "write": Rights((), (b"",)),
-    "lock": Rights((), (), (b"",)),
-    "orders": Rights(orders=True),
+    "read": Permissions((b"",)),
+    "write": Permissions((), (b"",)),
+    "lock": Permissions((), (), (b"",)),
+    "orders": Permissions(orders=True),
 }
 
 
 @pytest.mark.parametrize("needed", SAMPLES)
 @pytest.mark.parametrize("given", [*NEEDS, "nothing"])
-def test_each_message_needs_its_right(needed: str, given: str) -> None:
+def test_each_message_needs_its_permission(needed: str, given: str) -> None:
     for message in SAMPLES[needed]:
-        assert bool(refused(NEEDS.get(given, Rights()), message)) == (needed not in (given, "anybody")), message
+        assert bool(refused(NEEDS.get(given, Permissions()), message)) == (needed not in (given, "anybody")), message
 
 
 def test_every_kind_of_message_is_judged_or_refused() -> None:
     """This list says which kinds clients need."""
     sent_by_clients = {Get, Put, Delete, Scan, Nearest, Query, Update, LockWait, Follow, Took, Unfollow}
     sent_by_clients |= {ReplicaRead, ReplicaPut, ReplicaDelete}
-    assert {row.kind for row in ROWS if row.rights is not None} == sent_by_clients
+    assert {row.kind for row in ROWS if row.permissions is not None} == sent_by_clients
     for kind in set(KINDS.values()) - sent_by_clients:
         assert refused(BUILT_IN["admin"], kind(*[None] * len(kind.__struct_fields__))) is True, kind
 
 
-def test_an_operation_needs_a_right_to_all_that_it_names() -> None:
-    name, read, write = bytes(16), Rights((b"a",)), Rights((), (b"a",))
+def test_an_operation_needs_a_permission_to_all_that_it_names() -> None:
+    name, read, write = bytes(16), Permissions((b"a",)), Permissions((), (b"a",))
     both = read | write
-    locked = both | Rights((), (), (b"l",))
+    locked = both | Permissions((), (), (b"l",))
     cases = [
         (Op(name, b"a", LOOK), read),
         (Op(name, b"a", PUT), write),
@@ -90,29 +90,29 @@ def test_an_operation_needs_a_right_to_all_that_it_names() -> None:
         (Op(name, b"lock:l", PUT), locked),
     ]
     for op, needed in cases:
-        for rights in (Rights(), read, write, both, locked):
-            may = (rights | needed) == rights
-            assert bool(refused(rights, Update(1, 1, [op]))) != may, (op, rights)
+        for permissions in (Permissions(), read, write, both, locked):
+            may = (permissions | needed) == permissions
+            assert bool(refused(permissions, Update(1, 1, [op]))) != may, (op, permissions)
         assert refused(locked, Update(1, 1, [op, Op(name, b"b", PUT), op])) == [1]
 
 
 def test_a_role_for_its_prefix_gives_a_queue_and_no_other() -> None:
     jobs = QueueKeys("jobs")
     prefix = jobs.prefix.encode()
-    may = Rights((prefix,), (prefix,))
+    may = Permissions((prefix,), (prefix,))
     for keys, allowed in ((jobs, True), (QueueKeys("jobs2"), False), (QueueKeys("jobs:2"), False)):
         assert may.does(Op(b"", keys.head.encode(), QUEUE)) is allowed
         assert may.reads(keys.bell("w").encode()) is may.writes(keys.piece(b"p").encode()) is allowed
-    assert not Rights((prefix,)).does(Op(b"", jobs.head.encode(), QUEUE)), "whoever only reads takes no jobs"
+    assert not Permissions((prefix,)).does(Op(b"", jobs.head.encode(), QUEUE)), "a read-only user cannot take jobs"
 
 
-def test_only_the_right_to_lock_writes_the_keys_of_locks() -> None:
-    writer = Rights((b"",), (b"",))
+def test_only_the_lock_permission_writes_the_keys_of_locks() -> None:
+    writer = Permissions((b"",), (b"",))
     keys = [b"a", b"lock:l", b"z"]
     assert refused(writer, Put(1, 1, 1, keys, [b""] * 3)) == [1]
     assert not refused(BUILT_IN["writer"], Put(1, 1, 1, keys, [b""] * 3))
-    assert not refused(writer, Put(1, 1, 1, [b"a", b"z"], [b""] * 2)), "others may lie on both sides"
-    locker = Rights((), (), (b"l",))
+    assert not refused(writer, Put(1, 1, 1, [b"a", b"z"], [b""] * 2)), "other keys may sort on both sides"
+    locker = Permissions((), (), (b"l",))
     assert not refused(locker, Get(1, 1, 1, [b"lock:l"])) and refused(locker, Get(1, 1, 1, [b"l"]))
 
 
@@ -129,16 +129,16 @@ def test_only_the_right_to_lock_writes_the_keys_of_locks() -> None:
     ],
 )
 def test_a_scan_needs_its_whole_range(start: bytes, end: bytes, may: bool) -> None:
-    rights = Rights((b"p:",))
-    assert bool(refused(rights, Scan(1, 1, 1, start, end, 9))) != may
-    assert not refused(Rights((b"",)), Scan(1, 1, 1, start, end, 9))
+    permissions = Permissions((b"p:",))
+    assert bool(refused(permissions, Scan(1, 1, 1, start, end, 9))) != may
+    assert not refused(Permissions((b"",)), Scan(1, 1, 1, start, end, 9))
 
 
 def test_many_keys_are_judged_one_by_one_where_they_have_no_prefix_in_common() -> None:
-    rights = Rights((b"a", b"c"))
-    assert not refused(rights, Get(1, 1, 1, [b"a1", b"c1", b"a2"]))
-    assert refused(rights, Get(1, 1, 1, [b"a1", b"b", b"c1", b"d"])) == [1, 3]
-    assert not refused(rights, messages.Get(1, 1, 1, []))
+    permissions = Permissions((b"a", b"c"))
+    assert not refused(permissions, Get(1, 1, 1, [b"a1", b"c1", b"a2"]))
+    assert refused(permissions, Get(1, 1, 1, [b"a1", b"b", b"c1", b"d"])) == [1, 3]
+    assert not refused(permissions, messages.Get(1, 1, 1, []))
 
 
 @pytest.mark.parametrize(
@@ -152,13 +152,11 @@ def test_many_keys_are_judged_one_by_one_where_they_have_no_prefix_in_common() -
         ["agi-dht://dht/user/ann%3Ax"],
     ],
 )
-def test_a_certificate_that_names_no_principal_gives_no_rights(uris: list[str]) -> None:
+def test_a_certificate_that_names_no_principal_gives_no_permissions(uris: list[str]) -> None:
     assert principal_of(uris) is None
 
 
-def test_rights_are_described_for_people() -> None:
-    assert described(Rights((b"p:", b"q:"), (b"p:",))) == "read 'p:', 'q:'; write 'p:'"
-    assert (
-        described(BUILT_IN["admin"]) == "read everything; write everything; lock everything; give orders to the cluster"
-    )
-    assert described(Rights()) == "nothing"
+def test_permissions_are_described_for_people() -> None:
+    assert described(Permissions((b"p:", b"q:"), (b"p:",))) == "read 'p:', 'q:'; write 'p:'"
+    assert described(BUILT_IN["admin"]) == "read everything; write everything; lock everything; administer the cluster"
+    assert described(Permissions()) == "nothing"

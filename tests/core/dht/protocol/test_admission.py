@@ -1,4 +1,4 @@
-"""Admission lets bursts in, but no lasting queue."""
+"""Admission control admits bursts, but not a standing queue."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from cluster import LOST, Cluster
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.client.asynchronous import CALLS_LEAST
+from agi.core.dht.client.async_client import ADMITTED_CALLS_MIN
 from agi.core.dht.errors import BatchError, InvalidRequest, OutcomeUnknown, Overloaded
 from agi.core.dht.protocol.admission import BURST_MAX, Admission
 from agi.core.dht.protocol.messages import PutReply, ReplicaPutReply
@@ -20,11 +20,8 @@ PERIOD_S = 0.4
 
 
 class Server:
-    """Works off calls at a steady rate, `lump` calls at a time.
-
-    With `works` below 1 it does all its work in that part of each PERIOD_S. `offer` brings calls at a given rate, in
-    steps of a millisecond.
-    """
+    """A simulated server that completes calls at a steady rate, `lump` at a time. With `works` below 1, it works only
+    during that fraction of each PERIOD_S. `offer` submits calls at a given rate, in steps of a millisecond."""
 
     def __init__(self, rate: float, lump: int = 1, works: float = 1.0) -> None:
         self.admission = Admission(DELAY_S, LEAST)
@@ -70,7 +67,7 @@ def test_nothing_is_refused_where_work_ends_as_fast_as_it_comes() -> None:
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("times", [1.5, 3, 20])
-def test_past_what_can_be_done_what_is_taken_ends_in_time(times: float) -> None:
+def test_admitted_work_finishes_in_time_under_overload(times: float) -> None:
     server = Server(rate=10_000)
     server.offer(8_000, 2)
     server.offer(10_000 * times, 30)
@@ -83,7 +80,7 @@ def test_past_what_can_be_done_what_is_taken_ends_in_time(times: float) -> None:
 
 
 @pytest.mark.heavy
-def test_work_that_goes_on_by_fits_and_starts_is_not_taken_for_faster_than_it_is() -> None:
+def test_bursty_completions_do_not_inflate_the_throughput_estimate() -> None:
     server = Server(rate=10_000, works=0.3)
     server.offer(8_000, 2)
     server.offer(30_000, 30)
@@ -93,7 +90,7 @@ def test_work_that_goes_on_by_fits_and_starts_is_not_taken_for_faster_than_it_is
 
 
 @pytest.mark.heavy
-def test_answers_that_come_many_at_a_time_do_not_make_bursts_of_a_load_that_is_too_much() -> None:
+def test_batched_replies_do_not_disguise_overload_as_bursts() -> None:
     server = Server(rate=10_000, lump=3000)
     server.offer(8_000, 2)
     server.offer(30_000, 30)
@@ -102,11 +99,9 @@ def test_answers_that_come_many_at_a_time_do_not_make_bursts_of_a_load_that_is_t
     assert len(server.waits) > 0.95 * 30 * 10_000
 
 
-def test_what_is_refused_elsewhere_is_no_work_done() -> None:
-    """A call that another node refused is no work done.
-
-    If refusals counted as work, a node that refuses much would look fast, and would get even more calls to refuse.
-    """
+def test_requests_refused_elsewhere_do_not_count_as_throughput() -> None:
+    """A call that another node refused does not count as throughput. Otherwise a node that refuses many calls would
+    look fast, and would get even more of them."""
     admission = Admission(DELAY_S, LEAST)
     for tick in range(300):
         now = tick / 100
@@ -128,7 +123,7 @@ async def test_a_client_counts_what_the_cluster_has_carried_out() -> None:
                 counted.append((count, done))
                 super().leave(count, now, done=done)
 
-        client._admission = Noted(DELAY_S, LEAST)
+        client._core.admission = Noted(DELAY_S, LEAST)
         await client.put("k", b"1")
         await client.get_many(["k", "other"])
         await client.incr("n")
@@ -153,7 +148,7 @@ def test_a_burst_is_taken_whole() -> None:
     assert not server.queue and server.admission.pending == 0
 
 
-def test_who_does_nothing_any_more_is_given_no_more_than_waits_already() -> None:
+def test_a_stalled_server_admits_no_more_work() -> None:
     server = Server(rate=10_000)
     server.offer(9_000, 2)
     server.rate = 0
@@ -165,7 +160,7 @@ def test_who_does_nothing_any_more_is_given_no_more_than_waits_already() -> None
     assert server.refused == 0
 
 
-def test_slow_work_may_have_the_least_under_way() -> None:
+def test_slow_work_is_admitted_up_to_the_minimum_limit() -> None:
     server = Server(rate=10)
     for _ in range(40):
         for _ in range(LEAST - len(server.queue)):
@@ -176,7 +171,7 @@ def test_slow_work_may_have_the_least_under_way() -> None:
 
 def _crowd(client: DHTClient, timeout: float) -> asyncio.Future[list[dict[str, int]]]:
     """Puts one key more than a client always admits, in two calls. One call never sends that many at once."""
-    names = [f"k{number}" for number in range(CALLS_LEAST + 1)]
+    names = [f"k{number}" for number in range(ADMITTED_CALLS_MIN + 1)]
     halves = names[::2], names[1::2]
     return asyncio.gather(*(client.put_many(dict.fromkeys(half, b"v"), timeout=timeout) for half in halves))
 
@@ -190,7 +185,7 @@ async def test_a_client_refuses_what_would_wait_too_long() -> None:
         burst = asyncio.ensure_future(client.put("burst", b"v", timeout=3.0))
         await asyncio.sleep(0.2)
         for call in (client.put("k", b"v"), client.get("k"), client.get_many(["k"]), client.incr("n")):
-            with pytest.raises(Overloaded, match="4098 calls wait for the cluster already"):
+            with pytest.raises(Overloaded, match="4098 calls are already waiting for the cluster"):
                 await call
         lost()
         with pytest.raises(OutcomeUnknown):
@@ -230,10 +225,10 @@ async def test_nodes_take_what_keeps_a_lock_however_much_waits() -> None:
         coordinator = cluster.node(0).coordinator
         assert coordinator is not None
         coordinator._requests._admission.enter(BURST_MAX)
-        with pytest.raises(Overloaded, match="keys wait at"):
+        with pytest.raises(Overloaded, match="keys are already queued at"):
             await client.put("k", b"v", timeout=0.5)
         async with client.lock("kept", ttl=0.6) as lock:
             await asyncio.sleep(1.0)
             lock.check()
-        with pytest.raises(Overloaded, match="keys wait at"):
+        with pytest.raises(Overloaded, match="keys are already queued at"):
             await client.put("k", b"v", timeout=0.5)

@@ -1,4 +1,4 @@
-"""The queue of news to pass on: which goes first, how often, and how much at a time."""
+"""The gossip queue: priority, retransmission limits and message size."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agi.core.dht.protocol.broadcast import CLAIMS_BYTES_MAX, CLAIMS_MAX, BroadcastQueue, claim_bytes
 from agi.core.dht.protocol.node_messages import Claim
+from agi.core.dht.protocol.swim.broadcast import CLAIMS_BYTES_MAX, CLAIMS_MAX, BroadcastQueue, claim_bytes
 from agi.core.dht.types import MemberStatus
 
 
@@ -26,14 +26,14 @@ def test_the_limit_grows_with_the_logarithm_of_the_cluster() -> None:
     assert [queue.limit(members) for members in (1, 8, 99, 999, 1000, 5000)] == [9, 9, 9, 9, 12, 12]
 
 
-def test_a_claim_is_handed_out_up_to_the_limit_and_then_forgotten() -> None:
+def test_a_claim_is_transmitted_up_to_the_limit_and_then_forgotten() -> None:
     queue = BroadcastQueue(2)
     queue.add(claim("a"))
     assert [names(queue.take(99)) for _ in range(7)] == [["a"]] * 6 + [[]]
     assert len(queue) == 0
 
 
-def test_the_newest_about_a_member_replaces_the_older_and_starts_anew() -> None:
+def test_the_newest_about_a_member_replaces_the_older_and_resets_its_count() -> None:
     queue = BroadcastQueue(2)
     queue.add(claim("a", 1))
     queue.take(8)
@@ -42,7 +42,7 @@ def test_the_newest_about_a_member_replaces_the_older_and_starts_anew() -> None:
     assert [[c.incarnation for c in queue.take(8)] for _ in range(7)] == [[2]] * 6 + [[]]
 
 
-def test_the_least_often_handed_out_goes_first_and_of_these_the_newest() -> None:
+def test_the_least_often_transmitted_goes_first_and_of_these_the_newest() -> None:
     queue = BroadcastQueue(3)
     for node in "abc":
         queue.add(claim(node))
@@ -54,7 +54,7 @@ def test_the_least_often_handed_out_goes_first_and_of_these_the_newest() -> None
     assert len(queue) == 4
 
 
-def test_what_is_dropped_is_not_handed_out() -> None:
+def test_what_is_dropped_is_not_transmitted() -> None:
     queue = BroadcastQueue(2)
     queue.add(claim("a"))
     queue.add(claim("b"))
@@ -101,7 +101,7 @@ def test_the_size_of_a_claim_is_an_upper_bound(
         max_size=80,
     )
 )
-def test_every_claim_is_handed_out_as_often_as_it_should_be(steps: list[tuple[str, int]]) -> None:
+def test_every_claim_is_transmitted_as_often_as_it_should_be(steps: list[tuple[str, int]]) -> None:
     queue, members = BroadcastQueue(2), 8
     limit = queue.limit(members)
     version = 0

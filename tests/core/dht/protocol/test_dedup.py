@@ -1,4 +1,4 @@
-"""The table of known writes is bounded by keys, and loses the oldest first."""
+"""The deduplication table is bounded by its number of keys, and evicts the oldest batches first."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_a_batch_is_known_by_client_and_number() -> None:
     assert table.get("a", 2) is None
 
 
-def test_the_oldest_leave_and_a_late_answer_does_not_bring_them_back() -> None:
+def test_the_oldest_are_evicted_and_a_late_reply_does_not_restore_them() -> None:
     table: RequestTable[str] = RequestTable(5)
     for number in range(4):
         table.add("a", number, str(number), 2)
@@ -50,7 +50,7 @@ def test_a_dropped_batch_is_unknown_and_takes_no_room() -> None:
     assert [table.get("a", number) for number in (1, 2, 3)] == ["kept", None, "large"]
 
 
-def test_a_batch_that_never_came_is_told_from_one_that_has_left(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unseen_batch_is_distinguished_from_an_evicted_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dedup, "CLIENTS_MAX", 2)
     table: RequestTable[str] = RequestTable(1)
     assert table.never_came("a", 0)

@@ -107,7 +107,7 @@ def test_a_batch_is_bounded_and_never_empty() -> None:
     assert [hint.key for hint in core.batch("n", 1, 10)] == [b"0"]
 
 
-def test_what_was_delivered_goes_but_not_what_came_meanwhile() -> None:
+def test_delivery_removes_only_the_delivered_hints() -> None:
     core = hints()
     add(core, (b"a", b"1"), (b"b", b"1"))
     batch = core.batch("n", MIB, 10)
@@ -139,10 +139,10 @@ def test_what_meets_a_condition_is_dropped() -> None:
     assert held(core) == [(b"b", b"1")] and held(core, "m") == [] and dropped(core) == {"topology": 2}
 
 
-# --- what the store is told
+# --- persistence
 
 
-def test_the_store_is_told_of_changes_only_and_of_removals_only_where_it_has_something() -> None:
+def test_only_changes_and_removals_of_stored_hints_are_persisted() -> None:
     core = hints()
     add(core, (b"a", b"1"), (b"b", b"1"), (b"c", b"1"))
     core.drop(lambda hint: hint.key == b"c")
@@ -153,7 +153,7 @@ def test_the_store_is_told_of_changes_only_and_of_removals_only_where_it_has_som
     assert saved(core) == ([], [b"a", b"b"])
 
 
-def test_a_key_that_is_missed_again_before_the_store_has_heard_of_its_removal_is_removed_in_the_end() -> None:
+def test_a_key_hinted_again_before_its_removal_is_persisted_is_eventually_removed() -> None:
     core = hints()
     add(core, (b"a", b"1"))
     assert saved(core) == ([b"a"], [])
@@ -175,7 +175,7 @@ def test_changes_are_taken_in_parts() -> None:
     assert len(core.take_unsaved(3, 1000).hints) == 3
 
 
-def test_what_the_store_refused_is_told_again_unless_it_has_changed() -> None:
+def test_a_refused_hint_write_is_retried_unless_superseded() -> None:
     core = hints()
     add(core, (b"a", b"1"), (b"b", b"1"), (b"c", b"1"))
     core.take_unsaved(100, MIB)
@@ -187,7 +187,7 @@ def test_what_the_store_refused_is_told_again_unless_it_has_changed() -> None:
     assert [name[16:] for name in changes.gone] == [b"c"]  # Its hint was being saved.
 
 
-def test_a_store_that_refuses_for_ever_is_not_told_more_and_more() -> None:
+def test_the_backlog_for_a_failing_store_is_bounded() -> None:
     core = hints(bytes_max=10 * COST)
     for i in range(1000):
         add(core, (b"%03d" % i, b""))
@@ -214,21 +214,21 @@ def test_hints_come_back_in_order_and_new_ones_follow_them() -> None:
     assert held(small) == [(b"a", b"2")] and dropped(small) == {"full": 1}
 
 
-def test_what_a_target_lacks_for_good_is_counted_until_it_knows() -> None:
+def test_lost_hints_are_counted_until_the_target_is_notified() -> None:
     core = hints(bytes_max=COST, age_max_ms=1000)
     add(core, (b"a", b"1"), (b"b", b"1"))
     core.lose("n", 3, since_ms=7)
     assert core.lost == {"n": 4}
     core.expire(5000)
     assert core.lost == {"n": 5}
-    core.lost_reported("n", 4)  # One more was lost while these were told.
+    core.lost_reported("n", 4)  # One more was lost while these were being reported.
     assert core.lost == {"n": 1}
     core.lost_reported("n", 1)
     assert core.lost == {}
     add(core, (b"c", b"1"))
     core.drop(lambda hint: True)  # The target does not need them.
     add(core, (b"d", b"1"))
-    core.keep({"n": "another disk"})  # The new disk is filled as a whole.
+    core.keep({"n": "another disk"})  # The new disk receives all of its data by streaming.
     assert core.lost == {} and dropped(core) == {"full": 1, "old": 1, "topology": 1, "other_disk": 1}
     core.lose("n", 1, since_ms=7)
     core.keep({"m": "d"})
@@ -253,7 +253,7 @@ def test_damaged_names_are_removed_and_counted() -> None:
     assert saved(core) == ([], [b"k"]) and dropped(core) == {"damaged": 1}
 
 
-def test_a_packed_hint_is_whole_or_refused() -> None:
+def test_an_encoded_hint_is_intact_or_refused() -> None:
     hint = Hint("n", "d", 3, 4, 5, b"key", b"\x00record\xff")
     packed = pack_hint(hint)
     assert hint.name == target_tag("n", "d") + b"key" and unpack_hint(hint.name, packed) == hint
@@ -263,11 +263,11 @@ def test_a_packed_hint_is_whole_or_refused() -> None:
             unpack_hint(hint.name, damaged)
         with pytest.raises(StorageCorrupt):
             unpack_hint(hint.name, packed[:at])
-    with pytest.raises(StorageCorrupt, match="is that of"):
+    with pytest.raises(StorageCorrupt, match="is misplaced: it is for"):
         unpack_hint(target_tag("other", "d") + b"key", packed)
 
 
-# --- beside a model
+# --- comparison with a model
 
 KEYS = st.sampled_from([b"a", b"b", b"c", b"d"])
 NODES = st.sampled_from(["m", "n"])

@@ -17,7 +17,7 @@ def test_a_quantile_is_one_of_the_values() -> None:
 
 
 @pytest.mark.parametrize("q", [0.5, 0.9, 0.95, 0.99])
-def test_it_settles_where_that_share_of_samples_lies_below(q: float) -> None:
+def test_the_estimate_converges_to_the_quantile(q: float) -> None:
     rng = random.Random(1)
     quantile = Quantile(q, start_s=1.0, floor_s=1e-6)
     for _ in range(20_000):

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from agi.core.dht.protocol.broadcast import CLAIMS_BYTES_MAX
-from agi.core.dht.protocol.membership import Pace, StatusChange
 from agi.core.dht.protocol.messages import Message
 from agi.core.dht.protocol.node_messages import Claim, Gossip, IndirectProbe, Probe, ProbeAck, ProbeNack, ViewState
-from agi.core.dht.protocol.suspicion import bounds
+from agi.core.dht.protocol.swim.broadcast import CLAIMS_BYTES_MAX
+from agi.core.dht.protocol.swim.detector import Pace, StatusChange
+from agi.core.dht.protocol.swim.suspicion import bounds
 from agi.core.dht.types import MemberStatus
 from lab.membership import MemberNet
 
@@ -31,7 +31,7 @@ def bound_s(members: int, pace: Pace) -> float:
     """The time by which every member knows of a death, whatever the order of the probes."""
     rounds = pace.failure_threshold * (pace.heartbeat_s + pace.probe_timeout_s)
     least_s, _ = bounds(members, pace.heartbeat_s, pace.suspicion_mult, pace.suspicion_max_mult)
-    # The first heartbeats that miss it, the failed rounds, the suspicion, and the news.
+    # The first missed heartbeats, the failed rounds, the suspicion timeout, and gossip.
     return 3 * pace.heartbeat_s + rounds + least_s + 20 * pace.gossip_interval_s
 
 
@@ -67,7 +67,7 @@ def test_the_last_two_of_two_and_a_dead_majority_are_found_too(seed: int) -> Non
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_nobody_is_declared_dead_under_moderate_loss(seed: int) -> None:
+def test_no_member_is_declared_dead_under_moderate_loss(seed: int) -> None:
     net = MemberNet(10, seed=seed, loss=0.1, delay_s=(0.001, 0.1))
     net.run(600.0)
     assert net.held_dead() == []
@@ -81,7 +81,7 @@ def test_a_death_is_found_under_loss_too(seed: int) -> None:
     net.run_until(lambda: net.all_hold(VICTIM, DEAD), within_s=40)
 
 
-def test_a_pair_that_cannot_hear_each_other_is_kept_alive_by_the_others() -> None:
+def test_a_partitioned_pair_is_kept_alive_by_the_others() -> None:
     net = MemberNet(8, seed=1)
     net.dropped = lambda src, dst, message: {src, dst} == {"m0001", "m0002"}
     net.run(120.0)
@@ -90,7 +90,7 @@ def test_a_pair_that_cannot_hear_each_other_is_kept_alive_by_the_others() -> Non
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_deaf_member_kills_nobody_and_a_mute_one_dies(seed: int) -> None:
+def test_a_member_that_cannot_receive_kills_no_peer_and_one_that_cannot_send_dies(seed: int) -> None:
     net = MemberNet(8, seed=seed)
     net.dropped = lambda src, dst, message: dst == VICTIM
     net.run(60.0)
@@ -147,7 +147,7 @@ def test_a_member_that_stalls_again_and_again_kills_no_healthy_one(seed: int) ->
 @pytest.mark.long
 @pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(2))
-def test_who_stands_still_most_of_the_time_but_never_for_long_is_not_declared_dead(seed: int) -> None:
+def test_a_node_that_stalls_most_of_the_time_but_never_for_long_is_not_declared_dead(seed: int) -> None:
     net = MemberNet(8, seed=seed, links=True, boot=1)
     rng = random.Random(seed)
     while net.now < 3600.0:
@@ -160,7 +160,7 @@ def test_who_stands_still_most_of_the_time_but_never_for_long_is_not_declared_de
     assert net.members[VICTIM].refutations > 100  # But it was often suspected.
 
 
-def test_when_all_stop_at_once_nobody_is_accused_afterwards() -> None:
+def test_a_pause_of_all_members_causes_no_suspicion() -> None:
     net = MemberNet(10, seed=1)
     net.run(5.0)
     for name in net.names:
@@ -195,12 +195,12 @@ def test_a_healed_partition_merges(seed: int, links: bool) -> None:
     net.run_until(lambda: net.at_peace, within_s=2.0 if links else net.pace.recovery_s + 2.0)
     net.run(60.0)
     assert net.at_peace
-    assert net.held_dead() == [], "neither side buries its own on the other's word"
+    assert net.held_dead() == [], "neither side believes the other's claim that its members died"
     assert len({member.view.digest for member in net.members.values()}) == 1
 
 
 @pytest.mark.parametrize("links", [True, False])
-def test_everybody_alone_and_back(links: bool) -> None:
+def test_members_reconverge_after_a_total_partition(links: bool) -> None:
     net = MemberNet(6, seed=3, links=links)
     if links:
         for one in net.names:
@@ -225,7 +225,7 @@ def test_everybody_alone_and_back(links: bool) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_restart_is_alive_at_once_and_old_claims_do_not_touch_it(seed: int) -> None:
+def test_a_restart_is_alive_immediately_and_old_claims_do_not_touch_it(seed: int) -> None:
     net = MemberNet(8, seed=seed, links=True, boot=1)
     old: list[tuple[str, str, Message]] = []
 
@@ -250,7 +250,7 @@ def test_a_restart_is_alive_at_once_and_old_claims_do_not_touch_it(seed: int) ->
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_leave_is_known_to_all_at_once_and_is_no_death(seed: int) -> None:
+def test_a_leave_is_known_to_all_immediately_and_is_no_death(seed: int) -> None:
     net = MemberNet(8, seed=seed, links=True, boot=1)
     net.run(5.0)
     net.leave(VICTIM)
@@ -288,7 +288,7 @@ def test_messages_are_bounded_whatever_happens() -> None:
     assert 0 < max(carried) < 34 and net.largest < CLAIMS_BYTES_MAX + 100
 
 
-def test_traffic_of_a_cluster_at_peace_does_not_grow_with_its_size() -> None:
+def test_steady_state_traffic_does_not_grow_with_cluster_size() -> None:
     rates = []
     for count in (10, 100):
         net = MemberNet(count, seed=1)
@@ -299,7 +299,7 @@ def test_traffic_of_a_cluster_at_peace_does_not_grow_with_its_size() -> None:
     assert rates == pytest.approx([4.0, 4.0], abs=0.5)
 
 
-def test_a_run_is_of_its_seed_alone() -> None:
+def test_a_run_depends_only_on_its_seed() -> None:
     def run(seed: int) -> tuple[int, int, list[tuple[float, str, StatusChange]]]:
         net = MemberNet(20, seed=seed, loss=0.05, links=True, boot=1)
         net.run(5.0)

@@ -1,4 +1,4 @@
-"""The hash trees compared with a naive model, in any order of writing, folding, building and losing them."""
+"""Merkle trees compared with a naive model, under any order of writes, folds, builds and discards."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agi.core.dht.protocol import merkle
-from agi.core.dht.protocol.merkle import MASK, HashTrees, contribution
+from agi.core.dht.protocol.merkle import MASK, MerkleTrees, contribution
 from agi.core.dht.protocol.record import TOMBSTONE, pack, shrink
 
 TOKENS = 1 << 64
@@ -48,7 +48,7 @@ class Store:
     """Trees and their store, used as a replica uses them."""
 
     def __init__(self, ranges: list[tuple[int, int]] = RANGES) -> None:
-        self.trees = HashTrees(token_of)
+        self.trees = MerkleTrees(token_of)
         self.trees.adopt(ranges)
         self.records: dict[bytes, bytes] = {}
         self.open: dict[bytes, bytes] = {}
@@ -111,7 +111,7 @@ class Store:
                 assert (tree.sums.total, tree.sums.count) == (sum(leaves) & MASK, count)
 
 
-# --- what a record counts for
+# --- record hashes
 
 
 def test_equal_writes_count_alike_and_different_ones_do_not() -> None:
@@ -150,7 +150,7 @@ def test_ranges_are_found_by_token_and_gaps_are_nobodys() -> None:
 
 @pytest.mark.parametrize(("first", "last"), [(0, 0), (5, 20), (0, TOKENS - 1), (7, TOKENS // 3), (0, 15), (0, 16)])
 def test_nodes_of_every_level_add_up_to_the_one_above(first: int, last: int) -> None:
-    trees = HashTrees(token_of)
+    trees = MerkleTrees(token_of)
     trees.adopt([(first, last)])
     (tree,) = trees.trees
     trees.begin([0], 5000 / TOKENS, ())
@@ -188,7 +188,7 @@ def test_the_leaves_follow_the_number_of_keys() -> None:
 
 
 def test_a_load_into_an_empty_store_needs_no_scan(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is compared follows the number of keys all the same."""
+    """The granularity of comparison still follows the number of keys."""
     monkeypatch.setattr(merkle, "LEAVES", 1024)
     store = Store([(0, TOKENS // 2 - 1), (TOKENS // 2, TOKENS - 1)])
     store.settle()
@@ -276,8 +276,8 @@ def test_a_write_that_is_not_in_the_store_yet_stays_pending() -> None:
 
 
 def test_a_key_is_noted_after_each_fold_whatever_its_version() -> None:
-    """A tree takes a shortcut by version. It must still note a counted key at each change, whether its version is the
-    newest or old."""
+    """The fast path skips keys by version. A key that the tree counts must still become pending on every change,
+    whether its version is the newest or an old one."""
     store = Store()
     store.write(b"a", record(b"a", 5))
     store.write(b"b", record(b"b", 9))
@@ -304,7 +304,7 @@ def test_what_was_noted_and_given_up_is_noted_again() -> None:
     _overtake_a_scan(store)
 
 
-def test_the_shortcut_is_not_taken_before_every_record_was_met() -> None:
+def test_the_fast_path_is_not_taken_before_every_record_was_met() -> None:
     store = Store()
     store.records[b"a"] = record(b"a", 14)  # The record is from an earlier start.
     store.fold()
@@ -321,7 +321,7 @@ def test_what_only_a_scan_has_met_is_noted_when_it_changes() -> None:
     store.check()
 
 
-def test_the_shortcut_is_not_taken_for_ranges_that_are_new_here() -> None:
+def test_the_fast_path_is_not_taken_for_ranges_that_are_new_here() -> None:
     at = token(b"a")
     store = Store([(at + 1, TOKENS - 1)])
     store.records[b"a"] = record(b"a", 14)
@@ -497,7 +497,7 @@ def test_any_interleaving_ends_in_the_sums_of_what_is_stored(actions: list[tuple
     assert trees.total(everything) == built.trees.total(everything)
 
 
-def test_a_key_that_is_on_its_way_when_all_is_lost_and_written_again_counts_once() -> None:
+def test_an_in_flight_key_rewritten_after_a_reset_counts_once() -> None:
     store = Store()
     store.settle()
     key = key_of(34)
@@ -529,8 +529,8 @@ def test_a_key_that_is_written_all_the_time_counts_what_the_store_holds_of_it() 
     assert store.trees.total(range(len(RANGES))) == (contribution(key, record(key, 3)), 1)
 
 
-def test_ranges_that_lie_apart_are_built_together_up_to_a_bound() -> None:
-    """Each build looks at every pending key. A build for each of many ranges would look at all of them many times."""
+def test_disjoint_ranges_are_built_together_up_to_a_bound() -> None:
+    """Each build visits every pending key, so one build per range would visit them all many times."""
     store = Store([(i * 100, i * 100 + 49) for i in range(64)])
     store.trees.empty(())
     assert store.trees.to_build(TOKENS) == []

@@ -1,4 +1,4 @@
-"""The head of a queue: each change of it, and all of them against a model."""
+"""A job queue's head record: each command alone, and all of them against a model."""
 
 from __future__ import annotations
 
@@ -6,9 +6,11 @@ import pytest
 from queue_model import PiecesAndHead, do_all_jobs
 
 from agi.core.dht.errors import InvalidRequest
-from agi.core.dht.protocol.consensus import ANYHOW, QUEUE, State, apply
+from agi.core.dht.protocol.chunked_list import PIECE
+from agi.core.dht.protocol.consensus import QUEUE, UNCONDITIONAL, State
 from agi.core.dht.protocol.messages import Op
-from agi.core.dht.protocol.queue import (
+from agi.core.dht.protocol.operations import apply
+from agi.core.dht.protocol.queues import (
     AddJobs,
     JobsDue,
     NextJobs,
@@ -17,7 +19,6 @@ from agi.core.dht.protocol.queue import (
     head_of,
     pack,
 )
-from agi.core.dht.protocol.runs import PIECE
 
 
 @pytest.mark.parametrize("seed", range(8))
@@ -38,7 +39,7 @@ def test_jobs_begin_in_order_however_long_the_queue_is() -> None:
     assert not head_of(store.value).runs
 
 
-def test_a_piece_that_was_begun_stays_in_the_head() -> None:
+def test_a_chunk_that_was_begun_stays_in_the_head() -> None:
     store = PiecesAndHead(3, faults=False)
     store.add(*[b"old"] * 10, apart=True)
     store.add(*[b"old"] * 5, apart=True)
@@ -83,7 +84,7 @@ def test_each_job_wakes_a_worker_and_a_worker_the_next() -> None:
     assert store.do(JobsDue(5)).wake == ["d"]
 
 
-def test_somebody_looks_for_delayed_jobs_when_the_first_is_due() -> None:
+def test_a_worker_sweeps_for_delayed_jobs_when_the_first_is_due() -> None:
     store = PiecesAndHead(6, faults=False)
     store.do(JobsDue(10_000))
     store.do(JobsDue(20_000))
@@ -92,14 +93,14 @@ def test_somebody_looks_for_delayed_jobs_when_the_first_is_due() -> None:
     store.now_ms = 10_000
     assert store.do(NextJobs("a", [1])).look
     answer = store.do(NextJobs("b", [1]))
-    assert not answer.look and 15_000 <= answer.look_ms < 16_000, "a is at it, but may die"
+    assert not answer.look and 15_000 <= answer.look_ms < 16_000, "a is sweeping, but may crash"
     store.now_ms = 1000
-    assert store.do(NextJobs("b", [1])).look, "a clock that was ahead delays nobody"
+    assert store.do(NextJobs("b", [1])).look, "a clock that was ahead delays no sweep"
     store.now_ms += 6000
     assert store.do(NextJobs("b", [1])).look, "a has died"
     store.do(JobsDue(0, 1))
     store.now_ms += 6000
-    assert store.do(NextJobs("b", [1])).look == 4, "the search of a is over, but not the one of b, who has died"
+    assert store.do(NextJobs("b", [1])).look == 4, "a's sweep is complete, but b crashed during its own"
     store.do(JobsDue(0, 4))
     store.now_ms += 6000
     assert not store.do(NextJobs("b", [1])).look
@@ -107,7 +108,7 @@ def test_somebody_looks_for_delayed_jobs_when_the_first_is_due() -> None:
 
 def test_a_coordinator_carries_out_a_command_each_time_it_comes() -> None:
     def op(command: bytes) -> Op:
-        return Op(bytes(16), b"q", QUEUE, ANYHOW, command)
+        return Op(bytes(16), b"q", QUEUE, UNCONDITIONAL, command)
 
     state, result = apply(op(pack(AddJobs(b"1", [b"job"]))), b"q", State(), 5, lambda version: version + 1)
     assert state.value is not None and answer_of(result.record or b"").ready == 1

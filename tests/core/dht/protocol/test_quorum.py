@@ -72,7 +72,7 @@ def test_write_quorum_in_every_order(replicas: int) -> None:
                     assert isinstance(outcome, DHTError)
                     acks = seen.count(ACK) + seen.count(NEWER)
                     assert (outcome.needed, outcome.answered) == (needed, acks)
-            assert quorum.complete and quorum.step() is not None  # The write does not wait for ever.
+            assert quorum.complete and quorum.step() is not None  # The write does not wait forever.
 
 
 @pytest.mark.parametrize("replicas", [1, 2, 3, 4, 5])
@@ -180,7 +180,7 @@ def _check_repairs(
         done = all(len(holders[i]) >= repair_to for i in short)
         agreed = quorum.add_repaired(name, behind)
         assert agreed == (Agreed(newest) if done else None)
-        assert quorum.add_repaired(name, behind) == agreed  # A doubled acknowledgement counts once.
+        assert quorum.add_repaired(name, behind) == agreed  # A duplicate acknowledgement counts once.
         if done:
             return
     raise AssertionError("all stale replicas were repaired, and still no quorum")
@@ -211,7 +211,7 @@ def test_a_write_that_only_clocks_refused_says_so() -> None:
     assert type(quorum.step()) is OutcomeUnknown
 
 
-# --- keys that change hands
+# --- joint quorums during a membership change
 
 
 class Change(NamedTuple):
@@ -258,16 +258,16 @@ def _joint_event(quorum: JointWriteQuorum, name: str, event: str) -> None:
 def _joint_write_oracle(seen: dict[str, str], change: Change) -> object:
     """The same as `_write_oracle`, for two sets that must both agree."""
     stored = [name for name, event in seen.items() if event in (ACK, NEWER)]
-    short = again = waiting = hopeless = False
+    short = again = waiting = cannot_succeed = False
     for names, needed in change.halves:
         acks = sum(name in stored for name in names)
         good = sum(seen.get(name) == ACK for name in names)
         pending = sum(name not in seen for name in names)
-        hopeless |= acks + pending < needed
+        cannot_succeed |= acks + pending < needed
         short |= acks < needed
         again |= good + pending < needed
         waiting |= good < needed
-    if hopeless:
+    if cannot_succeed:
         if stored or LOST in seen.values():
             return "unknown"
         return "unavailable" if len(seen) == len(change.union) else "wait"
@@ -298,7 +298,7 @@ def test_a_joint_write_needs_a_quorum_of_each_set_in_every_order(change: Change)
                     acks = [sum(seen.get(name) in (ACK, NEWER) for name in names) for names, _ in change.halves]
                     short = [(n, a) for (_, n), a in zip(change.halves, acks, strict=True) if a < n]
                     assert (outcome.needed, outcome.answered) in short, seen
-            assert quorum.complete and quorum.step() is not None  # The write does not wait for ever.
+            assert quorum.complete and quorum.step() is not None  # The write does not wait forever.
 
 
 def test_a_joint_write_is_unavailable_only_where_no_replica_of_either_set_can_hold_it() -> None:
@@ -317,9 +317,9 @@ def test_a_joint_write_is_unavailable_only_where_no_replica_of_either_set_can_ho
 def test_a_joint_write_whose_new_set_cannot_be_reached_says_so() -> None:
     quorum = JointWriteQuorum(("a", "b", "c"), ("c", "d", "e"), 2, 2)
     for name in "de":
-        assert not quorum.hopeless
+        assert not quorum.cannot_succeed
         quorum.absent(name)
-    assert quorum.hopeless
+    assert quorum.cannot_succeed
     error = quorum.unreachable(3)
     assert type(error) is Unavailable and (error.needed, error.answered) == (2, 1)
     quorum.maybe = 1  # An earlier attempt may have stored it.

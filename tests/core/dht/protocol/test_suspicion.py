@@ -1,4 +1,4 @@
-"""The timeout of a suspicion, and a node's doubt in itself, by tables of cases."""
+"""Table-driven tests of the suspicion timeout and the local health score."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agi.core.dht.protocol import awareness, broadcast, suspicion
-from agi.core.dht.protocol.awareness import Awareness
-from agi.core.dht.protocol.suspicion import Suspicion, bounds, timeout
+from agi.core.dht.protocol.swim import awareness, broadcast, suspicion
+from agi.core.dht.protocol.swim.awareness import Awareness
+from agi.core.dht.protocol.swim.suspicion import Suspicion, bounds, timeout
 
 BOUNDS = [
     # members, interval, mult, max_mult -> least, longest
@@ -70,10 +70,10 @@ def test_a_suspicion_is_confirmed_once_by_each_accuser_and_not_by_more_than_it_n
     assert 102.0 < between < 130.0
     assert suspected.confirm("c")
     assert suspected.deadline == 102.0
-    assert not suspected.confirm("d"), "nobody needs to hear of more"
+    assert not suspected.confirm("d"), "further confirmations are not gossiped"
 
 
-def test_a_suspicion_that_nobody_can_confirm_has_the_least_timeout() -> None:
+def test_an_unconfirmable_suspicion_has_the_minimum_timeout() -> None:
     suspected = Suspicion("a", 0.0, 0, 2.0, 30.0)
     assert suspected.deadline == 2.0 and not suspected.confirm("b")
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from agi.core.dht.protocol.consensus import COMMIT, END, HOLD, SETTLE, State, apply
+from agi.core.dht.protocol.consensus import COMMIT, RESOLVE, TRY_ABORT, WRITE_INTENT, State
 from agi.core.dht.protocol.messages import Op, OpResult, TransactionStep
-from agi.core.dht.protocol.transactions import ENDED, HAPPENED, PAST, met
+from agi.core.dht.protocol.operations import apply
+from agi.core.dht.protocol.transactions import ABORTED, COMMITTED, PAST, met
 
 FIRST, SECOND = b"1" * 16, b"2" * 16
 START = State(10, b"old", 0, 1)
@@ -18,36 +19,47 @@ def step(
     return apply(op, b"key", state, 1000, lambda least: least + 1)
 
 
-def test_a_hold_that_was_removed_is_never_taken_back() -> None:
-    """Its beat may arrive after others ended the transaction, also if the key still is as it was (X8)."""
-    held, result = step(START, HOLD, TransactionStep(FIRST, b"anchor", 5), b"new")
+def test_a_removed_intent_is_never_restored() -> None:
+    """A heartbeat may arrive after the transaction was aborted, even if the key is otherwise unchanged (X8)."""
+    held, result = step(START, WRITE_INTENT, TransactionStep(FIRST, b"anchor", 5), b"new")
     assert result.error is None and held.hold is not None
-    freed, _ = step(held, SETTLE, TransactionStep(FIRST))
+    freed, _ = step(held, RESOLVE, TransactionStep(FIRST))
     assert freed.hold is None and freed.value == b"old"
-    late, result = step(freed, HOLD, TransactionStep(FIRST, b"anchor", 5, beat=1), b"new")
+    late, result = step(freed, WRITE_INTENT, TransactionStep(FIRST, b"anchor", 5, beat=1), b"new")
     assert result.error is not None and late.hold is None
 
 
-def test_nobody_waits_while_holding_keys() -> None:
+def test_a_transaction_with_intents_never_waits() -> None:
     """Of two transactions that want each other's keys, one is refused at once."""
-    held, _ = step(START, HOLD, TransactionStep(FIRST, b"anchor", 5), b"new")
+    held, _ = step(START, WRITE_INTENT, TransactionStep(FIRST, b"anchor", 5), b"new")
     assert held.hold is not None
-    greedy = Op(b"x" * 16, b"key", HOLD, version=10, tx=TransactionStep(SECOND))
-    assert met(greedy, held) is None
+    greedy = Op(b"x" * 16, b"key", WRITE_INTENT, version=10, tx=TransactionStep(SECOND))
+    assert met(greedy, held, 0) is None
     after, result = apply(greedy, b"key", held, 1000, lambda least: least + 1)
     assert result.error is not None and after.hold == held.hold
-    in_order = Op(b"y" * 16, b"key", HOLD, tx=TransactionStep(SECOND, waits=True))
-    assert met(in_order, held) == held.hold
+    in_order = Op(b"y" * 16, b"key", WRITE_INTENT, tx=TransactionStep(SECOND, waits=True))
+    assert met(in_order, held, 0) == held.hold
 
 
-def test_end_decides_once() -> None:
-    """END before COMMIT prevents it. After COMMIT it tells that the transaction happened."""
+def test_try_abort_decides_once() -> None:
+    """TRY_ABORT before COMMIT makes the COMMIT fail. After COMMIT, it reports that the transaction committed."""
     part = TransactionStep(FIRST, b"key", 10, 10, keys=[b"other"])
-    ended, result = step(START, END, part)
-    assert result.number == ENDED and ended.version == 10
+    ended, result = step(START, TRY_ABORT, part)
+    assert result.number == ABORTED and ended.version == 10
     refused, result = step(ended, COMMIT, part, b"new")
     assert result.error is not None and refused.value == b"old"
     done, result = step(START, COMMIT, part, b"new")
     assert result.error is None and done.value == b"new"
-    assert step(done, END, part)[1].number == HAPPENED
-    assert step(done, END, TransactionStep(SECOND, b"key", 10, 10))[1].number == PAST
+    assert step(done, TRY_ABORT, part)[1].number == COMMITTED
+    assert step(done, TRY_ABORT, TransactionStep(SECOND, b"key", 10, 10))[1].number == PAST
+
+
+def test_try_abort_blocks_a_late_commit_although_the_anchor_may_have_been_reclaimed() -> None:
+    """TRY_ABORT cannot report an abort then (X6), but the late COMMIT may reach a coordinator with a lower floor."""
+    absent, part = State(0, None, 0, 0), TransactionStep(FIRST, b"key", 0, 10)
+    end = Op(b"e" * 16, b"key", TRY_ABORT, tx=part)
+    assert apply(end, b"key", absent, 1000, lambda least: least + 1, floor=10)[1].number == ABORTED
+    ended, result = apply(end, b"key", absent, 1000, lambda least: least + 1, floor=11)
+    assert result.number == PAST
+    assert step(absent, COMMIT, part, b"new", version=0)[1].error is None
+    assert step(ended, COMMIT, part, b"new", version=0)[1].error is not None

@@ -19,7 +19,7 @@ END_S = 30.0
 
 
 class Calls:
-    """The calls of one program to keys of its own. It always knows the right result."""
+    """One client's calls on its own keys, so that it always knows the expected result."""
 
     def __init__(self, client: DHTClient, name: str) -> None:
         self.client = client

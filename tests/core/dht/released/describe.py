@@ -1,14 +1,13 @@
-"""Describes everything that a version of the package offers. That is the names and calls of its Python modules, its
-commands, settings, gRPC messages, errors and log events. For running nodes it adds metrics, HTTP pages and the fields
-of answers.
+"""Describes the public interface of a version: the names and signatures in its Python modules, and its commands,
+settings, gRPC messages, errors and log events. From running nodes it adds metrics, HTTP pages and response fields.
 
-`VERSION/offered.yaml` is its output for a released version. PACKAGE is the folder `src` of that version's commit:
+`VERSION/offered.yaml` is its output for a released version. PACKAGE is the `src` directory of that version's commit:
 
     PYTHONPATH=PACKAGE python tests/core/dht/released/describe.py > tests/core/dht/released/VERSION/offered.yaml
 
-With `drop-ins` behind it, it describes the modules for frameworks alone, for `VERSION/drop_ins.yaml`.
+With the argument `drop-ins`, it describes only the integrations, for `VERSION/drop_ins.yaml`.
 
-A call is written as in Python: `async (key, value, *, ttl_seconds=None)`. The options of a command are its keywords.
+A signature is written as in Python: `async (key, value, *, ttl_seconds=None)`. A command's options are its keywords.
 """
 
 from __future__ import annotations
@@ -27,6 +26,7 @@ import re
 import sys
 import tempfile
 import textwrap
+import typing
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Sequence
@@ -61,8 +61,10 @@ OPERATORS = {
     *("__aenter__", "__aexit__", "__enter__", "__exit__", "__aiter__", "__anext__", "__iter__", "__next__"),
     *("__getitem__", "__setitem__", "__delitem__", "__contains__", "__len__", "__call__", "__bool__", "__int__"),
 }
-MADE_FOR_PROGRAMS = re.compile("(Sync)?Lock|MappingView|.*Config")
+MADE_FOR_PROGRAMS = re.compile("(Sync)?(Lock|Queue|Job|Transaction|Collection)|MappingView|.*Config")
 """Objects of these classes come from methods of a client, or from `load_config`."""
+RETURNED = {"Queue": ("status", "dead"), "Collection": ("definition",)}
+"""Members of exported classes whose results are instances of classes that are not exported."""
 PAGES = ("/healthz", "/readyz", "/metrics", "/console")
 ASKED = (
     "wait-healthy --json",
@@ -81,6 +83,13 @@ ASKED = (
     "plan --json",
     "top --once --json",
     "trace get greeting --json",
+    "queue jobs --add - --json",
+    "queue jobs --json",
+    "queue --json",
+    "queue jobs --retry-dead --json",
+    "queue jobs --repair --json",
+    "search notes: --dims 3 --json",
+    "search --json",
     "delete greeting --json",
     "get missing --json",
 )
@@ -178,6 +187,28 @@ def python_names(modules: Sequence[str] = MODULES) -> dict[str, Any]:
                 described[name] = _of_class(value)
             else:
                 described[name] = call_of(value) if inspect.isfunction(value) else "value"
+    return found
+
+
+def results() -> dict[str, Any]:
+    """Lists the fields of the classes in `RETURNED`, recursively. The classes are found by type annotation, because
+    programs use their attributes without importing them."""
+    found: dict[str, Any] = {}
+
+    def visit(hint: Any) -> None:
+        for argument in typing.get_args(hint):
+            visit(argument)
+        if isinstance(hint, type) and hint.__module__.startswith(PACKAGE) and hint.__name__ not in found:
+            fields = typing.get_type_hints(hint)
+            found[hint.__name__] = list(fields)
+            for field in fields.values():
+                visit(field)
+
+    for owner, names in RETURNED.items():
+        kind = getattr(agi.core.dht, owner, None)  # Earlier versions do not have it.
+        for name in names if kind else ():
+            hints = typing.get_type_hints(getattr(kind, name, kind.__init__))
+            visit(hints.get(name, hints["return"]))
     return found
 
 
@@ -365,17 +396,19 @@ async def _answer(address: str, command: str) -> dict[str, Any]:
     at = words.index("--json")
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "agi.core.dht.cli", *words[:at], "--connect", address, *words[at:]),
+        stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
     )
     async with asyncio.timeout(60):
-        out, err = await process.communicate()
+        out, err = await process.communicate(b"a job\n")
     lines = (out or err).decode().splitlines()
     return {"exit code": process.returncode, "fields": _json_shape(lines[0] if lines else "")}
 
 
 STILL = {
     "python": python_names,
+    "results": results,
     "commands": commands,
     "settings": settings,
     "environment": environment,

@@ -1,4 +1,4 @@
-"""Compares two descriptions of the package (`describe.py`): does the later one offer all that the earlier one did?"""
+"""Compares two outputs of `describe.py`, to check that the later version offers everything that the earlier one did."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 
 def lost(then: Any, now: Any, where: str = "") -> Iterator[str]:
-    """Yields everything that has gone since then, or is no longer the same, with its place."""
+    """Yields everything that was removed or changed, with its path."""
     if "null" in (then, now):  # A field that may be null has a value at another time.
         return
     if isinstance(then, dict) and isinstance(now, dict):

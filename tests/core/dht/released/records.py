@@ -1,7 +1,6 @@
-"""What a program keeps by calls that store one thing under several keys: large values, and the records of agents.
+"""Test data that spans several keys per item: large values and agent records.
 
-How these keys look is the package's own affair. So they are compared as programs read them, by calls that the released
-version had already.
+The key layout is internal, so the data is compared through the API, using calls that the released version already had.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Today's nodes open data folders that each released version wrote (`write_data.py`), and continue from there."""
+"""Current nodes open and keep using the data directories that each released version wrote (`write_data.py`)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from agi.core.dht.storage.key_file import new_key, write_keys
 
 
 async def _connect(client: DHTClient, addresses: list[str]) -> None:
-    """Connects a client. The nodes name their old addresses until they have agreed on the new ones."""
+    """Connects a client. The nodes advertise their old addresses until they have agreed on the new ones."""
     async with asyncio.timeout(60):
         while True:
             with contextlib.suppress(ConnectFailed, NotReady):
@@ -30,8 +30,7 @@ pytestmark = pytest.mark.heavy
 
 @pytest.mark.parametrize("version", VERSIONS)
 async def test_todays_nodes_hold_all_that_a_released_version_acknowledged(version: str, tmp_path: Path) -> None:
-    """The nodes come back at other ports. One of them had missed writes, and another one was killed. One of them seals
-    its data from now on."""
+    """The nodes restart on other ports. One had missed writes, and another was killed. One now enables encryption."""
     expected = json.loads((data(version, tmp_path) / "expected.json").read_text())
     write_keys(tmp_path / "node.key", [new_key()])
     cluster = LocalCluster(3, tmp_path, per_node={1: {"storage.key_file": str(tmp_path / "node.key")}})

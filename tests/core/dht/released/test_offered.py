@@ -6,6 +6,7 @@ program, a script or a dashboard may rely must stay.
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
 import pytest
@@ -26,21 +27,24 @@ MEANT = {
 all. `votes_later` was always False in a simulation."""
 
 
-@pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.parametrize("part", describe.STILL)
-def test_all_that_a_released_version_offers_is_there(part: str, version: str) -> None:
-    then, now = OFFERED[version][part], describe.STILL[part]()
-    if part == "settings":  # A range may have become wider.
-        for key in then.keys() & now.keys():
-            now[key]["takes"] = [text for text in then[key]["takes"] if describe.takes(key, text)]
-    elif part == "log events":  # A call may have come between the name and the logger.
-        now = list(describe.texts())
-    problems = [problem for problem in lost(then, now) if problem not in MEANT]
+def test_all_that_a_released_version_offers_is_there(part: str) -> None:
+    # A call may have come between a log event's name and the logger.
+    now = list(describe.texts()) if part == "log events" else describe.STILL[part]()
+    takes = functools.cache(describe.takes)
+    problems = []
+    for version, offered in OFFERED.items():
+        then = offered.get(part, {})
+        if part == "settings":  # A range may have become wider.
+            for key in then.keys() & now.keys():
+                now[key]["takes"] = [text for text in then[key]["takes"] if takes(key, text)]
+        problems += [f"{version}: {problem}" for problem in lost(then, now) if problem not in MEANT]
     assert not problems, "\n".join(problems)
 
 
 @pytest.mark.heavy
 @pytest.mark.long
+@pytest.mark.timeout(300)
 async def test_nodes_and_commands_show_all_that_those_of_the_released_versions_do() -> None:
     now = await describe.running()
     problems = [

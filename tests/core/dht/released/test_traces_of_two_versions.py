@@ -1,4 +1,4 @@
-"""Traces in a cluster of two versions: nodes of the first released one know nothing of them, and work as ever."""
+"""Tracing in a mixed-version cluster: nodes of the first release do not support it, and keep working."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from agi.core.dht import DHTClient
 pytestmark = pytest.mark.heavy
 
 
-async def test_a_call_is_traced_as_far_as_nodes_can_tell(tmp_path: Path) -> None:
+async def test_a_call_is_traced_on_the_nodes_that_support_it(tmp_path: Path) -> None:
     provider = TracerProvider(shutdown_on_exit=False)
     cluster = Mixed(tmp_path, package(VERSIONS[0], tmp_path), None, None)
     async with cluster, DHTClient(tracing=provider) as client:
         await client.connect(cluster.addresses)
         await client.wait_healthy(60)
         with provider.get_tracer("program").start_as_current_span("work") as work:
-            for i in range(9):  # The old node may coordinate some of the second ones. Nobody tells of these.
+            for i in range(9):  # The old node may coordinate some of these, and reports no spans.
                 await client.put(f"direct:{i}", b"v")
                 await client.put(f"coordinated:{i}", b"v", consistency="ALL")
                 assert await client.get(f"coordinated:{i}", consistency="ALL") == b"v"
@@ -29,4 +29,4 @@ async def test_a_call_is_traced_as_far_as_nodes_can_tell(tmp_path: Path) -> None
         silent: dict[str, str] = {}
         told = await client.spans(f"{work.get_span_context().trace_id:032x}", silent=silent)
     assert {span["node_id"] for span in told} == {"n1", "n2"}
-    assert silent == {"n0": "its version notes none"}
+    assert silent == {"n0": "its version does not record spans"}

@@ -17,6 +17,7 @@ from released import calls
 from released.unpacked import VERSIONS, package
 
 from agi.core.dht import DHTClient, ProtocolMismatch
+from agi.core.dht.client.api.membership import ChangeMonitor
 from agi.core.dht.cognitive import SkillRegistry
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.proto.dht_pb2 import WatchRequest
@@ -34,8 +35,8 @@ def _with(package: Path | None, command: list[str]) -> list[str]:
 class Mixed(LocalCluster):
     """A cluster in which each node runs the package that `runs` has for it. None means today's."""
 
-    def __init__(self, folder: Path, *runs: Path | None) -> None:
-        super().__init__(len(runs), folder, settings=ONE_CLOCK)
+    def __init__(self, folder: Path, *runs: Path | None, repairs: bool = True) -> None:
+        super().__init__(len(runs), folder, settings=ONE_CLOCK | ({} if repairs else {"repair.interval_ms": "0"}))
         self.runs = list(runs)
 
     def command(self, i: int) -> list[str]:
@@ -50,8 +51,7 @@ class Mixed(LocalCluster):
 
 @asynccontextmanager
 async def _calling(package: Path | None, name: str, addresses: list[str]) -> AsyncIterator[dict[str, Any]]:
-    """Runs a program that calls the cluster meanwhile. Yields a dictionary, which has the program's report
-    afterwards."""
+    """Runs a client process in the background. Yields a dictionary that afterwards contains its report."""
     told: dict[str, Any] = {}
     process = await asyncio.create_subprocess_exec(
         *_with(package, [sys.executable, calls.__file__, name, *addresses]),
@@ -72,6 +72,7 @@ async def _calling(package: Path | None, name: str, addresses: list[str]) -> Asy
 @pytest.mark.parametrize(
     "version", [VERSIONS[-1], *(pytest.param(each, marks=pytest.mark.long) for each in VERSIONS[:-1])]
 )
+@pytest.mark.long
 async def test_a_cluster_is_upgraded_node_by_node_and_one_goes_back_without_a_failed_call(
     version: str, tmp_path: Path
 ) -> None:
@@ -92,7 +93,27 @@ async def test_a_cluster_is_upgraded_node_by_node_and_one_goes_back_without_a_fa
         assert min(released["calls"], today["calls"]) > CALLS_MIN
 
 
-async def test_changes_are_told_with_one_old_node_and_refused_with_two(tmp_path: Path) -> None:
+@pytest.mark.long
+async def test_data_moves_between_old_and_new_nodes(tmp_path: Path) -> None:
+    """Scheduled repair is off, so that it cannot complete what rebalancing has missed."""
+    old, items = package(VERSIONS[-1], tmp_path), {f"k{number}": b"%d" % number for number in range(3000)}
+    async with Mixed(tmp_path, old, old, repairs=False) as cluster, DHTClient(timeout=30) as client:
+        await client.connect(cluster.addresses)
+        await client.put_many(items, consistency="ALL")
+        await client.delete_many(deleted := list(items)[::7], consistency="ALL")
+        for runs in (None, old):  # First a new node streams from old ones, then an old node from both versions.
+            cluster.runs.append(runs)
+            name = f"n{await cluster.add_node()}"
+            await ChangeMonitor(client.topology, client.status).until_members([name], 120)
+        await client.leave("n0")
+        await client.wait_healthy(60)
+        states = await client.status()
+        assert [states[name]["keys"] for name in ("n1", "n2", "n3")] == [len(items)] * 3  # Tombstones count.
+        found = await client.get_many(list(items), consistency="ALL")
+        assert {key: value for key, value in found.items() if value} == {k: items[k] for k in items.keys() - deleted}
+
+
+async def test_watches_work_with_one_old_node_and_are_refused_with_two(tmp_path: Path) -> None:
     """No old node gets a message that it does not know, because it would close the link."""
     old = package("0.4.0", tmp_path)
     async with Mixed(tmp_path, old, old, None) as cluster, DHTClient() as client:

@@ -1,5 +1,5 @@
 """Unpacks the files that stand for released versions: the sources of all, `packages.tar.xz`, and the data of each,
-`VERSION/data.tar.xz` and `VERSION/programs.tar.xz`."""
+`VERSION/data.tar.xz`, `VERSION/programs.tar.xz` and `VERSION/features.tar.xz`."""
 
 from __future__ import annotations
 
@@ -7,25 +7,31 @@ import tarfile
 from pathlib import Path
 
 HERE = Path(__file__).parent
-VERSIONS = ("0.1.0", "0.4.0", "0.6.1")
-"""Programs and data of these versions keep working. The others between them were never in use."""
+VERSIONS = ("0.1.0", "0.4.0", "0.6.1", "0.7.1")
+"""Applications and data from these versions must keep working. The versions in between were never deployed."""
 
 
 def package(version: str, folder: Path) -> Path:
-    """Unpacks the sources of a version into this folder. Returns the path that Python needs to find them."""
+    """Unpacks a version's sources into this directory, and returns the path to import them from."""
     _unpack(HERE / "packages.tar.xz", folder, f"{version}/")
     return folder / version
 
 
 def data(version: str, folder: Path) -> Path:
-    """Unpacks the data folders that nodes of a version left, and `expected.json`, into this folder. Returns it."""
+    """Unpacks a version's data directories and `expected.json` into this directory, and returns it."""
     _unpack(HERE / version / "data.tar.xz", folder)
     return folder
 
 
 def programs(version: str, folder: Path) -> Path:
-    """Unpacks the data folder of a node that drop-ins and programs written for Redis used. Returns its parent."""
+    """Unpacks the data directory of a node that integrations and Redis clients used. Returns its parent."""
     _unpack(HERE / version / "programs.tar.xz", folder)
+    return folder
+
+
+def features(version: str, folder: Path) -> Path:
+    """Unpacks a version's output of `write_features.py` into this directory, and returns it."""
+    _unpack(HERE / version / "features.tar.xz", folder)
     return folder
 
 

@@ -45,7 +45,7 @@ async def main():
     os.kill(os.getpid(), 9)
 asyncio.run(main())
 """
-"""Takes a lock, and dies with it."""
+"""Takes a lock and exits without releasing it."""
 
 
 async def write(client: DHTClient) -> None:

@@ -1,4 +1,5 @@
-"""Anti-entropy between nodes. A replica gets missed records without any read, and equal replicas cost nothing."""
+"""Anti-entropy repair between nodes. A replica gets missed records without any read, and identical replicas cost almost
+nothing."""
 
 from __future__ import annotations
 
@@ -13,11 +14,19 @@ from cluster import CLOCK, LOST, Cluster, until
 from structlog.testing import capture_logs
 
 from agi.core.dht.errors import InvalidRequest, Overloaded, StaleEpoch, StorageFull, Unavailable, from_wire
-from agi.core.dht.protocol.exchange import ExchangeReport
+from agi.core.dht.protocol.antientropy import ExchangeReport
+from agi.core.dht.protocol.hlc import from_ms
 from agi.core.dht.protocol.messages import REPAIR, Delete, Message, Put, ReplicaWrite
-from agi.core.dht.protocol.node_messages import ArcListReply, TreeFetch, TreeNodes, TreeRecords, TreeRoot, TreeRootReply
+from agi.core.dht.protocol.node_messages import (
+    ArcListReply,
+    ArcSumsReply,
+    TreeFetch,
+    TreeNodes,
+    TreeRecords,
+    TreeRoot,
+    TreeRootReply,
+)
 from agi.core.dht.protocol.record import EXPIRES, FLAGS, HEADER, SHRUNK, TOMBSTONE, created_ms_of, pack, shrink
-from agi.core.dht.protocol.versioning import from_ms
 from agi.core.dht.ring import Ring
 from agi.core.dht.ring.transition import JointSet
 from agi.core.dht.storage.base import Page, RecordBatch
@@ -30,7 +39,7 @@ OFTEN = {"dht.repair.interval_ms": 40, "dht.hints.bytes_max_mb": 0}
 NEVER = {"dht.hints.bytes_max_mb": 0}
 """Only the test begins exchanges."""
 OLD_MS = 60_000
-"""Records this old are not under way any more."""
+"""Records this old are no longer in flight."""
 
 
 def wall_ms() -> int:
@@ -38,7 +47,7 @@ def wall_ms() -> int:
 
 
 async def built(cluster: Cluster, *, rebuild: bool = False) -> None:
-    """Waits until every node has built its hash trees. With `rebuild` they are built again, after the test has planted
+    """Waits until every node has built its Merkle trees. `rebuild` rebuilds them, after the test has injected
     records."""
     if rebuild:
         for node in cluster.living():
@@ -56,7 +65,7 @@ def all_equal(cluster: Cluster, keys: list[str]) -> bool:
 
 
 class Watch:
-    """Counts the messages and bytes of comparisons and repairs between nodes."""
+    """Counts the messages and bytes of anti-entropy traffic between nodes."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.messages: Counter[str] = Counter()
@@ -73,7 +82,7 @@ class Watch:
             self.bytes += len(encode(message))
 
 
-# --- what was missed is brought
+# --- repairing missed writes
 
 
 async def test_what_one_replica_lacks_reaches_it_without_a_read() -> None:
@@ -132,10 +141,10 @@ async def test_with_more_nodes_than_replicas_only_replicas_of_a_key_get_it() -> 
             assert set(node.antientropy.keeper.partners) == set(cluster.names) - {node.node_id}
 
 
-async def test_what_changes_hands_is_left_to_the_change() -> None:
-    """Each of a newcomer's peers would send it the same records that the change brings."""
+async def test_moving_ranges_are_left_to_rebalancing() -> None:
+    """Otherwise each peer of a new node would send it the same records that rebalancing streams to it."""
     async with Cluster(3) as cluster:
-        cluster.rule(lambda src, dst, m: LOST if isinstance(m, ArcListReply) else None)
+        cluster.rule(lambda src, dst, m: LOST if isinstance(m, ArcListReply | ArcSumsReply) else None)
         await cluster.add(wait=False)
         await until(lambda: all(node.topology is not None and node.topology.in_transition for node in cluster.living()))
         ring = cluster.node(0).known_topology.ring()
@@ -143,11 +152,14 @@ async def test_what_changes_hands_is_left_to_the_change() -> None:
             trees, partners = node.antientropy.keeper.trees.trees, node.antientropy.keeper.partners
             assert "n3" not in partners
             compared = {at for positions in partners.values() for at in positions}
+            moving = [
+                span for part in ring.partitions() if isinstance(part.replicas, JointSet) for span in part.ranges()
+            ]
             for at, tree in enumerate(trees):
-                assert (at in compared) != isinstance(ring.replicas_at(tree.last), JointSet)
+                assert (at in compared) != any(first <= tree.last and tree.first <= last for first, last in moving)
 
 
-async def test_a_node_that_comes_back_is_compared_with_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_restarted_node_is_repaired_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     settings = {"dht.repair.interval_ms": 86_400_000, "dht.hints.bytes_max_mb": 0}
     monkeypatch.setattr("agi.core.dht.repair.antientropy.SOON_S", 0.1)
     async with Cluster(3, settings=settings) as cluster:
@@ -177,8 +189,8 @@ async def test_a_record_is_repaired_whole_with_its_ttl() -> None:
         assert (report.differences, report.received) == (1, 1) and cluster.held("t")[2] == planted
 
 
-async def test_shrunk_forms_travel() -> None:
-    """A long-expired record is sent as its tombstone, because nobody needs its value."""
+async def test_expired_records_are_sent_as_tombstones() -> None:
+    """A long-expired record is sent as its tombstone, because its value is no longer needed."""
     async with Cluster(2, factor=2, settings=NEVER) as cluster:
         now_ms = wall_ms()
         planted = cluster.plant(0, "k", b"v" * 1000, at_ms=now_ms - OLD_MS, flags=EXPIRES, expires_ms=now_ms - 30_000)
@@ -190,7 +202,7 @@ async def test_shrunk_forms_travel() -> None:
         assert await cluster.node(1).antientropy.exchange("n0") == ExchangeReport(ranges=ranges)
 
 
-# --- what costs nothing
+# --- cost
 
 
 async def test_equal_replicas_cost_two_small_messages_and_no_scan(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -217,7 +229,7 @@ async def test_equal_replicas_cost_two_small_messages_and_no_scan(monkeypatch: p
 
 
 @pytest.mark.parametrize("lives_ms", [0, 3_600_000])
-async def test_replicas_agree_on_when_a_key_came_into_being(lives_ms: int) -> None:
+async def test_replicas_converge_on_a_keys_creation_time(lives_ms: int) -> None:
     """One replica had missed an earlier put, so the records have different creation times. The write is the same."""
     async with Cluster(2, factor=2, settings=NEVER) as cluster:
         at_ms = wall_ms() - OLD_MS
@@ -257,7 +269,7 @@ async def test_expired_records_that_only_one_replica_has_shrunk_are_no_differenc
         assert report.differences == report.sent == 1
 
 
-async def test_writes_under_way_are_no_differences() -> None:
+async def test_in_flight_writes_are_not_differences() -> None:
     async with Cluster(3, settings=NEVER) as cluster:
         client = await cluster.client()
         keys = [f"k{i}" for i in range(300)]
@@ -283,7 +295,7 @@ async def test_writes_under_way_are_no_differences() -> None:
         assert all(node.antientropy.keeper.unknown == 0 for node in cluster.living())
 
 
-async def test_who_is_busy_is_not_compared_with_again_before_that_can_settle_it(
+async def test_busy_node_is_not_compared_again_until_its_writes_have_aged(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("agi.core.dht.repair.antientropy.SOON_S", 0.02)
@@ -313,7 +325,7 @@ async def test_a_clock_that_was_set_back_does_not_keep_old_records_young(skew_ms
         assert cluster.held("k")[1] is None and cluster.held("l")[1] is not None
 
 
-async def test_who_lacks_what_a_clock_ahead_has_written_is_level_with_what_is_older() -> None:
+async def test_record_from_a_fast_clock_does_not_block_catching_up_on_older_ones() -> None:
     async with Cluster(2, factor=2, settings=NEVER) as cluster:
         version = wall_ms() << 16
         cluster.plant(0, "l", b"v", at_ms=wall_ms() + 3_600_000)
@@ -326,14 +338,15 @@ async def test_who_lacks_what_a_clock_ahead_has_written_is_level_with_what_is_ol
         assert (report.differences, report.received, report.behind) == (1, 1, 1)
 
 
-async def test_traffic_keeps_to_its_rate() -> None:
+async def test_repair_traffic_is_rate_limited() -> None:
     settings = {**NEVER, "dht.repair.bytes_per_s": 200_000}
     async with Cluster(2, factor=2, settings=settings) as cluster:
         for i in range(100):
             cluster.plant(0, f"k{i}", b"v" * 2000, at_ms=wall_ms() - OLD_MS)
         await built(cluster, rebuild=True)
         began = CLOCK.monotonic()
-        report = await cluster.node(0).antientropy.exchange("n1")
+        with cluster.busy():
+            report = await cluster.node(0).antientropy.exchange("n1")
         took = CLOCK.monotonic() - began
         totals = cluster.node(0).antientropy.totals
         spent = totals.bytes_sent + totals.bytes_received
@@ -342,7 +355,7 @@ async def test_traffic_keeps_to_its_rate() -> None:
         assert all_equal(cluster, [f"k{i}" for i in range(100)])
 
 
-async def test_twenty_thousand_keys_one_percent_apart_cost_at_most_twice_what_differs() -> None:
+async def test_repairing_one_percent_of_20000_keys_costs_at_most_twice_the_difference() -> None:
     async with Cluster(3, settings={**NEVER, "dht.ring.virtual_nodes": 150}) as cluster:
         client = await cluster.client()
         keys = [f"bench:{i:08d}" for i in range(20_000)]
@@ -369,7 +382,7 @@ async def test_twenty_thousand_keys_one_percent_apart_cost_at_most_twice_what_di
 # --- exchanges that fail
 
 
-async def test_an_exchange_that_fails_is_counted_and_had_again() -> None:
+async def test_failed_exchange_is_counted_and_retried() -> None:
     settings = {**OFTEN, "dht.network.timeout_ms": 50}
     async with Cluster(3, settings=settings) as cluster:
         cluster.plant(0, "k", b"v", at_ms=wall_ms() - OLD_MS)
@@ -385,7 +398,7 @@ async def test_an_exchange_that_fails_is_counted_and_had_again() -> None:
         await until(lambda: repair.round_age_s is not None)
 
 
-async def test_ranges_that_change_during_an_exchange_end_it() -> None:
+async def test_exchange_aborts_when_its_ranges_change() -> None:
     async with Cluster(3, settings=NEVER) as cluster:
         for i in range(50):
             cluster.plant(0, f"k{i}", b"v", at_ms=wall_ms() - OLD_MS)
@@ -407,7 +420,7 @@ async def test_ranges_that_change_during_an_exchange_end_it() -> None:
         assert (await node.antientropy.exchange("n1")).sent == 50
 
 
-async def test_who_may_ask_and_what_a_refusal_says() -> None:
+async def test_only_members_may_compare_and_refusals_give_a_reason() -> None:
     async with Cluster(3, settings=NEVER) as cluster:
         await built(cluster)
         wire = await cluster.wire(0)
@@ -416,23 +429,23 @@ async def test_who_may_ask_and_what_a_refusal_says() -> None:
         peer = cluster.node(1)
         one = await cluster.wire(0, "n1", peer.hello())
         everything = (0, (1 << 64) - 1)
-        questions: list[Callable[[int], Any]] = [
+        probes: list[Callable[[int], Any]] = [
             lambda epoch: TreeRoot(0, epoch, "", *everything, 1, 0, 0),
             lambda epoch: TreeNodes(0, epoch, "", *everything, 1, [9999], [0], [0], [0]),
             lambda epoch: TreeRecords(0, epoch, "", *everything, 1, [0], [0], [0], [1], b"", 0, 0),
             lambda epoch: TreeFetch(0, epoch, "", b""),
         ]
-        for question in questions:
-            reply = await one.ask(question(7))
+        for probe in probes:
+            reply = await one.ask(probe(7))
             assert isinstance(from_wire(*reply.error), StaleEpoch)
-            reply = await one.ask(question(1))
+            reply = await one.ask(probe(1))
             assert isinstance(from_wire(*reply.error), StaleEpoch | InvalidRequest)
         cluster.node(0).antientropy.answers.answers.most = 0
-        for question in questions:
-            assert isinstance(from_wire(*(await one.ask(question(1))).error), Overloaded)
+        for probe in probes:
+            assert isinstance(from_wire(*(await one.ask(probe(1))).error), Overloaded)
 
 
-async def test_a_store_that_fails_is_told_to_who_asks() -> None:
+async def test_store_failure_is_reported_to_the_requesting_peer() -> None:
     async with Cluster(3, settings=NEVER) as cluster:
         cluster.plant(0, "k", b"v", at_ms=wall_ms() - OLD_MS)
         await built(cluster, rebuild=True)
@@ -449,7 +462,7 @@ async def test_a_store_that_fails_is_told_to_who_asks() -> None:
             await cluster.node(0).antientropy.exchange("n2")
 
 
-async def test_two_nodes_take_one_turn_between_them_and_both_know_of_it() -> None:
+async def test_one_exchange_counts_for_both_nodes() -> None:
     async with Cluster(2, factor=2, settings={**NEVER, "dht.repair.interval_ms": 200}) as cluster:
         await built(cluster)
         both = [node.antientropy for node in cluster.living()]
@@ -463,7 +476,7 @@ async def test_two_nodes_take_one_turn_between_them_and_both_know_of_it() -> Non
         assert all(each.round_age_s is not None and each.round_age_s < 1 for each in both)
 
 
-async def test_during_a_large_load_comparisons_are_rare_but_do_not_end(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_heavy_load_makes_exchanges_rare_but_does_not_stop_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.repair.antientropy.LOAD_KEYS_PER_S", 1000)
     monkeypatch.setattr("agi.core.dht.repair.antientropy.RATE_S", 0.02)
     interval_s = 0.2

@@ -1,4 +1,5 @@
-"""Hinted handoff in clusters: a replica that was away gets its missed records automatically, and nothing else."""
+"""Hinted handoff in clusters: a replica that was down automatically gets the records that it missed, and nothing
+else."""
 
 from __future__ import annotations
 
@@ -22,7 +23,7 @@ from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.ring.topology import Topology
 from agi.core.dht.storage.base import RecordBatch, RecordStore
-from agi.core.dht.storage.rocksdb import RocksStore
+from agi.core.dht.storage.rocksdb.store import RocksStore
 from agi.core.dht.types import Consistency
 
 ONE, QUORUM, ALL = Consistency.ONE, Consistency.QUORUM, Consistency.ALL
@@ -128,7 +129,7 @@ def rocks(folder: Path) -> Callable[[int], RecordStore]:
     return lambda i: RocksStore(folder / f"n{i}", token_bytes("xxh3"))
 
 
-# --- what a replica that was away gets
+# --- what a returning replica gets
 
 
 async def test_a_node_that_was_down_gets_everything_without_any_read() -> None:
@@ -202,7 +203,7 @@ async def test_a_hint_does_not_replace_what_is_newer() -> None:
         assert sum(node.handoff.hints.replayed for node in cluster.living()) == 2
 
 
-async def test_hints_are_not_held_against_the_clock_of_their_target() -> None:
+async def test_hints_are_exempt_from_the_clock_skew_limit() -> None:
     """V3: `max_clock_skew` is for fresh writes. The target's clock may have been set back meanwhile."""
     async with Cluster(3, settings={"dht.versions.max_clock_skew_ms": 1000}) as cluster:
         client = await through(cluster, 0)
@@ -245,7 +246,7 @@ async def test_a_replica_whose_link_breaks_before_it_answers_gets_a_hint() -> No
         await _missed_then_delivered(cluster, put, heal)
 
 
-async def test_a_replica_that_is_silent_until_the_deadline_gets_a_hint(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_replica_that_times_out_gets_a_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handoff, "REPLY_TIMEOUT_S", 0.1)
     async with Cluster(3) as cluster:
         client = await through(cluster, 0)
@@ -308,7 +309,7 @@ async def test_a_write_that_failed_leaves_no_hint() -> None:
         assert cluster.held("l") == cluster.held("m") == [None] * 3
 
 
-async def test_a_key_that_is_stamped_anew_is_hinted_as_it_was_acknowledged() -> None:
+async def test_restamped_key_is_hinted_with_its_acknowledged_version() -> None:
     async with Cluster(3) as cluster:
         client = await through(cluster, 0)
         await cluster.down(2)
@@ -336,10 +337,10 @@ async def test_only_replicas_of_a_key_get_hints_for_it() -> None:
             assert len({record for record in cluster.held(key) if record is not None}) == 1
 
 
-# --- bounds and pace
+# --- limits and throttling
 
 
-async def test_past_its_bytes_a_target_loses_its_oldest_hints() -> None:
+async def test_oldest_hints_are_dropped_at_the_byte_limit() -> None:
     async with Cluster(3, settings={"dht.hints.bytes_max_mb": 1}) as cluster:
         client = await through(cluster, 0)
         await cluster.down(2)
@@ -354,7 +355,7 @@ async def test_past_its_bytes_a_target_loses_its_oldest_hints() -> None:
         assert there == list(range(20, 30))
 
 
-async def test_past_their_age_hints_are_given_up_also_for_a_node_that_stays_away(
+async def test_hints_expire_even_if_their_target_stays_down(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(handoff, "AGE_CHECK_S", 0.01)
@@ -373,7 +374,7 @@ async def test_past_their_age_hints_are_given_up_also_for_a_node_that_stays_away
         assert cluster.held("k")[2] is None and cluster.held("l")[2] is not None
 
 
-async def test_one_bounded_batch_is_under_way_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_one_bounded_batch_is_in_flight_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handoff, "BATCH_BYTES_MAX", 10_000)
     monkeypatch.setattr(handoff, "BATCH_HINTS_MAX", 40)
     async with Cluster(3) as cluster:
@@ -386,17 +387,17 @@ async def test_one_bounded_batch_is_under_way_at_a_time(monkeypatch: pytest.Monk
         await client.put_many({f"small{i}": b"" for i in range(100)})
         await client.put_many({f"large{i}": b"x" * 3000 for i in range(20)})
         await client.put("huge", b"x" * 50_000)
-        under_way: set[int] = set()
+        in_flight: set[int] = set()
         sizes: list[tuple[int, int]] = []
 
         def rule(src: str, dst: str, message: Message) -> Sequence[float] | None:
             if is_hint(message):
-                assert isinstance(message, ReplicaWrite) and not under_way
-                under_way.add(message.id)
+                assert isinstance(message, ReplicaWrite) and not in_flight
+                in_flight.add(message.id)
                 sizes.append((len(message.keys), sum(map(len, message.keys)) + sum(map(len, message.records))))
                 return (0.002,)
             if isinstance(message, ReplicaWriteReply):
-                under_way.discard(message.id)
+                in_flight.discard(message.id)
             return None
 
         cluster.rule(rule)
@@ -407,7 +408,7 @@ async def test_one_bounded_batch_is_under_way_at_a_time(monkeypatch: pytest.Monk
         assert cluster.held("huge")[2] == cluster.held("huge")[0]
 
 
-async def test_who_does_not_take_them_keeps_its_hints_and_is_tried_again_ever_later(
+async def test_failing_target_keeps_its_hints_and_is_retried_with_backoff(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(handoff, "REPLY_TIMEOUT_S", 0.02)
@@ -453,7 +454,7 @@ async def test_a_target_that_is_slow_does_not_keep_another_from_its_hints(monkey
         await until(lambda: not pending(cluster))
 
 
-async def test_a_stopping_node_ends_the_batch_under_way_and_begins_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stopping_node_finishes_the_in_flight_batch_and_starts_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handoff, "BATCH_HINTS_MAX", 2)
     async with Cluster(3) as cluster:
         client = await through(cluster, 0)
@@ -574,7 +575,7 @@ async def test_a_node_with_another_disk_gets_no_hints_of_the_old_one() -> None:
         assert seen == [] and cluster.held("k0")[2] is None and cluster.held("new")[2] is not None
 
 
-async def test_hints_for_a_node_that_is_no_member_are_dropped() -> None:
+async def test_hints_for_a_non_member_are_dropped() -> None:
     async with Cluster(4) as cluster:
         client = await through(cluster, 0)
         await cluster.down(3)
@@ -588,7 +589,7 @@ async def test_hints_for_a_node_that_is_no_member_are_dropped() -> None:
         assert pending(cluster) == {} and sum(dropped(node)["no_member"] for node in holders) == count
 
 
-async def test_hints_of_an_arc_or_a_target_can_be_dropped_for_good(tmp_path: Path) -> None:
+async def test_hints_of_an_arc_or_a_target_can_be_dropped_durably(tmp_path: Path) -> None:
     async with Cluster(3, store=rocks(tmp_path)) as cluster:
         client = await through(cluster, 0)
         await cluster.down(1)
@@ -608,7 +609,7 @@ async def test_hints_of_an_arc_or_a_target_can_be_dropped_for_good(tmp_path: Pat
         assert pending(cluster) == {}
 
 
-async def test_a_drop_waits_for_what_is_under_way_and_tells_of_a_store_that_fails() -> None:
+async def test_drop_waits_for_in_flight_hints_and_reports_store_failures() -> None:
     async with Cluster(3, store=limited) as cluster:
         client = await through(cluster, 0)
         await cluster.down(2)
@@ -633,7 +634,7 @@ async def test_a_drop_waits_for_what_is_under_way_and_tells_of_a_store_that_fail
 # --- reports
 
 
-async def test_status_tells_when_no_hint_is_left() -> None:
+async def test_status_reports_when_no_hints_are_left() -> None:
     async with Cluster(3) as cluster:
         client, writer = await cluster.client(0), await through(cluster, 0)
         assert {name: state["hints"] for name, state in (await client.status()).items()} == {
@@ -644,11 +645,11 @@ async def test_status_tells_when_no_hint_is_left() -> None:
         status = await client.status()
         assert status["n0"]["hints"] == {"n2": 5} and status["n1"]["hints"] == {} and "error" in status["n2"]
         await cluster.up(2)
-        await until(lambda: not pending(cluster) and len(client._session.cluster.up) == 3)
+        await until(lambda: not pending(cluster) and len(client._core.session.cluster.up) == 3)
         assert [state["hints"] for state in (await client.status()).values()] == [{}, {}, {}]
 
 
-async def test_a_settled_cluster_does_nothing_about_hints() -> None:
+async def test_healthy_cluster_does_no_hint_work() -> None:
     """Without hints no timer runs and nothing is written to the store."""
     async with Cluster(3) as cluster:
         node = cluster.node(0)

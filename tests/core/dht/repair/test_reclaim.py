@@ -1,4 +1,4 @@
-"""Rounds that remove tombstones: what delays them, and that no old record comes back afterwards."""
+"""Tombstone garbage collection: what delays its rounds, and that no old record comes back afterwards."""
 
 from __future__ import annotations
 
@@ -11,13 +11,14 @@ import pytest
 from cluster import CLOCK, LOST, Cluster, KeptStore, until
 
 from agi.core.dht.errors import ClockSkew, InvalidRequest, NotReady, StaleEpoch, StorageError, Unavailable, from_wire
-from agi.core.dht.protocol.heights import unpack as unpack_heights
+from agi.core.dht.protocol.hlc import from_ms
 from agi.core.dht.protocol.messages import FRESH, HINT, REPAIR, Message, ReplicaWrite, ReplicaWriteReply
-from agi.core.dht.protocol.node_messages import ArcListReply, ReclaimStep, TreeFetchReply
+from agi.core.dht.protocol.node_messages import ArcListReply, ArcReadReply, ArcSumsReply, ReclaimStep, TreeFetchReply
 from agi.core.dht.protocol.record import TOMBSTONE, hlc_of, pack
-from agi.core.dht.protocol.versioning import from_ms
-from agi.core.dht.repair.reclaim import CALM_LOOKS, CLOSE, RECLAIM, SEAL, Reclaimer
-from agi.core.dht.repair.treekeeper import TreeKeeper
+from agi.core.dht.protocol.watermarks import unpack as unpack_watermarks
+from agi.core.dht.repair.merkle_index import MerkleIndex
+from agi.core.dht.repair.reclaim import CLOSE, IDLE_CHECKS, RECLAIM, SEAL, Reclaimer
+from agi.core.dht.ring.transition import JointRing
 from agi.core.dht.types import Consistency
 
 pytestmark = pytest.mark.usefixtures("hurried")
@@ -47,7 +48,7 @@ async def written(cluster: Cluster, i: int, mode: int, key: str, record: bytes) 
     return reply
 
 
-async def test_a_round_takes_what_was_deleted_and_what_has_expired_and_nothing_else() -> None:
+async def test_round_reclaims_only_deleted_and_expired_records() -> None:
     async with Cluster(3, settings=SETTINGS) as cluster:
         client = await cluster.client()
         await client.put_many(dict.fromkeys(KEYS, b"v"), consistency=Consistency.ALL)
@@ -62,13 +63,13 @@ async def test_a_round_takes_what_was_deleted_and_what_has_expired_and_nothing_e
         assert all(record is not None for key in [*KEYS[10:], "short"] for record in cluster.held(key))
         assert [node.reclaimer.reclaimed for node in cluster.living()] == [11] * 3
         assert await client.get(KEYS[3]) is None and await client.get(KEYS[20]) == b"v"
-        for node in cluster.living():  # The hash trees have followed.
+        for node in cluster.living():  # The Merkle trees were updated too.
             await node.antientropy.keeper.fold()
         reports = [await cluster.node(0).antientropy.exchange(name) for name in ("n1", "n2")]
         assert [(report.differing, report.unknown) for report in reports] == [(0, 0)] * 2
 
 
-async def test_a_replica_says_that_it_has_closed_only_once_that_is_stored(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_replica_confirms_the_close_step_only_once_it_is_stored(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.repair.reclaim.CLOSE_POLL_S", 0.02)
     async with Cluster(3, settings=SETTINGS) as cluster:
         await until(lambda: all(not node.antientropy.keeper.unknown for node in cluster.living()))
@@ -85,8 +86,8 @@ async def test_a_replica_says_that_it_has_closed_only_once_that_is_stored(monkey
             if target == "n1" and isinstance(message, ReclaimStep):
                 step[0] = message.step
                 if message.step == RECLAIM:
-                    heights = unpack_heights(cast(KeptStore, store)._meta["floors"]).spans
-                    stored.append(all(height.closed >= message.version for _, _, height in heights))
+                    watermarks = unpack_watermarks(cast(KeptStore, store)._meta["floors"]).spans
+                    stored.append(all(height.closed >= message.version for _, _, height in watermarks))
 
         monkeypatch.setattr(store, "put_meta", away_once)
         cluster.rule(look)
@@ -94,7 +95,7 @@ async def test_a_replica_says_that_it_has_closed_only_once_that_is_stored(monkey
         assert refused == [CLOSE] and stored == [True]
 
 
-async def test_a_replica_that_missed_the_delete_gets_it_before_any_loses_it() -> None:
+async def test_replica_that_missed_a_delete_gets_the_tombstone_before_it_is_reclaimed() -> None:
     async with Cluster(3, settings=SETTINGS) as cluster:
         client = await cluster.client()
         await client.put("k", b"v1", consistency=Consistency.ALL)
@@ -135,7 +136,7 @@ async def test_an_old_put_hint_or_repair_does_not_bring_back_what_was_reclaimed(
         assert cluster.held("k") == [None] * 3
         assert [node.metrics.replica_below_floor for node in cluster.living()] == [1, 1, 1]
         await cluster.down(1)
-        await cluster.up(1)  # The restarted node still knows the floor.
+        await cluster.up(1)  # The restarted node still knows the watermark.
         await until(lambda: cluster.node(1).serving)
         await written(cluster, 1, REPAIR, "k", old)
         assert cluster.held("k") == [None] * 3
@@ -143,7 +144,7 @@ async def test_an_old_put_hint_or_repair_does_not_bring_back_what_was_reclaimed(
         assert await client.get("k") == b"v2"
 
 
-async def test_a_batch_of_which_a_part_comes_too_late_is_taken_for_the_rest() -> None:
+async def test_batch_with_some_records_below_the_watermark_stores_the_rest() -> None:
     async with Cluster(3, settings=SETTINGS) as cluster:
         client = await cluster.client()
         old = pack(b"k", b"v1", from_ms(now_ms()), 7)
@@ -161,7 +162,7 @@ async def test_a_batch_of_which_a_part_comes_too_late_is_taken_for_the_rest() ->
         assert not cluster.fatal
 
 
-async def test_a_put_by_a_clock_that_lags_behind_the_seal_is_stamped_anew() -> None:
+async def test_put_from_a_clock_behind_the_seal_is_restamped() -> None:
     async with Cluster(3, settings=SETTINGS) as cluster:
         version = await round_(cluster)
         wire = await cluster.client(1)
@@ -172,7 +173,7 @@ async def test_a_put_by_a_clock_that_lags_behind_the_seal_is_stamped_anew() -> N
         assert [hlc_of(record or bytes(8)) > version for record in cluster.held("k")] == [True] * 3
 
 
-async def test_between_seal_and_close_a_repair_is_taken_and_a_hint_is_not() -> None:
+async def test_between_seal_and_close_repairs_are_accepted_and_hints_are_not() -> None:
     async with Cluster(3, settings=SETTINGS) as cluster:
         version = from_ms(now_ms())
         old = pack(b"k", b"v1", version - 5, 7)
@@ -191,21 +192,45 @@ async def step(cluster: Cluster, i: int, what: int, version: int, leader: int = 
 async def test_steps_out_of_order_or_of_the_future_are_refused() -> None:
     async with Cluster(3, settings=SETTINGS) as cluster:
         version = from_ms(now_ms() - 1)
-        with pytest.raises(InvalidRequest, match="not closed"):
+        with pytest.raises(InvalidRequest, match="has not caught up"):
             await step(cluster, 1, RECLAIM, version)
         with pytest.raises(NotReady):
             await step(cluster, 1, CLOSE, version)  # It is refused in the background, because the node has not sealed.
         await asyncio.sleep(0.05)
-        assert cluster.node(1).replica.heights.spans == ()
+        assert cluster.node(1).replica.watermarks.spans == ()
         with pytest.raises(ClockSkew):
             await step(cluster, 1, SEAL, from_ms(now_ms() + 3_600_000))
-        with pytest.raises(InvalidRequest, match="leads no arc"):
+        with pytest.raises(InvalidRequest, match="does not lead tombstone garbage collection"):
             await step(cluster, 1, SEAL, version, leader=2)
         with pytest.raises(StaleEpoch):
             await step(cluster, 1, SEAL, version, epoch=9)
-        with pytest.raises(InvalidRequest, match="unknown step"):
+        with pytest.raises(InvalidRequest, match="unknown tombstone garbage collection step"):
             await step(cluster, 1, 7, version)
-        assert cluster.node(1).replica.heights.spans == ()
+        assert cluster.node(1).replica.watermarks.spans == ()
+
+
+async def test_a_node_survives_a_change_that_begins_just_before_its_close_step() -> None:
+    async with Cluster(3, settings=SETTINGS) as cluster:
+        version, node = from_ms(now_ms() - 1), cluster.node(1)
+        await step(cluster, 1, SEAL, version)
+        ring, own = node.ring, node.own
+
+        def own_during_a_change(coroutine, name):
+            async def run():
+                node.ring = JointRing(ring, ring)
+                try:
+                    await coroutine
+                finally:
+                    node.ring = ring
+
+            own(run() if name == "close arcs" else coroutine, name)
+
+        node.own = own_during_a_change
+        with pytest.raises(NotReady):
+            await step(cluster, 1, CLOSE, version)
+        await until(lambda: not node.reclaimer._closing)
+        await asyncio.sleep(0)
+        assert node.fatal is None
 
 
 async def test_a_round_that_cannot_close_everywhere_reclaims_nowhere() -> None:
@@ -218,8 +243,8 @@ async def test_a_round_that_cannot_close_everywhere_reclaims_nowhere() -> None:
             )
         )
         waiting = asyncio.ensure_future(cluster.node(0).reclaimer.round())
-        await until(lambda: cluster.node(1).replica.heights.at(0).closed)
-        assert not cluster.node(2).replica.heights.at(0).closed
+        await until(lambda: cluster.node(1).replica.watermarks.at(0).closed)
+        assert not cluster.node(2).replica.watermarks.at(0).closed
         for node in cluster.living():
             await node.reclaimer.clear()
         assert None not in cluster.held("k")
@@ -227,7 +252,7 @@ async def test_a_round_that_cannot_close_everywhere_reclaims_nowhere() -> None:
         refused()
 
 
-async def test_a_replica_that_was_not_told_to_reclaim_is_told_by_the_next_round() -> None:
+async def test_replica_that_missed_the_reclaim_step_gets_it_in_the_next_round() -> None:
     async with Cluster(3, settings=SETTINGS) as cluster:
         client = await cluster.client()
         await client.delete("k", consistency=Consistency.ALL)
@@ -237,7 +262,7 @@ async def test_a_replica_that_was_not_told_to_reclaim_is_told_by_the_next_round(
             )
         )
         waiting = asyncio.ensure_future(round_(cluster))
-        await until(lambda: all(cluster.node(i).replica.heights.at(0).reclaimed for i in (0, 1)))
+        await until(lambda: all(cluster.node(i).replica.watermarks.at(0).reclaimed for i in (0, 1)))
         waiting.cancel()
         unsaid()
         for node in cluster.living():
@@ -249,7 +274,7 @@ async def test_a_replica_that_was_not_told_to_reclaim_is_told_by_the_next_round(
         assert cluster.held("k") == [None] * 3
 
 
-async def test_a_leaders_rounds_run_by_themselves_and_status_shows_what_waits() -> None:
+async def test_rounds_run_automatically_and_status_shows_the_backlog() -> None:
     settings = {**SETTINGS, "dht.reclaim.interval_ms": 30, "dht.reclaim.lag_ms": 1}
     async with Cluster(3, settings=settings) as cluster:
         client = await cluster.client()
@@ -292,20 +317,20 @@ async def test_tombstones_are_counted_again_where_no_rounds_run(monkeypatch: pyt
         await until(lambda: reclaimer.dead == len(KEYS) + 1)
 
 
-async def test_a_count_waits_while_requests_come_but_not_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_count_waits_for_an_idle_node_but_not_forever(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.repair.reclaim.CALM_S", 0.001)
     async with Cluster(3, settings=SETTINGS) as cluster:
         reclaimer = cluster.node(1).reclaimer
         await until(lambda: reclaimer.dead is not None)  # This is the first count, and no requests come meanwhile.
-        for each_look_finds, looks in ((0, 1), (1, CALM_LOOKS)):
+        for each_look_finds, looks in ((0, 1), (1, IDLE_CHECKS)):
             seen = count(step=each_look_finds)
             looked: list[int] = []
-            monkeypatch.setattr(TreeKeeper, "requests", property(lambda _, s=seen, n=looked: n.append(1) or next(s)))
-            await reclaimer._calm()
-            assert len(looked) == 2 * looks  # It looks before and after a pause.
+            monkeypatch.setattr(MerkleIndex, "requests", property(lambda _, s=seen, n=looked: n.append(1) or next(s)))
+            await reclaimer._wait_until_idle()
+            assert len(looked) == 2 * looks  # It checks before and after each pause.
 
 
-async def test_a_newcomer_takes_the_heights_over_and_refuses_what_is_late() -> None:
+async def test_new_node_adopts_the_watermarks_and_refuses_old_writes() -> None:
     async with Cluster(3, settings=SETTINGS) as cluster:
         client = await cluster.client()
         olds = {key: pack(key.encode(), b"v1", from_ms(now_ms()), 7) for key in KEYS}
@@ -315,8 +340,8 @@ async def test_a_newcomer_takes_the_heights_over_and_refuses_what_is_late() -> N
         version = await round_(cluster)
         await cluster.add()
         own = [key for key in KEYS if 3 in cluster.holders(key)]
-        heights = cluster.node(3).replica.heights
-        assert {heights.at(cluster.node(3).replica.token_of(key.encode())).closed for key in own} == {version}
+        watermarks = cluster.node(3).replica.watermarks
+        assert {watermarks.at(cluster.node(3).replica.token_of(key.encode())).closed for key in own} == {version}
         for key in own:
             for mode in (HINT, REPAIR):
                 await cluster.node(0).calls.call(
@@ -324,10 +349,10 @@ async def test_a_newcomer_takes_the_heights_over_and_refuses_what_is_late() -> N
                 )
         assert own and all(cluster.held(key)[3] is None for key in own)
         await cluster.down(3)
-        assert (await cluster.up(3)).replica.heights.spans == heights.spans
+        assert (await cluster.up(3)).replica.watermarks.spans == watermarks.spans
 
 
-async def test_a_newcomer_goes_by_the_heights_before_it_holds_all() -> None:
+async def test_new_node_applies_the_watermarks_before_it_has_all_data() -> None:
     async with Cluster(3, settings=SETTINGS) as cluster:
         client = await cluster.client()
         old = {key: pack(key.encode(), b"v1", from_ms(now_ms()), 7) for key in KEYS}
@@ -335,11 +360,13 @@ async def test_a_newcomer_goes_by_the_heights_before_it_holds_all() -> None:
         await client.delete_many(KEYS, consistency=Consistency.ALL)
         await client.put_many({f"live:{key}": b"v" for key in KEYS}, consistency=Consistency.ALL)
         version = await round_(cluster)
-        fetched = cluster.rule(lambda src, dst, message: LOST if isinstance(message, TreeFetchReply) else None)
+        fetched = cluster.rule(
+            lambda src, dst, message: LOST if isinstance(message, TreeFetchReply | ArcReadReply) else None
+        )
         await cluster.add(wait=False)
-        await until(lambda: any(height.closed == version for _, _, height in cluster.node(3).replica.heights.spans))
+        await until(lambda: any(height.closed == version for _, _, height in cluster.node(3).replica.watermarks.spans))
         replica = cluster.node(3).replica
-        own = [key for key in KEYS if replica.heights.at(replica.token_of(key.encode())).closed]
+        own = [key for key in KEYS if replica.watermarks.at(replica.token_of(key.encode())).closed]
         for key in own:
             await cluster.node(0).calls.call("n3", ReplicaWrite(0, 2, "t", HINT, [key.encode()], [old[key]]))
         assert own and all(cluster.held(key)[3] is None for key in own)
@@ -349,14 +376,16 @@ async def test_a_newcomer_goes_by_the_heights_before_it_holds_all() -> None:
         assert live and all(cluster.held(key)[3] is not None for key in live)
 
 
-async def test_a_newcomer_keeps_nothing_that_came_before_it_knew_the_heights() -> None:
+async def test_new_node_keeps_nothing_received_before_it_knew_the_watermarks() -> None:
     async with Cluster(3, settings=SETTINGS) as cluster:
         client = await cluster.client()
         olds = {key: pack(key.encode(), b"v1", from_ms(now_ms()), 7) for key in KEYS}
         await asyncio.sleep(0.003)
         await client.delete_many(KEYS, consistency=Consistency.ALL)
         await round_(cluster)
-        blocked = cluster.rule(lambda src, dst, message: LOST if isinstance(message, ArcListReply) else None)
+        blocked = cluster.rule(
+            lambda src, dst, message: LOST if isinstance(message, ArcListReply | ArcSumsReply) else None
+        )
         await cluster.add(wait=False)
         await until(lambda: all(node.topology is not None and node.epoch == 2 for node in cluster.living()))
         await until(lambda: "n3" in cluster.node(0).peers.usable)
@@ -371,16 +400,16 @@ async def test_a_newcomer_keeps_nothing_that_came_before_it_knew_the_heights() -
         assert all(record is None for key in KEYS for record in cluster.held(key))
 
 
-async def test_an_arc_that_comes_again_finds_no_old_data(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_regained_arc_has_no_old_data(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(4, settings=SETTINGS) as cluster:
         client = await cluster.client()
         await client.put_many(dict.fromkeys(KEYS, b"v1"), consistency=Consistency.ALL)
         before = {key: cluster.holders(key) for key in KEYS}
-        await cluster.add()
-        lost = {(key, i) for key in KEYS for i in before[key] if i not in cluster.holders(key)}
-        await client.delete_many(KEYS, consistency=Consistency.ALL)
         with monkeypatch.context() as late:
             late.setattr(Reclaimer, "_drop", kept)
+            await cluster.add()
+            lost = {(key, i) for key in KEYS for i in before[key] if i not in cluster.holders(key)}
+            await client.delete_many(KEYS, consistency=Consistency.ALL)
             await asyncio.sleep(0.003)
             for node in cluster.living():
                 await node.reclaimer.round()
@@ -398,24 +427,26 @@ async def kept(self: Reclaimer, span: object, allowed: object) -> int:
     return 0
 
 
-async def test_data_of_arcs_that_are_gone_is_dropped() -> None:
+async def test_data_of_lost_arcs_is_dropped_right_after_the_change() -> None:
     async with Cluster(3, settings=SETTINGS) as cluster:
         client = await cluster.client()
         await client.put_many(dict.fromkeys(KEYS, b"v1"), consistency=Consistency.ALL)
         await cluster.add()
-        assert any(cluster.held(key)[i] is not None and i not in cluster.holders(key) for key in KEYS for i in range(3))
-        for node in cluster.living():
-            await node.reclaimer.clear()
+        await asyncio.sleep(0.1)
+        assert sum(node.reclaimer.dropped for node in cluster.living()) > len(KEYS) / 4
         for key in KEYS:
             assert [record is not None for record in cluster.held(key)] == [i in cluster.holders(key) for i in range(4)]
         assert await client.get_many(KEYS) == dict.fromkeys(KEYS, b"v1")
 
 
-async def test_an_arc_that_comes_during_a_look_at_the_store_is_not_taken_for_one_that_is_gone() -> None:
+async def test_arc_gained_during_a_store_scan_is_not_dropped() -> None:
     async with Cluster(4, settings=SETTINGS) as cluster:
         client = await cluster.client()
         await client.put_many(dict.fromkeys(KEYS, b"v1"), consistency=Consistency.ALL)
         assert any(2 not in cluster.holders(key) for key in KEYS)
+        for key in KEYS:  # Leftovers, which the scan will meet.
+            if 2 not in cluster.holders(key):
+                cluster.plant(2, key, b"old", at_ms=1)
         looking, changed = asyncio.Event(), asyncio.Event()
         node = cluster.node(2)
         walk = node.antientropy.keeper.walk
@@ -437,7 +468,7 @@ async def test_an_arc_that_comes_during_a_look_at_the_store_is_not_taken_for_one
         assert all(cluster.held(key)[2] is not None for key in KEYS)  # With three nodes each holds every key.
 
 
-async def test_a_tombstone_that_is_overwritten_meanwhile_is_not_taken() -> None:
+async def test_tombstone_overwritten_concurrently_is_not_reclaimed() -> None:
     async with Cluster(1, factor=1, settings=SETTINGS) as cluster:
         node = cluster.node(0)
         dead = cluster.plant(0, "k", b"", at_ms=now_ms() - 9000, flags=TOMBSTONE)

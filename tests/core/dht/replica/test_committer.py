@@ -49,7 +49,7 @@ def _fails(error: DHTError | None) -> None:
     raise ValueError("this one cannot be answered")
 
 
-async def test_a_write_that_cannot_be_answered_keeps_no_other_waiting() -> None:
+async def test_failing_reply_callback_blocks_no_other_write() -> None:
     store = _Store()
     await store.open()
     committer = Committer(store, SystemClock(), Metrics())
@@ -58,7 +58,7 @@ async def test_a_write_that_cannot_be_answered_keeps_no_other_waiting() -> None:
     assert await _told(committer, b"c") == [None]
 
 
-async def test_a_sync_that_finds_no_room_is_tried_again() -> None:
+async def test_sync_is_retried_when_the_sync_queue_is_full() -> None:
     store = _Store()
     await store.open()
     store.refuses = 2
@@ -67,7 +67,7 @@ async def test_a_sync_that_finds_no_room_is_tried_again() -> None:
     assert await _told(committer, b"b") == [None] and store.refuses == 0
 
 
-async def test_a_write_that_breaks_the_store_is_told_and_reported() -> None:
+async def test_write_that_breaks_the_store_fails_and_is_reported() -> None:
     store = _Store()
     await store.open()
     reported: list[DHTError] = []
@@ -77,7 +77,7 @@ async def test_a_write_that_breaks_the_store_is_told_and_reported() -> None:
     assert len(reported) == 1 and told == [reported[0]] * 2
 
 
-async def test_a_write_that_comes_during_a_sync_has_the_next_one() -> None:
+async def test_write_during_a_sync_joins_the_next_group() -> None:
     store = _Store()
     await store.open()
     committer = Committer(store, SystemClock(), Metrics())

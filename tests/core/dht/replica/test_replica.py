@@ -1,4 +1,4 @@
-"""One replica over a store whose syncs end when the test says so: its answers, and their times (D1, D2, V2 to V4)."""
+"""One replica on a store whose syncs the test controls: what it replies, and when (D1, D2, V2 to V4)."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from cluster import Cluster, until
 from agi.core.dht.errors import ClockSkew, DHTError, StorageClosed, StorageError, StorageFull, from_wire
 from agi.core.dht.observability.metrics import Metrics
 from agi.core.dht.protocol.consensus import State, ballot, register_of
-from agi.core.dht.protocol.heights import promise_of
+from agi.core.dht.protocol.hlc import HLC
 from agi.core.dht.protocol.messages import FRESH, REPAIR, ReplicaRead, ReplicaWrite
 from agi.core.dht.protocol.record import FLAGS, HEADER, SHRUNK, TOMBSTONE, hlc_of, pack
-from agi.core.dht.protocol.versioning import HLC
+from agi.core.dht.protocol.watermarks import promise_of
 from agi.core.dht.replica.acceptor import KeyAcceptor
 from agi.core.dht.replica.replica import Replica
 from agi.core.dht.replica.sweeper import Sweeper
@@ -51,7 +51,7 @@ class DiskStore(MemoryStore):
 
 
 class LateStore(DiskStore):
-    """It has new records only after their sync, as the Redis store."""
+    """A store that exposes new records only after their sync, like the Redis store."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -153,7 +153,7 @@ OK = (None, None, None)
 # --- merging
 
 
-async def test_only_what_is_newer_is_stored_and_the_sender_hears_of_the_rest(memory: Bench) -> None:
+async def test_only_newer_records_are_stored_and_the_rest_are_reported_superseded(memory: Bench) -> None:
     old, new = record(b"a", b"old", 1000), record(b"a", b"new", 2000)
     assert memory.write(new, record(b"b", b"1", 1000)) == [OK]
     assert memory.write(old, record(b"b", b"2", 3000)) == [([(0, 2000 << 16)], None, None)]
@@ -162,7 +162,7 @@ async def test_only_what_is_newer_is_stored_and_the_sender_hears_of_the_rest(mem
     assert memory.metrics.replica_superseded == 1
 
 
-async def test_any_order_ends_in_the_same_records(memory: Bench) -> None:
+async def test_merging_in_any_order_gives_the_same_records(memory: Bench) -> None:
     versions = [(b"k", pack(b"k", b"%d" % i, (1000 + i % 4) << 16, i)) for i in range(8)]
     for order in (versions, versions[::-1], versions[::2] + versions[1::2]):
         for each in order:
@@ -179,7 +179,7 @@ async def test_one_key_twice_in_a_batch_keeps_the_newer(memory: Bench) -> None:
     assert [key for key, _ in page.items] == [b"j", b"k"]  # The key is indexed once.
 
 
-async def test_want_live_tells_what_a_reader_would_have_seen(memory: Bench) -> None:
+async def test_want_live_reports_what_a_reader_would_have_seen(memory: Bench) -> None:
     memory.write(
         record(b"live", b"1", 1000),
         record(b"dead", b"", 1000, flags=TOMBSTONE),
@@ -202,7 +202,7 @@ async def test_a_fresh_version_far_ahead_is_refused_as_a_whole_and_a_repair_is_n
     assert memory.write(record(b"a", b"2", NOW_MS + SKEW_MS + 2)) == [OK]
 
 
-async def test_headers_leave_large_values_on_the_disk_unless_these_decide(
+async def test_header_reads_skip_large_values_unless_they_are_needed(
     memory: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A store that has only headers in memory stands for value files."""
@@ -225,7 +225,7 @@ async def test_headers_leave_large_values_on_the_disk_unless_these_decide(
 # --- expiry
 
 
-async def test_expired_records_are_shown_shrunk_once_the_skew_has_passed(memory: Bench) -> None:
+async def test_expired_records_are_returned_shrunk_once_the_skew_has_passed(memory: Bench) -> None:
     key, packed = record(b"k", b"value", 1000, expires_ms=NOW_MS)
     memory.write((key, packed))
     for ahead_ms in (0, SKEW_MS):
@@ -245,7 +245,7 @@ async def test_expired_records_are_shown_shrunk_once_the_skew_has_passed(memory:
     assert memory.store.read([b"k"]) == records
 
 
-async def test_a_sweep_does_not_take_what_was_written_meanwhile(memory: Bench) -> None:
+async def test_sweep_does_not_remove_a_concurrent_write(memory: Bench) -> None:
     memory.write(record(b"k", b"old", 1000, expires_ms=NOW_MS), record(b"j", b"old", 1000, expires_ms=NOW_MS))
     memory.clock.now_ms = NOW_MS + SKEW_MS + 1
     new = record(b"k", b"new", 2000)
@@ -257,7 +257,7 @@ async def test_a_sweep_does_not_take_what_was_written_meanwhile(memory: Bench) -
 # --- group commit
 
 
-async def test_an_acknowledgement_leaves_after_its_sync(disk: Bench) -> None:
+async def test_acknowledgement_is_sent_after_its_sync(disk: Bench) -> None:
     first = disk.write(record(b"a", b"1", 1000))
     await turn()
     second = disk.write(record(b"b", b"1", 1001))
@@ -308,7 +308,7 @@ async def test_a_failed_sync_fails_all_that_waited_and_stops_the_store(disk: Ben
     for answer in reads:
         assert len(answer) == 1 and isinstance(from_wire(*answer[0][1]), StorageError)
     assert [str(error) for error in disk.fatal] == ["the disk is gone"]
-    # The replica acknowledges nothing more, not even writes that seem to be stored already. It also shows none of them.
+    # The replica acknowledges nothing more, not even writes that seem to be stored already, and returns none of them.
     for answer in (disk.write(flying), disk.write(record(b"a", b"0", 500)), disk.write(record(b"c", b"1", 2000))):
         assert isinstance(from_wire(*answer[0][2]), StorageError)
     for answer in (disk.read(b"a"), disk.read(b"safe", b"a"), await disk.scan()):
@@ -332,7 +332,7 @@ async def test_a_full_disk_refuses_writes_serves_reads_and_recovers(disk: Bench)
     assert answer == [OK] and disk.read(b"a") == [([after[1]], None)]
 
 
-async def test_a_store_short_of_room_takes_deletions_beside_refused_values(disk: Bench) -> None:
+async def test_nearly_full_store_accepts_deletes_while_refusing_values(disk: Bench) -> None:
     disk.write(record(b"a", b"1", 1000))
     await disk.land()
     disk.store.short = StorageFull("no room")
@@ -343,7 +343,7 @@ async def test_a_store_short_of_room_takes_deletions_beside_refused_values(disk:
     assert deleted == [OK] and disk.fatal == []
 
 
-async def test_what_a_released_reply_causes_joins_the_next_group(disk: Bench) -> None:
+async def test_write_triggered_by_a_reply_joins_the_next_group(disk: Bench) -> None:
     answers: list[str] = []
 
     def done(*_: object) -> None:
@@ -359,14 +359,14 @@ async def test_what_a_released_reply_causes_joins_the_next_group(disk: Bench) ->
     assert third == [OK] and answers == ["first", "second"] and disk.store.syncs == []
 
 
-async def test_what_has_not_departed_when_the_store_closes_fails_and_nobody_calls_it_broken(disk: Bench) -> None:
+async def test_unsent_group_fails_on_close_without_marking_the_store_broken(disk: Bench) -> None:
     answer = disk.write(record(b"a", b"1", 1000))
     await disk.store.close()
     await turn()
     assert isinstance(from_wire(*answer[0][2]), StorageClosed) and disk.fatal == []
 
 
-async def test_a_register_that_is_taken_away_and_the_promise_for_it_reach_the_disk_together(disk: Bench) -> None:
+async def test_register_purge_and_its_promise_are_written_atomically(disk: Bench) -> None:
     acceptor = KeyAcceptor(disk.replica, disk.clock)
     disk.replica.token_of = lambda key: 0
     taken = register_of(b"k", ballot(1, 7), State(1))
@@ -383,7 +383,7 @@ async def test_a_register_that_is_taken_away_and_the_promise_for_it_reach_the_di
     assert await retiring == []
 
 
-async def test_a_group_that_finds_no_room_at_its_sync_fails_alone(disk: Bench) -> None:
+async def test_group_that_hits_a_full_disk_at_its_sync_fails_alone(disk: Bench) -> None:
     refused = disk.write(record(b"k", b"1", 1000))
     await turn()
     disk.store.syncs.pop(0)(StorageFull("no room"))
@@ -440,7 +440,7 @@ async def _land_all(stores: list[DiskStore]) -> None:
 # --- purging (G1)
 
 
-async def test_a_purge_takes_nothing_that_is_under_way_to_the_disk(disk: Bench) -> None:
+async def test_purge_skips_keys_with_unsynced_writes(disk: Bench) -> None:
     key, dead = record(b"k", b"", 1000, flags=TOMBSTONE)
     waiting, other = record(b"w", b"", 1000, flags=TOMBSTONE)
     disk.write((key, dead))

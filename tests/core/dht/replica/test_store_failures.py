@@ -1,5 +1,5 @@
-"""Failing stores. A node keeps running while its store is away, and acknowledges no unstored write. A store that has
-failed for good ends the node."""
+"""Store failures. A node keeps running while its store is unreachable, and acknowledges no unstored write. It exits if
+the store fails permanently."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from cluster import Cluster, KeptStore, until
 from agi.core.dht.errors import DHTError, StorageError
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.base import WalSync
-from agi.core.dht.storage.rocksdb import RocksStore
+from agi.core.dht.storage.rocksdb.store import RocksStore
 from agi.core.dht.types import Consistency
 
 
 class FarStore(KeptStore):
-    """A store whose server may be `away`. It `refuses` some named values."""
+    """A store whose server can be made unreachable (`away`), and that `refuses` selected metadata writes."""
 
     def __init__(self) -> None:
         super().__init__(token_bytes("xxh3"))
@@ -49,7 +49,7 @@ class FarStore(KeptStore):
         await super().put_meta(name, value)
 
 
-async def test_a_store_that_is_away_when_facts_change_stops_no_node(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_store_outage_during_a_metadata_write_stops_no_node(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.membership.hello.STORE_INTERVAL_S", 0.02)
     stores = [FarStore() for _ in range(3)]
     async with Cluster(3, settings={"dht.expiry.sweep_interval_ms": 20}, store=stores.__getitem__) as cluster:
@@ -69,7 +69,7 @@ async def test_a_store_that_is_away_when_facts_change_stops_no_node(monkeypatch:
         assert await client.get("k") == b"2" and cluster.fatal == []
 
 
-async def test_nodes_form_though_their_stores_are_away_at_first() -> None:
+async def test_cluster_forms_although_the_stores_are_down_at_first() -> None:
     stores = [FarStore() for _ in range(3)]
     for store in stores:
         store.refuses = lambda name, store=store: name in ("vote", "topology") and store.refused.count(name) < 2  # type: ignore[misc]
@@ -79,7 +79,7 @@ async def test_nodes_form_though_their_stores_are_away_at_first() -> None:
     assert all({"vote", "topology"} <= set(store.refused) for store in stores)
 
 
-async def test_an_epoch_for_which_no_room_is_made_in_time_is_heard_of_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_epoch_is_announced_again_if_making_room_for_it_timed_out(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(3) as cluster:
         node = cluster.node(1)
         later = node.known_topology.next(node.known_topology.members, "later", 0)
@@ -95,9 +95,7 @@ async def test_an_epoch_for_which_no_room_is_made_in_time_is_heard_of_again(monk
         assert node.epoch == 2 and cluster.fatal == []
 
 
-async def test_a_disk_that_fails_in_the_background_ends_the_node(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_background_disk_failure_stops_the_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "agi.core.dht.membership.hello.STORE_INTERVAL_S", 3600.0
     )  # no write of the node's own finds out
@@ -106,9 +104,10 @@ async def test_a_disk_that_fails_in_the_background_ends_the_node(
         broken = False
 
         def _flush_wal(self, engine: Any) -> None:
-            super()._flush_wal(SimpleNamespace(db=self) if self.broken else engine)  # type: ignore[arg-type]
+            failing = SimpleNamespace(sync_wal=self.fail, displaced=False, read_only=False)
+            super()._flush_wal(failing if self.broken else engine)  # type: ignore[arg-type]
 
-        def flush_wal(self, _sync: bool) -> None:
+        def fail(self) -> None:
             raise OSError(5, "Input/output error")
 
     disk = Broken(tmp_path, token_bytes("xxh3"), wal_sync=WalSync.INTERVAL, wal_sync_interval_ms=5)
@@ -118,12 +117,12 @@ async def test_a_disk_that_fails_in_the_background_ends_the_node(
         await client.put("k", b"v", consistency=Consistency.ALL)
         await until(lambda: cluster.fatal)
         error: DHTError = cluster.fatal[0]
-        assert isinstance(error, StorageError) and "takes no more writes" in str(error)
+        assert isinstance(error, StorageError) and "rejects writes: [Errno 5]" in str(error)
         assert cluster.node(1).waiting_for == str(error)
         disk.broken = False
 
 
-async def test_a_node_whose_disk_hangs_says_so_and_serves_again_when_it_goes_on() -> None:
+async def test_node_reports_a_hung_disk_and_serves_again_when_it_recovers() -> None:
     class Hanging(KeptStore):
         hangs = ""
 

@@ -1,42 +1,28 @@
-"""The index of one node against a model that looks at each item."""
+"""One node's index, checked against a brute-force model."""
 
 from __future__ import annotations
 
 import random
+import runpy
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
+from filter_model import holds, random_fields, random_filter
 
 from agi.core.dht.errors import InvalidRequest
-from agi.core.dht.protocol.access import Rights, prefix_end, reading, scanning, writing
-from agi.core.dht.protocol.messages import Get, Nearest, Put
-from agi.core.dht.protocol.record import TOMBSTONE, pack
+from agi.core.dht.protocol.access import Permissions, prefix_end, reading, scanning, writing
+from agi.core.dht.protocol.messages import Get, Put
+from agi.core.dht.protocol.record import HEADER, TOMBSTONE, pack
+from agi.core.dht.protocol.search_messages import Nearest
 from agi.core.dht.protocol.vectors import METRICS, Definition, Packed, item_of, pack_item, vectors_of
-from agi.core.dht.search import dense
+from agi.core.dht.search import columns, dense, key_order
 from agi.core.dht.search.dense import scores_of
-from agi.core.dht.search.filters import Conditions, conditions_of, meets
-from agi.core.dht.search.index import Index, vector_of
+from agi.core.dht.search.filters import Filter
+from agi.core.dht.search.index import BULK_KEYS, Index, vector_of
 
 DIMS = 6
-VALUES = [None, 1, 2, 3.5, True, False, "a", "b", "", -1, 2**60, 2**60 + 1]
-FILTERS: list[dict[str, Any]] = [
-    {},
-    {"x": 1},
-    {"x": True},
-    {"x": "a"},
-    {"x": {"$gt": 1}},
-    {"x": {"$gte": 1, "$lt": 3}},
-    {"x": {"$gt": "a"}},
-    {"x": {"$ne": "a"}},
-    {"x": {"$ne": 2**60}},
-    {"x": 2**60 + 1},
-    {"x": {"$in": [1, "b", True]}},
-    {"x": {"$nin": [2, "a", False]}},
-    {"x": {"$lte": 2}, "y": "b"},
-    {"none": 3},
-    {"none": {"$ne": 3}},
-]
 
 
 def record(key: bytes, version: int, vectors: Any, fields: Any = None, expires_ms: int = 0) -> bytes:
@@ -44,58 +30,137 @@ def record(key: bytes, version: int, vectors: Any, fields: Any = None, expires_m
     return pack(key, pack_item(fields or {}, vectors_of(vectors, dims), dims, b"v"), version << 16, 1, 0, expires_ms)
 
 
-def proposed(
-    index: Index, query: Any, limit: int, start: bytes, conditions: Conditions, now_ms: int
-) -> tuple[list[bytes], list[float], float, bool]:
-    moment = index.begin(start, prefix_end(start), conditions, now_ms)
+def proposed(index: Index, query: Any, limit: int, start: bytes) -> list[bytes]:
+    moment = index.begin(start, prefix_end(start), 0)
     found = index.compare(moment, query, limit)
     index.end(moment)
-    return found
+    return found.keys
 
 
 @pytest.mark.parametrize("metric", METRICS)
-def test_proposes_what_a_look_at_each_item_finds(metric: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dense, "BLOCK_BYTES", 0)  # Blocks of a few rows: items lie in many of them.
-    rng, numbers = random.Random(7), np.random.default_rng(7)
-    index, model = Index(b"c:", Definition(DIMS, metric)), {}
+async def test_candidates_match_a_brute_force_search(metric: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dense, "BLOCK_BYTES", 0)  # Tiny blocks, so that items span many of them.
+    monkeypatch.setattr(columns, "COLUMNS_MAX", 3)
+    monkeypatch.setattr(columns, "SLICE_ROWS", 16)
+    monkeypatch.setattr(key_order, "SORT_KEYS", 16)
+    monkeypatch.setattr(key_order, "STALE_SHARE", 4)
+    rng, numbers = random.Random(metric), np.random.default_rng(7)
+    index, model = Index(Definition(DIMS, metric)), {}
+    pool = numbers.normal(size=(25, DIMS)).astype(np.float32)  # Few vectors, so that many items tie or nearly tie.
+    pool = np.concatenate([pool, np.nextafter(pool, np.float32(9))])
+    repeated = [random_filter(rng) for _ in range(4)]
     for step in range(1, 2500):
-        key = f"c:{rng.choice('pqr')}:{rng.randrange(60)}".encode()
+        key = f"c:{rng.choice('pppqr')}:{rng.randrange(60)}".encode()
         if rng.random() < 0.3:
             index.take({key: pack(key, b"", step << 16, 1, flags=TOMBSTONE)})
             model.pop(key, None)
         else:
-            vectors = numbers.normal(size=(rng.choice((1, 1, 2, 3)), DIMS)).astype(np.float32)
-            fields = {name: value for name in "xy" if (value := rng.choice(VALUES)) is not None}
+            vectors, fields = pool[rng.sample(range(50), rng.choice((1, 1, 2, 3)))], random_fields(rng)
             expires_ms = rng.choice((0, 0, 50, 5000))
             index.take({key: record(key, step, vectors, fields, expires_ms)})
             model[key] = fields, vectors, expires_ms
-        if step % 20:
+        if step % 5:
             continue
-        query, conditions = numbers.normal(size=DIMS).astype(np.float32), conditions_of(rng.choice(FILTERS))
+        query, where = (
+            numbers.normal(size=DIMS).astype(np.float32),
+            rng.choice((random_filter(rng), rng.choice(repeated))),
+        )
         start, limit = rng.choice((b"c:", b"c:p:", b"c:q:1")), rng.choice((1, 5, 500))
-        keys, scores, floor, complete = proposed(index, query, limit, start, conditions, 100)
-        best = {
-            key: scores_of(metric, query, [Packed({}, vectors.tobytes(), b"", DIMS, len(vectors))])[0]
+        ranks = sorted(
+            (-scores_of(metric, query, [Packed({}, vectors.tobytes(), b"", DIMS, len(vectors))])[0], key)
             for key, (fields, vectors, expires_ms) in model.items()
-            if key.startswith(start) and not 0 < expires_ms <= 100
-        }
-        # Beyond 53 bits the index may name items whose number is another one.
-        fitting = {key for key in best if meets(model[key][0], conditions)}
-        assert np.allclose(scores, [best[key] for key in keys], atol=1e-4) and scores == sorted(scores, reverse=True)
-        assert complete or len(keys) == limit
-        assert all(best[key] <= floor + 1e-4 for key in fitting - {*keys}) if not complete else fitting <= {*keys}
-        assert all(meets(model[key][0], conditions) or max(_numbers(model[key][0])) >= 2**60 for key in keys)
+            if key.startswith(start) and not 0 < expires_ms <= 100 and holds(where, fields)
+        )
+        if step % 2:
+            await index.sort_keys()
+        span = (b"", b"") if start == b"c:" else (start, prefix_end(start))
+        moment = await index.narrow(index.begin(*span, 100), Filter.unpack(Filter(where).packed))
+        keys, scores, floor = index.compare(moment, query, limit)
+        assert [(-score, key) for score, key in zip(scores, keys, strict=True)] == ranks[:limit], where
+        assert floor == (ranks[limit] if len(ranks) > limit else None)
+        assert index.first(moment, limit).keys == sorted(key for _, key in ranks)[:limit]
+        if ranks:  # An item may come again with its second best vector.
+            at = rng.randrange(len(ranks))
+            keys = index.compare(moment, query, limit, ranks[at]).keys
+            later = [key for _, key in ranks[at + 1 :]]
+            assert [key for key in keys if key in later] == later[: len({*keys} & {*later})]
+            assert len(keys) == limit or {*later} <= {*keys}
+        index.end(moment)
 
 
-def _numbers(fields: dict[str, Any]) -> list[float]:
-    return [0, *(value for value in fields.values() if not isinstance(value, str))]
+@pytest.mark.parametrize("broken", [False, True])
+async def test_a_batch_is_indexed_like_its_records_one_by_one(broken: bool) -> None:
+    rng, numbers = random.Random(1), np.random.default_rng(1)
+    together, singly = Index(Definition(DIMS)), Index(Definition(DIMS))
+
+    def any_record(key: bytes) -> bytes:
+        vectors = numbers.normal(size=rng.choice([(1, DIMS)] * 6 + [(2, DIMS), (1, DIMS + 1)]))
+        whole = record(key, version := rng.randrange(1, 9), vectors, random_fields(rng), rng.choice((0, 50, 5000)))
+        nan = pack(key, pack_item({}, np.full(DIMS, np.nan, np.float32).tobytes(), DIMS, b""), version << 16, 1)
+        others = [whole[:-2], pack(key, b"text", version << 16, 1), pack(key, b"", version << 16, 1, flags=TOMBSTONE)]
+        flagged = pack(key, whole[HEADER:], version << 16, 1, flags=TOMBSTONE)
+        return rng.choice([whole] * 9 + others + [flagged] + [nan] * broken)
+
+    for _ in range(6):
+        batch = {(key := b"c:%d" % number): any_record(key) for number in rng.sample(range(200), 2 * BULK_KEYS)}
+        for _ in range(2):  # The second time, no key is new.
+            together.take(batch)
+            for key, each in batch.items():
+                singly.take({key: each})
+        query, where = numbers.normal(size=DIMS).astype(np.float32), Filter(random_filter(rng))
+        for wanted in (Filter(), where):
+            found = []
+            for index in (together, singly):
+                moment = await index.narrow(index.begin(b"c:1", b"c:7", 100), wanted)
+                found.append((index.compare(moment, query, 200), len(index), index.skipped))
+                index.end(moment)
+            assert found[0] == found[1]
+        headers = [*batch.values()]
+        assert together.differing([*batch], headers) == singly.differing([*batch], headers)
 
 
-def test_a_search_sees_the_rows_of_its_beginning() -> None:
-    """A thread compares large collections. Meanwhile an item is replaced, and its row must not get another one."""
-    index, query = Index(b"c:", Definition(2)), np.array([1, 0], np.float32)
+async def test_a_repeated_filter_evaluates_only_new_rows_and_compares_no_more_vectors() -> None:
+    index, numbers = Index(Definition(DIMS)), np.random.default_rng(1)
+
+    def put(some: range) -> None:
+        keys = {n: b"c:%04d" % n for n in some}
+        index.take({key: record(key, 1, numbers.normal(size=DIMS), {"n": n}) for n, key in keys.items()})
+
+    async def work(where: dict[str, Any], end: bytes) -> tuple[int, int]:
+        """Returns the numbers of rows evaluated and of vectors compared."""
+        with (
+            mock.patch.object(columns.Column, "satisfying", autospec=True, side_effect=satisfying) as evaluated,
+            mock.patch.object(dense, "compared", wraps=dense.compared) as compared,
+        ):
+            moment = await index.narrow(index.begin(b"c:", end, 0), Filter(where))
+            index.compare(moment, np.ones(DIMS, np.float32), 10)
+            index.end(moment)
+        rows = sum(int(call.args[2].sum()) for call in evaluated.call_args_list)
+        return rows, sum(len(call.args[1]) for call in compared.call_args_list)
+
+    satisfying = columns.Column.satisfying
+    put(range(3, 1000))
+    for kept in (4, 100, 200, 500, 1000):
+        assert (await work({"n": {"$lt": kept}}, b"c;"))[0] == 997
+    put(range(3))
+    for kept in (4, 100, 200, 500, 1000):
+        assert await work({"n": {"$lt": kept}}, b"c;") == (3, kept if kept <= 100 else 1000)
+    assert await work({}, b"c:0100") == (0, 100)
+
+
+def test_numpy_1_gives_the_same_scores(monkeypatch: pytest.MonkeyPatch) -> None:
+    vectors = np.random.default_rng(1).normal(size=(50, 384)).astype(np.float32)
+    items = [Packed({}, vector.tobytes(), b"", 384, 1) for vector in vectors]
+    monkeypatch.delattr(np, "vecdot", raising=False)
+    older = runpy.run_path(dense.__file__)
+    assert all(older["scores_of"](each, vectors[0], items) == scores_of(each, vectors[0], items) for each in METRICS)
+
+
+def test_search_sees_a_snapshot_of_the_rows() -> None:
+    """Large collections are searched in a thread. If an item is replaced meanwhile, its row must not be reused."""
+    index, query = Index(Definition(2)), np.array([1, 0], np.float32)
     index.take({b"c:near": record(b"c:near", 1, [1, 0]), b"c:far": record(b"c:far", 1, [0, 1])})
-    moment = index.begin(b"c:", b"c;", [], 0)
+    moment = index.begin(b"c:", b"c;", 0)
     for step in range(2, 5):
         index.take({b"c:near": record(b"c:near", step, [1, 0]), b"c:new": record(b"c:new", step, [-1, 0])})
     assert index.compare(moment, query, 1)[0] == [b"c:near"]
@@ -103,20 +168,20 @@ def test_a_search_sees_the_rows_of_its_beginning() -> None:
     for step in range(5, 50):
         index.take({b"c:near": record(b"c:near", step, [1, 0])})
     assert len(index._keys) < 12, "rows are used again"
-    assert proposed(index, query, 9, b"c:", [], 0)[0] == [b"c:near", b"c:far", b"c:new"]
+    assert proposed(index, query, 9, b"c:") == [b"c:near", b"c:far", b"c:new"]
 
 
 def test_keys_need_no_colon() -> None:
-    index = Index(b"memo", Definition(2))
+    index = Index(Definition(2))
     for i in range(1, 30):
         index.take({b"memo%02d" % i: record(b"memo%02d" % i, i, [1, 1])})
-    keys, *_ = proposed(index, np.ones(2, np.float32), 50, b"memo1", [], 0)
+    keys = proposed(index, np.ones(2, np.float32), 50, b"memo1")
     assert sorted(keys) == [b"memo%02d" % i for i in range(10, 20)]
 
 
 def test_broken_vectors_are_left_out_and_counted() -> None:
     """Without (M8) a single NaN would come before everything else."""
-    index = Index(b"c:", Definition(2))
+    index = Index(Definition(2))
     index.take({b"c:whole": record(b"c:whole", 1, [1, 0])})
     for name, numbers in (("nan", [np.nan, 1]), ("inf", [np.inf, 1]), ("long", [3e38, 3e38]), ("size", [1, 2, 3])):
         vector = np.array(numbers, np.float32).tobytes()
@@ -124,16 +189,7 @@ def test_broken_vectors_are_left_out_and_counted() -> None:
         index.take({f"c:{name}".encode(): pack(f"c:{name}".encode(), value, 1 << 16, 1)})
     index.take({b"c:cut": pack(b"c:cut", pack_item({}, bytes(8), 2, b"")[:-3], 1 << 16, 1)})
     index.take({b"c:text": pack(b"c:text", b"no item", 1 << 16, 1)})
-    assert proposed(index, np.ones(2, np.float32), 9, b"c:", [], 0)[0] == [b"c:whole"] and index.skipped == 5
-
-
-@pytest.mark.parametrize(
-    "where",
-    [[], {"a": {"$like": 1}}, {"a": {"$in": 3}}, {"a": float("nan")}, {"a": None}, {"a": {"$gt": [1]}}, {"a": 1 << 63}],
-)
-def test_refuses_conditions_that_nobody_understands(where: Any) -> None:
-    with pytest.raises(InvalidRequest):
-        conditions_of(where)
+    assert proposed(index, np.ones(2, np.float32), 9, b"c:") == [b"c:whole"] and index.skipped == 5
 
 
 @pytest.mark.parametrize(
@@ -147,7 +203,7 @@ def test_refuses_conditions_that_nobody_understands(where: Any) -> None:
         3,
         [float("nan"), 1],
         [1e300, 1],
-        [[1, 2]] * 65,
+        [[1, 2]] * 1025,
         [],
         np.zeros((2, 2, 2)),
     ],
@@ -159,23 +215,25 @@ def test_refuses_vectors_that_do_not_belong_to_the_collection(vector: Any) -> No
         vector_of(np.array([np.nan, 1], np.float32).tobytes())
 
 
-def test_a_value_is_an_item_only_if_it_is_whole() -> None:
+def test_value_is_an_item_only_if_it_is_well_formed() -> None:
     packed = pack_item({"a": 1}, vectors_of(np.ones((2, 2)), 2), 2, b"text")
     found = item_of(packed)
     assert found is not None and (found.value, found.count, found.fields) == (b"text", 2, {"a": 1})
     assert item_of(b"text") is None
-    for fields in ({1: 1}, {"a": [1]}, {"a": 1 << 63}, {"a": float("inf")}, {"a": None}):
+    for fields in ({1: 1}, {"a": b""}, {"a": 1 << 64}, {"a": [float("inf")]}, {"a": "\ud83d"}):
         with pytest.raises(InvalidRequest):
             pack_item(fields, bytes(8), 2, b"")  # type: ignore[arg-type]
 
 
-def test_a_search_needs_the_right_to_read_all_of_its_range() -> None:
-    ada = Rights((b"notes:ada:",), (b"notes:ada:",))
+def test_search_needs_permission_to_read_its_whole_range() -> None:
+    ada = Permissions((b"notes:ada:",), (b"notes:ada:",))
 
     def refused(under: bytes) -> bool:
         return scanning(ada, Nearest(0, 1, 0, b"notes:", 2, "cosine", under, prefix_end(under), b"", 10))
 
     assert refused(b"notes:") and refused(b"notes:bob:") and refused(b"")
+    for collection, denied in ((b"notes:", False), (b"other:", True)):  # Opening a collection returns no items.
+        assert scanning(ada, Nearest(0, 1, 0, collection, 2, "cosine", collection, b"", b"", 0)) is denied
     assert not refused(b"notes:ada:") and not refused(b"notes:ada:2026")
     definitions = [b"vectors:notes:ada:", b"vectors:notes:", b"vectors:other:", b"vectors:"]
     assert reading(ada, Get(0, 1, 0, definitions)) == [2, 3]

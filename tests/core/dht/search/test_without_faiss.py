@@ -1,52 +1,70 @@
-"""What a node does if no process can help with its large collections. tests/frameworks has those that need faiss."""
+"""Large collections when the faiss helper is unavailable. The tests that need faiss are in tests/frameworks."""
 
 from __future__ import annotations
+
+import fcntl
+import resource
+import socket
 
 import numpy as np
 import pytest
 
 from agi.core.dht.protocol.vectors import Definition
-from agi.core.dht.search import dense, large
-from agi.core.dht.search.dense import Dense
-from agi.core.dht.search.large import Large
+from agi.core.dht.search import dense, faiss_index
+from agi.core.dht.search.dense import DenseVectors
+from agi.core.dht.search.faiss_index import FaissVectors
 
 VECTORS = np.random.default_rng(4).normal(size=(600, 4)).astype(np.float32)
 
 
 @pytest.fixture
-def vectors(monkeypatch: pytest.MonkeyPatch) -> Large:
-    monkeypatch.setattr(large, "LARGE", 1)
+def vectors(monkeypatch: pytest.MonkeyPatch) -> FaissVectors:
+    monkeypatch.setattr(faiss_index, "LARGE", 1)
     monkeypatch.setattr(dense, "BLOCK_BYTES", 0)
-    found = Large(Definition(4))
+    found = FaissVectors(Definition(4))
     found.put(range(600), VECTORS)
     return found
 
 
-def finds_all(vectors: Large) -> bool:
-    exact = Dense(Definition(4))
+def finds_all(vectors: FaissVectors) -> bool:
+    exact = DenseVectors(Definition(4))
     exact.put(range(600), VECTORS)
     mine, theirs = vectors.search(VECTORS[7], 5, 600, None), exact.search(VECTORS[7], 5, 600, None)
     return mine[0].tolist() == theirs[0].tolist()
 
 
 def test_without_faiss_the_log_says_what_to_install(
-    vectors: Large, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    vectors: FaissVectors, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(large, "find_spec", lambda name: None)
-    large.has_faiss.cache_clear()
+    monkeypatch.setattr(faiss_index, "find_spec", lambda name: None)
+    faiss_index.has_faiss.cache_clear()
     assert finds_all(vectors) and finds_all(vectors) and not vectors.has_process
-    large.has_faiss.cache_clear()
+    faiss_index.has_faiss.cache_clear()
     assert capsys.readouterr().out.count("agi-hpc[search-large]") == 1
 
 
+def test_helper_may_get_a_descriptor_above_1023(monkeypatch: pytest.MonkeyPatch, capfd: object) -> None:
+    monkeypatch.setattr(faiss_index, "MODULE", "agi.core.dht.none")
+    finder, limits = faiss_index.CandidateFinder(4, "cosine"), resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))
+    try:
+        silent, other = socket.socketpair()
+        with silent, other, socket.socket(fileno=fcntl.fcntl(silent, fcntl.F_DUPFD, 1024)) as finder._socket:
+            finder.sample = VECTORS
+            assert not finder.is_ready()
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+
 @pytest.mark.parametrize("fault", ["it ends at once", "it does not start in time"])
-def test_a_process_that_does_not_start_is_tried_again_later(
-    fault: str, vectors: Large, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+def test_helper_that_fails_to_start_is_retried_later(
+    fault: str, vectors: FaissVectors, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(large, "has_faiss", lambda: True)
-    monkeypatch.setattr(large, "MODULE", "agi.core.dht.none")
+    monkeypatch.setattr(faiss_index, "has_faiss", lambda: True)
+    monkeypatch.setattr(faiss_index, "MODULE", "agi.core.dht.none")
     if fault == "it does not start in time":
-        monkeypatch.setattr(large, "START_S", 0.0)
+        monkeypatch.setattr(faiss_index, "START_S", 0.0)
+    assert finds_all(vectors) and vectors._finder is None and not vectors._again_at, "one search starts no helper"
     assert finds_all(vectors)
     if vectors._finder is not None:
         vectors._finder._process.wait(30)
@@ -54,5 +72,5 @@ def test_a_process_that_does_not_start_is_tried_again_later(
     assert not vectors.has_process and vectors._again_at > 0
     assert finds_all(vectors) and not vectors.has_process, "it waits before it tries again"
     vectors._again_at = 0.0
-    monkeypatch.setattr(large, "START_S", 60.0)
+    monkeypatch.setattr(faiss_index, "START_S", 60.0)
     assert finds_all(vectors) and vectors._finder is not None

@@ -11,12 +11,12 @@ import pytest
 from certificates import Certificates
 from cluster import Cluster, until
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
-from node.test_head_keepers import audited, made_again, tell
+from node.test_audit_witnesses import audited, made_again, tell
 from structlog.testing import capture_logs
 
 from agi.core.dht.errors import AccessDenied, StorageFull
 from agi.core.dht.observability.audit_check import check
-from agi.core.dht.observability.audit_heads import SignedHead, flaw_of, pack_head, sign, unpack_head
+from agi.core.dht.observability.audit_heads import SignedHead, pack_head, sign, signature_error, unpack_head
 
 
 def lines_of(log: Path) -> list[dict[str, Any]]:
@@ -39,8 +39,8 @@ async def test_the_log_names_users_and_what_they_may_not_do(tmp_path: Path) -> N
     assert not [put for put in puts if put[0] == "ann" and put[2] is None]
 
 
-async def test_a_signature_shows_that_a_log_was_made_again(tmp_path: Path) -> None:
-    """Even to somebody who has this log alone."""
+async def test_a_signature_reveals_a_rewritten_log(tmp_path: Path) -> None:
+    """This works even with only the one log."""
     certificates = Certificates(tmp_path / "certs")
     async with Cluster(1, factor=1, certificates=certificates, auditor=audited(tmp_path)) as cluster:
         client = await cluster.client()
@@ -51,13 +51,13 @@ async def test_a_signature_shows_that_a_log_was_made_again(tmp_path: Path) -> No
     assert whole.problems == [] and whole.signed > 3
     made_again(log, 3)
     [changed] = check([log], authorities)
-    assert changed.signed == 0 and "n0 knows another line in this place" in changed.problems[0]
+    assert changed.signed == 0 and "n0 witnessed a different line" in changed.problems[0]
 
 
 async def test_a_full_disk_does_not_end_a_node_that_signs_its_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agi.core.dht.node.head_keepers.HEADS_S", 0.01)
+    monkeypatch.setattr("agi.core.dht.node.auth.audit_witnesses.HEADS_S", 0.01)
     certificates = Certificates(tmp_path / "certs")
     async with Cluster(1, factor=1, certificates=certificates, auditor=audited(tmp_path)) as cluster:
         node = cluster.node(0)
@@ -81,20 +81,20 @@ def test_only_the_node_itself_can_sign_its_head(tmp_path: Path) -> None:
     authorities = (tmp_path / "certs" / "ca.crt").read_bytes()
     head = SignedHead("n0", "log", 7, "0" * 64)
     signed = sign(head, certificates.node("n0").parts)
-    assert flaw_of(signed, authorities) == ""
-    assert flaw_of(msgspec.structs.replace(signed, number=8), authorities) == "its signature is wrong"
-    assert flaw_of(sign(head, certificates.node("n1").parts), authorities) == "node n1 has signed it"
-    assert flaw_of(sign(head, certificates.user("client").parts), authorities) == "user client has signed it"
-    assert flaw_of(sign(head, strangers.node("n0").parts), authorities).startswith("no trusted authority")
+    assert signature_error(signed, authorities) == ""
+    assert signature_error(msgspec.structs.replace(signed, number=8), authorities) == "its signature is invalid"
+    assert signature_error(sign(head, certificates.node("n1").parts), authorities) == "it was signed by node n1"
+    assert signature_error(sign(head, certificates.user("client").parts), authorities) == "it was signed by user client"
+    assert signature_error(sign(head, strangers.node("n0").parts), authorities).endswith("not issued by a trusted CA")
 
 
 def test_a_node_with_an_rsa_key_signs_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Such as one whose certificate the site made."""
+    """For example, a node with a certificate from the site's CA."""
     certificates = Certificates(tmp_path)
     key = rsa.generate_private_key(65537, 2048)
     monkeypatch.setattr(ec, "generate_private_key", lambda curve: key)
     signed = sign(SignedHead("n0", "log", 7, "0" * 64), certificates.node("n0").parts)
     unpack_head(pack_head(signed))
     authorities = (tmp_path / "ca.crt").read_bytes()
-    assert flaw_of(signed, authorities) == ""
-    assert flaw_of(msgspec.structs.replace(signed, number=8), authorities) == "its signature is wrong"
+    assert signature_error(signed, authorities) == ""
+    assert signature_error(msgspec.structs.replace(signed, number=8), authorities) == "its signature is invalid"

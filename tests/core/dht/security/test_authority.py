@@ -1,4 +1,4 @@
-"""The folder of certificates, and the identities that come from it."""
+"""The CA directory and the identities that it issues."""
 
 from __future__ import annotations
 
@@ -10,21 +10,23 @@ from pathlib import Path
 import pytest
 from certificates import PARTS, Certificates
 
+from agi.core.dht import system
 from agi.core.dht.errors import ConfigError, IdentityRefused
 from agi.core.dht.protocol.access import NODE
 from agi.core.dht.security.authority import open_authority
 from agi.core.dht.security.identity import identity_of
-from agi.core.dht.security.nodes import RENEW_AFTER_S, node_identity
+from agi.core.dht.security.node_certificate import RENEW_AFTER_S, node_identity
 
 
-def test_nodes_that_start_together_on_an_empty_folder_get_one_authority(tmp_path: Path) -> None:
+def test_nodes_that_start_together_on_an_empty_directory_get_one_ca(tmp_path: Path) -> None:
     folder = tmp_path / "certs"
     with ThreadPoolExecutor(16) as pool:
         found = list(pool.map(lambda _: open_authority(folder, "dht"), range(16)))
     assert sum(made for _, made in found) == 1
     assert len({authority.trusted for authority, _ in found}) == 1
     assert sorted(path.name for path in folder.iterdir()) == ["admin.pem", "ca.crt", "ca.key"]
-    assert {path.name for path in folder.iterdir() if path.stat().st_mode & 0o077} == {"ca.crt"}
+    if system.HAS_FILE_MODES:
+        assert {path.name for path in folder.iterdir() if path.stat().st_mode & 0o077} == {"ca.crt"}
     identity_of(folder / "admin.pem").check()
 
 
@@ -44,11 +46,12 @@ def test_what_a_killed_start_left_is_completed(tmp_path: Path) -> None:
         (0o755, 0o444, "others"),
         (0o755, 0o604, "others"),
         (0o755, 0o640, "a group"),  # As Kubernetes mounts secrets.
-        (0o750, 0o444, "a group"),  # As Compose makes secrets, in a folder that keeps others out.
+        (0o750, 0o444, "a group"),  # As Compose creates secrets, in a private directory.
         (0o750, 0o446, "others"),  # The group may even change it.
     ],
 )
-def test_a_key_is_read_if_its_mode_or_its_folder_keeps_others_out(
+@pytest.mark.posix
+def test_a_key_is_read_if_its_mode_or_its_directory_keeps_others_out(
     folder: int, mode: int, reached_by: str, tmp_path: Path
 ) -> None:
     path = Certificates(tmp_path).make("ann", "reader")
@@ -61,26 +64,26 @@ def test_a_key_is_read_if_its_mode_or_its_folder_keeps_others_out(
         identity_of(path)
 
 
-def test_an_identity_that_nobody_would_accept_says_why(tmp_path: Path) -> None:
+def test_an_invalid_identity_is_reported_with_the_reason(tmp_path: Path) -> None:
     own, other = Certificates(tmp_path / "own"), Certificates(tmp_path / "other")
-    with pytest.raises(IdentityRefused, match=r"the certificate of user old ended at .*`agi-dht certs`"):
+    with pytest.raises(IdentityRefused, match=r"the certificate of user old expired at .*`agi-dht certs`"):
         identity_of(own.make("old", "admin", days=-0.1))
     alien = tmp_path / "alien.pem"
     made = other.make("ann", "admin").read_text().split("-----END CERTIFICATE-----\n")[0]
     alien.write_text(made + "-----END CERTIFICATE-----\n" + (tmp_path / "own/ca.crt").read_text())
     alien.chmod(0o600)
-    with pytest.raises(IdentityRefused, match=r"no authority in it has made the certificate of user ann"):
+    with pytest.raises(IdentityRefused, match=r"the certificate of user ann was not issued by any CA in this file"):
         identity_of(alien)
     for content, reason in (("", "no certificate"), ((tmp_path / "own/ca.crt").read_text(), "holds no key")):
         alien.write_text(content)
         with pytest.raises(ConfigError, match=reason):
             identity_of(alien)
-    with pytest.raises(ConfigError, match=r"none.pem cannot be read: No such file"):
+    with pytest.raises(ConfigError, match=r"none.pem cannot be read: (No such file|.*not f[io]u?nd)"):
         identity_of(tmp_path / "none.pem")
 
 
 def test_a_clock_that_is_an_hour_off_does_no_harm(tmp_path: Path) -> None:
-    """Certificates count from a day before they are made. Years off, the error names both times."""
+    """Certificates are backdated by a day. If the clock is years off, the error shows both times."""
     path = Certificates(tmp_path).make("ann", "reader")
     program = "import sys; from agi.core.dht.security.identity import identity_of; identity_of(sys.argv[1])"
     for hours, fails in ((-1, False), (1, False), (-1000, True)):
@@ -102,35 +105,35 @@ def test_a_node_issues_its_certificate_and_renews_it(tmp_path: Path, monkeypatch
     assert identity.principal[:3] == ("dht", NODE, "127.0.0.1:7000")
     assert not identity.refresh()
     now = identity.principal.until
-    monkeypatch.setattr("agi.core.dht.security.nodes.time.time", lambda: now - RENEW_AFTER_S)
+    monkeypatch.setattr("agi.core.dht.security.node_certificate.time.time", lambda: now - RENEW_AFTER_S)
     assert identity.refresh() and identity.parts != first
 
 
-def test_a_node_without_the_authority_takes_the_certificate_that_was_made_for_it(tmp_path: Path) -> None:
+def test_a_node_without_the_ca_takes_the_certificate_that_was_made_for_it(tmp_path: Path) -> None:
     own = Certificates(tmp_path / "kept apart")
     there = tmp_path / "certs"
     there.mkdir()
     (there / "ca.crt").write_bytes((own.folder / "ca.crt").read_bytes())
     with pytest.raises(ConfigError, match=r"no certificate for node n3: run `agi-dht certs node n3`"):
         node_identity(there, "dht", "n3", [], plain=False)
-    own.make("n3", kind=NODE).rename(there / "n3.pem")
+    own.make("n3", kind=NODE).replace(there / "n3.pem")
     identity = node_identity(there, "dht", "n3", [], plain=False)
     assert identity.principal.name == "n3" and not identity.refresh()
-    own.make("n3", kind=NODE).rename(there / "n3.pem")
+    own.make("n3", kind=NODE).replace(there / "n3.pem")
     assert identity.refresh(), "a renewed file is read again"
     parts = PARTS.findall((there / "n3.pem").read_bytes())
     (there / "n3.pem").write_bytes(b"".join(reversed(parts)))
     assert identity.refresh(), "the key may be its last part"
-    own.make("n4", kind=NODE).rename(there / "n3.pem")
-    with pytest.raises(ConfigError, match="is of node n4 in cluster dht, not of node n3"):
+    own.make("n4", kind=NODE).replace(there / "n3.pem")
+    with pytest.raises(ConfigError, match="identifies node n4 in cluster dht, not node n3"):
         node_identity(there, "dht", "n3", [], plain=False)
 
 
-def test_an_authority_in_pieces_is_refused(tmp_path: Path) -> None:
+def test_an_inconsistent_ca_directory_is_refused(tmp_path: Path) -> None:
     own, other = Certificates(tmp_path / "own"), Certificates(tmp_path / "other")
     (own.folder / "ca.crt").write_bytes((other.folder / "ca.crt").read_bytes())
-    with pytest.raises(ConfigError, match=r"ca.crt does not trust the authority of .*ca.key"):
+    with pytest.raises(ConfigError, match=r"ca.crt does not trust the CA in .*ca.key"):
         open_authority(own.folder, "dht")
     (own.folder / "ca.key").unlink()
-    with pytest.raises(ConfigError, match=r"has no ca.key: make certificates where it is kept"):
+    with pytest.raises(ConfigError, match=r"has no ca.key: issue certificates on the machine that has it"):
         open_authority(own.folder, "dht")

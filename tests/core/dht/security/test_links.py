@@ -1,4 +1,4 @@
-"""Whom a node with certificates lets in, and what the others hear."""
+"""Which connections a TLS node accepts, and the errors that the others get."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from cluster import Cluster, Wire, until
 from structlog.testing import capture_logs
 
 from agi.core.dht.errors import DHTError, IdentityRefused, TransportError
-from agi.core.dht.node.guard import starting
+from agi.core.dht.node.auth.guard import starting
 from agi.core.dht.protocol.access import NODE
 from agi.core.dht.protocol.messages import Hello
 from agi.core.dht.security.identity import Identity, identity_of
@@ -40,12 +40,12 @@ async def refused(cluster: Cluster, identity: Identity | None, hello: Hello | No
     return str(caught.value)
 
 
-async def test_strangers_hear_why_they_are_refused(cluster: Cluster, tmp_path: Path) -> None:
+async def test_untrusted_clients_get_the_reason_for_refusal(cluster: Cluster, tmp_path: Path) -> None:
     own = cluster.certificates
     assert own is not None
-    assert "speaks TLS only: show an identity" in await refused(cluster, None)
+    assert "speaks TLS only: provide an identity" in await refused(cluster, None)
     foreign = Certificates(tmp_path / "foreign")
-    assert "an authority that this identity does not trust" in await refused(cluster, foreign.user("client"))
+    assert "a CA that this identity does not trust" in await refused(cluster, foreign.user("client"))
 
     mixed = tmp_path / "mixed.pem"  # It trusts the node, and the node does not trust it.
     mixed.write_bytes((tmp_path / "foreign/client.pem").read_bytes() + (tmp_path / "certs/ca.crt").read_bytes())
@@ -53,14 +53,14 @@ async def test_strangers_hear_why_they_are_refused(cluster: Cluster, tmp_path: P
     with capture_logs() as lines:
         said = await refused(cluster, identity_of(mixed))
     assert "127.0.0.1" in said
-    assert any("no authority that this node trusts" in str(line.get("error")) for line in lines)
+    assert any("not issued by a CA that this node trusts" in str(line.get("error")) for line in lines)
 
 
-async def test_an_identity_of_another_cluster_is_refused_though_the_authority_is_the_same(cluster: Cluster) -> None:
+async def test_an_identity_of_another_cluster_is_refused_though_the_ca_is_the_same(cluster: Cluster) -> None:
     own = cluster.certificates
     assert own is not None
     other = identity_of(own.make("ann", "admin", cluster="other"))
-    assert "shows no certificate of a node of this cluster" in await refused(cluster, other)
+    assert "did not present a node certificate of this cluster" in await refused(cluster, other)
     node = identity_of(own.make("n7", kind=NODE, cluster="other"))
     node.principal = node.principal._replace(cluster="dht")  # It looks for a node of this cluster.
     hello = Hello(PROTOCOL_VERSION, "node", "n7")
@@ -72,24 +72,24 @@ async def test_a_hello_counts_only_with_its_certificate(cluster: Cluster) -> Non
     assert own is not None
     as_node, as_n2 = Hello(PROTOCOL_VERSION, "node", "client"), Hello(PROTOCOL_VERSION, "node", "n2")
     admin, n1 = own.user("client"), own.node("n1")
-    assert "says that it is a node, and its certificate names user client" in await refused(cluster, admin, as_node)
-    assert "says that it is a node, and its certificate names node n1" in await refused(cluster, n1, as_n2)
-    assert "says that it is a client, and its certificate names node n1" in await refused(cluster, n1)
-    looking = Hello(PROTOCOL_VERSION, "client", starting("n1"))  # It looks for another node of its name.
+    assert "claims to be a node, but its certificate identifies user client" in await refused(cluster, admin, as_node)
+    assert "claims to be a node, but its certificate identifies node n1" in await refused(cluster, n1, as_n2)
+    assert "claims to be a client, but its certificate identifies node n1" in await refused(cluster, n1)
+    looking = Hello(PROTOCOL_VERSION, "client", starting("n1"))  # The duplicate id check of a starting node.
     _, theirs = await greet(NativeTransport(identity=n1), cluster.node(0).data_address, looking, Wire())
     assert theirs.name == "n0" and theirs.topology
     as_node.principal = admin.principal.uri
     socket = f"unix:{cluster.node(0).unix_path}"
-    assert "says that it is a node, and its certificate names user client" in await refused(
+    assert "claims to be a node, but its certificate identifies user client" in await refused(
         cluster, admin, as_node, socket
     )
 
 
-async def test_a_client_takes_no_user_for_a_node(cluster: Cluster) -> None:
+async def test_a_client_refuses_a_user_certificate_from_a_server(cluster: Cluster) -> None:
     own = cluster.certificates
     assert own is not None
     impostor = await NativeTransport(identity=own.user("client")).listen("127.0.0.1:0", cluster._doors[0])
-    assert "shows no certificate of a node" in await refused(cluster, own.user("client"), address=impostor.address)
+    assert "did not present a node certificate" in await refused(cluster, own.user("client"), address=impostor.address)
     await impostor.close()
     impostor = await NativeTransport(identity=own.node("n7")).listen("127.0.0.1:0", cluster._doors[0])
     said = await refused(cluster, own.user("client"), address=impostor.address)
@@ -97,14 +97,15 @@ async def test_a_client_takes_no_user_for_a_node(cluster: Cluster) -> None:
     await impostor.close()
 
 
+@pytest.mark.posix
 async def test_a_unix_socket_takes_this_user_alone(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agi.core.dht.transport.sockets.os.getuid", lambda: 12345)
+    monkeypatch.setattr("os.getuid", lambda: 12345)
     said = await refused(cluster, None, address=f"unix:{cluster.node(0).unix_path}")
     assert "speaks TLS only" in said
 
 
 @pytest.mark.parametrize("unix", [False, True], ids=["TLS", "Unix socket"])
-async def test_links_end_with_their_certificate(cluster: Cluster, unix: bool) -> None:
+async def test_links_close_when_their_certificate_expires(cluster: Cluster, unix: bool) -> None:
     own = cluster.certificates
     assert own is not None
     own.make("brief", "admin", days=2.5 / 86400)
@@ -113,7 +114,7 @@ async def test_links_end_with_their_certificate(cluster: Cluster, unix: bool) ->
     until_then = own.user("brief").principal.until
     await until(lambda: not any(session.kind == "client" for session in cluster.node(0).sessions))
     assert until_then - 1 < time.time() < until_then + 2
-    with pytest.raises(IdentityRefused, match="ended at"):
+    with pytest.raises(IdentityRefused, match="expired at"):
         own.user("brief")
 
 
@@ -124,9 +125,9 @@ async def test_a_renewed_identity_replaces_links_in_time(cluster: Cluster, unix:
     own.make("brief", "admin", days=4 / 86400)
     client = await cluster.client(host="brief", unix=unix)
     own.make("brief", "admin", days=1)
-    first = client._live().cluster.up[0].links[0]
+    first = client._core.live().cluster.up[0].links[0]
     ends = time.time() + 5
     while time.time() < ends:
         await client.put("k", b"v", timeout=0.5)
         await asyncio.sleep(0.01)
-    assert client._live().cluster.up[0].links[0] is not first
+    assert client._core.live().cluster.up[0].links[0] is not first

@@ -1,4 +1,4 @@
-"""Files of keys and certificates as people join them: in any order, with anything in between."""
+"""PEM bundles as users concatenate them: in any order, with arbitrary text in between."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from agi.core.dht.security.authority import (
 )
 from agi.core.dht.security.identity import identity_of
 
-LEAK = "holds the private key of an authority: everybody who has read this file can make any identity"
+LEAK = "holds a CA's private key, which lets any reader of this file issue any identity"
 
 
 def packed(key: PrivateKeyTypes, form: PrivateFormat = PrivateFormat.PKCS8) -> bytes:
@@ -52,7 +52,7 @@ def write_key(folder: Path, content: bytes, name: str = "ca.key") -> Path:
 
 
 def use(folder: Path) -> bytes:
-    """Makes identities with the authority of a folder, and connects them. Returns the content of bob's file."""
+    """Issues identities from a directory's CA and connects them. Returns the content of bob's file."""
     authority, _ = open_authority(folder, "dht")
     node = issue_to_file(authority, folder, Principal("dht", NODE, "n0"), [], 10)
     bob = issue_to_file(authority, folder, Principal("dht", USER, "bob", ("reader",)), [], 10)
@@ -72,7 +72,7 @@ DISGUISES = {
 
 
 @pytest.mark.parametrize("disguise", DISGUISES)
-def test_the_key_of_an_authority_stays_in_its_file(disguise: str, tmp_path: Path) -> None:
+def test_the_key_of_an_ca_stays_in_its_file(disguise: str, tmp_path: Path) -> None:
     top = site_authority()
     key, certificate = site_authority(above=top)
     parts = [packed(key, PrivateFormat.TraditionalOpenSSL), certificate, top[1], site_authority()[1]]
@@ -87,10 +87,10 @@ def test_the_key_of_an_authority_stays_in_its_file(disguise: str, tmp_path: Path
         assert len(keys_in(identity)) == 1 and packed(key) not in keys_in(identity)
 
 
-def test_the_certificate_of_an_authority_may_lie_in_ca_crt_alone(tmp_path: Path) -> None:
+def test_the_ca_certificate_may_be_only_in_ca_crt(tmp_path: Path) -> None:
     key, certificate = site_authority()
     write_key(tmp_path, packed(key))
-    with pytest.raises(ConfigError, match=r"ca.key: the key belongs to no certificate of an authority"):
+    with pytest.raises(ConfigError, match=r"ca.key: the key matches no CA certificate"):
         open_authority(tmp_path, "dht")
     (tmp_path / "ca.crt").write_bytes(certificate)
     use(tmp_path)
@@ -101,12 +101,12 @@ def test_the_certificate_of_an_authority_may_lie_in_ca_crt_alone(tmp_path: Path)
     [
         (rsa.generate_private_key(65537, 2048), ""),
         (ec.generate_private_key(ec.SECP384R1()), ""),
-        (rsa.generate_private_key(65537, 1024), "RSA of 2048 bits or more, or of the curve P-256"),
-        (ec.generate_private_key(ec.SECP256K1()), "RSA of 2048 bits or more, or of the curve P-256"),
+        (rsa.generate_private_key(65537, 1024), "RSA with at least 2048 bits, or EC on curve P-256"),
+        (ec.generate_private_key(ec.SECP256K1()), "RSA with at least 2048 bits, or EC on curve P-256"),
     ],
     ids=["RSA", "P-384", "short RSA", "other curve"],
 )
-def test_an_authority_of_the_site_works_or_says_why_not(key: PrivateKeyTypes, why: str, tmp_path: Path) -> None:
+def test_an_external_ca_works_or_reports_why_not(key: PrivateKeyTypes, why: str, tmp_path: Path) -> None:
     write_key(tmp_path, site_authority(key)[1] + packed(key))
     if not why:
         use(tmp_path)
@@ -148,23 +148,23 @@ def test_an_identity_may_have_any_order(tmp_path: Path) -> None:
             shake_hands(node, identity_of(write_key(tmp_path, disguise(b"".join(content)), "mixed.pem")))
 
 
-def test_a_file_that_is_not_whole_says_so(tmp_path: Path) -> None:
+def test_a_truncated_file_is_reported(tmp_path: Path) -> None:
     content = Certificates(tmp_path).make("ann", "reader").read_bytes()
     key, certificate, _ = PARTS.findall(content)
     for size in range(0, len(content) - 1, 97):
-        with pytest.raises(ConfigError, match=r"is not whole|holds no|names no authority"):
+        with pytest.raises(ConfigError, match=r"is truncated|holds no|has no CA"):
             identity_of(write_key(tmp_path, content[:size], "half.pem"))
     for wrong, why in (
         (content.replace(certificate[100:130], b"!" * 30), "damaged certificate"),
-        (content.replace(key[60:80], b"A" * 20), "damaged private key|belongs to its key"),
-        (packed(ed25519.Ed25519PrivateKey.generate()) + content[len(key) :], "belongs to its key"),
+        (content.replace(key[60:80], b"A" * 20), "damaged private key|matches its key"),
+        (packed(ed25519.Ed25519PrivateKey.generate()) + content[len(key) :], "matches its key"),
     ):
         with pytest.raises(ConfigError, match=why):
             identity_of(write_key(tmp_path, wrong, "half.pem"))
 
 
 @pytest.mark.parametrize("form", [PrivateFormat.PKCS8, PrivateFormat.TraditionalOpenSSL])
-def test_nobody_is_asked_for_a_pass_phrase(form: PrivateFormat, tmp_path: Path) -> None:
+def test_an_encrypted_key_never_prompts_for_a_passphrase(form: PrivateFormat, tmp_path: Path) -> None:
     key, certificate = site_authority()
     sealed = key.private_bytes(Encoding.PEM, form, BestAvailableEncryption(b"x"))
     path = write_key(tmp_path, certificate + sealed)
@@ -174,10 +174,10 @@ def test_nobody_is_asked_for_a_pass_phrase(form: PrivateFormat, tmp_path: Path) 
         identity_of(path)
 
 
-def test_an_authority_that_has_ended_says_so(tmp_path: Path) -> None:
+def test_an_expired_ca_is_reported(tmp_path: Path) -> None:
     key, certificate = site_authority(days=-3)
     write_key(tmp_path, packed(key) + certificate)
-    with pytest.raises(IdentityRefused, match=r"ca.key: the authority CN=site .* ended at .*agi-dht docs security"):
+    with pytest.raises(IdentityRefused, match=r"ca.key: the CA CN=site .* expired at .*agi-dht docs security"):
         use(tmp_path)
     for _ in range(2):
         rotate(tmp_path, "dht")
@@ -187,7 +187,7 @@ def test_an_authority_that_has_ended_says_so(tmp_path: Path) -> None:
 
 
 def test_certificates_pass_the_strict_checks_of_others(tmp_path: Path) -> None:
-    """Python 3.13 and versions before 0.5.0 make them."""
+    """Python 3.13 and versions before 0.5.0 validate strictly."""
     own = Certificates(tmp_path)
     node, user = own.node("n0"), own.user("client")
     for context in (node.server, user.client):
@@ -195,7 +195,7 @@ def test_certificates_pass_the_strict_checks_of_others(tmp_path: Path) -> None:
     shake_hands(node, user)
 
 
-def test_what_a_user_has_signed_counts_for_nobody(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_certificate_signed_by_a_user_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     own = Certificates(tmp_path)
     node, ann = own.node("n0"), own.make("ann", "reader")
     key, certificate, _ = PARTS.findall(ann.read_bytes())
@@ -208,7 +208,8 @@ def test_what_a_user_has_signed_counts_for_nobody(tmp_path: Path, monkeypatch: p
         shake_hands(node, eve)
 
 
-def test_identities_need_no_unnamed_file_of_the_kernel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Pythons of conda lack `os.memfd_create`."""
+@pytest.mark.linux
+def test_identities_load_without_memfd_create(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """conda's Python lacks `os.memfd_create`."""
     monkeypatch.delattr("os.memfd_create", raising=False)
     assert use(tmp_path / "certs")

@@ -1,4 +1,4 @@
-"""A running node looks at its folder of certificates again and again. Nothing that it finds there ends it."""
+"""A running node keeps reloading its certificate directory, and nothing that it finds there can stop it."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from cryptography.hazmat.primitives.serialization import (
 from structlog.testing import capture_logs
 
 from agi.core.dht.errors import DHTError
-from agi.core.dht.node.guard import Guard
+from agi.core.dht.node.auth.guard import Guard
 from agi.core.dht.protocol.access import NODE, Principal
 from agi.core.dht.security import authority, certificates
 from agi.core.dht.security.authority import issue_to_file, open_authority
 from agi.core.dht.security.files import write_file
 from agi.core.dht.security.identity import Identity, identity_of
-from agi.core.dht.security.nodes import node_identity
+from agi.core.dht.security.node_certificate import node_identity
 
 
 def given(tmp_path: Path, own: Certificates) -> Path:
-    """Returns a folder that a node can use without the key of the authority."""
+    """Returns a certificate directory that a node can use without the CA key."""
     folder = tmp_path / "given"
     folder.mkdir()
     shutil.copy(own.folder / "ca.crt", folder)
@@ -48,14 +48,14 @@ def sealed(good: bytes) -> bytes:
 
 BAD: dict[str, tuple[str, Callable[[Certificates, bytes], bytes]]] = {
     "empty": ("holds no", lambda own, good: b""),
-    "half written": ("is not whole", lambda own, good: good[: len(good) // 3]),
+    "half written": ("is truncated", lambda own, good: good[: len(good) // 3]),
     "encrypted": ("encrypted", lambda own, good: sealed(good)),
     "random bytes": ("holds no", lambda own, good: bytes(range(256)) * 9),
-    "ended": ("ended at", lambda own, good: own.make("n0", kind=NODE, days=-0.1).read_bytes()),
-    "of another node": ("is of node n1", lambda own, good: own.make("n1", kind=NODE).read_bytes()),
-    "of a user": ("is of user n0", lambda own, good: own.make("n0", "admin").read_bytes()),
+    "ended": ("expired at", lambda own, good: own.make("n0", kind=NODE, days=-0.1).read_bytes()),
+    "of another node": ("identifies node n1", lambda own, good: own.make("n1", kind=NODE).read_bytes()),
+    "of a user": ("identifies user n0", lambda own, good: own.make("n0", "admin").read_bytes()),
     "of another authority": (
-        "no authority in it",
+        "not issued by any CA in this file",
         lambda own, good: Certificates(own.folder / "other").make("n0", kind=NODE).read_bytes(),
     ),
 }
@@ -74,7 +74,7 @@ def test_a_bad_new_file_leaves_the_certificate_before_in_use(file: str, kind: st
     identity = node_identity(folder, "dht", "n0", [], plain=False)
     before, good = identity.parts, (folder / file).read_bytes()
     (folder / file).write_bytes(worse(own, (folder / "n0.pem").read_bytes()))
-    for _ in range(2):  # It says so for as long as the file is bad.
+    for _ in range(2):  # The error persists while the file is bad.
         with pytest.raises(DHTError, match=why):
             identity.refresh()
         assert identity.trouble and identity.parts == before
@@ -85,12 +85,12 @@ def test_a_bad_new_file_leaves_the_certificate_before_in_use(file: str, kind: st
 
 
 @pytest.mark.parametrize("issues", [True, False], ids=["issues its own", "was given one"])
-def test_a_folder_that_is_gone_for_a_while_gets_no_new_authority(issues: bool, tmp_path: Path) -> None:
+def test_a_temporarily_missing_directory_gets_no_new_ca(issues: bool, tmp_path: Path) -> None:
     own = Certificates(tmp_path / "own")
     folder = own.folder if issues else given(tmp_path, own)
     identity = node_identity(folder, "dht", "n0", [], plain=False)
     folder.rename(tmp_path / "away")
-    folder.mkdir()  # What lies below the place of the mount.
+    folder.mkdir()  # The empty mount point.
     with pytest.raises(DHTError, match="has no certificate for node n0"):
         identity.refresh()
     assert not list(folder.iterdir()) and identity.changes == 1
@@ -101,10 +101,10 @@ def test_a_folder_that_is_gone_for_a_while_gets_no_new_authority(issues: bool, t
 
 
 @pytest.mark.parametrize("has_key", [True, False], ids=["with ca.key", "without"])
-def test_a_folder_that_is_mounted_late_counts(has_key: bool, tmp_path: Path) -> None:
+def test_a_directory_that_is_mounted_late_is_used(has_key: bool, tmp_path: Path) -> None:
     own = Certificates(tmp_path / "own")
     place = tmp_path / "certs"
-    identity = node_identity(place, "dht", "n0", [], plain=False)  # It makes an authority, as on an empty folder.
+    identity = node_identity(place, "dht", "n0", [], plain=False)  # An empty directory gets a new CA.
     place.rename(tmp_path / "hidden")
     (own.folder if has_key else given(tmp_path, own)).rename(place)
     assert identity.refresh()
@@ -119,11 +119,11 @@ class Ahead(datetime):
         return datetime.now(UTC) + timedelta(days=3)
 
 
-def test_what_was_made_while_the_clock_was_ahead_is_made_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_certificate_issued_with_a_fast_clock_is_reissued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as ahead:
         ahead.setattr(certificates, "datetime", Ahead)
         ahead.setattr(authority, "_now", Ahead.now)
-        ahead.setattr("agi.core.dht.security.nodes.time.time", lambda: Ahead.now().timestamp())
+        ahead.setattr("agi.core.dht.security.node_certificate.time.time", lambda: Ahead.now().timestamp())
         identity = node_identity(tmp_path, "dht", "n0", [], plain=False)
     assert identity.refresh(), "the certificate would count in two days"
     shake_hands(identity, identity_of(issue_to_file(*_client(tmp_path))))
@@ -134,7 +134,7 @@ def _client(folder: Path) -> tuple[authority.Authority, Path, Principal, list[st
     return open_authority(folder, "dht")[0], folder, Principal("dht", "user", "ann", ("reader",)), [], 1
 
 
-def test_a_certificate_that_does_not_count_yet_is_judged_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_not_yet_valid_certificate_is_checked_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     own = Certificates(tmp_path / "own")
     folder = given(tmp_path, own)
     identity = node_identity(folder, "dht", "n0", [], plain=False)
@@ -158,15 +158,15 @@ async def test_a_node_logs_a_bad_certificate_once_and_goes_on(tmp_path: Path) ->
         looking = asyncio.create_task(guard.keep_fresh())
         for content, said in ((sealed(good), 1), (sealed(good), 1), (good, 2)):
             write_file(folder / "n0.pem", content, 0o600)  # Half a file would be another error.
-            guard.hurry.set()
-            await until(lambda said=said: not guard.hurry.is_set() and len(lines) >= said)  # type: ignore[misc]
+            guard.reload_now.set()
+            await until(lambda said=said: not guard.reload_now.is_set() and len(lines) >= said)  # type: ignore[misc]
     assert not looking.done()
     looking.cancel()
     assert [line["event"] for line in lines] == ["certificate_not_loaded", "certificate_loaded"]
     assert "n0.pem: its private key is encrypted" in lines[0]["error"]
 
 
-async def test_a_folder_that_does_not_answer_holds_nothing_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_hanging_directory_blocks_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As on NFS while its server is down."""
     identity = node_identity(tmp_path, "dht", "n0", [], plain=False)
     asked, answers = threading.Event(), threading.Event()
@@ -178,7 +178,7 @@ async def test_a_folder_that_does_not_answer_holds_nothing_up(tmp_path: Path, mo
 
     monkeypatch.setattr(identity, "_read", read)
     guard = Guard(identity, "dht")
-    guard.hurry.set()
+    guard.reload_now.set()
     looking = asyncio.create_task(guard.keep_fresh())
     await asyncio.to_thread(asked.wait)
     identity.check()
@@ -196,4 +196,4 @@ def test_a_client_warns_once_of_an_identity_that_it_cannot_use(
     path.write_bytes(sealed(path.read_bytes()))
     for _ in range(3):
         identity.check()
-    assert len(caplog.messages) == 1 and "the identity from before stays in use" in caplog.text
+    assert len(caplog.messages) == 1 and "the previous identity stays in use" in caplog.text

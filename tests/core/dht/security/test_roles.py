@@ -1,4 +1,4 @@
-"""What each role may do, by every way that leads to a key."""
+"""What each role may do, on every access path to a key."""
 
 from __future__ import annotations
 
@@ -56,10 +56,10 @@ async def test_readers_read_and_writers_write(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("coordinated", [False, True], ids=["at the replicas", "at a coordinator"])
 @pytest.mark.parametrize("unix", [False, True], ids=["TLS", "Unix socket"])
-async def test_a_right_is_the_same_on_every_way(cluster: Cluster, coordinated: bool, unix: bool) -> None:
+async def test_permissions_are_the_same_on_every_path(cluster: Cluster, coordinated: bool, unix: bool) -> None:
     await (await cluster.client()).put("k", b"1")
     reader = await cluster.client(host="ann", coordinated=coordinated, unix=unix)
-    assert (reader._live().cluster.up[0].links[0].principal is None) == unix
+    assert (reader._core.live().cluster.up[0].links[0].principal is None) == unix
     assert await reader.get("k", consistency="ALL") == b"1"
     for level in ("ONE", "QUORUM", "ALL", "LINEARIZABLE"):
         with pytest.raises(AccessDenied):
@@ -67,7 +67,7 @@ async def test_a_right_is_the_same_on_every_way(cluster: Cluster, coordinated: b
     assert await reader.get("k") == b"1"
 
 
-async def test_a_lone_thread_has_the_rights_of_its_client(cluster: Cluster) -> None:
+async def test_a_lone_thread_has_the_permissions_of_its_client(cluster: Cluster) -> None:
     await (await cluster.client()).put("k", b"1")
 
     def alone() -> None:
@@ -76,7 +76,7 @@ async def test_a_lone_thread_has_the_rights_of_its_client(cluster: Cluster) -> N
             client.connect(cluster.addresses)
             for _ in range(60):
                 assert client.get("k") == b"1"
-            assert client._blocking is not None and client._blocking._wires.by_node, "the short cut is in use"
+            assert client._blocking is not None and client._blocking._wires.by_node, "the fast path is in use"
             for _ in range(3):
                 with pytest.raises(AccessDenied):
                     client.put("k", b"2")
@@ -88,4 +88,4 @@ async def test_a_refusal_does_not_send_later_puts_to_coordinators(cluster: Clust
     reader = await cluster.client(host="ann")
     with pytest.raises(AccessDenied):
         await reader.put("k", b"2")
-    assert reader._live().cluster.coordinators_until <= 0
+    assert reader._core.live().cluster.coordinators_until <= 0

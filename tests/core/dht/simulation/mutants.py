@@ -1,7 +1,6 @@
-"""Planted bugs (planted_bugs.py). The simulation must catch each of them within a few seeds.
+"""Mutants (injected bugs) that the simulation must catch within a few seeds. The patches are in mutants_core.py.
 
-`make sim-mutants` runs them over the seeds of `make sim`. It prints
-which seed caught each bug, and by which check.
+`make sim-mutants` runs them over the seeds of `make sim`, and prints which seed and check caught each.
 """
 
 from __future__ import annotations
@@ -16,32 +15,32 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-import planted_bugs as bugs
-import planted_in_watches as watches
+import mutants_core as bugs
+import mutants_watches as watches
 
 from agi.core.dht.testing.scenario import Profile, Turn
 from lab.formation import run_formation
 from lab.report import Report
-from lab.trial import run_seed
+from lab.seed import run_seed
 from lab.workers import in_processes
 
 SEEDS_MAX = 200
-"""Each planted bug must be caught within this many seeds of `make sim`."""
+"""Each mutant must be caught within this many seeds of `make sim`."""
 RARE_PROFILES = (Profile.CONSENSUS, Profile.EXPIRY, Profile.WATCHES, Profile.CACHES)
 
 
 @dataclass(frozen=True)
 class Mutant:
-    """A planted bug.
+    """An injected bug.
 
     Attributes:
         rule: the rule that it breaks.
-        plant: makes the patch.
-        profile: the profile whose seeds look for this kind of bug; None for a bug of the first start.
-        turn: the only turn of churn that looks for it. Ordinary seeds have too few of each turn.
-        seed: the first seed that the short form tries. It catches the bug, unless later changes have moved the faults.
-        check: the check that must find it. Set where another check finds a side effect.
-        watched: programs watch the keys, and the bug is in that.
+        plant: applies the patch.
+        profile: the profile that targets this kind of bug; None for a bootstrap bug.
+        turn: the only churn variant that targets it. Ordinary seeds include each variant too rarely.
+        seed: the first seed that the quick test tries. It catches the bug unless the schedule has since changed.
+        check: the check that must find it. Set when another check finds a side effect.
+        watched: whether the bug is in watches, and so needs watching clients.
     """
 
     name: str
@@ -54,9 +53,9 @@ class Mutant:
     watched: bool = False
 
     def run(self, seed: int, *, aimed: bool) -> Report:
-        """Runs a seed of the kind that looks for this bug. With `aimed`, the seed has the bug's profile.
+        """Runs a seed of the kind that targets this bug. With `aimed`, the seed uses the bug's profile.
 
-        Turns, consensus, expiry and caches are always aimed at, since few ordinary seeds are about them.
+        Churn variants and the consensus, expiry and caches profiles are always forced, because few seeds use them.
         """
         if self.profile is None:
             return run_formation(seed)
@@ -65,28 +64,32 @@ class Mutant:
 
 
 MUTANTS = (
-    Mutant("w-is-one", "a write is acknowledged by W replicas", bugs.w_is_one, Profile.NETWORK, seed=481),
+    Mutant("w-is-one", "a write is acknowledged by W replicas", bugs.w_is_one, Profile.NETWORK, seed=482),
     Mutant("ack-before-persist", "D1: persist before send", bugs.acknowledge_before_persist, Profile.POWER, seed=385),
-    Mutant("read-before-sync", "D2: a read of an unsynced record waits", bugs.read_before_sync, Profile.POWER, seed=1),
+    Mutant("read-before-sync", "D2: a read of an unsynced record waits", bugs.read_before_sync, Profile.POWER, seed=3),
     Mutant(
         "no-read-repair",
-        "a stale reply is repaired before the read returns",
+        "read repair completes before the read returns",
         bugs.no_read_repair,
         Profile.CHAOS,
-        seed=175,
+        seed=187,
     ),
-    Mutant("headers-unread", "a quorum agrees on a large value", bugs.headers_unread, Profile.NETWORK, seed=31),
+    Mutant("headers-unread", "a quorum agrees on a large value", bugs.headers_unread, Profile.NETWORK, seed=56),
     Mutant(
-        "superseded-counts", "V2: superseded is no acknowledgement", bugs.superseded_counts, Profile.CLOCKS, seed=385
+        "superseded-counts",
+        "V2: superseded is not an acknowledgement",
+        bugs.superseded_counts,
+        Profile.CLOCKS,
+        seed=385,
     ),
     Mutant(
         "repeated-as-another",
-        "a repeated put keeps its version",
+        "a retried put keeps its version",
         bugs.repeated_as_another,
         Profile.NETWORK,
         seed=2,
     ),
-    Mutant("version-reused", "V1: the boot counter is part of a version", bugs.version_reused, Profile.CLOCKS, seed=6),
+    Mutant("version-reused", "V1: the boot counter is part of a version", bugs.version_reused, Profile.CLOCKS, seed=52),
     Mutant(
         "no-deduplication",
         "a write that arrives twice takes effect once",
@@ -101,9 +104,7 @@ MUTANTS = (
         Profile.CHAOS,
         seed=483,
     ),
-    Mutant(
-        "vote-before-persist", "D1: a vote is durable before others hear of it", bugs.vote_before_persist, None, seed=10
-    ),
+    Mutant("vote-before-persist", "D1: a vote is durable before it is sent", bugs.vote_before_persist, None, seed=10),
     Mutant(
         "epoch-by-one-voter",
         "T1: a majority of voters decides an epoch",
@@ -116,7 +117,7 @@ MUTANTS = (
     ),
     Mutant(
         "epoch-not-persisted",
-        "T2: an epoch is durable before it counts",
+        "T2: an epoch is durable before it takes effect",
         bugs.epoch_not_persisted,
         Profile.CHAOS,
         seed=349,
@@ -142,20 +143,28 @@ MUTANTS = (
         "a hint never replaces a newer record",
         bugs.hint_overwrites_newer_record,
         Profile.NETWORK,
-        seed=56,
+        seed=59,
     ),
     Mutant(
-        "hint-of-failure", "D3: a failed write leaves no hint", bugs.hint_of_a_failed_write, Profile.NETWORK, seed=17
+        "hint-of-failure", "D3: a failed write leaves no hint", bugs.hint_of_a_failed_write, Profile.NETWORK, seed=50
     ),
     Mutant(
         "ttl-dropped", "a record is repaired whole, with its TTL", bugs.ttl_dropped_in_repair, Profile.CHAOS, seed=3
     ),
-    Mutant("own-clock-counts", "one wrong clock ends no value", bugs.own_clock_counts, Profile.EXPIRY, seed=113),
+    Mutant("own-clock-counts", "one wrong clock expires no value", bugs.own_clock_counts, Profile.EXPIRY, seed=113),
     Mutant(
-        "differences-unseen", "replicas become equal without reads", bugs.differences_unseen, Profile.NETWORK, seed=349
+        "differences-unseen",
+        "anti-entropy repair converges without reads",
+        bugs.differences_unseen,
+        Profile.NETWORK,
+        seed=349,
     ),
     Mutant(
-        "name-for-a-node", "T11: one name for all nodes needs their number", bugs.name_taken_for_a_node, None, seed=1
+        "name-for-a-node",
+        "T11: a DNS name for all nodes needs the node count",
+        bugs.name_taken_for_a_node,
+        None,
+        seed=3,
     ),
     Mutant("formed-by-majority", "T11: all of the listed nodes decide epoch 1", bugs.formed_by_majority, None, seed=46),
     Mutant(
@@ -164,35 +173,47 @@ MUTANTS = (
         bugs.epoch_unchecked,
         Profile.CHURN,
         Turn.STRAY,
-        seed=549,
+        seed=550,
     ),
-    Mutant("one-write-quorum", "T5: both sets take a write", bugs.one_write_quorum, Profile.CHURN, Turn.MOVE, seed=562),
     Mutant(
-        "reads-of-old-set", "T5: both sets are read", bugs.reads_of_the_old_set_only, Profile.CHURN, Turn.LAG, seed=5
+        "one-write-quorum",
+        "T5: both replica sets take a write",
+        bugs.one_write_quorum,
+        Profile.CHURN,
+        Turn.MOVE,
+        seed=563,
+    ),
+    Mutant(
+        "reads-of-old-set",
+        "T5: both replica sets are read",
+        bugs.reads_of_the_old_set_only,
+        Profile.CHURN,
+        Turn.LAG,
+        seed=8,
     ),
     Mutant(
         "copied-from-one",
-        "T6: an arc is merged from a majority",
+        "T6: a token range is merged from a majority",
         bugs.copied_from_one,
         Profile.CHURN,
         Turn.MOVE,
-        seed=103,
+        seed=107,
     ),
     Mutant(
         "newcomers-only",
-        "T6: members that stay are filled too",
+        "T6: remaining members receive data too",
         bugs.only_newcomers_are_filled,
         Profile.CHURN,
         Turn.SHRINK,
-        seed=137,
+        seed=149,
     ),
     Mutant(
         "primary-ranges-only",
-        "T6: every arc of a member is filled",
+        "T6: every token range of a member is streamed",
         bugs.primary_ranges_only,
         Profile.CHURN,
         Turn.MOVE,
-        seed=261,
+        seed=263,
     ),
     Mutant(
         "final-too-early",
@@ -202,16 +223,19 @@ MUTANTS = (
         Turn.MOVE,
         seed=1,
     ),
+    Mutant("sums-unfolded", "T7: a hash includes every write", bugs.sums_unfolded, Profile.CHURN, Turn.MOVE, seed=2),
+    Mutant("sums-unbuilt", "T7: only built trees give hashes", bugs.sums_of_unbuilt_trees, Profile.CHURN, Turn.MOVE),
+    Mutant("cleanup-unnoted", "G4: every tombstone is found", bugs.cleanup_unnoted, Profile.CALM, check="reclaimed"),
     Mutant(
         "reclaimed-by-time",
-        "G1: a tombstone goes by agreement",
+        "G1: a tombstone is collected only by agreement",
         bugs.reclaimed_by_time_alone,
         Profile.NETWORK,
         seed=389,
     ),
     Mutant(
         "closed-unlevelled",
-        "G1: a node closes once it has what others had",
+        "G1: a node closes only after catching up with its peers",
         bugs.closed_without_a_look,
         Profile.NETWORK,
         seed=349,
@@ -221,14 +245,14 @@ MUTANTS = (
     ),
     Mutant(
         "freed-at-once",
-        "R8: all retire a register before any forgets it",
+        "R8: all replicas retire a register before any deletes it",
         bugs.register_freed_at_once,
         Profile.CONSENSUS,
-        seed=231,
+        seed=233,
     ),
     Mutant(
         "snapshot-before-epoch",
-        "T6: a source adopts a change before it lists",
+        "T6: a source adopts a change before it lists records",
         bugs.snapshot_before_epoch,
         Profile.CHURN,
         Turn.LAG,
@@ -236,7 +260,7 @@ MUTANTS = (
     ),
     Mutant(
         "leftover-kept",
-        "T10: a node that gains an arc drops old data",
+        "T10: a node that gains a token range drops its old data",
         bugs.leftover_kept,
         Profile.CHURN,
         Turn.MOVE,
@@ -245,15 +269,15 @@ MUTANTS = (
     ),
     Mutant(
         "unequal-after-change",
-        "replicas become equal after a change",
+        "replicas converge after a membership change",
         bugs.differences_unseen,
         Profile.CHURN,
         Turn.MOVE,
-        seed=103,
+        seed=104,
     ),
     Mutant(
         "given-up-kept",
-        "data of arcs that a node gave up goes",
+        "a node deletes the token ranges that it gave up",
         bugs.nothing_dropped,
         Profile.CHURN,
         Turn.MOVE,
@@ -261,11 +285,11 @@ MUTANTS = (
     ),
     Mutant(
         "wiped-disk",
-        "I1: a name with another disk is another member",
+        "I1: the same id with another disk is another member",
         bugs.wiped_disk_accepted,
         Profile.CHURN,
         Turn.LOSE,
-        seed=261,
+        seed=262,
     ),
     Mutant("round-of-one", "R2: a quorum promises and accepts", bugs.round_with_one_vote, Profile.CONSENSUS, seed=474),
     Mutant(
@@ -277,7 +301,7 @@ MUTANTS = (
     ),
     Mutant("promise-lost", "D1: a promise is durable first", bugs.promises_not_persisted, Profile.CONSENSUS, seed=190),
     Mutant(
-        "ballot-reused", "R3: the boot counter is part of a ballot", bugs.ballots_reused, Profile.CONSENSUS, seed=101
+        "ballot-reused", "R3: the boot counter is part of a ballot", bugs.ballots_reused, Profile.CONSENSUS, seed=103
     ),
     Mutant(
         "plain-past-register",
@@ -288,18 +312,18 @@ MUTANTS = (
     ),
     Mutant(
         "registered-late",
-        "R1: a promise makes the register",
+        "R1: a promise turns a key into a register",
         bugs.registered_at_acceptance,
         Profile.CONSENSUS,
         seed=474,
     ),
     Mutant(
         "register-left-behind",
-        "R2: a change moves registers",
+        "R2: a membership change moves registers",
         bugs.registers_left_behind,
         Profile.CHURN,
-        Turn.MOVE,
-        seed=35,
+        Turn.SHRINK,
+        seed=1,
     ),
     Mutant(
         "register-by-version", "R2: registers compare by ballot", bugs.registers_by_version, Profile.CONSENSUS, seed=1
@@ -313,7 +337,7 @@ MUTANTS = (
     ),
     Mutant(
         "absence-remembered",
-        "R11: a deleted key can be filled again",
+        "R11: a deleted key can be created again",
         bugs.absence_is_remembered,
         Profile.CONSENSUS,
         seed=1,
@@ -321,7 +345,7 @@ MUTANTS = (
     ),
     Mutant(
         "nameless-retry",
-        "R4: a repeated operation finds itself",
+        "R4: a retried operation is deduplicated",
         bugs.retry_without_a_name,
         Profile.CONSENSUS,
         seed=190,
@@ -336,7 +360,7 @@ MUTANTS = (
     Mutant("fence-unchecked", "L3: a lower token is refused", bugs.fence_unchecked, Profile.CONSENSUS, seed=474),
     Mutant(
         "lease-by-wall-clock",
-        "L2: leases are counted, not dated",
+        "L2: leases use elapsed time, not wall clocks",
         bugs.lease_by_the_wall_clock,
         Profile.CONSENSUS,
         seed=478,
@@ -350,30 +374,44 @@ MUTANTS = (
     ),
     Mutant(
         "stale-release",
-        "L2: a release is bound to its version",
+        "L2: a release is conditional on its version",
         bugs.released_by_a_stale_holder,
         Profile.CONSENSUS,
         seed=5,
     ),
     Mutant(
         "newcomers-unheard",
-        "W12: new members are followed",
+        "W12: a watch subscribes to new members",
         watches.newcomers_unheard,
         Profile.CHURN,
         Turn.RENEW,
-        seed=1,
+        seed=4,
         check="watch late",
         watched=True,
     ),
     *(
         Mutant(name, rule, plant, profile, seed=seed, check=check, watched=True)
         for name, rule, plant, profile, seed, check in (
-            ("repairs-unheard", "W1: every merge is told", watches.repairs_unheard, Profile.NETWORK, 36, "watch"),
-            ("one-replica-heard", "W2: N - W + 1 are heard", watches.one_replica_heard, Profile.POWER, 30, "watch"),
-            ("one-report-told", "W3: a majority tells", watches.one_report_is_told, Profile.NETWORK, 19, "watch order"),
+            ("repairs-unheard", "W1: every merge is reported", watches.repairs_unheard, Profile.NETWORK, 36, "watch"),
+            (
+                "one-replica-heard",
+                "W2: a watch subscribes to N - W + 1 replicas",
+                watches.one_replica_heard,
+                Profile.POWER,
+                30,
+                "watch",
+            ),
+            (
+                "one-report-told",
+                "W3: a state is delivered once a majority reports it",
+                watches.one_report_is_told,
+                Profile.NETWORK,
+                19,
+                "watch order",
+            ),
             (
                 "old-read-counts",
-                "W4: a read undoes nothing told since",
+                "W4: a read never undoes a later event",
                 watches.old_read_counts,
                 Profile.WATCHES,
                 2,
@@ -381,26 +419,47 @@ MUTANTS = (
             ),
             (
                 "later-reports-lost",
-                "W4: a read decides no later report",
+                "W4: a read does not resolve a later report",
                 watches.later_reports_lost,
                 Profile.WATCHES,
-                4,
+                20,
                 "watch missed",
             ),
-            ("told-before-sync", "W6: durable before told", watches.told_before_sync, Profile.POWER, 62, "watch"),
-            ("full-set-dropped", "W7: a full set is replaced", watches.full_set_dropped, Profile.NETWORK, 1, "watch"),
             (
-                "reclaimed-unnoticed",
-                "W8: a key that a list lacks is read",
-                watches.reclaimed_unnoticed,
-                Profile.WATCHES,
-                11,
+                "told-before-sync",
+                "W6: a change is durable before it is reported",
+                watches.told_before_sync,
+                Profile.POWER,
+                65,
                 "watch",
             ),
-            ("gap-ignored", "W9: a node that forgot a watch lists", watches.gap_ignored, Profile.WATCHES, 14, ""),
+            (
+                "full-set-dropped",
+                "W7: a full backlog is replaced by a listing",
+                watches.full_set_dropped,
+                Profile.NETWORK,
+                1,
+                "watch",
+            ),
+            (
+                "reclaimed-unnoticed",
+                "W8: a key missing from a listing is read",
+                watches.reclaimed_unnoticed,
+                Profile.WATCHES,
+                14,
+                "watch",
+            ),
+            (
+                "gap-ignored",
+                "W9: a node that lost a watch lists its keys again",
+                watches.gap_ignored,
+                Profile.WATCHES,
+                14,
+                "",
+            ),
             (
                 "spared-unasked",
-                "W9: others answer before a node is spared",
+                "W9: a node skips its listing only after others have listed",
                 watches.spared_unasked,
                 Profile.WATCHES,
                 1,
@@ -408,32 +467,50 @@ MUTANTS = (
             ),
             (
                 "listed-once",
-                "W9: a lost request to list is repeated",
+                "W9: a lost listing request is retried",
                 watches.listed_once,
                 Profile.WATCHES,
-                5,
+                23,
                 "watch missed",
             ),
-            ("expiry-unnoticed", "W11: expiry is looked for", watches.expiry_unnoticed, Profile.CALM, 2, "watch"),
+            ("expiry-unnoticed", "W11: a watch polls for expiry", watches.expiry_unnoticed, Profile.CALM, 2, "watch"),
             ("own-write-unseen", "C1: a client sees its own writes", watches.own_writes_unseen, Profile.NETWORK, 3, ""),
-            ("report-ignored", "C2: one report drops a value", watches.reports_ignored, Profile.NETWORK, 2, ""),
-            ("shown-at-any-age", "C4: witnesses are heard", watches.shown_at_any_age, Profile.NETWORK, 1, ""),
+            ("report-ignored", "C2: one report invalidates a value", watches.reports_ignored, Profile.NETWORK, 2, ""),
+            (
+                "shown-at-any-age",
+                "C4: witnesses must have responded recently",
+                watches.shown_at_any_age,
+                Profile.NETWORK,
+                1,
+                "",
+            ),
         )
     ),
-    Mutant("rests-on-any", "C4: the replicas that answered", watches.rests_on_any_majority, Profile.CACHES, seed=2),
-    Mutant("cache-fill-races", "C3: nothing newer was reported", watches.fill_races, Profile.CACHES, seed=22),
+    Mutant(
+        "rests-on-any",
+        "C4: witnesses are the replicas that answered",
+        watches.rests_on_any_majority,
+        Profile.CACHES,
+        seed=2,
+    ),
+    Mutant(
+        "cache-fill-races",
+        "C3: a value is cached only if nothing newer was reported",
+        watches.fill_races,
+        Profile.CACHES,
+        seed=22,
+    ),
     Mutant("rests-on-forgetful", "C5: witnesses know the client", watches.rests_on_forgetful, Profile.CACHES, seed=16),
-    Mutant("rests-on-old-epoch", "C5: witnesses are at one epoch", watches.rests_on_old_epoch, Profile.CACHES, seed=19),
+    Mutant("rests-on-old-epoch", "C5: witnesses are at one epoch", watches.rests_on_old_epoch, Profile.CACHES, seed=21),
 )
 
 
 def hunt(mutant: Mutant, seeds: range, *, aimed: bool = False) -> Report | None:
-    """Returns the report of the first seed that catches the bug, or None. With `aimed`, all seeds have the bug's
+    """Returns the report of the first seed that catches the bug, or None. With `aimed`, all seeds use the bug's
     profile.
 
-    A seed in which the program only fails catches nothing, because the checks must find the bug. Neither do changes
-    that never end, if the bug is about their effect on records. Raises AssertionError for a patch that no longer fits
-    the code.
+    A crash does not count, because a check must find the bug. Nor does a stuck membership change, if the bug is about
+    its effect on records. Raises AssertionError if the patch no longer fits the code.
     """
     others = {"program", "convergence"} if mutant.turn is not None else {"program"}
     for seed in seeds:
@@ -467,7 +544,7 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--seeds", type=int, default=SEEDS_MAX, help="how many to try on each")
     given = parser.parse_args(argv)
     caught = True
-    print(f"{'planted bug':20} {'seed':>5} {'check':12} {'s':>6}  {'of':10} rule")
+    print(f"{'mutant':20} {'seed':>5} {'check':12} {'s':>6}  {'of':10} rule")
     for found, row in in_processes(partial(_row, seeds=given.seeds), range(len(MUTANTS)), os.cpu_count() or 1):
         caught = caught and found
         print(row, flush=True)

@@ -51,7 +51,7 @@ ALLOWED = {
     "a delete hides a write": Story().put("a", 0, 1).delete(2, 3).get(None, 4, 5),
     "a delete of unknown outcome may have happened": Story().put("a", 0, 1).delete(2, 3, **UNKNOWN).get(None, 4, 5),
     "or not": Story().put("a", 0, 1).delete(2, 3, **UNKNOWN).get("a", 4, 5),
-    "a delete under way may be seen": Story().put("a", 0, 1).delete(2, 9).get(None, 4, 5),
+    "an in-flight delete may be seen": Story().put("a", 0, 1).delete(2, 9).get(None, 4, 5),
     "events of one moment are not ordered": Story().put("a", 0, 1).put("b", 1, 2).get("a", 2, 3),
     "keys have nothing to do with each other": Story().put("a", 0, 1).put("b", 2, 3, key="other").get("a", 4, 5),
     "a read at ONE may be behind": Story().put("a", 0, 1).put("b", 2, 3).get("a", 4, 5, **ONE),

@@ -1,4 +1,4 @@
-"""Whole clusters under faults: many seeds, exact replay, planted bugs, and the command line."""
+"""Whole clusters under faults: many seeds, exact replay, mutants, and the command line."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ from agi.core.dht.testing import (
     quiet_logs,
     run_simulation,
 )
-from agi.core.dht.testing.scenario import WIDE_KEYS, Turn, churns
+from agi.core.dht.testing.scenario import WIDE_KEYS, Turn, is_churn_seed
 from agi.core.dht.transport.base import Link
 from agi.core.dht.types import PROTOCOL_VERSION
 from lab import run as command
 from lab.formation import run_formation
 from lab.report import MUST_HAPPEN, RARE
-from lab.trial import run_seed
+from lab.seed import run_seed
 
 SEEDS = (28, 43, 46, 53, 60, 69, 70, 71, 84, 90, 94, 107, 127, 129, 131)
 """Small clusters of every profile. Together they see every event that must happen."""
@@ -57,10 +57,10 @@ FULL_FIRST, FULL_CHUNK = 10_000_411, 2
 REPLAYED = (28, 164, 543, 385)
 CHAOTIC = 543
 """All replayed clusters are small. Programs watch the first one, and the last one has locks."""
-RARE_FIRST, RARE_SEEDS_MIN, RARE_SEEDS_MAX = 70, 5, 40
+RARE_FIRST, RARE_SEEDS_MIN, RARE_SEEDS_MAX = 85, 5, 40
 """A few seeds from here see every rare event."""
 AIMED_SEEDS_MAX, FORMATION_SEEDS_MAX = 60, 200
-"""A planted bug is caught within this many seeds of its profile. Seeds of the first start are cheap, so there are
+"""A mutant is caught within this many seeds of its profile. Seeds of the bootstrap are cheap, so there are
 more."""
 
 ONE_OF_EACH = (
@@ -73,7 +73,7 @@ ONE_OF_EACH = (
     "promise-lost",
     "own-clock-counts",
 )
-"""The default suite plants one bug of each profile. `make test ALL=1` plants all of them."""
+"""The default suite runs one mutant of each profile. `make test ALL=1` runs all of them."""
 
 
 @pytest.mark.heavy
@@ -91,6 +91,17 @@ def test_no_seed_violates_a_guarantee() -> None:
     assert counts["hints"] > 100 and counts["hints replayed"] > 100
     assert counts["votes watched"] > 1000
     assert counts["wide batches"] > 10
+
+
+@pytest.mark.heavy
+@pytest.mark.long
+@pytest.mark.parametrize("seed", [1, 2, 4])
+def test_members_come_and_go_on_shared_hosts(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Treats the nodes as running on four hosts, so that they get host labels (T15)."""
+    for module in ("ring.hosts", "membership.joins"):
+        monkeypatch.setattr(f"agi.core.dht.{module}.host_of", lambda address: f"h{sum(address.encode()) % 4}")
+    report = run_seed(seed, profile=Profile.CHURN)
+    assert not report.findings, f"{report}\n{report.plan}"
 
 
 @pytest.mark.heavy
@@ -116,22 +127,24 @@ def test_members_come_and_go_in_every_way() -> None:
     "mutant",
     [pytest.param(each, id=each.name, marks=() if each.name in ONE_OF_EACH else pytest.mark.long) for each in MUTANTS],
 )
-def test_a_planted_bug_is_caught(mutant: Mutant) -> None:
+def test_a_mutant_is_caught(mutant: Mutant) -> None:
     seeds = FORMATION_SEEDS_MAX if mutant.profile is None else AIMED_SEEDS_MAX
     report = hunt(mutant, range(mutant.seed, mutant.seed + seeds), aimed=True)
     assert report is not None, f"{mutant.rule}: its violation went unnoticed in {seeds} seeds"
-    assert _sound(mutant.profile, mutant.turn, report.seed, mutant.watched), "the finding is not of the planted bug"
+    assert _sound(mutant.profile, mutant.turn, report.seed, mutant.watched), "the seed also fails without the mutant"
 
 
-def test_the_document_lists_every_planted_bug_with_its_rule() -> None:
+def test_the_document_lists_every_mutant_with_its_rule() -> None:
     text = (Path(__file__).parents[4] / "docs" / "simulation.md").read_text()
-    rows = re.findall(r"^\| ([a-z-]+) \| (.+) \| [a-z ]+ \|$", text.partition("## Planted bugs")[2], re.MULTILINE)
+    rows = re.findall(
+        r"^\| ([a-z-]+) \| (.+) \| [a-z ]+ \|$", text.partition("| mutant | rule | caught by |")[2], re.MULTILINE
+    )
     assert sorted(rows) == sorted((mutant.name, mutant.rule) for mutant in MUTANTS)
 
 
 @cache
 def _sound(profile: Profile | None, turn: Turn | None, seed: int, watched: bool) -> bool:
-    """Whether a seed without a planted bug has no findings. The result is kept, since several bugs share a cluster."""
+    """Whether a seed without a mutant has no findings. The result is kept, since several bugs share a cluster."""
     report = run_formation(seed) if profile is None else run_seed(seed, profile=profile, turn=turn, watched=watched)
     return not report.findings
 
@@ -142,7 +155,7 @@ _REPLAY = """
 import socket, sys
 from pathlib import Path
 from lab.formation import run_formation
-from lab.trial import run_seed
+from lab.seed import run_seed
 host, *seeds = sys.argv[1:]
 socket.gethostname = lambda: host
 for seed in map(int, seeds):
@@ -151,7 +164,7 @@ for seed in map(int, seeds):
 """
 
 
-@pytest.mark.heavy
+@pytest.mark.long
 def test_a_seed_replays_exactly_in_any_process_on_any_host_and_seeds_differ(tmp_path: Path) -> None:
     folders = [tmp_path / hash_seed for hash_seed in ("1", "4242")]
     printed = []
@@ -174,15 +187,32 @@ def test_a_seed_replays_exactly_in_any_process_on_any_host_and_seeds_differ(tmp_
     for name in names:
         assert (folders[0] / name).read_bytes() == (folders[1] / name).read_bytes(), f"diff the two texts of {name}"
     report = run_seed(REPLAYED[-1])
-    assert report.counts["locks taken"], "the names of their holders are made of the host's and the process's"
+    assert report.counts["locks taken"], "holder names consist of the host and the process"
     assert printed[0][-2:] == [report.hash, run_formation(REPLAYED[-1]).hash]
+
+
+_REPLAY_CHANGES = """
+from lab.seed import Profile, run_seed
+from lab.swarm.run import run_swarm
+print(run_seed(3).hash, run_seed(1, profile=Profile.CHURN).hash, run_swarm(2).hash)
+"""
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_membership_changes_and_the_swarm_do_not_depend_on_the_order_of_a_set() -> None:
+    def hashes(hash_seed: str) -> str:
+        environment = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(Path(__file__).parents[4])}
+        return subprocess.check_output([sys.executable, "-c", _REPLAY_CHANGES], env=environment, text=True)
+
+    assert hashes("1") == hashes("2")
 
 
 @pytest.mark.heavy
 def test_the_trace_holds_deliveries_timers_disk_operations_calls_and_faults(tmp_path: Path) -> None:
     path = tmp_path / "trace"
     report = run_seed(CHAOTIC, trace_path=path)
-    assert report.hash == run_seed(CHAOTIC).hash != "", "to write it changes nothing"
+    assert report.hash == run_seed(CHAOTIC).hash != "", "writing it changes nothing"
     kinds = Counter(line.split(" ", 2)[1] for line in path.read_text().splitlines())
     wanted = {
         "net-deliver",
@@ -200,7 +230,7 @@ def test_the_trace_holds_deliveries_timers_disk_operations_calls_and_faults(tmp_
     assert kinds["call"] == kinds["return"] == report.counts["calls"]
 
 
-def test_a_scenario_is_of_its_seed_alone() -> None:
+def test_a_scenario_depends_only_on_its_seed() -> None:
     drawn = [Scenario.draw(seed) for seed in range(1, 101)]
     assert drawn == [Scenario.draw(seed) for seed in range(1, 101)]
     assert {len(scenario.nodes) - len(scenario.joiners) for scenario in drawn} == {3, 4, 5, 6, 7}
@@ -214,10 +244,10 @@ def test_a_scenario_is_of_its_seed_alone() -> None:
     assert churned == [Scenario.draw(seed, Profile.CHURN) for seed in range(1, 101)]
     assert {scenario.churn.turn for scenario in churned if scenario.churn} == set(Turn)
     assert Scenario.draw(5, Profile.CHURN, Turn.LOSE).churn is not None
-    assert 15 < sum(churns(seed) for seed in range(1, 101)) < 35
+    assert 15 < sum(is_churn_seed(seed) for seed in range(1, 101)) < 35
 
 
-# --- what watches from outside
+# --- invariant checks
 
 
 def _in_cluster(body: Callable[[SimCluster], Coroutine[Any, Any, None]]) -> None:
@@ -232,7 +262,7 @@ def _hello(**told: object) -> Hello:
     return Hello(PROTOCOL_VERSION, "node", "n1", **told)  # type: ignore[arg-type]
 
 
-def test_a_hello_that_tells_of_what_is_not_durable_is_found() -> None:
+def test_a_hello_with_non_durable_state_is_detected() -> None:
     async def body(cluster: SimCluster) -> None:
         disk = cluster.disks["n1"]
         store = disk.store()
@@ -251,7 +281,7 @@ def test_a_hello_that_tells_of_what_is_not_durable_is_found() -> None:
         watch("n1", "n2", _hello(vote=b"v", topology=first.packed))
         assert "epoch 1" in cluster.findings[-1].text and len(cluster.findings) == 2
         await store.put_meta("topology", second.packed)
-        # n1 adopted the second one while this message was under way.
+        # n1 adopted the second one while this message was in flight.
         watch("n1", "n2", _hello(vote=b"v", topology=first.packed))
         watch("n1", "n2", TopologyNews(second.packed))
         assert len(cluster.findings) == 2
@@ -261,7 +291,7 @@ def test_a_hello_that_tells_of_what_is_not_durable_is_found() -> None:
     _in_cluster(body)
 
 
-def test_a_vote_that_is_told_of_before_it_is_durable_is_found() -> None:
+def test_a_vote_sent_before_it_is_durable_is_detected() -> None:
     async def body(cluster: SimCluster) -> None:
         store = cluster.disks["n1"].store()
         await store.open()
@@ -297,7 +327,7 @@ def _register(value: bytes, at: bytes) -> bytes:
     return register_of(b"k", at, State(1, value))
 
 
-def test_a_promise_that_is_told_of_before_it_is_durable_is_found() -> None:
+def test_a_promise_sent_before_it_is_durable_is_detected() -> None:
     low, high = ballot(5, 1), ballot(6, 1)
 
     async def body(cluster: SimCluster) -> None:
@@ -316,7 +346,7 @@ def test_a_promise_that_is_told_of_before_it_is_durable_is_found() -> None:
 
         assert await told(low, index=0) == 0
         watch("n1", "n2", RegisterPromises(4, [], None, (1, "an error", 0, 0)))
-        watch("n3", "n1", RegisterPromises(4, [None, None]))  # Nobody asked it.
+        watch("n3", "n1", RegisterPromises(4, [None, None]))  # No request matches this reply.
         assert cluster.findings == []
         store.write(RecordBatch(promises={b"k": low}))
         assert await told(low) == 1  # The promise is not synced yet.
@@ -325,7 +355,7 @@ def test_a_promise_that_is_told_of_before_it_is_durable_is_found() -> None:
         assert await told(low) == 0
         cluster.votes.prepare("n2", "n1", RegisterPrepare(4, 1, "", [b"k"], [high]))  # Sent by n2 before its restart.
         assert await told(low) == 0
-        assert await told(high) == 0, "it may be the answer to what was asked of it before"
+        assert await told(high) == 0, "it may be the reply to an earlier request"
         watch("n2", "n1", RegisterPrepare(5, 1, "", [b"k"], [high]))
         watch("n1", "n2", RegisterPromises(5, [None]))
         assert len(cluster.findings) == 2
@@ -342,7 +372,7 @@ def test_a_promise_that_is_told_of_before_it_is_durable_is_found() -> None:
     _in_cluster(body)
 
 
-def test_an_acceptance_that_is_told_of_before_it_is_durable_is_found() -> None:
+def test_an_acceptance_sent_before_it_is_durable_is_detected() -> None:
     first = next_ballot(ballot(5, 1)) or b""
     second = next_ballot(first) or b""
 
@@ -357,18 +387,18 @@ def test_an_acceptance_that_is_told_of_before_it_is_durable_is_found() -> None:
         assert cluster.findings == []
         await store.apply(RecordBatch(promises={b"k": second}))
         watch("n1", "n2", RegisterAccepted(4))
-        assert [finding.check for finding in cluster.findings] == ["durable"], "a promise is no acceptance"
+        assert [finding.check for finding in cluster.findings] == ["durable"], "a promise is not an acceptance"
         plain = pack(b"k", b"v", (1 << 63) - 1, 1)
         await store.apply(RecordBatch({b"k": plain}, [b"k"]))
         watch("n1", "n2", RegisterAccepted(4))
-        assert len(cluster.findings) == 2, "a plain record is none either"
+        assert len(cluster.findings) == 2, "nor is a plain record"
         store.write(RecordBatch({b"k": _register(b"v", first)}))
         watch("n1", "n2", RegisterAccepted(4))
         assert len(cluster.findings) == 3
         await store.apply(RecordBatch())
         watch("n1", "n2", RegisterAccepted(4))
         await store.apply(RecordBatch({b"k": _register(b"w", second)}))
-        watch("n1", "n2", RegisterAccepted(4))  # It accepted a later record while this message was under way.
+        watch("n1", "n2", RegisterAccepted(4))  # It accepted a later record while this message was in flight.
         assert len(cluster.findings) == 3 and cluster.votes.checked == 6
         assert "acceptance" in cluster.findings[-1].text and first.hex() in cluster.findings[-1].text
 
@@ -461,7 +491,7 @@ def test_a_machine_that_came_back_resets_links_that_it_no_longer_knows() -> None
         host.kill(power_loss=True)
         link.send(Query(1, "x", 1))
         await asyncio.sleep(1)
-        assert ends.closed == []  # Nobody is there to answer.
+        assert ends.closed == []  # The host is down, so it cannot respond.
         host.boot(serve)
         await asyncio.sleep(1)
         network.block([("b", "a")])
@@ -499,7 +529,7 @@ def two_runs_a_seed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.heavy
 @pytest.mark.usefixtures("two_runs_a_seed")
-def test_many_seeds_end_with_their_sums_and_failing_ones_with_how_to_replay_them(
+def test_many_seeds_print_totals_and_failures_print_a_replay_command(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert command.main(["--seeds", f"{FULL_CHUNK}", "--first", f"{FULL_FIRST}", "--jobs", "1"]) == 0

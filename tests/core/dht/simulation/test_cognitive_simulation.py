@@ -83,7 +83,7 @@ async def converse(sim: Simulation) -> int:
         await asyncio.gather(*(write(sessions, f"{name}.{number}") for number in range(WRITERS)))
 
     await Faulty(sim).run(work, stop)
-    assert len(found) == len(set(found)), "no turn is doubled"
+    assert len(found) == len(set(found)), "no turn is duplicated"
     assert acknowledged <= set(found), "no turn is lost"
     places = {turn: place for place, turn in enumerate(found)}
     for name in {turn.split("-")[0] for turn in found}:
@@ -92,7 +92,7 @@ async def converse(sim: Simulation) -> int:
         for number in {number for number, _ in own}:
             first = places[f"{name}-{number}-0"]
             whole = [f"{name}-{number}-{part}" for part in range(1 + number % 3)]
-            assert found[first : first + len(whole)] == whole, "an append is whole"
+            assert found[first : first + len(whole)] == whole, "an append is atomic"
     return len(found)
 
 

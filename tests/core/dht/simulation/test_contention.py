@@ -11,14 +11,14 @@ from typing import Any, cast
 
 import pytest
 
-from agi.core.dht.client.locks import Lock
+from agi.core.dht.client.api.locks import Lock
 from agi.core.dht.errors import DHTError, OutcomeUnknown, Unavailable, VersionConflict
 from agi.core.dht.testing import Profile, Scenario, SimCluster, Simulation, quiet_logs, run_simulation
 from agi.core.dht.testing.history import Completion, Function, OperationHistory
 from agi.core.dht.types import Consistency
 from lab.conditional import MEMBERS_MAX, ConditionalWork
-from lab.locking import Exclusion
-from lab.trial import run_seed
+from lab.locks import Exclusion
+from lab.seed import run_seed
 from lab.workload import fresh_values
 
 
@@ -29,7 +29,7 @@ class _Held:
         self.name, self.token, self.held = name, token, True
 
 
-def test_two_that_believe_to_hold_a_lock_at_one_moment_are_found() -> None:
+def test_two_simultaneous_lock_holders_are_detected() -> None:
     found: list[str] = []
     exclusion = Exclusion(found.append)
     first, other, second = _Held("a", 1), _Held("b", 2), _Held("a", 3)
@@ -39,14 +39,14 @@ def test_two_that_believe_to_hold_a_lock_at_one_moment_are_found() -> None:
     exclusion.enter(cast(Lock, second))
     assert found == [] and exclusion.entered == 3
     first.held = True  # Its lease was over, and must not begin again.
-    exclusion.look("b")
+    exclusion.check("b")
     assert found == []
-    exclusion.look("a")
-    assert found == ["a is held at one time by holders of 1, 3"]
+    exclusion.check("a")
+    assert found == ["a is held simultaneously with tokens 1, 3"]
 
 
 class _Sets:
-    """A client whose `update` is overtaken once for each value, and then may end in an error."""
+    """A client whose `update` conflicts once for each value, and may then fail."""
 
     def __init__(self, values: list[bytes | None], error: DHTError | None) -> None:
         self.values, self.error = values, error
@@ -82,7 +82,7 @@ def test_each_try_of_an_update_is_a_compare_and_set(error: DHTError | None, outc
 
 
 @pytest.mark.parametrize(("level", "outcome"), [("QUORUM", Completion.FAIL), ("LINEARIZABLE", Completion.OK)])
-def test_a_version_that_is_gone_tells_of_another_value_unless_that_was_written_twice(
+def test_a_version_conflict_implies_another_value_unless_that_was_written_twice(
     level: str, outcome: Completion
 ) -> None:
     class Client:
@@ -140,7 +140,7 @@ def test_seeds_of_consensus_have_sets_and_locks_and_holders_that_are_stopped() -
 
 @pytest.mark.long
 @pytest.mark.heavy
-def test_locks_are_taken_lost_and_had_again_in_the_end() -> None:
+def test_locks_are_acquired_lost_and_eventually_reacquired() -> None:
     counts: Counter[str] = Counter()
     seeds = [seed for seed in range(1, 30) if Scenario.draw(seed, Profile.CONSENSUS).workload.locking][:5]
     for seed in seeds:
@@ -150,7 +150,7 @@ def test_locks_are_taken_lost_and_had_again_in_the_end() -> None:
     assert counts["locks taken"] > 20 and counts["locks lost"] and counts["late fenced writes"] > 5, counts
 
 
-def test_a_lock_that_nobody_gives_back_can_be_had_a_lease_later_but_not_without_a_cluster() -> None:
+def test_an_abandoned_lock_is_free_a_lease_later_but_not_without_a_cluster() -> None:
     async def body(sim: Simulation) -> None:
         scenario = next(
             each

@@ -127,7 +127,7 @@ def test_a_killed_host_never_sees_its_sync_end() -> None:
 
 
 @pytest.mark.parametrize("inserts", [[], [b"new", b"old"]])
-def test_a_batch_that_misnames_its_new_keys_is_a_bug_of_the_program(inserts: list[bytes]) -> None:
+def test_a_batch_that_misreports_its_new_keys_is_a_bug(inserts: list[bytes]) -> None:
     async def body(sim: Simulation) -> None:
         store = await reopen(SimDisk("d", sim.stream("disk"), sim.trace))
         store.write(batch_of(b"old"))

@@ -61,7 +61,7 @@ def test_a_plan_is_drawn_from_its_seed_and_keeps_its_bounds() -> None:
 
 
 async def _cluster(sim: Simulation) -> tuple[FaultDriver, SimNetwork, dict[str, SimDisk]]:
-    """Three hosts that write to their disks and query each other for ever, under a plan of faults."""
+    """Three hosts that write to their disks and query each other forever, under a plan of faults."""
     network = SimNetwork(sim.loop, sim.stream("network"))
     names = ["n1", "n2", "n3"]
     disks = {name: SimDisk(name, sim.stream(f"disk/{name}"), sim.trace) for name in names}
@@ -195,7 +195,7 @@ def test_the_coordinator_of_the_moment_is_isolated() -> None:
             return [other for other in sim.hosts if other != name and network.can_connect(name, other)]
 
         await asyncio.sleep(1.5)
-        assert reached("n1") == ["c1"], "nobody is known to coordinate; clients reach it"
+        assert reached("n1") == ["c1"], "no coordinator is known; clients reach it"
         assert reached("n2") == ["n3", "c1"]
         coordinator = "n2"
         await asyncio.sleep(1.0)
@@ -204,7 +204,9 @@ def test_the_coordinator_of_the_moment_is_isolated() -> None:
         assert reached("n2") == [] and reached("n1") == ["n3", "c1"]
         coordinator = "n3"
         await asyncio.sleep(1.0)
-        assert reached("n2") == ["n1", "n3", "c1"], "the host that was cut off is let back, not the present coordinator"
+        assert reached("n2") == ["n1", "n3", "c1"], (
+            "the host that was cut off is reconnected, not the present coordinator"
+        )
         await asyncio.sleep(1.0)
         assert reached("n3") == ["c1"]
         await task
@@ -253,7 +255,7 @@ def test_hosts_of_clients_are_stopped_and_set_too_and_healed() -> None:
     simulate(body)
 
 
-def test_a_client_misses_some_hosts_hears_others_late_and_loses_its_own_messages() -> None:
+def test_a_client_suffers_partitions_delays_and_message_loss() -> None:
     async def body(sim: Simulation) -> None:
         network = SimNetwork(sim.loop, sim.stream("network"))
         for name in ("n1", "n2", "n3", "c1"):
@@ -286,7 +288,7 @@ def test_a_client_misses_some_hosts_hears_others_late_and_loses_its_own_messages
     simulate(body)
 
 
-def test_deaf_hosts_miss_records_and_untold_ones_the_next_epoch() -> None:
+def test_faults_drop_records_or_the_next_epoch_for_some_hosts() -> None:
     first = Topology.first("dht", 3, 8, "xxh3", [Member("a", "d", "a:7000")])
     news = [TopologyNews(first.packed), TopologyNews(first.next(first.members, "second", 0).packed)]
     write = ReplicaWrite(1, 1, "", 0, [b"k"], [pack(b"k", b"v", 7, 1)], False)

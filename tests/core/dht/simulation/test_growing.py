@@ -17,7 +17,7 @@ NODES = ("n1", "n2", "n3")
 
 
 def grown(seed: int) -> Scenario:
-    """Returns a scenario in which the last two nodes are told of the first one, and start later."""
+    """Returns a scenario in which the last two nodes start later, with the first one as their peer."""
     drawn = Scenario.draw(seed)
     return replace(
         drawn,
@@ -55,7 +55,7 @@ def test_no_call_fails_while_a_single_node_becomes_three(seed: int) -> None:
 
         async def app() -> None:
             client = cluster.client(host, sim.stream("app"))
-            client._retry_count = 0  # Programs in other languages do not repeat their calls.
+            client._retry_count = 0  # Clients in other languages do not retry.
             async with client:
                 await client.connect(["n1:7000"])
                 calls: dict[str, Callable[[], Awaitable[object]]] = {

@@ -106,7 +106,7 @@ async def _fail() -> None:
 
 
 @pytest.mark.parametrize("held", [True, False])
-def test_exception_of_a_task_that_nobody_asks_fails(held: bool) -> None:
+def test_exception_of_a_task_that_is_never_awaited_fails(held: bool) -> None:
     keep: list[asyncio.Task[None]] = []
 
     async def body(sim: Simulation) -> None:
@@ -351,7 +351,7 @@ def test_restart_is_a_new_incarnation_and_the_old_one_stays_dead() -> None:
                 ran.append(number)
 
         host.boot(main)
-        with pytest.raises(SimulationError, match="running already"):
+        with pytest.raises(SimulationError, match="already has a running process"):
             host.boot(main)
         await asyncio.sleep(2.5)
         host.kill()

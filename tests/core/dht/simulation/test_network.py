@@ -12,7 +12,7 @@ from agi.core.dht.errors import ConnectFailed
 from agi.core.dht.protocol.messages import Query
 from agi.core.dht.testing import LinkFaults, SimNetwork, SimTransport, Simulation, SimulationError
 from agi.core.dht.transport.base import IDLE_TIMEOUT_S, PING_INTERVAL_S
-from agi.core.dht.transport.silence import RESTS
+from agi.core.dht.transport.keepalive import IDLE_PING_INTERVALS
 
 
 class _Pair:
@@ -57,9 +57,9 @@ def test_handlers_run_as_their_host_and_a_message_survives_its_sender() -> None:
         pair.ask(b"2")
         pair.a.kill()
         await asyncio.sleep(1)
-        assert pair.at_b.bodies == [b"1", b"2"]  # The message was already under way.
+        assert pair.at_b.bodies == [b"1", b"2"]  # The message was already in flight.
         assert pair.at_a.bodies == [b"1"]
-        await asyncio.sleep(RESTS * PING_INTERVAL_S + IDLE_TIMEOUT_S + 2)
+        await asyncio.sleep(IDLE_PING_INTERVALS * PING_INTERVAL_S + IDLE_TIMEOUT_S + 2)
         assert len(pair.at_b.closed) == 1  # B noticed the silence.
         assert pair.at_a.closed == []
 

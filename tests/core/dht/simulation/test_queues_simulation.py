@@ -1,16 +1,16 @@
-"""Queues in simulated clusters, with producers and workers that die at each step. Planted bugs show that the checks
+"""Queues in simulated clusters, with producers and workers that die at each step. Mutants show that the checks
 work."""
 
 from __future__ import annotations
 
 import pytest
-from planted_in_queues import PLANTED, simulated, with_a_wrong_clock
+from mutants_queues import PLANTED, simulated
 
-from lab.queueing import run_queues
+from lab.queues import run_queues
 
-SLOW = ("named-before-stored", "lease-only-expires", "nobody-told-of-delay")
+SLOW = ("named-before-stored", "lease-only-expires", "nobody-told-of-delay", "keeper-is-ignored")
 SEEDS_MAX = 20
-"""A planted bug is caught within this many seeds."""
+"""A mutant is caught within this many seeds."""
 
 
 @pytest.mark.heavy
@@ -26,7 +26,7 @@ def test_no_job_is_lost_under_faults(seed: int) -> None:
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=pytest.mark.long) if name in SLOW else name for name in PLANTED]
 )
-def test_a_planted_bug_is_caught(name: str) -> None:
+def test_a_mutant_is_caught(name: str) -> None:
     plant, catch = PLANTED[name]
     for seed in range(1, SEEDS_MAX):
         with plant():
@@ -37,9 +37,7 @@ def test_a_planted_bug_is_caught(name: str) -> None:
     pytest.fail(f"{SEEDS_MAX} seeds did not show {name}")
 
 
-@pytest.mark.parametrize(
-    "scenario", sorted({catch for _, catch in PLANTED.values()} - {simulated, with_a_wrong_clock}, key=str)
-)
+@pytest.mark.parametrize("scenario", sorted({catch for _, catch in PLANTED.values()} - {simulated}, key=str))
 def test_without_a_bug_nothing_is_caught(scenario: object) -> None:
     assert callable(scenario)
     scenario(1)

@@ -1,16 +1,26 @@
-"""Searches by meaning in simulated clusters. Planted bugs show that the checks work."""
+"""Vector search in simulated clusters. Mutants show that the checks work."""
 
 from __future__ import annotations
 
 import pytest
-from planted_in_searches import PLANTED
+from coordinator import test_collections as collections
+from mutants_search import (
+    SEARCH_MUTANTS,
+    lease_not_awaited,
+    never_corrected,
+    ready_too_early,
+    ties_cut_anywhere,
+    unsynced_passed,
+    whole_filter_sent,
+)
+from search import test_index_manager as direct
 
-from lab.searching import run_searches
+from lab.search import run_searches
 
 pytestmark = [pytest.mark.heavy, pytest.mark.timeout(600)]
 
 SEEDS_MAX = 30
-"""A planted bug is caught within this many seeds."""
+"""A mutant is caught within this many seeds."""
 
 
 @pytest.mark.parametrize("seed", [2, 5])
@@ -22,11 +32,33 @@ def test_searches_keep_their_promise_under_faults(seed: int) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", PLANTED)
-def test_a_planted_bug_of_searches_is_caught(name: str) -> None:
-    plant, first, profile = PLANTED[name]
+@pytest.mark.parametrize("name", SEARCH_MUTANTS)
+def test_a_mutant_of_searches_is_caught(name: str) -> None:
+    plant, first, profile = SEARCH_MUTANTS[name]
     for seed in range(first, first + SEEDS_MAX):
         with plant():
             if run_searches(seed, profile).findings:
                 return
     pytest.fail(f"{SEEDS_MAX} seeds did not show {name}")
+
+
+def test_mutants_that_need_rare_timing_are_caught_by_direct_tests(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Few seeds reach these, and every change to the code moves those seeds."""
+    for plant in (ready_too_early, unsynced_passed):
+        with plant(), pytest.raises(AssertionError):
+            direct.test_a_new_index_answers_only_once_it_has_every_acknowledged_write(monkeypatch)
+    with never_corrected(), pytest.raises(AssertionError):
+        direct.test_what_a_full_disk_refuses_changes_no_index()
+
+
+async def test_mutants_of_upgrades_and_paging_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    with whole_filter_sent(), pytest.raises(AssertionError):
+        await collections.test_older_nodes_get_only_filters_that_they_understand()
+    with ties_cut_anywhere(), pytest.raises(AssertionError):
+        await collections.test_random_operations_match_a_dict(1, monkeypatch)
+
+
+async def test_a_drop_that_ignores_leases_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(collections, "LONG_LEASE_S", 600.0)  # The mutant does not wait for it.
+    with lease_not_awaited(), pytest.raises(AssertionError):
+        await collections.test_no_write_of_an_old_client_outlives_a_drop(monkeypatch)

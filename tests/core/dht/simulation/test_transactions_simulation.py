@@ -1,19 +1,19 @@
-"""Transactions in simulated clusters, with clients that die and stand still. Planted bugs show that the checks work."""
+"""Transactions in simulated clusters, with clients that crash and stall. Mutants show that the checks work."""
 
 from __future__ import annotations
 
 import pytest
-from planted_in_transactions import PLANTED
+from mutants_transactions import PLANTED
 
 from agi.core.dht.testing.checks import Outcome
 from lab.serializability import Txn, check
-from lab.transacting import run_transactions
+from lab.transactions import run_transactions
 
 pytestmark = [pytest.mark.heavy, pytest.mark.timeout(600)]
 
 SEEDS_MAX = 60
-"""A planted bug is caught within this many seeds."""
-ONE_OF_EACH = ("undecided-shown", "end-bars-nothing", "forgotten-early")
+"""A mutant is caught within this many seeds."""
+ONE_OF_EACH = ("undecided-shown", "dropped-unasked", "forgotten-early")
 
 
 @pytest.mark.parametrize("seed", [3, 5, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 8))])
@@ -28,7 +28,7 @@ def test_transactions_are_serializable_under_faults(seed: int) -> None:
 @pytest.mark.parametrize(
     "name", [name if name in ONE_OF_EACH else pytest.param(name, marks=pytest.mark.long) for name in PLANTED]
 )
-def test_a_planted_bug_is_caught(name: str) -> None:
+def test_a_mutant_is_caught(name: str) -> None:
     plant, first = PLANTED[name]
     for seed in range(first, first + SEEDS_MAX):
         with plant():

@@ -1,4 +1,4 @@
-"""The memory store's own size, and the writes that it refuses past its limit. contract/ tests the rest."""
+"""The memory store's size accounting, and the writes that it rejects above its limit. contract/ tests the rest."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from agi.core.dht.storage.memory import EXPIRY_BYTES, KEY_BYTES, MemoryStore
 
 GROW = """
 import asyncio, gc, sys, xxhash
-from agi.core.dht.runtime.memory import keep_freed_memory
+from agi.core.dht.runtime.malloc import keep_freed_memory
 from agi.core.dht.protocol.record import pack
 from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.storage.memory import MemoryStore
@@ -48,7 +48,8 @@ asyncio.run(main(*map(int, sys.argv[1:])))
 
 
 @pytest.mark.parametrize("shape", [(100_000, 100, 0), (40_000, 100, 10**13), (5_000, 10_000, 0)])
-async def test_what_it_counts_is_what_the_process_takes(shape: tuple[int, int, int]) -> None:
+@pytest.mark.linux
+async def test_size_accounting_matches_process_memory(shape: tuple[int, int, int]) -> None:
     command = [sys.executable, "-c", GROW, *map(str, shape)]
     said = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=60, check=True)
     real, counted = map(int, said.stdout.split())
@@ -79,7 +80,7 @@ async def test_it_counts_every_byte_of_keys_and_records() -> None:
     )
 
 
-async def test_past_its_limit_it_refuses_what_grows_and_takes_what_must_not_fail() -> None:
+async def test_full_store_rejects_growth_but_accepts_essential_writes() -> None:
     store = MemoryStore(token_of, max_mb=1)
     await store.open()
     held: dict[bytes, bytes] = {}
@@ -90,7 +91,7 @@ async def test_past_its_limit_it_refuses_what_grows_and_takes_what_must_not_fail
             held[key] = rec(key, bytes(1000))
     assert 700 < len(held) < 1000
     assert store.read(list(held)) == list(held.values())
-    # These writes need no more room.
+    # These writes need no additional memory.
     store.write(RecordBatch({b"0": rec(b"0", bytes(900), hlc=2)}))
     store.write(inserts({b"gone %d" % at: rec(b"gone %d" % at, b"", flags=TOMBSTONE) for at in range(100)}))
     store.write(RecordBatch({b"1": rec(b"1", b"", hlc=2, flags=SHRUNK)}))
@@ -112,7 +113,7 @@ async def test_past_its_limit_it_refuses_what_grows_and_takes_what_must_not_fail
     store.write(inserts({b"more": rec(b"more", bytes(1000))}))
 
 
-async def test_a_full_cluster_says_so_at_once_and_serves_reads_and_deletes() -> None:
+async def test_full_cluster_fails_fast_and_serves_reads_and_deletes() -> None:
     async with Cluster(3, store=lambda _: MemoryStore(token_of, max_mb=8)) as cluster:
         client = await cluster.client()
         await client.put("first", b"v")
@@ -128,7 +129,7 @@ async def test_a_full_cluster_says_so_at_once_and_serves_reads_and_deletes() -> 
         assert len(errors) > 30
         assert {type(error) for error in errors} <= {StorageFull, OutcomeUnknown}
         assert isinstance(errors[-1], StorageFull) and "storage.memory_max_mb" in str(errors[-1])
-        assert slowest < 2.5  # half of the time of a call
+        assert slowest < 2.5  # half of a call's timeout
         assert await client.get("first") == b"v" and len(await client.get("k0")) == 1 << 20
         for number in range(3):
             with pytest.raises(StorageFull):
@@ -174,7 +175,7 @@ def lay(root: Path, files: dict[str, str]) -> Path:
         (
             {
                 "proc/self/cgroup": "5:cpu,cpuacct:/x\n4:memory:/docker/1\n0::/\n",
-                # A container sees its own group as the root.
+                # A container sees its own cgroup as the root.
                 "sys/fs/cgroup/memory/memory.limit_in_bytes": "50000000\n",
             },
             50000000,
@@ -188,7 +189,7 @@ def lay(root: Path, files: dict[str, str]) -> Path:
         ),
     ],
 )
-def test_the_least_of_machine_and_groups_is_what_a_process_may_use(
+def test_available_memory_is_the_minimum_of_machine_and_cgroups(
     tmp_path: Path, files: dict[str, str], limit: int | None
 ) -> None:
     nothing = memory_bytes(tmp_path / "nowhere")

@@ -1,4 +1,4 @@
-"""The cache of warm records stays within its limit, and is never older than the store."""
+"""The record cache stays within its budget, and never returns stale records."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import random
 import tracemalloc
 
 from agi.core.dht.protocol.record import HEADER
-from agi.core.dht.storage.record_cache import ENTRY_OVERHEAD_BYTES, RECORD_BYTES_MAX, RecordCache
+from agi.core.dht.storage.rocksdb.record_cache import ENTRY_OVERHEAD_BYTES, RECORD_BYTES_MAX, RecordCache
 
 
 def look(cache: RecordCache, key: bytes) -> bytes | None:
@@ -21,7 +21,7 @@ def test_it_keeps_what_was_put_last() -> None:
     assert len(cache) == 2
 
 
-def test_what_is_used_survives_and_what_is_not_goes() -> None:
+def test_used_records_stay_and_unused_ones_are_evicted() -> None:
     cache = RecordCache(200 * (ENTRY_OVERHEAD_BYTES + 100))
     cache.put({b"hot": b"h" * 100, b"cold": b"c" * 100})
     for number in range(500):
@@ -112,7 +112,7 @@ def test_a_long_scan_displaces_nothing_that_is_in_use() -> None:
     assert len(cache) <= 400
 
 
-def test_it_is_never_older_than_the_store() -> None:
+def test_cache_never_returns_a_stale_record() -> None:
     rng = random.Random(1)
     cache, store = RecordCache(40 * (ENTRY_OVERHEAD_BYTES + 10)), dict[bytes, bytes]()
     found, large = 0, bytes(RECORD_BYTES_MAX)
@@ -130,11 +130,11 @@ def test_it_is_never_older_than_the_store() -> None:
                 for _ in range(rng.choice((1, 2, 25)))
             }
             store |= batch
-            cache.put(batch)
+            cache.put(batch) if action < 0.35 else cache.put_headers(batch)
         elif action < 0.5:
             store.pop(key, None)
             cache.drop([key])
-        elif shown is None and key in store:  # A scan or another read took it from the store itself.
+        elif shown is None and key in store:  # A scan or another read loaded it from the store.
             cache.put_scanned(key, store[key]) if rng.random() < 0.7 else cache.put({key: store[key]})
     assert found > 1000
 

@@ -1,4 +1,4 @@
-"""A Redis server that lost acknowledged writes, or may soon lose some. The store always notices."""
+"""The Redis store detects when its server has lost acknowledged writes, or is configured so that it might."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ from test_redis_store import opened, raw
 from agi.core.dht.errors import StorageError
 from agi.core.dht.membership import epochs
 from agi.core.dht.observability.metrics import Metrics
-from agi.core.dht.protocol.versioning import HLC
+from agi.core.dht.protocol.hlc import HLC
 from agi.core.dht.replica import identity
 from agi.core.dht.replica.acceptor import KeyAcceptor
 from agi.core.dht.replica.replica import Replica
 from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.runtime.tasks import resolve
-from agi.core.dht.storage import redis as redis_store
 from agi.core.dht.storage.base import RecordBatch, RecordStore
-from agi.core.dht.storage.redis import RedisStore
+from agi.core.dht.storage.redis import store as redis_store
+from agi.core.dht.storage.redis.store import RedisStore
 from agi.core.dht.types import Consistency
 
 PAID = {b"paid": rec(b"paid")}
@@ -47,9 +47,9 @@ def server(tmp_path: Path) -> Iterator[RedisServer]:
 
 
 async def rewritten(client: Any) -> None:
-    """Waits until the server has rewritten its log."""
+    """Waits until the server has finished its AOF rewrite."""
     async with asyncio.timeout(WAIT_S):
-        while (await client.info("persistence"))["aof_rewrite_in_progress"]:  # noqa: ASYNC110  # it tells nobody
+        while (await client.info("persistence"))["aof_rewrite_in_progress"]:  # noqa: ASYNC110  # must poll
             await asyncio.sleep(0.01)
 
 
@@ -82,16 +82,16 @@ async def test_a_running_node_notices_soon_that_its_records_are_gone(
 
 
 @pytest.mark.parametrize("database", ["", "/1"])
-async def test_a_server_of_a_redis_cluster_is_named(tmp_path: Path, database: str) -> None:
+async def test_redis_cluster_server_gets_a_specific_error(tmp_path: Path, database: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         bus = str(probe.getsockname()[1])
     with redis_server(tmp_path, "--cluster-enabled", "yes", "--cluster-port", bus, *SAFE) as server:
         store = RedisStore(server.url + database, "node", token_of)
-        with pytest.raises(StorageError, match="Name a server with `cluster-enabled no`"):
+        with pytest.raises(StorageError, match="redis_url to a server with `cluster-enabled no`"):
             await store.open()
 
 
-async def test_settings_that_were_right_at_the_start_only_save_nobody(server: RedisServer) -> None:
+async def test_safe_settings_at_startup_alone_are_not_trusted(server: RedisServer) -> None:
     told: list[StorageError] = []
     async with raw(server.url) as client:
         for name, value in (("appendonly", "yes"), ("appendfsync", "always")):
@@ -100,7 +100,7 @@ async def test_settings_that_were_right_at_the_start_only_save_nobody(server: Re
     async with opened(server.url) as store:
         store.on_failed = told.append
         await store.apply(inserts(PAID))
-        server.restart()  # Its configuration keeps no log.
+        server.restart()  # Its configuration file disables the AOF.
         await assert_fails(store, told, "transactions")
 
 
@@ -131,12 +131,12 @@ async def test_a_server_that_comes_back_with_an_older_state_is_noticed(tmp_path:
 
 
 @pytest.mark.parametrize("part", ["records", "meta", "promises"])
-async def test_a_node_does_not_start_on_a_part_of_its_data(server: RedisServer, part: str) -> None:
+async def test_node_does_not_start_on_partial_data(server: RedisServer, part: str) -> None:
     async with opened(server.url) as store:
         await store.apply(inserts(PAID))
     async with raw(server.url) as client:
         await client.delete(f"node:{part}")
-    with pytest.raises(StorageError, match="a part of this node's data only"):
+    with pytest.raises(StorageError, match="only part of this node's data"):
         async with opened(server.url):
             pass
 
@@ -157,11 +157,11 @@ async def test_a_server_that_is_told_to_evict_is_not_used_until_that_is_undone(
                 await call
         await client.config_set("maxmemory-policy", "noeviction")
         await until(lambda: not store.stuck())
-        # What waited for the server is stored now, though its caller was told that this may take long.
+        # The pending write is stored now, although its caller timed out.
         await until(lambda: store.read([b"paid", b"more"]) == [PAID[b"paid"], rec(b"more")])
         assert told == []
-        # Once it has evicted anything, the store cannot know which keys.
-        await client.set("somebody's", bytes(1 << 20))
+        # After any eviction, the store cannot know which keys were lost.
+        await client.set("unrelated", bytes(1 << 20))
         await client.config_set("maxmemory-policy", "allkeys-lru")
         await client.config_set("maxmemory", (await client.info("memory"))["used_memory"] - (1 << 19))
         while not (await client.info("stats"))["evicted_keys"]:
@@ -178,19 +178,17 @@ async def test_a_server_that_stops_syncing_may_not_restart_from_then_on(
             assert await client.hget("node:meta", "relies") == b""  # type: ignore[misc]  # redis's types
             await client.config_set("appendfsync", "everysec")
             await until(lambda: store._relies)
-        server.restart()  # Its configuration is right again.
+        server.restart()  # Its configuration file restores the safe settings.
         with pytest.raises(StorageError, match="it was restarted without `appendfsync always`"):
             await RedisStore(server.url, "node", token_of).open()
 
 
-async def test_a_log_counts_once_the_server_has_rewritten_it(
-    server: RedisServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_aof_is_trusted_only_after_its_rewrite(server: RedisServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(redis_store, "CHECK_INTERVAL_S", 0.01)
     async with raw(server.url) as client:
         await client.config_set("appendfsync", "always")
         await client.mset({f"other{at}": b"" for at in range(100)})
-        await client.config_set("rdb-key-save-delay", 10_000_000)  # The rewrite takes its time, as with much data.
+        await client.config_set("rdb-key-save-delay", 10_000_000)  # Slow the rewrite, as with a large data set.
         await client.config_set("appendonly", "yes")
         told: list[StorageError] = []
         async with opened(server.url) as store:
@@ -212,7 +210,7 @@ async def test_a_log_counts_once_the_server_has_rewritten_it(
 
 
 async def test_a_node_votes_on_any_server(server: RedisServer) -> None:
-    """A server that may forget a vote is not trusted after its next start."""
+    """A server that may lose a vote is not trusted after it restarts."""
     async with opened(server.url) as store:
         replica = Replica(store, HLC(), SystemClock(), Metrics(), max_clock_skew_ms=1)
         replica.token_of = lambda key: 0
@@ -222,7 +220,7 @@ async def test_a_node_votes_on_any_server(server: RedisServer) -> None:
             [b"lock"], [ballot], lambda held, refusals, error: resolve(answered, held, error)
         )
         assert await answered == [None]
-        assert await all_promises(store) == {b"lock": ballot}  # It was stored before it was told (D1).
+        assert await all_promises(store) == {b"lock": ballot}  # It was stored before it was acknowledged (D1).
 
 
 @pytest.mark.parametrize(
@@ -233,7 +231,7 @@ async def test_a_node_votes_on_any_server(server: RedisServer) -> None:
 async def test_the_other_nodes_refuse_one_whose_server_went_back_in_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, restarts: bool, why: str
 ) -> None:
-    """An operator switches the log off. Then the server dies together with its node, and starts with its old log."""
+    """An operator disables the AOF. The server then crashes with its node, and restarts from the stale AOF."""
     monkeypatch.setattr(identity, "TIME_KEPT_S", 0.01)
     monkeypatch.setattr(epochs, "EXCHANGE_S", 0.01)
 
@@ -244,6 +242,7 @@ async def test_the_other_nodes_refuse_one_whose_server_went_back_in_time(
 
         async with Cluster(3, store=store) as cluster:
             client = await cluster.client()
+            await until(lambda: cluster.node(1).ledger.stored_ms)
             async with raw(server.url) as admin:
                 await admin.config_set("appendonly", "no")
             if restarts:

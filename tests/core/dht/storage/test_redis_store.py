@@ -32,10 +32,10 @@ from agi.core.dht.errors import ConfigError, StorageClosed, StorageCorrupt, Stor
 from agi.core.dht.protocol.record import TOMBSTONE
 from agi.core.dht.runtime.memory_limit import BASE_BYTES
 from agi.core.dht.runtime.tasks import cancel_all
-from agi.core.dht.storage import redis as redis_store
 from agi.core.dht.storage.base import Count, RecordBatch
 from agi.core.dht.storage.promises import pack_promise
-from agi.core.dht.storage.redis import RedisStore
+from agi.core.dht.storage.redis import store as redis_store
+from agi.core.dht.storage.redis.store import RedisStore
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ async def raw(url: str) -> AsyncIterator[Redis]:
 
 
 class Link:
-    """A link to a server that can break. It then holds transactions back until `deliver`, as a network may do."""
+    """A breakable proxy to a server. Once broken, it delays transactions until `deliver`, as a network might."""
 
     def __init__(self, server: RedisServer) -> None:
         self._port = server.port
@@ -99,7 +99,7 @@ class Link:
         """Sends the held transactions, and returns once the server has handled them."""
         assert self._late
         for late, server, back in self._late:
-            with suppress(OSError):  # The server may have ended that connection.
+            with suppress(OSError):  # The server may have killed that connection.
                 server.write(late)
                 server.write_eof()
             await back
@@ -175,7 +175,7 @@ async def test_all_callers_share_one_connection(server: RedisServer) -> None:
         assert len(await client.client_list()) == 2
 
 
-async def test_nobody_reads_a_write_that_the_server_lacks(server: RedisServer) -> None:
+async def test_write_is_invisible_until_the_server_has_it(server: RedisServer) -> None:
     async with linked(server) as link, opened(link.url, timeout_s=0.3) as store:
         await store.apply(inserts({b"a": rec(b"a")}))
         link.broken = True
@@ -217,7 +217,7 @@ async def test_past_its_limit_the_node_takes_only_deletions(server: RedisServer)
         assert store.short is None
         with pytest.raises(StorageFull, match=r"15 of 16 MiB; raise storage.memory_max_mb"):
             await store.apply(inserts({b"more": rec(b"more", bytes(1 << 20))}))
-        assert store.short is not None  # A node refuses values by itself from now on.
+        assert store.short is not None  # From now on, a node rejects values up front.
         await store.apply(RecordBatch({b"0": rec(b"0", b"", hlc=2, flags=TOMBSTONE)}))
         assert store.short is None
     async with opened(server.url, max_mb=4) as store:  # All that was stored is served.
@@ -232,7 +232,7 @@ async def test_data_that_does_not_fit_the_memory_is_not_opened_in_part(
     async with opened(server.url) as store:
         await store.apply(inserts({b"%d" % at: rec(b"%d" % at, bytes(1 << 20)) for at in range(20)}))
     monkeypatch.setattr(redis_store, "private_bytes", lambda: BASE_BYTES + (8 << 20))
-    with pytest.raises(StorageFull, match=r"does not fit the memory: \d+ of 20 records take \d MiB"):
+    with pytest.raises(StorageFull, match=r"does not fit in memory: \d+ of 20 records take \d MiB"):
         await RedisStore(server.url, "node", token_of).open()
 
 
@@ -251,7 +251,7 @@ async def test_a_refused_batch_leaves_nothing(server: RedisServer) -> None:
         assert await store.expired(100, 10) == []
 
 
-async def test_nobody_there_is_a_storage_error() -> None:
+async def test_unreachable_server_raises_storage_error() -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         store = RedisStore(f"redis://127.0.0.1:{unused.getsockname()[1]}", "node", token_of, timeout_s=1)
@@ -276,7 +276,7 @@ async def test_a_silent_server_costs_one_timeout() -> None:
         listener.close()
 
 
-async def test_calls_fail_while_the_server_is_away_and_work_again(tmp_path: Path) -> None:
+async def test_calls_fail_while_the_server_is_down_and_then_recover(tmp_path: Path) -> None:
     with redis_server(tmp_path, "--appendonly", "yes", "--appendfsync", "always") as server:
         async with opened(server.url, timeout_s=1) as store:
             await store.apply(inserts({b"a": rec(b"a")}))
@@ -337,10 +337,10 @@ async def test_two_processes_never_use_the_same_keys(server: RedisServer, monkey
     told: list[StorageError] = []
     async with opened(server.url) as first:
         first.on_failed = told.append
-        with pytest.raises(StorageError, match=r"uses the keys node:\* already; give each node its own id"):
+        with pytest.raises(StorageError, match=r"is already using the keys node:\*; give each node its own id"):
             await RedisStore(server.url, "node", token_of).open()
         await first.apply(inserts({b"a": rec(b"a")}))
-        await cancel_all(first._working)  # It stands still, and the next process takes over.
+        await cancel_all(first._working)  # It stalls, and the next process takes over.
         async with opened(server.url) as second:
             await second.apply(RecordBatch({b"a": rec(b"a", hlc=2)}))
             first._working = [asyncio.create_task(first._work())]
@@ -354,7 +354,7 @@ async def test_two_processes_never_use_the_same_keys(server: RedisServer, monkey
             assert await all_by_key(third, 9) == [(b"a", rec(b"a", hlc=2)), (b"b", rec(b"b"))]
 
 
-async def test_without_leave_to_end_lost_connections_the_store_stays_away(server: RedisServer) -> None:
+async def test_store_stays_unavailable_without_permission_to_kill_old_connections(server: RedisServer) -> None:
     async with linked(server) as link, raw(server.url) as client:
         await client.acl_setuser("guest", enabled=True, nopass=True, keys=["*"], commands=["+@all", "-client|kill"])
         async with opened(link.url.replace("//", "//guest:any@"), timeout_s=0.3) as store:
@@ -437,7 +437,7 @@ async def test_a_server_that_syncs_always_may_restart(tmp_path: Path) -> None:
         "--appendonly yes --appendfsync always --no-appendfsync-on-rewrite yes",
     ],
 )
-async def test_what_was_stored_while_a_server_might_forget_does_not_outlast_it(tmp_path: Path, options: str) -> None:
+async def test_data_written_under_unsafe_settings_is_not_trusted_after_a_restart(tmp_path: Path, options: str) -> None:
     """A vote may be missing after a restart, although the settings are right by then."""
     with redis_server(tmp_path, *options.split(), "--dbfilename", "dump.rdb") as server:
         async with opened(server.url) as store, raw(server.url) as client:
@@ -492,7 +492,7 @@ async def test_a_broken_record_is_not_served(server: RedisServer) -> None:
 
 
 @pytest.mark.parametrize("counted", [True, False])
-async def test_data_of_released_versions_is_whole(
+async def test_data_of_earlier_versions_loads_intact(
     server: RedisServer, counted: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     content = many(3000) | {b"brief": rec(b"brief", expires_ms=5)}
@@ -509,7 +509,7 @@ async def test_data_of_released_versions_is_whole(
             run_id = (await client.info("server"))["run_id"]
             writes.hset("node:meta", mapping={"run_id": run_id, "named:identity": b"me"})
             await writes.execute()
-        monkeypatch.setattr(redis_store, "TELL_S", 0.0)
+        monkeypatch.setattr(redis_store, "PROGRESS_S", 0.0)
         for _ in range(2):
             with capture_logs() as logs:
                 store = RedisStore(server.url, "node", token_of)
@@ -521,12 +521,12 @@ async def test_data_of_released_versions_is_whole(
                 assert await all_promises(store) == {b"a": promise(1)}
                 assert await store.get_meta("identity") == b"me"
                 assert [key for key, _ in await store.expired(6, 9)] == [b"brief"]
-            assert not await client.hexists("node:meta", "counted")  # type: ignore[misc]  # An older one refuses this.
-        # The server need not sort them any more.
+            assert not await client.hexists("node:meta", "counted")  # type: ignore[misc]  # Older versions refuse this.
+        # The server-side indexes are no longer needed.
         assert not await client.exists("node:keys", "node:tokens", "node:expiry")
 
 
-async def test_stats_tell_of_the_server(server: RedisServer) -> None:
+async def test_stats_include_the_server(server: RedisServer) -> None:
     async with opened(server.url) as store:
         await store.apply(inserts(many(1000)))
         stats = await store.stats()

@@ -16,10 +16,12 @@ from contract.storage_harness import all_by_key, all_promises, inserts, many, pr
 from test_rocksdb_faults import as_root, exact_count, opened, run, until
 
 from agi.core.dht.errors import FolderUnusable, StorageError, StorageFull
-from agi.core.dht.storage import reserve, rocksdb, rocksdb_merging, value_files
+from agi.core.dht.storage import reserve
 from agi.core.dht.storage.base import RecordBatch, WalSync
-from agi.core.dht.storage.rocksdb import RocksStore
-from agi.core.dht.storage.rocksdb_engine import DATA_MERGE_FILES
+from agi.core.dht.storage.rocksdb import compaction, reserve_keeper, value_files, value_gc
+from agi.core.dht.storage.rocksdb import store as rocksdb
+from agi.core.dht.storage.rocksdb.engine import DATA_MERGE_FILES
+from agi.core.dht.storage.rocksdb.store import RocksStore
 
 
 @pytest.fixture
@@ -45,7 +47,7 @@ def leave(disk: Path, pages: int) -> None:
 
 
 async def flush(store: RocksStore) -> str:
-    """The reason why RocksDB cannot write its memtables to files; empty if it can."""
+    """Flushes the memtables. Returns the error text, or "" on success."""
     try:
         async with store._checkpoint_lock:
             await asyncio.to_thread(store._open_engine().flush)
@@ -93,7 +95,7 @@ async def test_a_full_disk_stops_writes_until_there_is_space(small_disk: Path, t
                 await store.apply(refused)
         with pytest.raises(StorageFull):
             await store.put_meta("m", b"x")
-        # Reads still work, and a sync brings the earlier writes to the disk.
+        # Reads still work, and a sync makes the earlier writes durable.
         reported: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
         store.sync(reported.set_result)
         assert await asyncio.wait_for(reported, 10) is None
@@ -156,7 +158,7 @@ async def test_the_batch_that_fills_the_disk_leaves_nothing(small_disk: Path, tm
 @pytest.mark.parametrize(
     ("pages", "unwritten"), [(0, ".log"), (1, ".sst"), pytest.param(3, "MANIFEST", marks=pytest.mark.long)]
 )
-async def test_whatever_found_no_room_the_store_goes_on_by_itself_once_there_is_some(
+async def test_store_resumes_automatically_whichever_write_hit_the_full_disk(
     small_disk: Path, monkeypatch: pytest.MonkeyPatch, pages: int, unwritten: str
 ) -> None:
     monkeypatch.setattr(rocksdb, "RESUME_INTERVAL_S", 0.02)
@@ -179,7 +181,7 @@ async def test_whatever_found_no_room_the_store_goes_on_by_itself_once_there_is_
                 failure = str(error)
         with pytest.raises(StorageFull):  # RocksDB stopped in the background, and the next write finds out.
             store.write(inserts({b"refused": rec(b"refused")}))
-        assert "until there is room" in store.stuck()
+        assert "until there is disk space" in store.stuck()
         store._cache.clear()
         assert store.read(list(kept)) == list(kept.values())
         (small_disk / "ballast").unlink()
@@ -191,7 +193,7 @@ async def test_whatever_found_no_room_the_store_goes_on_by_itself_once_there_is_
 
 @pytest.mark.root
 @as_root
-async def test_a_merge_of_files_that_finds_no_room_stops_no_write_and_is_made_later(small_disk: Path) -> None:
+async def test_compaction_without_space_blocks_no_write_and_is_retried(small_disk: Path) -> None:
     async with opened(small_disk / "a", WalSync.GROUP) as store:
         store.large_bytes = 1 << 20
         kept: dict[bytes, bytes] = {}
@@ -206,7 +208,7 @@ async def test_a_merge_of_files_that_finds_no_room_stops_no_write_and_is_made_la
         for _ in range(DATA_MERGE_FILES - 1):
             await add_file()
         leave(small_disk, 600)
-        await add_file()  # The last file starts a merge of all.
+        await add_file()  # The last file triggers a full compaction.
         await until(lambda: store._open_engine().numbers()["background_errors"], "the merge fails")
         store.write(inserts({b"taken": rec(b"taken")}))
         (small_disk / "ballast").unlink()
@@ -216,7 +218,7 @@ async def test_a_merge_of_files_that_finds_no_room_stops_no_write_and_is_made_la
 
 @pytest.mark.root
 @as_root
-async def test_reads_go_on_where_the_room_to_go_on_was_gone_again(
+async def test_reads_continue_if_the_disk_fills_again_while_resuming(
     small_disk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rocksdb, "RESUME_INTERVAL_S", 0.02)
@@ -224,7 +226,7 @@ async def test_reads_go_on_where_the_room_to_go_on_was_gone_again(
     async with opened(small_disk / "a", WalSync.GROUP) as store:
         store.on_failed = told.append
         kept = await fill(store)
-        # The store found room when it looked, but it is gone again.
+        # The store's check found space, but the disk has filled up again.
         monkeypatch.setattr(store, "_has_room", lambda: True)
         await until(lambda: store._open_engine().read_only, "it reopens, and finds none")
         store._cache.clear()
@@ -255,7 +257,7 @@ async def test_a_store_closes_on_a_disk_that_has_just_filled_up(small_disk: Path
 
 @pytest.mark.root
 @as_root
-async def test_a_full_disk_is_named_at_the_start(small_disk: Path) -> None:
+async def test_full_disk_is_reported_at_startup(small_disk: Path) -> None:
     async with opened(small_disk / "a") as store:
         store.write(inserts(many(10)))
     leave(small_disk, 0)
@@ -317,11 +319,11 @@ async def test_large_records_on_a_full_disk(small_disk: Path, monkeypatch: pytes
         assert await all_by_key(store, 100) == sorted(kept.items())
 
 
-# --- the way out
+# --- recovering from a full disk
 
 
 async def taken(store: RocksStore, batch: RecordBatch) -> None:
-    """Stores a batch as soon as there is room."""
+    """Stores a batch, retrying until there is space."""
     async with asyncio.timeout(20):
         while True:
             with contextlib.suppress(StorageFull):
@@ -333,12 +335,14 @@ async def taken(store: RocksStore, batch: RecordBatch) -> None:
 @pytest.fixture
 def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
     """Small reserves, and short waits."""
-    monkeypatch.setattr(rocksdb, "RESERVE_LOOK_S", 0.02)
+    monkeypatch.setattr(reserve_keeper, "CHECK_S", 0.02)
+    monkeypatch.setattr(reserve_keeper, "IDLE_S", 0.02)
+    monkeypatch.setattr(reserve_keeper, "FAILED_S", 0.05)
     monkeypatch.setattr(rocksdb, "RESUME_INTERVAL_S", 0.02)
     monkeypatch.setattr(rocksdb, "RESUME_INTERVAL_MAX_S", 0.05)
     monkeypatch.setattr(reserve, "STEP_BYTES", 1 << 20)
     monkeypatch.setattr(reserve, "SPARE_BYTES", 1 << 20)
-    monkeypatch.setattr(rocksdb_merging, "SHORT_LOOK_S", 0.02)
+    monkeypatch.setattr(compaction, "FULL_CHECK_S", 0.02)
     monkeypatch.setattr(value_files, "FILE_BYTES", 1 << 20)
 
 
@@ -349,9 +353,9 @@ def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_deletions_make_room_on_a_disk_full_of_values(
     small_disk: Path, size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The store starts again while it is short of room, too."""
+    """This includes a restart while the store is low on space."""
     kept: dict[bytes, bytes] = {}
-    restore = reserve.Reserve.restore  # RocksDB's old logs go at the close, which may leave room enough.
+    restore = reserve.Reserve.restore  # Closing deletes RocksDB's old logs, which may free enough space.
     monkeypatch.setattr(reserve.Reserve, "restore", lambda *_: False)
     assert run("mount", "-o", "remount,size=96m", small_disk).returncode == 0
     async with opened(small_disk / "a", WalSync.GROUP) as store:
@@ -363,7 +367,7 @@ async def test_deletions_make_room_on_a_disk_full_of_values(
                 kept.update(part)
                 await asyncio.sleep(0.001)
         await until(lambda: store.short, "it takes deletions")
-        assert "only deletions until there is room" in store.stuck()
+        assert "only deletions are accepted until there is disk space" in store.stuck()
         with pytest.raises(StorageFull):
             store.check_room(1)
     async with opened(small_disk / "a", WalSync.GROUP) as store:
@@ -380,6 +384,48 @@ async def test_deletions_make_room_on_a_disk_full_of_values(
         assert await all_by_key(store, 100) == sorted(kept.items())
 
 
+@pytest.mark.usefixtures("hurried")
+@pytest.mark.parametrize("shared", [False, True])
+async def test_a_full_store_needs_little_room_to_shrink_a_value_file(tmp_path: Path, shared: bool) -> None:
+    content = {b"%d" % number: rec(b"%d" % number, random.Random(number).randbytes(20_000)) for number in range(48)}
+    sizes: list[int] = []
+    async with opened(tmp_path / "a") as store:
+        await store.apply(inserts(content))
+        await store.apply(RecordBatch(purges=list(content)[::4]))
+        files, synced = store._large.files, store._collector._synced
+        files.finish()
+        before = files.path(1).read_bytes()
+        if shared:
+            os.link(files.path(1), tmp_path / "snapshot")
+
+        async def measured() -> None:
+            sizes.append(sum(path.stat().st_size for path in tmp_path.glob("a/*.dat")))
+            await synced()
+
+        store._collector._synced, store._collector._short = measured, lambda: True
+        assert await store._collector.collect(1, len(before))
+        assert (tmp_path / "snapshot").read_bytes() == before if shared else max(sizes) < 1.1 * len(before)
+        assert files.size == len(before) * 3 // 4
+    async with opened(tmp_path / "a") as store:
+        assert await all_by_key(store, 100) == sorted(item for at, item in enumerate(content.items()) if at % 4)
+
+
+@pytest.mark.usefixtures("hurried")
+async def test_an_idle_store_frees_the_large_values_that_it_has_handed_over(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(value_gc, "CHECK_S", 0.05)
+    content = {b"%d" % number: rec(b"%d" % number, bytes(20_000)) for number in range(104)}
+    async with opened(tmp_path) as store:
+        await store.apply(inserts(content))
+        await store._collector._synced()  # A later sync would write, and so make the collector look again.
+        before = store._large.files.size
+        store.write(RecordBatch(purges=list(content)[::4]))
+        store._collector.wake()  # A busy round sees the purges first, and spares a file that is mostly live.
+        await until(lambda: store._large.files.size < 0.9 * before, "the first file is collected")
+
+
+@pytest.mark.linux
 def test_a_reserve_that_a_quota_refuses_stays_empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     held = reserve.Reserve(tmp_path)
     held.fit(100 << 20)
@@ -404,8 +450,8 @@ def test_a_reserve_that_a_quota_refuses_stays_empty(tmp_path: Path, monkeypatch:
 
 
 async def test_an_idle_store_frees_what_was_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, value in (("SHORT_LOOK_S", 0.02), ("LOOK_S", 0.05), ("FREED_BYTES", 1 << 20)):
-        monkeypatch.setattr(rocksdb_merging, name, value)
+    for name, value in (("FULL_CHECK_S", 0.02), ("CHECK_S", 0.05), ("FREED_BYTES", 1 << 20)):
+        monkeypatch.setattr(compaction, name, value)
 
     def used() -> int:
         return sum(int(file["size"]) for file in store._open_engine().db.live_files())

@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import random
+from itertools import accumulate, cycle, islice
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from agi.core.dht.protocol.record import pack
+from agi.core.dht.protocol.record import HEADER, pack
 from agi.core.dht.ring import token_bytes
-from agi.core.dht.storage import rocksdb_scan
 from agi.core.dht.storage.base import RecordBatch
-from agi.core.dht.storage.rocksdb import RocksStore
+from agi.core.dht.storage.rocksdb import scan
+from agi.core.dht.storage.rocksdb.library import Rdict, ReadOptions
+from agi.core.dht.storage.rocksdb.scan import walk
+from agi.core.dht.storage.rocksdb.store import RocksStore
 
 LAST = (1 << 64) - 1
 
 
 async def _cached_by_a_scan(folder: Path) -> int:
-    """The bytes that a scan in ring order adds to the block cache of a newly opened store."""
+    """The bytes that a token-order scan adds to the block cache of a newly opened store."""
     store = RocksStore(folder, token_bytes("xxh3"))
     await store.open()
     try:
@@ -29,14 +33,102 @@ async def _cached_by_a_scan(folder: Path) -> int:
         await store.close()
 
 
-async def test_a_scan_in_ring_order_leaves_the_block_cache_to_others(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("gaps", [(1,), (1, 2, 3), (31,), (1,) * 10 + (91,) * 30])
+async def test_a_run_of_keys_in_token_order_is_read_and_purged_without_lookups(
+    tmp_path: Path, gaps: tuple[int, ...]
 ) -> None:
+    token_of = token_bytes("xxh3")
+    store = RocksStore(tmp_path, token_of, cache_size_mb=0)
+    await store.open()
+    try:
+        keys = sorted((b"%d" % n for n in range(3000)), key=token_of)
+        sizes = {key: 1 if at != 12 else store.large_bytes for at, key in enumerate(keys) if at % 5}
+        records = {key: pack(key, bytes(size), 1 << 40, 1) for key, size in sizes.items()}
+        store.write(RecordBatch(records, list(records)))
+        store._cache.clear()
+        engine, lookups = store._open_engine(), list[bytes]()
+        engine.get = lambda place: lookups.append(place) or engine.db.get(place)
+        run = [keys[at] for at in islice(accumulate(cycle(gaps)), 40)]
+        run.insert(20, keys[-1])  # A key outside the run.
+        assert store.read(run) == list(map(records.get, run))
+        assert (len(lookups) == 1) == (max(gaps) < 6)
+        store.write(RecordBatch(purges=run))
+        assert (len(lookups) == 2) == (max(gaps) < 6)
+        assert await store.list_keys(b"", b"~", 3000) == sorted(records.keys() - set(run))
+        assert (await store.count()).records == len(records.keys() - set(run))
+    finally:
+        await store.close()
+
+
+async def test_streamed_records_do_not_evict_those_in_use(tmp_path: Path) -> None:
+    token_of = token_bytes("xxh3")
+    store = RocksStore(tmp_path, token_of, cache_size_mb=1)
+    await store.open()
+    try:
+        keys = sorted((b"%d" % n for n in range(5000)), key=token_of)
+        hot = {key: pack(key, b"old", 1 << 40, 1) for key in (b"hot", keys[-1])}
+        store.write(RecordBatch(hot, list(hot)))
+        for at in range(0, len(keys), 100):
+            page = {key: pack(key, b"new", 2 << 40, 1) for key in keys[at : at + 100]}
+            assert store.headers(list(page)) == list(map(hot.get, page))
+            store.write(RecordBatch(page, [key for key in page if key not in hot]))
+            assert store.headers(list(page)) == [record[:HEADER] for record in page.values()]
+        assert store._cache.young == {b"hot": hot[b"hot"]}
+        assert store.read(keys) == [pack(key, b"new", 2 << 40, 1) for key in keys]
+    finally:
+        await store.close()
+
+
+async def test_a_page_is_read_again_only_after_a_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = RocksStore(tmp_path, token_bytes("xxh3"), cache_size_mb=0)
+    await store.open()
+    try:
+        records = {b"%d" % n: pack(b"%d" % n, b"v", 1 << 40, 1) for n in range(300)}
+        store.write(RecordBatch(records, list(records)))
+        monkeypatch.setattr(scan, "walk", walk := Mock(wraps=scan.walk))
+        keys = [key for key, _ in (await store.read_tokens(0, LAST, 100, None, 1 << 20, values=False)).items]
+        store.write(RecordBatch(purges=keys))
+        assert walk.call_count == 1
+        assert store.read(keys) == [None] * 100
+        store.write(RecordBatch(purges=keys))
+        assert (await store.count()).records == 200
+        other = next(key for key in records if key not in keys)
+        assert store.read([*keys[:50], other, *keys[50:]]) == [None] * 50 + [records[other]] + [None] * 50
+    finally:
+        await store.close()
+
+
+async def test_token_order_scan_does_not_fill_the_block_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store, rng = RocksStore(tmp_path / "a", token_bytes("xxh3")), random.Random(1)
     await store.open()
     records = {b"%d" % n: pack(b"%d" % n, rng.randbytes(1000), (1 << 40) + n, 1) for n in range(2000)}
     store.write(RecordBatch(records, list(records)))
     await store.close()
     assert await _cached_by_a_scan(tmp_path / "a") < 100_000
-    monkeypatch.setattr(rocksdb_scan, "PASSING", None)
-    assert await _cached_by_a_scan(tmp_path / "a") > 1_000_000, "else the figure says nothing"
+    monkeypatch.setattr(scan, "one_off_read", lambda below: None)
+    assert await _cached_by_a_scan(tmp_path / "a") > 1_000_000, "otherwise the measurement is meaningless"
+
+
+async def test_a_scan_does_not_skip_the_purged_keys_beyond_its_range(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def limited(family: Rdict, start: bytes, options: ReadOptions | None = None) -> object:
+        options = options or ReadOptions()
+        options.set_max_skippable_internal_keys(50)  # The scan fails if it skips more.
+        return walk(family, start, options)
+
+    token_of, records = token_bytes("xxh3"), {key: pack(key, b"", 1 << 40, 1) for key in map(int.to_bytes, range(256))}
+    store, key = RocksStore(tmp_path, token_of), min(map(int.to_bytes, range(100, 150)), key=token_of)
+    await store.open()
+    try:
+        store.write(RecordBatch(records, list(records)))
+        store.write(RecordBatch(purges=[other for other in records if other != key]))
+        monkeypatch.setattr(scan, "walk", limited)
+        token, end = int.from_bytes(token_of(key)), key + b"\0"
+        pages = [await store.scan(key, end, 9, 999)]
+        pages += [await store.scan_tokens(token, token, 9), await store.list_tokens(token, token, 9)]
+        pages += [await store.read_tokens(token, token, 9, None, 999, values=True)]
+        assert [[item[0] for item in page.items] for page in pages] == [[key]] * 4
+        assert await store.list_keys(key, end, 9) == [key]
+    finally:
+        await store.close()

@@ -1,4 +1,4 @@
-"""The syncs of the RocksDB store: their times, their callers, and the effect of a failed one."""
+"""Syncs in the RocksDB store: when they run, how they report completion, and what happens when one fails."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from contract.storage_harness import all_by_key, all_hints, all_promises, hint, inserts, many, promise, rec
+from contract.storage_harness import all_by_key, all_hints, all_promises, copy_store, hint, inserts, many, promise, rec
 from test_rocksdb_faults import exact_count, opened, until
 
 from agi.core.dht.errors import Overloaded, StorageError
-from agi.core.dht.storage import rocksdb, sync_thread, unsynced
+from agi.core.dht.storage import sync_thread, unsynced
 from agi.core.dht.storage.base import RecordBatch, WalSync
-from agi.core.dht.storage.rocksdb_engine import Engine
+from agi.core.dht.storage.rocksdb import store as rocksdb
+from agi.core.dht.storage.rocksdb.engine import Engine
 from agi.core.dht.storage.unsynced import Unsynced
 
 
@@ -51,7 +52,7 @@ async def test_sync_reports_in_the_loop_and_covers_what_was_written(tmp_path: Pa
         assert await asyncio.wait_for(reported, 10) is None
 
 
-async def test_after_a_failed_sync_only_reads_go_on(tmp_path: Path) -> None:
+async def test_only_reads_work_after_a_failed_sync(tmp_path: Path) -> None:
     told: list[StorageError] = []
     async with opened(tmp_path / "a", WalSync.GROUP) as store:
         store.on_failed = told.append
@@ -63,7 +64,7 @@ async def test_after_a_failed_sync_only_reads_go_on(tmp_path: Path) -> None:
             await store.apply(inserts({b"b": rec(b"b")}))
         engine.db = whole  # The disk seems healthy again, but its content is unknown.
         for refused in (store.apply(inserts({b"c": rec(b"c")})), store.put_meta("m", b"")):
-            with pytest.raises(StorageError, match="takes no more writes"):
+            with pytest.raises(StorageError, match="the store rejects writes"):
                 await refused
         reported: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
         store.sync(reported.set_result)
@@ -71,14 +72,12 @@ async def test_after_a_failed_sync_only_reads_go_on(tmp_path: Path) -> None:
         assert store.read([b"a"]) == [rec(b"a")]
         assert [key for key, _ in await all_by_key(store, 10)] == [b"a", b"b"]
         assert (await store.stats()).engine["refuses_writes"] == 1
-        assert len(told) == 1 and "takes no more writes" in str(told[0])
+        assert len(told) == 1 and "the store rejects writes" in str(told[0])
     async with opened(tmp_path / "a") as store:
         assert store.read([b"a", b"c"]) == [rec(b"a"), None]
 
 
-async def test_a_sync_that_does_not_end_is_told_of_until_it_does(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_stalled_sync_is_reported_until_it_completes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     goes_on = threading.Event()
 
     class Hung(Broken):
@@ -86,7 +85,7 @@ async def test_a_sync_that_does_not_end_is_told_of_until_it_does(
             goes_on.wait(60)
             self._db.flush_wal(sync)
 
-    monkeypatch.setattr("agi.core.dht.storage.rocksdb.SYNC_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("agi.core.dht.storage.rocksdb.store.SYNC_TIMEOUT_S", 0.05)
     async with opened(tmp_path / "a", WalSync.GROUP) as store:
         engine = store._engine
         assert engine is not None and store.stuck() == ""
@@ -94,7 +93,7 @@ async def test_a_sync_that_does_not_end_is_told_of_until_it_does(
         synced = asyncio.Event()
         store.sync(lambda error: synced.set())
         await until(store.stuck, "the sync is missed")
-        assert store.stuck().startswith("the disk has not ended a sync for ")
+        assert store.stuck().startswith("a disk sync has been running for ")
         goes_on.set()
         async with asyncio.timeout(10):
             await synced.wait()
@@ -115,7 +114,7 @@ async def test_an_interval_store_syncs_when_written_and_fails_when_that_fails(tm
         engine.db = Broken(counting._db)
         await store.apply(inserts({b"b": rec(b"b")}))
         await until(lambda: store._sync_error is not None, "the background sync failed")
-        with pytest.raises(StorageError, match="takes no more writes"):
+        with pytest.raises(StorageError, match="the store rejects writes"):
             await store.apply(inserts({b"c": rec(b"c")}))
         engine.db = counting._db
 
@@ -128,15 +127,15 @@ class Full(Broken):
 
 
 @pytest.mark.parametrize("found_by", ["a sync", "a write"])
-async def test_writes_that_a_network_file_system_dropped_are_made_again(
+async def test_writes_dropped_by_a_network_file_system_are_rewritten(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, found_by: str
 ) -> None:
-    """Its server was full, and the log lacks all that came after the last sync."""
+    """The file server was full, so the WAL lacks everything written since the last sync."""
     kept = many(3) | {b"large": rec(b"large", bytes(20_000), hlc=9)}
     async with opened(tmp_path / "a", WalSync.INTERVAL, wal_sync_interval_ms=1) as store:
         await store.apply(inserts(kept))
         await until(lambda: not len(store._unsynced), "this was synced")
-        shutil.copytree(tmp_path / "a", tmp_path / "server", ignore=shutil.ignore_patterns("values-*"))
+        shutil.copytree(tmp_path / "a", tmp_path / "server", ignore=shutil.ignore_patterns("values-*", "LOCK"))
 
         def reopened(folder: Path, *options: Any, **more: Any) -> Engine:
             monkeypatch.setattr(rocksdb, "Engine", Engine)
@@ -163,7 +162,7 @@ async def test_writes_that_a_network_file_system_dropped_are_made_again(
         assert await all_by_key(store, 100) == sorted(kept.items())
         await until(lambda: not len(store._unsynced), "the interval goes on")
         assert await exact_count(store) == len(kept)
-        shutil.copytree(tmp_path / "a", tmp_path / "killed")
+        copy_store(tmp_path / "a", tmp_path / "killed")
     async with opened(tmp_path / "killed") as store:
         assert await all_by_key(store, 100) == sorted(kept.items())
         assert await all_promises(store) == {b"new": promise(7)}
@@ -175,11 +174,11 @@ def test_unsynced_writes_are_kept_within_a_bound(monkeypatch: pytest.MonkeyPatch
     for batch in batches:
         kept.add(batch, 40)
     assert [batch is batches[at] for at, (batch, _) in enumerate(kept.batches(), 2)] == [True, True]
-    assert kept.given_up == 2
+    assert kept.discarded == 2
     kept.synced(1)
-    assert (len(kept), kept.given_up) == (2, 1)
+    assert (len(kept), kept.discarded) == (2, 1)
     kept.synced(3)
-    assert (len(kept), kept.given_up) == (1, 0)
+    assert (len(kept), kept.discarded) == (1, 0)
 
 
 async def test_a_store_without_syncs_never_syncs(tmp_path: Path) -> None:
@@ -189,7 +188,7 @@ async def test_a_store_without_syncs_never_syncs(tmp_path: Path) -> None:
         counting = engine.db = Counting(engine.db)
         await store.apply(inserts(many(100)))
         assert counting.syncs == 0
-        await store.put_meta("identity", b"is synced all the same")
+        await store.put_meta("identity", b"is synced anyway")
         assert counting.syncs == 1
         engine.db = counting._db
 
@@ -200,14 +199,14 @@ class Slow(Counting):
     def __init__(self, db: Any) -> None:
         super().__init__(db)
         self.go = threading.Event()
-        self.at_once = self.most_at_once = 0
+        self.in_flight = self.most_at_once = 0
 
     def flush_wal(self, sync: bool) -> None:
-        self.at_once += 1
-        self.most_at_once = max(self.at_once, self.most_at_once)
+        self.in_flight += 1
+        self.most_at_once = max(self.in_flight, self.most_at_once)
         assert self.go.wait(10)
         super().flush_wal(sync)
-        self.at_once -= 1
+        self.in_flight -= 1
 
 
 @pytest.mark.parametrize("mode", [WalSync.INTERVAL, WalSync.NONE])
@@ -230,7 +229,7 @@ async def test_a_sync_works_whatever_the_mode(tmp_path: Path, mode: WalSync) -> 
         store.sync(reported.set_result)
         assert isinstance(await asyncio.wait_for(reported, 10), StorageError)
         engine.db = counting._db
-        with pytest.raises(StorageError, match="takes no more writes"):
+        with pytest.raises(StorageError, match="the store rejects writes"):
             store.write(RecordBatch(promises={b"a": promise(3)}))
 
 
@@ -240,7 +239,7 @@ async def test_syncs_beside_the_interval_sync_queue_up(tmp_path: Path) -> None:
         assert engine is not None
         slow = engine.db = Slow(engine.db)
         store.write(inserts({b"a": rec(b"a")}))
-        await until(lambda: slow.at_once, "the interval sync is under way")
+        await until(lambda: slow.in_flight, "the interval sync is in flight")
         ended: list[tuple[str, Exception | None, int]] = []
         for name in ("first", "second"):
             store.write(RecordBatch(promises={name.encode(): promise(1)}))
@@ -272,7 +271,9 @@ async def test_a_failed_sync_fails_those_queued_behind_it(tmp_path: Path) -> Non
         engine.db = whole
 
 
-async def test_the_interval_goes_on_after_too_many_syncs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_interval_syncs_continue_after_the_queue_was_full(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(sync_thread, "QUEUE_ITEMS_MAX", 2)
     async with opened(tmp_path / "a", WalSync.INTERVAL, wal_sync_interval_ms=1) as store:
         engine = store._engine
@@ -302,7 +303,7 @@ async def test_hints_reach_the_log_without_a_sync_of_their_own(tmp_path: Path) -
         await store.save_hints([hint(1), hint(2)], [])
         await store.save_hints([hint(3)], [hint(1).name])
         assert counting.syncs == 0
-        shutil.copytree(tmp_path / "a", tmp_path / "killed")  # kill -9 leaves this copy.
+        copy_store(tmp_path / "a", tmp_path / "killed")  # kill -9 leaves this copy.
         await store.save_hints([], [hint(2).name, hint(3).name], synced=True)
         assert counting.syncs == 1
         engine.db = counting._db
@@ -320,6 +321,6 @@ async def test_a_store_that_refuses_writes_refuses_hints(tmp_path: Path) -> None
         with pytest.raises(StorageError, match="sync failed"):
             await store.apply(inserts({b"b": rec(b"b")}))
         engine.db = whole
-        with pytest.raises(StorageError, match="takes no more writes"):
+        with pytest.raises(StorageError, match="the store rejects writes"):
             await store.save_hints([hint(1)], [])
         assert await all_hints(store) == ([], [])

@@ -1,4 +1,4 @@
-"""Histories return whole from a file. Impossible events are refused and change nothing."""
+"""Histories round-trip through files. Invalid events are refused and change nothing."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def test_no_events_are_a_history(tmp_path: Path) -> None:
     assert OperationHistory.read(tmp_path / "none.jsonl").operations == []
 
 
-def test_what_others_add_is_ignored_and_an_answer_may_repeat_the_question() -> None:
+def test_extra_fields_are_ignored_and_a_response_may_repeat_the_request() -> None:
     (op,) = OperationHistory.parse(
         [
             b'{"process": 1, "type": "invoke", "f": "cas", "key": "k", "value": [1, 2], "time": 5, "index": 0}',
@@ -133,28 +133,28 @@ MALFORMED = [
     (b'{"process": "\xff"}', "not JSON"),
     ("[" * 100_000, "not JSON"),
     ("[]", "a JSON object"),
-    ("{}", "lacks process, type, f, key, value, time"),
-    (line().replace('"value": 1, ', ""), "lacks value"),
+    ("{}", "missing the fields: process, type, f, key, value, time"),
+    (line().replace('"value": 1, ', ""), "missing the fields: value"),
     (line(value=float("nan")), "NaN is not JSON"),
-    (line().replace('"value": 1', '"value": 1, "value": 2'), "same name twice"),
-    (line().replace("1,", '{"x": 1, "x": 2},', 1), "same name twice"),
-    (line("begin"), "fail or info, not 'begin'"),
-    (line([]), "fail or info, not []"),  # type: ignore[arg-type]  # on purpose
-    (line(f="append"), "unknown f: 'append'"),
-    (line(f=["write"]), "unknown f"),
-    (line(process=None), "a process is"),
-    (line(process=True), "a process is"),
-    (line(process=[1]), "a process is"),
-    (line(key=3), "a key is a string"),
-    (line(time=1.5), "a time is an int"),
-    (line(time=True), "a time is an int"),
-    (line(time=-1), "a time is an int"),
-    (line(time=4), "time went back, from 5 to 4 ns"),
-    (line(process=0), "under way: #0"),
-    (line("ok"), "process 1 has no operation under way"),
-    (line("ok", process=[0]), "has no operation under way"),
-    (line("ok", process=0), "began read of 'k', and ends 'write' of 'k'"),
-    (line("ok", "read", key="other", process=0), "and ends 'read' of 'other'"),
+    (line().replace('"value": 1', '"value": 1, "value": 2'), "a duplicate key"),
+    (line().replace("1,", '{"x": 1, "x": 2},', 1), "a duplicate key"),
+    (line("begin"), "fail or info; got 'begin'"),
+    (line([]), "fail or info; got []"),  # type: ignore[arg-type]  # on purpose
+    (line(f="append"), "unknown operation in the field f: 'append'"),
+    (line(f=["write"]), "unknown operation in the field f"),
+    (line(process=None), "process must be"),
+    (line(process=True), "process must be"),
+    (line(process=[1]), "process must be"),
+    (line(key=3), "key must be a string"),
+    (line(time=1.5), "time must be an int"),
+    (line(time=True), "time must be an int"),
+    (line(time=-1), "time must be an int"),
+    (line(time=4), "time went backwards, from 5 to 4 ns"),
+    (line(process=0), "in flight: #0"),
+    (line("ok"), "process 1 has no operation in flight"),
+    (line("ok", process=[0]), "has no operation in flight"),
+    (line("ok", process=0), "began read of 'k', but completes 'write' of 'k'"),
+    (line("ok", "read", key="other", process=0), "but completes 'read' of 'other'"),
     (line(f="read", value=1), "read cannot have the value 1"),
     (line(f="delete", value=1), "delete cannot have the value 1"),
     (line(f="lock", value=1), "lock cannot have the value 1"),
@@ -168,7 +168,7 @@ MALFORMED = [
 
 
 @pytest.mark.parametrize(("bad", "problem"), MALFORMED, ids=lambda part: str(part)[:40])
-def test_a_malformed_line_is_told_by_file_and_line(bad: str | bytes, problem: str, tmp_path: Path) -> None:
+def test_a_malformed_line_is_reported_with_file_and_line(bad: str | bytes, problem: str, tmp_path: Path) -> None:
     path = tmp_path / "bad.jsonl"
     first = line(f="read", value=None, process=0, time=5).encode()
     path.write_bytes(first + b"\n" + (bad if isinstance(bad, bytes) else bad.encode()) + b"\n")
@@ -201,7 +201,7 @@ RESULTS_REFUSED = [
 
 
 @pytest.mark.parametrize(("f", "value", "result"), RESULTS_REFUSED)
-def test_a_result_that_cannot_be_is_refused_and_changes_nothing(f: str, value: Any, result: Any) -> None:
+def test_a_result_that_is_invalid_is_refused_and_changes_nothing(f: str, value: Any, result: Any) -> None:
     history = ticking()
     handle = history.invoke("a", f, "k", value)
     before = list(history.lines())
@@ -213,26 +213,26 @@ def test_a_result_that_cannot_be_is_refused_and_changes_nothing(f: str, value: A
     assert handle.operation.outcome is Completion.INFO
 
 
-def test_a_call_that_cannot_be_is_refused_and_changes_nothing() -> None:
+def test_a_call_that_is_invalid_is_refused_and_changes_nothing() -> None:
     history = ticking()
     handle = history.invoke("a", "write", "k", 1)
     endless: list[Any] = []
     endless.append(endless)
     before = list(history.lines())
     for process, f, value, problem in [
-        ("a", "read", None, "process a still has an operation under way: #0"),
+        ("a", "read", None, "process a already has an operation in flight: #0"),
         ("b", "read", 1, "read cannot have the value 1"),
-        ("b", "append", 1, "unknown f"),
+        ("b", "append", 1, "unknown operation in the field f"),
         ("b", "write", endless, "nested too deeply"),
-        ("b", "write", object(), "not a value of JSON"),
-        (2.5, "write", 1, "a process is"),
+        ("b", "write", object(), "not a JSON value"),
+        (2.5, "write", 1, "process must be"),
     ]:
         with pytest.raises(MalformedHistory, match=problem):
             history.invoke(process, f, "k", value)  # type: ignore[arg-type]  # on purpose
     assert list(history.lines()) == before
     handle.ok()
     for again in (handle.ok, handle.fail, handle.info):
-        with pytest.raises(MalformedHistory, match="completed already"):
+        with pytest.raises(MalformedHistory, match="already completed"):
             again()
     assert len(list(history.lines())) == 2
     history.invoke("a", "read", "k").ok(1)
@@ -242,10 +242,10 @@ def test_a_clock_that_goes_back_is_noticed() -> None:
     times = iter((5, 4, 5, 3, 6))
     history = OperationHistory(times.__next__)
     handle = history.invoke("a", "read", "k")
-    with pytest.raises(MalformedHistory, match="time went back, from 5 to 4 ns"):
+    with pytest.raises(MalformedHistory, match="time went backwards, from 5 to 4 ns"):
         handle.ok(1)
     handle.ok(1)
-    with pytest.raises(MalformedHistory, match="time went back"):
+    with pytest.raises(MalformedHistory, match="time went backwards"):
         history.invoke("a", "read", "k")
     history.invoke("a", "read", "k")
     assert [(op.invoked_ns, op.returned_ns) for op in history.operations] == [(5, 5), (6, None)]
@@ -261,7 +261,7 @@ def test_a_value_that_is_changed_later_stays_as_it_was() -> None:
     assert history.operations[0].value == [1, {"x": [2]}]
 
 
-def test_an_operation_tells_of_itself() -> None:
+def test_an_operation_formats_itself() -> None:
     history = OperationHistory(itertools.count(1_000_000, 500_000).__next__)
     history.invoke("a", "incr", "k", 1).ok(1)
     history.invoke("a", "write", "k", "x").ok(True)

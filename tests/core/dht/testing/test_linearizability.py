@@ -1,4 +1,4 @@
-"""The checker, against stories, every order of small histories, and recorded histories with known verdicts."""
+"""Tests the checker against hand-written cases, brute force on small histories, and recorded histories."""
 
 from __future__ import annotations
 
@@ -144,12 +144,12 @@ WRONG = {
 
 
 @pytest.mark.parametrize("name", RIGHT)
-def test_what_has_an_order(name: str) -> None:
+def test_linearizable_histories_are_accepted(name: str) -> None:
     assert verdict(RIGHT[name]) is Verdict.LINEARIZABLE
 
 
 @pytest.mark.parametrize("name", WRONG)
-def test_what_has_none(name: str) -> None:
+def test_non_linearizable_histories_are_rejected(name: str) -> None:
     assert verdict(WRONG[name]) is Verdict.VIOLATION
 
 
@@ -186,7 +186,7 @@ def test_a_violation_shows_the_smallest_prefix_and_what_was_possible() -> None:
     assert violation.failing.number == 4 and violation.shortest
     assert [op.number for op in violation.prefix] == [0, 1, 2, 3, 4, 5]
     assert violation.prefix[5].outcome is Completion.PENDING, "as it was then"
-    assert set(violation.states) == {"value 2", "value 3"}, "4 and 5 were perhaps there, but nothing tells of them"
+    assert set(violation.states) == {"value 2", "value 3"}, "4 and 5 are possible, but never observed"
     assert violation.window_ns == (9_000_000, 11_000_000)
     shown = violation.describe(2)
     assert "register 'k'" in shown and "window: 9.000000 to 11.000000 ms" in shown
@@ -521,7 +521,7 @@ def many_equal(history: OperationHistory) -> int:
 
 
 def many_twice(history: OperationHistory) -> int:
-    """Each value is written twice and read once. Writes in between hide the values that nobody reads."""
+    """Each value is written twice and read once. Intervening writes hide the values that are never read."""
     for number in range(12):
         history.invoke("a", "write", "k", number).info()
         history.invoke("a", "write", "k", number).info()
@@ -564,7 +564,7 @@ def test_a_slow_operation_among_thousands() -> None:
     assert result.verdict is Verdict.LINEARIZABLE and took_s < 5
 
 
-def test_what_is_too_much_is_unknown() -> None:
+def test_reaching_the_limit_gives_an_unknown_verdict() -> None:
     history = atomic(random.Random(2), count=300, keys=1, unknown=0.0, processes=30, values=4)
     result = check(history.operations, limit=20)
     assert (result.verdict, result.undecided, result.violations) == (Verdict.UNKNOWN, ("register 'k0'",), ())
@@ -659,7 +659,7 @@ def test_recorded_histories_get_their_verdicts() -> None:
 # --- the command
 
 
-def test_the_command_tells_each_verdict(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_command_prints_each_verdict(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     right, wrong, no_history = tmp_path / "right.jsonl", tmp_path / "wrong.jsonl", tmp_path / "no.jsonl"
     told(RIGHT["cas"]).write(right)
     told(WRONG["stale"], key="cart").write(wrong)
@@ -676,10 +676,10 @@ def test_the_command_tells_each_verdict(tmp_path: Path, capsys: pytest.CaptureFi
     assert "window: 5.000000 to 6.000000 ms" in out and "possible before it: value 2" in out
     assert "smallest failing prefix: 3 operations" in out and "> #2" in out
     assert main(["--limit", "20", str(right), str(hard)]) == 2
-    assert "register 'k0': given up" in capsys.readouterr().out
+    assert "register 'k0': search limit reached" in capsys.readouterr().out
     assert main([str(right), str(no_history), str(tmp_path / "missing")]) == 2
     caught = capsys.readouterr()
-    assert f"{no_history}:1: the event lacks type" in caught.err and "missing" in caught.err
+    assert f"{no_history}:1: the event is missing the fields: type" in caught.err and "missing" in caught.err
     assert f"{right}: linearizable" in caught.out
     assert main([str(no_history), str(wrong)]) == 1, "a violation is certain, whatever else there is"
 

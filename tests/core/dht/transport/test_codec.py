@@ -1,4 +1,4 @@
-"""The frame format: golden bytes, streams cut anywhere, and bytes that are no frames."""
+"""The frame format: golden bytes, streams split at any position, and invalid input."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from agi.core.dht.types import FRAME_BYTES_MAX, PROTOCOL_VERSION, VALUE_BYTES_MA
 
 STREAM = b"".join(encode(message) for message in SAMPLES)
 
-# A change of these bytes changes the wire. A field may be added at the end. Anything else needs a new protocol version.
+# Changing these bytes changes the wire format. Fields may be appended; anything else needs a new protocol version.
 GOLDEN = {
     "ping": (messages.Ping(), "03000000d70390"),
     "refused": (messages.Refused(error=(51, "no", 0, 0)), "0a000000d702919433a26e6f0000"),
@@ -119,6 +119,10 @@ def test_wire_constants() -> None:
         "TreeFetchReply": 67,
         "ArcList": 68,
         "ArcListReply": 69,
+        "ArcSums": 90,
+        "ArcSumsReply": 91,
+        "ArcRead": 92,
+        "ArcReadReply": 93,
         "ChangeState": 75,
         "ChangeStateReply": 76,
         "ReclaimStep": 77,
@@ -151,7 +155,7 @@ def test_a_stream_cut_anywhere(cuts: list[int]) -> None:
     assert got == SAMPLES
 
 
-def test_a_message_is_out_as_soon_as_its_last_byte_is_in() -> None:
+def test_a_message_is_returned_as_soon_as_it_is_complete() -> None:
     reader = FrameReader()
     assert reader.feed(encode(SAMPLES[0])[:-1]) == []
     assert reader.feed(encode(SAMPLES[0])[-1:]) == [SAMPLES[0]]
@@ -259,7 +263,7 @@ def test_missing_optional_fields_take_their_defaults() -> None:
     ],
     ids=["magic", "kind", "length 1", "length 0", "two bodies", "no body", "magic before length"],
 )
-def test_what_is_no_frame_is_a_mismatch(data: bytes) -> None:
+def test_invalid_frames_raise_protocol_mismatch(data: bytes) -> None:
     with pytest.raises(ProtocolMismatch):
         FrameReader().feed(data)
 

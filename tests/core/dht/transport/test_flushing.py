@@ -1,4 +1,4 @@
-"""A socket that has ended keeps no other link from sending."""
+"""A closed socket does not prevent other links from flushing."""
 
 from __future__ import annotations
 

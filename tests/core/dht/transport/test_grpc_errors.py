@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 import grpc
 import pytest
 from grpc import aio
+from wine import large_grpc_messages
 
 from agi.core.dht import errors
 from agi.core.dht.errors import (
@@ -23,11 +24,11 @@ from agi.core.dht.transport.grpc_status import abort, to_status
 from agi.core.dht.types import FRAME_BYTES_MAX, VALUE_BYTES_MAX
 
 DEADLINE_S = 20.0
-"""Limits every call."""
+"""The timeout of every call."""
 KINDS = [getattr(errors, name) for name in errors.__all__ if name != "from_wire"]
 STATUS = {
     "INVALID_ARGUMENT": "InvalidRequest InvalidKey InvalidValue InvalidTTL InvalidConsistency InvalidAddress "
-    "NotACounter WrongFence",
+    "NotACounter WrongFence ReadOnly",
     "UNAVAILABLE": "Unavailable NotReady OlderNode TimedOut Truncated MakingRoom TransportError ConnectFailed "
     "LinkClosed",
     "RESOURCE_EXHAUSTED": "Overloaded StorageFull FrameTooLarge",
@@ -46,7 +47,7 @@ STATUS = {
 
 
 class Service(DHTServicer):
-    """Ends every Get with one error, and answers every Put with the size of its value."""
+    """Fails every Get with a given error, and answers every Put with the size of its value."""
 
     def __init__(self, error: DHTError | None = None) -> None:
         self.error = error
@@ -67,7 +68,7 @@ class Service(DHTServicer):
 
 @pytest.fixture
 async def service() -> AsyncIterator[tuple[Service, DHTStub]]:
-    """Starts a server of the whole contract, and yields a stub to it."""
+    """Starts a server for the full gRPC service, and yields a stub for it."""
     server = aio.server(options=SERVER_OPTIONS)
     service = Service()
     add_DHTServicer_to_server(service, server)  # type: ignore[arg-type]
@@ -105,7 +106,7 @@ async def test_errors_survive_a_call(service: tuple[Service, DHTStub], kind: typ
 
 
 @pytest.mark.parametrize("version", [0, 1, (1 << 63) - 1])
-async def test_a_conflict_brings_the_version_that_there_is(service: tuple[Service, DHTStub], version: int) -> None:
+async def test_a_conflict_carries_the_current_version(service: tuple[Service, DHTStub], version: int) -> None:
     service[0].error = errors.VersionConflict("moved", version=version)
     with pytest.raises(aio.AioRpcError) as caught:
         await service[1].Get(dht_pb2.GetRequest(key="k"), timeout=DEADLINE_S)
@@ -126,6 +127,7 @@ async def test_a_long_or_broken_text_does_not_lose_the_error(service: tuple[Serv
     assert error_of(caught.value).message in ("?", "\\udc80")  # This depends on the version of protobuf.
 
 
+@large_grpc_messages
 async def test_the_largest_value_fits_into_a_call_and_a_larger_message_is_typed(
     service: tuple[Service, DHTStub],
 ) -> None:

@@ -12,7 +12,7 @@ from agi.core.dht.transport.grpc_status import ERROR_MESSAGE_BYTES_MAX, _cut_for
 
 @pytest.mark.parametrize("sign", ["x", "%", "\n", "é", "键", "\U0001f511", "\ud800"])
 def test_a_long_text_fits_into_the_metadata_in_any_language(sign: str) -> None:
-    """Peers take 8 KiB. gRPC sends the status percent-encoded, and the detail in Base64."""
+    """Peers accept 8 KiB. gRPC sends the status percent-encoded, and the detail in Base64."""
     error = InvalidRequest(sign * 10_000)
     text = _cut_for_status(str(error))
     assert (

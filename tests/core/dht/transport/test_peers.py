@@ -1,10 +1,9 @@
-"""Links between nodes: which peers are accepted, what a broken link causes, and which frames take which link."""
+"""Links between nodes: which peers are accepted, reconnection, and which frames use which link."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import socket
 from collections.abc import Sequence
 from pathlib import Path
 from unittest import mock
@@ -13,6 +12,7 @@ import msgspec
 import pytest
 from cluster import LOST, Cluster, until
 
+from agi.core.dht import system
 from agi.core.dht.errors import (
     ClonedNode,
     ClusterError,
@@ -23,8 +23,10 @@ from agi.core.dht.errors import (
     UnknownDisk,
 )
 from agi.core.dht.membership.hello import ANSWER_S
-from agi.core.dht.node.replication import not_whole
+from agi.core.dht.node.node import SETTLE_NEW_S
+from agi.core.dht.node.replication_status import under_replication_reasons
 from agi.core.dht.protocol.messages import Hello, Message, Put, Query, ReplicaWrite, ReplicaWriteReply
+from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.ring import TOKENS
 from agi.core.dht.ring.topology import Topology
 from agi.core.dht.transport import peers
@@ -36,14 +38,14 @@ def changed(hello: Hello, **fields: object) -> Hello:
     return msgspec.structs.replace(hello, **fields)
 
 
-async def test_a_broken_link_is_noticed_and_made_again() -> None:
+async def test_a_broken_link_is_detected_and_reconnected() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         node = cluster.node(0)
         for _ in range(3):
             peer = node.peers.connected["n1"]
             before = list(peer.links)
-            cluster.network.cut(peer.links[-1])  # This breaks one link of the pool, and the whole pool is made again.
+            cluster.network.cut(peer.links[-1])  # Breaking one link reconnects the whole pool.
             await until(lambda old=before, now=peer: "n1" in node.peers.connected and not set(now.links) & set(old))
             assert all(link.closed for link in before) and peer.last_error == ""
             assert await client.put("k", b"1", consistency="ALL") > 0
@@ -69,13 +71,12 @@ async def test_nodes_of_one_host_are_linked_by_its_unix_sockets(tmp_path: Path) 
         ("another user's folder", True, ["tcp", "tcp"]),
     ],
 )
-async def test_a_unix_socket_counts_if_it_is_of_the_process_that_is_meant(
+async def test_a_unix_socket_is_used_only_if_it_reaches_the_same_process(
     tmp_path: Path, there: str, unix: bool, expected: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "socket"
     if there != "no socket":
-        with socket.socket(socket.AF_UNIX) as bound:
-            bound.bind(str(path))
+        system.bind_local(path).close()
     hello = Hello(1, "node", "n1", run_id="its process", unix_path=str(path))
     made: list[mock.Mock] = []
 
@@ -88,7 +89,7 @@ async def test_a_unix_socket_counts_if_it_is_of_the_process_that_is_meant(
             raise HelloRefused("this is cluster 'other'")
         return made[-1], changed(hello, run_id=there if name == "unix" else hello.run_id)
 
-    if there == "another user's folder":  # The tests may run as root, and no folder is closed to root.
+    if there == "another user's folder":  # The tests may run as root, which can read any directory.
         monkeypatch.setattr(Path, "stat", mock.Mock(side_effect=PermissionError(13, "Permission denied")))
     first = mock.Mock(peer="tcp:1")
     links = await more_links(first, hello, connect, 3, unix=unix)
@@ -111,16 +112,16 @@ async def test_a_peer_that_restarts_is_found_at_its_new_data_port() -> None:
         assert hello is not None and hello.data_address == cluster.node(1).data_address != before
 
 
-async def test_a_silent_peer_is_given_up() -> None:
+async def test_a_silent_peer_is_disconnected() -> None:
     async with Cluster(3, hasty=True) as cluster:
-        # n2 still hears the others, so it closes no link.
+        # n2 still receives from the others, so it closes no link.
         cluster.rule(lambda src, dst, m: [] if src == "n2" else None)
         await until(lambda: "n2" not in cluster.node(0).peers.connected)
         assert "silent" in cluster.node(0).peers.all["n2"].last_error
         assert "n1" in cluster.node(0).peers.connected
 
 
-async def test_two_of_three_lost_is_told_by_readiness() -> None:
+async def test_readiness_reports_the_loss_of_two_of_three_nodes() -> None:
     async with Cluster(3) as cluster:
         assert cluster.node(0).waiting_for == ""
         await cluster.down(2)
@@ -131,16 +132,16 @@ async def test_two_of_three_lost_is_told_by_readiness() -> None:
         assert cluster.node(0).waiting_for == ""
 
 
-async def test_two_of_twelve_lost_keep_nobody_from_serving(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_all_nodes_keep_serving_after_losing_two_of_twelve(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(12) as cluster:
         await cluster.down(10)
-        assert not [line for line in not_whole(cluster.node(0)) if "quorum" in line]
+        assert not [line for line in under_replication_reasons(cluster.node(0)) if "quorum" in line]
         await cluster.down(11)
         assert {node.waiting_for for node in cluster.living()} == {""}
         ring = cluster.node(0).known_topology.ring()
         lost = sum(part.width for part in ring.partitions() if {"n10", "n11"} <= set(part.replicas)) / TOKENS
         assert 0 < lost < 0.2
-        assert f"{lost:.2%} of the keys have no quorum without n10, n11" in not_whole(cluster.node(0))
+        assert f"{lost:.2%} of the keys have no quorum without n10, n11" in under_replication_reasons(cluster.node(0))
         monkeypatch.setattr("agi.core.dht.node.node.SETTLE_S", 3600.0)  # how long a start waits for all quorums
         await cluster.down(0)
         started = await cluster.up(0)
@@ -158,10 +159,10 @@ async def test_a_majority_without_any_quorum_is_not_ready() -> None:
         assert cluster.node(0).waiting_for == ""
         await cluster.down(4)
         assert "n3, n4 missing" in cluster.node(0).waiting_for
-        assert "100.00% of the keys have no quorum without n3, n4" in not_whole(cluster.node(0))
+        assert "100.00% of the keys have no quorum without n3, n4" in under_replication_reasons(cluster.node(0))
 
 
-async def test_a_peer_that_starts_again_is_not_left_to_the_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_restarted_peer_is_reconnected_without_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(3) as cluster:
         monkeypatch.setattr(peers, "BACKOFF_FIRST_S", 3600.0)
         monkeypatch.setattr(peers, "BACKOFF_MAX_S", 3600.0)
@@ -170,7 +171,7 @@ async def test_a_peer_that_starts_again_is_not_left_to_the_backoff(monkeypatch: 
         await cluster.up(1)  # This waits until all are connected.
 
 
-async def test_strangers_in_known_clothes_are_refused() -> None:
+async def test_impostors_with_a_known_node_id_are_refused() -> None:
     async with Cluster(3) as cluster:
 
         def hello(**changes: object) -> Hello:
@@ -191,7 +192,7 @@ async def test_strangers_in_known_clothes_are_refused() -> None:
             (hello(boot=1), ClonedNode, "boot counter"),
             (hello(run_id="other"), ClonedNode, "copied"),
             (hello(name="n0"), ClonedNode, "another process runs as n0"),
-            (hello(topology=other.packed), ClusterError, "another cluster"),
+            (hello(topology=other.packed), ClusterError, "a different cluster"),
             (hello(protocol=99), ProtocolMismatch, "protocol 99"),
             (hello(kind="admin"), ProtocolMismatch, "admin"),
         ]
@@ -206,19 +207,19 @@ async def test_strangers_in_known_clothes_are_refused() -> None:
             await cluster.wire(0, hello=hello(boot=cluster.node(1).hello().boot - 1, run_id="old"))
 
 
-async def test_past_its_bound_of_links_a_node_refuses_and_goes_on() -> None:
+async def test_a_node_refuses_links_above_its_limit_and_keeps_serving() -> None:
     async with Cluster(1) as cluster:
         node = cluster.node(0)
         first = await cluster.wire(0, "first")
         node._links_max = node.links
-        with pytest.raises(Overloaded, match=r"has \d+ links already"):
+        with pytest.raises(Overloaded, match=r"has reached its limit of \d+ links"):
             await cluster.wire(0, "second")
         first.link.close()
         await until(lambda: node.links < node._links_max)
         await cluster.wire(0, "second")
 
 
-async def test_a_copied_folder_is_known_by_its_starts_however_many() -> None:
+async def test_a_copied_data_directory_is_detected_after_any_number_of_starts() -> None:
     async with Cluster(3) as cluster:
         known = cluster.node(1).hello()
         await cluster.down(1)
@@ -228,8 +229,8 @@ async def test_a_copied_folder_is_known_by_its_starts_however_many() -> None:
                 await cluster.wire(0, hello=copy)
         await cluster.up(1)
         watching = cluster.node(0)
-        # The counters must survive the node that has seen them.
-        while await watching.ledger.boots.load() != watching._boots._known:  # noqa: ASYNC110  # nobody signals
+        # The boot counters must survive a restart of the node that recorded them.
+        while await watching.ledger.boots.load() != watching._boots._known:  # noqa: ASYNC110  # no event
             await asyncio.sleep(0.01)
         later = cluster.node(1).hello()
         assert (later.boot, later.runs) == (known.boot + 1, [known.run_id, *known.runs])
@@ -238,23 +239,23 @@ async def test_a_copied_folder_is_known_by_its_starts_however_many() -> None:
         await cluster.up(0, wait=False)
         with pytest.raises(ClonedNode, match="was not the one"):
             await cluster.wire(0, hello=changed(later, boot=later.boot + 1, run_id="copy", runs=["copy's"]))
-        # This is older than everything that a folder remembers, so nothing contradicts it.
+        # This is older than any run that a data directory remembers, so nothing contradicts it.
         await cluster.wire(0, hello=changed(later, boot=later.boot + 2, run_id="new", runs=["one"]))
 
 
-async def test_a_folder_that_is_copied_while_its_node_runs_is_refused_as_long_as_that_answers() -> None:
+async def test_a_copied_data_directory_is_refused_while_the_original_responds() -> None:
     async with Cluster(3) as cluster:
         known = cluster.node(1).hello()
         copy = changed(known, boot=known.boot + 1, run_id="copy", runs=[known.run_id, *known.runs])
         link = cluster.node(0).peers.all["n1"].links[0]
         for _ in range(3):
-            with pytest.raises(ClonedNode, match="still runs"):
+            with pytest.raises(ClonedNode, match="still running"):
                 await cluster.wire(0, hello=copy)
             await until(lambda: not cluster.node(0)._boots._asked)
         assert not link.closed
         await cluster.down(1)
-        await cluster.up(1)  # The copy was not taken for the last start.
-        # A machine without power leaves links that do not end, and answers nothing.
+        await cluster.up(1)  # The copy was not mistaken for the latest start.
+        # After a power failure, the machine's links stay open but nothing responds.
         cluster.rule(lambda src, dst, message: LOST if src == "n1" else None)
         known = cluster.node(1).hello()
         assert cluster.node(0).peers.connected["n1"].hello.run_id == known.run_id  # type: ignore[union-attr]  # connected
@@ -269,7 +270,7 @@ async def test_a_folder_that_is_copied_while_its_node_runs_is_refused_as_long_as
             await cluster.wire(0, hello=known)
 
 
-async def test_a_strange_disk_may_bring_the_epoch_that_names_it() -> None:
+async def test_an_unknown_disk_is_accepted_with_an_epoch_that_lists_it() -> None:
     async with Cluster(3) as cluster:
         base = cluster.node(0).known_topology
         renewed = [
@@ -337,3 +338,30 @@ async def test_frames_are_sent_on_the_link_of_their_size() -> None:
         # The node's background work also uses these links, at any time.
         puts = [(number, len(frame) >= BULK_VALUE_BYTES) for number, frame in sent if b"v" * 1000 in frame]
         assert puts == [(0, False), (1, True), (0, False)]
+
+
+async def test_the_first_put_waits_for_peers_that_are_slow_to_store_a_new_cluster(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    store_topology, delays_s = Ledger.store_topology, iter([0.0, 3.0, 3.0])
+
+    async def slow(ledger: Ledger, topology: Topology, addresses: list[str] | None = None) -> None:
+        await asyncio.sleep(next(delays_s))
+        await store_topology(ledger, topology, addresses)
+
+    monkeypatch.setattr(Ledger, "store_topology", slow)
+    async with Cluster(3, formed=False) as cluster:
+        await until(lambda: any(node.formed.is_set() for node in cluster.living()))
+        first = next(i for i in range(3) if cluster.node(i).formed.is_set())
+        client = await cluster.client(first, fresh=True, timeout=5)
+        await client.put("k", b"v")
+        assert await client.get("k") == b"v"
+
+
+async def test_a_node_of_a_new_cluster_stops_waiting_for_lost_peers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peers.Peers, "_open_links", mock.AsyncMock(side_effect=ConnectFailed("no route")))
+    async with Cluster(3, formed=False) as cluster:
+        await until(cluster.node(0).formed.is_set)
+        await asyncio.sleep(SETTLE_NEW_S - 1)
+        assert not cluster.node(0).serving
+        await until(lambda: cluster.node(0).serving)

@@ -8,7 +8,7 @@ from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.transport.refusals import AGAIN_S, REASONS_MAX, Refusals
 
 
-def test_each_reason_is_logged_at_once_and_then_rarely_with_the_number_left_out() -> None:
+def test_each_reason_is_logged_once_and_then_rate_limited() -> None:
     refusals = Refusals(SystemClock())
     assert refusals.left_out("garbage", 0.0) == 0
     assert refusals.left_out("another cluster", 0.1) == 0
@@ -17,7 +17,7 @@ def test_each_reason_is_logged_at_once_and_then_rarely_with_the_number_left_out(
     assert refusals.left_out("garbage", AGAIN_S + 1) is None
 
 
-def test_reasons_without_end_are_few_lines_too() -> None:
+def test_unbounded_distinct_reasons_are_rate_limited_too() -> None:
     refusals = Refusals(SystemClock())
     lines = [refusals.left_out(f"a frame of {size} bytes", 0.0) for size in range(10_000)]
     assert sum(line is not None for line in lines) == REASONS_MAX + 1

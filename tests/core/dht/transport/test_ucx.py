@@ -1,4 +1,4 @@
-"""Large frames by UCX: who uses it, and what happens where it is missing or fails."""
+"""Large frames over UCX: when it is used, and the fallback when it is missing or fails."""
 
 from __future__ import annotations
 
@@ -18,10 +18,12 @@ from agi.core.dht.errors import ConfigError, LinkClosed
 from agi.core.dht.protocol.messages import Hello
 from agi.core.dht.transport import ucx, ucx_links
 from agi.core.dht.transport.base import Link
-from agi.core.dht.transport.data_wire import data_wire
+from agi.core.dht.transport.factory import create_transport
 from agi.core.dht.transport.native import NativeTransport
 from agi.core.dht.transport.ucx import Sent, UcxUnusable
 from agi.core.dht.transport.ucx_links import UcxTransport
+
+pytestmark = pytest.mark.linux
 
 HELLO = Hello(1, "client", "x")
 
@@ -39,7 +41,7 @@ def ucx_transport() -> Callable[..., UcxTransport]:
 
 @asynccontextmanager
 async def linked(one: NativeTransport, other: NativeTransport) -> AsyncIterator[tuple[Link, Recorder, Recorder]]:
-    """A link between two transports that have said hello: its near end, and both handlers."""
+    """Yields the local end of a link between two transports after the handshake, and both handlers."""
     near = Recorder()
     far = Recorder(lambda link, message: link.send(HELLO) if isinstance(message, Hello) else None)
     async with AsyncExitStack() as stack:
@@ -120,10 +122,10 @@ async def test_where_ucx_does_not_reach_the_other_side_tcp_takes_over(
     ucx_transport: Callable[..., UcxTransport], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ucx_links, "AWAITED_S", 0.3)
-    monkeypatch.setattr(ucx_links, "STOOD_S", 0.1)
+    monkeypatch.setattr(ucx_links, "STALLED_S", 0.1)
     monkeypatch.setattr(ucx_links, "KEPT_S", 0.2)
     one, other = ucx_transport(bytes_min=1), ucx_transport(bytes_min=1)
-    if "UCX_REACHES_NOBODY" not in os.environ:  # scripts/rdma_guest has a network that loses all of it.
+    if "UCX_REACHES_NOBODY" not in os.environ:  # scripts/rdma_guest has a network that drops it all.
         monkeypatch.setattr(one._ucx, "send", lambda endpoint, header, data: 7)
     async with linked(one, other) as (link, near, far):
         link.send(large(1, 100_000))
@@ -147,11 +149,11 @@ def _later(seconds: float) -> Callable[[], float]:
 
 
 @pytest.mark.parametrize(("library", "reason"), [("libnone.so.0", "cannot be loaded"), ("libc.so.6", "is too old")])
-def test_without_a_usable_library_tcp_does_it(
+def test_falls_back_to_tcp_without_a_usable_library(
     library: str, reason: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(ucx, "LIBRARY", library)
-    transport = data_wire("ucx")
+    transport = create_transport("ucx")
     assert type(transport) is NativeTransport
     assert "all messages use TCP: " in caplog.text
     assert reason in caplog.text
@@ -166,12 +168,12 @@ def test_a_library_that_pip_installed_is_found(ucx_transport, tmp_path: Path, mo
     (folder / "libnone.so.0").symlink_to(next(line.split()[-1] for line in maps if "/libucp.so" in line))
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(ucx, "LIBRARY", "libnone.so.0")
-    assert type(data_wire("ucx")) is UcxTransport
+    assert type(create_transport("ucx")) is UcxTransport
 
 
 async def test_ucx_and_certificates_exclude_each_other() -> None:
-    with pytest.raises(ConfigError, match=r"network\.transport .* and .*security\.certs .* do not go together"):
+    with pytest.raises(ConfigError, match=r"network\.transport .* and .*security\.certs .* cannot be combined"):
         load_config(None, {}, {"network.transport": "ucx", "security.certs": "certs"})
     client = DHTClient(transport="infiniband")
-    with pytest.raises(ConfigError, match="a transport is one of tcp, ucx, not 'infiniband'"):
+    with pytest.raises(ConfigError, match="transport must be one of tcp, ucx; got 'infiniband'"):
         await client.connect("localhost:1")

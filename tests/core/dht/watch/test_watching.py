@@ -1,4 +1,4 @@
-"""Watches and live copies through real nodes: what programs see, through faults and for bad input."""
+"""Watches and live copies on real nodes: what applications see, under faults and with bad input."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ from agi.core.dht.protocol.messages import FRESH, Changes, Follow, Get, Message,
 from agi.core.dht.protocol.roles import Role, RoleOrder, pack
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.base import RecordBatch
-from agi.core.dht.watch import following
+from agi.core.dht.watch import subscriptions as following
 from agi.core.dht.watch.feeds import FeedPace
-from agi.core.dht.watch.following import Rhythm
 from agi.core.dht.watch.reader import Watch
+from agi.core.dht.watch.subscriptions import WatchIntervals
 
 
 @pytest.fixture
@@ -42,14 +42,14 @@ async def cluster() -> AsyncIterator[Cluster]:
 
 
 async def _beginning(watch: Watch) -> dict[str, bytes | None]:
-    """Returns the states of the beginning."""
+    """Returns the initial snapshot."""
     found = {}
     while not (event := await watch.next(10)).complete:
         found[event.key] = event.value
     return found
 
 
-async def test_first_come_the_states_of_now_then_each_change(cluster: Cluster) -> None:
+async def test_watch_yields_a_snapshot_and_then_each_change(cluster: Cluster) -> None:
     client, other = await cluster.client(), await cluster.client()
     await client.put("plan:1", b"a")
     await client.put("plan:2", b"b" * 10_000)
@@ -71,7 +71,7 @@ async def test_first_come_the_states_of_now_then_each_change(cluster: Cluster) -
         assert (await watch.next(10)).value == b"c" * 10_000
 
 
-async def test_a_change_of_a_state_that_was_not_taken_yet_comes_as_a_change_too(cluster: Cluster) -> None:
+async def test_change_to_an_unread_snapshot_entry_is_a_separate_event(cluster: Cluster) -> None:
     client = await cluster.client()
     await client.put("k", b"1")
     async with client.watch("k") as watch:
@@ -96,7 +96,7 @@ async def test_a_single_key_is_watched_at_its_replicas_alone() -> None:
         assert all(node.replica.feeds is None for node in cluster.living()), "puts cost what they did before"
 
 
-async def test_a_value_that_expires_is_told_to_be_gone(cluster: Cluster) -> None:
+async def test_expired_value_is_reported_as_deleted(cluster: Cluster) -> None:
     client = await cluster.client()
     async with client.watch(prefix="service:") as watch:
         await _beginning(watch)
@@ -104,7 +104,7 @@ async def test_a_value_that_expires_is_told_to_be_gone(cluster: Cluster) -> None
         assert [(await watch.next(10)).value for _ in range(2)] == [b"here", None]
 
 
-async def test_a_copy_stays_right(cluster: Cluster) -> None:
+async def test_copy_stays_up_to_date(cluster: Cluster) -> None:
     client = await cluster.client()
     await client.put_many({f"config:{i}": b"%d" % i for i in range(600)})
     async with client.copy("config:") as copy:
@@ -136,7 +136,7 @@ async def test_a_copy_catches_up_with_everything_that_was_acknowledged(cluster: 
         await cluster.down(0)
         await copy.catch_up(10)
         await cluster.down(1)
-        with pytest.raises(TimedOut, match="too few nodes have told their changes within"):
+        with pytest.raises(TimedOut, match="too few nodes reported their changes within"):
             await copy.catch_up(0.5)
         await cluster.up(1)
         await writer.put("k", b"last")
@@ -153,7 +153,7 @@ async def test_nothing_is_missed_while_a_node_restarts_and_links_break(cluster: 
             await writer.delete(f"k{round_}")
             await cluster.up(round_)
             for session in [each for node in cluster.living() for each in node.sessions]:
-                if session.name == client._live().name:
+                if session.name == client._core.live().name:
                     for link in session.links.copy():
                         link.close()
             await writer.put(f"after{round_}", b"x")
@@ -161,9 +161,9 @@ async def test_nothing_is_missed_while_a_node_restarts_and_links_break(cluster: 
         assert dict(copy) == dict(await writer.scan())
 
 
-async def test_a_lost_report_comes_again_though_others_follow_it(cluster: Cluster) -> None:
+async def test_lost_report_is_resent_although_later_ones_arrive(cluster: Cluster) -> None:
     client, writer = await cluster.client(host="watcher"), await cluster.client()
-    client._live().followings.rhythm = Rhythm(took_s=0.05)
+    client._core.live().watch_manager.intervals = WatchIntervals(took_s=0.05)
     for node in cluster.living():
         node.feeds.pace = FeedPace(again_s=1.0)
     async with client.copy("") as copy:
@@ -177,7 +177,7 @@ async def test_a_lost_report_comes_again_though_others_follow_it(cluster: Cluste
 
         cluster.rule(lose_first)
         await writer.put("first", b"v")
-        for number in range(60):  # After 64 reports without a confirmation a node sends no more.
+        for number in range(60):  # A node stops sending after 64 unacknowledged reports.
             if "first" in copy:
                 break
             await writer.put(f"k{number}", b"v")
@@ -187,12 +187,12 @@ async def test_a_lost_report_comes_again_though_others_follow_it(cluster: Cluste
 
 
 async def test_a_report_that_a_key_is_gone_does_not_overtake_the_key(cluster: Cluster) -> None:
-    """The key was deleted, and its tombstone reclaimed, while its first report was under way (W10)."""
+    """The key was deleted, and its tombstone reclaimed, while its first report was in flight (W10)."""
     client, writer = await cluster.client(host="watcher"), await cluster.client()
     async with client.copy("") as copy:
         slow = cluster.rule(lambda src, dst, message: (0.5,) if isinstance(message, Changes) else None)
         await writer.put("k", b"v")
-        await until(lambda: all(feed.flying for node in cluster.living() for feed in node.feeds._feeds.values()))
+        await until(lambda: all(feed.unacked for node in cluster.living() for feed in node.feeds._feeds.values()))
         slow()
         for node, store in zip(cluster.living(), cluster.stores, strict=True):
             store.write(RecordBatch(purges=[b"k"]))
@@ -202,8 +202,8 @@ async def test_a_report_that_a_key_is_gone_does_not_overtake_the_key(cluster: Cl
         assert "k" not in copy
 
 
-async def test_a_replica_tells_what_repair_has_brought_it(cluster: Cluster) -> None:
-    """The write was on n0 and n1, from which the watcher hears nothing (W1)."""
+async def test_replica_reports_records_that_repair_delivers(cluster: Cluster) -> None:
+    """The write was on n0 and n1, which the watcher cannot reach (W1)."""
     client, writer = await cluster.client(host="watcher"), await cluster.client()
     async with client.watch("k") as watch:
         await _beginning(watch)
@@ -216,8 +216,8 @@ async def test_a_replica_tells_what_repair_has_brought_it(cluster: Cluster) -> N
         assert (await watch.next(30)).value == b"v"
 
 
-async def test_nodes_that_join_later_are_heard() -> None:
-    """The watch began with one node, which falls silent (W12)."""
+async def test_nodes_that_join_later_are_subscribed_to() -> None:
+    """The watch began with one node, which stops responding (W12)."""
     async with Cluster(1) as cluster:
         client, writer = await cluster.client(0, host="watcher"), await cluster.client(0)
         async with client.watch(prefix="") as watch:
@@ -234,19 +234,19 @@ def _is_fresh_write(message: Message) -> bool:
     return isinstance(message, ReplicaPut) or (isinstance(message, ReplicaWrite) and message.mode == FRESH)
 
 
-async def test_a_slow_program_costs_bounded_memory_and_gets_the_newest_states(cluster: Cluster) -> None:
+async def test_slow_reader_costs_bounded_memory_and_gets_the_newest_states(cluster: Cluster) -> None:
     client, writer = await cluster.client(), await cluster.client()
-    client._live().followings.rhythm = Rhythm(ready_max=20)
+    client._core.live().watch_manager.intervals = WatchIntervals(ready_max=20)
     for node in cluster.living():
         node.feeds.pace = FeedPace(keys_max=50, batch_keys=10)
     async with client.watch(prefix="job:") as watch, client.watch(prefix="job:") as quick:
         await _beginning(watch)
         await _beginning(quick)
-        await until(lambda: len(client._live().followings._ranges) == 1)
+        await until(lambda: len(client._core.live().watch_manager._ranges) == 1)
         for round_ in range(5):
             await writer.put_many({f"job:{i:03d}": b"%d" % round_ for i in range(300)})
             seen = {(event := await quick.next(10)).key: event.value for _ in range(300)}
-            assert len(seen) == 300, "the slow program delays no other"
+            assert len(seen) == 300, "the slow reader delays no other"
             assert len(watch._inbox) < 20 + 3 * 10
             assert all(len(feed.dirty) <= 50 for node in cluster.living() for feed in node.feeds._feeds.values())
         newest = {}
@@ -255,7 +255,7 @@ async def test_a_slow_program_costs_bounded_memory_and_gets_the_newest_states(cl
             newest[event.key] = event.value
 
 
-async def test_what_happened_while_all_nodes_forgot_the_watch_is_told(cluster: Cluster) -> None:
+async def test_changes_are_delivered_after_all_nodes_lost_the_feed(cluster: Cluster) -> None:
     """One key has changed, another was deleted, and its tombstone is gone too."""
     client, writer = await cluster.client(host="watcher"), await cluster.client()
     await writer.put_many({"changed": b"1", "reclaimed": b"1", "same": b"1"})
@@ -264,7 +264,7 @@ async def test_what_happened_while_all_nodes_forgot_the_watch_is_told(cluster: C
             node.feeds.pace = FeedPace(keep_s=0.0)
         apart = cluster.rule(lambda src, dst, message: LOST if "watcher" in (src, dst) else None)
         for session in [each for node in cluster.living() for each in node.sessions]:
-            if session.name == client._live().name:
+            if session.name == client._core.live().name:
                 for link in session.links.copy():
                     link.close()
         await until(lambda: not any(len(node.feeds) for node in cluster.living()))
@@ -276,8 +276,8 @@ async def test_what_happened_while_all_nodes_forgot_the_watch_is_told(cluster: C
         assert dict(copy) == {"changed": b"2", "same": b"1"}
 
 
-async def test_a_write_that_a_read_has_missed_is_told_once_it_spreads(cluster: Cluster) -> None:
-    """It is on n0 alone when the watcher reads. Then it reaches n1, which the watcher cannot hear."""
+async def test_write_that_a_read_missed_is_delivered_once_it_spreads(cluster: Cluster) -> None:
+    """The write is only on n0 when the watcher reads. It then spreads to n1, which the watcher cannot reach."""
     client, writer = await cluster.client(host="watcher"), await cluster.client()
     await writer.put("k", b"old", consistency="ALL")
 
@@ -287,11 +287,11 @@ async def test_a_write_that_a_read_has_missed_is_told_once_it_spreads(cluster: C
         return LOST if writes or reads else None
 
     async with client.copy("") as copy:
-        followings = client._live().followings
+        watch_manager = client._core.live().watch_manager
         apart = cluster.rule(lose)
         assert await writer.put("k", b"new", consistency="ONE")
-        (following,) = followings._ranges.values()
-        await until(lambda: followings.reads and not following.gathering.due)
+        (following,) = watch_manager._ranges.values()
+        await until(lambda: watch_manager.reads and not following.reconciler.due)
         assert copy["k"] == b"old"
         cluster.rule(lambda src, dst, message: LOST if {src, dst} == {"n1", "watcher"} else None)
         cluster.rule(
@@ -300,13 +300,13 @@ async def test_a_write_that_a_read_has_missed_is_told_once_it_spreads(cluster: C
             )
         )
         apart()
-        assert await writer.get("k") == b"new", "the read has brought it to n1"
+        assert await writer.get("k") == b"new", "read repair has copied it to n1"
         await copy.catch_up(30)
         assert copy["k"] == b"new"
 
 
 class FarStore(KeptStore):
-    """A store in another process, which takes its time for writes."""
+    """A store in another process, with slow writes."""
 
     local = False
 
@@ -332,7 +332,7 @@ async def test_a_store_in_another_process_is_read_after_its_write() -> None:
                 assert (await watch.next(5)).value == b"%d" % number
             await client.incr("n")
             assert (await watch.next(5)).value == b"1"
-        assert client._live().followings.reads < 5, "the feeds told it"
+        assert client._core.live().watch_manager.reads < 5, "the feeds reported it"
 
 
 async def test_a_lost_request_to_list_is_repeated_as_such(cluster: Cluster) -> None:
@@ -351,13 +351,13 @@ async def test_a_lost_request_to_list_is_repeated_as_such(cluster: Cluster) -> N
     assert len(lost) == 3
 
 
-# --- bad input, and ends
+# --- bad input and closing
 
 
-async def test_arguments_are_checked_at_once(cluster: Cluster) -> None:
+async def test_arguments_are_checked_immediately(cluster: Cluster) -> None:
     client = await cluster.client()
     for wrong in ({}, {"key": "k", "prefix": "p"}):
-        with pytest.raises(InvalidRequest, match="a key or a prefix"):
+        with pytest.raises(InvalidRequest, match="exactly one of `key` and `prefix`"):
             client.watch(**wrong)
     for wrong in ({"key": ""}, {"prefix": "p" * 1025}, {"prefix": 7}):
         with pytest.raises(InvalidKey):
@@ -376,7 +376,7 @@ async def test_one_client_has_a_limit_of_watches(cluster: Cluster, monkeypatch: 
         pass
 
 
-async def test_a_cluster_whose_nodes_are_too_old_is_told_apart(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cluster_of_older_nodes_raises_protocol_mismatch(monkeypatch: pytest.MonkeyPatch) -> None:
     """No node gets a message that it does not know, since it would close the link."""
     real = ClusterNode.hello
     old = {"n0"}
@@ -401,7 +401,7 @@ async def test_a_cluster_whose_nodes_are_too_old_is_told_apart(monkeypatch: pyte
 
 async def test_a_watch_ends_with_its_client_its_block_or_its_last_reference(cluster: Cluster) -> None:
     client = await cluster.client()
-    followings = client._live().followings
+    watch_manager = client._core.live().watch_manager
     async with client.watch("k") as watch:
         waiting = asyncio.create_task(anext(watch, "ended"))
         await asyncio.sleep(0)
@@ -411,7 +411,7 @@ async def test_a_watch_ends_with_its_client_its_block_or_its_last_reference(clus
         assert event.complete
         break
     gc.collect()
-    await until(lambda: not followings._ranges)
+    await until(lambda: not watch_manager._ranges)
     last = client.watch("k")
     await _beginning(last)
     await client.close()
@@ -419,11 +419,11 @@ async def test_a_watch_ends_with_its_client_its_block_or_its_last_reference(clus
         await last.next()
 
 
-async def test_a_watch_that_cannot_begin_says_so_in_time(cluster: Cluster) -> None:
+async def test_watch_that_cannot_start_fails_in_time(cluster: Cluster) -> None:
     client = await cluster.client(timeout=0.5)
     await cluster.down(0)
     await cluster.down(1)
-    with pytest.raises(Unavailable, match="too few nodes answer"):
+    with pytest.raises(Unavailable, match="too few nodes responded"):
         await client.watch("k").next(30)
 
 
@@ -438,17 +438,19 @@ async def test_what_a_coordinator_cannot_read_is_read_again(cluster: Cluster) ->
         assert (await watch.next(10)).value == b"x" * 100_000
 
 
-# --- rights
+# --- permissions
 
 
-async def test_rights_are_judged_at_the_beginning_and_when_roles_change(tmp_path: Path) -> None:
+async def test_permissions_are_checked_at_the_start_and_when_roles_change(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path / "certs")
     certificates.make("ann", "agent")
     async with Cluster(3, certificates=certificates) as cluster:
         admin, ann = await cluster.client(), await cluster.client(host="ann")
 
         async def allow(*prefixes: str) -> None:
-            await admin._live().query("n0", "access", pack(RoleOrder("set", "agent", Role(prefixes, ("job:",), ()))))
+            await admin._core.live().query(
+                "n0", "access", pack(RoleOrder("set", "agent", Role(prefixes, ("job:",), ())))
+            )
 
         await allow("job:", "plan:")
         with pytest.raises(AccessDenied):
@@ -463,7 +465,7 @@ async def test_rights_are_judged_at_the_beginning_and_when_roles_change(tmp_path
             assert (await jobs.next(10)).value == b"x"
 
 
-# --- for threads
+# --- the synchronous client
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""The classes that AGI-HPC planned, for programs with a ring, stores and pings of their own (docs/agi-hpc.md).
+"""The AGI-HPC compatibility API, for applications with their own ring, stores and pings (docs/agi-hpc.md).
 
-Programs import them from `agi.core.dht.gossip`, `.migration`, `.server` and `.storage`.
+Import these classes from `agi.core.dht.gossip`, `.migration`, `.server` and `.storage`.
 """

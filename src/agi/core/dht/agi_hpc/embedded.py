@@ -1,7 +1,7 @@
-"""A node inside a program, for tests and notebooks: `DHTServer`.
+"""`DHTServer`: an in-process node for tests and notebooks.
 
-It runs in the caller's event loop and leaves nothing behind there. A busy program delays its node, and a call that
-blocks the loop stops it. Clusters that matter therefore run `agi-dht serve`.
+It runs in the caller's event loop and leaves no tasks behind. A busy application delays the node, and a blocking call
+stalls it, so production clusters should use `agi-dht serve`.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NoReturn
 
-from agi.core.dht.agi_hpc.entries import StoredEntries
+from agi.core.dht.agi_hpc.storage_backends import StoredEntries
 from agi.core.dht.config import load_config
 from agi.core.dht.errors import ConfigError, InvalidRequest, StorageClosed
-from agi.core.dht.node.process import StopOrders, keep_running
-from agi.core.dht.observability.logs import logs_of_a_library
+from agi.core.dht.node.lifecycle.process import ShutdownRequests, keep_running
+from agi.core.dht.observability.logs import library_logging
 from agi.core.dht.protocol.consensus import as_plain
 from agi.core.dht.protocol.entry import DHTEntry, found
 from agi.core.dht.protocol.record import FLAGS, REGISTER, is_live
@@ -27,13 +27,13 @@ from agi.core.dht.types import parse_address
 
 @dataclass
 class DHTServerConfig:
-    """Settings of a node.
+    """The settings of an in-process node.
 
     Attributes:
-        address: the host on which the node listens, and under which others reach it.
-        port: its port; 0 for any.
-        storage_path: its data folder.
-        settings: any other settings by their dotted keys, such as `{"storage.backend": "memory"}`.
+        address: the host that the node listens on and advertises.
+        port: the node's port, or 0 for any free port.
+        storage_path: the node's data directory.
+        settings: any other settings by dotted key, such as `{"storage.backend": "memory"}`.
     """
 
     node_id: str
@@ -46,17 +46,17 @@ class DHTServerConfig:
 
 
 class DHTServer:
-    """A node in the running event loop.
+    """A node that runs in the current event loop.
 
     Attributes:
-        address: the address for clients and other nodes, as host:port; empty unless the node runs.
+        address: the host:port for clients and other nodes, or empty while the node is not running.
     """
 
     def __init__(self, config: DHTServerConfig) -> None:
         self.config = config
         self.address = ""
-        self._told = StopOrders()
-        self._life: asyncio.Task[None] | None = None
+        self._stop_requests = ShutdownRequests()
+        self._task: asyncio.Task[None] | None = None
 
     @property
     def node(self) -> Member:
@@ -66,9 +66,9 @@ class DHTServer:
 
     @property
     def ring(self) -> HashRing:
-        """The cluster's ring, as this node knows it. Until it has formed or joined a cluster, the ring has this node
-        alone. Changes to it have no effect on the cluster."""
-        running = self._told.node
+        """A snapshot of this node's view of the ring; modifying it does not affect the cluster. It contains only this
+        node until the node has formed or joined a cluster."""
+        running = self._stop_requests.node
         if running is None or running.topology is None:
             return HashRing([self.node])
         ring = HashRing()
@@ -76,22 +76,22 @@ class DHTServer:
         return ring
 
     @property
-    def storage(self) -> HeldEntries:
-        """What this node holds, to be read. Raises StorageClosed unless the node runs."""
-        if self._told.node is None:
-            raise StorageClosed(f"{self.config.node_id} does not run")
-        return HeldEntries(self._told.node.store)
+    def storage(self) -> LocalEntries:
+        """A read-only view of this node's local store. Raises StorageClosed if the node is not running."""
+        if self._stop_requests.node is None:
+            raise StorageClosed(f"{self.config.node_id} is not running")
+        return LocalEntries(self._stop_requests.node.store)
 
     async def start(self, peers: Sequence[str] | str | None = None) -> None:
-        """Starts the node. Returns once it listens; it serves when it has formed or joined a cluster.
+        """Starts the node, and returns once it is listening. It serves requests after forming or joining a cluster.
 
         Args:
-            peers: addresses of other nodes. Without them the node is a cluster of one, which others can join.
+            peers: addresses of other nodes. Without them, the node forms a single-node cluster that others can join.
 
         Raises ConfigError, ConnectFailed, StorageError.
         """
-        if self._life is not None:
-            raise InvalidRequest("the server runs already")
+        if self._task is not None:
+            raise InvalidRequest("the server is already running")
         given = self.config
         settings = {
             "node.id": given.node_id,
@@ -105,8 +105,8 @@ class DHTServer:
         }
         config = load_config(None, {}, {key: None if value is None else str(value) for key, value in settings.items()})
         if config.node.numa:
-            raise ConfigError("dht.node.numa would bind the whole program: leave it out, and start that with numactl")
-        self._told = StopOrders()
+            raise ConfigError("dht.node.numa would bind the whole application: unset it, and use numactl instead")
+        self._stop_requests = ShutdownRequests()
         listens = asyncio.Event()
 
         def listening(facts: Mapping[str, object], again: bool) -> None:
@@ -115,13 +115,13 @@ class DHTServer:
 
         async def live() -> None:
             try:
-                with logs_of_a_library():
-                    await keep_running(config, self._told, listening)
+                with library_logging():
+                    await keep_running(config, self._stop_requests, listening)
             finally:
                 self.address = ""
                 listens.set()
 
-        self._life = asyncio.create_task(live(), name=f"node {given.node_id}")
+        self._task = asyncio.create_task(live(), name=f"node {given.node_id}")
         try:
             await listens.wait()
         except BaseException:
@@ -132,33 +132,32 @@ class DHTServer:
             await self.stop()
 
     async def stop(self) -> None:
-        """Stops the node, and returns once nothing of it is left. Raises the error that ended it before, if there was
-        one. Stopping twice is harmless."""
-        life = self._life
-        if life is None:
+        """Stops the node and waits for its cleanup. Re-raises the error if the node had already failed. Idempotent."""
+        task = self._task
+        if task is None:
             return
-        self._told.end()
+        self._stop_requests.end()
         try:
-            await asyncio.shield(life)  # If the caller gives up, the node still stops.
+            await asyncio.shield(task)  # The node stops even if the caller is cancelled.
         finally:
-            if life.done():
-                self._life = None
+            if task.done():
+                self._task = None
 
 
-class HeldEntries(StoredEntries):
-    """The live entries of a running node's own store. They may be older than those of the other replicas."""
+class LocalEntries(StoredEntries):
+    """The live entries in a running node's local store. They may be stale compared with other replicas."""
 
     async def open(self) -> None:
-        """The node opens its store."""
+        """Does nothing, because the node opens its own store."""
 
     async def close(self) -> None:
-        """The node closes its store."""
+        """Does nothing, because the node closes its own store."""
 
     async def put(self, entry: DHTEntry) -> NoReturn:
-        raise _only_read()
+        raise _read_only_error()
 
     async def delete(self, key: str) -> NoReturn:
-        raise _only_read()
+        raise _read_only_error()
 
     async def count(self) -> int:
         return sum([len(page) async for page in self.pages(1000)])
@@ -168,5 +167,5 @@ class HeldEntries(StoredEntries):
         return found(key, plain) if plain is not None and is_live(plain, self._clock.wall_ms()) else None
 
 
-def _only_read() -> InvalidRequest:
-    return InvalidRequest("programs only read the store of a node: write through a client, which reaches all replicas")
+def _read_only_error() -> InvalidRequest:
+    return InvalidRequest("a node's local store is read-only: write through a client, which reaches all replicas")

@@ -1,4 +1,4 @@
-"""Failure detection for any group of processes, with a ping of the program's own:
+"""SWIM failure detection for any group of processes, using a ping function that the application supplies:
 
     async def ping(node_id: str) -> bool: ...
 
@@ -7,8 +7,8 @@
     gossip.on_status_change(lambda node_id, status: print(node_id, status.value))
     await gossip.start(ping)
 
-The nodes of a cluster use the same failure detector (protocol/membership.py). Clients hear of these nodes by
-`DHTClient.on_member_status`, without this module.
+Cluster nodes use the same failure detector (protocol/swim/detector.py). To monitor those, clients use
+`DHTClient.on_member_status` instead of this module.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 from agi.core.dht.errors import InvalidRequest
-from agi.core.dht.protocol.membership import Effect, Membership, Pace, Roster, Send, StatusChange
 from agi.core.dht.protocol.messages import Message
 from agi.core.dht.protocol.node_messages import Claim, Gossip, IndirectProbe, Probe, ProbeAck, ProbeNack
+from agi.core.dht.protocol.swim.detector import Effect, Membership, Pace, Roster, Send, StatusChange
 from agi.core.dht.runtime.clock import Clock, SystemClock
 from agi.core.dht.runtime.tasks import cancel_all
 from agi.core.dht.types import MemberStatus
@@ -33,7 +33,7 @@ __all__ = ["GossipProtocol", "NodeState", "NodeStatus"]
 _log = logging.getLogger("agi.core.dht.gossip")
 
 STALL_S = 0.1
-"""If a timer fires later than this, this process stood still, and the others are not blamed for that time."""
+"""A timer that fires later than this means that this process stalled, and the delay is not held against peers."""
 
 
 class NodeStatus(enum.Enum):
@@ -52,12 +52,12 @@ _STATUS = {
 
 @dataclass
 class NodeState:
-    """What is known about a node. Times are seconds since the Unix epoch.
+    """The failure detector's view of one node. Times are in seconds since the Unix epoch.
 
     Attributes:
-        incarnation: how often the node has refuted a suspicion, or more.
-        last_heartbeat: when it last answered or was heard.
-        suspect_time: when the present suspicion began, or 0.
+        incarnation: the node's incarnation number, which increases whenever it refutes a suspicion.
+        last_heartbeat: when the node last answered a ping or sent a heartbeat.
+        suspect_time: when the current suspicion began, or 0.
         suspicions: the nodes that suspect it.
     """
 
@@ -75,21 +75,21 @@ RelayFunction = Callable[[str, str], Awaitable[bool]]
 
 
 class GossipProtocol:
-    """Finds out which nodes are alive. It runs in one event loop.
+    """Detects which nodes are alive. Use it from a single event loop.
 
-    One node is pinged in each interval, in a random order that leaves nobody out. Dead nodes are pinged too, so they
-    come back by themselves.
+    It pings one node per interval, in shuffled round-robin order. Dead nodes are pinged too, so they recover
+    automatically.
 
     Args:
-        node_id: this node.
-        gossip_interval: seconds from one ping to the next.
-        suspect_timeout: seconds of unanswered pings until a node is suspected. In groups it takes up to half as long
-            again.
-        dead_timeout: seconds from the suspicion until the node counts as dead.
-        indirect_probes: how many others are asked to ping a silent node (see `start`).
+        node_id: this node's id.
+        gossip_interval: seconds between pings.
+        suspect_timeout: seconds of unanswered pings before a node is suspected. In larger groups this takes up to 50%
+            longer.
+        dead_timeout: seconds from suspicion until the node is declared dead.
+        indirect_probes: how many other nodes are asked to ping an unresponsive node (see `start`).
 
     Attributes:
-        nodes: the state of each other node.
+        nodes: the state of every other node.
     """
 
     def __init__(
@@ -104,7 +104,7 @@ class GossipProtocol:
         rng: random.Random | None = None,
     ) -> None:
         if min(gossip_interval, suspect_timeout, dead_timeout) <= 0 or indirect_probes < 0:
-            raise InvalidRequest("the interval and the timeouts of gossip are above 0, indirect_probes at least 0")
+            raise InvalidRequest("gossip_interval and the timeouts must be positive, and indirect_probes at least 0")
         self.node_id = node_id
         self.gossip_interval = gossip_interval
         self.suspect_timeout = suspect_timeout
@@ -115,11 +115,11 @@ class GossipProtocol:
         pace = Pace(
             heartbeat_s=gossip_interval,
             probe_timeout_s=gossip_interval / 2,
-            failure_threshold=max(1, round(suspect_timeout / gossip_interval)),  # An unanswered ping takes an interval.
+            failure_threshold=max(1, round(suspect_timeout / gossip_interval)),  # A missed ping takes one interval.
             indirect_probes=indirect_probes,
             recovery_s=max(suspect_timeout, gossip_interval),
             suspicion_s=dead_timeout,
-            awareness_max=0,  # Doubts about this process would stretch the timeouts that the program chose.
+            awareness_max=0,  # Local health awareness would stretch the application's timeouts.
         )
         now = self._clock.monotonic()
         self._core = Membership(node_id, 1, self._roster(), pace, rng or random.SystemRandom(), now)
@@ -133,40 +133,40 @@ class GossipProtocol:
 
     @property
     def incarnation(self) -> int:
-        """How often this node has refuted a suspicion about itself, or more."""
+        """This node's incarnation number, which increases whenever it refutes a suspicion."""
         return self._core.incarnation
 
     def add_node(self, node_id: str) -> None:
-        """Watches a node from now on."""
+        """Starts monitoring a node."""
         if node_id != self.node_id and node_id not in self.nodes:
             self.nodes[node_id] = NodeState(node_id, last_heartbeat=self._clock.wall_ms() / 1000)
             self._perform(self._core.set_members(self._roster(), self._clock.monotonic()))
 
     def remove_node(self, node_id: str) -> None:
-        """Forgets a node."""
+        """Stops monitoring a node."""
         if self.nodes.pop(node_id, None) is not None:
             self._perform(self._core.set_members(self._roster(), self._clock.monotonic()))
 
     def on_status_change(self, callback: StatusCallback) -> None:
-        """Registers a function for (node id, status). It is called in the event loop when a node's status changes."""
+        """Registers a `callback(node_id, status)`, which runs in the event loop whenever a node's status changes."""
         self._callbacks.append(callback)
 
     async def start(self, ping_fn: PingFunction, relay_fn: RelayFunction | None = None) -> None:
-        """Begins to ping.
+        """Starts pinging.
 
         Args:
-            ping_fn: pings a node, and returns whether it answered. An error, or no answer in time, counts as no.
-            relay_fn: asks the first node to ping the second, and returns whether that answered. A broken connection
-                between two nodes then kills neither. None asks nobody.
+            ping_fn: pings a node, and returns whether it answered. An exception or a timeout counts as no answer.
+            relay_fn: asks the first node to ping the second, and returns whether the second answered. With it, a broken
+                connection between two nodes marks neither as dead. None disables indirect probes.
         """
         if self._ping is not None:
-            raise InvalidRequest("the gossip runs already")
+            raise InvalidRequest("gossip is already running")
         self._ping, self._relay = ping_fn, relay_fn
         self._core.stalled(self._clock.monotonic() - self._stopped)
         self._perform([])
 
     async def stop(self) -> None:
-        """Stops, and returns once no ping is left. Stopping twice is harmless."""
+        """Stops pinging, and waits for the cancelled pings to finish. Idempotent."""
         if self._ping is None:
             return
         self._ping = self._relay = None
@@ -177,14 +177,14 @@ class GossipProtocol:
         await cancel_all(list(self._pings))
 
     def receive_heartbeat(self, node_id: str, incarnation: int = 0) -> None:
-        """Notes a sign of life that came from the node itself. An unknown node is watched from now on."""
+        """Records a heartbeat from a node, and starts monitoring the node if it is unknown."""
         self.add_node(node_id)
         if node_id in self.nodes:
-            self._heard(node_id, incarnation, lambda boot, known: Probe(0, boot, known))
+            self._mark_alive(node_id, incarnation, lambda boot, known: Probe(0, boot, known))
 
     def receive_suspect(self, node_id: str, from_node: str, incarnation: int) -> None:
-        """Notes that another node suspects this one or a third. A suspicion of this node raises its `incarnation`,
-        which its next heartbeats should tell."""
+        """Records that `from_node` suspects `node_id`. A suspicion about this node increases its `incarnation`, which
+        its next heartbeats should carry."""
         if node_id != self.node_id and node_id not in self.nodes:
             return
         self.add_node(from_node)
@@ -199,8 +199,9 @@ class GossipProtocol:
     def _roster(self) -> Roster:
         return Roster((name, "") for name in (self.node_id, *self.nodes))
 
-    def _heard(self, node_id: str, incarnation: int, answer: Callable[[int, int], Message]) -> None:
-        """Takes a sign of life. Only a higher incarnation ends a suspicion, and pings tell none."""
+    def _mark_alive(self, node_id: str, incarnation: int, answer: Callable[[int, int], Message]) -> None:
+        """Marks a node as alive. Only a higher incarnation clears a suspicion, and pings carry none, so it is
+        incremented here."""
         state, known = self.nodes[node_id], self._core.view.get(node_id)
         state.last_heartbeat = self._clock.wall_ms() / 1000
         state.suspicions.clear()
@@ -242,15 +243,15 @@ class GossipProtocol:
         for callback in self._callbacks:
             try:
                 callback(report.node, status)
-            except Exception:  # noqa: BLE001  # a fault of one callback must not stop the failure detector
+            except Exception:  # noqa: BLE001  # a failing callback must not stop the failure detector
                 _log.exception("a callback failed for the status of %s", report.node)
 
     def _send(self, effect: Send, ping: PingFunction) -> None:
         message = effect.message
         if isinstance(message, Probe):
-            pinging = self._try(ping, effect.to, effect.to, message.seq)
+            pinging = self._probe(ping, effect.to, effect.to, message.seq)
         elif isinstance(message, IndirectProbe) and self._relay is not None:
-            pinging = self._try(self._relay, effect.to, message.target, message.seq)
+            pinging = self._probe(self._relay, effect.to, message.target, message.seq)
         else:
             if isinstance(message, IndirectProbe):
                 now = self._clock.monotonic()
@@ -260,16 +261,16 @@ class GossipProtocol:
         self._pings.add(task)
         task.add_done_callback(self._pings.discard)
 
-    async def _try(self, function: Callable[..., Awaitable[bool]], asked: str, target: str, seq: int) -> None:
-        """Pings a node, itself or by another one, and tells the failure detector if it answered."""
+    async def _probe(self, function: Callable[..., Awaitable[bool]], asked: str, target: str, seq: int) -> None:
+        """Pings a node directly or through a relay, and reports the result to the failure detector."""
         names = (asked,) if asked == target else (asked, target)
         try:
             async with asyncio.timeout(self.gossip_interval):
                 answered = await function(*names)
-        except Exception as error:  # noqa: BLE001  # Whatever it is, the node did not answer.
+        except Exception as error:  # noqa: BLE001  # Any error counts as no answer.
             _log.debug("%s did not answer: %r", target, error)
             answered = False
         if answered and target in self.nodes:
-            self._heard(target, 0, lambda boot, known: ProbeAck(seq, boot, known))
+            self._mark_alive(target, 0, lambda boot, known: ProbeAck(seq, boot, known))
         elif not answered and asked != target:
             self._perform(self._core.receive(asked, ProbeNack(seq), self._clock.monotonic()))

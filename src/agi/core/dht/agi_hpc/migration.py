@@ -1,10 +1,10 @@
-"""Moves entries between stores when a node joins or leaves a ring of the program's own.
+"""Moves entries between stores when a node joins or leaves an application-managed ring.
 
     migrator = DataMigrator(ring, stores["a"], stores=stores)
     await migrator.on_node_join(Node("b", "10.0.0.2", 7000))
 
-Clusters of this package move their data by themselves (membership/migration.py). `ClusterBackend` is such a cluster in
-the place of a store, so a program can also move into one.
+This package's clusters rebalance automatically (membership/migration.py). `ClusterBackend` presents such a cluster as a
+store, so an application can also migrate into one.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import contextlib
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 
-from agi.core.dht.agi_hpc.entries import StorageBackend
+from agi.core.dht.agi_hpc.storage_backends import StorageBackend
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.protocol.entry import DHTEntry
@@ -24,16 +24,16 @@ from agi.core.dht.runtime.clock import SystemClock
 __all__ = ["ClusterBackend", "DataMigrator", "MigrationPlan"]
 
 STORE_TIMEOUT_S = 30.0
-"""A store that takes longer than this for one entry ends the migration. Another call goes on with it."""
+"""The timeout for moving one entry. Exceeding it aborts the migration, which another call can resume."""
 
 
 @dataclass
 class MigrationPlan:
-    """What goes from one node to another.
+    """The data that moves from one node to another.
 
     Attributes:
-        key_ranges: (start, end) of hashes start < h <= end. A range that wraps past 0 has start >= end.
-        estimated_keys: the entries of these ranges in the migrator's store.
+        key_ranges: (start, end) pairs for the hashes start < h <= end. A range that wraps past 0 has start >= end.
+        estimated_keys: the number of entries in these ranges in the migrator's store.
     """
 
     source_node: Node
@@ -43,16 +43,16 @@ class MigrationPlan:
 
 
 class ClusterBackend(StorageBackend):
-    """A cluster as a store of entries. It gives each write a version and times of its own."""
+    """Presents a cluster as a `StorageBackend`. The cluster assigns its own version and timestamps to each write."""
 
     def __init__(self, client: DHTClient) -> None:
         self._client = client
 
     async def open(self) -> None:
-        """The program connects the client."""
+        """Does nothing, because the application connects the client."""
 
     async def close(self) -> None:
-        """The program closes the client."""
+        """Does nothing, because the application closes the client."""
 
     async def get(self, key: str) -> DHTEntry | None:
         found = await self._client.get_entry(key)
@@ -63,7 +63,7 @@ class ClusterBackend(StorageBackend):
         return DHTEntry(key, found.value, found.version, ttl_seconds, *times)
 
     async def put(self, entry: DHTEntry) -> bool:
-        """Stores the value for the rest of its time to live. Returns False if that is over."""
+        """Stores the value with its remaining TTL. Returns False if the entry has already expired."""
         left_s = entry.ttl_seconds and entry.updated_at + entry.ttl_seconds - SystemClock().wall_ms() / 1000
         if left_s >= 0:
             await self._client.put(entry.key, entry.value, left_s)
@@ -89,17 +89,17 @@ class ClusterBackend(StorageBackend):
 
 
 class DataMigrator:
-    """Moves the entries that change hands, and only these. An entry keeps its version, its times and its time to live.
+    """Moves exactly the entries whose owner changes, preserving their versions, timestamps and TTLs.
 
-    An entry is deleted at its old place once the new one has it. If the program changes it meanwhile, it is moved
-    again. After an error the same call goes on where it ended.
+    An entry is deleted from the source once the target has it. If the application modifies it in the meantime, it is
+    copied again. After an error, repeat the call to resume.
 
     Args:
-        ring: says which node holds a key. The node that joins or leaves may be in it already, or still.
-        storage: the store from which entries go.
+        ring: determines which node owns a key. It may or may not include the joining or leaving node.
+        storage: the source store.
         batch_size: how many entries are read at a time.
-        stores: the stores of the other nodes by node id. A node that is not named there is taken for a node of a
-            cluster, and gets its entries by a client.
+        stores: the other nodes' stores by node id. An unlisted node is assumed to belong to a cluster, and receives its
+            entries through a client.
     """
 
     def __init__(
@@ -111,28 +111,28 @@ class DataMigrator:
         stores: Mapping[str, StorageBackend] | None = None,
     ) -> None:
         if batch_size < 1:
-            raise InvalidRequest(f"a batch has at least 1 entry, not {batch_size}")
+            raise InvalidRequest(f"batch_size must be at least 1; got {batch_size}")
         self.ring = ring
         self.storage = storage
         self.batch_size = batch_size
         self.stores = stores or {}
 
     async def on_node_join(self, new_node: Node) -> int:
-        """Moves the entries that the new node holds from now on. Returns how many these were."""
+        """Moves the entries that the new node now owns, and returns their number."""
         return await self._move(self.storage, self._with(new_node), new_node.node_id)
 
     async def on_node_leave(self, leaving_node: Node) -> int:
-        """Moves the entries of the leaving node to those that hold them from now on. They come from its own store if
-        `stores` names that. Returns how many these were."""
+        """Moves the leaving node's entries to their new owners, and returns their number. They are read from that
+        node's own store if `stores` lists it."""
         source = self.stores.get(leaving_node.node_id, self.storage)
         return await self._move(source, self._without(leaving_node))
 
     async def plan_join(self, new_node: Node) -> list[MigrationPlan]:
-        """Returns what a node's joining moves, from each node that gives something away."""
+        """Returns the migration plans for a join, one for each node that gives up data."""
         return await self._plan(self._without(new_node), self._with(new_node))
 
     async def plan_leave(self, leaving_node: Node) -> list[MigrationPlan]:
-        """Returns what a node's leaving moves, to each node that gets something."""
+        """Returns the migration plans for a leave, one for each node that receives data."""
         return await self._plan(self._with(leaving_node), self._without(leaving_node))
 
     def _with(self, node: Node) -> HashRing:
@@ -163,9 +163,10 @@ class DataMigrator:
         return list(plans.values())
 
     async def _move(self, source: StorageBackend, after: HashRing, taker: str | None = None) -> int:
-        """Moves the entries that `taker` holds now, or all."""
+        """Moves the entries that the node `taker` now owns out of the source store, or all entries if it is None.
+        Returns their number."""
         if not after.node_count:
-            raise InvalidRequest("the last node of a ring cannot leave: nobody would hold its entries")
+            raise InvalidRequest("the last node of a ring cannot leave: its entries would have no owner")
         moved = 0
         async with contextlib.AsyncExitStack() as clients:
             opened: dict[str, StorageBackend] = {}
@@ -190,7 +191,7 @@ async def _move_one(entry: DHTEntry, source: StorageBackend, target: StorageBack
         there = await target.get(entry.key)
         if there is None or (there.version, there.updated_at) < (entry.version, entry.updated_at):
             await target.put(entry)
-        while (now := await source.get(entry.key)) is not None and now != entry:  # The program has changed it.
+        while (now := await source.get(entry.key)) is not None and now != entry:  # Modified during the copy.
             await target.put(entry := now)
         if now is None:
             await target.delete(entry.key)  # It was deleted, or has expired.

@@ -1,4 +1,4 @@
-"""`python -m agi.core.dht.cli` is `agi-dht`."""
+"""Makes `python -m agi.core.dht.cli` equivalent to `agi-dht`."""
 
 import sys
 

@@ -1,7 +1,7 @@
-"""The commands, and how a run of one ends.
+"""The command table and entry point of `agi-dht`.
 
-A command's module is imported only when the command runs. So `get` does not pay for RocksDB, nor `--help` for all
-commands. Until then a stub with one line of help stands in the list.
+Commands are imported lazily, so `get` does not load RocksDB and `--help` loads no command at all. Until a command runs,
+a stub with its one-line summary represents it in the list.
 """
 
 from __future__ import annotations
@@ -13,98 +13,136 @@ from typing import NamedTuple
 import click
 from click.shell_completion import CompletionItem, get_completion_class
 
+from agi.core.dht import system
 from agi.core.dht.cli import output
 from agi.core.dht.cli.connection import check_early_options, early_options, identity_option
 from agi.core.dht.errors import DHTError
-from agi.core.dht.runtime.exits import run
+from agi.core.dht.runtime.entry_point import run
 from agi.core.dht.runtime.version import program_version
 
 NAME = "agi-dht"
 
 
-class Place(NamedTuple):
-    """The module of a command, below agi.core.dht, and the first line of its docstring. Its function has its name."""
+class CommandEntry(NamedTuple):
+    """An entry in the table of `agi-dht` subcommands: the module that defines the command (relative to agi.core.dht),
+    and its summary for `--help`. The command's function has the same name as the command."""
 
     module: str
     help: str
 
 
-COMMANDS = {
-    "serve": Place("server", "Run a node until SIGTERM or SIGINT."),
-    "launch": Place("cli.launch", "Start a cluster on the hosts of a Slurm job, and run a program beside it."),
-    "demo": Place("cli.demo", "Start three nodes, store the standard library, kill a node, read everything back."),
-    "bench": Place("cli.bench", "Measure throughput, latency, and the CPU and memory that it costs."),
-    "get": Place("cli.data", "Print the value of a key."),
-    "put": Place("cli.data", "Store a value; print its version."),
-    "delete": Place("cli.data", "Delete keys."),
-    "cas": Place("cli.data", "Store a value if the key holds a certain other; print its version."),
-    "incr": Place("cli.data", "Add to a counter; print the sum."),
-    "touch": Place("cli.data", "Give a key a new time to live."),
-    "lock": Place("cli.locks", "Run a command while holding a lock."),
-    "lock status": Place("cli.locks", "Show who holds a lock."),
-    "queue": Place("cli.queue", "Show a queue of work, add jobs, and see to dead ones."),
-    "search": Place("cli.search", "Find items by meaning, and list collections."),
-    "scan": Place("cli.data", "List keys in order."),
-    "watch": Place("cli.watch", "Print each change of keys as it happens."),
-    "record": Place("cli.record", "Print what an agent keeps under a key, as JSON."),
-    "load": Place("cli.load", "Store files of a folder, rows of a file, or keys of Redis."),
-    "dump": Place("cli.dump", "Write keys to a folder, or to a JSON file."),
-    "restore-folder": Place("cli.restore", "Prepare the copy of a data folder for a new cluster."),
-    "status": Place("cli.status", "Show the state of every node."),
-    "top": Place("cli.top", "Watch the state and the load of the cluster."),
-    "console": Place("cli.console", "Serve the cluster's page to browsers on this machine."),
-    "trace": Place("cli.trace", "Make one request, and show how long each part of it took."),
-    "topology": Place("cli.topology", "Show the epoch of the topology, its voters, and the epochs before it."),
-    "ring": Place("cli.cluster", "Show each node's share of the keys."),
-    "locate": Place("cli.cluster", "Show where a key lies and what each replica holds."),
-    "repair": Place("cli.repair", "Compare all replicas now, and bring each what it has missed."),
-    "leave": Place("cli.members", "Take a running node out of the cluster."),
-    "remove": Place("cli.members", "Take a dead node out of the cluster."),
-    "replace": Place("cli.members", "Show how to start a new node in the place of a dead one, or wait for it."),
-    "weight": Place("cli.members", "Give a node another share of the data."),
-    "plan": Place("cli.members", "Show what one more node would hold, and what would move to it."),
-    "cancel": Place("cli.members", "Undo the change of the members that is under way."),
-    "wait-healthy": Place("cli.members", "Wait until replication is whole."),
-    "key-file": Place("cli.key_file", "Make the keys that seal values on disk, or change them."),
-    "audit": Place("cli.audit", "Check the logs of what clients did."),
-    "access": Place("cli.access", "Define roles by key prefix, and shut out users."),
-    "certs": Place("cli.certs", "Make and show certificates of users and nodes."),
-    "config": Place("cli.settings", "Check and show the settings of a node."),
-    "docs": Place("cli.docs", "Show a page of the documentation."),
+GROUPS = {
+    "Getting started": {
+        "serve": CommandEntry("server", "Run a node until SIGTERM or SIGINT."),
+        "status": CommandEntry("cli.commands.status", "Show the state of every node."),
+        "demo": CommandEntry(
+            "cli.commands.demo", "Start three nodes, store the standard library, kill a node, read everything back."
+        ),
+        "docs": CommandEntry("cli.commands.docs", "Show a page of the documentation."),
+    },
+    "Keys": {
+        "get": CommandEntry("cli.commands.keys", "Print the value of a key."),
+        "put": CommandEntry("cli.commands.keys", "Store a value and print its version."),
+        "delete": CommandEntry("cli.commands.keys", "Delete keys."),
+        "scan": CommandEntry("cli.commands.keys", "List keys in order."),
+        "watch": CommandEntry("cli.commands.watch", "Print key changes as they happen."),
+        "incr": CommandEntry("cli.commands.keys", "Increment a counter and print the result."),
+        "cas": CommandEntry("cli.commands.keys", "Compare and swap a value, and print its version."),
+        "touch": CommandEntry("cli.commands.keys", "Set a key's time to live."),
+    },
+    "Queues, locks and search": {
+        "queue": CommandEntry("cli.commands.queues", "Inspect a job queue, add jobs, and manage dead-lettered jobs."),
+        "lock": CommandEntry("cli.commands.locks", "Run a command while holding a lock."),
+        "lock status": CommandEntry("cli.commands.locks", "Show who holds a lock."),
+        "search": CommandEntry("cli.commands.search", "Run a vector search, or manage collections."),
+        "record": CommandEntry("cli.commands.record", "Print an agent state record as JSON."),
+    },
+    "Import and export": {
+        "load": CommandEntry("cli.commands.load", "Import keys from a directory, a file or Redis."),
+        "dump": CommandEntry("cli.commands.dump", "Export keys to a directory or a JSON file."),
+    },
+    "Backup": {
+        "snapshot": CommandEntry("cli.commands.snapshot", "Take a consistent snapshot, and copy it to a backup."),
+        "verify-backup": CommandEntry("cli.commands.snapshot", "Check a backup without restoring it."),
+        "restore": CommandEntry("cli.commands.snapshot", "Restore a backup into a new directory or cluster."),
+        "restore-folder": CommandEntry("cli.commands.restore", "Prepare a copied data directory for a new cluster."),
+    },
+    "Monitoring": {
+        "top": CommandEntry("cli.commands.top", "Monitor the cluster's health and load."),
+        "console": CommandEntry("cli.commands.console", "Serve the web console to browsers on this machine."),
+        "trace": CommandEntry("cli.commands.trace", "Make one request and show where its time went."),
+        "ring": CommandEntry("cli.commands.ring", "Show each node's share of the keys."),
+        "locate": CommandEntry("cli.commands.ring", "Show a key's replicas and what each one stores."),
+        "topology": CommandEntry("cli.commands.topology", "Show the current topology, its voters and its history."),
+        "bench": CommandEntry("cli.commands.bench", "Measure throughput, latency, and CPU and memory use."),
+    },
+    "Cluster operations": {
+        "launch": CommandEntry(
+            "cli.commands.launch", "Start a cluster on the hosts of a Slurm job, and run a program against it."
+        ),
+        "config": CommandEntry("cli.commands.config", "Validate and show a node's settings."),
+        "wait-healthy": CommandEntry("cli.commands.membership", "Wait until the cluster is fully replicated."),
+        "repair": CommandEntry("cli.commands.repair", "Run anti-entropy repair on all replicas now."),
+        "plan": CommandEntry("cli.commands.membership", "Preview the data movement for adding a node."),
+        "leave": CommandEntry("cli.commands.membership", "Decommission a running node."),
+        "remove": CommandEntry("cli.commands.membership", "Remove a dead node from the cluster."),
+        "replace": CommandEntry(
+            "cli.commands.membership", "Show how to replace a dead node, or wait for its replacement."
+        ),
+        "weight": CommandEntry("cli.commands.membership", "Change a node's share of the data."),
+        "spread": CommandEntry("cli.commands.membership", "Move replicas that share a host to different hosts."),
+        "cancel": CommandEntry("cli.commands.membership", "Roll back the membership change in progress."),
+    },
+    "Security": {
+        "certs": CommandEntry("cli.commands.certs", "Issue and list user and node certificates."),
+        "access": CommandEntry("cli.commands.access", "Define roles by key prefix, and revoke users."),
+        "audit": CommandEntry("cli.commands.audit", "Verify audit logs."),
+        "key-file": CommandEntry("cli.commands.key_file", "Create or rotate the keys for encryption at rest."),
+    },
 }
-OTHER_NAMES = {
+"""The sections of `--help`, with the everyday commands first."""
+COMMANDS = {name: entry for group in GROUPS.values() for name, entry in group.items()}
+FOREIGN_NAMES = {
     "set": "put", "read": "get", "rm": "delete", "del": "delete", "ls": "scan", "list": "scan", "keys": "scan",
-    "import": "load", "restore": "load", "export": "dump", "backup": "dump", "start": "serve", "run": "serve",
+    "import": "load", "export": "dump", "backup": "snapshot", "start": "serve", "run": "serve",
     "nodes": "status", "members": "status", "info": "status", "health": "wait-healthy", "join": "serve", "man": "docs",
 }  # fmt: skip
-"""Names that other programs use for these commands. The nearest name by letters would be a wrong one."""
+"""Maps command names from other tools, such as `rm`, to ours, for the "Did you mean" hint. A suggestion based on
+spelling would point to the wrong command."""
 
 
 class _Stub(click.Command):
-    """Stands for a command in lists until it is loaded."""
+    """A placeholder that lists a command without importing it."""
 
-    def __init__(self, name: str, place: Place) -> None:
-        super().__init__(name, short_help=place.help)  # Unlike `help`, `short_help` is not cut to a line.
-        self._module = f"agi.core.dht.{place.module}"
+    def __init__(self, name: str, entry: CommandEntry) -> None:
+        super().__init__(name, short_help=entry.help)  # click truncates `help`, but not `short_help`.
+        self._module = f"agi.core.dht.{entry.module}"
 
     def load(self) -> click.Command:
+        system.require(f"{NAME} {self.name}")
         function = str(self.name).replace("-", "_").replace(" ", "_")
         command: click.Command = getattr(importlib.import_module(self._module), function)
         command.short_help = self.short_help
         return command
 
 
-class _Commands(click.Group):
+class _LazyGroup(click.Group):
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return list(self.commands)  # The commands keep the order above, not that of the alphabet.
+        return list(self.commands)  # Keep the table's order instead of sorting.
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        width = max(map(len, COMMANDS))  # Pad the names so that the summaries line up across sections.
+        for title, group in GROUPS.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), entry.help) for name, entry in group.items()])
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if args[:2] == ["lock", "status"] and "--" not in args:  # Behind `--`, "status" is the name of a lock.
+        if args[:2] == ["lock", "status"] and "--" not in args:  # With `--`, "status" is the name of a lock.
             args = ["lock status", *args[2:]]
-        if args[0] in OTHER_NAMES:
-            ctx.fail(f"No such command {args[0]!r}. Did you mean {OTHER_NAMES[args[0]]!r}?")
+        if args[0] in FOREIGN_NAMES:
+            ctx.fail(f"No such command {args[0]!r}. Did you mean {FOREIGN_NAMES[args[0]]!r}?")
         stub = self.commands.get(args[0])
         if isinstance(stub, _Stub):
             self.commands[args[0]] = stub.load()
@@ -114,12 +152,13 @@ class _Commands(click.Group):
         return found
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
-        """Leaves out `lock status`: a shell completes single words."""
+        """Returns shell completions for command names. Omits `lock status`, because shells complete one word at a
+        time."""
         return [item for item in super().shell_complete(ctx, incomplete) if " " not in item.value]
 
 
-def _version(context: click.Context, option: click.Parameter, asked: bool) -> None:
-    if asked:
+def _version(context: click.Context, option: click.Parameter, requested: bool) -> None:
+    if requested:
         output.line(f"{NAME} {program_version()}")
         context.exit()
 
@@ -133,13 +172,13 @@ def _completion(context: click.Context, option: click.Parameter, shell: str | No
 
 
 @click.group(
-    cls=_Commands,
-    commands={name: _Stub(name, place) for name, place in COMMANDS.items()},
+    cls=_LazyGroup,
+    commands={name: _Stub(name, entry) for name, entry in COMMANDS.items()},
     no_args_is_help=True,
-    epilog="Exit codes: 0 done, 2 wrong usage, 3 no such key, 10 a wrong argument, 11 wrong settings, "
-    "12 too few replicas, 13 a node is not ready, 23 nobody answers, 26 a part failed, "
-    "27 a condition did not hold, 28 a later holder of the lock has used the key, 29 a lock was lost, "
-    "30 another process holds it, 32 your roles do not allow it. `agi-dht docs errors` lists them all.",
+    epilog="Exit codes: 0 success, 2 usage error, 3 key not found, 10 invalid argument, 11 invalid settings, "
+    "12 too few replicas, 13 node not ready, 23 cannot connect, 26 partial failure, "
+    "27 condition failed, 28 stale fencing token, 29 lock lost, "
+    "30 lock held by another process, 32 permission denied. `agi-dht docs errors` lists them all.",
 )
 @click.option(
     "--version", is_flag=True, callback=_version, is_eager=True, expose_value=False, help="Print the version."
@@ -150,27 +189,27 @@ def _completion(context: click.Context, option: click.Parameter, shell: str | No
     callback=_completion,
     is_eager=True,
     expose_value=False,
-    help="Print a script that lets the shell complete commands, for its startup file.",
+    help="Print a shell completion script to add to your shell's startup file.",
 )
 @identity_option
 @early_options
 def app() -> None:
-    """A replicated key-value store: run nodes, read and write keys, look at the cluster.
+    """A replicated key-value store: run nodes, read and write keys, and inspect the cluster.
 
-    --connect, or the environment variable AGI_DHT_CONNECT, says where the cluster is. Each command has --json, and
-    --help with examples. jq and JavaScript round large numbers, so JSON has each version and token twice: "version" is
-    a number, "version_text" the same as text. Commands take either.
+    Select the cluster with --connect or the AGI_DHT_CONNECT environment variable. Every command has --help, and all
+    except `serve` and `console` have --json. Because jq and JavaScript round large numbers, JSON output gives each
+    version and token twice: "version" as a number and "version_text" as a string. Commands accept either.
     """
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Runs a command, and returns its exit code. `argv` has no program name. None means the process's own arguments."""
+    """Runs a command and returns its exit code. `argv` excludes the program name, and defaults to `sys.argv[1:]`."""
     try:
         code = run(app, argv, name=NAME)
         output.flush()
     except output.Closed:
         return output.CLOSED_EXIT_CODE
-    except OSError as error:  # The error concerns a file or stdout. Network errors are DHTErrors.
+    except OSError as error:  # A file or stdout failed. Network failures are DHTErrors.
         where = f"{error.filename}: " if isinstance(error.filename, str) else ""
         output.note(f"error: {where}{error.strerror or error}")
         return DHTError.exit_code

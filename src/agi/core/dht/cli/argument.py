@@ -1,4 +1,4 @@
-"""Arguments of commands, each with a line of help, which `--help` shows with click 8.5 and newer."""
+"""Positional arguments with help text, which `--help` displays on click 8.5 and later."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _SHOWS_HELP = "help" in inspect.signature(click.Argument.__init__).parameters
 
 
 def argument(name: str, *, help: str = "", **attributes: Any) -> Callable[[Any], Any]:
-    """Does what `click.argument` does, and takes `help` with every version of click."""
+    """Like `click.argument`, but accepts `help` on every click version."""
     if help and _SHOWS_HELP:
         attributes["help"] = help
     return click.argument(name, **attributes)

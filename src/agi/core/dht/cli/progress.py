@@ -1,4 +1,4 @@
-"""Shows the progress of a long command on stderr: a bar on a terminal, else a few plain lines."""
+"""Progress reporting on stderr: a bar on a terminal, otherwise occasional plain lines."""
 
 from __future__ import annotations
 
@@ -9,35 +9,48 @@ from typing import Any, Self
 from agi.core.dht.cli import output
 
 FIRST_COUNT = 10_000
-"""If the amount is unknown, the first plain line comes after this many items, and the next after twice as many."""
+"""When stderr is not a terminal and the total is unknown, progress is first printed after this many items, then each
+time the count doubles."""
+LINE_BYTES = 16 << 20
+"""The fewest bytes between two progress lines."""
 TENTHS = 10
-"""If the amount is known, this many plain lines are printed."""
+"""How many progress lines to print at most when stderr is not a terminal and the total is known."""
 
 
 class ProgressBar:
     """Shows the progress of one command.
 
     Args:
-        what: the verb: "loaded", "dumped".
+        what: the verb that labels the progress, such as "loaded" or "dumped".
         total: the number of items, or None if it is unknown.
+        sizes: the items are bytes.
     """
 
-    def __init__(self, what: str, total: int | None) -> None:
+    def __init__(self, what: str, total: int | None, *, sizes: bool = False) -> None:
+        self._sizes = sizes
+        self._step = max(LINE_BYTES if sizes else FIRST_COUNT // TENTHS, -(-(total or 0) // TENTHS))
         self._what = what
         self._total = total
-        self._next = FIRST_COUNT if total is None else max(FIRST_COUNT // TENTHS, -(-total // TENTHS))
+        self._next = FIRST_COUNT if total is None else self._step
         self._bar: Any = None
         self.done = 0
 
     def __enter__(self) -> Self:
         if sys.stderr.isatty():
             from rich.console import Console
-            from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
+            from rich.progress import (
+                BarColumn,
+                DownloadColumn,
+                MofNCompleteColumn,
+                Progress,
+                TextColumn,
+                TimeElapsedColumn,
+            )
 
             self._bar = Progress(
                 TextColumn("{task.description}"),
                 BarColumn(),
-                MofNCompleteColumn(),
+                DownloadColumn(binary_units=True) if self._sizes else MofNCompleteColumn(),
                 TimeElapsedColumn(),
                 console=Console(stderr=True),
                 transient=True,
@@ -59,8 +72,9 @@ class ProgressBar:
                 self._next *= 2
                 output.note(f"{self._what} {self.done}")
             else:
-                self._next += max(FIRST_COUNT // TENTHS, -(-self._total // TENTHS))
-                output.note(f"{self._what} {self.done} of {self._total}")
+                self._next += self._step
+                text = output.size_text if self._sizes else str
+                output.note(f"{self._what} {text(self.done)} of {text(self._total)}")
 
     def note(self, text: str) -> None:
         """Prints a line on stderr, above the bar."""

@@ -1,4 +1,4 @@
-"""A terminal screen that is drawn again and again. The terminal gets back what it had, however the program ends."""
+"""A full-screen terminal display that restores the terminal however the program exits."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from types import FrameType
 from typing import Any, Self
 
 _ENTER, _LEAVE = b"\x1b[?1049h\x1b[?25l", b"\x1b[?25h\x1b[?1049l"
-"""They switch to the second screen and hide the cursor, and undo both."""
-_ENDS = (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+"""Escape sequences that enter the alternate screen and hide the cursor, and that reverse both."""
+_EXIT_SIGNALS = (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 
 
 class Screen:
-    """The terminal behind stdin and stdout. Use it as a context manager, in the main thread.
+    """The terminal attached to stdin and stdout. Use it as a context manager on the main thread.
 
-    Ctrl-Z gives the terminal back until the program goes on. Signals that end the program do so by SystemExit.
+    Ctrl-Z restores the terminal until the program resumes. Termination signals raise SystemExit.
     """
 
     def __init__(self) -> None:
@@ -33,17 +33,17 @@ class Screen:
             os.set_blocking(descriptor, False)
 
     def __enter__(self) -> Self:
-        for number in _ENDS:
-            self._before[number] = signal.signal(number, _end)
+        for number in _EXIT_SIGNALS:
+            self._before[number] = signal.signal(number, _exit_on_signal)
         self._before[signal.SIGTSTP] = signal.signal(signal.SIGTSTP, self._pause)
         self._before[signal.SIGWINCH] = signal.signal(signal.SIGWINCH, lambda *_: None)
         signal.set_wakeup_fd(self._waker, warn_on_full_buffer=False)
-        self._take()
+        self._acquire()
         return self
 
     def __exit__(self, *_: object) -> None:
         try:
-            self._give_back()
+            self._restore()
         finally:
             signal.set_wakeup_fd(-1)
             for number, handler in self._before.items():
@@ -51,32 +51,31 @@ class Screen:
             os.close(self._woken)
             os.close(self._waker)
 
-    def _take(self) -> None:
+    def _acquire(self) -> None:
         tty.setcbreak(self._stdin)
         self._write(_ENTER)
 
-    def _give_back(self) -> None:
+    def _restore(self) -> None:
         with contextlib.suppress(OSError):  # The terminal may be gone.
             self._write(_LEAVE)
         with contextlib.suppress(termios.error):
             termios.tcsetattr(self._stdin, termios.TCSADRAIN, self._modes)
 
     def _pause(self, number: int, frame: FrameType | None) -> None:
-        self._give_back()
+        self._restore()
         signal.signal(number, signal.SIG_DFL)
-        os.kill(os.getpid(), number)  # The process stops here until it is told to go on.
+        os.kill(os.getpid(), number)  # The process is suspended here until SIGCONT.
         signal.signal(number, self._pause)
-        self._take()
+        self._acquire()
 
     def draw(self, lines: list[str]) -> None:
-        """Replaces the content. Lines below the last row are left out."""
+        """Redraws the screen, dropping lines that do not fit."""
         rows = os.get_terminal_size(self._stdout).lines
         shown = "\r\n".join(f"{line}\x1b[K" for line in lines[:rows])
         self._write(f"\x1b[H{shown}\x1b[J".encode(errors="replace"))
 
     def key(self, timeout_s: float) -> str:
-        """Returns the next key, or an empty string if none came in time or the window has changed. Raises EOFError if
-        the terminal is gone."""
+        """Returns the next key press, or "" on timeout or window resize. Raises EOFError if the terminal is gone."""
         ready, _, _ = select.select([self._stdin, self._woken], [], [], max(0.0, timeout_s))
         if self._woken in ready:
             with contextlib.suppress(BlockingIOError):
@@ -97,5 +96,5 @@ class Screen:
             left = left[os.write(self._stdout, left) :]
 
 
-def _end(number: int, frame: FrameType | None) -> None:
+def _exit_on_signal(number: int, frame: FrameType | None) -> None:
     raise SystemExit(128 + number)

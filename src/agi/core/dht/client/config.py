@@ -1,4 +1,4 @@
-"""The settings that a program gives its client, as AGI-HPC planned them (docs/agi-hpc.md)."""
+"""`DHTConfig`, the client settings of the AGI-HPC compatibility API (docs/agi-hpc.md)."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ ConsistencyLevel = Consistency
 
 @dataclass
 class DHTConfig:
-    """Settings of a client. The cluster decides on replicas and virtual nodes. If it has others than these, `connect`
-    logs a warning."""
+    """Client settings. The cluster determines `replication_factor` and `virtual_nodes`; `connect` logs a warning if its
+    values differ from these."""
 
     replication_factor: int = 3
     read_consistency: Consistency | str = Consistency.QUORUM
@@ -32,7 +32,7 @@ class DHTConfig:
 
     @classmethod
     def of(cls, topology: Mapping[str, Any]) -> Self:
-        """Returns the settings of a cluster."""
+        """Returns the settings recorded in a cluster's topology."""
         return cls(
             topology["factor"],
             Consistency.parse(topology["read_consistency"]),
@@ -43,14 +43,14 @@ class DHTConfig:
         )
 
     def compare(self, topology: Mapping[str, Any]) -> None:
-        """Warns of settings that the cluster does not share."""
+        """Logs a warning for each setting that differs from the cluster's."""
         for name, theirs in ("replication_factor", "factor"), ("virtual_nodes", "virtual_nodes"):
             if getattr(self, name) != topology[theirs]:
                 _log.warning("%s is %s in the cluster, not %s", name, topology[theirs], getattr(self, name))
 
 
 def check_config(config: object) -> DHTConfig | None:
-    """Returns the settings if they are any. Raises InvalidRequest."""
+    """Returns `config` if it is a DHTConfig or None. Raises InvalidRequest otherwise."""
     if config is None or isinstance(config, DHTConfig):
         return config
-    raise InvalidRequest(f"a client takes a DHTConfig, not {config!r:.40}; connect() takes the addresses")
+    raise InvalidRequest(f"config must be a DHTConfig; got {config!r:.40}. Pass addresses to connect()")

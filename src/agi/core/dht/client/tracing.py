@@ -1,7 +1,7 @@
-"""Spans of the client's calls, for programs that trace themselves.
+"""Distributed tracing of client calls.
 
-The program decides what is traced: a call gets a span if it is made within a recorded one. Its messages then carry the
-span's id, so that the nodes' parts of the work hang under it (observability/tracing.py).
+The application controls sampling: a call gets a span only if it is made inside a sampled span. Its messages then carry
+the span id, so that the nodes' spans become its children (observability/tracing.py).
 """
 
 from __future__ import annotations
@@ -22,16 +22,17 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 Provider: TypeAlias = "TracerProvider | bool"
-"""What the clients' `tracing` takes."""
+"""The type of the clients' `tracing` argument."""
 
 
 class CallSpan(Protocol):
-    """The span of a call under way. `header` is what its messages carry behind their correlation id."""
+    """The span of an in-flight call. `header` is the trace context that its messages carry after the correlation id."""
 
     header: str
 
     def joins(self, other: Any) -> None:
-        """Notes that the call travels in the message of another one. The nodes' parts hang under that one."""
+        """Links this tracing span to the span of another call that is sent in the same message. A message carries only
+        one trace context, so the nodes' spans become children of the other call's span."""
 
     def end(self, error: BaseException | None) -> None: ...
 
@@ -41,18 +42,21 @@ class Tracing(Protocol):
     """The cluster's name, once it is known."""
 
     def wanted(self) -> bool:
-        """Returns whether the caller is traced."""
+        """Returns whether the current call should be traced, which is the case if it is made inside a sampled span."""
 
     def begin(self, operation: str, keys: int = 1) -> CallSpan:
-        """Returns the span of a call that begins now."""
+        """Starts and returns the span of a call."""
 
 
 def _no_error(result: object) -> None:
-    """Any result is one without an error."""
+    """The default for `error_in`: no result carries an error."""
 
 
-async def followed(call: CallSpan, work: Awaitable[T], error_in: Callable[[T], BaseException | None] = _no_error) -> T:
-    """Awaits the work, and ends the span with it. `error_in` finds the error that a result brings."""
+async def await_in_span(
+    call: CallSpan, work: Awaitable[T], error_in: Callable[[T], BaseException | None] = _no_error
+) -> T:
+    """Awaits `work` and returns its result, then ends the call's tracing span, recording any error. `error_in` extracts
+    an error that is returned in the result instead of being raised."""
     error: BaseException | None = None
     try:
         result = await work
@@ -66,14 +70,14 @@ async def followed(call: CallSpan, work: Awaitable[T], error_in: Callable[[T], B
 
 
 class TracedFutures(list["asyncio.Future[Any]"]):
-    """The futures of calls that share a message. It carries the span of the first call that is traced, and the others
-    are linked to that one.
+    """The futures of calls that share a message. The message carries the span of the first traced call, and the other
+    spans link to that one.
 
-    A message of its own for each traced call would cost more than all else: while one is under way, others wait for it
-    or leave half full.
+    Sending each traced call in its own message would be the largest cost of tracing, because other batches would wait
+    for it or be sent half full.
 
     Attributes:
-        header: as for CallSpan; empty if none of the calls is traced.
+        header: the trace context that the message carries; empty if no call is traced.
     """
 
     __slots__ = ("_first", "_operation", "_tracing", "header")
@@ -85,7 +89,7 @@ class TracedFutures(list["asyncio.Future[Any]"]):
         self.header = ""
 
     def append(self, future: asyncio.Future[Any]) -> None:
-        """Adds a call. This runs in the context of its caller."""
+        """Adds a call's future to the batch, and starts a tracing span for the call if the caller is being traced."""
         list.append(self, future)
         if not self._tracing.wanted():
             return
@@ -105,10 +109,10 @@ def _done(call: CallSpan, future: asyncio.Future[Any]) -> None:
 
 
 class OpenTelemetry:
-    """Makes spans by the OpenTelemetry API, as its conventions for databases want them.
+    """Creates spans through the OpenTelemetry API, following its semantic conventions for databases.
 
     Args:
-        given: a provider, or True for the program's own.
+        given: a tracer provider, or True for the global one.
     """
 
     def __init__(self, given: Provider) -> None:
@@ -124,30 +128,30 @@ class OpenTelemetry:
         self.cluster = ""
 
     def wanted(self) -> bool:
-        # To ask the SDK for a span that nobody records takes ten times as long as this, and `get_current_span` twice.
+        # Creating an unsampled span through the SDK takes ten times as long as this, and `get_current_span` twice.
         span = self._context().get(self._key)
         return span is not None and bool(span.get_span_context().trace_flags & 1)
 
-    def begin(self, operation: str, keys: int = 1) -> _Recorded:
+    def begin(self, operation: str, keys: int = 1) -> _OpenTelemetrySpan:
         about: dict[str, Any] = {"db.system.name": "agi-dht", "db.operation.name": operation}
         about["db.namespace"] = self.cluster
         if keys > 1:
             about["agi.dht.keys"] = keys
         span = self._tracer.start_span(f"{operation} {self.cluster}", kind=self._kind, attributes=about)
-        return _Recorded(span)
+        return _OpenTelemetrySpan(span)
 
 
-class _Recorded:
+class _OpenTelemetrySpan:
     def __init__(self, span: Span) -> None:
         self._span = span
         context = span.get_span_context()
         self.header = f" {Parent(f'{context.trace_id:032x}', f'{context.span_id:016x}')}"
 
-    def joins(self, other: _Recorded) -> None:
+    def joins(self, other: _OpenTelemetrySpan) -> None:
         self._span.add_link(other._span.get_span_context())
 
     def end(self, error: BaseException | None) -> None:
-        """Ends the span. Messages of errors may name keys, so they stay out of it."""
+        """Ends the span. Error messages are omitted because they may contain keys."""
         from opentelemetry.trace import StatusCode
 
         if error is not None and not isinstance(error, ANSWERS):

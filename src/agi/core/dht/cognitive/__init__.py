@@ -1,10 +1,10 @@
-"""What agents keep in the store: each service with its records. docs/services.md says which one to use for what.
+"""Typed services for agents: sessions, plans, state, skills, memories and service discovery (docs/services.md).
 
     from agi.core.dht import DHTClient
     from agi.core.dht.cognitive import Sessions
 
-The records are protobuf messages. Every call that takes one also takes a dict of its fields, and `as_dict` turns a
-message into a dict. The services for threads have the same names with `Sync` before them.
+Records are protobuf messages. Any call that takes a message also accepts a dict of its fields, and `as_dict` converts a
+message to a dict. Each service has a synchronous version whose name starts with `Sync`.
 """
 
 from agi.core.dht.cognitive.agents import AgentStates, StoredState

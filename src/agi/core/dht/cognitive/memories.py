@@ -1,37 +1,41 @@
-"""References to the entries of memories, which may lie anywhere, and a search for them by meaning.
+"""An index of references to memories that may be stored anywhere, with vector search.
 
-Index entries lie under keys of their own (parts/memories.py). They change in one step with their reference. Earlier
-versions stored them one after the other, so readers drop entries that the reference does not confirm. The entry that
-each reference has for its type alone carries its vector, if there is one. These entries are a collection.
+Index entries have their own keys (parts/memories.py), and are updated atomically with their reference. Earlier versions
+wrote them one by one, so readers skip entries that do not match the reference. A reference's embedding, if any, is
+stored in its per-type index entry; those entries form a collection.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Any
 
 from agi.core.dht.client import Collection, DHTClient
-from agi.core.dht.client.transactions import Transaction
+from agi.core.dht.client.api.search import verify
+from agi.core.dht.client.api.transactions import Transaction
+from agi.core.dht.cognitive.atomic import transact_with_retries
 from agi.core.dht.cognitive.codec import Proto
-from agi.core.dht.cognitive.records import checked_client, checked_id, now_ms
-from agi.core.dht.cognitive.together import change_together
-from agi.core.dht.errors import InvalidRequest, InvalidValue
+from agi.core.dht.cognitive.common import checked_client, checked_id, now_ms
+from agi.core.dht.errors import InvalidRequest, InvalidValue, NotFound
 from agi.core.dht.parts.escaping import part
 from agi.core.dht.parts.memories import HEAD_PREFIX, TIME_DIGITS, TIME_MAX, descending, entries, entries_under, labels
 from agi.core.dht.proto.dht_cognitive_pb2 import MemoryRef
 from agi.core.dht.protocol.vectors import Vector, dims_of
+from agi.core.dht.search.filters import FlatFilter
 from agi.core.dht.types import SCAN_LIMIT_MAX, whole_number
 
 TAGS_MAX = 32
 PAGE_MIN = 20
 TIES_MAX = 1000
-"""A page by time is longer than its limit by at most this many references of one millisecond."""
+"""How many extra results `newest` may return beyond `limit`, so that a page never splits memories that were created in
+the same millisecond."""
 
 _REF = Proto(MemoryRef)
 
 
 class MemoryIndex:
-    """Finds entries of memories by id, by meaning, and the newest ones by what they belong to.
+    """Finds memories by id, by vector search, or by recency within a session, task type, scenario or tag.
 
     Args:
         client: a connected client. `SyncMemoryIndex` takes a `SyncDHTClient`.
@@ -51,15 +55,18 @@ class MemoryIndex:
     async def put(
         self, ref: MemoryRef | Mapping[str, Any], *, vector: Vector | None = None, ttl_seconds: float | None = None
     ) -> MemoryRef:
-        """Stores a reference, and returns it. It replaces the one with the same type and key. Without `created_ms` it
-        gets the present time. `nearest` finds it if it has a `vector`, which a model makes of the memory. Raises
-        InvalidKey, InvalidValue, and what `DHTClient.put` raises."""
+        """Stores and returns a memory reference (a record of a memory's location and metadata), replacing any with the
+        same type and key.
+
+        `created_ms` defaults to the current time. Pass the memory's embedding as `vector` to let `nearest` find it.
+        Raises InvalidKey, InvalidValue, and the errors of `DHTClient.put`.
+        """
         made = _REF.message(ref)
         made.created_ms = made.created_ms or now_ms()
         if not 0 < made.created_ms <= TIME_MAX:
-            raise InvalidValue(f"created_ms is in milliseconds since 1970, not {made.created_ms}")
+            raise InvalidValue(f"created_ms must be a Unix time in milliseconds; got {made.created_ms}")
         if len(made.tags) > TAGS_MAX:
-            raise InvalidValue(f"a reference has at most {TAGS_MAX} tags, this one {len(made.tags)}")
+            raise InvalidValue(f"a reference must have at most {TAGS_MAX} tags; got {len(made.tags)}")
         key = _key(made.memory_type, made.key)
         values = dict.fromkeys(entries(made), b"")
         values[key] = made.SerializeToString(deterministic=True)
@@ -74,19 +81,19 @@ class MemoryIndex:
             for name, value in values.items():
                 tx.put(name, value, ttl_seconds)
 
-        await change_together(self._client, store)
+        await transact_with_retries(self._client, store)
         return made
 
     async def get(self, memory_type: str, key: str) -> MemoryRef | None:
-        """Returns a reference, or None."""
+        """Returns the reference to the memory with this type and key, or None if there is none."""
         data = await self._client.get(_key(memory_type, key))
         return None if data is None else _REF.decode(data)
 
     async def get_many(self, memory_type: str, keys: Iterable[str]) -> dict[str, MemoryRef | None]:
-        """Returns the references with these keys, each of which may be None. This is for the keys that a vector search
-        has found."""
+        """Returns the memory reference for each key, or None where there is none. Use it to resolve the results of an
+        external vector search."""
         if isinstance(keys, str) or not isinstance(keys, Iterable):
-            raise InvalidRequest(f"get_many takes a list of keys, not {keys!r:.40}")
+            raise InvalidRequest(f"keys must be a list of strings; got {keys!r:.40}")
         names = {key: _key(memory_type, key) for key in keys}
         found = await self._client.get_many(names.values())
         values = {key: found[name] for key, name in names.items()}
@@ -105,30 +112,30 @@ class MemoryIndex:
         limit: int = 10,
         after: MemoryRef | Mapping[str, Any] | None = None,
     ) -> list[MemoryRef]:
-        """Returns references, the newest first. Each field that is given must be as given.
+        """Returns the references that match all given filters, newest first.
 
-        `after` takes the last one found, and leads to the next page. Such a page has at most `limit` references.
-        `before_ms` begins with those that are older than a time. So that it can lead to the next page, too, a page
-        without `after` has all references of its last millisecond. These may be up to 1,000 more than `limit`.
+        To get the next page, pass the last result as `after`; that page has at most `limit` references. `before_ms`
+        returns only references older than that time. So that `before_ms` can be used for paging too, a page without
+        `after` includes all references from its last millisecond, and may exceed `limit` by up to 1,000.
 
-        This scans the cluster, which takes longer than `get_many`.
+        This scans the cluster, so it is slower than `get_many`.
         """
         count = whole_number(limit)
         if count is None or count < 1:
-            raise InvalidRequest(f"limit is a whole number above 0, not {limit!r:.40}")
+            raise InvalidRequest(f"limit must be a positive integer; got {limit!r:.40}")
         before = TIME_MAX + 1 if before_ms is None else whole_number(before_ms)
         if before is None or not 0 < before <= TIME_MAX + 1:
-            raise InvalidRequest(f"before_ms is in milliseconds since 1970, not {before_ms!r:.40}")
-        given = _given(session_id, task_type, scenario_id, tag, success)
-        # The first of these fields narrows the search most.
+            raise InvalidRequest(f"before_ms must be a Unix time in milliseconds; got {before_ms!r:.40}")
+        given = _filter_labels(session_id, task_type, scenario_id, tag, success)
+        # The first of these filters is the most selective.
         prefix = entries_under(checked_id("memory_type", memory_type), *next(iter(given.items()), ("", "")))
         start = f"{prefix}{descending(before - 1)}"
         if after is not None:
             if before_ms is not None:
-                raise InvalidRequest("newest takes before_ms or after, not both")
+                raise InvalidRequest("before_ms cannot be combined with after")
             mark = _REF.message(after)
             if not 0 < mark.created_ms <= TIME_MAX:
-                raise InvalidRequest("after is a reference that newest has returned; this one has no created_ms")
+                raise InvalidRequest("after must be a reference returned by newest(); got one without created_ms")
             start = f"{prefix}{descending(mark.created_ms)}:{mark.key}\0"
         last = ""
         refs: list[MemoryRef] = []
@@ -163,11 +170,11 @@ class MemoryIndex:
         success: bool | None = None,
         limit: int = 10,
     ) -> list[tuple[MemoryRef, float]]:
-        """Returns the references whose vectors are nearest to this one, the nearest first, each with its cosine. Each
-        field that is given must be as given. Raises InvalidRequest for a vector of another size than theirs."""
-        given = _given(session_id, task_type, scenario_id, tag, success)
+        """Returns the references that match all given filters and are nearest to `vector`, best first, each with its
+        cosine similarity. Raises InvalidRequest if the vector's dimensions differ from the stored ones."""
+        given = _filter_labels(session_id, task_type, scenario_id, tag, success)
         collection = await self._collection(memory_type, vector)
-        where = {f"{field}={value}": True for field, value in given.items()}
+        where = FlatFilter({f"{field}={value}": True for field, value in given.items()})
         hits = {hit.key[TIME_DIGITS + 1 :]: hit for hit in await collection.search(vector, limit, where=where)}
         refs = await self.get_many(memory_type, hits)
         return [
@@ -177,36 +184,40 @@ class MemoryIndex:
         ]
 
     async def _collection(self, memory_type: str, vector: Vector) -> Collection:
-        """Returns the entries that may have vectors."""
+        """Returns the vector search collection that holds the embeddings of a memory type."""
         known = self._collections.get(memory_type)
-        if known is None:
-            prefix = entries_under(checked_id("memory_type", memory_type), "", "")
-            known = self._collections[memory_type] = await self._client.collection(prefix, dims=dims_of(vector))
+        if known is not None:
+            with suppress(NotFound, InvalidRequest):  # It was dropped, so it is opened again.
+                await verify(known)
+                return known
+        prefix = entries_under(checked_id("memory_type", memory_type), "", "")
+        known = self._collections[memory_type] = await self._client.collection(prefix, dims=dims_of(vector))
         return known
 
     async def delete(self, memory_type: str, key: str) -> bool:
-        """Deletes a reference. Returns whether there was one."""
+        """Deletes a memory's reference from the index, but not the memory that it points to. Returns whether the
+        reference existed."""
         name, existed = _key(memory_type, key), False
 
         async def gone(tx: Transaction) -> None:
             nonlocal existed
-            existed = await _delete(tx, name) or existed  # An earlier try may have deleted it.
+            existed = await _delete(tx, name) or existed  # An earlier attempt may have deleted it.
 
-        await change_together(self._client, gone)
+        await transact_with_retries(self._client, gone)
         return existed
 
 
-def _given(
+def _filter_labels(
     session_id: str | None, task_type: str | None, scenario_id: str | None, tag: str | None, success: bool | None
 ) -> dict[str, str]:
-    """Returns the labels that a reference must have."""
+    """Converts the filter arguments of a query into the field values that a memory reference must have to match."""
     wanted = {"session_id": session_id, "task_type": task_type, "scenario_id": scenario_id, "tag": tag}
     wanted["success"] = None if success is None else str(bool(success))
     return {field: value for field, value in wanted.items() if value is not None}
 
 
 async def _delete(tx: Transaction, key: str) -> bool:
-    """Deletes a reference and its index entries. Returns whether there was one."""
+    """Deletes a reference and its index entries. Returns whether it existed."""
     if (before := await tx.get(key)) is None:
         return False
     for name in (key, *entries(_REF.decode(before))):

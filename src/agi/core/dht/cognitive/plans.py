@@ -1,8 +1,8 @@
-"""Plans, found by their id or by the request that they answer.
+"""A cache of plans, looked up by id or by request.
 
-plan:ID                     the plan, which never changes
-plan-request:FINGERPRINT    the id of the plan that answers this request
-plan-claim:FINGERPRINT      there while a process makes a plan for this request
+plan:ID                     the plan, which is immutable
+plan-request:FINGERPRINT    the id of the plan for this request
+plan-claim:FINGERPRINT      exists while a process is computing a plan for this request
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from google.protobuf.message import Message
 
 from agi.core.dht.client import Codec, DHTClient
 from agi.core.dht.cognitive.codec import Proto
-from agi.core.dht.cognitive.records import checked_client, checked_id, keep, until_held
+from agi.core.dht.cognitive.common import checked_client, checked_id, keep, wait_for_key
 from agi.core.dht.errors import (
     AlreadyExists,
     DHTError,
@@ -33,7 +33,7 @@ from agi.core.dht.errors import (
     VersionConflict,
 )
 from agi.core.dht.proto.dht_cognitive_pb2 import PlanGraph
-from agi.core.dht.runtime.repeating import until_known
+from agi.core.dht.runtime.retry import retry_until_known
 from agi.core.dht.runtime.tasks import cancel_all
 from agi.core.dht.types import real_number
 
@@ -44,22 +44,23 @@ DAY_S = 86_400.0
 LEASE_S = 15.0
 WAIT_S = 600.0
 LEASE_MIN_S, LEASE_MAX_S = 1.0, 3600.0
-LOOK_FIRST_S, LOOK_MAX_S = 0.02, 0.5
-"""The pauses between looks at a claim, if the cluster cannot tell of its end."""
-LOOK_ANYWAY_S = 2.0
-"""A process that died may have stored its plan, and left its claim."""
-"""The pauses between looks at another process's claim."""
+POLL_FIRST_S, POLL_MAX_S = 0.02, 0.5
+"""The initial and maximum interval for polling whether another process has finished computing a plan, if watches are
+unavailable."""
+FALLBACK_POLL_S = 2.0
+"""A caller that waits for another process's plan polls at this interval even while it has a watch, because that process
+may crash after storing the plan but before announcing it."""
 
 _log = logging.getLogger("agi.core.dht.cognitive")
 
 
 class PlanCache(Generic[V]):
-    """Keeps plans, and lets one caller plan while the others wait.
+    """Caches plans, with cluster-wide single-flight: one caller computes a missing plan while the others wait.
 
     Args:
         client: a connected client. `SyncPlanCache` takes a `SyncDHTClient`.
-        codec: how plans are stored. By default they are `PlanGraph` messages. `Json()` stores any dict that has a
-            `plan_id`, and `Proto(YourMessage)` messages of another class.
+        codec: how plans are serialized. The default stores `PlanGraph` messages. `Json()` stores any dict that has a
+            `plan_id`, and `Proto(YourMessage)` stores another message type.
         ttl_seconds: how long a plan is kept. None keeps it until it is deleted.
 
     >>> async def example(client: DHTClient, ask_the_model: Callable[[], Awaitable[PlanGraph]]) -> None:
@@ -84,10 +85,10 @@ class PlanCache(Generic[V]):
         return None if data is None else self._codec.decode(data)
 
     async def put(self, plan: V | Mapping[str, Any], *, request: Request | None = None) -> V:
-        """Stores a plan, and returns it. A plan without an id gets one. `find(request)` returns it from then on.
+        """Stores and returns a plan, generating an id if it has none. With `request`, `find(request)` then returns it.
 
-        A plan never changes. To store the same one again renews its time to live. Raises AlreadyExists if another plan
-        has this id, InvalidValue.
+        Plans are immutable; storing the same plan again renews its TTL. Raises AlreadyExists if a different plan has
+        this id, and InvalidValue.
         """
         name = None if request is None else fingerprint(request)
         plan, data = self._checked(plan)
@@ -95,9 +96,8 @@ class PlanCache(Generic[V]):
         return plan
 
     async def find(self, request: Request) -> V | None:
-        """Returns the plan that answers the request, or None. Requests are the same if their JSON is. The order of
-        fields does not count."""
-        return await self._found(fingerprint(request))
+        """Returns the plan for a request, or None. Requests are compared as JSON, ignoring the order of fields."""
+        return await self._lookup(fingerprint(request))
 
     async def get_or_make(
         self,
@@ -107,19 +107,18 @@ class PlanCache(Generic[V]):
         lease: float = LEASE_S,
         timeout: float = WAIT_S,
     ) -> V:
-        """Returns the plan that answers the request. If there is none, one caller in the cluster calls `make`, and all
-        others wait for its plan. `make` may be a plain function. One that takes long belongs into a thread:
-        `lambda: asyncio.to_thread(make)`.
+        """Returns the plan for a request. On a miss, one caller in the cluster runs `make` and all others wait for its
+        result. `make` may be sync or async. Run a slow sync function in a thread: `lambda: asyncio.to_thread(make)`.
 
-        If `make` raises an exception, those who wait in the same process get it too, and a process that waits calls its
-        own `make`. If the caller is cancelled or its process dies, one of those who wait takes its place: at once in
-        the same process, else within `lease` seconds. If the plan cannot be stored, its callers still get it, and the
-        logger `agi.core.dht.cognitive` warns.
+        If `make` raises, waiters in the same process get the same exception, and a waiting process runs its own `make`.
+        If the caller is cancelled or its process crashes, a waiter takes over: immediately in the same process,
+        otherwise within `lease` seconds. If the plan cannot be stored, its callers still receive it, and a warning is
+        logged to `agi.core.dht.cognitive`.
 
-        Raises what `make` raises, LockHeld if another caller is not done after `timeout` seconds, AlreadyExists if
-        another plan has the id of the new one, InvalidValue.
+        Raises the errors of `make`, LockHeld if another caller has not finished after `timeout` seconds, AlreadyExists
+        if a different plan has the new plan's id, and InvalidValue.
         """
-        turns: list[Making[V]] = []
+        turns: list[PlanClaim[V]] = []
         found = await self.plan_or_turn(request, lease, timeout, turns)
         if found is not None:
             return found
@@ -132,16 +131,16 @@ class PlanCache(Generic[V]):
         return await turns[0].made(cast(V, plan))
 
     async def delete(self, plan_id: str) -> bool:
-        """Deletes a plan, so its request is planned again. Returns whether there was one."""
+        """Deletes a plan, so that its request is planned again. Returns whether it existed."""
         return await self._client.delete(_key(plan_id))
 
-    async def plan_or_turn(self, request: Request, lease: float, timeout: float, turns: list[Making[V]]) -> V | None:
-        """Returns the plan that answers the request. If this caller has to make it, adds its turn to
-        `turns` and returns None. Only `get_or_make` needs this, here and for threads."""
+    async def plan_or_turn(self, request: Request, lease: float, timeout: float, turns: list[PlanClaim[V]]) -> V | None:
+        """Returns the cached plan for a request. If there is none and this caller wins the right to compute it, appends
+        that `PlanClaim` to `turns` and returns None. Internal to the sync and async `get_or_make`."""
         name = fingerprint(request)
-        lease = _seconds("a lease", lease, LEASE_MIN_S, LEASE_MAX_S)
-        until = asyncio.get_running_loop().time() + _seconds("a timeout", timeout, 0.0, DAY_S)
-        late = LockHeld(f"another caller has not made the plan within {timeout:g} s")
+        lease = _seconds("lease", lease, LEASE_MIN_S, LEASE_MAX_S)
+        until = asyncio.get_running_loop().time() + _seconds("timeout", timeout, 0.0, DAY_S)
+        late = LockHeld(f"timed out after {timeout:g} s waiting for another caller's plan")
         while (making := self._making.get(name)) is not None:
             try:
                 async with asyncio.timeout_at(until):
@@ -151,7 +150,7 @@ class PlanCache(Generic[V]):
             if outcome is not None:
                 if outcome.error is not None:
                     raise outcome.error
-                return self._codec.decode(outcome.data)  # Each caller gets a plan of its own.
+                return self._codec.decode(outcome.data)  # Each caller gets its own copy.
         self._making[name] = asyncio.get_running_loop().create_future()
         outcome = None
         try:
@@ -167,13 +166,14 @@ class PlanCache(Generic[V]):
                 self.end(name, outcome)
 
     def end(self, name: str, outcome: _Outcome | None) -> None:
-        """Tells those who wait in this process. None lets one of them take over."""
+        """Passes the result of computing a plan to the callers in this process that wait for it. None lets one of them
+        compute it instead."""
         self._making.pop(name).set_result(outcome)
 
-    # --- inside
+    # --- internals
 
     def _checked(self, plan: V | Mapping[str, Any]) -> tuple[V, bytes]:
-        """Returns the plan as it is read later, with an id, and its bytes."""
+        """Returns the plan as a later read would decode it, with an id, and its serialized form."""
         plan = self._codec.decode(self._codec.encode(cast(V, plan)))
         if isinstance(plan, dict):
             plan["plan_id"] = plan.get("plan_id") or secrets.token_hex(16)
@@ -187,53 +187,56 @@ class PlanCache(Generic[V]):
 
         def same(value: bytes | None) -> bytes:
             if value is not None and self._codec.decode(value) != plan:
-                raise AlreadyExists(f"another plan has the id {plan_id!r:.80}: a plan without an id gets a new one")
+                raise AlreadyExists(f"another plan has the id {plan_id!r:.80}: omit plan_id to generate a new one")
             return data
 
-        await until_known(
+        await retry_until_known(
             lambda timeout: self._client.update(_key(plan_id), same, ttl_seconds=self._ttl, timeout=timeout)
         )
         if name is not None:
             answer = plan_id.encode()
-            await until_known(
-                lambda timeout: self._client.put(_answer(name), answer, ttl_seconds=self._ttl, timeout=timeout)
+            await retry_until_known(
+                lambda timeout: self._client.put(_request_key(name), answer, ttl_seconds=self._ttl, timeout=timeout)
             )
 
-    async def _found(self, name: str) -> V | None:
-        plan_id = await self._client.get(_answer(name))
+    async def _lookup(self, name: str) -> V | None:
+        plan_id = await self._client.get(_request_key(name))
         return None if plan_id is None else await self.get(plan_id.decode())
 
     async def _plan_or_claim(
-        self, name: str, lease: float, until: float, late: LockHeld, turns: list[Making[V]]
+        self, name: str, lease: float, until: float, late: LockHeld, turns: list[PlanClaim[V]]
     ) -> V | None:
-        """Returns the plan once there is one. Adds a turn to `turns` and returns None once no other process claims the
-        request."""
-        pause, clock = LOOK_FIRST_S, asyncio.get_running_loop().time
+        """Waits until a request's plan exists, and returns it. If this process first wins the right to compute the
+        plan, appends that `PlanClaim` to `turns` and returns None."""
+        pause, clock = POLL_FIRST_S, asyncio.get_running_loop().time
         mine = secrets.token_bytes(16)
-        making: Making[V] | None = None
+        making: PlanClaim[V] | None = None
         try:
             while True:
-                found = await until_known(lambda _: self._found(name))
+                found = await retry_until_known(lambda _: self._lookup(name))
                 if found is not None:
                     return found
                 if making is not None:
                     turns.append(making)
                     making = None
                     return None
-                version = await until_known(lambda timeout: self._claim(name, mine, lease, timeout))
-                if version:  # The last holder may have stored its plan since the look, so this looks again.
-                    making = Making(self, name, version, mine, lease)
+                version = await retry_until_known(lambda timeout: self._claim(name, mine, lease, timeout))
+                if version:  # Check again: the previous holder may have just stored its plan.
+                    making = PlanClaim(self, name, version, mine, lease)
                 elif clock() + pause > until:
                     raise late
-                elif not await until_held(self._client, _claim(name), min(until, clock() + LOOK_ANYWAY_S), held=False):
+                elif not await wait_for_key(
+                    self._client, _claim(name), min(until, clock() + FALLBACK_POLL_S), held=False
+                ):
                     await asyncio.sleep(pause)
-                    pause = min(LOOK_MAX_S, 2 * pause)
+                    pause = min(POLL_MAX_S, 2 * pause)
         finally:
             if making is not None:
                 await making.release()
 
     async def _claim(self, name: str, mine: bytes, lease: float, timeout: float) -> int:
-        """Returns the version of this process's claim, or 0 if another one has it."""
+        """Tries to claim the exclusive right to compute a request's plan. Returns the version of the claim's key, or 0
+        if another process holds the claim."""
         try:
             return await self._client.put(_claim(name), mine, if_absent=True, ttl_seconds=lease, timeout=timeout)
         except VersionConflict:
@@ -243,14 +246,15 @@ class PlanCache(Generic[V]):
 
 @dataclass(frozen=True, slots=True)
 class _Outcome:
-    """What those who wait get: the bytes of a plan, or an error."""
+    """The result that waiters receive: a serialized plan or an error."""
 
     data: bytes = b""
     error: Exception | None = None
 
 
-class Making(Generic[V]):
-    """The turn of one caller to make a plan. It ends with `made` or `failed`."""
+class PlanClaim(Generic[V]):
+    """One caller's exclusive right to compute a missing plan while other callers wait. It ends with a call of `made` or
+    `failed`."""
 
     def __init__(self, plans: PlanCache[V], name: str, version: int, mine: bytes, lease: float) -> None:
         self._plans = plans
@@ -261,8 +265,8 @@ class Making(Generic[V]):
         self._renewal = asyncio.get_running_loop().create_task(keep(lease, self._renew))
 
     async def _renew(self, timeout: float) -> bool:
-        """Returns False if the claim has expired, because the cluster was out of reach. Another process may plan too
-        then."""
+        """Renews the lease on this caller's right to compute the plan. Returns False if the lease has already expired,
+        in which case another process may compute the plan too."""
         client, key = self._plans._client, _claim(self._name)
         try:
             self._version = await client.put(
@@ -276,13 +280,13 @@ class Making(Generic[V]):
         return True
 
     async def release(self) -> None:
-        """Gives the claim back."""
+        """Gives up the right to compute the plan, so that another process can take over."""
         await cancel_all([self._renewal])
-        with contextlib.suppress(DHTError):  # It ends by itself.
+        with contextlib.suppress(DHTError):  # The claim expires anyway.
             await self._plans._client.delete(_claim(self._name), if_version=self._version)
 
     async def made(self, plan: V) -> V:
-        """Stores the plan and returns it."""
+        """Stores the computed plan, passes it to the waiting callers, releases the claim and returns the plan."""
         plans = self._plans
         outcome: _Outcome | None = None
         try:
@@ -303,17 +307,18 @@ class Making(Generic[V]):
             await self.release()
 
     async def failed(self, error: BaseException) -> None:
-        """Tells the others that there is no plan. One of them takes over if this caller was stopped from outside."""
+        """Reports that computing the plan failed: passes the error to this process's waiting callers, and releases the
+        claim. If this caller was cancelled or interrupted, one of them computes the plan instead."""
         self._plans.end(self._name, _Outcome(error=error) if isinstance(error, Exception) else None)
         await self.release()
 
 
 def fingerprint(request: object) -> str:
-    """Returns the same short text for requests whose JSON is the same. Raises InvalidValue."""
+    """Returns the SHA-256 of a request's canonical JSON. Raises InvalidValue."""
     try:
         text = json.dumps(request, sort_keys=True, separators=(",", ":"), allow_nan=False)
     except (TypeError, ValueError, RecursionError) as error:
-        raise InvalidValue(f"a request is text, or what JSON can hold: {error}") from None
+        raise InvalidValue(f"request must be a string or JSON-serializable: {error}") from None
     return hashlib.sha256(text.encode()).hexdigest()
 
 
@@ -321,7 +326,7 @@ def _key(plan_id: str) -> str:
     return "plan:" + checked_id("plan_id", plan_id)
 
 
-def _answer(name: str) -> str:
+def _request_key(name: str) -> str:
     return "plan-request:" + name
 
 
@@ -336,5 +341,5 @@ def _id_of(plan: Any) -> str:
 def _seconds(what: str, value: object, least: float, most: float) -> float:
     seconds = real_number(value)
     if seconds is None or not least <= seconds <= most:
-        raise InvalidTTL(f"{what} is {least:g} to {most:g} seconds, not {value!r:.40}")
+        raise InvalidTTL(f"{what} must be {least:g} to {most:g} seconds; got {value!r:.40}")
     return float(seconds)

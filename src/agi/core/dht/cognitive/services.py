@@ -1,4 +1,4 @@
-"""Which processes offer a service, under the keys `service:NAME:INSTANCE`. A process that dies is gone with its key."""
+"""Service discovery. Each instance renews a key `service:NAME:INSTANCE`, which expires if its process crashes."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from typing import Self
 
 from agi.core.dht.client import DHTClient, LiveCopy, SyncLiveCopy
 from agi.core.dht.cognitive.codec import Proto
-from agi.core.dht.cognitive.records import checked_client, checked_id, keep
+from agi.core.dht.cognitive.common import checked_client, checked_id, keep
 from agi.core.dht.errors import DHTError, InvalidTTL, InvalidValue
 from agi.core.dht.parts.escaping import part
 from agi.core.dht.proto.dht_cognitive_pb2 import ServiceInfo
-from agi.core.dht.runtime.repeating import until_known
+from agi.core.dht.runtime.retry import retry_until_known
 from agi.core.dht.runtime.tasks import cancel_all
 from agi.core.dht.types import real_number
 
@@ -26,11 +26,11 @@ _PREFIX = "service:"
 
 
 class ServiceDirectory:
-    """Says where each service runs.
+    """Registers and discovers service instances.
 
     Args:
         client: a connected client. `SyncServiceDirectory` takes a `SyncDHTClient`.
-        lease: an entry ends this many seconds after its process died.
+        lease: an entry expires this many seconds after its process crashes.
 
     >>> async def example(client: DHTClient) -> None:
     ...     directory = ServiceDirectory(client)
@@ -42,7 +42,7 @@ class ServiceDirectory:
     def __init__(self, client: DHTClient, *, lease: float = LEASE_S) -> None:
         seconds = real_number(lease)
         if seconds is None or not LEASE_MIN_S <= seconds <= LEASE_MAX_S:
-            raise InvalidTTL(f"a lease is {LEASE_MIN_S:g} to {LEASE_MAX_S:g} seconds, not {lease!r:.40}")
+            raise InvalidTTL(f"lease must be {LEASE_MIN_S:g} to {LEASE_MAX_S:g} seconds; got {lease!r:.40}")
         self._client = checked_client(client, self)
         self._lease = seconds
 
@@ -50,10 +50,11 @@ class ServiceDirectory:
     async def announce(
         self, name: str, host: str, port: int, *, instance: str = "", metadata: Mapping[str, str] | None = None
     ) -> AsyncIterator[ServiceInfo]:
-        """Keeps an entry in the directory while the block runs. Without `instance` it gets a random one.
+        """Registers a service instance for the duration of the block. `instance` defaults to a random id.
 
-        Raises InvalidKey, InvalidValue, and what `DHTClient.put` raises. Later the entry is renewed in the background.
-        If the cluster is out of reach for longer than the lease, the entry is missing until it answers again.
+        Raises InvalidKey, InvalidValue, and the errors of `DHTClient.put`. The entry is then renewed in the background.
+        If the cluster is unreachable for longer than the lease, the entry is missing until the cluster is reachable
+        again.
         """
         info = _INFO.message(
             {
@@ -65,10 +66,10 @@ class ServiceDirectory:
             }
         )
         if not info.host or not 0 < info.port < 65536:
-            raise InvalidValue(f"a service has a host, and a port from 1 to 65535, not {host!r:.80} and {port!r:.40}")
+            raise InvalidValue(f"host must be set and port must be 1 to 65535; got {host!r:.80} and {port!r:.40}")
         key = _prefix(info.name) + checked_id("instance", info.instance)
         data = info.SerializeToString(deterministic=True)
-        await until_known(lambda timeout: self._client.put(key, data, ttl_seconds=self._lease, timeout=timeout))
+        await retry_until_known(lambda timeout: self._client.put(key, data, ttl_seconds=self._lease, timeout=timeout))
 
         async def renew(timeout: float) -> bool:
             return bool(await self._client.put(key, data, ttl_seconds=self._lease, timeout=timeout))
@@ -78,18 +79,18 @@ class ServiceDirectory:
             yield info
         finally:
             await cancel_all([renewal])
-            with contextlib.suppress(DHTError):  # The entry ends by itself.
+            with contextlib.suppress(DHTError):  # The entry expires anyway.
                 await self._client.delete(key)
 
     async def lookup(self, name: str | None = None) -> list[ServiceInfo]:
-        """Returns the entries of a service, or of all services. This scans the cluster. A program that asks often had
-        better `follow` the service."""
+        """Returns the instances of one service, or of all services. This scans the cluster, so use `follow` for
+        frequent lookups."""
         prefix = _PREFIX if name is None else _prefix(name)
         return [_INFO.decode(value) async for _, value in self._client.iterate(prefix)]
 
     def follow(self, name: str | None = None) -> Services:
-        """Returns the entries of a service, or of all services, as a collection that stays right while it is open. To
-        read it costs no call. An entry is gone soon after its process died, once its lease is over.
+        """Returns a live view of the instances of one service, or of all services. Reading it sends no requests. A
+        crashed instance disappears soon after its lease expires.
 
         >>> async def example(client: DHTClient) -> None:
         ...     async with ServiceDirectory(client).follow("planner") as planners:
@@ -99,7 +100,7 @@ class ServiceDirectory:
 
 
 class _Entries(Collection[ServiceInfo]):
-    """Reads the entries in a copy of their keys."""
+    """Decodes service entries from a live copy of their keys."""
 
     _copy: Mapping[str, bytes]
 
@@ -114,13 +115,13 @@ class _Entries(Collection[ServiceInfo]):
 
 
 class Services(_Entries):
-    """The entries of a service as they are now. `ServiceDirectory.follow` makes it, for `async with`."""
+    """A live view of a service's instances. Create it with `async with directory.follow(name)`."""
 
     def __init__(self, copy: LiveCopy) -> None:
         self._copy: LiveCopy = copy
 
     async def changed(self, timeout: float | None = None) -> None:
-        """Returns once an entry has come, gone or been renewed since the last call. Raises TimedOut."""
+        """Waits until an entry has been added, removed or renewed since the last call. Raises TimedOut."""
         await self._copy.changed(timeout)
 
     async def __aenter__(self) -> Self:
@@ -132,13 +133,13 @@ class Services(_Entries):
 
 
 class SyncServices(_Entries):
-    """Works as `Services`, for threads. `SyncServiceDirectory.follow` makes it, for `with`."""
+    """A synchronous live view of a service's instances. Create it with `with directory.follow(name)`."""
 
     def __init__(self, copy: SyncLiveCopy) -> None:
         self._copy: SyncLiveCopy = copy
 
     def changed(self, timeout: float | None = None) -> None:
-        """Works as `Services.changed`."""
+        """Blocks until an entry has been added, removed or renewed since the last call. Raises TimedOut."""
         self._copy.changed(timeout)
 
     def __enter__(self) -> Self:

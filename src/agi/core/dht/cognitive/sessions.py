@@ -1,11 +1,10 @@
-"""Conversations, each with its turns in order.
+"""Conversation history: sessions and their ordered turns.
 
-A session is one key, its head. The head holds the fields of the session and the newest turns, so one `get` reads them,
-and one conditional write adds any number of turns. Turns that the head has no room for move to pieces, under keys of
-their own (parts/sessions.py).
+A session's key holds its head record, with the session's fields and newest turns. One `get` therefore reads them, and
+one conditional write appends any number of turns. Older turns spill to chunks under separate keys (parts/sessions.py).
 
-Turns never change, so the name of a piece says what it holds. Several writers may therefore store the same piece at the
-same time. The head names a piece only after the piece is stored.
+Turns are immutable, so a chunk's key determines its contents, and several writers can safely store the same chunk
+concurrently. The head references a chunk only after the chunk is stored.
 """
 
 from __future__ import annotations
@@ -17,17 +16,17 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.client.transactions import Transaction
+from agi.core.dht.client.api.transactions import Transaction
+from agi.core.dht.cognitive.atomic import transact_with_retries
 from agi.core.dht.cognitive.codec import Proto, drop_unset
-from agi.core.dht.cognitive.records import apply, boottime, checked_client, checked_id, now_ms
-from agi.core.dht.cognitive.together import change_together
+from agi.core.dht.cognitive.common import apply, boottime, checked_client, checked_id, now_ms
 from agi.core.dht.cognitive.turns import (
     HASH_BYTES,
     KNOWN_TURNS,
     SESSION,
-    Behind,
-    Older,
+    NeedsOlderTurns,
     SessionHead,
+    SpilledTurns,
     checked_turns,
     hashes_of,
     moved,
@@ -37,38 +36,43 @@ from agi.core.dht.cognitive.turns import (
 from agi.core.dht.errors import AlreadyExists, DHTError, InvalidRequest, NotFound, VersionConflict
 from agi.core.dht.parts.sessions import HEAD_PREFIX, index, named, piece, pieces
 from agi.core.dht.proto.dht_cognitive_pb2 import Session, Turn, TurnIds, Turns
-from agi.core.dht.runtime.repeating import TIMEOUT_S, until_known
+from agi.core.dht.runtime.retry import TIMEOUT_S, retry_until_known
 from agi.core.dht.transactions.attempt import KEYS_MAX
 from agi.core.dht.types import whole_number
 
 NEWEST = 20
-"""The head always holds this many of the newest turns, so they cost one `get`."""
+"""A session's main record always keeps this many of the newest conversation turns, so reading them costs one `get`."""
 SPARE_TURNS, SPARE_BYTES = 40, 256 * 1024
-"""Once the head holds this much besides, it moves to a piece."""
+"""Older turns move from a session's main record to a separate chunk once there are this many of them, or they take this
+many bytes."""
 BUSY = 4
-"""While this many calls or more append, the head holds this many times as many turns. Their shared writes would move
-turns all the time."""
+"""SPARE_TURNS is multiplied by the number of concurrent appends to a session, up to this factor. Otherwise almost every
+combined write would move turns to a new chunk."""
 HEAD_BYTES = 1024 * 1024
-"""A head with spare turns does not grow beyond this. Its spare turns move first."""
+"""If a session's main record is larger than this, its older turns must move to a chunk before the next append."""
 HEADS_MAX = 64
-"""A process remembers the heads of this many sessions to which it has appended."""
-NAMED_WITHIN_S = 60.0
-"""The head has to name a new piece within this time. Nodes delete pieces that stay unnamed for much longer."""
-READ_PIECES = 32
-"""This many pieces are read at a time for the ids in them."""
+"""How many sessions' decoded main records are cached for reuse by the next append."""
+REFERENCE_WITHIN_S = 60.0
+"""After a chunk of older turns is written, the session's main record must reference it within this time, because nodes
+garbage-collect chunks that stay unreferenced for much longer."""
+ATOMIC_END_RUNS = 2
+"""How many times `end` tries to delete a session's main record and its chunks in one transaction, before it deletes
+them separately."""
+READ_CHUNKS = 32
+"""How many chunks are read per batch when collecting turn ids."""
 KNOWN_TURNS_ALL = 500_000
-"""A process keeps the ids of this many older turns, for all sessions together."""
+"""How many id hashes of older turns a process caches, across all sessions."""
 
 _TURNS, _IDS = Proto(Turns), Proto(TurnIds)
 
 
 class Sessions:
-    """Keeps sessions and their turns.
+    """Stores conversations as sessions with ordered turns.
 
     Args:
         client: a connected client. `SyncSessions` takes a `SyncDHTClient`.
-        ttl_seconds: a session ends this long after its last change, and a turn lives at least this long. None keeps
-            them until `end`. All processes should give the same time.
+        ttl_seconds: a session expires this long after its last change, and each turn is kept at least this long. None
+            keeps them until `end`. All processes should use the same value.
 
     >>> async def example(client: DHTClient) -> None:
     ...     sessions = Sessions(client)
@@ -82,14 +86,14 @@ class Sessions:
         self._client = checked_client(client, self)
         self._ttl = ttl_seconds
         self._heads: OrderedDict[str, SessionHead] = OrderedDict()
-        self._older: OrderedDict[str, Older] = OrderedDict()
+        self._older: OrderedDict[str, SpilledTurns] = OrderedDict()
         self._appending: Counter[str] = Counter()
         self._moving: set[str] = set()
 
     async def create(
         self, session_id: str, *, user_id: str = "", data: Mapping[str, Any] | None = None, exist_ok: bool = False
     ) -> Session:
-        """Begins a session, and returns it. With `exist_ok` it returns the session that is there already.
+        """Creates and returns a session. With `exist_ok`, returns the existing session if there is one.
 
         Raises AlreadyExists, InvalidKey, InvalidValue.
         """
@@ -104,14 +108,14 @@ class Sessions:
                 await self._client.put(key, value, if_absent=True, ttl_seconds=self._ttl, timeout=timeout)
             except VersionConflict:
                 held = await self.get(session_id)
-                if held is None:  # It has just ended.
+                if held is None:  # Deleted concurrently; retry.
                     raise
                 if held.incarnation != session.incarnation and not exist_ok:
-                    raise AlreadyExists(f"the session {session_id!r:.80} exists already") from None
+                    raise AlreadyExists(f"the session {session_id!r:.80} already exists") from None
                 return held
             return session
 
-        return await until_known(attempt)
+        return await retry_until_known(attempt)
 
     async def get(self, session_id: str) -> Session | None:
         """Returns the session with its newest turns in `recent`, or None."""
@@ -119,10 +123,10 @@ class Sessions:
         return None if data is None else SESSION.decode(data)
 
     async def update(self, session_id: str, change: Callable[[Session], object]) -> Session:
-        """Lets `change` set fields of the session, stores it, and returns it. Other changes made meanwhile are kept:
-        `change` is called again with them, so it must have no other effects.
+        """Atomically applies `change` to the session's fields, and returns the result. Concurrent changes are never
+        lost: `change` is re-run after a conflict, so it must have no side effects.
 
-        Raises NotFound, InvalidRequest if `change` touches the turns, and what `DHTClient.update` raises.
+        Raises NotFound, InvalidRequest if `change` modifies the turns, and the errors of `DHTClient.update`.
         """
 
         def changed(value: bytes | None) -> bytes:
@@ -132,7 +136,9 @@ class Sessions:
             kept = SESSION.decode(value or b"")
             for field in ("session_id", "incarnation", "turns", "parts", "indexed", "recent"):
                 if getattr(session, field) != getattr(kept, field):
-                    raise InvalidRequest(f"`change` may not set {field}: turns are added by `append`, and never change")
+                    raise InvalidRequest(
+                        f"`change` must not modify {field}: turns are immutable, and added by `append`"
+                    )
             return session.SerializeToString()
 
         stored = await self._client.update(_key(session_id), changed, ttl_seconds=self._ttl)
@@ -141,13 +147,13 @@ class Sessions:
     async def append(
         self, session_id: str, turns: Sequence[Turn | Mapping[str, Any]], *, timeout: float = TIMEOUT_S
     ) -> int:
-        """Adds turns at the end, all or none, and returns how many the session has.
+        """Appends turns atomically, and returns the session's total number of turns.
 
-        A turn counts once, however often it is appended under its `turn_id`. So a call that failed may be repeated. A
-        turn without an id gets one here, and without `at_ms` the present time.
+        Turns are deduplicated by `turn_id`, so a failed call is safe to retry. A missing id is generated, and `at_ms`
+        defaults to the current time.
 
-        Raises NotFound, AlreadyExists if the session has another turn with this id, InvalidValue, and OutcomeUnknown or
-        Unavailable if the cluster does not answer within `timeout` seconds.
+        Raises NotFound, AlreadyExists if the session has a different turn with the same id, InvalidValue, and
+        OutcomeUnknown or Unavailable if the cluster does not respond within `timeout` seconds.
         """
         new = checked_turns(turns)
         key = _key(session_id)
@@ -160,7 +166,7 @@ class Sessions:
             head = self._heads.pop(session_id, None)
             if value is None or head is None or head.value is not value:
                 head = SessionHead(value, session_id)
-            fresh = head.lacks(new, older)
+            fresh = head.new_turns(new, older)
             count = head.session.turns + len(fresh)
             if not fresh:
                 raise _NothingNew
@@ -180,29 +186,31 @@ class Sessions:
                     return await self._client.update(key, added, ttl_seconds=self._ttl, timeout=timeout)
                 except _NothingNew:
                     return None
-                except Behind as behind:
-                    older = await self._learn(behind, older)
-                except _HeadFull:  # Only what is stored may move, and `added` may have seen more.
+                except NeedsOlderTurns as behind:
+                    older = await self._load_older(behind, older)
+                except _HeadFull:  # Re-read, because `added` may have seen turns that are not stored yet.
                     held = await self.get(session_id)
                     if held is not None and len(held.recent) > NEWEST:
                         await self._move(held)
 
         self._appending[session_id] += 1
         try:
-            stored = await until_known(attempt, timeout)
+            stored = await retry_until_known(attempt, timeout)
         finally:
             self._appending[session_id] -= 1
             if not self._appending[session_id]:
                 del self._appending[session_id]
         if stored is not None and spare and session_id not in self._moving:
-            with contextlib.suppress(DHTError):  # The turns are stored. A later call moves them.
+            with contextlib.suppress(DHTError):  # The turns are stored; a later append retries the spill.
                 await self._move(SESSION.decode(stored))
         return count
 
     async def turns(self, session_id: str, limit: int | None = None) -> list[Turn]:
-        """Returns the newest turns in order, or all. Up to 20 cost one `get`. Raises NotFound."""
+        """Returns the newest `limit` turns of a conversation (default: all), oldest first. The newest 20 turns are
+        stored with the session itself, so reading up to 20 takes a single request. Raises NotFound if the session does
+        not exist."""
         if limit is not None and (whole_number(limit) or 0) < 1:
-            raise InvalidRequest(f"limit is a whole number above 0, not {limit!r:.40}")
+            raise InvalidRequest(f"limit must be a positive integer; got {limit!r:.40}")
         while True:
             session = await self.get(session_id)
             if session is None:
@@ -211,46 +219,52 @@ class Sessions:
             if limit is not None and limit <= len(recent):
                 return recent[-limit:]
             missing = session.turns if limit is None else limit
-            with contextlib.suppress(_Ended):
+            with contextlib.suppress(_SessionDeleted):
                 older = await self._read(session, max(0, session.turns - missing))
                 return (older + recent)[-missing:]
 
     async def end(self, session_id: str) -> bool:
-        """Deletes a session with all of its turns. Returns whether there was one."""
+        """Deletes a session and all of its turns. Returns whether it existed."""
         key = _key(session_id)
         last: Session | None = None
+        runs, atomic = 0, True
 
         async def gone(tx: Transaction) -> None:
-            nonlocal last
+            nonlocal last, runs, atomic
             if (value := await tx.get(key)) is None:
                 return
             last = SESSION.decode(value)
-            for name in [key, *named(last)][:KEYS_MAX]:
+            runs += 1
+            chunks = named(last)
+            # A busy writer can starve a large transaction, so fall back to deleting the head first.
+            atomic = len(chunks) < KEYS_MAX and runs <= ATOMIC_END_RUNS
+            for name in [key, *chunks] if atomic else [key]:
                 tx.delete(name)
 
-        await change_together(self._client, gone)
+        await transact_with_retries(self._client, gone)
         if last is None:
             return False
         self._older.pop(session_id, None)
-        if rest := named(last)[KEYS_MAX - 1 :]:  # If this call breaks off, nodes delete them within a day.
-            await until_known(lambda timeout: self._client.delete_many(rest, timeout=timeout))
+        if not atomic and (rest := named(last)):  # If this call is interrupted, nodes delete them within a day.
+            await retry_until_known(lambda timeout: self._client.delete_many(rest, timeout=timeout))
         return True
 
     # --- older turns
 
-    async def _learn(self, behind: Behind, older: Older | None) -> Older:
-        """Reads what an append lacks: an older turn with its piece, or the ids of older turns."""
+    async def _load_older(self, behind: NeedsOlderTurns, older: SpilledTurns | None) -> SpilledTurns:
+        """Loads what an append needs to detect duplicate turn ids: the id hashes of the session's older turns, or the
+        chunk that holds a turn whose hash matches."""
         session, place = behind.session, behind.place
         if older is None or older.incarnation != session.incarnation:
-            older = await self._indexed(session)
+            older = await self._load_index(session)
         start = max(older.end, moved(session) - KNOWN_TURNS)
         lacking = [
             (first, end, name)
             for first, end, name in pieces(session)
             if end > start or (place is not None and first <= place < end)
         ]
-        for number in range(0, len(lacking), READ_PIECES):
-            some = lacking[number : number + READ_PIECES]
+        for number in range(0, len(lacking), READ_CHUNKS):
+            some = lacking[number : number + READ_CHUNKS]
             values = await self._client.get_many([name for _, _, name in some])
             for first, end, name in some:
                 value = values[name]
@@ -261,29 +275,29 @@ class Sessions:
         self._remember(session.session_id, older)
         return older
 
-    async def _indexed(self, session: Session) -> Older:
-        """Returns what the session keeps of the ids of its older turns. Sessions of earlier versions keep nothing."""
+    async def _load_index(self, session: Session) -> SpilledTurns:
+        """Loads the session's stored index of older turn ids. Sessions written by earlier versions have none."""
         latest: Session | None = session
         while latest is not None and latest.incarnation == session.incarnation and latest.indexed:
             number, name = latest.indexed, index(list(pieces(latest))[latest.indexed - 1][2])
             value = await self._client.get(name)
             if value is not None:
-                return Older(session.incarnation, sum(latest.parts[:number]), _IDS.decode(value).hashes)
-            latest = await self.get(session.session_id)  # Another writer may have replaced them just now.
+                return SpilledTurns(session.incarnation, sum(latest.parts[:number]), _IDS.decode(value).hashes)
+            latest = await self.get(session.session_id)  # Another writer may have just replaced the index.
             if latest is not None and latest.indexed == number:
                 break
-        return Older(session.incarnation)
+        return SpilledTurns(session.incarnation)
 
-    def _remember(self, session_id: str, older: Older) -> None:
+    def _remember(self, session_id: str, older: SpilledTurns) -> None:
         self._older[session_id] = older
         self._older.move_to_end(session_id)
         while len(self._older) > 1 and sum(len(each) for each in self._older.values()) > KNOWN_TURNS_ALL:
             self._older.popitem(last=False)
 
     async def _read(self, session: Session, first: int) -> list[Turn]:
-        """Returns the turns from this number on that are in pieces. If sessions have a time to live, pieces may have
-        expired, and their turns are left out. Otherwise raises _Ended if the session has ended, and NotFound if a piece
-        is missing."""
+        """Returns a session's older turns, which are stored in separate chunks, from index `first` on. If sessions have
+        a TTL, expired chunks are skipped. Otherwise a missing chunk raises _SessionDeleted if the session was deleted,
+        and NotFound if it was not."""
         wanted = [(begin, name) for begin, end, name in pieces(session) if end > first]
         values = await self._client.get_many([name for _, name in wanted])
         turns: list[Turn] = []
@@ -294,24 +308,25 @@ class Sessions:
             elif not self._ttl:
                 again = await self.get(session.session_id)
                 if again is None or again.incarnation != session.incarnation:
-                    raise _Ended
-                raise NotFound(f"the session {session.session_id!r:.80} misses the turns of {name!r}")
+                    raise _SessionDeleted
+                raise NotFound(f"the session {session.session_id!r:.80} is missing the chunk {name!r}")
         return turns
 
     async def _move(self, session: Session) -> None:
-        """Moves the spare turns of a head to a piece. The head must be one that was stored."""
+        """Moves older turns out of the session's main record into a separate chunk, to keep the record small. `session`
+        must be a version that was actually stored."""
         first, count = moved(session), len(session.recent) - NEWEST
         spare = session.recent[:count]
         name = piece(session, first, first + count)
         items = {name: Turns(turns=spare).SerializeToString()}
         older = self._older.get(session.session_id)
         if older is None or older.incarnation != session.incarnation:
-            older = Older(session.incarnation)
-        if older.end >= first:  # Otherwise this process has forgotten them.
+            older = SpilledTurns(session.incarnation)
+        if older.end >= first:  # Otherwise this process has evicted the earlier ids.
             older.add(hashes_of(spare[older.end - first :]), first + count)
             self._remember(session.session_id, older)
             items[index(name)] = TurnIds(hashes=older.until(first + count)).SerializeToString()
-        needed, until, replaced = False, boottime() + NAMED_WITHIN_S, list[str]()
+        needed, until, replaced = False, boottime() + REFERENCE_WITHIN_S, list[str]()
 
         def shortened(value: bytes | None) -> bytes:
             nonlocal needed, replaced
@@ -319,9 +334,9 @@ class Sessions:
             head = opened(value, session.session_id)
             if head.incarnation != session.incarnation or moved(head) != first:
                 needed = name in named(head)
-                raise _NothingNew  # Another writer did it.
-            if boottime() > until:  # This process was suspended, and nodes may have deleted the piece.
-                needed = True  # Another writer may be about to name it.
+                raise _NothingNew  # Another writer has already spilled them.
+            if boottime() > until:  # This process was suspended, and nodes may have deleted the chunk.
+                needed = True  # Another writer may be about to reference it.
                 raise _NothingNew
             before = named(head)
             del head.recent[:count]
@@ -337,22 +352,22 @@ class Sessions:
             try:
                 await self._client.update(_key(session.session_id), shortened, ttl_seconds=self._ttl)
             except (_NothingNew, NotFound):
-                replaced = [] if needed else list(items)  # No later head will name them either: turns only move on.
+                replaced = [] if needed else list(items)  # Safe to delete: no later head can reference them.
             await self._client.delete_many(replaced)
         finally:
             self._moving.discard(session.session_id)
 
 
 class _NothingNew(Exception):
-    """There is nothing to write."""
+    """Aborts an update of a session that would not change it."""
 
 
-class _Ended(Exception):
-    """The session has ended, so its head has to be read again."""
+class _SessionDeleted(Exception):
+    """Signals that the session was deleted while its older turns were being read, so the read must start over."""
 
 
 class _HeadFull(Exception):
-    """Spare turns have to move first."""
+    """Signals that the session's main record is full, so older turns must move to a chunk before more are appended."""
 
 
 def _key(session_id: str) -> str:
@@ -360,7 +375,8 @@ def _key(session_id: str) -> str:
 
 
 def _spare(session: Session, size: int, least: int) -> bool:
-    """Returns whether the head, which has this size, holds enough spare turns for a piece, or enough bytes of them."""
+    """Returns whether a session record of `size` bytes holds enough older turns, by count or by bytes, to move them to
+    a separate chunk."""
     spare = len(session.recent) - NEWEST
     if spare <= 0 or size < SPARE_BYTES:
         return spare >= least

@@ -1,8 +1,8 @@
-"""Skills by hash, by id and by what they are good for.
+"""A registry of skills, looked up by hash, by id or by search.
 
-skill:HASH              a definition, which never changes
+skill:HASH              an immutable definition
 skill-versions:ID       the hashes of a skill's versions, the current one last
-skill-stats:ID          how often the skill ran, and how well
+skill-stats:ID          the skill's usage statistics
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from google.protobuf.json_format import MessageToDict
 
 from agi.core.dht.client import DHTClient, LiveCopy
 from agi.core.dht.cognitive.codec import Proto
-from agi.core.dht.cognitive.records import checked_client, checked_id, now_ms
+from agi.core.dht.cognitive.common import checked_client, checked_id, now_ms
 from agi.core.dht.errors import ClientClosed, DHTError, InvalidRequest, InvalidValue, NotFound
 from agi.core.dht.proto.dht_cognitive_pb2 import SkillDefinition, SkillStats, SkillVersions
-from agi.core.dht.runtime.repeating import TRY_S, until_known
+from agi.core.dht.runtime.retry import TRY_S, retry_until_known
 from agi.core.dht.types import real_number, whole_number
 
 VERSIONS_MAX = 1000
-"""A skill remembers this many versions. Older ones can still be read by their hash."""
+"""How many versions are listed per skill. Older ones can still be read by hash."""
 FRESH_S = 10.0
 
 _log = logging.getLogger("agi.core.dht.cognitive")
@@ -33,12 +33,12 @@ _SKILL, _STATS, _VERSIONS = Proto(SkillDefinition), Proto(SkillStats), Proto(Ski
 
 
 class SkillRegistry:
-    """Keeps the skills of all agents.
+    """Stores versioned skill definitions and their usage statistics, shared by all agents.
 
     Args:
         client: a connected client. `SyncSkillRegistry` takes a `SyncDHTClient`.
-        fresh_seconds: `find` searches a copy of all skills in this process. New versions reach it at once, and a copy
-            that is older than this is brought up to date first. So old may the statistics be.
+        fresh_seconds: the maximum age of the in-process cache that `find` searches. New versions reach the cache
+            immediately, but statistics may be this stale.
 
     >>> async def example(client: DHTClient) -> None:
     ...     skills = SkillRegistry(client)
@@ -51,27 +51,27 @@ class SkillRegistry:
     def __init__(self, client: DHTClient, *, fresh_seconds: float = FRESH_S) -> None:
         seconds = real_number(fresh_seconds)
         if seconds is None or seconds < 0:
-            raise InvalidRequest(f"fresh_seconds is a number of at least 0, not {fresh_seconds!r:.40}")
+            raise InvalidRequest(f"fresh_seconds must be a non-negative number; got {fresh_seconds!r:.40}")
         self._client = checked_client(client, self)
         self._fresh_s = seconds
         self._renewal = asyncio.Lock()
         self._renewed_at = float("-inf")
         self._followed: LiveCopy | None = None
-        """The versions of all skills, as the cluster tells them. None if they have to be read."""
+        """A live copy of all skills' version lists, or None if they must be scanned."""
         self._changes = 0
         self._skills: dict[str, SkillDefinition] = {}
-        """The definitions that this process has read, by hash. They never change."""
+        """Cached definitions by hash. They are immutable."""
         self._current: dict[str, str] = {}
         self._stats: dict[str, SkillStats] = {}
 
     async def register(self, skill: SkillDefinition | Mapping[str, Any], *, skill_hash: str | None = None) -> str:
-        """Makes this the current version of its skill, and returns its hash.
+        """Registers a definition as the current version of its skill, and returns its hash.
 
-        Skills have the same hash if all of their fields are the same. Give the `skill_hash` that you expect, and
-        another one raises InvalidValue. Also raises InvalidKey.
+        Definitions with equal fields have the same hash. If `skill_hash` is given and does not match, raises
+        InvalidValue. Also raises InvalidKey.
         """
         made = _SKILL.message(skill)
-        made.DiscardUnknownFields()  # They are no part of the hash.
+        made.DiscardUnknownFields()  # They are not part of the hash.
         key = _versions(made.skill_id)
         name = hash_of(made)
         if skill_hash is not None and skill_hash != name:
@@ -82,13 +82,14 @@ class SkillRegistry:
             return SkillVersions(hashes=[*hashes, name][-VERSIONS_MAX:]).SerializeToString()
 
         data = _SKILL.encode(made)
-        await until_known(lambda timeout: self._client.put(_key(name), data, timeout=timeout))
-        await until_known(lambda timeout: self._client.update(key, newest, timeout=timeout))
+        await retry_until_known(lambda timeout: self._client.put(_key(name), data, timeout=timeout))
+        await retry_until_known(lambda timeout: self._client.update(key, newest, timeout=timeout))
         self._renewed_at = float("-inf")
         return name
 
     async def get(self, skill_hash: str) -> SkillDefinition | None:
-        """Returns the skill with this hash, or None. Raises InvalidValue if what is stored has another hash."""
+        """Returns the skill with this hash, or None. Raises InvalidValue if the stored definition does not match the
+        hash."""
         data = await self._client.get(_key(skill_hash))
         return None if data is None else _checked(skill_hash, data)
 
@@ -102,8 +103,8 @@ class SkillRegistry:
         return _hashes(await self._client.get(_versions(skill_id)))
 
     async def retire(self, skill_id: str) -> bool:
-        """Takes a skill out of the registry, with its statistics. Its versions can still be read by hash. Returns
-        whether there was such a skill."""
+        """Removes a skill and its statistics from the registry. Its versions can still be read by hash. Returns whether
+        the skill existed."""
         existed = await self._client.delete(_versions(skill_id))
         await self._client.delete(_stats(skill_id))
         self._renewed_at = float("-inf")
@@ -113,7 +114,7 @@ class SkillRegistry:
         """Counts one use of a skill, and returns its statistics. Raises NotFound, InvalidRequest."""
         took = whole_number(duration_ms)
         if took is None or took < 0 or not isinstance(success, bool):
-            raise InvalidRequest("record takes success=True or False, and duration_ms as a whole number")
+            raise InvalidRequest("success must be a bool, and duration_ms a non-negative integer")
         if not await self._client.exists(_versions(skill_id)):
             raise NotFound(f"there is no skill {skill_id!r:.80}: call register() first")
 
@@ -140,16 +141,15 @@ class SkillRegistry:
         min_success: float = 0.0,
         limit: int = 10,
     ) -> list[SkillDefinition]:
-        """Returns the current versions of skills, the best first: those with most words of the text, then those that
-        succeed most often.
+        """Returns the current versions of matching skills, ranked by keyword matches and then by success rate.
 
         Args:
-            text: words, of which a skill's name, description or category has at least one.
-            conditions: what holds at present. Skills with other preconditions are left out.
-            min_success: the least part of uses that succeeded, from 0 to 1. Above 0, unused skills are left out.
+            text: keywords. At least one must occur in a skill's name, description or category.
+            conditions: the conditions that currently hold. Skills with any other precondition are excluded.
+            min_success: the minimum success rate, from 0 to 1. Any value above 0 excludes unused skills.
         """
         if (whole_number(limit) or 0) < 1 or isinstance(conditions, str):
-            raise InvalidRequest("find takes a limit above 0, and a list of conditions")
+            raise InvalidRequest("limit must be a positive integer, and conditions a list of strings")
         async with self._renewal:
             await self._renew()
         words = text.casefold().split()
@@ -168,7 +168,8 @@ class SkillRegistry:
         return [_SKILL.message(self._skills[name]) for _, _, _, name in sorted(found)[:limit]]
 
     async def _renew(self) -> None:
-        """Brings the copy up to date. Only definitions that it lacks are read."""
+        """Refreshes the in-process cache of skills that `find` searches, if it is out of date. Fetches only the
+        definitions that are not cached yet."""
         began = asyncio.get_running_loop().time()
         outdated = began - self._renewed_at >= self._fresh_s
         if not outdated and (self._followed is None or self._followed.changes == self._changes):
@@ -177,7 +178,7 @@ class SkillRegistry:
             key.removeprefix(_VERSIONS_PREFIX): _hashes(value)[-1]
             for key, value in (await self._versions(outdated=outdated)).items()
         }
-        if outdated:  # They change with every use, so a watch would cost more than a look now and then.
+        if outdated:  # Statistics change on every use, so polling is cheaper than a watch.
             self._stats = {
                 key.removeprefix(_STATS_PREFIX): _STATS.decode(value)
                 async for key, value in self._client.iterate(_STATS_PREFIX)
@@ -194,7 +195,7 @@ class SkillRegistry:
             self._renewed_at = began
 
     async def _versions(self, *, outdated: bool) -> Mapping[str, bytes]:
-        """Returns the versions of all skills. They are read if the cluster cannot tell of changes."""
+        """Returns the version lists of all skills, from a live copy or, if watches are unavailable, from a scan."""
         followed, self._followed = self._followed, None
         try:
             if followed is None:
@@ -215,8 +216,8 @@ _PREFIX, _VERSIONS_PREFIX, _STATS_PREFIX = "skill:", "skill-versions:", "skill-s
 
 
 def hash_of(skill: SkillDefinition) -> str:
-    """Returns the SHA-256 of a skill's fields as JSON, without the empty ones. Protobuf bytes are not the same
-    everywhere, and later versions may have more fields."""
+    """Returns the SHA-256 of a skill's non-empty fields as JSON. The protobuf encoding is not canonical, and later
+    versions may add fields."""
     fields = MessageToDict(skill, preserving_proto_field_name=True)
     text = json.dumps(fields, sort_keys=True, separators=(",", ":"))
     return hashlib.sha256(text.encode()).hexdigest()
@@ -225,7 +226,7 @@ def hash_of(skill: SkillDefinition) -> str:
 def _checked(name: str, data: bytes) -> SkillDefinition:
     skill = _SKILL.decode(data)
     if hash_of(skill) != name:
-        raise InvalidValue(f"what is stored as the skill {name!r:.80} has another hash")
+        raise InvalidValue(f"the stored skill {name!r:.80} does not match its hash")
     return skill
 
 
@@ -234,7 +235,7 @@ def _hashes(value: bytes | None) -> list[str]:
 
 
 def _score(skill: SkillDefinition, words: list[str]) -> int:
-    """Returns how well the words fit. One in the name counts twice."""
+    """Returns the keyword score. A match in the name counts double."""
     name, rest = skill.name.casefold(), f"{skill.description} {skill.category}".casefold()
     return sum(2 if word in name else word in rest for word in words)
 

@@ -7,8 +7,8 @@ import textwrap
 from collections.abc import Iterator, Mapping
 from itertools import groupby
 
-from agi.core.dht.config.kinds import AUTO, Knob
-from agi.core.dht.config.load import ENVIRONMENT, KNOBS, ROOT, Config, as_text
+from agi.core.dht.config.field_types import AUTO, Knob
+from agi.core.dht.config.settings import ENVIRONMENT, KNOBS, ROOT, Config, as_text
 from agi.core.dht.config.tuning import CASES, COMMON
 
 _HEAD = """\
@@ -16,12 +16,12 @@ _HEAD = """\
 
 Generated from `config/schema.py` by `python -m agi.core.dht.config docs > docs/configuration.md`; do not edit.
 
-These are the settings that people set. All others are [for tuning](#for-tuning).
+Most deployments need only these settings. The rest are [for tuning](#for-tuning).
 """
 _RULES = """\
 ## Where settings come from
 
-A node looks for each setting in this order, and takes the first value that it finds:
+A node takes each setting from the first of these sources that has it:
 
 1. the command line, as in `agi-dht serve --config FILE --set network.timeout_ms=500`
 2. the environment
@@ -29,36 +29,37 @@ A node looks for each setting in this order, and takes the first value that it f
 4. the default
 
 `agi-dht config show --config FILE` prints every setting with its value and source. An unknown key, variable or value is
-an error, and so is a key that is given twice. The error names the file and line, or the variable, and the nearest valid
-key.
+an error, and so is a key that is given twice. The error names the file and line, or the variable, and suggests the
+closest valid key.
 
 ## Environment variables
 
 Every setting has a variable `DHT_<GROUP>_<KEY>`. Two also have a short name: `DHT_PORT` is `network.port`, and
-`DHT_PEERS` is `cluster.bootstrap_nodes`. Lists are comma-separated. Every variable that begins with `DHT_` counts as a
-setting, except those that Kubernetes and Docker set for a service named `dht` or `dht-...`.
+`DHT_PEERS` is `cluster.bootstrap_nodes`. Lists are comma-separated. Every variable that starts with `DHT_` is treated
+as a setting, except those that Kubernetes and Docker set for a service named `dht` or `dht-...`.
 
 If a setting accepts an empty value, an empty variable sets it. `DHT_PEERS=` means no peers, so the node is a cluster of
-one, and its log says so. For other settings an empty variable counts as not set. On the command line an empty
-`--peers`, `--advertise`, `--node-id` or `--replace` is an error, since it mostly comes from an unset shell variable.
+one, and its log says so. For other settings an empty variable is treated as unset. On the command line an empty
+`--peers`, `--advertise`, `--node-id` or `--replace` is an error, because it usually comes from an unset shell variable.
 
 ## Rules across settings
 
-- `cluster.name`, `replication.factor`, `ring.virtual_nodes` and `ring.hash_algorithm` are the same on all nodes of a
-  cluster. Nodes that differ refuse each other, and name the difference.
-- If a bootstrap node is on another machine, `network.host` is no loopback address, or `node.advertise` is set.
-- The first node of a cluster has no bootstrap nodes, so by default only its own machine reaches it. If nodes of other
-  machines are to join, set `network.host` to its address. Or set `network.host` to `0.0.0.0`, and `node.advertise`.
-- Each address of `cluster.force_start_without` is also in `cluster.bootstrap_nodes`.
+- `cluster.name`, `replication.factor`, `ring.virtual_nodes` and `ring.hash_algorithm` must match on all nodes of a
+  cluster. Nodes that differ refuse each other, and report the difference.
+- If a bootstrap node is on another machine, `network.host` must not be a loopback address unless
+  `node.advertise` is set.
+- The first node of a cluster has no bootstrap nodes, so by default it is reachable only from its own machine. To let
+  other machines join, set `network.host` to its address, or set it to `0.0.0.0` and also set `node.advertise`.
+- Each address of `cluster.force_start_without` must also be in `cluster.bootstrap_nodes`.
 - `cluster.replaces` needs another member in `cluster.bootstrap_nodes`.
-- `ring.virtual_nodes` x `node.weight` is at most 65536.
-- `health.probe_timeout_ms` is at most half of `health.heartbeat_interval_ms`. For `auto` the preset's value counts.
+- `ring.virtual_nodes` x `node.weight` must be at most 65536.
+- `health.probe_timeout_ms` must be at most half of `health.heartbeat_interval_ms`. `auto` uses the preset's value.
 - `storage.backend: redis` needs `storage.redis_url`.
 """
 _TUNING = """\
 ## For tuning
 
-The defaults suit most clusters. Change one of these if its case is yours. Each setting has a section below.
+The defaults suit most clusters. Change a setting only if you see the symptom beside it. Each is described below.
 """
 
 
@@ -84,7 +85,7 @@ def _costs(row: Knob) -> str:
 
 
 def _table(head: str, cells: Mapping[str, str]) -> list[str]:
-    """Settings with links to their descriptions, and one more cell for each."""
+    """Returns a Markdown table of settings, with links, defaults and one extra column."""
     lines = [f"| setting | default | {head} |", "|---|---|---|"]
     for setting, cell in cells.items():
         group, _, name = setting.partition(".")
@@ -95,11 +96,11 @@ def _table(head: str, cells: Mapping[str, str]) -> list[str]:
 
 
 def _tables() -> list[str]:
-    """The settings that people set, and the case for each of the others. Raises KeyError if a setting has none."""
+    """Returns the tables of common and tuning settings. Raises KeyError if a setting is in neither."""
     settings = {key.partition(".")[2]: row for key, row in KNOBS.items()}
     common = {setting: f"{settings[setting].doc.partition('. ')[0].rstrip('.')}." for setting in COMMON}
     cases = {setting: CASES[setting] for setting in settings if setting not in common}
-    return [_HEAD, *_table("meaning", common), _RULES, _TUNING, *_table("case", cases)]
+    return [_HEAD, *_table("meaning", common), _RULES, _TUNING, *_table("change it when", cases)]
 
 
 def docs() -> str:
@@ -119,7 +120,7 @@ def docs() -> str:
 
 def example() -> str:
     lines = [
-        "# All settings with their defaults. docs/configuration.md says what higher and lower values cost.",
+        "# All settings with their defaults. docs/configuration.md explains the trade-offs.",
         "# Generated by `python -m agi.core.dht.config example > configs/dht_config.yaml`.",
         f"{ROOT}:",
     ]

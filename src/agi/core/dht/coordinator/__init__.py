@@ -1,1 +1,1 @@
-"""Turns requests into messages to replicas, and their replies into answers."""
+"""The coordinator: sends client requests to replicas and combines their replies into one result."""

@@ -1,8 +1,8 @@
-"""Turns a client's batch into messages to replicas, and their replies into its answer.
+"""Sends a client's batch to the replicas and combines their replies into one result.
 
-Reads (reads.py), writes (writes.py) and rounds of consensus (registers.py) share their books (requests.py). Nothing
-here awaits. Requests, replies, broken links and the clock arrive as calls, so an operation costs no task and no future
-of its own.
+Reads (coordinator/reads.py), writes (coordinator/writes.py) and consensus rounds (coordinator/consensus.py) share their
+bookkeeping (coordinator/requests.py). These paths never await: requests, replies, broken links and timers all arrive as
+callbacks, so an operation needs neither a task nor a future.
 """
 
 from __future__ import annotations
@@ -10,18 +10,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from agi.core.dht.coordinator.covering import Covering
+from agi.core.dht.coordinator.consensus import Registers
 from agi.core.dht.coordinator.fanout import ReadFanout, WriteFanout
 from agi.core.dht.coordinator.reads import ReadGroup, Reads
-from agi.core.dht.coordinator.registers import Registers
 from agi.core.dht.coordinator.requests import Hint, ReplyTo, Requests
+from agi.core.dht.coordinator.ring_coverage import RingCoverage
 from agi.core.dht.coordinator.scan import Scanner
 from agi.core.dht.coordinator.search import Searcher
 from agi.core.dht.coordinator.writes import WriteGroup, Writes
 from agi.core.dht.errors import from_wire
+from agi.core.dht.protocol.hlc import writer_id
 from agi.core.dht.protocol.messages import ReplicaReadReply, ReplicaWriteReply, Request
-from agi.core.dht.protocol.versioning import writer_id
-from agi.core.dht.replica.state import NodeBase
+from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.ring import Ring
 from agi.core.dht.ring.topology import Topology
 from agi.core.dht.ring.transition import JointRing
@@ -30,11 +30,11 @@ from agi.core.dht.transport.peers import Peer
 
 
 class Coordinator:
-    """Coordinates the requests of clients at one node. requests.py explains the arguments.
+    """Coordinates client requests at one node. See coordinator/requests.py for the arguments.
 
-    `get`, `write`, `update`, `scan` and `search` take a request, a function that gets its one answer by the deadline,
-    and a name. For writes and updates the name is that of the client, which together with `request.id` names them. For
-    the others it is the correlation id.
+    `get`, `write`, `update`, `scan` and `search` each take a request, a callback that gets one reply by the deadline,
+    and a string. For writes and updates the string is the client's name, which identifies the request together with
+    `request.id`. For the others it is the correlation id.
     """
 
     def __init__(
@@ -46,18 +46,18 @@ class Coordinator:
         self._writes = Writes(self._requests, node, writer)
         self.registers = Registers(self._requests, node, writer)
         self._requests.decide = self.registers.run
-        self._covering = Covering(node, topology, ring, on_stale)
+        self._covering = RingCoverage(node, topology, ring, on_stale)
         self._scanner = Scanner(self._covering, self.registers)
         self._searcher = Searcher(self._covering, self._reads)
         self.get, self.write, self.update = self._reads.start, self._writes.start, self.registers.start
         self.scan, self.search = self._scanner.scan, self._searcher.search
         self.try_again = self._writes.try_again
         self.peer_lost = self._requests.peer_lost
-        # A write that a client sends to this node's replica itself counts like a coordinated one.
+        # Writes sent directly to this node's replica pass the same admission control as coordinated ones.
         self.admit, self.release = self._requests.admit, self._requests.release
 
     def advance(self, now: float) -> None:
-        """Ends requests past their deadline, and retries postponed ones."""
+        """Fails requests whose deadline has passed, and retries postponed ones."""
         self._requests.advance(now)
         self.registers.advance(now)
 
@@ -66,7 +66,7 @@ class Coordinator:
         return self.registers.sleep(self._requests.sleep(until, wake), wake)
 
     def adopt(self, topology: Topology, ring: Ring | JointRing) -> None:
-        """Puts a topology into force. Requests under way restart if it changes their replica sets."""
+        """Applies a new topology. In-flight requests restart if their replica sets change."""
         self._requests.adopt(topology, ring)
         self.registers.adopt()
         self._covering.adopt(topology, ring)
@@ -81,20 +81,20 @@ class Coordinator:
 
     @property
     def pending(self) -> int:
-        """The number of request parts that wait for a replica, and of operations under consensus."""
+        """The number of quorum reads and writes that are waiting for a replica, plus in-flight consensus operations."""
         return len(self._requests.pending) + self.registers.pending
 
     @property
     def pending_bytes(self) -> int:
-        """The cost of the requests under way."""
+        """The memory charged to in-flight requests by admission control."""
         return self._requests.pending_bytes
 
     def knows(self, client: str, number: int) -> bool:
-        """Whether this node remembers a write, or operations, of that name."""
+        """Whether the deduplication tables contain this client's write or update request."""
         return self._writes.knows(client, number) or self.registers.knows(client, number)
 
     def never_had(self, client: str, number: int) -> bool:
-        """Whether no write, and no operations, of that name can have come to this node."""
+        """Whether this node is certain that it never received this client's write or update request."""
         return self._writes.never_had(client, number) and self.registers.never_had(client, number)
 
     def replica_read_reply(self, peer: Peer, reply: ReplicaReadReply) -> None:
@@ -111,8 +111,8 @@ class Coordinator:
 
 
 async def replied(start: Callable[[Any, ReplyTo, str], None], request: Request, name: str) -> Any:
-    """Returns the reply to a request of the node itself, which one of its coordinator's functions takes. Raises the
-    error of the reply, or the first of a key."""
+    """Sends a request to the node's own coordinator through `start`, and returns the reply. Raises the reply's error,
+    or the first per-key error."""
     reply: Any = await answered(lambda answer: start(request, answer, name))
     errors = getattr(reply, "errors", None)
     if (error := reply.error or (errors[0][1] if errors else None)) is not None:

@@ -1,5 +1,5 @@
-"""Drop-ins for frameworks that agents and HPC jobs use: docs/integrations.md.
+"""Integrations for agent and HPC frameworks (docs/integrations.md).
 
-Each module needs the extra of its name, such as `agi-hpc[langgraph]`, and imports its framework only when it is
-imported itself.
+Each module requires the extra of the same name, such as `agi-hpc[langgraph]`. A framework is imported only when its
+integration module is.
 """

@@ -1,8 +1,8 @@
-"""Claude Agent SDK: transcripts of sessions, so that any machine can resume them.
+"""Claude Agent SDK session store: keeps transcripts in the cluster, so that any machine can resume a session.
 
-Below the prefix, with colons and long names escaped, each key is a journal:
+Each key under the prefix is an append-only log (integrations/journal.py). Colons and long names are escaped:
 
-    PROJECT:SESSION             the transcript, with a summary beside it
+    PROJECT:SESSION             the transcript, with its summary as the log's metadata
     PROJECT:SESSION:SUBPATH     the transcript of a subagent
 """
 
@@ -12,9 +12,9 @@ import json
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
-from agi.core.dht.cognitive.records import now_ms
+from agi.core.dht.cognitive.common import now_ms
+from agi.core.dht.integrations.cache_base import KeepsValues
 from agi.core.dht.integrations.frameworks import needs
-from agi.core.dht.integrations.values import KeepsValues
 from agi.core.dht.parts.escaping import part
 from agi.core.dht.parts.journals import opened
 
@@ -30,18 +30,19 @@ with needs("claude-agent"):
 
 
 SMALL_BYTES = 0
-"""Lists read the heads of all journals, so no entries lie there."""
+"""Zero stores all transcript entries in separate chunks. This keeps each transcript's main key small, because listing
+sessions reads all of them."""
 
 
 class DHTSessionStore(KeepsValues, SessionStore):
-    """Keeps the transcripts of sessions.
+    """Stores session transcripts.
 
         ClaudeAgentOptions(session_store=DHTSessionStore.connect("localhost:7000"), resume=session_id)
 
     Args:
-        client: as for every drop-in (docs/integrations.md).
-        prefix: all keys begin with it.
-        ttl_seconds: a session and its subagents are forgotten after this time without a new entry. None keeps sessions.
+        client: a connected client, or None to use AGI_DHT_CONNECT (docs/integrations.md).
+        prefix: the prefix of all keys.
+        ttl_seconds: a session and its subagents expire after this long without a new entry. None means no expiry.
     """
 
     default_prefix = "claude-agent:"
@@ -49,7 +50,7 @@ class DHTSessionStore(KeepsValues, SessionStore):
     async def append(self, key: SessionKey, entries: list[SessionStoreEntry]) -> None:
         if entries:
             records = [json.dumps(entry).encode() for entry in entries]
-            note = _noted(key, entries)
+            note = _note_updater(key, entries)
             await self._run(self._in_journal(_name(key), lambda journal: journal.append(records, note), SMALL_BYTES))
             if self.ttl_seconds:
                 await self._run(self._keys.touch(_session(key), self.ttl_seconds))
@@ -61,7 +62,7 @@ class DHTSessionStore(KeepsValues, SessionStore):
             return None
         entries = [json.loads(record) for record in records]
         seen: set[str] = set()
-        return [entry for entry in entries if not _repeated(entry, seen)]
+        return [entry for entry in entries if not _is_duplicate(entry, seen)]
 
     async def list_sessions(self, project_key: str) -> list[SessionStoreListEntry]:
         return [
@@ -81,7 +82,7 @@ class DHTSessionStore(KeepsValues, SessionStore):
             await self._run(self._keys.delete_prefix(f"{_session(key)}:"))
 
     async def _notes(self, under: str) -> AsyncIterator[dict[str, Any]]:
-        """Yields the notes of the journals whose names have one more part than this."""
+        """Yields the metadata (session summary) stored with each transcript directly under the name `under`."""
         async for entry in self._keys.iterate_entries(under):
             if ":" not in entry.key[len(under) :]:
                 yield json.loads(opened(entry.value).note)
@@ -96,11 +97,11 @@ def _name(key: SessionKey) -> str:
     return _session(key) + (f":{part(subpath)}" if subpath else "")
 
 
-def _noted(key: SessionKey, entries: list[SessionStoreEntry]) -> Callable[[bytes], bytes]:
-    """Returns what brings the note of a journal up to date."""
+def _note_updater(key: SessionKey, entries: list[SessionStoreEntry]) -> Callable[[bytes], bytes]:
+    """Returns a function that updates a transcript's stored summary to include these new entries."""
     now = now_ms()
 
-    def noted(note: bytes) -> bytes:
+    def update_note(note: bytes) -> bytes:
         if subpath := key.get("subpath"):
             return json.dumps({"name": subpath}).encode()
         old: dict[str, Any] = json.loads(note) if note else {"mtime": 0, "summary": None}
@@ -108,11 +109,11 @@ def _noted(key: SessionKey, entries: list[SessionStoreEntry]) -> Callable[[bytes
         summary = {**fold_session_summary(old["summary"], key, entries), "mtime": mtime}
         return json.dumps({"name": key["session_id"], "mtime": mtime, "summary": summary}).encode()
 
-    return noted
+    return update_note
 
 
-def _repeated(entry: SessionStoreEntry, seen: set[str]) -> bool:
-    """Returns whether an entry came before. The SDK repeats calls that have failed."""
+def _is_duplicate(entry: SessionStoreEntry, seen: set[str]) -> bool:
+    """Returns whether an entry is a duplicate, which happens when the SDK retries a failed call."""
     uuid = entry.get("uuid")
     if uuid is None:
         return False

@@ -1,4 +1,4 @@
-"""One message for frameworks that are missing or too old."""
+"""Reports a missing or outdated framework with a uniform ImportError."""
 
 from __future__ import annotations
 
@@ -7,29 +7,29 @@ import re
 from collections.abc import Iterator
 from importlib import metadata
 
-_LOWEST = re.compile(r"(?P<name>[\w.-]+)[^;]*?>=(?P<version>[\d.]+)[^;]*;.*extra == ['\"](?P<extra>[^'\"]+)")
+_MINIMUM_VERSION = re.compile(r"(?P<name>[\w.-]+)[^;]*?>=(?P<version>[\d.]+)[^;]*;.*extra == ['\"](?P<extra>[^'\"]+)")
 
 
 @contextlib.contextmanager
 def needs(extra: str) -> Iterator[None]:
-    """Surrounds the imports of a drop-in. Raises ImportError with the command that installs what they need."""
+    """Wraps an integration's framework imports. Raises ImportError with the pip command that installs them."""
     advice = f"pip install 'agi-hpc[{extra}]'"
-    if old := [each for each in _lowest(extra) if _is_older(*each)]:
+    if old := [each for each in _minimum_versions(extra) if _is_older(*each)]:
         found = ", ".join(f"{name} {version} or newer, not {metadata.version(name)}" for name, version in old)
-        raise ImportError(f"this drop-in needs {found}: {advice}")
+        raise ImportError(f"this integration needs {found}: {advice}")
     try:
         yield
     except ImportError as error:
         raise ImportError(f"{error}: {advice}", name=error.name, path=error.path) from error
 
 
-def _lowest(extra: str) -> list[tuple[str, str]]:
-    """Returns the packages of an extra, each with its lowest version."""
+def _minimum_versions(extra: str) -> list[tuple[str, str]]:
+    """Returns the packages of an extra with their minimum versions."""
     try:
         stated = metadata.requires("agi-hpc") or []
-    except metadata.PackageNotFoundError:  # The sources are on the path without an installation.
+    except metadata.PackageNotFoundError:  # Running from a source checkout.
         return []
-    found = [_LOWEST.match(each) for each in stated]
+    found = [_MINIMUM_VERSION.match(each) for each in stated]
     return [(each["name"], each["version"]) for each in found if each and each["extra"] == extra]
 
 
@@ -37,7 +37,7 @@ def _is_older(name: str, lowest: str) -> bool:
     try:
         present = metadata.version(name)
     except metadata.PackageNotFoundError:
-        return False  # The import says so.
+        return False  # The import itself reports the missing package.
     return _numbers(present) < _numbers(lowest)
 
 

@@ -1,11 +1,11 @@
-"""joblib.Memory in a cluster: results of functions that jobs and allocations share.
+"""A `joblib.Memory` backend that shares function results between jobs and allocations.
 
-A result lies under the path that joblib gives it, `NAME/joblib/FUNCTION/ARGUMENTS/output.pkl`, beside a note of the
-call. The code of the function lies there, too. Trouble with the cluster ends no computation: joblib warns and computes.
+A result is stored under joblib's path, `NAME/joblib/FUNCTION/ARGUMENTS/output.pkl`, next to the call's metadata. The
+function's source is stored too. Cluster errors never fail a computation: joblib warns and recomputes.
 
-joblib compares the code once in each process. Another program may have a function of the same name and module, and
-replace the code later. So a result lies in a folder with the hash of its code: `.../ARGUMENTS/HASH/output.pkl`.
-Versions before 0.7.0 had no such folder.
+joblib compares the source only once per process, and another application with a function of the same name and module
+may replace it later. The result's path therefore includes a hash of the source: `.../ARGUMENTS/HASH/output.pkl`.
+Versions before 0.7.0 omitted the hash.
 """
 
 from __future__ import annotations
@@ -19,8 +19,9 @@ from typing import Any
 
 from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.errors import DHTError
+from agi.core.dht.integrations.base import refuse_arguments
+from agi.core.dht.integrations.cache_base import CachesValues
 from agi.core.dht.integrations.frameworks import needs
-from agi.core.dht.integrations.values import CachesValues
 from agi.core.dht.parts.escaping import part
 
 with needs("joblib"):
@@ -33,12 +34,12 @@ FILES = ("output.pkl", "metadata.json", CODE)
 
 
 class Results(CachesValues):
-    """Reaches the cluster for all memories of a process."""
+    """The cluster connection that all `Memory` objects of a process share."""
 
     default_prefix = "joblib:"
 
     def read(self, path: str) -> bytes:
-        """Raises OSError kinds, as for a file."""
+        """Returns the value at a path. Raises FileNotFoundError or OSError, as reading a file does."""
         try:
             value = self._wait(self._keys.get(_name(path)))
         except DHTError as error:
@@ -54,7 +55,7 @@ class Results(CachesValues):
         return self._wait(self._keys.exists(_name(path)))
 
     def delete(self, path: str) -> None:
-        """Deletes what lies below a path."""
+        """Deletes everything below a path."""
         self._wait(self._keys.delete_prefix(f"{_name(path)}/"))
 
 
@@ -62,8 +63,8 @@ def _name(path: str) -> str:
     return "/".join(map(part, path.split("/")))
 
 
-_codes: dict[str, str] = {}
-"""Hashes of the code of the functions that this process uses, by their paths below the memory's."""
+_source_hashes: dict[str, str] = {}
+"""Source hashes of this process's functions, by path relative to the `Memory` location."""
 
 _registered: Results | None = None
 
@@ -75,17 +76,17 @@ def register(
     prefix: str | None = None,
     ttl_seconds: float | None = None,
 ) -> None:
-    """Lets `joblib.Memory` keep results in a cluster.
+    """Registers the `dht` backend, which lets `joblib.Memory` store results in a cluster.
 
         register("localhost:7000")
         memory = Memory("results", backend="dht")
 
     Args:
-        cluster: addresses of nodes, or a connected client. None takes the addresses in AGI_DHT_CONNECT. Functions that
-            `joblib.Parallel` runs in other processes need addresses.
-        identity: the file with the client's certificate, for secured clusters. None takes AGI_DHT_IDENTITY.
-        prefix: all keys begin with it.
-        ttl_seconds: results are forgotten after this time. None keeps them.
+        cluster: node addresses or a connected client. Defaults to AGI_DHT_CONNECT. Pass addresses if `joblib.Parallel`
+            runs the functions in other processes.
+        identity: the client's certificate file, for secured clusters. Defaults to AGI_DHT_IDENTITY.
+        prefix: the prefix of all keys.
+        ttl_seconds: results expire after this time. None means no expiry.
     """
     global _registered
     if isinstance(cluster, DHTClient | SyncDHTClient):
@@ -96,21 +97,25 @@ def register(
 
 
 class DHTStoreBackend(StoreBackendBase, StoreBackendMixin):
-    """What `Memory(..., backend="dht")` uses."""
+    """The store backend behind `Memory(..., backend="dht")`."""
 
     def configure(self, location: str, verbose: int = 1, backend_options: dict[str, Any] | None = None) -> None:
-        assert _registered is not None  # joblib knows this class from `register`.
+        assert _registered is not None  # joblib finds this class only through `register`.
         self._results = _registered
         self.location = location
         self.verbose = verbose
-        self.compress = (backend_options or {}).get("compress", False)
-        self._codes = _codes  # Copies in other processes take it along.
+        options = dict(backend_options or {})
+        self.compress = options.pop("compress", False)
+        if options.pop("mmap_mode", None) is not None:
+            warnings.warn("mmap_mode has no effect, because results are not files", CacheWarning, stacklevel=2)
+        refuse_arguments(options, "backend_options")
+        self._codes = _source_hashes  # Pickled for worker processes, so the name must not change.
 
     def dump_item(self, call_id: Sequence[str], item: object, verbose: int = 1) -> None:
         try:
             numpy_pickle.dump(item, data := io.BytesIO(), compress=self.compress)
-            self._results.write(self._own("/".join((self.location, *call_id, "output.pkl"))), data.getvalue())
-        except Exception as error:  # noqa: BLE001  # The result is there, whatever hinders the cache.
+            self._results.write(self._hashed_path("/".join((self.location, *call_id, "output.pkl"))), data.getvalue())
+        except Exception as error:  # noqa: BLE001  # A cache error must not lose the computed result.
             warnings.warn(f"a result was not stored: {error}", CacheWarning, stacklevel=2)
 
     def clear_location(self, location: str) -> None:
@@ -118,20 +123,20 @@ class DHTStoreBackend(StoreBackendBase, StoreBackendMixin):
 
     def get_items(self) -> list[Any]:
         raise NotImplementedError(
-            "the cluster does not know which results were used last: use register(ttl_seconds=...)"
+            "the cluster does not track access times for LRU eviction: use register(ttl_seconds=...)"
         )
 
     def create_location(self, location: str) -> None:
-        """Keys need no folders."""
+        """Does nothing, because the key space has no directories."""
 
     def _item_exists(self, location: str) -> bool:
         if not location.endswith(FILES):
             return True
         try:
-            return any(map(self._results.exists, dict.fromkeys((self._own(location), location))))
+            return any(map(self._results.exists, dict.fromkeys((self._hashed_path(location), location))))
         except DHTError as error:
             warnings.warn(
-                f"a function runs again, since its result cannot be looked up: {error}", CacheWarning, stacklevel=2
+                f"recomputing a function, because the cache lookup failed: {error}", CacheWarning, stacklevel=2
             )
             return False
 
@@ -141,41 +146,43 @@ class DHTStoreBackend(StoreBackendBase, StoreBackendMixin):
         if mode != "rb":
             return _File(self, location)
         try:
-            value = self._results.read(self._own(location))
+            value = self._results.read(self._hashed_path(location))
         except FileNotFoundError:
             value = self._results.read(location)
         try:
             self.learn(location, value)
-        except ValueError as error:  # joblib would not survive it, but writes the code again after an OSError.
-            raise OSError(f"{location} is no code: {error}") from error
+        except ValueError as error:  # joblib crashes on ValueError, but rewrites the source after an OSError.
+            raise OSError(f"{location} is not valid function source: {error}") from error
         return io.BytesIO(value)
 
     def write(self, location: str, value: bytes) -> None:
         self.learn(location, value)
-        self._results.write(self._own(location), value)
+        self._results.write(self._hashed_path(location), value)
 
     def learn(self, location: str, value: bytes) -> None:
-        """Remembers the code of a function. joblib reads it before any result, and writes its own if that differs."""
+        """Remembers the hash of a function's source code if `location` is the file in which joblib stores that source.
+        The hash becomes part of the paths of the function's cached results."""
         function, _, name = location.rpartition("/")
         if name == CODE:
             code, _ = extract_first_line(value.decode())
             self._codes[function.removeprefix(self.location)] = hashlib.sha256(code.encode()).hexdigest()[:16]
 
-    def _own(self, location: str) -> str:
-        """Returns the path of a file for functions with the code that this program has."""
+    def _hashed_path(self, location: str) -> str:
+        """Returns a cached result's path with the hash of the function's source inserted, so that different functions
+        with the same name do not share results."""
         call, _, name = location.rpartition("/")
         code = self._codes.get(call.rpartition("/")[0].removeprefix(self.location))
         return location if name == CODE or code is None else f"{call}/{code}/{name}"
 
     def _concurrency_safe_write(self, item: object, location: str, write: Callable[[object, str], None]) -> None:
-        write(item, location)  # A value is replaced in one step.
+        write(item, location)  # Writes are already atomic.
 
     def _move_item(self, source: str, target: str) -> None:
-        raise NotImplementedError("nothing is written under another name first")
+        raise NotImplementedError("renaming is not supported, because writes are already atomic")
 
 
 class _File(io.BytesIO):
-    """Stores its content when it is closed without an error."""
+    """A file object that stores its contents when its `with` block exits without an error."""
 
     def __init__(self, backend: DHTStoreBackend, path: str) -> None:
         super().__init__()
@@ -186,5 +193,9 @@ class _File(io.BytesIO):
             try:
                 self._backend.write(self._path, self.getvalue())
             except DHTError as error:
-                warnings.warn(f"a function will run again elsewhere: {error}", CacheWarning, stacklevel=2)
+                warnings.warn(
+                    f"a cache write failed, so other processes will recompute the result: {error}",
+                    CacheWarning,
+                    stacklevel=2,
+                )
         self.close()

@@ -1,48 +1,55 @@
-"""Records in order, any number of them: what conversations of frameworks are made of.
+"""An ordered log of any length, which stores the conversations of frameworks.
 
-A journal is one key, its head (parts/journals.py). One conditional write adds small records. Large ones are stored
-first, as a piece, which the head then names. Once the head has grown, its older records move to larger pieces.
+A journal's key holds its manifest (parts/journals.py). Small records are appended inline with one conditional write.
+Large records are first stored as a chunk, which the manifest then references. When the manifest grows too large, its
+older records are compacted into larger chunks.
 """
 
 from __future__ import annotations
 
 import secrets
+import time
 from collections.abc import Callable, Sequence
 
 import msgspec
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.errors import StorageCorrupt
-from agi.core.dht.integrations.keys import OwnKeys
+from agi.core.dht.errors import StorageCorrupt, Unavailable
+from agi.core.dht.integrations.keyspace import OwnKeys
 from agi.core.dht.parts.journals import JournalHead, RecordRun, named, opened, packed, piece
 from agi.core.dht.types import VALUE_BYTES_MAX
 
 SMALL_BYTES = 4 * 1024
-"""Records of one call go into the head if they have no more than this."""
-HEAD_BYTES, HEAD_RUNS = 64 * 1024, 128
-"""Once the records in a head have this size, or it has this many runs of less than a piece, they move."""
-KEPT_RUNS = 8
-"""The newest runs stay in the head, so that one `get` reads them."""
-PIECE_BYTES = 1024 * 1024
+"""The records of one append are stored inline if they total at most this size."""
+HEAD_BYTES, HEAD_SEGMENTS = 64 * 1024, 128
+"""A journal's main key (its manifest) is compacted when the records stored in it exceed this size, or when it lists
+more than this many small groups of records (segments)."""
+KEPT_SEGMENTS = 8
+"""Compaction leaves this many of the newest groups of records (segments) unchanged, so that recent records stay cheap
+to read."""
+CHUNK_BYTES = 1024 * 1024
 LARGE_BYTES = VALUE_BYTES_MAX - 16
-"""A larger record has several pieces."""
+"""A journal record larger than this is split across several keys."""
 DONE_MAX = 64
-"""A change is recognised if no more than this many came after it. It is repeated within seconds."""
+"""How many recent update ids the manifest keeps to deduplicate retries, which follow within seconds."""
 READS_MAX = 8
-"""A reader tries this often while others move what it reads."""
+"""A chunk counts as lost once this many reads have missed it while the manifest still references it."""
+CONTENDED_S = 30.0
+"""How long a call retries while other writers keep changing the records that it needs."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _records = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
 class Journal:
-    """The journal at a key.
+    """An ordered log of records, of any length. Its key holds a manifest with the newest records and references to
+    chunks of older ones.
 
     Args:
-        client: a client, or `OwnKeys` without a prefix.
-        small_bytes: records of one call go into the head if they have no more than this.
-        ttl_seconds: the journal is forgotten this long after its last change. Only the head expires: nodes delete the
-            pieces that no head names.
+        client: a client, or an `OwnKeys` without a prefix.
+        small_bytes: the records of one append are stored inline if they total at most this size.
+        ttl_seconds: the journal expires this long after its last change. Only the manifest has a TTL; nodes delete the
+            orphaned chunks.
     """
 
     def __init__(
@@ -59,8 +66,8 @@ class Journal:
         self._ttl_seconds = ttl_seconds
 
     async def append(self, records: Sequence[bytes], note: Callable[[bytes], bytes] | None = None) -> int:
-        """Adds records at the end, all or none. Returns how many the journal has. `note` takes the note of the journal,
-        and returns the new one."""
+        """Appends records atomically, and returns the journal's new length. `note` is a function that updates the
+        metadata stored with the journal in the same write."""
         if sum(map(len, records)) <= self._small_bytes:
             runs = [RecordRun(len(records), sum(map(len, records)), records=tuple(records))]
         else:
@@ -71,22 +78,24 @@ class Journal:
             head.note = note(head.note) if note else head.note
 
         head = await self._change(added)
-        if self._full(head):
-            await self._move(head)
+        if self._needs_compaction(head):
+            await self._compact(head)
         return sum(run.count for run in head.runs)
 
     async def since(self, number: int) -> list[bytes]:
-        """Returns the records from this number on, in order. The first one has the number 0."""
-        for _ in range(READS_MAX):
+        """Returns the records from this zero-based index on, in order."""
+        retries = _Retries(self._key)
+        while True:
             runs, known = runs_since(opened(await self._dht.get(self._key)), number)
             records = await self._read(runs)
             if records is not None:
                 return records[known:]
-        raise self._torn()
+            retries.missed(runs)
 
     async def newest(self, count: int | None = None) -> list[bytes] | None:
-        """Returns the newest records in order, by default all of them. Returns None if there is no journal."""
-        for _ in range(READS_MAX):
+        """Returns the newest `count` records (default: all) in order, or None if the journal does not exist."""
+        retries = _Retries(self._key)
+        while True:
             value = await self._dht.get(self._key)
             if value is None:
                 return None
@@ -98,23 +107,25 @@ class Journal:
             records = await self._read(runs[first:])
             if records is not None:
                 return records if count is None else records[len(records) - min(count, len(records)) :]
-        raise self._torn()
+            retries.missed(runs[first:])
 
     async def pop(self) -> bytes | None:
-        """Removes the newest record, and returns it. Returns None if there is none."""
+        """Removes and returns the newest record, or returns None if the journal is empty."""
         last: bytes | None = None
-        for _ in range(READS_MAX):
+        retries = _Retries(self._key)
+        while True:
             seen = opened(await self._dht.get(self._key)).runs
             if not seen:
                 return None
             records = await self._read(seen[-1:])
             if records is None:
+                retries.missed(seen[-1:])
                 continue
 
             def shortened(head: JournalHead, seen: list[RecordRun] = seen, records: list[bytes] = records) -> None:
                 nonlocal last
                 if head.runs[-1:] != seen[-1:]:
-                    raise _Changed
+                    raise _Conflict
                 run, last = head.runs.pop(), records[-1]
                 if run.count > 1:
                     left = run.records[:-1]
@@ -122,15 +133,15 @@ class Journal:
 
             try:
                 await self._change(shortened)
-            except _Changed:
+            except _Conflict:
+                retries.conflicted()
                 continue
             if seen[-1].count == 1:
                 await self._delete(named(self._key, JournalHead(seen[-1:])))
             return last
-        raise self._torn()
 
     async def clear(self) -> bool:
-        """Deletes the journal. Returns whether there was one."""
+        """Deletes the journal. Returns whether it existed."""
         last: bytes | None = None
 
         def gone(value: bytes | None) -> None:
@@ -143,7 +154,7 @@ class Journal:
         return last is not None
 
     async def _change(self, change: Callable[[JournalHead], None]) -> JournalHead:
-        """Changes the head once, also if the call has to be repeated. Returns the new head."""
+        """Applies `change` to the manifest exactly once, even across retries. Returns the new manifest."""
         id = secrets.token_bytes(8)
 
         def changed(value: bytes | None) -> bytes | None:
@@ -157,11 +168,11 @@ class Journal:
         return opened(await self._dht.update(self._key, changed, self._ttl_seconds))
 
     async def _store(self, records: Sequence[bytes]) -> list[RecordRun]:
-        """Stores records as pieces."""
+        """Writes records to separate chunk keys, and returns the manifest entries (segments) that reference them."""
         groups: list[list[bytes]] = [[]]
         size = 0
         for record in records:
-            if groups[-1] and size + len(record) > PIECE_BYTES:
+            if groups[-1] and size + len(record) > CHUNK_BYTES:
                 groups.append([])
                 size = 0
             groups[-1].append(record)
@@ -170,7 +181,7 @@ class Journal:
         for group in groups:
             parts = [group]
             if len(group[0]) > LARGE_BYTES:
-                parts = [[group[0][first : first + PIECE_BYTES]] for first in range(0, len(group[0]), PIECE_BYTES)]
+                parts = [[group[0][first : first + CHUNK_BYTES]] for first in range(0, len(group[0]), CHUNK_BYTES)]
             ids = [secrets.token_hex(8) for _ in parts]
             for id, part in zip(ids, parts, strict=True):
                 await self._dht.put_many({piece(self._key, id): _encode(part)})
@@ -178,7 +189,7 @@ class Journal:
         return runs
 
     async def _read(self, runs: Sequence[RecordRun]) -> list[bytes] | None:
-        """Returns the records of these runs, or None if a piece is missing."""
+        """Returns the records that these manifest entries hold or reference, or None if a chunk is missing."""
         names = named(self._key, JournalHead([*runs]))
         held = await self._dht.get_many(names)
         found = {name: _records(value) for name, value in held.items() if value is not None}
@@ -193,45 +204,77 @@ class Journal:
                 records += parts[0][: run.count] if parts else run.records
         return records
 
-    def _full(self, head: JournalHead) -> bool:
+    def _needs_compaction(self, head: JournalHead) -> bool:
         return (
             sum(run.size for run in head.runs if not run.id) > HEAD_BYTES
-            or sum(run.size < PIECE_BYTES // 2 for run in head.runs) > HEAD_RUNS
+            or sum(run.size < CHUNK_BYTES // 2 for run in head.runs) > HEAD_SEGMENTS
         )
 
-    async def _move(self, head: JournalHead) -> None:
-        """Moves older records of a head, which was stored, to larger pieces."""
-        first = next((place for place, run in enumerate(head.runs) if run.size < PIECE_BYTES // 2), 0)
-        before, old = head.runs[:first], head.runs[first:-KEPT_RUNS]
+    async def _compact(self, head: JournalHead) -> None:
+        """Compacts a manifest's older records into larger chunks. The manifest must be one that was stored."""
+        first = next((place for place, run in enumerate(head.runs) if run.size < CHUNK_BYTES // 2), 0)
+        before, old = head.runs[:first], head.runs[first:-KEPT_SEGMENTS]
         records = await self._read(old)
         if not records:
-            return  # Another writer did it.
+            return  # Another writer has already compacted them.
         new = await self._store(records)
 
         def moved(head: JournalHead) -> None:
             if head.runs[: first + len(old)] != before + old:
-                raise _Changed
+                raise _Conflict
             head.runs[first : first + len(old)] = new
 
         try:
             await self._change(moved)
-        except _Changed:
+        except _Conflict:
             old = new
         await self._delete(named(self._key, JournalHead(old)))
 
     async def _delete(self, pieces: Sequence[str]) -> None:
         await self._dht.delete_many(pieces, whole=False)
 
-    def _torn(self) -> StorageCorrupt:
-        return StorageCorrupt(f"records of {self._key!r:.80} are gone, or others changed it during {READS_MAX} reads")
+
+class _Retries:
+    """Bounds the retries of one call, and distinguishes contention from data loss."""
+
+    def __init__(self, key: str) -> None:
+        self._key = key
+        self._deadline = time.monotonic() + CONTENDED_S
+        self._pieces: list[str] = []
+        self._misses = 0
+
+    def missed(self, runs: Sequence[RecordRun]) -> None:
+        """Notes that a read failed because a chunk of these records was missing. Raises StorageCorrupt if the journal
+        keeps referencing the same chunks, and Unavailable after the deadline.
+
+        A writer removes a chunk from the manifest before deleting it, so if the cause is a concurrent write, the next
+        read sees different chunks.
+        """
+        pieces = [run.id for run in runs if run.id]
+        self._misses = self._misses + 1 if pieces == self._pieces else 1
+        self._pieces = pieces
+        if self._misses >= READS_MAX:
+            raise StorageCorrupt(
+                f"the journal {self._key!r:.80} has lost records: it references chunks that are missing"
+            )
+        if self._misses == 1:
+            self.conflicted()
+
+    def conflicted(self) -> None:
+        """Records that another writer changed the manifest first. Raises Unavailable after the deadline."""
+        if time.monotonic() >= self._deadline:
+            raise Unavailable(
+                f"other writers kept changing {self._key!r:.80} for {CONTENDED_S:g} s; nothing was written"
+            )
 
 
-class _Changed(Exception):
-    """Another writer has changed the head."""
+class _Conflict(Exception):
+    """Another writer changed the manifest concurrently."""
 
 
 def runs_since(head: JournalHead, number: int) -> tuple[list[RecordRun], int]:
-    """Returns the runs that have the records from this number on, and how many others are at their beginning."""
+    """Returns the manifest entries (segments) that hold the records from index `number` on, and how many leading
+    records of the first one to skip."""
     first, begin = len(head.runs), sum(run.count for run in head.runs)
     while first > 0 and begin > number:
         first -= 1

@@ -1,7 +1,6 @@
-"""A store for py-key-value, in which FastMCP keeps sessions, events, tokens and cached answers.
+"""A py-key-value store, which FastMCP uses for sessions, events, tokens and cached responses.
 
-The name of an entry is COLLECTION:KEY. Names that are too long for a key become hashes, and the value has them
-in full.
+An entry's name is COLLECTION:KEY. Names that are too long for a key are hashed, and the value holds them in full.
 """
 
 from __future__ import annotations
@@ -12,9 +11,9 @@ from typing import Any, TypeVar
 
 from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.errors import DHTError, InvalidKey
+from agi.core.dht.integrations.base import Integration
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.integrations.mcp_servers import places
-from agi.core.dht.integrations.reach import Integration
 from agi.core.dht.parts.escaping import part
 from agi.core.dht.types import TTL_MS_MAX
 
@@ -36,17 +35,17 @@ TTL_MIN_S, TTL_MAX_S = 0.001, TTL_MS_MAX / 1000
 class DHTKeyValue(
     Integration, BaseDestroyStore, BaseDestroyCollectionStore, BaseEnumerateCollectionsStore, BaseEnumerateKeysStore
 ):
-    """Keeps dicts by collection and key, for all processes of a cluster.
+    """Stores dicts by collection and key, shared by all processes of a cluster.
 
         FastMCP("tools", session_state_store=DHTKeyValue.connect("localhost:7000"))
 
-    Anybody who may read the cluster can read what is in here. Use a secured cluster (docs/security.md) or
-    py-key-value's `FernetEncryptionWrapper` for tokens.
+    Any client with read access to the cluster can read the entries. To store tokens, use a secured cluster
+    (docs/security.md) or py-key-value's `FernetEncryptionWrapper`.
 
     Args:
-        client: as for every drop-in (docs/integrations.md).
-        prefix: all keys begin with it.
-        default_collection: the collection of calls that name none.
+        client: a connected client, or None to use AGI_DHT_CONNECT (docs/integrations.md).
+        prefix: the prefix of all keys.
+        default_collection: the collection for calls that do not specify one.
     """
 
     default_prefix = "keyvalue:"
@@ -66,7 +65,7 @@ class DHTKeyValue(
 
     async def _get_managed_entries(self, *, collection: str, keys: Sequence[str]) -> list[ManagedEntry | None]:
         entries = [await self._names(collection, key) for key in keys]
-        found = await self._ask(self._keys.get_many([name for names in entries for name in names]))
+        found = await self._call_cluster(self._keys.get_many([name for names in entries for name in names]))
         values = [next((value for name in names if (value := found[name]) is not None), None) for names in entries]
         return [None if value is None else self._entry(value) for value in values]
 
@@ -74,61 +73,71 @@ class DHTKeyValue(
         await self._put_managed_entries(collection=collection, keys=[key], managed_entries=[managed_entry])
 
     async def _put_managed_entries(
-        self, *, collection: str, keys: Sequence[str], managed_entries: Sequence[ManagedEntry], **_: object
+        self,
+        *,
+        collection: str,
+        keys: Sequence[str],
+        managed_entries: Sequence[ManagedEntry],
+        ttl: float | None = None,
+        created_at: object = None,
+        expires_at: object = None,
     ) -> None:
+        """Each entry carries the two timestamps too, and is stored with them."""
         items = {}
         for key, entry in zip(keys, managed_entries, strict=True):
             text = self._serialization_adapter.dump_json(entry=entry, key=key, collection=collection)
             items[(await self._names(collection, key))[0]] = text.encode()
         if items:
-            ttl = managed_entries[0].ttl  # All entries of a call have the same.
-            await self._ask(self._keys.put_many(items, ttl and min(TTL_MAX_S, max(TTL_MIN_S, ttl))))
+            ttl = ttl or managed_entries[0].ttl  # All entries of a call share one TTL.
+            await self._call_cluster(self._keys.put_many(items, ttl and min(TTL_MAX_S, max(TTL_MIN_S, ttl))))
 
     async def _delete_managed_entry(self, *, key: str, collection: str) -> bool:
         return bool(await self._delete_managed_entries(keys=[key], collection=collection))
 
     async def _delete_managed_entries(self, *, keys: Sequence[str], collection: str) -> int:
         entries = [await self._names(collection, key) for key in keys]
-        deleted = await self._ask(self._keys.delete_many([name for names in entries for name in names]))
+        deleted = await self._call_cluster(self._keys.delete_many([name for names in entries for name in names]))
         return sum(any(deleted[name] for name in names) for names in entries)
 
     async def _get_collection_keys(self, *, collection: str, limit: int | None = None) -> list[str]:
-        return await self._ask(self._told(self._name(collection, ""), 1, limit))
+        return await self._call_cluster(self._distinct_components(self._name(collection, ""), 1, limit))
 
     async def _get_collection_names(self, *, limit: int | None = None) -> list[str]:
-        return await self._ask(self._told("", 0, limit))
+        return await self._call_cluster(self._distinct_components("", 0, limit))
 
     async def _delete_collection(self, *, collection: str) -> bool:
-        return bool(await self._ask(self._keys.delete_prefix(self._name(collection, ""))))
+        return bool(await self._call_cluster(self._keys.delete_prefix(self._name(collection, ""))))
 
     async def _delete_store(self) -> bool:
-        return bool(await self._ask(self._keys.delete_prefix("", self._is_own)))
+        return bool(await self._call_cluster(self._keys.delete_prefix("", self._is_own)))
 
     def _is_own(self, name: str, value: bytes) -> bool:
         try:
-            told = json.loads(value)
-            return bool(name == self._name(told["collection"], told["key"]))
+            stored = json.loads(value)
+            return bool(name == self._name(stored["collection"], stored["key"]))
         except (ValueError, KeyError, TypeError):
             return False
 
-    async def _told(self, under: str, place: int, limit: int | None) -> list[str]:
-        """Returns the collections (place 0) or the keys (place 1) of the entries under a name, each once."""
+    async def _distinct_components(self, under: str, component: int, limit: int | None) -> list[str]:
+        """Lists the distinct collection names (`component=0`) or keys (`component=1`) of the stored entries whose
+        `COLLECTION:KEY` name begins with `under`."""
         found: dict[str, None] = {}
         async for key in self._keys.iterate_keys(under):
             if limit is not None and len(found) >= limit:
                 break
-            name = key.split(":")[place]
-            if name.startswith("~"):  # It is a hash.
+            name = key.split(":")[component]
+            if name.startswith("~"):  # A hashed name; the value has the original.
                 value = await self._keys.get(key)
                 if value is None:
-                    continue  # It was just deleted.
-                found[json.loads(value)[("collection", "key")[place]]] = None
+                    continue  # Deleted concurrently.
+                found[json.loads(value)[("collection", "key")[component]]] = None
                 continue
             found[name.replace("%3A", ":").replace("%25", "%")] = None
         return list(found)
 
     async def _names(self, collection: str, key: str) -> list[str]:
-        """Returns the names that an entry may have. It is written under the first one."""
+        """Returns the storage keys under which an entry may be found: the current one, which writes use, and possibly
+        one used by versions before 0.7.0."""
         alone = self.prefix != self.default_prefix
         return [self._name(each, key) for each in ([collection] if alone else await places(collection, key))]
 
@@ -141,10 +150,10 @@ class DHTKeyValue(
     def _entry(self, value: bytes) -> ManagedEntry:
         return self._serialization_adapter.load_json(json_str=value.decode(errors="replace"))
 
-    async def _ask(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def _call_cluster(self, coroutine: Coroutine[Any, Any, T]) -> T:
         try:
             return await self._run(coroutine)
         except InvalidKey as error:
             raise InvalidKeyError(error.message) from error
         except DHTError as error:
-            raise StoreConnectionError(f"the cluster does not answer as it should: {error}") from error
+            raise StoreConnectionError(f"the request to the cluster failed: {error}") from error

@@ -1,8 +1,7 @@
-"""What FastMCP keeps for one server alone.
+"""Isolates the entries of FastMCP servers that share a store.
 
-Most of FastMCP's keys have a random id. Others are the same in all servers: those of cached answers, and those of state
-that belongs to a user or a process. Two servers with one store would answer for each other. So the collections of these
-have the server in their names.
+Most FastMCP keys contain a random id, but the keys of cached responses and of per-user or per-process state are the
+same in every server. Two servers would read each other's entries, so these collections are qualified by the server.
 """
 
 from __future__ import annotations
@@ -12,20 +11,21 @@ import sys
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from agi.core.dht.parts.fingerprint import fingerprint
+from agi.core.dht.integrations.fingerprint import fingerprint
 
 ANSWERS = {"tools/list", "tools/call", "resources/list", "resources/read", "prompts/list", "prompts/get"}
 STATE = "fastmcp_state"
 _RANDOM = re.compile(r"(?<![0-9a-f])[0-9a-f]{8}-?([0-9a-f]{4}-?){3}[0-9a-f]{12}(?![0-9a-f])")
 _NO_NAME = re.compile(r"FastMCP-[0-9a-f]{4}")
-"""FastMCP draws such a name at each start for a server without one."""
+"""Matches the random name that FastMCP gives an unnamed server at each start."""
 
 _answers: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 
 
 async def places(collection: str, key: str) -> list[str]:
-    """Returns the collections in which an entry may lie. The first is that of the server which handles this request.
-    Versions before 0.7.0 have stored state in the last."""
+    """Returns the collection names under which a FastMCP entry may be stored. If servers could collide on the entry,
+    the first name is specific to the server that is handling this request. A second name is where versions before 0.7.0
+    stored it."""
     if collection not in ANSWERS and (collection != STATE or _RANDOM.search(key)):
         return [collection]
     server = _server()
@@ -40,7 +40,7 @@ async def places(collection: str, key: str) -> list[str]:
 
 
 def _server() -> Any:
-    """Returns the server that handles this request, or None in other programs."""
+    """Returns the FastMCP server that is handling this request, or None outside FastMCP."""
     fastmcp = sys.modules.get("fastmcp.server.dependencies")
     try:
         return fastmcp and fastmcp.get_context().fastmcp
@@ -49,10 +49,10 @@ def _server() -> Any:
 
 
 async def _functions(server: Any) -> list[Any]:
-    """Returns the functions of a server's tools, resources and prompts. Two programs may give their servers one name,
-    and other code gives other answers."""
+    """Returns the functions behind a server's tools, resources and prompts. They distinguish servers that have the same
+    name but different code."""
     held = getattr(server, "local_provider", None)
-    if held is None:  # Older versions have none.
+    if held is None:  # Older FastMCP versions have no local provider.
         return []
     lists = held.list_tools, held.list_resources, held.list_resource_templates, held.list_prompts
     return [getattr(each, "fn", each.name) for listed in lists for each in await listed()]

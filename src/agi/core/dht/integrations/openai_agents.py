@@ -1,4 +1,4 @@
-"""OpenAI Agents SDK: what was said in a session, for agents on any machine."""
+"""OpenAI Agents SDK sessions: conversation history that agents on any machine can share."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from typing import Any, TypeVar
 
 from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.integrations.cache_base import KeepsValues
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.integrations.journal import Journal
-from agi.core.dht.integrations.values import KeepsValues
 from agi.core.dht.parts.escaping import part
 
 with needs("openai-agents"):
@@ -27,15 +27,15 @@ T = TypeVar("T")
 
 
 class DHTSession(KeepsValues):
-    """Keeps the items of one session.
+    """Stores the conversation history of one session.
 
         await Runner.run(agent, "Hello", session=DHTSession(client, "ada"))
 
     Args:
-        client: as for every drop-in (docs/integrations.md). Many sessions may share it.
-        session_id: names the session. The same id continues it, on any machine.
-        prefix: all keys begin with it.
-        ttl_seconds: the session is forgotten after this time without a new item. None keeps it.
+        client: a connected client, or None to use AGI_DHT_CONNECT (docs/integrations.md). Sessions may share one.
+        session_id: identifies the session. Use the same id to continue it on any machine.
+        prefix: the prefix of all keys.
+        ttl_seconds: the session expires after this long without a new item. None means no expiry.
         session_settings: as for the SDK's own sessions, such as `{"limit": 50}`.
     """
 
@@ -51,7 +51,7 @@ class DHTSession(KeepsValues):
         session_settings: SessionSettings | dict[str, Any] | None = None,
     ) -> None:
         if not isinstance(session_id, str):
-            raise InvalidRequest(f"a session has a name, as in DHTSession(client, 'ada'), not {session_id!r:.40}")
+            raise InvalidRequest(f"session_id must be a str, as in DHTSession(client, 'ada'); got {session_id!r:.40}")
         self.session_id = session_id
         self.session_settings = coerce_session_settings(session_settings or {})
         super().__init__(client, prefix=prefix, ttl_seconds=ttl_seconds)

@@ -1,11 +1,11 @@
-"""Optuna's journal in a cluster: docs/integrations.md#optuna.
+"""An Optuna journal backend: docs/integrations.md#optuna.
 
-A trial writes many lines, and most of them only fill in its own parameters and attributes. Such a line waits for the
-next write, or for `DELAY_S`. The storage reads it back at once, before its place in the journal is known: no other line
-depends on its place.
+A trial writes many log lines, most of which only set its own parameters and attributes. These lines are buffered until
+the next write, or for at most `DELAY_S`. The storage reads them back immediately, before their position in the journal
+is known, which is safe because no other line depends on that position.
 
-`JournalStorage` counts the lines that it has read. Lines that it got early are therefore left out when their place
-comes, so that the count stays the number of lines in the journal.
+`JournalStorage` counts the lines that it has read. Lines that were delivered early are therefore skipped when their
+position is reached, so that the count matches the length of the journal.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ import contextlib
 import json
 import logging
 import math
-import os
 import secrets
 import threading
 import time
@@ -26,46 +25,48 @@ from multiprocessing import util
 from typing import Any, TypeVar
 from weakref import WeakSet
 
+from agi.core.dht import system
 from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.errors import DHTError, InvalidRequest
+from agi.core.dht.integrations.base import Integration
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.integrations.journal import runs_since
-from agi.core.dht.integrations.reach import Integration
 from agi.core.dht.parts.journals import JournalHead, opened
 
 with needs("optuna"):
     from optuna.exceptions import StorageInternalError
     from optuna.storages.journal import BaseJournalBackend
-    from optuna.storages.journal._base import BaseJournalSnapshot  # Its public name is only in the documentation.
+    from optuna.storages.journal._base import BaseJournalSnapshot  # Optuna documents this class but does not export it.
 
 T = TypeVar("T")
 
 log = logging.getLogger("agi.core.dht.integrations")
 
 DELETE_STUDY, SET_PARAM = 1, 5
-PATIENT = {SET_PARAM, 7, 8, 9}
-"""The operations that fill in a trial: its parameters, intermediate values and attributes. The numbers are those in
-every journal, also in files."""
+BUFFERED_OPS = {SET_PARAM, 7, 8, 9}
+"""The op codes that may be buffered: those that set a trial's parameters, intermediate values and attributes. The
+numbers are part of Optuna's journal format, also in files."""
 DELAY_S = 0.1
 ID_BYTES = 8
-"""A line begins with an id, by which its writer knows it."""
+"""Each line starts with a random id, by which its writer recognises it."""
 FRESH_S = 0.01
-"""A storage asks for the journal several times between two steps of a trial. One answer serves all within this time."""
+"""How long the result of polling the journal is reused, because Optuna polls several times in quick succession during a
+trial."""
 SMALL_BYTES = 32 * 1024
-"""Up to this size, lines need one write."""
+"""Log lines up to this total size are stored in the journal's main key, which takes one write instead of two."""
 WAITING_MAX = 100
-"""This many lines wait at most."""
+"""The maximum number of buffered lines."""
 
 
 class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
-    """Keeps the journal of an `optuna.storages.JournalStorage`.
+    """Stores the journal of an `optuna.storages.JournalStorage`.
 
-    The start of a trial and its result are stored before the calls return. Its parameters and attributes are stored
-    with the next of these, and at latest after 0.1 s.
+    A trial's start and result are stored before the call returns. Its parameters and attributes are buffered until the
+    next such write, for at most 0.1 s.
 
     Args:
-        client: as in `Integration`.
-        prefix: all keys begin with it. They hold one journal, which may have any number of studies.
+        client: see `Integration`.
+        prefix: the prefix of all keys. Each prefix holds one journal, which may contain any number of studies.
     """
 
     default_prefix = "optuna:"
@@ -74,68 +75,73 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
         super().__init__(client, prefix=prefix)
         self._storing = asyncio.Lock()
         self._waiting: list[bytes] = []
-        """Lines that wait for a write."""
-        self._soon = False
-        """Whether a task will store them."""
+        """Buffered lines that have not been written yet."""
+        self._flush_scheduled = False
+        """Whether a background flush is scheduled."""
         self._unread: dict[int, list[bytes]] = {}
-        """Lines that wait and were not read back yet, by thread. The storage reads in the thread that has written."""
+        """Buffered log lines that Optuna has not read back yet, by the id of the thread that wrote them and will read
+        them."""
         self._stored: list[bytes] = []
-        """Lines that the storage gets next, because they were just stored at the end of what it has read."""
+        """Log lines that this process has just written and that Optuna will read next, so that the read needs no
+        request."""
         self._early: deque[tuple[bytes, dict[str, Any]]] = deque()
-        """Lines that were read back before their place in the journal came, with their ids."""
+        """Buffered log lines, with their ids, that Optuna has already read back. They are skipped when they later
+        appear in the stored journal."""
         self._read = 0
-        """The place up to which the storage has read the journal."""
-        self._end, self._looked = 0, -math.inf
-        """The length of the journal when it was last looked at, and the time of that."""
+        """The number of lines of the stored journal that Optuna has read."""
+        self._end, self._polled_at = 0, -math.inf
+        """The journal's length at the last poll, and the time of that poll."""
         self._exact = True
-        """Whether the storage has read the journal as it is."""
+        """Whether Optuna's in-memory state matches a replay of the journal, so that it may be saved as a snapshot. It
+        becomes False if another process's line conflicts with a buffered line that Optuna applied early."""
         self._storages = 0
         self._name = b""
-        """What tells the journal that the storage has read from later ones."""
+        """The journal's random id, which distinguishes it from one that is recreated under the same prefix."""
         _open.add(self)
 
     def close(self) -> None:
-        """Stores what waits, and closes the client if this object made it."""
+        """Flushes buffered lines, and closes the client if this object owns it."""
         _open.discard(self)
-        self._store_rest()
+        self._flush()
         super().close()
 
-    def _store_rest(self) -> None:
+    def _flush(self) -> None:
         if self._waiting:
             try:
-                self._ask(self._store([]))
+                self._call_cluster(self._store([]))
             except StorageInternalError as error:
                 log.warning("%d parameters or attributes of trials were not stored: %s", len(self._waiting), error)
 
     def _forked(self) -> None:
-        """Leaves to the parent what it has begun."""
-        self._waiting, self._soon, self._storing = [], False, asyncio.Lock()
+        """Clears the buffer in a forked process, because the parent flushes it."""
+        self._waiting, self._flush_scheduled, self._storing = [], False, asyncio.Lock()
 
     # --- BaseJournalBackend
 
     def append_logs(self, logs: list[dict[str, Any]]) -> None:
-        """Adds lines to the journal, all or none. Raises StorageInternalError."""
+        """Appends lines to the journal atomically. Raises StorageInternalError."""
         lines = [_line(log) for log in logs]
-        patient = all(log["op_code"] in PATIENT for log in logs)
-        if not patient or self._storages > 1 or len(self._waiting) >= WAITING_MAX:
-            self._looked = -math.inf  # The storage has to read these lines, and what came before them.
-            end = self._ask(self._store(lines))
-            if self._storages == 1 and end == self._read + len(self._early) + len(lines):  # All new lines are our own.
+        bufferable = all(log["op_code"] in BUFFERED_OPS for log in logs)
+        if not bufferable or self._storages > 1 or len(self._waiting) >= WAITING_MAX:
+            self._polled_at = -math.inf  # Force a poll: the storage must read these lines and all before them.
+            end = self._call_cluster(self._store(lines))
+            if self._storages == 1 and end == self._read + len(self._early) + len(lines):  # Only our lines are new.
                 self._read = end - len(lines)
                 self._early.clear()
-                self._stored, self._end, self._looked = lines, end, time.monotonic()
+                self._stored, self._end, self._polled_at = lines, end, time.monotonic()
             return
         self._waiting += lines
         self._unread[threading.get_ident()] = lines
-        if not self._soon:
-            self._soon = True
-            coroutine = self._store_soon()
-            asyncio.run_coroutine_threadsafe(coroutine, self._home(coroutine))
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
+            coroutine = self._flush_later()
+            asyncio.run_coroutine_threadsafe(coroutine, self._client_loop(coroutine))
 
     def read_logs(self, log_number_from: int) -> Iterator[dict[str, Any]]:
         """Yields the lines from this number on. Raises StorageInternalError."""
         ahead = len(self._early)
-        if ahead and log_number_from != self._read + ahead:  # Another storage reads here, too. It gets nothing early.
+        # Another storage shares this backend; it gets no lines early.
+        if ahead and log_number_from != self._read + ahead:
             yield from map(_log, self._since(log_number_from))
             return
         self._read = log_number_from - ahead
@@ -147,40 +153,40 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
         lines, self._stored = self._stored, []
         if not lines:
             now = time.monotonic()
-            if self._storages == 1 and self._read == self._end and now - self._looked < FRESH_S:
+            if self._storages == 1 and self._read == self._end and now - self._polled_at < FRESH_S:
                 return
             lines = self._since(self._read)
-            self._end, self._looked = self._read + len(lines), now
+            self._end, self._polled_at = self._read + len(lines), now
         for line in lines:
             self._read += 1
             if self._early and self._early[0][0] == line[:ID_BYTES]:
                 self._early.popleft()
                 continue
             log = _log(line)
-            if any(_clash(log, own) for _, own in self._early):
+            if any(_conflicts(log, own) for _, own in self._early):
                 self._exact = False
             yield log
 
     def _since(self, number: int) -> list[bytes]:
         before, head = self._name, self._head()
         try:
-            self._name = _same(before, head.note) or self._name
+            self._name = _check_journal_id(before, head.note) or self._name
         except InvalidRequest as error:
             raise self._failed(error) from error
         runs, known = runs_since(head, number)
         if any(run.id for run in runs):
-            return self._ask(self._in_journal("journal", lambda journal: journal.since(number)))
+            return self._call_cluster(self._in_journal("journal", lambda journal: journal.since(number)))
         return [line for run in runs for line in run.records][known:]
 
     def _head(self) -> JournalHead:
         start = self._keys.known_start
-        if self._sync is not None and start is not None:  # It reads in this thread, and need not wait for its own.
+        if self._sync is not None and start is not None:  # Read in this thread, saving a thread switch.
             with contextlib.suppress(DHTError):
                 return opened(self._sync.get(f"{start}journal"))
-        return opened(self._ask(self._keys.get("journal")))
+        return opened(self._call_cluster(self._keys.get("journal")))
 
     async def _store(self, lines: list[bytes]) -> int:
-        """Stores what waits, and these lines after it. Returns the length of the journal then."""
+        """Writes the buffered lines followed by these. Returns the journal's new length."""
         async with self._storing:
             count = len(self._waiting)
             if not count and not lines:
@@ -189,7 +195,9 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
 
             def named(there: bytes) -> bytes:
                 nonlocal name
-                name = _same(known, there) or secrets.token_bytes(ID_BYTES)  # The first lines name a journal.
+                name = _check_journal_id(known, there) or secrets.token_bytes(
+                    ID_BYTES
+                )  # The first append assigns the id.
                 return name
 
             end = await self._in_journal("journal", lambda journal: journal.append(all, named), SMALL_BYTES)
@@ -197,28 +205,28 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
             del self._waiting[:count]
             return end
 
-    async def _store_soon(self) -> None:
+    async def _flush_later(self) -> None:
         await asyncio.sleep(DELAY_S)
-        self._soon = False
-        with contextlib.suppress(DHTError):  # The next write takes them along.
+        self._flush_scheduled = False
+        with contextlib.suppress(DHTError):  # The next write retries the buffered lines.
             await self._store([])
 
     # --- BaseJournalSnapshot
 
     def save_snapshot(self, snapshot: bytes) -> None:
-        """Keeps what the storage knows, so that other processes need not read the whole journal."""
-        if self._exact:  # Otherwise a process that knows the journal as it is will do it.
-            self._ask(self._keys.put_many({"snapshot": self._name + snapshot}))
+        """Stores a snapshot of the storage, so that other processes need not replay the whole journal."""
+        if self._exact:  # Otherwise leave it to a process whose state matches the journal.
+            self._call_cluster(self._keys.put_many({"snapshot": self._name + snapshot}))
 
     def load_snapshot(self) -> bytes | None:
         """Returns the last snapshot of this journal, or None."""
-        self._storages += 1  # Each storage begins with this call.
-        name, value = self._head().note, self._ask(self._keys.get("snapshot"))
+        self._storages += 1  # Every storage calls this first.
+        name, value = self._head().note, self._call_cluster(self._keys.get("snapshot"))
         if not name or value is None or not value.startswith(name):
-            return None  # It belongs to a journal that was deleted.
+            return None  # The snapshot belongs to a deleted journal.
         return value[len(name) :]
 
-    def _ask(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def _call_cluster(self, coroutine: Coroutine[Any, Any, T]) -> T:
         try:
             return self._wait(coroutine)
         except DHTError as error:
@@ -233,21 +241,26 @@ _open: WeakSet[DHTJournalBackend] = WeakSet()
 
 @atexit.register
 def _store_all() -> None:
-    """Stores what waits at the end of a program that closes nothing."""
+    """Flushes all backends at exit, for applications that do not close them."""
     for backend in list(_open):
-        backend._store_rest()
+        backend._flush()
 
 
-# Forked workers of multiprocessing call no functions of atexit.
+# Forked multiprocessing workers do not run atexit handlers.
 util.register_after_fork(_open, lambda _: util.Finalize(None, _store_all, exitpriority=0))
-os.register_at_fork(after_in_child=lambda: [*map(DHTJournalBackend._forked, list(_open))])
+system.at_fork(after_in_child=lambda: [*map(DHTJournalBackend._forked, list(_open))])
 
 
-def _same(known: bytes, name: bytes) -> bytes:
-    """Returns the name of the journal. Raises InvalidRequest if it is not the one that was known before the journal was
-    read. Other threads may have learned a name since."""
+def _check_journal_id(known: bytes, name: bytes) -> bytes:
+    """Checks that the journal was not deleted or recreated, and returns its id. Raises InvalidRequest if the stored id
+    (`name`) differs from `known`.
+
+    Pass the id that was known before the read as `known`, because another thread may have learned a newer one since.
+    """
     if known and name != known:
-        raise InvalidRequest("it was deleted, with its studies. Make a new DHTJournalBackend and JournalStorage")
+        raise InvalidRequest(
+            "the journal was deleted, with its studies. Create a new DHTJournalBackend and JournalStorage"
+        )
     return name
 
 
@@ -260,8 +273,9 @@ def _log(line: bytes) -> dict[str, Any]:
     return log
 
 
-def _clash(log: dict[str, Any], own: dict[str, Any]) -> bool:
-    """Returns whether a line of another process, which stands before one of ours, may change what ours does."""
+def _conflicts(log: dict[str, Any], own: dict[str, Any]) -> bool:
+    """Returns whether a journal line from another process could change the effect of one of this process's lines if it
+    is ordered first."""
     if log["op_code"] == DELETE_STUDY or log.get("trial_id") == own["trial_id"]:
         return True
     same = log["op_code"] == own["op_code"] == SET_PARAM and log["param_name"] == own["param_name"]

@@ -1,7 +1,7 @@
-"""Parsl's memoizer in a cluster: no run on any allocation computes what another one has stored.
+"""A Parsl memoizer that shares app results across runs and allocations.
 
-Parsl names a task by the name and module of its function, and by its arguments. Here its name has the code in it, too:
-many programs have a `process` in `__main__`.
+Parsl identifies a task by its arguments and its function's name and module. This memoizer also hashes the code, because
+many applications define a `process` in `__main__`.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from types import FunctionType
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from agi.core.dht.integrations.cache_base import CachesValues, harmless
+from agi.core.dht.integrations.fingerprint import fingerprint
 from agi.core.dht.integrations.frameworks import needs
-from agi.core.dht.integrations.values import CachesValues, harmless
-from agi.core.dht.parts.fingerprint import fingerprint
 
 with needs("parsl"):
     from parsl.dataflow.memoization import Memoizer, make_hash
@@ -24,23 +24,24 @@ with needs("parsl"):
 
 
 class DHTMemoizer(CachesValues, Memoizer):
-    """Keeps the results of apps with `cache=True`.
+    """Caches the results of apps with `cache=True`.
 
         Config(executors=[...], memoizer=DHTMemoizer.connect("localhost:7000"))
 
-    An app whose code has changed runs again. So does one whose result cannot be read or looked up. Errors are not kept.
+    An app runs again if its code has changed, or if its cached result cannot be fetched or decoded. Exceptions are not
+    cached.
 
     Args:
-        client: as for every drop-in (docs/integrations.md).
-        prefix: all keys begin with it.
-        ttl_seconds: results are forgotten after this time. None keeps them.
+        client: a connected client, or None to use AGI_DHT_CONNECT (docs/integrations.md).
+        prefix: the prefix of all keys.
+        ttl_seconds: results expire after this time. None means no expiry.
     """
 
     default_prefix = "parsl:"
 
-    def start(self, *, run_dir: str, config_run_dir: str = "") -> None:  # Older versions give no second folder.
-        """Parsl closes the memoizer after each run."""
-        self._link.open()
+    def start(self, *, run_dir: str, config_run_dir: str = "") -> None:  # Older Parsl omits `config_run_dir`.
+        """Reopens the client, because Parsl closes the memoizer after each run."""
+        self._shared_client.open()
 
     def check_memo(self, task: TaskRecord) -> Future[Any] | None:
         task["hashsum"] = None
@@ -51,7 +52,8 @@ class DHTMemoizer(CachesValues, Memoizer):
             codes = map(_code, _functions(task))
             name = hashlib.sha256("".join([older, *codes]).encode()).hexdigest()
             task["hashsum"] = name
-            # Under the default prefix, versions before 0.7.0 mixed the results of programs.
+            # Skip legacy keys under the default prefix, where versions before 0.7.0 mixed the results of different
+            # applications.
             names = [name] if self.prefix == self.default_prefix else [name, older]
             held = self._wait(self._keys.get_many(names))
             for value in filter(None, map(held.get, names)):
@@ -67,24 +69,24 @@ class DHTMemoizer(CachesValues, Memoizer):
             self._wait(self._keys.put_many({task["hashsum"]: pickle.dumps(r)}, self.ttl_seconds))
 
     def update_memo_exception(self, task: TaskRecord, e: BaseException) -> None:
-        """The next run tries again."""
+        """Does not cache the exception, so the next run tries again."""
 
 
 _codes: WeakKeyDictionary[Callable[..., Any], str] = WeakKeyDictionary()
-"""The fingerprints of functions. A global list, say, may change while the program runs, and each function keeps its
-first one."""
+"""The hash of each app function's code, computed on first use. It is cached because a global that the function
+references may change during the run."""
 
 
 def _code(function: Callable[..., Any]) -> str:
     while hasattr(function, "__wrapped__") and function.__globals__["__name__"].startswith("parsl."):
-        function = function.__wrapped__  # Parsl wraps apps that have a time limit again for each call.
+        function = function.__wrapped__  # Parsl rewraps apps with a walltime on every call.
     if function not in _codes:
         _codes[function] = fingerprint(function)
     return _codes[function]
 
 
 def _functions(task: TaskRecord) -> Iterator[Callable[..., Any]]:
-    """Yields the function of a task, and those among its arguments."""
+    """Yields a task's function, and any functions that are passed to it as arguments."""
     left: list[Any] = [task["func"], task["args"]]
     left += [value for name, value in task["kwargs"].items() if name not in task["ignore_for_cache"]]
     while left:

@@ -1,8 +1,8 @@
-"""Starts a node on each host of a batch job, and ends them with the job.
+"""Starts one node on each host of a batch job, and stops them when the job ends.
 
-One process starts the members, by `srun` or on this host alone (`places.py`). Each member finds its own address,
-reserves a port and reports both. It then gets the list of all members and becomes a node (`member.py`). So nobody has
-to know host names, networks or free ports in advance, and all nodes are alike.
+The launcher starts the member processes, through `srun` or locally (`launch/hosts.py`). Each member determines its own
+address, reserves a port and reports both. It then receives the member list and starts its node (`launch/member.py`).
+Host names, networks and free ports therefore need not be known in advance, and all nodes are equal.
 
-The members get the list through their stdin, and end when it ends. None outlives its launcher (`nodes.py`).
+Members receive the list on stdin and exit when stdin closes, so none outlives the launcher (`launch/nodes.py`).
 """

@@ -1,4 +1,4 @@
-"""The messages between the launcher and its members: one JSON object a line."""
+"""The messages between `agi-dht launch` and the supervisor process of each node (a member), encoded as JSON lines."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import msgspec
 
 
 class Seat(msgspec.Struct):
-    """The place of a member among all.
+    """Where one node of a launched cluster runs.
 
     Attributes:
-        rank: its number in the cluster.
-        local: its number on its host.
-        towards: other hosts of the cluster. The member takes the address from which it reaches them.
+        rank: the node's index among all nodes of the cluster.
+        local: the node's index among the nodes on its host.
+        towards: other hosts of the cluster. The node advertises the local IP address from which it reaches them.
     """
 
     rank: int
@@ -21,19 +21,19 @@ class Seat(msgspec.Struct):
 
 
 class LaunchOrder(msgspec.Struct):
-    """The first thing that a member is told.
+    """The node configuration that `agi-dht launch` sends to each node's supervisor process, as its first message.
 
     Attributes:
-        network: the interface or network to use; empty for the one that leads to the other hosts.
-        port: the first port on each host; 0 for any free ones.
-        path: the folder with the data of all nodes; empty for nodes that keep it in memory.
-        logs: the folder for a log of each node; empty for the stderr of the launcher.
-        certs: the folder with the certificates of the cluster; empty for nodes that take everybody.
-        private: whether these certificates are made for this launch alone. Each host then gets a copy.
-        settings: further settings of the nodes, as KEY=VALUE.
-        environment: settings from the environment of the launcher, and the memory of its job.
-        seat: None if the batch system tells it.
-        lock_wait_ms: how long a node waits for its data while a node of an earlier job still has it open.
+        network: the interface or network to use; empty to follow the route to the other hosts.
+        port: the first port on each host; 0 for any free ports.
+        path: the parent of all nodes' data directories; empty for in-memory storage.
+        logs: the directory for per-node logs; empty to use the launcher's stderr.
+        certs: the cluster's certificate directory; empty to disable authentication.
+        private: whether the certificates exist only for this launch, in which case each host gets a copy.
+        settings: additional node settings, as KEY=VALUE.
+        environment: settings from the launcher's environment, and the job's memory limit.
+        seat: the node's index and host, or None if they come from Slurm's environment variables.
+        lock_wait_ms: how long a node waits for a node of an earlier job to release its data directory.
     """
 
     network: str = ""
@@ -49,13 +49,14 @@ class LaunchOrder(msgspec.Struct):
 
 
 def node_id(rank: int) -> str:
-    """The name of a node belongs to its number, not to its host. So a later job on other hosts finds the data of each
-    node."""
+    """Returns the id of the launched node with this index (rank). The id does not depend on the host, so a later job on
+    other hosts finds each node's data."""
     return f"dht-{rank}"
 
 
 class MemberPlace(msgspec.Struct, tag="place"):
-    """A member that is about to become a node."""
+    """The message in which a node's supervisor process tells `agi-dht launch` the address at which the node will
+    listen."""
 
     rank: int
     host: str
@@ -67,10 +68,11 @@ class MemberPlace(msgspec.Struct, tag="place"):
 
 
 class Members(msgspec.Struct):
-    """The second thing that a member is told, once all have reported their places.
+    """The list of all nodes and their addresses, which `agi-dht launch` sends to each node's supervisor process once
+    all addresses are known.
 
     Attributes:
-        certificates: the files for `LaunchOrder.certs`, if they are private.
+        certificates: the contents of the certificate files by name, if they were generated just for this launch.
     """
 
     cluster: str
@@ -79,7 +81,8 @@ class Members(msgspec.Struct):
 
 
 class NodeFailed(msgspec.Struct, tag="failed"):
-    """A member whose node ended without being told."""
+    """The message in which a node's supervisor process tells `agi-dht launch` that the node exited unexpectedly, and
+    with which exit code."""
 
     rank: int
     host: str

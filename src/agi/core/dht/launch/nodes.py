@@ -1,4 +1,4 @@
-"""The nodes of one launch, as the process sees them that starts and ends them.
+"""The launcher's handle for starting and stopping its nodes.
 
 with LaunchedNodes(find_places(order, 1), order) as nodes:
     asyncio.run(nodes.form(60.0))
@@ -24,61 +24,61 @@ import xxhash
 
 from agi.core.dht.config import is_loopback
 from agi.core.dht.errors import ConfigError, DHTError, NotReady
+from agi.core.dht.launch.hosts import LaunchPlan
 from agi.core.dht.launch.messages import LaunchOrder, MemberPlace, Members, NodeFailed, node_id
-from agi.core.dht.launch.places import LaunchPlan
 from agi.core.dht.local import wait_ready
 from agi.core.dht.runtime.tasks import first_of
 from agi.core.dht.security.authority import open_authority
-from agi.core.dht.security.job import ADDRESSES, IDENTITY, JobFolder, forget
+from agi.core.dht.security.job_certificates import ADDRESSES, IDENTITY, JobFolder, forget
 from agi.core.dht.types import parse_address
 
 END_S = 30.0
-"""How long the nodes may take to end. They finish their requests first, for up to `network.drain_timeout_ms`."""
+"""How long the nodes may take to exit. They first drain their requests, for up to `network.drain_timeout_ms`."""
 STOPPED_S = 5.0
-LOOK_S = 0.5
-"""How often to check whether a silent starter has ended."""
+POLL_S = 0.5
+"""How often to check whether a command that starts nodes, such as `srun` or `ssh`, has exited without output."""
 CONNECT_MAX = 16
-"""This many addresses are enough to find the cluster."""
+"""The maximum number of node addresses in AGI_DHT_CONNECT. Clients discover the other nodes from these."""
 LINE_BYTES_MAX = 1 << 20
 
 
 class LaunchedNodes:
-    """The nodes begin to start at once.
+    """The running nodes of one `agi-dht launch`. The constructor starts a supervisor process for each node.
 
     Attributes:
-        members: the nodes in the order of their numbers. It is empty until all have been started.
+        members: each node's host and address, ordered by node index. Empty until all addresses are known.
     """
 
     def __init__(self, places: LaunchPlan, order: LaunchOrder) -> None:
         self.members: list[MemberPlace] = []
         self._places = places
         self._logs = order.logs
-        # Data and certificates belong to one cluster. Without them, each launch has a name of its own, so that no node
-        # takes another cluster for its own.
+        # Persistent data and certificates are tied to a cluster name. Otherwise each launch gets a unique name, so that
+        # no node joins another launch by mistake.
         kept = order.path or (not order.private and order.certs)
         self._cluster = f"files-{xxhash.xxh3_64_hexdigest(kept.encode())}" if kept else places.job
         self._identity = f"{order.certs}/{IDENTITY}" if order.certs else None
         self._folder = JobFolder(Path(order.certs)) if order.private else None
         if order.certs and not order.private:
             open_authority(Path(order.certs), self._cluster)
-        self._said, says = os.pipe()
+        self._read_fd, write_fd = os.pipe()
         self._starters: list[subprocess.Popen[bytes]] = []
         try:
             for command in places.commands:
-                # In a session of its own the starter gets no Ctrl-C from the terminal. `srun` would kill the nodes.
+                # A separate session shields the starter from Ctrl-C, on which `srun` would kill the nodes.
                 starter = subprocess.Popen(
-                    command, stdin=subprocess.PIPE, stdout=says, env=places.environment, start_new_session=True
+                    command, stdin=subprocess.PIPE, stdout=write_fd, env=places.environment, start_new_session=True
                 )
                 self._starters.append(starter)
-            for starter, told in zip(self._starters, places.orders, strict=True):
-                _tell(starter, told)
-            if order.private:  # The members start meanwhile.
+            for starter, message in zip(self._starters, places.orders, strict=True):
+                _send(starter, message)
+            if order.private:  # Create the CA while the members are starting.
                 open_authority(Path(order.certs), self._cluster)
         except BaseException:
             self.end()
             raise
         finally:
-            os.close(says)
+            os.close(write_fd)
 
     def __enter__(self) -> Self:
         return self
@@ -88,7 +88,8 @@ class LaunchedNodes:
 
     @property
     def connect(self) -> str:
-        """The addresses for AGI_DHT_CONNECT, of different hosts first."""
+        """The nodes' addresses as a comma-separated value for AGI_DHT_CONNECT. They alternate between hosts, so that
+        the first few do not all fail together."""
         before: Counter[str] = Counter()
         turns = []
         for place in self.members:
@@ -97,21 +98,22 @@ class LaunchedNodes:
         return ",".join(address for _, _, address in sorted(turns)[:CONNECT_MAX])
 
     async def form(self, timeout_s: float) -> None:
-        """Returns once all nodes serve. Raises NotReady, or DHTError if one has ended."""
+        """Waits until all nodes are ready. Raises NotReady, or DHTError if a node exits."""
         deadline = time.monotonic() + timeout_s
         async with self._listening() as messages:
             self.members = await self._gather(messages, timeout_s)
             self._check()
             certificates = self._certificates()
             for starter in self._starters:
-                _tell(starter, Members(self._cluster, self.members, certificates))
+                _send(starter, Members(self._cluster, self.members, certificates))
             names = [place.node_id for place in self.members]
             remaining = max(0.0, deadline - time.monotonic())
             ready = wait_ready(self.connect.split(","), names, remaining, self._identity)
-            await first_of(ready, self._next(messages))  # The latter raises the error of a node that ends.
+            await first_of(ready, self._next(messages))  # `_next` raises if a node exits.
 
     def _certificates(self) -> dict[str, str]:
-        """The files for the folder of the job's certificates on each host. Clients find them by the addresses."""
+        """Returns the certificate files to copy to each host, by name, including the list of node addresses by which
+        clients find them. Empty unless the certificates were generated for this launch."""
         addresses = [place.address for place in self.members]
         forget(addresses)
         if self._folder is None:
@@ -121,7 +123,8 @@ class LaunchedNodes:
         return self._folder.read()
 
     async def _gather(self, messages: asyncio.StreamReader, timeout_s: float) -> list[MemberPlace]:
-        """The places of all members, in the order of their numbers."""
+        """Waits until every launched node has reported the address that it will listen on, and returns the reports
+        ordered by node index. Raises NotReady on timeout."""
         found: dict[int, MemberPlace] = {}
         try:
             async with asyncio.timeout(timeout_s):
@@ -136,18 +139,18 @@ class LaunchedNodes:
         return [found[rank] for rank in sorted(found)]
 
     async def ended(self) -> None:
-        """Returns when no node runs any more."""
+        """Waits until all nodes have exited."""
         left = {place.rank for place in self.members}
         async with self._listening() as messages:
             while left and (line := await messages.readline()):
-                with contextlib.suppress(msgspec.MsgspecError):  # The node itself writes there, too.
+                with contextlib.suppress(msgspec.MsgspecError):  # The node writes to the same pipe.
                     left.discard(msgspec.json.decode(line, type=NodeFailed).rank)
 
     def end(self) -> None:
-        """Ends all nodes, and returns when none runs any more."""
+        """Stops all nodes and waits for them to exit."""
         for starter in self._starters:
             assert starter.stdin is not None
-            with contextlib.suppress(OSError):  # A starter that has ended does not read the rest.
+            with contextlib.suppress(OSError):  # The starter may have exited already.
                 starter.stdin.close()
         if not self._all_ended(END_S):
             for starter in self._starters:
@@ -156,9 +159,9 @@ class LaunchedNodes:
             for starter in self._starters:
                 starter.kill()
                 starter.wait()
-        if self._said >= 0:
-            os.close(self._said)
-            self._said = -1
+        if self._read_fd >= 0:
+            os.close(self._read_fd)
+            self._read_fd = -1
             if self._folder is not None:
                 self._folder.close()
 
@@ -171,53 +174,58 @@ class LaunchedNodes:
 
     @contextlib.asynccontextmanager
     async def _listening(self) -> AsyncIterator[asyncio.StreamReader]:
-        """What the members say from now on."""
+        """Yields a reader for the pipe that all the nodes' supervisor processes share as their stdout."""
         reader = asyncio.StreamReader(LINE_BYTES_MAX)
-        said = os.fdopen(os.dup(self._said), "rb")
+        pipe = os.fdopen(os.dup(self._read_fd), "rb")
         loop = asyncio.get_running_loop()
-        transport, _ = await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), said)
+        transport, _ = await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), pipe)
         try:
             yield reader
         finally:
             transport.close()
 
     async def _next(self, messages: asyncio.StreamReader) -> MemberPlace:
-        """The next member that reports its place. Raises DHTError if one has ended."""
+        """Waits for the next launched node to report the address that it will listen on. Raises DHTError if a node, or
+        the command that starts it, has exited."""
         while True:
             try:
-                async with asyncio.timeout(LOOK_S):
+                async with asyncio.timeout(POLL_S):
                     line = await messages.readline()
             except TimeoutError:
                 for command, starter in zip(self._places.commands, self._starters, strict=True):
                     if starter.poll() is not None:
-                        raise DHTError(f"exit code {starter.returncode} from: {shlex.join(command)}") from None
+                        raise DHTError(
+                            f"starting the nodes failed with exit code {starter.returncode} from: {shlex.join(command)}"
+                        ) from None
                 continue
             if not line:
-                raise DHTError(f"no node runs {self._places.where}; the errors above say why")
+                raise DHTError(f"no node is running {self._places.where}; the errors above say why")
             try:
                 message = msgspec.json.decode(line, type=MemberPlace | NodeFailed)
-            except msgspec.MsgspecError:  # A node's start message, or whatever a site's scripts print before a task.
+            except msgspec.MsgspecError:  # A node's startup message, or output from a site's prolog scripts.
                 if not line.startswith(b"{"):
                     sys.stderr.write(line.decode(errors="replace"))
                 continue
             if isinstance(message, MemberPlace):
                 return message
-            why = f"{self._logs}/{node_id(message.rank)}.log says why" if self._logs else "its error stands above"
+            why = f"{self._logs}/{node_id(message.rank)}.log says why" if self._logs else "see its error above"
             kind = ConfigError if message.code == ConfigError.exit_code else DHTError
-            raise kind(f"the node on {message.host} ended with exit code {message.code}: {why}")
+            raise kind(f"the node on {message.host} exited with code {message.code}: {why}")
 
     def _check(self) -> None:
-        """Raises ConfigError if the hosts cannot reach each other, because one has no other address than its own
-        loopback."""
+        """Raises ConfigError if a host in a multi-host launch found only a loopback address."""
         alone = next((each for each in self.members if is_loopback(parse_address(each.address)[0])), None)
         if alone is not None and len({each.host for each in self.members}) > 1:
-            where = f"{alone.host} found {parse_address(alone.address)[0]}, at which no other host reaches it"
-            raise ConfigError(f"{where}: name the interface or network of the nodes by --network")
+            where = (
+                f"{alone.host} found only the address {parse_address(alone.address)[0]}, which other hosts cannot reach"
+            )
+            raise ConfigError(f"{where}: choose an interface or network with --network")
 
 
-def _tell(starter: subprocess.Popen[bytes], message: msgspec.Struct) -> None:
-    """Sends a message to a starter's members. `srun` passes it on to each of its tasks."""
+def _send(starter: subprocess.Popen[bytes], message: msgspec.Struct) -> None:
+    """Writes a JSON message to the stdin of a command that starts nodes, such as `ssh` or `srun`, which passes it on to
+    each node's supervisor process."""
     assert starter.stdin is not None
-    with contextlib.suppress(BrokenPipeError):  # The member has ended, and `_next` raises the reason.
+    with contextlib.suppress(BrokenPipeError):  # The member has exited; `_next` raises the reason.
         starter.stdin.write(msgspec.json.encode(message) + b"\n")
         starter.stdin.flush()

@@ -1,1 +1,1 @@
-"""Decides which nodes belong to the cluster, which own which keys, and which are alive."""
+"""Cluster membership: which nodes are members, which keys they own, and which of them are alive."""

@@ -1,10 +1,13 @@
-"""Drives the agreement on the first topology (protocol/bootstrap.py): asks all known addresses until it is decided."""
+"""Forms a new cluster or joins an existing one: polls all known peer addresses until this node has a topology.
+
+This module does the I/O for the state machine in protocol/bootstrap.py.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Collection
 
 import structlog
 
@@ -21,26 +24,30 @@ from agi.core.dht.errors import (
 )
 from agi.core.dht.protocol.bootstrap import Bootstrap, NotYet, StoreTopology, StoreVote
 from agi.core.dht.protocol.messages import Hello
-from agi.core.dht.replica.state import NodeBase
-from agi.core.dht.ring.topology import Member, Topology
+from agi.core.dht.replica.node_state import NodeBase
+from agi.core.dht.ring.topology import Member, Topology, unpack
 from agi.core.dht.transport.base import Transport
-from agi.core.dht.transport.handshake import Nobody, greet
-from agi.core.dht.transport.peers import PATIENCE_S
+from agi.core.dht.transport.handshake import NullLinkHandler, greet
+from agi.core.dht.transport.peers import STARTUP_GRACE_S
 
 _log = structlog.get_logger("agi.core.dht.membership.bootstrap")
 
 ASK_INTERVAL_S = 0.1
 ASK_INTERVAL_MAX_S = 1.0
 LOG_INTERVAL_S = 10.0
-"""The reason for waiting is logged when it changes, and repeated after this time."""
+"""While a node waits for its cluster to form, it logs the reason whenever that changes, and again at this interval."""
 POD_ADVICE = (
     "; pods find each other while none is ready only with podManagementPolicy: Parallel and publishNotReadyAddresses: "
     "true (agi-dht docs formation)"
 )
 
 
-def part_in_forming(node: NodeBase, vote: Topology | None, restored: Topology | None) -> Bootstrap:
-    """Returns a node's part in the agreement, as configured. `vote` is the vote of an earlier start."""
+def create_bootstrap(node: NodeBase, vote: Topology | None, restored: Topology | None) -> Bootstrap:
+    """Builds the state machine with which this node forms or joins a cluster, from the node's configuration.
+
+    `vote` is the first topology that the node voted for before a restart, if any. `restored` is the original cluster's
+    topology, if the node's data was restored from a backup.
+    """
     config, cluster = node.config, node.config.cluster
     if cluster.force_start_without:
         _log.critical("forced_start", without=cluster.force_start_without)
@@ -61,11 +68,11 @@ def part_in_forming(node: NodeBase, vote: Topology | None, restored: Topology | 
 
 
 class Bootstrapper:
-    """Runs one node's part in the agreement until the node has a topology.
+    """Runs the bootstrap protocol until the node has a topology.
 
     Attributes:
-        reason: why the node still waits.
-        missing: the configured addresses at which nobody has answered yet.
+        reason: why the node is still waiting.
+        missing: the configured addresses that have not responded yet.
     """
 
     def __init__(
@@ -86,33 +93,69 @@ class Bootstrapper:
         self._logged_at = float("-inf")
         self._loop = asyncio.get_running_loop()
         self._began = self._loop.time()
+        self._admitted: Topology | None = None
+        self._polling: asyncio.Timeout | None = None
+        self._found: Topology | None = None
+        """The newest topology of the running cluster that this node is joining."""
+        self._voters: set[str] = set()
+        """The voters' addresses at which a member of that cluster has replied."""
+
+    def on_hello(self, hello: Hello) -> None:
+        """Ends the polling if a member that connects to this joining node has admitted it. Until this node knows, it
+        serves no requests as a replica (T14)."""
+        if self._admitted is not None or not self.core.joining or not hello.topology:
+            return
+        topology = unpack(hello.topology)
+        mine = topology.by_id.get(self._node.node_id)
+        if mine is not None and mine.disk_id == self._node.identity.disk_id:
+            self._admitted = topology
+            if self._polling is not None:
+                self._polling.reschedule(self._loop.time())
+
+    async def _unless_admitted(self, step: Awaitable[Topology | None]) -> Topology | None:
+        """Awaits a step of the polling, which `on_hello` may cut short."""
+        try:
+            async with asyncio.timeout(None) as self._polling:
+                return await step
+        except TimeoutError:
+            if self._admitted is None:
+                raise
+            return self._admitted
+        finally:
+            self._polling = None
 
     async def run(self) -> Topology:
-        """Returns the decided topology, already stored. There is no deadline: cancel the call to give up."""
+        """Polls the peers until this node has formed or joined a cluster, then stores and returns the cluster's
+        topology. There is no deadline: cancel the call to give up."""
         interval_s = ASK_INTERVAL_S
         while True:
             try:
-                topology = await self._round()
+                topology = self._admitted or await self._unless_admitted(self._round()) or self._admitted
                 if topology is not None:
                     addresses = [*self.core.addresses, *(member.address for member in topology.members)]
                     await self._node.ledger.store_topology(topology, sorted(set(addresses)))
                     return topology
-            except StorageError as error:  # Only stored results are told to others, so the next round can begin again.
+            except StorageError as error:  # Peers only ever see stored results, so the next round can retry.
                 self._say(named(error))
-            await asyncio.sleep(interval_s * (0.5 + self._node.rng.random()))
+            await self._unless_admitted(asyncio.sleep(interval_s * (0.5 + self._node.rng.random())))
             interval_s = min(ASK_INTERVAL_MAX_S, interval_s * 1.2)
 
     async def _round(self) -> Topology | None:
         await asyncio.gather(*(self._look_up(entry) for entry in self.core.addresses))
         addresses = list(dict.fromkeys(place for entry in self.core.addresses for place in self.core.places(entry)))
-        answers = await asyncio.gather(*(self._ask(address) for address in addresses))
+        asking = asyncio.gather(*(self._ask(address, self.core.may_join_at(address)) for address in addresses))
+        answers, _ = await asyncio.gather(asking, self._ask_voters(addresses))
         unfit: list[ClusterError] = []
         for address, answer in zip(addresses, answers, strict=True):
             if isinstance(answer, Hello):
                 try:
                     adopted = self.core.answered(address, answer)
-                except ClusterError as error:  # The other answers may tell of a second cluster.
+                except ClusterError as error:  # Keep going: the other replies may reveal a second cluster.
                     unfit.append(error)
+                    if self.core.may_join_at(address) and answer.topology:
+                        found = unpack(answer.topology)
+                        if self._found is None or found.origin != self._found.origin or found.order > self._found.order:
+                            self._found = found
                     continue
                 if adopted is not None:
                     return adopted.topology
@@ -133,15 +176,15 @@ class Bootstrapper:
             if isinstance(effect, StoreTopology):
                 return effect.topology
             refusals = [answer for answer in answers if isinstance(answer, UnknownDisk | ClonedNode)]
-            # The peers refuse this node itself, so no other reason for waiting matters.
+            # If the peers refuse this node, that matters more than any other reason for waiting.
             if refusals and not self.core.joining:
                 self.missing = ()
                 self._say(named(min(refusals, key=lambda error: error.code)), refused=True)
             elif not isinstance(effect, StoreVote):
                 in_a_pod = effect.incomplete and "KUBERNETES_SERVICE_HOST" in os.environ
-                early = not effect.refused and self._loop.time() - self._began < PATIENCE_S
+                early = not effect.refused and self._loop.time() - self._began < STARTUP_GRACE_S
                 self._say(effect.reason + POD_ADVICE * in_a_pod, planned=early, refused=effect.refused)
-        except HelloRefused as error:  # The node asks a running cluster to take it in, as intended.
+        except HelloRefused as error:  # Expected while the node is asking to join a running cluster.
             self._say(error.message, planned=True)
         except ClusterError as error:
             self._say(named(error))
@@ -153,11 +196,24 @@ class Bootstrapper:
         except DHTError as error:
             self.core.found(entry, (), named(error))
 
-    async def _ask(self, address: str) -> Hello | DHTError:
+    async def _ask_voters(self, asked: Collection[str]) -> None:
+        """Asks the voters too, so that nodes with different peer lists get into the same batch (T8)."""
+        found = self._found
+        if found is None or not self.core.joining:
+            return
+        addresses = sorted({found.by_id[name].address for name in found.voters} - {*asked, self._node.address})
+        answers = await asyncio.gather(*(self._ask(address, address in self._voters) for address in addresses))
+        for address, answer in zip(addresses, answers, strict=True):
+            if isinstance(answer, Hello) and answer.topology and unpack(answer.topology).origin == found.origin:
+                self._voters.add(address)
+            else:
+                self._voters.discard(address)
+
+    async def _ask(self, address: str, join: bool) -> Hello | DHTError:
         try:
             own = self._hello()
-            own.join = self.core.may_join_at(address)
-            link, hello = await greet(self._transport, address, own, Nobody())
+            own.join = join
+            link, hello = await greet(self._transport, address, own, NullLinkHandler())
         except DHTError as error:
             return error
         link.close()

@@ -1,10 +1,10 @@
-"""Drives this node's failure detector (protocol/membership.py) over the links of `Peers`.
+"""Driver for the SWIM failure detector (protocol/swim/detector.py), using the links of `Peers`.
 
-One timer runs for the earliest event, so a probe needs no task. A probe to a peer without a link counts as a lost
-message. An answer leaves on the link on which the message came.
+A single timer fires for the earliest event, so probes need no tasks. A probe to a peer without a link counts as a lost
+message. Replies are sent on the link on which the request arrived.
 
-Requests go by `Peers.usable`, which this module keeps up to date. It takes out members that are dead or have left.
-Requests that wait for a dead member fail over at once.
+Requests are routed by `Peers.usable`, from which this module removes members that are dead or have left. Requests that
+are waiting for a dead member fail over immediately.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ import structlog
 
 from agi.core.dht.errors import DHTError, Overloaded, ProtocolMismatch, TransportError, Unavailable
 from agi.core.dht.protocol.catalog import ROWS
-from agi.core.dht.protocol.membership import Effect, Membership, Roster, Send, StatusChange
 from agi.core.dht.protocol.messages import Message
-from agi.core.dht.protocol.view import GONE
-from agi.core.dht.replica.state import NodeBase
+from agi.core.dht.protocol.swim.detector import Effect, Membership, Roster, Send, StatusChange
+from agi.core.dht.protocol.swim.view import GONE
+from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.ring.topology import Topology
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.codec import encode
@@ -32,20 +32,21 @@ _log = structlog.get_logger("agi.core.dht.membership.gossip")
 
 MESSAGES = tuple(row.kind for row in ROWS if row.handler == "detector.request")
 STALL_S = 0.1
-"""If the timer fires later than this, the process was stalled. Other nodes are not blamed for what it missed."""
+"""If the failure detector's timer fires more than this late, the process itself was stalled, so peers are not blamed
+for replies that it missed."""
 
 StatusCallback = Callable[[str, MemberStatus], object]
 
 
 class FailureDetector:
-    """Runs the failure detector of one node.
+    """Detects which members of the cluster are alive, by running the SWIM protocol over this node's connections.
 
     Args:
         on_dead: called when a member is declared dead, so that requests stop waiting for it.
 
     Attributes:
-        core: the state machine, None before `start`.
-        messages, bytes: the number sent since the start.
+        core: the SWIM state machine, None before `start`.
+        messages, bytes: how many probe and gossip messages this node has sent, and their total size.
     """
 
     def __init__(self, node: NodeBase, on_dead: Callable[[str, DHTError], None]) -> None:
@@ -60,17 +61,17 @@ class FailureDetector:
         self._timer: asyncio.TimerHandle | None = None
         self._due = float("inf")
 
-    # --- life
+    # --- lifecycle
 
     def start(self, topology: Topology) -> None:
-        """Starts once the node has formed. Links to peers begin after this."""
+        """Starts the detector. Call it after bootstrap and before connecting to peers."""
         node, now = self._node, self._clock.monotonic()
         boot, pace = node.identity.boot, node.config.pace()
         self.core = Membership(node.node_id, boot, _roster(topology), pace, node.rng, now, linked=False)
         self._schedule()
 
     def set_members(self, topology: Topology) -> None:
-        """Goes by a new topology's members."""
+        """Tells the failure detector to monitor the members of a new topology."""
         if self.core is None:
             return
         self._perform(self.core.set_members(_roster(topology), self._clock.monotonic()))
@@ -78,7 +79,7 @@ class FailureDetector:
             self._set_health(node_id, self.core.status(node_id))
 
     def leave(self) -> None:
-        """Tells the others that this node stops."""
+        """Announces to the other members that this node is shutting down."""
         if self.core is not None:
             self._perform(self.core.leave(self._clock.monotonic()))
 
@@ -87,7 +88,7 @@ class FailureDetector:
         if self._timer is not None:
             self._timer.cancel()
 
-    # --- what is known
+    # --- member status
 
     def status(self, node_id: str) -> MemberStatus:
         """Returns the status of a member as this node sees it. The node itself is always alive."""
@@ -100,42 +101,42 @@ class FailureDetector:
     # --- events
 
     def connected(self, peer: Peer) -> None:
-        """Notes that links to that peer exist."""
+        """Tells the failure detector that this node has connected to a peer."""
         if self.core is not None and peer.hello is not None:
-            self._sense()
+            self._detect_stall()
             self._perform(self.core.link_up(peer.node_id, peer.hello.boot, self._clock.monotonic()))
 
     def lost(self, node_id: str) -> None:
-        """Notes that the links to that peer broke."""
+        """Tells the failure detector that the connections to a peer broke."""
         if self.core is not None:
-            self._sense()
+            self._detect_stall()
             self._perform(self.core.link_down(node_id, self._clock.monotonic()))
 
     def request(self, session: PeerSession, link: Link, message: Message) -> None:
-        """Handles a message on an accepted link. The answer goes back on that link."""
+        """Handles a probe or gossip message on a connection that a peer opened, and replies on the same connection."""
         self._receive(session.name, message, link)
 
     def reply(self, peer: Peer, message: msgspec.Struct) -> None:
-        """Handles a message on a link that this node opened. Raises ProtocolMismatch if it does not belong to the
-        failure detector."""
+        """Handles a probe or gossip message on a connection that this node opened. Raises ProtocolMismatch for any
+        other kind of message."""
         if not isinstance(message, MESSAGES):
-            raise ProtocolMismatch(f"{type(message).__name__} is not a reply")
+            raise ProtocolMismatch(f"a peer sent {type(message).__name__}; expected a reply or a gossip message")
         self._receive(peer.node_id, message, None)
 
     def _receive(self, sender: str, message: Message, link: Link | None) -> None:
         if self.core is not None:
-            self._sense()
+            self._detect_stall()
             self._perform(self.core.receive(sender, message, self._clock.monotonic(), link))
 
     def _advance(self) -> None:
         self._timer = None
         if self.core is not None:
-            self._sense()
+            self._detect_stall()
             self._due = float("inf")
             self._perform(self.core.advance(self._clock.monotonic()))
 
-    def _sense(self) -> None:
-        """Detects from the overdue timer that the process was stalled."""
+    def _detect_stall(self) -> None:
+        """Detects a process stall from an overdue timer, and reports it to the state machine."""
         late_s = self._clock.monotonic() - self._due
         if late_s > STALL_S:
             assert self.core is not None
@@ -151,7 +152,7 @@ class FailureDetector:
                     self._send(effect)
                 else:
                     self._report(effect)
-            except Exception:  # noqa: BLE001  # other members' news still count, and the next probe is due
+            except Exception:  # noqa: BLE001  # the remaining effects and the next probe must still run
                 _log.exception("member_news_failed")
         self._schedule()
 
@@ -174,7 +175,7 @@ class FailureDetector:
         node_id, status = report.node, report.status
         peer = self._peers.all.get(node_id)
         expected = status in (MemberStatus.ALIVE, MemberStatus.LEFT)
-        expected = expected or (peer is not None and peer.is_expected_away(self._clock.monotonic()))
+        expected = expected or (peer is not None and peer.is_expected_down(self._clock.monotonic()))
         say = _log.info if expected else _log.warning
         say("member_status", member=node_id, status=status.name, was=report.was.name)
         self._set_health(node_id, status)
@@ -190,7 +191,7 @@ class FailureDetector:
         self._peers.set_health(node_id, gone=status in GONE, suspect=status is MemberStatus.SUSPECT)
 
     def _schedule(self) -> None:
-        """Sets the timer for the earliest event."""
+        """Sets the event loop timer for the failure detector's next probe or timeout."""
         if self.core is None:  # A callback stopped the node.
             return
         due = self.core.due

@@ -1,5 +1,4 @@
-"""What the agreements on epochs (agreement.py) and on recoveries (recovery.py) share: a vote that outlives its process,
-and the question to one voter."""
+"""Durable Paxos voting, shared by epoch agreement (membership/agreement.py) and recovery (membership/recovery.py)."""
 
 from __future__ import annotations
 
@@ -9,30 +8,32 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from agi.core.dht.errors import DHTError, Unavailable
+from agi.core.dht.protocol.epoch_paxos import Acceptor, AcceptorReply, AcceptorState, Ballot
+from agi.core.dht.protocol.hlc import writer_id
 from agi.core.dht.protocol.node_messages import EpochAccept, EpochPrepare, EpochReply
-from agi.core.dht.protocol.register import Acceptor, AcceptorReply, AcceptorState, Ballot
-from agi.core.dht.protocol.versioning import writer_id
-from agi.core.dht.replica.identity import Fact, Promise
-from agi.core.dht.replica.state import NodeBase
+from agi.core.dht.replica.identity import MetadataItem, Promise
+from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.ring.topology import Topology
 
 
 class Voter(abc.ABC):
-    """This node's votes on one register after the other, and its questions to the other voters.
+    """Base class for deciding topologies by Paxos: a durable acceptor, and helpers for sending proposals to other
+    nodes.
 
     Args:
-        promise: where the vote is stored.
-        adopt: stores a newer topology durably and puts it into force.
-        announce: tells the other members of a topology.
+        promise: where the acceptor's state is stored.
+        adopt: stores a newer topology durably and activates it.
+        announce: sends a topology to the other members.
 
     Attributes:
-        number: names the register: an epoch, or a generation.
+        number: which decision the acceptor is voting on: a topology's sequence number (epoch), or the sequence number
+            of a disaster recovery (generation).
     """
 
     def __init__(
         self,
         node: NodeBase,
-        promise: Fact[Promise],
+        promise: MetadataItem[Promise],
         adopt: Callable[[Topology], Awaitable[None]],
         announce: Callable[[Topology], None],
     ) -> None:
@@ -52,11 +53,12 @@ class Voter(abc.ABC):
 
     @abc.abstractmethod
     async def vote(self, request: EpochPrepare | EpochAccept) -> EpochReply:
-        """Answers a proposer. The reply names a newer topology if there is one."""
+        """Handles a proposer's Paxos Prepare or Accept, and returns this node's vote. The reply carries a newer
+        topology if this node has one."""
 
     @contextlib.asynccontextmanager
     async def _turn(self) -> AsyncIterator[None]:
-        """One step follows the other. The first loads the promise of an earlier process."""
+        """Serializes access to the acceptor, and loads its stored state on first use."""
         async with self._lock:
             if not self._loaded:
                 promise = await self._promise.load()
@@ -67,7 +69,8 @@ class Voter(abc.ABC):
             yield
 
     async def _answer(self, request: EpochPrepare | EpochAccept, number: int) -> EpochReply:
-        """Promises the ballot or accepts the value, unless a higher ballot was promised."""
+        """Runs the Paxos acceptor on a Prepare or Accept: promises the ballot or accepts the value, unless a higher
+        ballot was promised. Stores the new state durably before it returns the reply."""
         if self.number != number:
             self.number, self._acceptor = number, Acceptor()
         before, ballot = self._acceptor.state, Ballot(*request.ballot)
@@ -79,7 +82,7 @@ class Voter(abc.ABC):
             state = step.state
             try:
                 await self._promise.store(Promise(number, state.promised, state.accepted, state.value))
-            except BaseException:  # Nobody has heard of this state yet, so it can be undone.
+            except BaseException:  # No reply has revealed the new state yet, so it is safe to revert.
                 self._acceptor.state = before
                 raise
         said = step.reply.state
@@ -88,19 +91,19 @@ class Voter(abc.ABC):
     # --- ballots of this node's own proposals
 
     async def _next_ballot(self) -> Ballot:
-        """It names the node and its boot counter, so no ballot is used twice."""
+        """Returns a new ballot. It includes the node and its boot counter, so no ballot is ever reused."""
         async with self._turn():
             self._counter = max(self._counter, self.state.promised.counter) + 1
             return Ballot(self._counter, writer_id(self._node.node_id, self._node.identity.boot))
 
     def _exceed(self, ballot: Ballot) -> None:
-        """The next ballot is above this one, which got in the way."""
+        """Ensures that this node's next Paxos ballot is higher than `ballot`, which preempted its last proposal."""
         self._counter = max(self._counter, ballot.counter)
 
     async def _ask_voter(
         self, name: str, request: EpochPrepare | EpochAccept, timeout_s: float
     ) -> EpochReply | DHTError:
-        """Returns the answer of a voter, which may be this node, or why there is none."""
+        """Sends a request to one voter, possibly this node, and returns its reply or the error."""
         try:
             async with asyncio.timeout(timeout_s):
                 if name == self._node.node_id:
@@ -116,7 +119,7 @@ class Voter(abc.ABC):
 
 
 def reply_of(answer: EpochReply) -> AcceptorReply:
-    """Returns an answer as the proposer takes it."""
+    """Converts a voter's Paxos reply from its wire message to the form that the `Proposer` state machine expects."""
     return AcceptorReply(
         answer.granted, AcceptorState(Ballot(*answer.promised), Ballot(*answer.accepted), answer.value)
     )

@@ -1,11 +1,10 @@
-"""Wires the parts of one node, and decides which part handles each incoming message."""
+"""Assembles a node's components and dispatches incoming messages to them."""
 
 import os
 
-# gRPC reads these variables when it is first imported, so they come before all modules of a node.
+# gRPC reads these variables on first import, so they must be set before any node module loads.
 #
-# This is the default of Python's gRPC. With an explicit setting its core does not warn each time that this process
-# starts another.
+# Fork support is already off by default. Setting it explicitly stops gRPC from warning about every subprocess.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
-# Otherwise it prints a line of its own for each handshake that fails.
+# Otherwise gRPC prints its own line for every failed handshake.
 os.environ.setdefault("GRPC_VERBOSITY", "ERROR")

@@ -1,7 +1,8 @@
-"""Reaches the cluster for the steps of a queue (queues/steps.py), through this node's own coordinator."""
+"""Storage access for queue operations (queues/operations.py) through this node's own coordinator."""
 
 from __future__ import annotations
 
+import contextlib
 import random
 import secrets
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
@@ -11,15 +12,15 @@ from typing import Any, TypeVar
 import msgspec
 import structlog
 
+from agi.core.dht.coordinator.consensus import decided
 from agi.core.dht.coordinator.coordinator import replied
-from agi.core.dht.coordinator.registers import decided
 from agi.core.dht.errors import DHTError, VersionConflict
-from agi.core.dht.node.standing import Standing
+from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.protocol import messages as m
-from agi.core.dht.protocol.consensus import ANYHOW, EDIT, IF_ABSENT, IF_EQUALS, NAME_BYTES, PUT, QUEUE
-from agi.core.dht.protocol.queue import QueueAnswer, QueueCommand, answer_of, pack
+from agi.core.dht.protocol.consensus import EDIT, IF_ABSENT, IF_EQUALS, NAME_BYTES, PUT, QUEUE, REMOVE, UNCONDITIONAL
+from agi.core.dht.protocol.queues import QueueAnswer, QueueCommand, answer_of, pack
 from agi.core.dht.protocol.record import HEADER, created_ms_of
-from agi.core.dht.runtime.repeating import until_known
+from agi.core.dht.runtime.retry import retry_until_known
 from agi.core.dht.types import Consistency
 
 _log = structlog.get_logger("agi.core.dht.node.queue_store")
@@ -31,12 +32,13 @@ PAGE_KEYS = 1000
 
 
 class NodeQueueStore:
-    """
+    """The queue store that a node uses when it runs queue operations itself.
+
     Args:
-        patience_s: calls are repeated for this long.
+        patience_s: how long failed calls are retried.
     """
 
-    def __init__(self, node: Standing, patience_s: float) -> None:
+    def __init__(self, node: NodeComponents, patience_s: float) -> None:
         self._node = node
         self._patience_s = patience_s
         self._name = f"queue-{secrets.token_hex(8)}"
@@ -53,9 +55,9 @@ class NodeQueueStore:
         return self._rng.randbytes(8)
 
     async def change(self, head: str, command: QueueCommand) -> QueueAnswer:
-        op = m.Op(secrets.token_bytes(NAME_BYTES), head.encode(), QUEUE, ANYHOW, pack(command))
+        op = m.Op(secrets.token_bytes(NAME_BYTES), head.encode(), QUEUE, UNCONDITIONAL, pack(command))
         result = await self._known(partial(self._operate, op))
-        assert result.record is not None, "a command is carried out, and answers, however often it comes"
+        assert result.record is not None, "a queue command returns a record even when it is retried"
         return answer_of(result.record)
 
     async def get(self, keys: Collection[str]) -> dict[str, bytes | None]:
@@ -124,11 +126,21 @@ class NodeQueueStore:
 
         return await self._known(attempt)
 
+    async def remove(self, key: str, expected: bytes) -> None:
+        op = m.Op(secrets.token_bytes(NAME_BYTES), key.encode(), REMOVE, IF_EQUALS, b"")
+        op.expected = expected
+
+        async def attempt(timeout: float) -> None:
+            with contextlib.suppress(VersionConflict):
+                await self._operate(op, timeout)
+
+        await self._known(attempt)
+
     def later(self, steps: Coroutine[Any, Any, None]) -> None:
         self._node.own(_quietly(steps), "queue")
 
     async def _known(self, attempt: Callable[[float], Awaitable[T]]) -> T:
-        return await until_known(attempt, self._patience_s)
+        return await retry_until_known(attempt, self._patience_s)
 
     async def _operate(self, op: m.Op, timeout: float) -> m.OpResult:
         return decided(await self._node.ready_coordinator().registers.operate(msgspec.structs.replace(op), timeout))
@@ -147,5 +159,5 @@ async def _quietly(steps: Coroutine[Any, Any, None]) -> None:
         await steps
     except DHTError as error:
         _log.info("queue_step_left_to_others", error=str(error))
-    except Exception:  # noqa: BLE001  # What somebody else has stored under these keys must not end the node.
+    except Exception:  # noqa: BLE001  # Foreign data under these keys must not crash the node.
         _log.exception("queue_step_failed")

@@ -1,13 +1,13 @@
-"""The audit log of a node: one JSON object a line, in a chain that shows every later change.
+"""A node's tamper-evident audit log: hash-chained JSON lines.
 
-Each line ends with the SHA-256 of the line before it and of itself:
+Each line ends with a SHA-256 over the previous line's hash and its own content:
 
     {"n":8,"at":"2026-03-04T05:06:07.890Z","what":"put","who":"user ann","from":"10.0.0.7:40112","keys":["plan:1"],
-     "trace":"c1:5","chain":"5e88..."}
+    "trace":"c1:5","chain":"5e88..."}
 
-`write` hands a line to the operating system before it returns, so kill -9 loses none. `sync` brings them to the disk. A
-file ends at FILE_BYTES, and the next one continues the chain. Its first line names the node, and the `log` that all its
-files belong to.
+`write` passes a line to the operating system before returning, so kill -9 loses none; `sync` makes the lines durable.
+Files rotate at FILE_BYTES, and the chain continues across them. Each file's first line identifies the node and the
+`log` that the file belongs to.
 """
 
 from __future__ import annotations
@@ -25,32 +25,34 @@ from typing import NamedTuple
 import msgspec
 import structlog
 
+from agi.core.dht import system
 from agi.core.dht.errors import UNREADABLE, FolderUnusable, StorageError, StorageFull
 
 _log = structlog.get_logger("agi.core.dht.observability.audit")
 
 FILE_BYTES = 64 << 20
 CHAIN_FIELD = b',"chain":"'
-"""Begins the last field of a line. The chain covers everything before it."""
+"""The bytes that start the last JSON field of an audit line, which holds the line's hash. The hash covers everything
+before them."""
 NAMES = "audit-*.log"
 _encode = msgspec.json.Encoder().encode
 
 
 class AuditLine(msgspec.Struct, omit_defaults=True, rename={"source": "from"}):
-    """What happened.
+    """One audit log entry.
 
     Attributes:
-        what: the event. Those of clients have the names of their calls.
-        who: the user or node, or the client's name for itself.
-        source: the address that it came from.
-        keys: the keys concerned; for a range, its bounds.
-        error: why it was refused.
-        more: how many lines like this one were left out before it.
-        node, log: in the first line of a file: the node, and the random name of its log.
-        file: in that line: the file's number.
-        after: in that line: the chain so far.
-        line, head, signature, certificate: in a line that keeps the head of a log, with `node` and `log`: the number of
-            a line, its chain, and what its node has signed them with.
+        what: the event. Client events are named after the call.
+        who: the user or node, or the client's self-reported name.
+        source: the remote address.
+        keys: the affected keys, or the bounds of a range.
+        error: why the request was refused.
+        more: the number of similar entries suppressed before this one.
+        node, log: in a file's first line, the node id and the log's random id.
+        file: in a file's first line, the file's sequence number.
+        after: in a file's first line, the last hash of the previous file.
+        line, head, signature, certificate: in an entry that records the chain head of `node` and `log`, the line
+            number, its hash, and that node's signature and certificate.
     """
 
     n: int
@@ -73,23 +75,24 @@ class AuditLine(msgspec.Struct, omit_defaults=True, rename={"source": "from"}):
 
 
 class Head(NamedTuple):
-    """The last line of a log at some moment."""
+    """The number and hash of an audit log's last line at some point in time. Each hash includes the previous one, so it
+    vouches for the whole log up to that line."""
 
     number: int
     chain: str
 
 
 class AuditLog:
-    """Writes the log of one node.
+    """Writes one node's audit log.
 
     Args:
-        folder: holds the files `audit-NUMBER.log`; made if missing.
-        keep_bytes: the oldest files are deleted once all together are larger.
+        folder: the directory for the `audit-NUMBER.log` files; created if missing.
+        keep_bytes: the total size above which the oldest files are deleted.
 
     Attributes:
-        name: the random name of this log. It stays the same over restarts.
-        synced: the head that has reached the disk.
-        trouble: why the last line could not be written; empty if it was.
+        name: the log's random id, which persists across restarts.
+        synced: the number and hash of the last line that is known to be on disk.
+        trouble: why the last write failed, or empty if it succeeded.
     """
 
     def __init__(self, folder: Path, keep_bytes: int) -> None:
@@ -100,7 +103,7 @@ class AuditLog:
         self._descriptor = -1
         self._size = self._number = 0
         self._torn = False
-        """Whether the file may end with a part of a line."""
+        """Whether the file may end with a partial line."""
         self._chain = b""
         self._next = 1
         self._second, self._time = 0, ""
@@ -110,12 +113,12 @@ class AuditLog:
         self._full = False
 
     def open(self, node_id: str) -> None:
-        """Goes on with the last file, or begins the first one. Raises FolderUnusable, StorageError kinds."""
+        """Resumes the last file or creates the first. Raises FolderUnusable or another StorageError."""
         self._node_id = node_id
         try:
-            self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            system.make_private_directory(self._folder, parents=True)
             files = self._files()
-            while files and not files[max(files)].stat().st_size:  # Made by a tool that moved a file of this log.
+            while files and not files[max(files)].stat().st_size:  # Left behind by a log rotation tool.
                 files.pop(max(files)).unlink()
             if files:
                 self._number = max(files)
@@ -135,12 +138,13 @@ class AuditLog:
         return {int(number): path for number, path in found.items() if number.isdigit()}
 
     def _resume(self, path: Path) -> None:
-        """Goes on behind the last whole line. A crash may have left a part of one, which nobody was answered for."""
-        descriptor = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CLOEXEC)
+        """Reopens an existing log file for appending after its last complete line. A partial line left by a crash is
+        cut off, because its request was never acknowledged."""
+        descriptor = os.open(path, os.O_RDWR | os.O_APPEND | system.O_PLAIN)
         size = os.fstat(descriptor).st_size
         try:
-            with mmap.mmap(descriptor, 0, prot=mmap.PROT_READ) as content:
-                # A power loss may leave zeros in the place of lines that were never synced.
+            with mmap.mmap(descriptor, 0, access=mmap.ACCESS_READ) as content:
+                # After a power loss, unsynced lines may read as zeros.
                 lost = content.find(b"\0")
                 end = content.rfind(b"\n", 0, lost if lost >= 0 else size) + 1
                 first = msgspec.json.decode(content[: content.find(b"\n") + 1], type=AuditLine)
@@ -157,11 +161,11 @@ class AuditLog:
         self._chain = last[last.rindex(CHAIN_FIELD) + len(CHAIN_FIELD) : -3]
 
     def _begin(self) -> None:
-        """Begins the next file. The lines before it are on the disk, so that no file lacks its end."""
+        """Starts the next file, after syncing the current one so that it cannot lose its tail."""
         if self._descriptor >= 0:
-            os.fsync(self._descriptor)
+            system.sync_file(self._descriptor)
         path = self._folder / f"audit-{self._number + 1:06}.log"
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC, 0o600)
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | system.O_PLAIN, 0o600)
         before, self._descriptor = self._descriptor, descriptor
         self._number, self._size = self._number + 1, 0
         if before >= 0:
@@ -178,14 +182,16 @@ class AuditLog:
         trace: str = "",
         **fields: object,
     ) -> None:
-        """Adds a line. It survives kill -9 when this returns. Raises StorageFull, StorageError: nothing is logged then,
-        so what it tells of must not happen."""
+        """Appends an entry, which survives kill -9 once this returns.
+
+        Raises StorageFull or StorageError if nothing was logged, in which case the action must not be performed.
+        """
         now_ms = time.time_ns() // 1_000_000
         second, ms = divmod(now_ms, 1000)
         if second != self._second:
             self._second, self._time = second, time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(second))
         at = f"{self._time}.{ms:03}Z"
-        line = AuditLine(self._next, at, what, who, source, keys, trace, **fields)  # type: ignore[arg-type]  # its own
+        line = AuditLine(self._next, at, what, who, source, keys, trace, **fields)  # type: ignore[arg-type]  # fields
         body = _encode(line)[:-1]
         chain = hashlib.sha256(self._chain + body).hexdigest().encode()
         self._append(b'%b%b%b"}\n' % (body, CHAIN_FIELD, chain))
@@ -198,7 +204,7 @@ class AuditLog:
                 os.ftruncate(self._descriptor, self._size)
                 self._torn = False
             written = os.write(self._descriptor, text)
-            if written < len(text):  # The disk is full now, or the process got a signal.
+            if written < len(text):  # The disk filled up, or a signal interrupted the write.
                 self._torn = True
                 written += os.write(self._descriptor, text[written:])
                 if written < len(text):
@@ -208,18 +214,18 @@ class AuditLog:
             kind = StorageFull if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG) else StorageError
             self._full = error.errno == errno.ENOSPC
             self.trouble = f"the audit log in {self._folder} cannot be written: {error.strerror}"
-            raise kind(f"this cannot be written to the audit log: {error.strerror}") from None
+            raise kind(f"the request cannot be written to the audit log: {error.strerror}") from None
         if self.trouble:
             self.trouble = ""
         self._size += written
 
-    # --- now and then
+    # --- maintenance
 
-    def look_for_room(self) -> None:
-        """Forgets the trouble of a full disk that has room again, though nothing was written since."""
+    def check_free_space(self) -> None:
+        """Clears a disk-full error once there is free space, even if nothing was written since."""
         if self.trouble and self._full:
             with contextlib.suppress(OSError):
-                if os.statvfs(self._folder).f_bavail:
+                if system.disk_space(self._folder)[0]:
                     self.trouble = ""
 
     @property
@@ -227,17 +233,22 @@ class AuditLog:
         return Head(self._next - 1, self._chain.decode())
 
     def sync(self, head: Head) -> None:
-        """Brings the lines up to this head to the disk. A thread may call it while the loop's thread writes. Raises
-        StorageError, after which the log must not be used."""
+        """Syncs the log file to disk, and records `head` (a line's number and hash) as durable. Safe to call from a
+        thread while the event loop writes.
+
+        Raises StorageError, after which the log must not be used.
+        """
         try:
-            os.fsync(self._descriptor)
+            system.sync_file(self._descriptor)
         except OSError as error:
             raise StorageError(f"the audit log cannot be synced: {error.strerror}") from error
         self.synced = head
 
     def turn(self) -> None:
-        """Begins the next file if this one is large, or was moved, removed or cut, and deletes the oldest ones. Call it
-        now and then. Raises StorageError, and can be tried again."""
+        """Rotates if the current file is full, moved, deleted or truncated, and deletes the oldest files.
+
+        Call it periodically. Raises StorageError, after which it can be retried.
+        """
         try:
             files = self._files()
             there = files.get(self._number)
@@ -253,7 +264,7 @@ class AuditLog:
                 if kept > self._keep_bytes:
                     path.unlink()
         except OSError as error:
-            raise StorageError(f"the next file of the audit log cannot be made: {error.strerror}") from error
+            raise StorageError(f"the audit log cannot be rotated: {error.strerror}") from error
 
     def close(self) -> None:
         if self._descriptor >= 0:

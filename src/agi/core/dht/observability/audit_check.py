@@ -1,7 +1,7 @@
-"""Checks audit logs: finds lines that were changed, moved, added or removed after they were written.
+"""Verifies audit logs: detects lines that were modified, reordered, inserted or removed.
 
-The chain of a log shows all of that, except where somebody has made the whole rest of it again, or cut off its end. The
-heads that other nodes keep in their logs show that too, so check the logs of all nodes together.
+The hash chain reveals all of these unless the rest of the log was recomputed or its tail was cut off. The chain heads
+that other nodes witness reveal those too, so verify all nodes' logs together.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ import msgspec
 
 from agi.core.dht.errors import UNREADABLE, StorageCorrupt
 from agi.core.dht.observability.audit import CHAIN_FIELD, NAMES, AuditLine
-from agi.core.dht.observability.audit_heads import SignedHead, flaw_of, head_in
+from agi.core.dht.observability.audit_heads import SignedHead, head_in, signature_error
 
 PROBLEMS_MAX = 20
-"""At most this many problems of a log are told."""
+"""The maximum number of problems reported per log."""
 _NUMBER = b'{"n":'
 _END = b'"}\n'
 
 
-class Told(NamedTuple):
-    """A head, and the node whose log keeps it."""
+class WitnessedHead(NamedTuple):
+    """The hash of one audit log line (a chain head), and the node that recorded it in its own log."""
 
     head: SignedHead
     by: str
@@ -33,15 +33,15 @@ class Told(NamedTuple):
 
 @dataclass
 class Log:
-    """The result for one log.
+    """The result of checking one node's audit log for tampering.
 
     Attributes:
-        name: the random name of the log.
-        first, last: the numbers of its first and last line.
-        since, until: their times.
-        signed: the last line that a signed head covers; 0 if there is none.
-        heads: number of a line -> what the logs tell about it.
-        problems: what is wrong, in the order of the lines.
+        name: the log's random id.
+        first, last: its first and last line numbers.
+        since, until: the timestamps of those lines.
+        signed: the last line whose hash was confirmed by a valid signature of the node, or 0.
+        heads: the hashes that nodes recorded for lines of this log at the time, by line number.
+        problems: the problems found, in line order.
     """
 
     node: str
@@ -51,10 +51,11 @@ class Log:
     since: str = ""
     until: str = ""
     problems: list[str] = field(default_factory=list)
-    strange: dict[str, Told] = field(default_factory=dict)
-    """Heads of other logs of this node."""
+    strange: dict[str, WitnessedHead] = field(default_factory=dict)
+    """Hashes that were recorded for this node under the id of a log that is not being checked, by that id. They suggest
+    that the node's log was replaced."""
     signed: int = 0
-    heads: dict[int, list[Told]] = field(default_factory=dict)
+    heads: dict[int, list[WitnessedHead]] = field(default_factory=dict)
 
     def blame(self, problem: str) -> None:
         if len(self.problems) < PROBLEMS_MAX:
@@ -62,8 +63,11 @@ class Log:
 
 
 def find_files(paths: Iterable[Path]) -> list[Path]:
-    """Returns the given files, and those of the given folders. Empty ones are left out: tools that move logs make
-    them, and a file that lost its lines is missed like one that is gone."""
+    """Expands directories into their log files.
+
+    Empty files are skipped, because log rotation tools create them. A file that was emptied is then reported as
+    missing.
+    """
     found: list[Path] = []
     for path in paths:
         found += sorted(path.glob(NAMES)) if path.is_dir() else [path]
@@ -71,23 +75,28 @@ def find_files(paths: Iterable[Path]) -> list[Path]:
 
 
 def check(files: Iterable[Path], authorities: bytes = b"") -> list[Log]:
-    """Checks these files together. Raises StorageCorrupt for a file that is no audit log, and OSError.
+    """Checks audit log files for tampering, using the hashes that each node recorded for the others. Returns one result
+    per log.
+
+    Raises StorageCorrupt if a file is not an audit log, and OSError.
 
     Args:
-        authorities: the certificates of trusted authorities, in PEM. Without any, signatures are not checked.
+        authorities: the trusted CA certificates as PEM. Without any, signatures are not checked.
     """
     parts: dict[str, dict[int, tuple[Path, AuditLine]]] = {}
     for path in files:
         first = _first_line(path)
         parts.setdefault(first.log, {})[first.file] = path, first
     logs = {name: Log(next(iter(found.values()))[1].node, name) for name, found in parts.items()}
-    for told in [each for found in parts.values() for path, first in found.values() for each in _heads(path, first)]:
-        if told.head.log in logs:
-            logs[told.head.log].heads.setdefault(told.head.number, []).append(told)
+    for witnessed in [
+        each for found in parts.values() for path, first in found.values() for each in _heads(path, first)
+    ]:
+        if witnessed.head.log in logs:
+            logs[witnessed.head.log].heads.setdefault(witnessed.head.number, []).append(witnessed)
         else:
             for log in logs.values():
-                if log.node == told.head.node:
-                    log.strange[told.head.log] = told
+                if log.node == witnessed.head.node:
+                    log.strange[witnessed.head.log] = witnessed
     for name, log in logs.items():
         chain, number_before = b"", 0
         for number, (path, first) in sorted(parts[name].items()):
@@ -97,19 +106,22 @@ def check(files: Iterable[Path], authorities: bytes = b"") -> list[Log]:
                 log.blame(f"{path.name} does not continue the file before it")
             chain, number_before = _check_file(path, first, log, authorities), number
         if log.heads and (number := max(log.heads)) > log.last:
-            log.blame(f"its end is missing: {log.heads[number][0].by} knows of line {number}")
-        for told in log.strange.values():
-            log.blame(f"{told.by} knows of line {told.head.number} in another log of {log.node}, which is not here")
+            log.blame(f"its end is missing: {log.heads[number][0].by} witnessed line {number}")
+        for witnessed in log.strange.values():
+            log.blame(
+                f"{witnessed.by} witnessed line {witnessed.head.number} in another log of {log.node}, which is not here"
+            )
     return list(logs.values())
 
 
-def _heads(path: Path, first: AuditLine) -> Iterator[Told]:
-    """Yields the heads that a file keeps. In a key this mark would have escaped quotes."""
+def _heads(path: Path, first: AuditLine) -> Iterator[WitnessedHead]:
+    """Yields the audit log hashes (chain heads) recorded in a file. A logged key cannot imitate such an entry, because
+    its quotes would be escaped."""
     for line in _lines(path):
         if b'"what":"head"' in line:
             try:
-                yield Told(head_in(msgspec.json.decode(line, type=AuditLine)), first.node)
-            except UNREADABLE:  # The chain shows it, too.
+                yield WitnessedHead(head_in(msgspec.json.decode(line, type=AuditLine)), first.node)
+            except UNREADABLE:  # The chain check reports it.
                 continue
 
 
@@ -120,12 +132,12 @@ def _first_line(path: Path) -> AuditLine:
         except UNREADABLE:
             line = AuditLine(0, "", "")
     if line.what != "file" or not line.log:
-        raise StorageCorrupt(f"{path} does not begin like an audit log")
+        raise StorageCorrupt(f"{path} does not start with an audit log header")
     return line
 
 
 def _lines(path: Path) -> Iterator[bytes]:
-    """Yields the lines of a file without a part of one at its end, which a crash may leave."""
+    """Yields a file's complete lines, skipping a partial last line left by a crash."""
     with path.open("rb") as file:
         for line in file:
             if line.endswith(b"\n"):
@@ -133,17 +145,17 @@ def _lines(path: Path) -> Iterator[bytes]:
 
 
 def _check_file(path: Path, first: AuditLine, log: Log, authorities: bytes) -> bytes:
-    """Returns the chain after the last line."""
+    """Verifies one file and returns its last hash."""
     chain, expected, line = first.after.encode(), first.n, b""
     sha256 = hashlib.sha256
     for at, line in enumerate(_lines(path), 1):
-        body, _, told = line.rpartition(CHAIN_FIELD)
-        if sha256(chain + body).hexdigest().encode() + _END != told or not body.startswith(
+        body, _, stored = line.rpartition(CHAIN_FIELD)
+        if sha256(chain + body).hexdigest().encode() + _END != stored or not body.startswith(
             b"%b%d," % (_NUMBER, expected)
         ):
             log.blame(f"{path.name}, line {at}: it was changed, or lines before it were changed or removed")
             expected = _number_of(body, expected)
-        chain = told[: -len(_END)]
+        chain = stored[: -len(_END)]
         if expected in log.heads:
             _compare(path, at, chain.decode("ascii", "replace"), log, log.heads[expected], authorities)
         expected += 1
@@ -157,20 +169,22 @@ def _check_file(path: Path, first: AuditLine, log: Log, authorities: bytes) -> b
     return chain
 
 
-def _compare(path: Path, at: int, chain: str, log: Log, heads: list[Told], authorities: bytes) -> None:
-    """Compares a line with what was told about it."""
-    for told in heads:
-        checked = bool(authorities and told.head.signature)
-        flaw = flaw_of(told.head, authorities) if checked else ""
+def _compare(path: Path, at: int, chain: str, log: Log, heads: list[WitnessedHead], authorities: bytes) -> None:
+    """Compares an audit line's hash with the hashes that nodes recorded for that line at the time, and notes any
+    mismatch."""
+    for witnessed in heads:
+        checked = bool(authorities and witnessed.head.signature)
+        flaw = signature_error(witnessed.head, authorities) if checked else ""
         if flaw:
-            log.blame(f"{path.name}, line {at}: {told.by} keeps a head of it, but {flaw}")
-        elif told.head.chain != chain:
-            log.blame(f"{path.name}, line {at}: the log was made again: {told.by} knows another line in this place")
+            log.blame(f"{path.name}, line {at}: {witnessed.by} recorded a head for it, but {flaw}")
+        elif witnessed.head.chain != chain:
+            log.blame(f"{path.name}, line {at}: the log was rewritten: {witnessed.by} witnessed a different line")
         elif checked:
-            log.signed = told.head.number
+            log.signed = witnessed.head.number
 
 
 def _number_of(body: bytes, otherwise: int) -> int:
-    """Returns the number of a line behind a gap, so that the lines after it are judged by themselves."""
+    """Returns the sequence number written in an audit line, or `otherwise` if it is unreadable. After missing lines the
+    check continues from it, so that the gap is reported only once."""
     number = body[len(_NUMBER) : body.find(b",")]
     return int(number) if body.startswith(_NUMBER) and number.isdigit() else otherwise

@@ -1,8 +1,7 @@
-"""Heads of audit logs, signed with the certificate of their node.
+"""Signs and verifies the chain head of an audit log: the number and hash of its latest line.
 
-A head says how a log stood at a certain line. A log whose earlier lines were changed, or whose
-end was cut off, contradicts it.
-Only the node's key can sign another one.
+A head commits to a log's content up to one line, so it contradicts a log that was later modified or truncated. Forging
+one requires the node's key.
 """
 
 from __future__ import annotations
@@ -15,14 +14,15 @@ import msgspec
 from agi.core.dht.errors import UNREADABLE, InvalidRequest
 from agi.core.dht.observability.audit import AuditLine
 from agi.core.dht.protocol.access import NODE
-from agi.core.dht.security.identity import PemParts
+from agi.core.dht.security.pem_parts import PemParts
 
 CHAIN_CHARS = 64
 CERTIFICATE_CHARS_MAX = 8192
 
 
 class SignedHead(msgspec.Struct, array_like=True, frozen=True):
-    """A line of a log, by its number and chain. `signature` and `certificate` are empty if the node has none."""
+    """The number and hash of one audit log line, signed by the node that wrote it. `signature` and `certificate` are
+    empty if the node has no certificate."""
 
     node: str
     log: str
@@ -37,7 +37,7 @@ class SignedHead(msgspec.Struct, array_like=True, frozen=True):
 
 
 def sign(head: SignedHead, parts: PemParts) -> SignedHead:
-    """Signs a head with the key of its node."""
+    """Signs the number and hash of an audit log's latest line with the node's private key."""
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 
@@ -52,15 +52,15 @@ def sign(head: SignedHead, parts: PemParts) -> SignedHead:
     return msgspec.structs.replace(head, signature=signature, certificate=parts.certificate.decode())
 
 
-def flaw_of(head: SignedHead, authorities: bytes) -> str:
-    """Returns why the signature proves nothing; empty if it holds. `authorities` are the certificates of those that are
-    trusted, in PEM."""
+def signature_error(head: SignedHead, authorities: bytes) -> str:
+    """Verifies a node's signature on an audit log hash. Returns why it is invalid, or an empty string. `authorities`
+    has the trusted CAs as PEM."""
     from cryptography import x509
     from cryptography.exceptions import InvalidSignature
     from cryptography.hazmat.primitives import hashes
     from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 
-    from agi.core.dht.security.certificates import who_is
+    from agi.core.dht.security.certificates import certificate_principal
     from agi.core.dht.security.pem import UNREADABLE as BAD_CERTIFICATE
 
     try:
@@ -72,15 +72,15 @@ def flaw_of(head: SignedHead, authorities: bytes) -> str:
             assert isinstance(key, ec.EllipticCurvePublicKey)
             key.verify(signature, head.statement, ec.ECDSA(hashes.SHA256()))
     except (*BAD_CERTIFICATE, AssertionError, InvalidSignature):
-        return "its signature is wrong"
-    who = who_is(certificate)
+        return "its signature is invalid"
+    who = certificate_principal(certificate)
     if who is None or (who.kind, who.name) != (NODE, head.node):
-        return f"{who or 'a stranger'} has signed it"
+        return f"it was signed by {who or 'an unknown principal'}"
     for authority in x509.load_pem_x509_certificates(authorities):
         with contextlib.suppress(ValueError, TypeError, InvalidSignature):
             certificate.verify_directly_issued_by(authority)
             return ""
-    return "no trusted authority has made the certificate of its signature"
+    return "its signing certificate was not issued by a trusted CA"
 
 
 def pack_head(head: SignedHead) -> bytes:
@@ -88,16 +88,18 @@ def pack_head(head: SignedHead) -> bytes:
 
 
 def unpack_head(packed: bytes) -> SignedHead:
-    """Raises InvalidRequest."""
+    """Decodes the signed audit log hash (chain head) that another node sent. Raises InvalidRequest."""
     try:
         head = msgspec.msgpack.decode(packed, type=SignedHead)
     except UNREADABLE as error:
-        raise InvalidRequest(f"this is no head of an audit log: {error}") from None
+        raise InvalidRequest(f"invalid audit log head: {error}") from None
     if len(head.chain) != CHAIN_CHARS or len(head.certificate) + len(head.signature) > CERTIFICATE_CHARS_MAX:
-        raise InvalidRequest("this is no head of an audit log: its parts have the wrong sizes")
+        raise InvalidRequest(
+            "invalid audit log head: its hash has the wrong length, or its signature and certificate are too long"
+        )
     return head
 
 
 def head_in(line: AuditLine) -> SignedHead:
-    """Returns the head that a line of a log keeps."""
+    """Returns the signed audit log hash (chain head) that this log entry records."""
     return SignedHead(line.node, line.log, line.line, line.head, line.signature, line.certificate)

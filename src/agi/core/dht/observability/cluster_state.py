@@ -1,48 +1,53 @@
-"""The state of a cluster in rows and sentences, made of what its nodes answer.
+"""Summarizes a cluster's state as table rows and messages, from its nodes' query results.
 
-Nodes answer two questions about themselves. `status` has all of their state, also before the cluster has formed:
-`agi-dht status` and `wait-healthy` ask it. `stats` has the load and a short form of the state: `agi-dht top` and the
-console ask it again and again. Nodes of earlier versions leave fields out, and are shown without them.
+Nodes report on themselves through two queries. `status` returns their full state, even before the cluster has formed,
+and is used by `agi-dht status` and `wait-healthy`. `stats` returns the load and a brief state, and is polled by
+`agi-dht top` and the console. Fields that older nodes omit are not shown.
 """
 
 from __future__ import annotations
 
 import shlex
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from agi.core.dht.observability.humanize import left_text, repair_text, size_text, span_text
 from agi.core.dht.observability.latencies import in_ms, latencies, quantile
-from agi.core.dht.observability.words import size_text, span_text
-from agi.core.dht.ring.topology import Topology
+from agi.core.dht.ring.hosts import by_host, can_spread, hosts_down, shares_hosts, spare_hosts
+from agi.core.dht.ring.topology import Member, Topology
 from agi.core.dht.ring.transition import JointRing, least_spare, majority
 from agi.core.dht.types import NOWHERE, MemberStatus
 
 Answers = Mapping[str, Mapping[str, Any]]
-"""The answer of each node by its id, or {"error": ...}."""
-TOLD = (
+"""Each node's response to a status or statistics query, by node id. A node that did not respond has {"error": ...}."""
+COPIED_FIELDS = (
     "lag_s", "hints", "hints_for", "last_round_s", "change", "disk_free_bytes", "disk_bytes", "version", "rss_bytes",
     "keys", "bytes",
 )  # fmt: skip
-"""The fields of a node's answer that are shown as they are."""
+"""The fields of a node's statistics that are copied unchanged into its row in `agi-dht top` and the console."""
 NOT_CHECKED = "not checked, since repair.interval_ms is 0: whether replicas miss anything at "
+SPREAD = "Some keys have several replicas on one host. To spread them over the hosts:"
 _NUMBERS = ("no", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine")
 
 
 class Headline(NamedTuple):
-    """What people have to know first. `tone` is "good", "warn" or "bad"."""
+    """The one-line summary of a cluster's health. `tone` is "good", "warn" or "bad"."""
 
     text: str
     tone: str
 
 
-def verdict(*, copies: int, factor: int, tolerated: int | None, whole: bool, cut_off: bool) -> Headline:
-    """Says what another failure would do.
+def verdict(
+    *, copies: int, factor: int, tolerated: int | None, whole: bool, cut_off: bool, hosts: int | None = None
+) -> Headline:
+    """Summarizes the cluster's fault tolerance.
 
     Args:
-        copies: how many replicas each key has. `factor` is how many it should have.
-        tolerated: how many more nodes may fail, or None if no node serves requests.
-        cut_off: whether some keys have no quorum now.
+        copies: the number of replicas that each key has. `factor` is the number it should have.
+        tolerated: how many more nodes can fail, or None if no node is serving requests.
+        cut_off: whether some keys currently have no quorum.
+        hosts: how many more hosts can fail, or None unless members share hosts.
 
     >>> verdict(copies=3, factor=3, tolerated=1, whole=True, cut_off=False).text
     'One node can fail without loss.'
@@ -57,25 +62,32 @@ def verdict(*, copies: int, factor: int, tolerated: int | None, whole: bool, cut
         advice = f" With {_NUMBERS[more]} more node{'s' if more > 1 else ''}, any one can fail." if factor > 2 else ""
         return Headline(held + advice, "warn" if copies < factor or not whole else "good")
     if not tolerated:
-        return Headline("Everything works, but no further node may fail.", "warn")
-    count = _NUMBERS[tolerated] if tolerated < len(_NUMBERS) else str(tolerated)
-    text = f"{count.capitalize()} node{'s' if tolerated > 1 else ''} can fail without loss."
+        return Headline("All keys are available, but another node failure cannot be tolerated.", "warn")
+    nodes = _counted(tolerated, "node").capitalize()
+    if hosts == 0:
+        return Headline(f"{nodes} can fail without loss, but a host failure cannot be tolerated.", "warn")
+    text = nodes + (f" or {_counted(hosts, 'whole host')}" if hosts else "") + " can fail without loss."
     return Headline(text, "good" if whole else "warn")
 
 
+def _counted(count: int, noun: str) -> str:
+    return f"{_NUMBERS[count] if count < len(_NUMBERS) else count} {noun}{'s' if count > 1 else ''}"
+
+
 class ClusterState:
-    """What the nodes answer to `status`.
+    """The cluster's state, derived from each node's `status` response.
 
     Args:
-        topology: as one node tells it; empty before the cluster has formed.
-        states: each node's answer by its id.
-        silent: the error of each address at which nobody answers, and which belongs to no known node.
+        topology: as reported by one node; empty before the cluster has formed.
+        states: each node's response by node id.
+        silent: the error for each unreachable address that belongs to no known node.
 
     Attributes:
-        nodes: a row for each node, as `agi-dht status --json` prints them.
-        tolerated: how many more nodes may fail before some keys have no quorum. Below 0 some have none now. None before
-            the cluster has formed.
-        reasons: why replication is not whole.
+        nodes: one row per node, as printed by `agi-dht status --json`.
+        tolerated: how many more nodes can fail before some keys lose their quorum. Negative if some already have, and
+            None before the cluster has formed.
+        hosts_tolerated: the same for whole hosts, but never negative.
+        reasons: why the cluster is under-replicated.
     """
 
     def __init__(self, topology: Mapping[str, Any], states: Answers, silent: Mapping[str, str]) -> None:
@@ -90,6 +102,9 @@ class ClusterState:
             self.nodes += [{**nobody, "address": address, "error": error} for address, error in silent.items()]
         self.ready = bool(topology) and all(node.get("ready", False) for node in self.nodes)
         self.tolerated = _tolerated(topology, self.serving()) if topology else None
+        self._placed = Topology.from_reply(topology) if topology else None
+        self.hosts_tolerated = None if self._placed is None else spare_hosts(self._placed, self.serving())
+        self._shares_hosts = self._placed is not None and shares_hosts(self._placed)
         self.lacking = too_few(topology) if topology else []
         self.reasons = missing(topology, states) if topology else []
         self.unchecked = unchecked(states)
@@ -101,14 +116,19 @@ class ClusterState:
             "cluster": self.topology.get("cluster"),
             "epoch": self.topology.get("epoch", 0),
             "failures_tolerated": self.tolerated,
+            "host_failures_tolerated": self.hosts_tolerated,
             "missing": [*self.lacking, *self.reasons],
             "unchecked": self.unchecked,
             "nodes": self.nodes,
         }
 
     def serving(self) -> frozenset[str]:
-        """Returns the members that answer for their data. It leaves out members that came with an empty disk, lack
-        their store, or are reached by no other member. Nodes of the first release do not say whether they serve."""
+        """Returns the ids of the members that are serving their data.
+
+        This excludes members that restarted with an empty disk, lost their storage backend, or are unreachable from all
+        other members. Nodes of the first release do not report whether they are serving, and count if they have joined
+        the cluster.
+        """
         serving = {
             node["node_id"]: node for node in self.nodes if node["reachable"] and node.get("serves", node["epoch"] > 0)
         }
@@ -116,7 +136,14 @@ class ClusterState:
         return frozenset(name for name in serving if len(serving) == 1 or name in reached)
 
     @property
+    def _is_healthy_local_store(self) -> bool:
+        """Whether this is a local-mode store without problems. A single copy is not a fault there."""
+        return self.ready and not self.reasons and [node["address"] for node in self.nodes] == [NOWHERE]
+
+    @property
     def verdict(self) -> Headline:
+        if self._is_healthy_local_store:
+            return Headline("Healthy: a local-mode store, with one copy of each key.", "good")
         if self.tolerated is None:
             return Headline("The cluster has not formed yet.", "warn")
         factor = self.topology["factor"]
@@ -124,10 +151,11 @@ class ClusterState:
         return verdict(
             copies=_copies(self.topology), factor=factor, tolerated=max(0, self.tolerated) if serves else None,
             whole=not self.reasons and all(node["reachable"] for node in self.nodes), cut_off=self.tolerated < 0,
+            hosts=self.hosts_tolerated if self._shares_hosts else None,
         )  # fmt: skip
 
     def cells(self, node: Mapping[str, Any], *, people: bool) -> dict[str, str]:
-        """Returns the texts about a node by column: for people, or as released versions gave them to programs."""
+        """Returns a node's table cells by column, formatted for a terminal or in the stable format for scripts."""
         known = {name: str(node.get(name, "")) for name in ("node_id", "address", "storage", "boot", "data_folder")}
         if known["address"] == NOWHERE:
             known["address"] = "folder-only"
@@ -155,20 +183,27 @@ class ClusterState:
         }
 
     def _gone(self, node: Mapping[str, Any]) -> str:
-        """Says how a node went that does not answer, by what the others saw."""
+        """Returns whether an unreachable node stopped cleanly or is down, according to its peers."""
         others = [other for other in self.nodes if other["reachable"]]
         seen = {other["peers"].get(node["node_id"], {}).get("status") for other in others}
         return MemberStatus.LEFT.word if "LEFT" in seen else MemberStatus.DEAD.word
 
     def lines(self) -> Iterator[str]:
-        """Yields the state in the words of released versions, for programs."""
+        """Yields the lines in which `agi-dht status` describes the cluster's health to scripts. Their wording must not
+        change, because scripts parse it."""
         reasons = [*self.lacking, *self.reasons]
-        if self.tolerated is not None:
+        if self._is_healthy_local_store:
+            yield "failures tolerated now: 0 (healthy: a local-mode store has one copy of each key)"
+        elif self.tolerated is not None:
             copies, factor = _copies(self.topology), self.topology["factor"]
             few = f", as there are too few nodes for {factor}" if copies < factor else ""
             cut_off = "; some keys have no quorum" if self.tolerated < 0 else ""
             why = f"quorums are {majority(copies)} of {copies} replicas{few}{cut_off}"
             yield f"failures tolerated now: {max(0, self.tolerated)} ({why})"
+            if self._shares_hosts:
+                yield f"hosts that may fail now: {self.hosts_tolerated}"
+                yield from self._host_advice()
+            # Scripts match these words, so they stay as released.
             yield "replication is not whole:" if reasons else "replication is whole"
             yield from reasons
         for node in self.nodes:
@@ -178,49 +213,75 @@ class ClusterState:
                     yield f"{node['node_id']} sees {peer} as {link['status']}"
                 if not link["connected"] and (line := f"{node['node_id']} to {peer}: {link['error']}") not in reasons:
                     yield line
-        yield from self._growing()
+        yield from self._local_mode_advice()
         yield from self._open_or_unchecked()
 
     def advice(self) -> Iterator[str]:
-        """Yields what people should know or do besides."""
+        """Yields warnings and suggested actions for an operator."""
         gone = []
+        silent = {node["node_id"] for node in self.nodes if not node["reachable"]}
+        dead_hosts = _dead_hosts(self.topology, silent)
+        for host, names in dead_hosts.items():
+            lost = f"If it is permanently lost: agi-dht replace --host {host}"
+            yield f"host {host} is down, with {', '.join(names)}: restart it. {lost}"
         for node in self.nodes:
             name = node["node_id"]
             if not node["reachable"] and self.topology:
-                gone.append(f"{name} does not answer: ")
-                yield f"{name} is {self._gone(node)}: start it again. If it never comes back: agi-dht remove {name}"
+                gone.append(_unreachable_prefix(name))
+                if not any(name in names for names in dead_hosts.values()):
+                    yield f"{name} is {self._gone(node)}: restart it. If it is permanently lost: agi-dht remove {name}"
             elif absent := node.get("missing_peers"):
                 yield f"{name} waits for {' and '.join(absent)}: start {'it' if len(absent) == 1 else 'them'}"
             else:
                 yield from self._troubles(node)
         yield from (line for line in self.reasons if not line.startswith(tuple(gone)))
         for node in self.nodes:
-            yield from _faster(node)
-        yield from self._growing()
+            yield from _fast_transports(node)
+        yield from self._host_advice()
+        yield from self._local_mode_advice()
         yield from self._open_or_unchecked()
 
     def _troubles(self, node: Mapping[str, Any]) -> Iterator[str]:
-        """Yields the troubles of a node that its cluster does not report."""
+        """Yields the problems of one node that are unrelated to replication: it cannot write its audit log or, before
+        the cluster has formed, it is unreachable or still waiting."""
         name = node["node_id"] or node["address"]
         if not self.topology and not node["reachable"]:
             yield f"{name}: {node['error']}"
         if trouble := node.get("audit_trouble"):
-            yield f"{name} refuses what it should log: {trouble}"
+            yield f"{name} is refusing requests that it cannot audit: {trouble}"
         if not self.topology and not node.get("ready", True):
             yield f"{name} waits: {node['waiting_for']}"
 
-    def _growing(self) -> Iterator[str]:
-        """Says what a folder lacks that no cluster serves, and the next step."""
+    def _host_advice(self) -> Iterator[str]:
+        """Yields what to do if replicas share hosts."""
+        placed = self._placed
+        if placed is None or not self._shares_hosts or placed.in_transition:
+            return
+        if can_spread(placed):
+            yield f"{SPREAD} agi-dht spread"
+        elif (more := placed.factor - len(by_host(placed.members))) > 0:
+            yield f"{placed.factor} replicas on separate hosts need {_counted(more, 'more host')}"
+        elif placed.factor > 2 and not spare_hosts(placed, frozenset(placed.by_id)):
+            yield "node.rack and node.zone put several replicas of some keys on one host (agi-dht docs operations)"
+
+    def _local_mode_advice(self) -> Iterator[str]:
+        """Yields a warning that a local-mode store is not replicated, and how to grow it into a cluster."""
         for node in self.nodes:
             if node["address"] == NOWHERE and (folder := node.get("data_folder")):
                 serve = f"agi-dht serve --path {shlex.quote(folder)}"
-                yield f"if this disk is lost, so is everything. Serve the folder, and start two more nodes: {serve}"
+                yield f"if this disk fails, all data is lost. Serve the directory, and start two more nodes: {serve}"
 
     def _open_or_unchecked(self) -> Iterator[str]:
         if exposed := [node["node_id"] for node in self.nodes if node.get("security", {}).get("exposed")]:
-            yield f"open to everybody who reaches their ports: {', '.join(exposed)} (agi-dht docs security)"
+            yield f"open to anyone who can reach their ports: {', '.join(exposed)} (agi-dht docs security)"
         if self.unchecked:
             yield NOT_CHECKED + ", ".join(self.unchecked)
+
+
+def _dead_hosts(topology: Mapping[str, Any], silent: Collection[str]) -> dict[str, list[str]]:
+    """Returns the hosts whose several members are all silent. These cannot be removed or replaced one at a time."""
+    members = [Member(member["node_id"], "", member["address"]) for member in topology.get("members", ())]
+    return hosts_down(members, silent) if len(by_host(members)) > 1 else {}
 
 
 def _copies(topology: Mapping[str, Any]) -> int:
@@ -230,29 +291,30 @@ def _copies(topology: Mapping[str, Any]) -> int:
 
 
 def _tolerated(topology: Mapping[str, Any], up: frozenset[str]) -> int:
-    """Returns by how much the replicas that are up exceed a quorum, for the keys with the fewest."""
-    ring = Topology.told(topology).ring()
+    """Returns how many more nodes can fail before some key loses its quorum, given the nodes that are `up`. Negative if
+    a key already has."""
+    ring = Topology.from_reply(topology).ring()
     spare: int = least_spare(ring.after if topology["lost"] and isinstance(ring, JointRing) else ring, up)
     return spare
 
 
-def _faster(node: Mapping[str, Any]) -> Iterator[str]:
-    """Says whether shared memory and UCX carry anything, where the settings ask for them."""
+def _fast_transports(node: Mapping[str, Any]) -> Iterator[str]:
+    """Yields whether shared memory and UCX are carrying traffic, if they are configured."""
     found = node.get("faster", {})
     if memory := found.get("shared_memory"):
         count = memory["values"]
-        given = f"has given {count:,} value{'s' * (count != 1)} to programs"
-        state = given if count else "carries nothing yet: no program has read such keys"
-        yield f"{node['node_id']}: shared memory {state if memory['open'] else 'is not in use: the log says why'}"
+        given = f"has served {count:,} value{'s' * (count != 1)} to clients"
+        state = given if count else "is unused so far: no client has read matching keys"
+        yield f"{node['node_id']}: shared memory {state if memory['open'] else 'is unavailable: see the log'}"
     if ucx := found.get("ucx"):
-        state = "carries nothing yet: no large message has come from another machine"
+        state = "is unused so far: no large message has arrived from another machine"
         state = f"has carried {size_text(ucx['bytes'])}" if ucx["bytes"] else state
-        yield f"{node['node_id']}: UCX {state if ucx['open'] else 'is not in use: the log says why'}"
+        yield f"{node['node_id']}: UCX {state if ucx['open'] else 'is unavailable: see the log'}"
 
 
 def too_few(topology: Mapping[str, Any]) -> list[str]:
-    """Returns a line if there are fewer members than wanted replicas. This is no part of `missing`, because waiting
-    brings no nodes."""
+    """Returns a warning if the cluster has fewer members than the replication factor, or else an empty list. It is kept
+    apart from the other causes of under-replication, because waiting cannot fix it."""
     count, factor = sum(member["state"] != "joining" for member in topology["members"]), topology["factor"]
     if count >= factor:
         return []
@@ -261,16 +323,16 @@ def too_few(topology: Mapping[str, Any]) -> list[str]:
 
 
 def missing(topology: Mapping[str, Any], states: Answers) -> list[str]:
-    """Returns what keeps the members from holding all their data, as lines for people. Empty if nothing does."""
+    """Returns readable reasons why the cluster is under-replicated, or an empty list."""
     members = topology["members"]
     lines = [f"{member['node_id']} is {member['state']}" for member in members if member["state"] != "normal"]
     if topology["in_transition"] and not lines:
-        lines.append(f"a change is under way: {topology['note']}")
+        lines.append(f"a membership change is in progress: {topology['note']}")
     names = [member["node_id"] for member in members]
     lines += [f"{name} was not asked: it is not known here yet" for name in names if name not in states]
     for name, state in sorted(states.items()):
         if "error" in state:
-            lines.append(f"{name} does not answer: {state['error']}")
+            lines.append(f"{_unreachable_prefix(name)}{state['error']}")
             continue
         if not state["ready"]:
             lines.append(f"{name} is not ready: {state['waiting_for']}")
@@ -281,38 +343,56 @@ def missing(topology: Mapping[str, Any], states: Answers) -> list[str]:
             lines.append(f"{name} dropped {count} writes that {target} missed, and no comparison has begun yet")
         for peer, link in sorted(state["peers"].items()):
             if "error" in states.get(peer, ()):
-                continue  # That peer has a line of its own.
+                continue  # That peer is reported separately.
             if link["status"] in ("DEAD", "LEFT"):
                 lines.append(f"{name} sees that {peer} is {MemberStatus[link['status']].word}")
             if not link["connected"]:
                 lines.append(f"{name} to {peer}: {link['error']}")
+        lines += damage({name: state})
         change = state.get("change", {})
         if topology["in_transition"] and change.get("arcs_done", 0) < change.get("arcs", 0):
-            lines.append(f"{name} has filled {change['arcs_done']} of {change['arcs']} arcs")
+            left = left_text(change.get("left_s"))
+            lines.append(f"{name} has filled {change['arcs_done']} of {change['arcs']} arcs{left}")
         not_compared = [peer for peer in state["repair"].get("not_compared", ()) if "error" not in states.get(peer, ())]
         if not_compared:
-            lines.append(f"{name} has not compared all ranges yet with {', '.join(not_compared)}")
+            doing = f" (its {repair_text(progress)})" if (progress := state["repair"].get("progress")) else ""
+            lines.append(f"{name} has not compared all ranges yet with {', '.join(not_compared)}{doing}")
+    return lines
+
+
+def damage(states: Answers) -> list[str]:
+    """Returns a line for each node that has damaged data, with the token range and the remedy."""
+    lines = []
+    for name, state in sorted(states.items()):
+        if damaged := state.get("repair", {}).get("damaged"):
+            first, last, error = (damaged[0][field] for field in ("first", "last", "error"))
+            others = f" and {len(damaged) - 1} more ranges" if len(damaged) > 1 else ""
+            lines.append(f"{name} has damaged data in tokens {first}-{last}{others}: {error}")
     return lines
 
 
 def unchecked(states: Answers) -> list[str]:
-    """Returns the nodes that do not compare their replicas with others' (`repair.interval_ms` is 0)."""
+    """Returns the nodes that have anti-entropy repair disabled (`repair.interval_ms` is 0)."""
     return [name for name, state in sorted(states.items()) if not state.get("repair", {}).get("checked", True)]
 
 
 def summarize(members: Sequence[Mapping[str, Any]], answers: Answers) -> dict[str, Any]:
-    """Returns the state of the cluster and a row for each node. `members` are those of the topology."""
+    """Combines the nodes' statistics into the cluster's health, request rates and latencies, and a table row per node,
+    for `agi-dht top` and the console."""
     nodes = [_row(member, answers.get(member["node_id"])) for member in members]
     heard = [answer for answer in answers.values() if "error" not in answer]
     telling = [answer for answer in heard if "missing" in answer]
     recent = [answer["recent"] for answer in telling]
     reasons = _reasons(answers)
+    hosts = [answer["hosts"] for answer in telling if answer["ready"] and answer.get("hosts")]
     return {
         "whole": not reasons and bool(telling),
         "missing": reasons,
         "failures_tolerated": min(
             (answer["failures_tolerated"] for answer in telling if answer["ready"]), default=None
         ),
+        "host_failures_tolerated": min((each["tolerated"] for each in hosts), default=None),
+        "can_spread": any(each["can_spread"] for each in hosts),
         "replicas": max((answer.get("replicas", 3) for answer in telling), default=0),
         "factor": max((answer.get("factor", 3) for answer in telling), default=0),
         "without_quorum": max((answer.get("without_quorum", 0.0) for answer in telling), default=0.0),
@@ -326,13 +406,13 @@ def summarize(members: Sequence[Mapping[str, Any]], answers: Answers) -> dict[st
 def verdict_of(summary: Mapping[str, Any]) -> Headline:
     copies, factor = summary["replicas"], summary["factor"]
     tolerated, whole = summary["failures_tolerated"], summary["whole"]
-    return verdict(
-        copies=copies, factor=factor, tolerated=tolerated, whole=whole, cut_off=summary["without_quorum"] > 0
-    )
+    cut_off, hosts = summary["without_quorum"] > 0, summary.get("host_failures_tolerated")
+    return verdict(copies=copies, factor=factor, tolerated=tolerated, whole=whole, cut_off=cut_off, hosts=hosts)
 
 
 def headline(summary: Mapping[str, Any]) -> str:
-    """Says the same in the words of the lines that programs get."""
+    """Returns a one-line summary of the cluster's replication and fault tolerance. Its wording must not change, because
+    scripts parse it."""
     state = "Replication is whole" if summary["whole"] else "Replication is not whole"
     count = summary["failures_tolerated"]
     if count is None:
@@ -343,8 +423,8 @@ def headline(summary: Mapping[str, Any]) -> str:
 
 
 def _reasons(answers: Answers) -> list[str]:
-    """Returns why replication is not whole. Reasons of most nodes come first. A reason of a
-    single node has its name."""
+    """Returns why the cluster is under-replicated: first the nodes that did not respond, then the reasons that the
+    others gave, most common first. A reason that only one node gave is prefixed with its id."""
     found = Counter(reason for answer in answers.values() for reason in answer.get("missing", ()))
     said_by = {reason: name for name, answer in answers.items() for reason in answer.get("missing", ())}
     silent = {name: answer["error"] for name, answer in sorted(answers.items()) if "error" in answer}
@@ -358,7 +438,8 @@ def _reasons(answers: Answers) -> list[str]:
 
 
 def _row(member: Mapping[str, Any], answer: Mapping[str, Any] | None) -> dict[str, Any]:
-    """Returns a line about a member. If it was not asked, its state is that which the failure detector sees."""
+    """Returns one node's row for `agi-dht top` and the console, from its statistics. If the node was not queried, the
+    row has only the state that the failure detector reports."""
     if answer is None:
         state = member.get("status", "ALIVE").lower()
         about = {"node_id": member["node_id"], "address": member["address"], "state": state, "error": ""}
@@ -380,7 +461,7 @@ def _row(member: Mapping[str, Any], answer: Mapping[str, Any] | None) -> dict[st
         row["operations_s"] = _rate([recent], "replica_operations")
         row["p99_ms"] = in_ms(quantile(recent["replica_latencies"], 0.99))
         row["cpu"] = round(recent["cpu_s"] / recent["seconds"], 3)
-    return row | {name: answer.get(name) for name in TOLD}
+    return row | {name: answer.get(name) for name in COPIED_FIELDS}
 
 
 def _rate(recent: Sequence[Mapping[str, Any]], name: str) -> float:
@@ -393,23 +474,29 @@ _SERVED = "agi-dht serve --path FOLDER"
 
 
 def remedies(topology: Mapping[str, Any], answers: Answers) -> list[dict[str, str]]:
-    """Returns a sentence and a command for each thing that an operator can do, the most urgent first."""
+    """Returns the actions that an operator can take, each with an explanation and a command, most urgent first."""
     members = {member["node_id"]: member["address"] for member in topology["members"]}
     heard = {name: answer for name, answer in answers.items() if "error" not in answer}
     at = next((members[name] for name, answer in heard.items() if answer.get("ready") and name in members), "")
     where = f" --connect {shlex.quote(at)}" if at else ""
     if at == NOWHERE:
-        return [{"why": "One node holds everything, in a folder. Serve that, and start two more:", "command": _SERVED}]
+        return [{"why": "One local-mode node holds all data. Serve it, and start two more nodes:", "command": _SERVED}]
     found: list[tuple[str, str]] = []
-    for name in sorted(answers.keys() - heard.keys()):
+    silent = answers.keys() - heard.keys()
+    for host, names in _dead_hosts(topology, silent).items():
+        found.append(
+            (f"Restart host {host}. If it is permanently lost, replace it:", f"replace --host {shlex.quote(host)}")
+        )
+        silent -= set(names)
+    for name in sorted(silent):
         found.append(
             (
-                f"Start {name} again. If it is lost for good, put another node in its place:",
+                f"Restart {name}. If it is permanently lost, replace it:",
                 f"replace {shlex.quote(name)}",
             )
         )
     if topology["in_transition"]:
-        found.append(("A change of the members is under way. This undoes it:", "cancel"))
+        found.append(("A membership change is in progress. To cancel it:", "cancel"))
     elif len(members) < topology["factor"]:
         missing = topology["factor"] - len(members)
         text = f"For {topology['factor']} copies of each key start {missing} more node{'s' if missing > 1 else ''}:"
@@ -417,8 +504,16 @@ def remedies(topology: Mapping[str, Any], answers: Answers) -> list[dict[str, st
     if len(heard) == len(members) and any(
         "compared" in why for answer in heard.values() for why in answer.get("missing", ())
     ):
-        found.append(("Replicas have not been compared since a node was away. This compares them now:", "repair"))
+        found.append(("Replicas have not been compared since a node was down. To repair them now:", "repair"))
+    if any(answer.get("hosts", {}).get("can_spread") for answer in heard.values()):
+        found.append((SPREAD, "spread"))
     return [
         {"why": why, "command": f"agi-dht {command}" if command.startswith("serve") else f"agi-dht {command}{where}"}
         for why, command in found[:REMEDIES_MAX]
     ]
+
+
+def _unreachable_prefix(name: str) -> str:
+    """Returns the start of the status line for an unreachable node. It is used both to build that line and to recognize
+    it."""
+    return f"{name} does not answer: "

@@ -1,4 +1,4 @@
-"""Reads latencies out of the histograms that nodes tell (metrics.py)."""
+"""Computes latency quantiles from the histograms that nodes report (observability/metrics.py)."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ from agi.core.dht.observability.metrics import LATENCY_BUCKETS_S
 
 
 def quantile(counts: Sequence[float], share: float) -> float | None:
-    """Returns the latency in seconds that this share of the calls does not exceed, or None without calls. Within a
-    bucket calls count as spread evenly, and above the last one the result is its bound.
+    """Returns a latency quantile in seconds, or None for an empty histogram.
+
+    It interpolates linearly within a bucket, and is capped at the last bucket's bound.
 
     >>> counts = [0] * 17
     >>> counts[4] = 100
@@ -37,7 +38,7 @@ def summed(rows: Sequence[Sequence[float]]) -> list[float]:
 
 
 def latencies(work: Sequence[Mapping[str, Any]]) -> dict[str, float | None]:
-    """Returns the quantiles of reads and writes in ms."""
+    """Returns the p50 and p99 read and write latencies in ms."""
     found: dict[str, float | None] = {}
     for name in ("read", "write"):
         counts = summed([each[f"{name}_latencies"] for each in work])

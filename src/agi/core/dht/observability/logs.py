@@ -1,7 +1,7 @@
-"""The logs of a node's process: one event a line, on stderr.
+"""Logging for a node process: one event per line, on stderr.
 
-A log call neither raises nor waits, because it often comes just before the report of a failure. Lines are rendered in
-the call, and a thread writes them. Only a critical line waits a moment for its writing, because a crash may follow.
+A log call never raises or blocks, because it often comes just before a failure is reported. The caller renders the line
+and a background thread writes it. Only a critical line waits briefly to be written, because a crash may follow.
 """
 
 from __future__ import annotations
@@ -11,31 +11,32 @@ import logging
 import os
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import structlog
 
-from agi.core.dht.observability.rendering import Event, Renderer, for_people, for_programs
-from agi.core.dht.observability.writer import TextStream, Writer
+from agi.core.dht.observability.background_writer import TextStream, Writer
+from agi.core.dht.observability.rendering import Event, Renderer, render_console, render_json
 
 ANNOUNCE_AFTER_S = 0.2
-"""Limits the time that an announcement waits for the log."""
+"""How long the node's startup line on stdout waits for earlier log lines to be written."""
 CRITICAL_S = 0.1
-"""Limits the time that a critical line waits to be written. If it is ever exceeded, later lines do not wait."""
+"""How long logging at the critical level blocks until the line is written. After one such timeout, it no longer
+blocks."""
 
 _writer: Writer | None = None
 
 
 def configure(level: str, form: str) -> None:
-    """Logs events of this level (`debug` to `error`) and above. The form is `json`, `console` (for people), or `auto`,
-    which picks one of them.
+    """Sets up logging at `level` (`debug` to `error`) in the format `json`, `console`, or `auto` to pick one.
 
-    Logs go to stderr, because stdout carries only the process's announcement. All other output of Python on stderr
-    takes the same way from now on.
+    Logs go to stderr, because stdout is reserved for the startup announcement. From now on, Python's other stderr
+    output also goes through the log writer.
     """
     global _writer
     descriptor = _stderr()
     console = form == "console" or (form == "auto" and os.isatty(descriptor))
-    render = Renderer(for_people if console else for_programs)
+    render = Renderer(render_console if console else render_json)
     writer = _writer = Writer(
         descriptor, lambda count: render(None, "warning", {"event": "log_lines_dropped", "count": count})
     )
@@ -45,22 +46,22 @@ def configure(level: str, form: str) -> None:
         logger_factory=lambda *_: _LogLines(writer),
         cache_logger_on_first_use=True,
     )
-    # Log records of the client, the transports and other libraries get the same form.
-    logging.basicConfig(level=level.upper(), handlers=[_Foreign(render, writer)], force=True)
+    # Use the same format for stdlib log records from the client, the transports and other libraries.
+    logging.basicConfig(level=level.upper(), handlers=[_StdlibHandler(render, writer)], force=True)
     logging.captureWarnings(True)
     sys.stderr = TextStream(writer, descriptor)
 
 
 def announce(line: str) -> None:
-    """Writes a line to stdout in the same way as log lines, so that nothing there can stop the node. All earlier log
-    lines are written first, if they can be."""
+    """Writes a line to stdout without blocking the node, after trying to flush earlier log lines."""
     if _writer is not None:
         _writer.flush(ANNOUNCE_AFTER_S)
     Writer(sys.stdout.fileno()).put(line.encode() + b"\n")
 
 
 _libraries = 0
-"""This many nodes log as libraries do."""
+"""The number of nodes that run inside an application's process and currently log through the standard `logging`
+module."""
 _AS_LIBRARY: list[structlog.typing.Processor] = [
     structlog.stdlib.filter_by_level,
     structlog.processors.format_exc_info,
@@ -69,9 +70,12 @@ _AS_LIBRARY: list[structlog.typing.Processor] = [
 
 
 @contextlib.contextmanager
-def logs_of_a_library() -> Iterator[None]:
-    """Sends events to `logging` meanwhile, which shows warnings and errors unless told otherwise. A program that has
-    configured structlog itself gets them there."""
+def library_logging() -> Iterator[None]:
+    """Sends the node's structlog events to the standard `logging` module for the duration of the block. By default,
+    that shows only warnings and errors.
+
+    An application's own structlog configuration takes precedence.
+    """
     global _libraries
     if not structlog.is_configured():
         structlog.configure(
@@ -89,9 +93,17 @@ def logs_of_a_library() -> Iterator[None]:
 
 
 def follow_moved_file() -> None:
-    """Makes the next line go into the file that has the log's name by then, even if that file is still to be made."""
+    """Makes the next line reopen the log file by path, creating it if necessary."""
     if _writer is not None:
-        _writer.file.hurry = True
+        _writer.file.check_now = True
+
+
+def log_to(path: str | Path) -> None:
+    """Appends stderr and all later log lines to another file, and closes the current one. Raises OSError."""
+    with Path(path).open("ab") as file:
+        if _writer is not None:
+            _writer.redirect(file.fileno())
+        os.dup2(file.fileno(), 2)
 
 
 def lines_dropped() -> int:
@@ -102,12 +114,12 @@ def lines_dropped() -> int:
 def _stderr() -> int:
     try:
         return sys.stderr.fileno()
-    except (AttributeError, OSError, ValueError):  # There is no stderr, or it is no file.
+    except (AttributeError, OSError, ValueError):  # stderr is missing or is not a real file.
         return os.open(os.devnull, os.O_WRONLY)
 
 
 class _LogLines:
-    """Takes the rendered lines from structlog's loggers."""
+    """The structlog logger that passes rendered lines to the writer."""
 
     def __init__(self, writer: Writer) -> None:
         self.debug = self.info = self.warning = self.error = self.exception = writer.put
@@ -115,14 +127,13 @@ class _LogLines:
         self._late = False
 
     def critical(self, line: bytes) -> None:
-        """Writes the line at once, because it may be the last one before a crash. It no longer waits if stderr was too
-        slow once."""
+        """Writes and flushes a line, which may be the last before a crash. Stops flushing after one timeout."""
         self._writer.put(line)
         self._late = self._late or not self._writer.flush(CRITICAL_S)
 
 
-class _Foreign(logging.Handler):
-    """Renders records of `logging` like structlog's events."""
+class _StdlibHandler(logging.Handler):
+    """Renders stdlib `logging` records like structlog events."""
 
     def __init__(self, render: Renderer, writer: Writer) -> None:
         super().__init__()
@@ -132,7 +143,7 @@ class _Foreign(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         try:
             text = record.getMessage()
-        except Exception:  # noqa: BLE001  # The arguments may not fit, or one may fail to render.
+        except Exception:  # noqa: BLE001  # The arguments may not match the format, or may fail to render.
             text = str(record.msg)
         event: Event = {"event": text, "logger": record.name}
         if record.exc_info:

@@ -1,5 +1,4 @@
-"""The counters of a node. The hot path only adds to plain integers. A collector turns them into Prometheus samples on
-scrape."""
+"""A node's counters. The hot path only adds to integers, which become Prometheus samples at scrape time."""
 
 from __future__ import annotations
 
@@ -38,7 +37,7 @@ class Histogram:
 
 
 ANSWERS = (InvalidRequest, VersionConflict, FenceRejected, ClientClosed)
-"""Errors that answer the caller, such as a condition that does not hold. The cluster has not failed then."""
+"""Errors that are an expected outcome for the caller, such as a failed condition, and not a cluster failure."""
 SLOW_KEPT = 100
 GROUP_BUCKETS = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024, 4096)
 
@@ -51,28 +50,31 @@ class Metrics:
 
     def __init__(self) -> None:
         self.operations = dict.fromkeys((*OPERATIONS, "direct_get", "direct_put", "direct_delete"), 0)
-        """Clients send the direct ones to this node's replica themselves."""
+        """The number of keys handled, by operation. Names that start with `direct_` count requests that clients sent
+        straight to this replica, without a coordinator."""
         self.latencies = {name: Histogram() for name in OPERATIONS}
         self.slow: deque[tuple[int, str, int, int, str]] = deque(maxlen=SLOW_KEPT)
-        """The last slow requests: wall time in ms, kind, keys, duration in ms, correlation id."""
+        """Recent slow requests: wall time in ms, kind, key count, duration in ms, correlation id."""
         self.failures: dict[str, int] = {}
         """Failed keys by error class name."""
         self.failed = dict.fromkeys(OPERATIONS, 0)
-        """Failed keys by operation, without those whose error is an answer."""
+        """The number of keys whose request failed, by operation. Normal outcomes such as a version conflict are not
+        counted."""
         self.hedges = self.read_repairs = self.restamps = self.rounds = self.rounds_preempted = 0
         self.retries_deduplicated = self.overloads = self.frames_received = 0
         self.read_latency = Histogram()
         self.write_latency = Histogram()
         self.watch_records = 0
         self.watch_delay = Histogram()
-        """From the merge of a record until it leaves for those who watch it."""
+        """The time from storing a write on this replica to sending it to watchers."""
         self.loop_lag = Histogram()
         self.replica_reads = self.replica_writes = self.replica_superseded = self.replica_below_floor = 0
         self.replica_errors = self.expired_shrunk = 0
         self.group_commits = Histogram(GROUP_BUCKETS)
         self.sync_latency = Histogram()
+        self.snapshot_pause_s = 0.0
         self.last_sync = (0.0, 0.0)
-        """When the last sync ended, in monotonic time, and how long it took."""
+        """When the last sync of the write-ahead log ended, in monotonic time, and how many seconds it took."""
 
     def fail_keys(self, operation: str, errors: list[KeyError_]) -> None:
         for _, wire in errors:

@@ -1,4 +1,4 @@
-"""Renders log lines. Rendering never raises, and no value can look like a line of its own."""
+"""Renders log lines. Rendering never raises, and values are escaped to prevent log injection."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ import structlog
 from agi.core.dht.errors import printable
 
 LINE_CHARACTERS_MAX = 16 * 1024
-"""Values of longer lines are cut."""
+"""If a log line would be longer than this, its field values are truncated."""
 VALUE_CHARACTERS_MAX = 1024
 TRACEBACK_CHARACTERS_MAX = 8 * 1024
 
 Event: TypeAlias = MutableMapping[str, Any]
-"""One log event. `event` is its name, the other entries are its values."""
+"""One log event. `event` is its name, and the other entries are its fields."""
 
 
 class Renderer:
-    """A structlog processor that renders a line as bytes. `form` is `for_programs` or `for_people`."""
+    """A structlog processor that renders a line as bytes. `form` is `render_json` or `render_console`."""
 
     def __init__(self, form: Callable[[Event], str]) -> None:
         self._form = form
         self._stamp = structlog.processors.TimeStamper(fmt="iso")
 
     def __call__(self, logger: Any, level: str, event: Event) -> bytes:
-        for cut in (False, True):  # With cut values nothing can fail.
+        for cut in (False, True):  # The second pass truncates values to plain text, so it cannot fail.
             try:
                 if not cut:
                     event = self._stamp(logger, level, structlog.processors.add_log_level(logger, level, event))
@@ -40,16 +40,16 @@ class Renderer:
         return b'{"event": "log_line_not_rendered", "level": "error"}\n'
 
 
-def for_programs(event: Event) -> str:
+def render_json(event: Event) -> str:
     """Returns one JSON object in ASCII."""
     return _JSON.encode(event)
 
 
-def for_people(event: Event) -> str:
-    """Returns a line with colours. The lines of a traceback follow it, each indented."""
+def render_console(event: Event) -> str:
+    """Returns a coloured console line, followed by an indented traceback if there is one."""
     traceback = event.pop("exception", None)
     name = event.pop("event", "")
-    shown = {key: _shown(value) for key, value in event.items()}
+    shown = {key: _escape(value) for key, value in event.items()}
     if "timestamp" in shown:
         shown["timestamp"] = f"{shown['timestamp'][:19]}Z"  # without microseconds
     text: str = _CONSOLE(None, "", {"event": printable(str(name)), **shown})
@@ -59,7 +59,8 @@ def for_people(event: Event) -> str:
 
 
 class _Plain(str):
-    """Text that ConsoleRenderer does not quote again."""
+    """A string whose `repr` is the string itself, so that structlog's console renderer does not quote already escaped
+    text again."""
 
     __slots__ = ()
 
@@ -67,7 +68,7 @@ class _Plain(str):
         return str(self)
 
 
-def _shown(value: object) -> str:
+def _escape(value: object) -> str:
     if isinstance(value, str):
         return value if value.isprintable() else _Plain(repr(value))
     return _Plain(printable(_text(value)))

@@ -1,7 +1,7 @@
-"""Sends a node's spans to a collector, by OTLP over gRPC. The OTEL_EXPORTER_OTLP_* variables say where it is.
+"""Exports a node's spans to a collector with OTLP over gRPC, configured by the OTEL_EXPORTER_OTLP_* variables.
 
-The SDK of OpenTelemetry encodes and sends them in a thread of its own. That thread takes processor time from the event
-loop, so the spans of a second are limited.
+The OpenTelemetry SDK encodes and sends spans in its own thread. That thread competes with the event loop for CPU, so
+spans are rate-limited.
 """
 
 from __future__ import annotations
@@ -19,19 +19,20 @@ from agi.core.dht.runtime.version import program_version
 
 SPANS_PER_S = 500
 TIMEOUT_S = 1
-"""Limits one attempt to reach the collector, unless one of TIMEOUTS is set."""
+"""The timeout for sending one batch of tracing spans to the collector, unless an OTEL_EXPORTER_OTLP_* timeout variable
+overrides it."""
 TIMEOUTS = "OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", "OTEL_EXPORTER_OTLP_TIMEOUT"
 STOP_S = 1.0
-"""A node that stops waits this long for its last spans to leave, unless the collector is known to be away."""
+"""How long a stopping node waits to flush its last spans, unless the collector is known to be down."""
 
 
 def is_disabled() -> bool:
-    """Returns whether the operator has switched OpenTelemetry off for all programs."""
+    """Returns whether OpenTelemetry is disabled globally with OTEL_SDK_DISABLED."""
     return os.environ.get("OTEL_SDK_DISABLED", "").strip().lower() == "true"
 
 
 class SpanExport:
-    """Takes the spans of one node. Raises ConfigError if the SDK is missing, or does not take its variables."""
+    """Exports one node's spans. Raises ConfigError if the SDK is missing or rejects its environment variables."""
 
     def __init__(self, node_id: str, cluster: str) -> None:
         try:
@@ -44,16 +45,16 @@ class SpanExport:
         except ImportError:
             raise ConfigError("observability.export_spans needs: pip install 'agi-hpc[tracing]'") from None
         about = {"service.name": "agi-dht", "service.namespace": cluster, "service.instance.id": node_id}
-        # OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES come first.
+        # OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES take precedence.
         resource = Resource.create({**about, "service.version": program_version()}).merge(
             OTELResourceDetector().detect()
         )
         timeout = None if any(os.environ.get(name, "").strip() for name in TIMEOUTS) else TIMEOUT_S
         self._away = False
-        """Whether the collector has yet to take the spans that were sent to it last."""
+        """Whether the collector may be down: the last attempt to send it spans failed or has not finished."""
 
         class Exporter(OTLPSpanExporter):
-            def export(exporter, spans: Sequence[ReadableSpan]) -> SpanExportResult:  # noqa: N805  # `self` is the node's.
+            def export(exporter, spans: Sequence[ReadableSpan]) -> SpanExportResult:  # noqa: N805  # `self` is taken
                 self._away = True
                 result = super().export(spans)
                 self._away = result is not SpanExportResult.SUCCESS
@@ -61,8 +62,8 @@ class SpanExport:
 
         try:
             self._processor = processor = BatchSpanProcessor(Exporter(timeout=timeout))
-        except Exception as error:  # noqa: BLE001  # The SDK has a type of its own for each variable.
-            raise ConfigError(f"observability.export_spans: OpenTelemetry refuses its variables: {error}") from None
+        except Exception as error:  # noqa: BLE001  # The SDK raises a different type for each variable.
+            raise ConfigError(f"observability.export_spans: invalid OpenTelemetry variables: {error}") from None
         self._throttle = Throttle(SPANS_PER_S)
         scope, sampled = InstrumentationScope("agi.core.dht", program_version()), TraceFlags(TraceFlags.SAMPLED)
 
@@ -95,12 +96,12 @@ class SpanExport:
             self._send(span)
 
     async def stop(self) -> None:
-        """Sends what is left, if the collector answers in time. The SDK itself would wait for many seconds."""
+        """Flushes the remaining spans, with a short timeout. The SDK alone would wait for many seconds."""
         loop, sent, away = asyncio.get_running_loop(), asyncio.Event(), self._away
 
         def end() -> None:
-            self._processor.shutdown()  # type: ignore[no-untyped-call]  # The SDK leaves it so.
-            with contextlib.suppress(RuntimeError):  # The loop has ended meanwhile.
+            self._processor.shutdown()  # type: ignore[no-untyped-call]  # The SDK has no annotation here.
+            with contextlib.suppress(RuntimeError):  # The event loop has already closed.
                 loop.call_soon_threadsafe(sent.set)
 
         threading.Thread(target=end, name="last spans", daemon=True).start()

@@ -1,8 +1,8 @@
-"""Traces: how long each part of one request took at each node.
+"""Distributed tracing: how long each step of a request took on each node.
 
-The caller decides whether a request is traced. Then its messages carry a `traceparent` (W3C Trace Context) behind their
-correlation id. Nodes of earlier versions only log it. Others note a span for each such message, and keep the last ones
-for whoever asks. Without a `traceparent` a message costs a look at the length of its correlation id.
+The caller decides whether to trace a request, by appending a `traceparent` (W3C Trace Context) to its correlation id.
+Older nodes only log it. Current nodes record a span for each such message, and keep the most recent spans for queries.
+An untraced message costs only a length check on its correlation id.
 """
 
 from __future__ import annotations
@@ -21,14 +21,16 @@ from agi.core.dht.runtime.clock import Clock
 
 SPANS_KEPT = 1000
 TRACED_LEAST = 55
-"""The length of a `traceparent`."""
+"""The length of a W3C `traceparent` value. A request whose correlation id is shorter cannot contain one, so it is not
+traced."""
 _PARENT = re.compile(r"(?:^| )00-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})$")
 _LATER = re.compile(r"(?!00|ff)[0-9a-f]{2}(-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2})(?:-.*)?")
-"""Later versions begin like version 00, and may go on. There is no version ff."""
+"""Matches a W3C `traceparent` header of a version after 00. Such headers start like version 00 and may append fields.
+Version ff is invalid."""
 
 
 class Parent(msgspec.Struct, frozen=True):
-    """The span under which another one begins.
+    """The trace context of a parent span.
 
     >>> parent = Parent.found_in("c1:7 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-03")
     >>> parent.trace_id, parent.span_id
@@ -42,20 +44,20 @@ class Parent(msgspec.Struct, frozen=True):
 
     @classmethod
     def found_in(cls, trace: str) -> Parent | None:
-        """Returns what a correlation id carries. None if it carries nothing, or the trace is not recorded."""
+        """Extracts the trace context from a correlation id. Returns None if it has none or is not sampled."""
         found = _PARENT.search(trace) if len(trace) >= TRACED_LEAST else None
-        # The flags are bits, and only the lowest one says that the trace is recorded.
+        # The lowest bit of the flags is the `sampled` flag.
         return cls(found[1], found[2]) if found is not None and int(found[3], 16) & 1 else None
 
     @classmethod
-    def told(cls, header: str) -> Parent | None:
-        """Returns what a caller's `traceparent` of any version says."""
+    def from_header(cls, header: str) -> Parent | None:
+        """Parses a caller's `traceparent` header of any version."""
         later = _LATER.fullmatch(header)
         return cls.found_in(f"00{later[1]}" if later is not None else header)
 
     @classmethod
     def new(cls, trace_id: str = "") -> Parent:
-        """Returns a span of a trace, or the first one of a new trace."""
+        """Returns a new span context in the given trace, or in a new trace."""
         return cls(trace_id or secrets.token_hex(16), secrets.token_hex(8))
 
     def __str__(self) -> str:
@@ -63,7 +65,7 @@ class Parent(msgspec.Struct, frozen=True):
 
 
 class TraceSpan(msgspec.Struct):
-    """One part of a request, as a node answers it to the question `spans`."""
+    """A tracing span: the timing of one step of a request on one node, such as a replica's write."""
 
     trace_id: str
     span_id: str
@@ -71,17 +73,17 @@ class TraceSpan(msgspec.Struct):
     name: str
     node_id: str
     began_us: int
-    """By the clock of the node."""
+    """The start time by the node's clock."""
     took_us: int
     keys: int
     sync_us: int = 0
-    """The part of the time for which a write waited for the disk."""
+    """How much of the duration a write spent waiting for the disk."""
     error: str = ""
-    """The kind of the error with which the part ended."""
+    """The class name of the error, if the step failed."""
 
 
 class Example(NamedTuple):
-    """A traced part that shows what lies behind a bucket of a histogram."""
+    """A traced request that serves as an example for one bucket of a latency histogram (an OpenMetrics exemplar)."""
 
     trace_id: str
     took_s: float
@@ -89,10 +91,10 @@ class Example(NamedTuple):
 
 
 class Spans:
-    """The last spans of one node.
+    """One node's most recent tracing spans, each the timing of one step of a request.
 
     Attributes:
-        examples: the last part of each name and bucket.
+        examples: the latest exemplar for each span name and bucket.
     """
 
     def __init__(self, node_id: str, clock: Clock) -> None:
@@ -101,7 +103,8 @@ class Spans:
         self._kept: deque[TraceSpan] = deque(maxlen=SPANS_KEPT)
         self.examples: dict[str, dict[int, Example]] = {}
         self.export: Callable[[TraceSpan], None] | None = None
-        """Takes each span too, if it is set (span_export.py)."""
+        """An optional callback that receives every finished span, to send it to an OpenTelemetry collector
+        (observability/span_export.py)."""
 
     def ended(
         self,
@@ -114,7 +117,7 @@ class Spans:
         sync_s: float = 0.0,
         error: str = "",
     ) -> None:
-        """Notes a part that ends now."""
+        """Records a tracing span for a step of a request that has just finished."""
         took_us = int(took_s * 1e6)
         began_us = self._clock.wall_ms() * 1000 - took_us
         span_id = span_id or secrets.token_hex(8)
@@ -127,5 +130,5 @@ class Spans:
             self.export(span)
 
     def of(self, trace_id: str) -> list[TraceSpan]:
-        """Returns the spans of a trace, or all for an empty id."""
+        """Returns this node's recent spans that belong to a trace, or all of them if `trace_id` is empty."""
         return [span for span in self._kept if trace_id in ("", span.trace_id)]

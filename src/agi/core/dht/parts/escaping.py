@@ -1,4 +1,4 @@
-"""Free text in the middle of a key."""
+"""Escapes arbitrary strings for use as key components."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ PART_BYTES_MAX = 128
 
 
 def part(text: str) -> str:
-    """Returns text for the middle of a key. It has no colon, so the rest of the key stays apart. Long text becomes a
-    hash. So does text with half characters, which UTF-8 lacks."""
+    """Escapes a string as a key component, which contains no colon (the separator).
+
+    A string that is too long, or contains lone surrogates that UTF-8 cannot encode, is replaced by its hash.
+    """
     escaped = text.replace("%", "%25").replace(":", "%3A")
     size = len(escaped.encode(errors="ignore"))
     is_whole = size == len(escaped.encode(errors="surrogatepass"))

@@ -1,10 +1,11 @@
-"""The keys of a journal (integrations/journal.py).
+"""Key layout of a journal (integrations/journal.py).
 
-KEY                     the head: MARK, then a packed `JournalHead`. Any key may be one
-journal:{KEY}:{id}      a piece: records in order, or a part of a large one
+KEY                     the manifest: MARK, then an encoded `JournalHead`. KEY can be any key
+journal:{KEY}:{id}      a chunk: consecutive records, or a portion of one large record
 
-A large record has several pieces. Versions before 0.7.0 know only runs with one piece. So the head has a run without a
-piece for it, at which they stop, and then one for each of its pieces, so that they take none for forgotten.
+A large record spans several chunks, but versions before 0.7.0 only understand segments with one chunk. The manifest
+therefore stores it as a sentinel segment without a chunk, at which those versions stop, followed by one segment per
+chunk, so that they do not collect the chunks as orphans.
 """
 
 from __future__ import annotations
@@ -17,17 +18,18 @@ from agi.core.dht.errors import StorageCorrupt
 from agi.core.dht.parts import Parts
 
 MARK = b"\0agi.dht.journal\1\0"
-"""A value that begins with this is a head."""
-PIECE_PREFIX = "journal:"
+"""The magic prefix that identifies a manifest."""
+CHUNK_PREFIX = "journal:"
 _STOP = "large"
-"""The id of the run that begins a large record. No piece has it."""
-_PIECE = re.compile(r"journal:(?P<key>[^:]+):[0-9a-f]{16}", re.DOTALL)
+"""The id of a placeholder manifest entry that precedes the entries of a record split across several chunks. No chunk
+has this id, so versions that cannot read such records stop there."""
+_CHUNK = re.compile(r"journal:(?P<key>[^:]+):[0-9a-f]{16}", re.DOTALL)
 
 
 class RecordRun(msgspec.Struct, array_like=True, frozen=True):
-    """Some records. They are in `records`, or the first `count` of the piece with this `id`.
+    """A segment of a journal: either the inline `records`, or the first `count` records of the chunk `id`.
 
-    A large record is alone. Its `id` has those of all of its pieces, with blanks between them.
+    A large record has its own segment, whose `id` lists all of its chunk ids, separated by spaces.
     """
 
     count: int
@@ -41,12 +43,12 @@ class RecordRun(msgspec.Struct, array_like=True, frozen=True):
 
 
 class JournalHead(msgspec.Struct, array_like=True):
-    """Describes a journal.
+    """The manifest of a journal.
 
     Attributes:
-        runs: all records, the oldest first.
-        done: the ids of the last changes, so that one that is repeated takes effect once.
-        note: whatever the owner of the journal keeps beside it.
+        runs: the segments that hold all records, oldest first.
+        done: the ids of the most recent updates, which make retries idempotent.
+        note: opaque metadata that the journal's owner stores with it.
     """
 
     runs: list[RecordRun] = []
@@ -59,7 +61,7 @@ _decode = msgspec.msgpack.Decoder(JournalHead).decode
 
 
 def packed(head: JournalHead) -> bytes:
-    """Returns the value that a head is stored as."""
+    """Encodes a manifest for storage."""
     if any(" " in run.id for run in head.runs):
         runs = [each for run in head.runs for each in (_parted(run) if " " in run.id else [run])]
         head = msgspec.structs.replace(head, runs=runs)
@@ -67,20 +69,21 @@ def packed(head: JournalHead) -> bytes:
 
 
 def _parted(run: RecordRun) -> list[RecordRun]:
-    """Returns the runs that a large record has in a packed head. None seems small, so earlier versions move none."""
+    """Converts the manifest entry of a record that spans several chunks into its stored form: a placeholder, then one
+    entry per chunk. Each carries the record's full size, so that older versions never compact them."""
     return [RecordRun(1, run.size, _STOP), *(RecordRun(0, run.size, id) for id in run.ids)]
 
 
 def opened(value: bytes | None) -> JournalHead:
-    """Returns the head that a value is, or an empty one if there is none. Raises StorageCorrupt."""
+    """Decodes a manifest. Returns an empty one if the key is absent. Raises StorageCorrupt."""
     if value is None:
         return JournalHead()
     if not value.startswith(MARK):
-        raise StorageCorrupt("another program has stored its own value under the key of a journal")
+        raise StorageCorrupt("the journal's key holds a value that is not a journal; another application wrote it")
     try:
         head = _decode(value[len(MARK) :])
     except msgspec.MsgspecError as error:
-        raise StorageCorrupt(f"the head of a journal cannot be read: {error}") from None
+        raise StorageCorrupt(f"cannot decode the manifest of a journal: {error}") from None
     if any(run.id == _STOP for run in head.runs):
         runs: list[RecordRun] = []
         for run in head.runs:
@@ -93,12 +96,12 @@ def opened(value: bytes | None) -> JournalHead:
 
 
 def piece(key: str, id: str) -> str:
-    """Returns the key of a piece."""
-    return f"{PIECE_PREFIX}{key.replace('%', '%25').replace(':', '%3A')}:{id}"
+    """Returns the key of the chunk with this id in the journal at `key`."""
+    return f"{CHUNK_PREFIX}{key.replace('%', '%25').replace(':', '%3A')}:{id}"
 
 
 def named(key: str, head: JournalHead) -> list[str]:
-    """Returns the keys of all pieces that a head names."""
+    """Returns the keys of all chunks that a manifest references."""
     return [piece(key, id) for run in head.runs for id in run.ids]
 
 
@@ -107,8 +110,8 @@ def _named(key: str, value: bytes) -> list[str]:
 
 
 def _head(part: str) -> str | None:
-    found = _PIECE.fullmatch(part)
+    found = _CHUNK.fullmatch(part)
     return found and found["key"].replace("%3A", ":").replace("%25", "%")
 
 
-PIECES = Parts(prefix=PIECE_PREFIX, heads="", named=_named, head=_head)
+CHUNKS = Parts(prefix=CHUNK_PREFIX, heads="", named=_named, head=_head)

@@ -1,8 +1,8 @@
-"""The keys of a reference to an entry of a memory (cognitive/memories.py).
+"""Key layout of a memory reference and its index entries (cognitive/memories.py).
 
 mem:TYPE:KEY                            the reference
-mem-by:TYPE:FIELD=VALUE:TIME:KEY        an index entry. The newest time comes first
-mem-by:TYPE:=:TIME:KEY                  the entry that every reference has. It may hold a vector, and others are empty
+mem-by:TYPE:FIELD=VALUE:TIME:KEY        an index entry, sorted newest first
+mem-by:TYPE:=:TIME:KEY                  the index entry that every reference has. Only this one may hold an embedding
 """
 
 from __future__ import annotations
@@ -17,23 +17,24 @@ from agi.core.dht.proto.dht_cognitive_pb2 import MemoryRef
 
 HEAD_PREFIX, ENTRY_PREFIX = "mem:", "mem-by:"
 TIME_MAX = (1 << 48) - 1
-"""Milliseconds since the Unix epoch, for the next 8,000 years."""
+"""The largest timestamp, in milliseconds since the Unix epoch. It is about 8,000 years away."""
 TIME_DIGITS = 12
 _ENTRY = re.compile(r"mem-by:(?P<type>[^:]*):[^:]*=[^:]*:[0-9a-f]{12}:(?P<key>.+)", re.DOTALL)
 
 
 def entries_under(memory_type: str, field: str, value: str) -> str:
-    """Returns how the keys of the entries for this value of a field begin."""
+    """Returns the key prefix of the index entries for this field and value."""
     return f"{ENTRY_PREFIX}{part(memory_type)}:{field}={part(value)}:"
 
 
 def descending(time_ms: int) -> str:
-    """Returns a time so that later ones come first among keys."""
+    """Encodes a timestamp so that keys sort newest first."""
     return f"{TIME_MAX - time_ms:0{TIME_DIGITS}x}"
 
 
 def labels(ref: MemoryRef) -> set[tuple[str, str]]:
-    """Returns the fields by which a reference is found, with their values. The empty one stands for its type."""
+    """Returns the (field, value) pairs under which a memory reference is indexed. It always includes the empty pair,
+    whose index lists all memories of a type."""
     fields = ("session_id", "task_type", "scenario_id")
     found = {(field, getattr(ref, field)) for field in fields if getattr(ref, field)}
     found |= {("tag", tag) for tag in ref.tags}
@@ -51,7 +52,7 @@ def entries(ref: MemoryRef) -> list[str]:
 def _named(key: str, value: bytes) -> list[str]:
     try:
         return entries(MemoryRef.FromString(value))
-    except DecodeError:  # Somebody else keeps other values under this prefix.
+    except DecodeError:  # Another application uses the same prefix.
         return []
 
 

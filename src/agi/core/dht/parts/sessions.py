@@ -1,7 +1,7 @@
-"""The keys of a session (cognitive/sessions.py).
+"""Key layout of a session (cognitive/sessions.py).
 
-session:ID                               the head
-session-part:ID:INCARNATION:FIRST-END    the turns of these numbers
+session:ID                               the manifest
+session-part:ID:INCARNATION:FIRST-END    a chunk with the conversation turns in this range
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from google.protobuf.message import DecodeError
 from agi.core.dht.parts import Parts
 from agi.core.dht.proto.dht_cognitive_pb2 import Session
 
-HEAD_PREFIX, PIECE_PREFIX = "session:", "session-part:"
-_PIECE = re.compile(r"session-part:(?P<id>.+):[0-9a-f]{16}:[0-9]{10,}-[0-9]{10,}(:i)?", re.DOTALL)
+HEAD_PREFIX, CHUNK_PREFIX = "session:", "session-part:"
+_CHUNK = re.compile(r"session-part:(?P<id>.+):[0-9a-f]{16}:[0-9]{10,}-[0-9]{10,}(:i)?", re.DOTALL)
 
 
 def piece(session: Session, first: int, end: int) -> str:
-    """Returns the key of a piece."""
-    return f"{PIECE_PREFIX}{session.session_id}:{session.incarnation:016x}:{first:010}-{end:010}"
+    """Returns the key of the chunk that stores a session's conversation turns from position `first` up to `end`."""
+    return f"{CHUNK_PREFIX}{session.session_id}:{session.incarnation:016x}:{first:010}-{end:010}"
 
 
 def pieces(session: Session) -> Iterator[tuple[int, int, str]]:
-    """Yields the first turn, the end and the key of each piece that a session names."""
+    """Yields (first turn, end turn, key) for each chunk that a session references."""
     first = 0
     for count in session.parts:
         yield first, first + count, piece(session, first, first + count)
@@ -32,12 +32,12 @@ def pieces(session: Session) -> Iterator[tuple[int, int, str]]:
 
 
 def index(piece: str) -> str:
-    """Returns the key of the ids that lie beside a piece."""
+    """Returns the key of the index of turn ids that is stored next to this chunk of turns."""
     return f"{piece}:i"
 
 
 def named(session: Session) -> list[str]:
-    """Returns all keys that a session names."""
+    """Returns the keys of a session's chunks of older turns, and of its index of turn ids if it has one."""
     names = [name for _, _, name in pieces(session)]
     return [*names, index(names[session.indexed - 1])] if 0 < session.indexed <= len(names) else names
 
@@ -45,13 +45,13 @@ def named(session: Session) -> list[str]:
 def _named(key: str, value: bytes) -> list[str]:
     try:
         return named(Session.FromString(value))
-    except DecodeError:  # Somebody else keeps other values under this prefix.
+    except DecodeError:  # Another application uses the same prefix.
         return []
 
 
 def _head(part: str) -> str | None:
-    found = _PIECE.fullmatch(part)
+    found = _CHUNK.fullmatch(part)
     return found and HEAD_PREFIX + found["id"]
 
 
-PIECES = Parts(prefix=PIECE_PREFIX, heads=HEAD_PREFIX, named=_named, head=_head)
+CHUNKS = Parts(prefix=CHUNK_PREFIX, heads=HEAD_PREFIX, named=_named, head=_head)

@@ -115,7 +115,7 @@ class PlanStep(_message.Message):
     step_id: _builtins.str
     index: _builtins.int
     level: _builtins.int
-    """0 for the mission, 1 for a subgoal, 2 and more for a step."""
+    """0 for the mission, 1 for a subgoal, 2 or more for a step."""
     kind: _builtins.str
     description: _builtins.str
     parent_id: _builtins.str
@@ -282,16 +282,16 @@ class Session(_message.Message):
     last_proof_hash: _builtins.str
     silenced: _builtins.bool
     turns: _builtins.int
-    """The number of all turns."""
+    """The total number of turns."""
     incarnation: _builtins.int
-    """Tells this session from earlier ones with the same id."""
+    """Distinguishes this session from earlier ones with the same id."""
     indexed: _builtins.int
-    """Beside the last of this many pieces lies a `TurnIds` of them. 0: there is none."""
+    """The number of chunks covered by a `TurnIds` index, which is stored next to the last of them. 0 if there is none."""
     @_builtins.property
     def data(self) -> _struct_pb2.Struct: ...
     @_builtins.property
     def parts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """How many turns each older piece holds, oldest first. The first turn of a piece and this number name its key."""
+        """The number of turns in each older chunk, oldest first. A chunk's key is derived from its first turn and this count."""
 
     @_builtins.property
     def recent(self) -> _containers.RepeatedCompositeFieldContainer[Global___Turn]:
@@ -322,7 +322,7 @@ Global___Session: _TypeAlias = Session  # noqa: Y015
 
 @_typing.final
 class Turns(_message.Message):
-    """A piece of a session's older turns."""
+    """A chunk of a session's older turns."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -344,13 +344,15 @@ Global___Turns: _TypeAlias = Turns  # noqa: Y015
 
 @_typing.final
 class TurnIds(_message.Message):
-    """Tells repeated turns, so that a process need not read the older ones."""
+    """An index for detecting duplicate turns without reading the older chunks."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     HASHES_FIELD_NUMBER: _builtins.int
     hashes: _builtins.bytes
-    """The xxh32 of each turn_id in UTF-8, four bytes each, up to the last turn of the piece beside which this lies."""
+    """The xxh32 of each UTF-8 turn_id, four bytes each, up to the last turn of the chunk that this index is stored next
+    to.
+    """
     def __init__(
         self,
         *,
@@ -547,7 +549,7 @@ Global___SkillStats: _TypeAlias = SkillStats  # noqa: Y015
 class MemoryRef(_message.Message):
     """--- memories and services
 
-    Says where an entry of a memory lies, and by what it can be found.
+    Where a memory entry is stored, and the attributes by which it can be looked up.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -104,6 +104,21 @@ class DHTStub(object):
                 request_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.SearchRequest.SerializeToString,
                 response_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.SearchResponse.FromString,
                 _registered_method=True)
+        self.ListItems = channel.unary_unary(
+                '/agi.core.dht.v1.DHT/ListItems',
+                request_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.ListItemsRequest.SerializeToString,
+                response_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.ListItemsResponse.FromString,
+                _registered_method=True)
+        self.CountItems = channel.unary_unary(
+                '/agi.core.dht.v1.DHT/CountItems',
+                request_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.CountItemsRequest.SerializeToString,
+                response_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.CountItemsResponse.FromString,
+                _registered_method=True)
+        self.DeleteItems = channel.unary_unary(
+                '/agi.core.dht.v1.DHT/DeleteItems',
+                request_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.DeleteItemsRequest.SerializeToString,
+                response_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.DeleteItemsResponse.FromString,
+                _registered_method=True)
         self.BatchGet = channel.unary_unary(
                 '/agi.core.dht.v1.DHT/BatchGet',
                 request_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.BatchGetRequest.SerializeToString,
@@ -152,7 +167,7 @@ class DHTServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Put(self, request, context):
-        """Writes one key. Of plain writes, the one with the greatest hybrid logical clock wins.
+        """Writes one key. Among plain writes, the one with the highest hybrid logical clock wins.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -166,110 +181,132 @@ class DHTServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Scan(self, request, context):
-        """Reads one page of a range of keys, in the order of their UTF-8 bytes.
+        """Reads one page of a key range, ordered by UTF-8 bytes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CompareAndSet(self, request, context):
-        """Writes or deletes one key if it holds a certain value.
+        """Writes or deletes one key if it has the expected value.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Watch(self, request, context):
-        """Tells of every change of a key, or of all keys with a prefix, until the caller ends the call. First come the values
-        of now, then an event that is `complete`, then each newer state. States in between may be left out if the caller
-        reads slowly. If the stream breaks, watch again at any node. All values come again then. A key of before that is not
-        among them is gone.
+        """Streams changes to a key, or to all keys with a prefix, until the caller cancels. It sends the current values, then
+        a `complete` event, then each newer state. Intermediate states may be skipped if the caller reads slowly. If the
+        stream breaks, watch again at any node. All current values are then resent, and any previously seen key that is
+        missing from them no longer exists.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Increment(self, request, context):
-        """Adds to a counter: a value that is a decimal number of 64 bits, as text.
+        """Adds to a counter, which is stored as the decimal text of a 64-bit integer.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Touch(self, request, context):
-        """Gives a value a new time to live. Goes through consensus, as CompareAndSet does.
+        """Sets a new time to live on a value. Uses consensus, like CompareAndSet.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Transact(self, request, context):
-        """Writes several keys in one step, or none of them. Read the keys by Get first, and again after FAILED_PRECONDITION.
+        """Writes several keys atomically. Read the keys with Get first, and again after FAILED_PRECONDITION.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AddJobs(self, request, context):
-        """Adds jobs at the end of a queue of work.
+        """Appends jobs to a job queue.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def NextJob(self, request, context):
-        """Ends a worker's job, and hands it the next one. While it works, the worker repeats the call before its lease is
-        over, and gets the same job. Otherwise the job goes to others.
+        """Finishes a worker's job and returns the next one. While working, the worker renews its lease by repeating the call,
+        which returns the same job. If the lease expires, the job is redelivered to another worker.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Collection(self, request, context):
-        """Defines a collection of items that are found by meaning, or tells how it was defined.
+        """Creates a collection for vector search, or returns its definition.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PutItems(self, request, context):
-        """Writes items of a collection. If one is refused for its vector or its fields, nothing is written. Otherwise as
-        BatchPut. Delete removes items.
+        """Writes items to a collection. If any item has an invalid vector or metadata, nothing is written. Otherwise it
+        behaves like BatchPut. Use Delete or DeleteItems to remove items.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Search(self, request, context):
-        """Returns the items whose vectors are nearest to another one.
+        """Returns the nearest neighbours of a query vector.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListItems(self, request, context):
+        """Returns a page of the items that match a filter, in key order.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CountItems(self, request, context):
+        """Returns the number of items that match a filter.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeleteItems(self, request, context):
+        """Deletes the items that match a filter. Not atomic: it lists and deletes a page at a time, so an item that is
+        written meanwhile may be judged by its old metadata. After an error, repeat the call to delete the rest.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def BatchGet(self, request, context):
-        """Reads many keys. Each key succeeds or fails by itself.
+        """Reads many keys. Each key succeeds or fails independently.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def BatchPut(self, request, context):
-        """Writes many keys. Not atomic: each key succeeds or fails by itself.
+        """Writes many keys. Not atomic: each key succeeds or fails independently.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def BatchDelete(self, request, context):
-        """Deletes many keys. Not atomic: each key succeeds or fails by itself.
+        """Deletes many keys. Not atomic: each key succeeds or fails independently.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetTopology(self, request, context):
-        """Returns the members of the cluster, and the rules that place keys on them.
+        """Returns the cluster's members and its key placement parameters.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -283,18 +320,18 @@ class DHTServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Status(self, request, context):
-        """Returns the state of the node that answers, and of the others as it sees them.
+        """Returns this node's status and its view of its peers.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Exchange(self, request_iterator, context):
-        """Carries the native wire, for clients and nodes up to version 0.6.1. Later ones speak it at the same port without
-        gRPC. Each direction is one stream of bytes: native frames back to back, cut into Frame messages anywhere. The
-        server sends its initial metadata as soon as it has accepted the link. Either side closes the link by a Frame that
-        is `last`. A stream that ends without one is a broken link. Bytes that are not native frames end the call with
-        FAILED_PRECONDITION. An announced native frame over the limit ends it with RESOURCE_EXHAUSTED.
+        """Tunnels the native protocol, for clients and nodes up to version 0.6.1. Later versions speak it directly on the
+        same port. Each direction is one byte stream of consecutive native frames, split into Frame messages at arbitrary
+        points. The server sends its initial metadata as soon as it has accepted the link. Either side closes the link with
+        a Frame that has `last` set; a stream that ends without one is a broken link. Bytes that are not native frames fail
+        the call with FAILED_PRECONDITION, and a frame header that exceeds the size limit with RESOURCE_EXHAUSTED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -372,6 +409,21 @@ def add_DHTServicer_to_server(servicer, server):
                     servicer.Search,
                     request_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.SearchRequest.FromString,
                     response_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.SearchResponse.SerializeToString,
+            ),
+            'ListItems': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListItems,
+                    request_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.ListItemsRequest.FromString,
+                    response_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.ListItemsResponse.SerializeToString,
+            ),
+            'CountItems': grpc.unary_unary_rpc_method_handler(
+                    servicer.CountItems,
+                    request_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.CountItemsRequest.FromString,
+                    response_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.CountItemsResponse.SerializeToString,
+            ),
+            'DeleteItems': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteItems,
+                    request_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.DeleteItemsRequest.FromString,
+                    response_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.DeleteItemsResponse.SerializeToString,
             ),
             'BatchGet': grpc.unary_unary_rpc_method_handler(
                     servicer.BatchGet,
@@ -787,6 +839,87 @@ class DHT(object):
             '/agi.core.dht.v1.DHT/Search',
             agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.SearchRequest.SerializeToString,
             agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.SearchResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListItems(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/agi.core.dht.v1.DHT/ListItems',
+            agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.ListItemsRequest.SerializeToString,
+            agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.ListItemsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CountItems(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/agi.core.dht.v1.DHT/CountItems',
+            agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.CountItemsRequest.SerializeToString,
+            agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.CountItemsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeleteItems(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/agi.core.dht.v1.DHT/DeleteItems',
+            agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.DeleteItemsRequest.SerializeToString,
+            agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.DeleteItemsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -1,2 +1,2 @@
-"""Pure protocol cores. They take events and the time, and return effects. Nothing here awaits, reads a clock or does
-I/O."""
+"""Sans-I/O protocol state machines. They take events and the current time, and return effects. Nothing here awaits,
+reads a clock or does I/O."""

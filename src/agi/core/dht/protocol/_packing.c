@@ -1,7 +1,7 @@
-/* `pack_batch` of record.py, compiled. The option AGI_DHT_COMPILE of an installation makes it (docs/installing.md).
-   Without it, the function in Python does the work.
+/* Optional C implementation of `pack_batch` in record.py, built if AGI_DHT_COMPILE is set at install time
+   (docs/installing.md). Without it, the Python implementation is used.
 
-   XXH3 comes from the library that the package `xxhash` has loaded. */
+   XXH3 is resolved from the shared library that the `xxhash` package has already loaded. */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 #include <dlfcn.h>
@@ -25,7 +25,7 @@ static int is_live(const unsigned char *header, uint64_t now_ms) {
     return !header[FLAGS] || (header[FLAGS] == EXPIRES && get64(header + 32) > now_ms);
 }
 
-/* Returns a new record. `stamp` has its flags and its time, and `header` is the stored record or NULL. */
+/* Returns a new record. `stamp` combines its flags and creation time; `header` is the stored record or NULL. */
 static PyObject *packed(const char *key, Py_ssize_t key_size, const char *value, Py_ssize_t size, uint64_t hlc,
                         uint64_t writer, uint64_t stamp, uint64_t now_ms, uint64_t expires_ms,
                         const unsigned char *header) {
@@ -35,7 +35,7 @@ static PyObject *packed(const char *key, Py_ssize_t key_size, const char *value,
     set64(to, hlc);
     set64(to + 8, writer);
     set64(to + 16, stamp);
-    if (header && is_live(header, now_ms)) memcpy(to + 17, header + 17, 7); /* when its key was created */
+    if (header && is_live(header, now_ms)) memcpy(to + 17, header + 17, 7); /* keep the creation time */
     set64(to + 32, expires_ms);
     memcpy(to + HEADER, value, size);
     memcpy(named, to, 24);
@@ -53,13 +53,15 @@ static PyObject *pack_batch(PyObject *module, PyObject *args, PyObject *named) {
                                      &expires_ms, &flags, &headers))
         return NULL;
     uint64_t stamp = (uint64_t)(expires_ms ? flags | EXPIRES : flags) << 56 | now_ms;
-    keys = PySequence_Fast(keys, "keys are a sequence");
-    values = keys ? PySequence_Fast(values, "values are a sequence") : NULL;
-    headers = !values ? NULL : headers == Py_None ? PyTuple_New(0) : PySequence_Fast(headers, "headers are a sequence");
+    keys = PySequence_Fast(keys, "keys must be a sequence");
+    values = keys ? PySequence_Fast(values, "values must be a sequence") : NULL;
+    headers = !values              ? NULL
+              : headers == Py_None ? PyTuple_New(0)
+                                   : PySequence_Fast(headers, "headers must be a sequence");
     if (headers == NULL) goto end;
     Py_ssize_t count = PySequence_Fast_GET_SIZE(keys), known = PySequence_Fast_GET_SIZE(headers);
     if (PySequence_Fast_GET_SIZE(values) != count || (known && known != count)) {
-        PyErr_SetString(PyExc_ValueError, "each key needs a value");
+        PyErr_SetString(PyExc_ValueError, "keys, values and headers must have the same length");
         goto end;
     }
     records = PyList_New(count);
@@ -98,6 +100,6 @@ PyMODINIT_FUNC PyInit__packing(void) {
     if (loaded) *(void **)&hash = dlsym(loaded, "XXH3_64bits_withSeed");
     Py_XDECREF(library), Py_XDECREF(file);
     if (hash) return PyModule_Create(&definition);
-    if (!PyErr_Occurred()) PyErr_SetString(PyExc_ImportError, "the installed xxhash does not show its functions");
+    if (!PyErr_Occurred()) PyErr_SetString(PyExc_ImportError, "the installed xxhash does not export its functions");
     return NULL;
 }

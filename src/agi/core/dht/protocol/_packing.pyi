@@ -1,4 +1,4 @@
-"""What _packing.c compiles."""
+"""Type stub for the C extension in _packing.c."""
 
 from collections.abc import Sequence
 

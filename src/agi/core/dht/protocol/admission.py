@@ -1,11 +1,10 @@
-"""Decides whether more work may begin, so that work under way ends in time.
+"""Admission control: rejects new work so that the work in flight can finish in time.
 
-By Little's law, the work that waits is throughput times delay. A node that knows its throughput can therefore bound the
-delay by bounding the work under way. Only a standing queue is refused, not a burst that drains (after CoDel: Nichols
-and Jacobson, "Controlling Queue Delay", 2012). Past the limit, work is still accepted until there has been too much for
-as long as the delay, up to BURST_MAX. From then on nothing past the limit is accepted. That lasts until the work under
-way has stayed below half of the limit for as long as the delay. Otherwise a constant overload would pass as one burst
-after the other.
+By Little's law, queue length is throughput times delay, so a node that knows its throughput can bound the delay by
+bounding the work in flight. As in CoDel (Nichols and Jacobson, "Controlling Queue Delay", 2012), only a standing queue
+causes rejections, not a burst that drains. Work above the limit is still admitted, up to BURST_MAX, until the limit has
+been exceeded for the target delay. From then on the limit is strict, until the work in flight has stayed below half of
+it for the target delay. Without that hysteresis, a constant overload would pass as a series of bursts.
 
 >>> admission = Admission(delay_s=0.5, least=100)
 >>> admission.enter(150)
@@ -24,20 +23,21 @@ from __future__ import annotations
 from math import exp
 
 BURST_MAX = 65_536
-"""Limit of a burst, whatever the delay."""
+"""The most work in flight that admission control tolerates as a brief burst above its normal limit."""
 WINDOW_S = 0.1
-"""The rate is measured over at least this time."""
+"""Minimum window over which throughput is measured."""
 
 
 class Admission:
-    """The state of one queue.
+    """Decides whether a request queue accepts more work. It limits the work in flight to what can finish within
+    `delay_s` at the measured throughput.
 
     Args:
-        delay_s: how long work may wait if more arrives than can be done.
-        least: this much may always be under way, however slow it is.
+        delay_s: the target queueing delay under overload.
+        least: the lowest limit on the work in flight, however low the throughput is.
 
     Attributes:
-        pending: the work under way.
+        pending: the amount of work in flight.
     """
 
     def __init__(self, delay_s: float, least: int) -> None:
@@ -48,41 +48,40 @@ class Admission:
         self._rate = 0.0
         self._done = 0
         self._since = 0.0
-        self._standing: float | None = None
+        self._backlog_since: float | None = None
         self._strict = False
         self._calm_since = 0.0
-        """When the work under way last fell to half of the limit."""
+        """When the work in flight last fell to half of its limit. Bursts are allowed again `delay_s` after that."""
 
     def admits(self, now: float) -> bool:
-        """Whether more work may begin at this monotonic time."""
+        """Whether more work may start. `now` is monotonic time."""
         if self.pending <= self._limit:
             if self._strict and self.pending <= self._limit / 2 and now - self._calm_since >= self._delay_s:
                 self._strict = False
-            self._standing = None
+            self._backlog_since = None
             return True
         if not self._strict:
-            if self._standing is None:
-                self._standing = now
-            if now - self._standing < self._delay_s and self.pending < BURST_MAX:
+            if self._backlog_since is None:
+                self._backlog_since = now
+            if now - self._backlog_since < self._delay_s and self.pending < BURST_MAX:
                 return True
             self._strict = True
         return False
 
     def enter(self, count: int) -> None:
-        """Counts work that has begun."""
+        """Records that work has started."""
         self.pending += count
 
     def leave(self, count: int, now: float, *, done: bool = True) -> None:
-        """Counts work that has ended. `done` says that it was carried out, with whatever result. Refused work, and work
-        given up at its deadline, tell nothing about the rate."""
+        """Records that work has ended. `done` means that it was executed, successfully or not. Work that was rejected
+        or timed out does not count towards throughput."""
         before, self.pending = self.pending, self.pending - count
         if before > self._limit / 2 >= self.pending:
             self._calm_since = now
         self._done += count if done else 0
         elapsed = now - self._since
         if elapsed >= WINDOW_S:
-            # The rate is weighted by time. Where much work ends at once, the gap before it must count for its full
-            # length.
+            # Weight the average by time, so that the gap before a burst of completions counts in full.
             self._rate += (1 - exp(-elapsed / self._delay_s)) * (self._done / elapsed - self._rate)
             self._limit = max(self._least, self._rate * self._delay_s)
             self._done = 0

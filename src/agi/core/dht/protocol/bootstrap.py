@@ -1,35 +1,37 @@
-"""Lets the configured nodes agree on the first topology, once, in any order of their starts (T11).
+"""Cluster bootstrap: the configured nodes agree on the first topology exactly once, in any start order (T11).
 
-Peer addresses only reach nodes. Each node keeps asking every address that it knows for a Hello. It knows those of its
-own peer list and of its peers' lists. U is the set of all nodes that can be reached through the lists. **All** of U
-decide epoch 1, once:
+Peer addresses serve only to reach nodes. Each node keeps requesting a Hello from every address in its own peer list and
+in its peers' lists. Let U be the set of all nodes reachable through those lists. **All** of U decide epoch 1:
 
-    1. U is `settled` at a node when every entry of every list in U has answered, and U is surely complete (see below).
-    2. A node votes for the topology over U when every member reports the same settled U. The vote is durable, and the
-       only one in the life of its data folder.
-    3. A node has formed when it has seen the same vote from every member. It then stores the topology. A node also
-       stores the topology of a formed peer if that names the node as a member, because it was decided.
+ 1. U is `settled` at a node once every entry of every list in U has replied and U is known to be complete (see below).
+ 2. A node votes for the topology over U once every member reports the same settled U. The vote is durable, and a data
+    directory only ever casts one.
+ 3. A node stores the topology once it has seen the same vote from every member. It also stores the topology of a peer
+    that has finished bootstrapping if that lists it as a member, because that topology is already decided.
 
-*By majority:* {A,B} form while C never started. A is wiped, B is cut off, and A and C form a second cluster. With all
-of U that cannot happen, because the second topology needs the vote of a node that has given its only one.
+*By majority:* {A,B} form a cluster while C never started. A is wiped, B is partitioned away, and A and C form a second
+cluster. Requiring all of U prevents this, because the second topology would need a node that has already cast its vote.
 
-A member may be wiped during the agreement, so that a vote can never be completed. The node then says so and waits for
-an operator. Nothing was stored yet. The operator may empty the folders and start again, or leave out the dead node by
-an explicit setting.
+If a member is wiped during bootstrap, the vote can never complete. The node then reports this and waits for an
+operator. No data is stored yet, so the operator can empty the data directories and start over, or exclude the dead node
+with an explicit setting.
 
-An entry may be one name for several nodes, such as a headless service. Its answers change during the start, and never
-show that they are complete. U is then complete when it has as many members as the operator expects. Without that number
-each entry has to be one node. Any of these observations refutes that:
+A list entry may be one name for several nodes, such as a headless service. Its DNS answers change during startup and
+never show that they are complete, so U counts as complete once it has the expected number of members. If no number is
+configured, each entry must be a single node. Any of these observations disproves that:
 
-    a. An entry has reached two nodes.
-    b. Only this node was found, under a name that is neither its own address nor one of this machine's. A service that
-       has just begun to answer looks the same to its first node.
-    c. Others see this node under an entry that reaches only other nodes from here. The answers then depend on which
-       node asks.
+ a. An entry has reached two nodes.
+ b. Only this node was found, under a name that is neither its own address nor one of this machine's. That is how a
+ service that has just started looks to its first node.
+ c. Other nodes see this node under an entry that reaches only other nodes from here, so the answers depend on which
+ node asks.
 
-Let the lists contain one such name, with any answers to any node. Then one of the three holds at every node, or every U
-has a node in common (test_bootstrap_names.py looks for a counterexample). Two names of several nodes each can still
-look like two nodes, so docs/formation.md asks for the number.
+If the lists contain one such name, then whatever it resolves to at each node, either one of the three holds at every
+node or all sets U have a node in common (tests/core/dht/membership/test_bootstrap_names.py searches for a
+counterexample). Two names with several nodes each can still look like two nodes, which is why docs/formation.md
+recommends setting the number.
+
+Rule numbers such as T11 refer to docs/protocol.md.
 """
 
 from __future__ import annotations
@@ -38,42 +40,46 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from ipaddress import ip_address
 
+import msgspec
+
 from agi.core.dht.errors import BootstrapConflict, ClusterError, HelloRefused
+from agi.core.dht.protocol.hlc import node_hash
 from agi.core.dht.protocol.messages import Hello
-from agi.core.dht.protocol.versioning import node_hash
+from agi.core.dht.ring.hosts import labelled
 from agi.core.dht.ring.topology import Member, Topology, unpack
 from agi.core.dht.ring.transition import has_quorum, least_spare
 
 _HERE = frozenset(("127.0.0.1", "127.0.1.1", "::1"))
-"""`localhost`, and a machine's own name in its /etc/hosts, stand for these addresses. They never reach several
-machines."""
+"""The addresses of `localhost` and of a machine's own name in /etc/hosts. They never reach more than one machine."""
 NAMES_SHOWN = 10
 LOST = "lost:"
-"""The disk of a member whose copy is lost begins with this."""
+"""Prefix of the placeholder disk id of a member whose backup copy is lost."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoreVote:
-    """Store this vote durably, then report it with `voted`. No Hello contains it before that."""
+    """Tells the caller to store this node's vote for the first topology durably, and then call `voted`. The vote is not
+    announced to peers before that."""
 
     topology: Topology
 
 
 @dataclass(frozen=True, slots=True)
 class StoreTopology:
-    """Store this topology durably. The node has then formed or joined."""
+    """Tells the caller to store this topology durably. The node has then formed or joined a cluster."""
 
     topology: Topology
 
 
 @dataclass(frozen=True, slots=True)
 class NotYet:
-    """Ask again later. `reason` is for people.
+    """Tells the caller that the node cannot form or join a cluster yet, and should poll its peers again later.
 
     Attributes:
-        incomplete: other nodes have not come yet.
-        refused: more time will not help. The configuration has to change.
-        missing: the entries under which nobody has answered yet.
+        reason: a human-readable explanation.
+        incomplete: some nodes have not appeared yet.
+        refused: waiting will not help, because the configuration must change.
+        missing: the configured peer addresses that have not responded yet.
     """
 
     reason: str
@@ -83,20 +89,21 @@ class NotYet:
 
 
 class Bootstrap:
-    """One node's part in the agreement.
+    """The state machine with which a starting node finds its peers, and agrees with them on a new cluster's first
+    topology or joins their existing cluster.
 
     Args:
         me: this node as a member.
-        addresses: the configured peer list.
-        without: addresses that an operator declared dead for this start.
-        first: makes epoch 1 over the given members.
-        vote: the vote stored by an earlier start, if any.
-        replaces: the member whose place this node is to take. It may have this node's own name and another disk.
-        expected: how many nodes form the cluster. 0 means that each entry of the lists is one node.
-        restored: the topology of another cluster, if this node's data is a copy of that cluster's. Exactly its members
-            form the new cluster, because each holds the keys that the ring gives it. Copies may be lost as long as the
-            others have a quorum for every key. A lost member keeps its place, but nobody is there until another node
-            replaces it. With an empty node in its place, reads could miss writes.
+        addresses: the configured peer addresses.
+        without: peer addresses that an operator declared dead, so that the cluster forms without them.
+        first: builds the first topology from the given members.
+        vote: the first topology that this node voted for before a restart, if any.
+        replaces: the member that this node will replace. It may be this node's own name with a different disk.
+        expected: how many nodes form the cluster. 0 means that each peer address is one node.
+        restored: the original cluster's topology, if this node's data is restored from a backup. Exactly the same
+            members form the new cluster, because each has the keys that the ring assigns to it. Some copies may be
+            lost, as long as the rest have a quorum for every key. A lost member keeps its place in the ring but stays
+            down until another node replaces it, because an empty node in its place could make reads miss writes.
     """
 
     def __init__(
@@ -118,39 +125,44 @@ class Bootstrap:
         self._without = frozenset(without)
         self._first = first
         self._places: dict[str, tuple[str, ...]] = {}
-        """The addresses found for each entry. An entry that was not looked up stands for itself."""
+        """The addresses to which DNS resolved each configured peer address. One that is missing here is used as it
+        is."""
         self._hellos: dict[str, Hello] = {}
         self._answers: dict[str, str] = {}
         self._errors: dict[str, str] = {}
         self._unfit: set[str] = set()
-        """Addresses of nodes that answered but cannot be counted. Unlike silent ones they are never passed over."""
+        """Addresses at which an incompatible node replied. The cluster does not form while there are any, even if other
+        addresses of the same DNS name work."""
         self._empty: set[str] = set()
-        """Members of the backup that wait to be filled by the others, since their copies are lost."""
+        """Members of the backup whose copies are lost, and that are waiting to receive data from the others."""
         self._found: dict[str, str] = {}
         self._state: tuple[bool, list[tuple[str, str]]] | None = None
-        """`settled` and `members_seen`, cached until there is news, because every Hello contains them."""
+        """Caches whether peer discovery is complete (`settled`) and the nodes found (`members_seen`), because every
+        handshake message contains both."""
         self.vote = vote
 
     @property
     def addresses(self) -> list[str]:
-        """Every entry to ask, in the order in which this node learnt them."""
+        """The peer addresses that this node must contact to form the cluster: those in its own configuration and in its
+        peers', in the order of discovery. Its own address and those declared dead are left out."""
         found: dict[str, None] = {}
         for addresses in self._lists.values():
             found |= dict.fromkeys(addresses)
         return [address for address in found if address not in self._without and not self._is_me(address)]
 
     def _is_me(self, entry: str) -> bool:
-        """Whether only this node can be at that entry. If its own address is a name, the node asks it all the same,
-        since another node may go by that name too."""
+        """Whether a configured peer address can only lead to this node, and so need not be contacted. A host name does
+        not qualify even if it is this node's own, because another node may share it."""
         return entry == self._me.address and _is_one_machine(entry, ())
 
     def places(self, entry: str) -> tuple[str, ...]:
-        """Returns the addresses to ask for an entry."""
+        """Returns the addresses to which DNS resolved a configured peer address, or that address if it was not
+        resolved."""
         return self._places.get(entry, (entry,))
 
     def found(self, entry: str, addresses: Collection[str], error: str = "") -> None:
-        """Takes the addresses that an entry stands for at this moment. `error` says why there are none. Addresses that
-        have answered before stay, because a look-up may be partial, or empty for a moment."""
+        """Records the `addresses` to which DNS resolved the configured peer address `entry`, or the lookup's `error`.
+        Addresses that have replied before are kept, because a lookup may be partial or briefly empty."""
         known = [place for place in self.places(entry) if place in self._answers or place in self._unfit]
         self._places[entry] = tuple(dict.fromkeys((*addresses, *known)))
         self._state = None
@@ -160,12 +172,13 @@ class Bootstrap:
             self._errors.pop(entry, None)
 
     def _reached(self, entry: str) -> set[str]:
-        """Returns the nodes that answer under an entry."""
+        """Returns the ids of the nodes that replied at a configured peer address, which may resolve to several
+        nodes."""
         return {self._answers[place] for place in self.places(entry) if place in self._answers}
 
     def _missing(self) -> list[str]:
-        """Returns the entries under which nobody answers, or only a node that cannot be counted. A node need not reach
-        itself."""
+        """Returns the configured peer addresses that keep the cluster from forming, because no node or an incompatible
+        node replied there. This node need not reach its own address."""
         return [
             entry
             for entry in self.addresses
@@ -175,7 +188,7 @@ class Bootstrap:
 
     @property
     def members_seen(self) -> list[tuple[str, str]]:
-        """The known part of U: (node id, disk id), sorted."""
+        """The (node id, disk id) of every node discovered so far through the peer lists, sorted."""
         return self._now()[1]
 
     @property
@@ -190,25 +203,39 @@ class Bootstrap:
 
     @property
     def joining(self) -> bool:
-        """Whether a cluster was found that runs without this node, so that the node asks to be taken in."""
-        # The cluster may have formed with this node's vote and have removed the node before it heard of that. It is
-        # then taken in like any other.
+        """Whether this node has found a running cluster and is asking to join it."""
+        # The cluster may have formed with this node's vote and removed the node before it learned the outcome. The node
+        # then joins like any other.
         origins = set(self._found.values())
         return len(origins) == 1 and (self.vote is None or origins == {self.vote.origin})
 
     def may_join_at(self, address: str) -> bool:
-        """Whether the node there may take this one in. Until its cluster is known it may be another one, which would
-        begin a change of its members in vain."""
+        """Whether this node may ask the peer at this address to admit it. That requires the peer to be in the only
+        running cluster found so far, because asking the wrong cluster would start a pointless membership change."""
         return self.joining and address in self._found
 
     def _members(self) -> list[Member]:
         members = [self._me]
         for hello in self._hellos.values():
             members.append(Member(hello.name, hello.disk_id, hello.address, hello.weight, hello.rack, hello.zone))
-        return members
+        if self._restored is None:
+            return members
+        # Restored data is placed by the backup's host labels, wherever the nodes run now.
+        labels = {member.node_id: member.rack for member in self._restored.members if member.has_host_label}
+        return [msgspec.structs.replace(m, rack=m.rack or labels.get(m.node_id, "")) for m in members]
+
+    def _founders(self) -> list[Member]:
+        """Returns the members of the first topology. They get host labels (T15) unless an older node takes part, which
+        would vote for a topology without them."""
+        if self._restored is not None:
+            return [*self._members(), *self._lost(self._restored)]
+        if all(hello.per_host for hello in self._hellos.values()):
+            return labelled([], self._members())
+        return self._members()
 
     def _doubt(self) -> NotYet | None:
-        """Returns why U may be incomplete, and how an operator can help. Returns None if U is complete."""
+        """Returns why the set of discovered nodes may be incomplete and what an operator can do about it, or None if it
+        is complete."""
         names = sorted((self._me.node_id, *self._hellos))
         shown = _listed(names)
         if others := self._reached(self._me.address) - {self._me.node_id}:
@@ -220,10 +247,11 @@ class Bootstrap:
             empty = strangers[0] if self.restored else self._me.node_id
             return _refused(
                 f"{_listed(strangers)} and this node do not come from one backup: run `agi-dht restore-folder` on the "
-                f"copied folder of each node. If the copy of {empty} is lost, start it with `--replace {empty}`"
+                f"copied directory of each node. If the copy of {empty} is lost, "
+                f"start it with `--replace {empty}`"
             )
         if self._restored is not None:
-            return self._unlike(self._restored)
+            return self._backup_mismatch(self._restored)
         if self._expected:
             if len(names) > self._expected:
                 return _refused(
@@ -249,11 +277,12 @@ class Bootstrap:
 
     @property
     def restored(self) -> str:
-        """The origin of the cluster from which this node's data was copied, or an empty string."""
+        """The id of the cluster whose backup this node's data was restored from, or an empty string."""
         return self._restored.origin if self._restored is not None else ""
 
-    def _unlike(self, before: Topology) -> NotYet | None:
-        """Returns how U differs from the members of the backup, in all that decides which keys a node holds."""
+    def _backup_mismatch(self, before: Topology) -> NotYet | None:
+        """Returns how the discovered nodes differ from the backup's members in anything that affects key placement, or
+        None if they match."""
         lost = self._lost(before)
         wanted, found = (
             {(m.node_id, m.weight, m.rack, m.zone) for m in each}
@@ -262,14 +291,14 @@ class Bootstrap:
         if missing := sorted(before.by_id.keys() - {name for name, *_ in found}):
             return NotYet(
                 f"waiting for {_listed(missing)}, whose data belongs to the backup too. If the copy of {missing[0]} is "
-                f"lost, start it on an empty folder: `--node-id {missing[0]} --replace {missing[0]}`",
+                f"lost, start it on an empty directory: `--node-id {missing[0]} --replace {missing[0]}`",
                 incomplete=True,
             )
         if wanted != found:
             other = sorted({name for name, *_ in wanted ^ found})
             return _refused(
-                f"{_listed(other)}: not as in the backup. Its nodes form the cluster first, with their weights, racks "
-                "and zones; others join later"
+                f"{_listed(other)}: not as in the backup. A restored cluster must start with exactly the backup's "
+                "nodes, with the same weights, racks and zones; add other nodes afterwards"
             )
         left = before.by_id.keys() - {member.node_id for member in lost}
         if lost and (least_spare(before.ring(), frozenset(left)) < 0 or not has_quorum(before.voters, left)):
@@ -278,8 +307,8 @@ class Bootstrap:
         return None
 
     def _lost(self, before: Topology) -> list[Member]:
-        """Returns the members of the backup whose copies are lost, as they are in the new cluster. Nobody has their
-        disks, and nobody answers at their addresses."""
+        """Returns placeholders for the backup's members whose copies are lost. Their disk ids and addresses match no
+        real node."""
         missing = sorted(before.by_id.keys() - {self._me.node_id, *self._hellos})
         if len(set(missing) - self._empty) > len(self._without):
             missing = sorted(self._empty.intersection(missing))
@@ -290,14 +319,14 @@ class Bootstrap:
         ]
 
     def _is_listed(self) -> bool:
-        """Whether an entry of another node's list reaches this node from here."""
+        """Whether another node's peer list contains an address that, as seen from here, leads to this node."""
         mine = {self._me.address}
         mine |= {entry for entry in self.addresses if self._me.node_id in self._reached(entry)}
         return any(not mine.isdisjoint(entries) for name, entries in self._lists.items() if name != self._me.node_id)
 
     def unreachable(self, address: str, reason: str, *, silent: bool = True) -> None:
-        """Notes that nobody answered at an address or, unless `silent`, that a node did which cannot be counted.
-        Earlier answers from there no longer count."""
+        """Records that an address did not reply or, if not `silent`, that an incompatible node did. Earlier replies
+        from that address are discarded."""
         self._errors[address] = reason
         if silent:
             self._found.pop(address, None)
@@ -311,10 +340,10 @@ class Bootstrap:
                 self._lists.pop(name, None)
 
     def answered(self, address: str, hello: Hello) -> StoreTopology | None:
-        """Takes the Hello that came from an address. Returns the topology to store if the node there has formed with
-        this one.
+        """Handles the handshake that a peer at this address returned. If the peer's cluster already has this node as a
+        member, returns its topology for the caller to store.
 
-        Raises ClusterError if two clusters would be mixed. The address then counts as unanswered, so nothing is formed
+        Raises ClusterError if two clusters would be mixed. The address then counts as missing, so no cluster forms
         without it.
         """
         try:
@@ -355,7 +384,10 @@ class Bootstrap:
     def _formed(self, address: str, topology: Topology) -> StoreTopology | None:
         mine = topology.by_id.get(self._me.node_id)
         if self._restored is not None and (mine is None or mine.disk_id != self._me.disk_id):
-            raise ClusterError(f"a cluster runs at {address} already: take it out of the restored nodes' peers")
+            raise ClusterError(
+                f"cannot restore the backup: {address} belongs to a running cluster, so remove it from the restored "
+                "nodes' peer lists"
+            )
         if mine is None or (mine.disk_id != self._me.disk_id and self._replaces == mine.node_id):
             self._found[address] = topology.origin
             if len(set(self._found.values())) > 1:
@@ -374,18 +406,20 @@ class Bootstrap:
         return StoreTopology(topology)
 
     def _why(self, entry: str) -> str:
-        """Returns the last errors of the addresses that hold up the start at an entry."""
+        """Returns the latest errors in contacting a configured peer address, to explain why bootstrap is waiting for
+        it."""
         places = self.places(entry)
         if places == (entry,) or not places:
             return self._errors.get(entry, "not asked yet")
         return ", ".join(f"{place}: {self._errors[place]}" for place in places if place in self._errors)
 
     def voted(self, topology: Topology) -> None:
-        """Notes that the vote is durable. It stays this node's only one."""
+        """Records that this node's vote for the cluster's first topology is stored durably. It never votes again."""
         self.vote = topology
 
     def step(self) -> StoreVote | StoreTopology | NotYet:
-        """Returns the next effect to carry out. Raises BootstrapConflict if the votes can never agree."""
+        """Returns what the caller must do next to form the cluster: store this node's vote, store the agreed topology,
+        or keep waiting. Raises BootstrapConflict if the nodes' votes can never agree."""
         missing = self._missing()
         if missing:
             said = "; ".join(f"{entry}: {self._why(entry)}" for entry in missing)
@@ -405,15 +439,14 @@ class Bootstrap:
         if unsure and self.vote is None:
             return NotYet(f"waiting until {', '.join(sorted(unsure))} see the same {len(seen)} nodes")
         if self.vote is None:
-            lost = self._lost(self._restored) if self._restored is not None else []
-            topology = self._first([*self._members(), *lost])
+            topology = self._first(self._founders())
             topology.check_unique()
             return StoreVote(topology)
         for hello in self._hellos.values():
             if hello.vote and unpack(hello.vote).digest != self.vote.digest:
                 raise BootstrapConflict(
-                    f"{hello.name} voted for another first topology than this node: empty the data folders of a "
-                    "cluster that never formed, or start every node with the same peers"
+                    f"{hello.name} voted for a different first topology than this node: empty the data directories "
+                    "of a cluster that never formed, or start every node with the same peers"
                 )
         voted = {hello.name for hello in self._hellos.values() if hello.vote}
         wanted = {member.node_id for member in self.vote.members if not member.disk_id.startswith(LOST)}
@@ -423,7 +456,7 @@ class Bootstrap:
         if changed:
             raise BootstrapConflict(
                 f"the disk of {', '.join(changed)} changed after this node had voted: if no cluster has formed yet, "
-                "empty all data folders and start again"
+                "empty all data directories and start again"
             )
         if wanted <= voted:
             return StoreTopology(self.vote)
@@ -435,7 +468,7 @@ def _refused(reason: str) -> NotYet:
 
 
 def _is_one_machine(entry: str, places: Collection[str]) -> bool:
-    """Whether an entry certainly names one machine. `places` are the addresses that it stands for."""
+    """Whether an entry is certain to be a single machine. `places` are its resolved addresses."""
     host = _host(entry)
     if host == "localhost" or host.endswith(".localhost"):
         return True
@@ -447,7 +480,7 @@ def _is_one_machine(entry: str, places: Collection[str]) -> bool:
 
 
 def _host(address: str) -> str:
-    """Returns the host of an address that another node told, well-formed or not."""
+    """Returns the host part of an address received from another node, even if it is malformed."""
     return address.rpartition(":")[0].strip("[]").lower()
 
 

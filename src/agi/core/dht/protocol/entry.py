@@ -1,20 +1,20 @@
-"""A key with its value and what is known about it, as scans return it and stores of programs keep it."""
+"""`DHTEntry`: a key with its value and metadata, as returned by scans and kept by application-defined stores."""
 
 from __future__ import annotations
 
 from operator import itemgetter
 from typing import Any, Self
 
+from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.record import HEADER, created_ms_of, expires_ms_of, hlc_of
-from agi.core.dht.protocol.versioning import physical_ms
 
 
 class DHTEntry(tuple[str, bytes]):
-    """A pair of key and value that knows more about itself. Times are seconds since the Unix epoch.
+    """A (key, value) tuple with metadata attributes. Times are seconds since the Unix epoch.
 
     Attributes:
         version: as in `Entry`.
-        ttl_seconds: the time to live from its last write on, 0 for no expiry.
+        ttl_seconds: the time to live, counted from the last write, or 0 if the key does not expire.
         created_at: when the key was created.
         updated_at: when this value was written.
     """
@@ -65,7 +65,7 @@ class DHTEntry(tuple[str, bytes]):
         return tuple(self)
 
     def __getattr__(self, name: str) -> Any:
-        """Reads the attributes of a found entry when one is first asked for, as most callers never ask."""
+        """Decodes a scanned entry's metadata on first access, because most callers never use it."""
         header = self.__dict__.pop("_header", None)
         if header is None:
             raise AttributeError(f"a DHTEntry has no attribute {name!r}", name=name, obj=self)
@@ -77,7 +77,7 @@ class DHTEntry(tuple[str, bytes]):
 
 
 def found(key: bytes, record: bytes, new: Any = tuple.__new__) -> DHTEntry:
-    """Returns what a scan has found."""
+    """Builds an entry from a scanned key and its record."""
     entry: DHTEntry = new(DHTEntry, (key.decode(), record[HEADER:]))
     entry._header = record[:HEADER]  # type: ignore[attr-defined]  # `__getattr__` replaces it
     return entry

@@ -1,18 +1,20 @@
-"""Hints: the acknowledged writes that a replica missed, kept by their coordinator until the replica returns.
+"""The state of hinted handoff: acknowledged writes that a replica missed, kept by the coordinator until it returns.
 
-A hint is one packed record for one target, which is a node on one disk (D4). If the node returns with another disk, it
-gets none of them. Each target has a queue in the order of the writes. Only the newest record of a key is kept, at the
-end of the queue. Bytes and age bound a queue, and it gives up its oldest hints first. Reads and anti-entropy repair the
-rest.
+A hint is one encoded record for one target, which is a node id and a disk id (D4). A node that returns with a different
+disk gets no hints. Each target has a queue in write order, which keeps only the newest record of each key, at the end.
+Queues are bounded by size and age, and drop their oldest hints first. Read repair and anti-entropy repair cover what is
+dropped.
 
-A hint is a repair that the target merges, so an old or repeated hint does no harm. The store may therefore lag behind:
-`take_unsaved` tells what to store and remove, and `saved` or `not_saved` report the result. The requests to the store
-stay bounded, however long it refuses them.
+The target merges a hint like any repair, so a stale or duplicate hint is harmless, and persisting hints may lag.
+`take_unsaved` returns what to store and remove, and `saved` or `not_saved` reports the result. The backlog stays
+bounded however long the store refuses writes.
 
 >>> hints = Hints(bytes_max=1 << 20, age_max_ms=1000)
 >>> hints.add("n2", "disk", 1, [b"k"], [b"1"], now_ms=5); hints.add("n2", "disk", 1, [b"k"], [b"2"], now_ms=6)
 >>> [hint.record for hint in hints.batch("n2", 1 << 20, 10)]
 [b'2']
+
+Rule numbers such as D4 refer to docs/protocol.md.
 """
 
 from __future__ import annotations
@@ -29,31 +31,30 @@ import xxhash
 from agi.core.dht.errors import UNREADABLE, StorageCorrupt
 
 HINT_OVERHEAD_BYTES = 400
-"""The memory of a hint beyond its key and record: objects, its place in the queue, and for a while among the
-unsaved."""
+"""The estimated memory that a hint uses beyond its key and record, for Python objects and bookkeeping."""
 _CHECKSUM_BYTES = 8
 _UNKNOWN = object()
 _Row: TypeAlias = tuple[str, str, int, int, int, bytes, bytes]
 
 
 class Dropped(enum.StrEnum):
-    """Why a hint was given up."""
+    """Why a hint was dropped."""
 
     FULL = "full"
-    """The target's queue had no room for it."""
+    """The hints waiting for the same replica exceeded their size limit, so the oldest were dropped."""
     OLD = "old"
     OTHER_DISK = "other_disk"
-    """The node returned with a disk that never had the missed data. That disk is filled as a whole."""
+    """The node returned with a different disk, which receives all of its data by streaming instead."""
     NO_MEMBER = "no_member"
     DAMAGED = "damaged"
-    """The hint's checksum failed when the store returned it."""
+    """The stored hint failed its checksum."""
     TOPOLOGY = "topology"
-    """The target no longer holds those keys."""
+    """After a membership change, the node that missed the write is no longer a replica of the key."""
 
 
 class Hint(msgspec.Struct):
-    """`number` orders the hints of one holder, across restarts. `epoch` is that of the topology at the time of the
-    write."""
+    """A write that the replica `node` missed, kept to be replayed when it returns (hinted handoff). `number` orders a
+    coordinator's hints across restarts, and `epoch` is the topology's sequence number at the time of the write."""
 
     node: str
     disk: str
@@ -63,11 +64,12 @@ class Hint(msgspec.Struct):
     key: bytes
     record: bytes
     saved: bool = False
-    """Whether the store has this hint, or an older one of its key and target."""
+    """Whether this hint, or an older one for the same key and target replica, has been persisted."""
 
     @property
     def name(self) -> bytes:
-        """The name under which a store keeps it. A key and target have one name."""
+        """The key under which the hint is persisted. Hints for the same replica and user key share it, so a newer hint
+        overwrites an older one."""
         return target_tag(self.node, self.disk) + self.key
 
     @property
@@ -76,19 +78,20 @@ class Hint(msgspec.Struct):
 
 
 def target_tag(node: str, disk: str) -> bytes:
-    """The 16 bytes with which the names of a target's hints begin."""
+    """Returns a 16-byte hash of a replica's node id and disk id. It prefixes the storage keys of that replica's
+    hints."""
     return xxhash.xxh3_128_digest(msgspec.msgpack.encode((node, disk)))
 
 
 def pack_hint(hint: Hint) -> bytes:
-    """The hint as a store keeps it: a checksum, then everything else."""
+    """Encodes a hint for storage: a checksum, followed by its fields."""
     row: _Row = (hint.node, hint.disk, hint.epoch, hint.number, hint.since_ms, hint.key, hint.record)
     body = msgspec.msgpack.encode(row)
     return xxhash.xxh3_64_digest(body) + body
 
 
 def unpack_hint(name: bytes, packed: bytes) -> Hint:
-    """Restores what `pack_hint` packed. Raises StorageCorrupt, also for a hint with another name."""
+    """Decodes a stored hint. Raises StorageCorrupt if it is damaged or does not belong under this storage key."""
     body = packed[_CHECKSUM_BYTES:]
     if xxhash.xxh3_64_digest(body) != packed[:_CHECKSUM_BYTES]:
         raise StorageCorrupt(f"the hint of key {name[16:80]!r} fails its checksum")
@@ -97,25 +100,28 @@ def unpack_hint(name: bytes, packed: bytes) -> Hint:
     except UNREADABLE as error:
         raise StorageCorrupt(f"the hint of key {name[16:80]!r} cannot be read: {error}") from None
     if hint.name != name:
-        raise StorageCorrupt(f"the hint of key {name[16:80]!r} is that of {hint.key[:64]!r} for {hint.node}")
+        raise StorageCorrupt(
+            f"the hint of key {name[16:80]!r} is misplaced: it is for {hint.key[:64]!r} on {hint.node}"
+        )
     return hint
 
 
 @dataclass(frozen=True, slots=True)
 class Pending:
-    """The hints that wait for one target."""
+    """A summary of the missed writes (hints) that are waiting to be replayed to one replica: their number and size."""
 
     node: str
     disk: str
     hints: int
     bytes: int
     oldest_ms: int
-    """When the first of them was made."""
+    """When the oldest hint that is waiting for this replica was created."""
 
 
 @dataclass(frozen=True, slots=True)
 class HintChanges:
-    """Orders for the store: keep these hints in place of older ones of their names, and remove those names."""
+    """A batch of changes to the persisted hints: write `hints`, replacing older ones with the same storage keys, and
+    delete the storage keys in `gone`."""
 
     hints: list[Hint]
     gone: list[bytes]
@@ -133,17 +139,17 @@ class _Queue:
 
 
 class Hints:
-    """All hints of one holder.
+    """The writes that replicas missed (hints), which one coordinator keeps in a queue per replica to replay later.
 
     Args:
-        bytes_max: limit of one target's queue, where each hint counts HINT_OVERHEAD_BYTES more.
+        bytes_max: maximum size of one replica's queue, counting HINT_OVERHEAD_BYTES per hint.
         age_max_ms: how long a hint is kept.
 
     Attributes:
-        stored, replayed: how many hints were taken, and how many their targets confirmed.
-        dropped: how many were given up, by reason.
-        lost: maps a target to the number of hints that were given up since it was last told, and that it still lacks.
-        lost_since_ms: maps each of these targets to the time of the oldest of them.
+        stored, replayed: how many hints were added, and how many were delivered and acknowledged.
+        dropped: how many were dropped, by reason.
+        lost: for each replica, how many writes it missed that have no hint, and that it has not been notified of.
+        lost_since_ms: for each replica in `lost`, the time of the oldest of those writes.
     """
 
     def __init__(self, bytes_max: int, age_max_ms: int) -> None:
@@ -159,7 +165,7 @@ class Hints:
         self._unsaved: dict[bytes, Hint | None] = {}
         self._taken: dict[bytes, Hint | None] = {}
 
-    # --- what happens
+    # --- events
 
     def add(
         self, node: str, disk: str, epoch: int, keys: Iterable[bytes], records: Iterable[bytes], now_ms: int
@@ -185,7 +191,7 @@ class Hints:
         self._trim(queue, now_ms)
 
     def restore(self, hints: Iterable[Hint]) -> None:
-        """Restores the hints that the store kept over a restart. Call it before anything else is added."""
+        """Loads the stored hints after a restart. Call it before adding any others."""
         for hint in sorted(hints, key=lambda hint: hint.number):
             hint.saved = True
             queue = self._queue_of(hint.node, hint.disk)
@@ -197,7 +203,8 @@ class Hints:
             self._trim(queue, 0)
 
     def delivered(self, hints: Iterable[Hint]) -> None:
-        """Removes hints whose records the target now has. A hint that was replaced meanwhile stays."""
+        """Removes hints that their replica has acknowledged. If a newer hint for the same key was added meanwhile, it
+        stays."""
         for hint in hints:
             queue = self._queues.get(hint.node)
             if queue is not None and queue.hints.get(hint.key) is hint:
@@ -205,12 +212,13 @@ class Hints:
                 self.replayed += 1
 
     def expire(self, now_ms: int) -> None:
-        """Gives up hints that are too old."""
+        """Drops hints that are too old."""
         for queue in list(self._queues.values()):
             self._trim(queue, now_ms)
 
     def keep(self, disks: Mapping[str, str]) -> None:
-        """Gives up hints for all targets except these nodes on these disks."""
+        """Drops the hints for nodes that have left the cluster or have a new disk. `disks` maps the current members to
+        their disk ids."""
         for queue in list(self._queues.values()):
             disk = disks.get(queue.node)
             if disk != queue.disk:
@@ -225,7 +233,8 @@ class Hints:
         self.lost_since_ms[node] = min(since_ms, self.lost_since_ms.get(node, since_ms))
 
     def lost_reported(self, node: str, count: int) -> None:
-        """Notes that the target knows of this many lost hints, and looks for their records elsewhere."""
+        """Records that a replica was notified of `count` missed writes that have no hint, so that it repairs them by
+        anti-entropy instead."""
         if self.lost.get(node, 0) <= count:
             self.lost.pop(node, None)
             self.lost_since_ms.pop(node, None)
@@ -233,7 +242,7 @@ class Hints:
             self.lost[node] -= count
 
     def drop(self, condition: Callable[[Hint], bool]) -> int:
-        """Gives up the hints that meet the condition. Returns their number."""
+        """Drops the hints that match the condition, and returns how many there were."""
         count = 0
         for queue in list(self._queues.values()):
             met = [hint for hint in queue.hints.values() if condition(hint)]
@@ -241,10 +250,10 @@ class Hints:
             self._give_up(queue, met, Dropped.TOPOLOGY)
         return count
 
-    # --- what there is
+    # --- queries
 
     def batch(self, node: str, bytes_max: int, hints_max: int) -> list[Hint]:
-        """The oldest hints of a target up to these bounds, but at least one if there is any."""
+        """Returns the oldest hints for a node, up to these limits, but at least one if it has any."""
         found: list[Hint] = []
         size = 0
         queue = self._queues.get(node)
@@ -256,8 +265,12 @@ class Hints:
                 found.append(hint)
         return found
 
+    def count_for(self, node: str) -> int:
+        """Returns how many hints wait for a replica."""
+        return sum(target.hints for target in self.pending() if target.node == node)
+
     def pending(self) -> list[Pending]:
-        """The waiting hints by target, in the order of the targets' names."""
+        """Returns a summary of the waiting hints for each replica that has any, sorted by node id."""
         return [
             Pending(queue.node, queue.disk, len(queue.hints), queue.bytes, next(iter(queue.hints.values())).since_ms)
             for _, queue in sorted(self._queues.items())
@@ -265,18 +278,19 @@ class Hints:
 
     @property
     def missing_since_ms(self) -> int | None:
-        """The time of the oldest write that a target is known to lack, with or without a hint."""
+        """The time of the oldest write that any replica is known to have missed, whether or not a hint is kept for it.
+        None if there is no such write."""
         times = [*self.lost_since_ms.values(), *(target.oldest_ms for target in self.pending())]
         return min(times, default=None)
 
     def __len__(self) -> int:
         return sum(len(queue.hints) for queue in self._queues.values())
 
-    # --- what the store should have
+    # --- persistence
 
     def take_unsaved(self, changes_max: int, bytes_max: int) -> HintChanges:
-        """Some of the changes that the store does not know yet. `saved` or `not_saved` must follow before the next
-        call."""
+        """Returns a batch of hints to write to disk or delete from it. Report the result with `saved` or `not_saved`
+        before the next call."""
         hints: list[Hint] = []
         gone: list[bytes] = []
         size = 0
@@ -292,25 +306,26 @@ class Hints:
         return HintChanges(hints, gone)
 
     def saved(self) -> None:
-        """Reports that the store has taken the last changes."""
+        """Reports that the batch of hints from the last `take_unsaved` call was written to disk."""
         for hint in self._taken.values():
             if hint is not None:
                 hint.saved = True
         self._taken = {}
 
     def not_saved(self) -> None:
-        """Reports that the store has not taken them. Changes since then count."""
+        """Reports that the batch of hints from the last `take_unsaved` call could not be written to disk. Its changes
+        are queued again, unless newer ones have replaced them."""
         for name, hint in self._taken.items():
             self._unsaved.setdefault(name, hint)
         self._taken = {}
 
     def forget(self, names: Iterable[bytes]) -> None:
-        """Removes names under which the store has something unreadable."""
+        """Schedules the deletion of stored hints that cannot be decoded."""
         for name in names:
             self._unsaved.setdefault(name, None)
             self.dropped[Dropped.DAMAGED] += 1
 
-    # --- parts
+    # --- helpers
 
     def _queue_of(self, node: str, disk: str) -> _Queue:
         queue = self._queues.get(node)

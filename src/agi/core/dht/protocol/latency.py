@@ -1,7 +1,7 @@
-"""Quantiles of latencies: of a sorted list, and of a stream whose samples are not stored.
+"""Latency quantiles: exact for a sorted list, and estimated for a stream without storing samples.
 
-The estimate of `Quantile` rises by q, or falls by 1 - q, of a small step with each sample. At rest a share q of the
-samples lies below it (stochastic approximation, Robbins and Monro, 1951).
+With each sample, the estimate in `Quantile` rises by q times a small step or falls by 1 - q times that step. It
+converges to the value that a fraction q of the samples are below (stochastic approximation, Robbins and Monro, 1951).
 """
 
 from __future__ import annotations
@@ -9,11 +9,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 STEP = 0.05
-"""The share of the estimate by which one sample can move it. A larger share follows sooner and trembles more."""
+"""The fraction by which one sample can move a running quantile estimate. A larger value adapts faster but is
+noisier."""
 
 
 def quantile(ordered: Sequence[float], share: float) -> float:
-    """Returns the first of these ascending values that is above this share of them, or 0 if there are none.
+    """Returns the quantile `share` (0 to 1) of ascending values, or 0 if there are none.
 
     >>> quantile([1.0, 2.0, 3.0, 4.0], 0.5), quantile([1.0, 2.0, 3.0, 4.0], 1), quantile([], 0.5)
     (3.0, 4.0, 0.0)

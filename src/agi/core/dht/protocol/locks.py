@@ -1,9 +1,11 @@
-"""The record of a lock, and how leases are counted (L1, L2).
+"""The stored form of a lock, and the timing of its lease (L1, L2).
 
-The record never says when the lease ends, because clocks differ. The holder counts the lease from before it sent the
-renewal, less a margin. A waiter counts the whole lease from when it, or a node that tells it, first saw the record. It
-takes the lock only if that version is unchanged. The holder's count therefore ends first, as long as clocks run at
-rates that differ by less than the margin. Their settings do not matter.
+The record has no expiry time, because clocks differ. The holder counts the lease from just before it sent the renewal,
+minus a margin. A waiter counts the full lease from when it, or the coordinator, first saw the record, and takes the
+lock only if that version is unchanged. The holder's lease therefore ends first, as long as clock rates differ by less
+than the margin. Clock offsets do not matter.
+
+Rule numbers such as L1 refer to docs/protocol.md.
 """
 
 from __future__ import annotations
@@ -16,15 +18,16 @@ from agi.core.dht.types import real_number
 LEASE_MS_MIN = 100
 LEASE_MS_MAX = 24 * 3600 * 1000
 MARGIN = 1 / 8
-"""The share of the lease by which its holder gives up early. It covers two clocks that are each off by 5 %."""
+"""The fraction of its lease by which a lock's holder gives up early. It covers two clocks that each drift by 5 %."""
 RENEW_AFTER = 1 / 3
-"""The share of the lease after which it is renewed. Two renewals may fail then."""
+"""The fraction of the lease after which it is renewed, which leaves time for two failed renewals."""
 HOLDER_BYTES_MAX = 256
 
 
 class LockRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """`holder` names one acquisition, and is empty if the lock is free. `token` is 0 if it equals the record's own
-    version, as when the lock was taken. A free lock has the token of its last holder."""
+    """The value of a lock's key. `holder` identifies one acquisition, and is empty if the lock is free. `token` is the
+    fencing token, or 0 if that is the record's own version, as it is on acquisition. A free lock keeps its last
+    holder's token."""
 
     holder: str
     lease_ms: int
@@ -40,26 +43,29 @@ def pack_lock(record: LockRecord) -> bytes:
 
 
 def unpack_lock(value: bytes) -> LockRecord:
-    """Restores a lock record. Raises InvalidRequest for anything that no lock has stored."""
+    """Decodes a lock record. Raises InvalidRequest if the value is not one."""
     try:
         record = _decode(value)
     except UNREADABLE:
-        raise InvalidRequest("the key of the lock holds something else") from None
+        raise InvalidRequest("the lock's key contains a value that is not a lock") from None
     if not 0 <= record.lease_ms <= LEASE_MS_MAX or not 0 <= record.token < 1 << 63:
-        raise InvalidRequest("the key of the lock holds something else")
+        raise InvalidRequest("the lock's key contains a value that is not a lock")
     return record
 
 
 def lease_ms_of(ttl: object) -> int:
-    """A lease in whole milliseconds. Raises InvalidTTL."""
+    """Converts a lock's TTL in seconds to whole milliseconds. Raises InvalidTTL."""
     seconds = real_number(ttl)
     if seconds is None:
-        raise InvalidTTL(f"a lock's ttl is a number of seconds, not {type(ttl).__name__}")
+        raise InvalidTTL(f"a lock's ttl must be a number of seconds; got {type(ttl).__name__}")
     if not LEASE_MS_MIN / 1000 <= seconds <= LEASE_MS_MAX / 1000:  # This also refuses NaN.
-        raise InvalidTTL(f"a lock's ttl is {LEASE_MS_MIN / 1000:g} to {LEASE_MS_MAX // 1000} seconds, not {ttl!r:.40}")
+        raise InvalidTTL(
+            f"a lock's ttl must be {LEASE_MS_MIN / 1000:g} to {LEASE_MS_MAX // 1000} seconds; got {ttl!r:.40}"
+        )
     return round(seconds * 1000)
 
 
 def holder_s(lease_ms: int) -> float:
-    """How long a renewal holds the lock, counted from its sending."""
+    """Returns for how many seconds a lock's holder may rely on its lease, counted from when it sent the renewal. That
+    is the lease minus a margin for clock drift."""
     return lease_ms / 1000 * (1 - MARGIN)

@@ -1,13 +1,15 @@
-"""Quorum cores for one batch whose keys share a replica set.
+"""Quorum state machines for one batch of keys that share a replica set.
 
-Each has five verbs, after riak_kv's get and put cores: create, add a result, `step` (is it enough, and what is the
-response), and what is left to do afterwards, returned as data.
+They are modelled on riak_kv's get and put cores: create one, add results, and call `step` to learn whether they suffice
+and what the response is. Follow-up work is returned as data.
 
-The keys of a batch are named by their index. Most batches meet no conflict and are judged as a whole: one comparison of
-two lists for a read, one count for a write. Single keys matter only where replicas differ.
+Keys are identified by their index in the batch. Most batches have no conflict and are decided as a whole, by comparing
+two lists for a read or by one count for a write. Individual keys matter only where replicas differ.
 
-Keys that change hands have two replica sets, and the joint cores need a quorum of each (T5). A driver derives both its
-ordinary form and a joint core from one class.
+During a membership change a key may have two replica sets, and the joint variants require a quorum of each (T5). A
+driver combines the same class with either the ordinary or the joint variant.
+
+Rule numbers such as T5 refer to docs/protocol.md.
 """
 
 from __future__ import annotations
@@ -30,12 +32,12 @@ from agi.core.dht.errors import (
 from agi.core.dht.protocol.consensus import is_register
 
 NOT_STORED = frozenset(kind.code for kind in (AccessDenied, ClockSkew, NotReady, Overloaded, StaleEpoch, StorageFull))
-"""Refusals that prove that the replica does not hold the write (D3)."""
+"""Error codes which prove that the replica did not store the write (D3)."""
 
 
 class Written(NamedTuple):
-    """Every key is decided. `restamp` lists (index, clock to move past) for keys in whose way a newer version stands
-    (V2)."""
+    """The result of a write batch that has enough replies. `restamp` lists (index, version to exceed) for keys of which
+    replicas had a newer record, and which must be written again with a higher version (V2)."""
 
     restamp: list[tuple[int, int]]
 
@@ -56,7 +58,7 @@ class WriteQuorum:
         self.acks = 0
         self.failures = 0
         self.maybe = 0
-        """Replicas that failed, but may hold the write."""
+        """How many replicas failed in a way that leaves open whether they stored the write, such as a timeout."""
         self.reason: DHTError | None = None
         self._behind: dict[int, int] | None = None
         self._newer: dict[int, int] = {}
@@ -67,12 +69,12 @@ class WriteQuorum:
         return self.acks + self.failures >= self.replicas
 
     def absent(self, replica: str) -> None:
-        """Counts a replica that is not even asked."""
+        """Counts a replica as failed because the write was never sent to it."""
         self.failures += 1
 
     @property
-    def hopeless(self) -> bool:
-        """Whether too many replicas have failed."""
+    def cannot_succeed(self) -> bool:
+        """Whether so many replicas have failed that the write can no longer reach its quorum."""
         return self.replicas - self.failures < self.needed
 
     def add_ack(self, replica: str, superseded: list[tuple[int, int]] | None) -> None:
@@ -91,20 +93,21 @@ class WriteQuorum:
         self.reason = error
 
     def step(self) -> Written | DHTError | None:
-        """Returns the response, or None while missing replies can still decide it."""
+        """Returns the write's outcome, `Written` or an error, or None if more replies are needed to decide it."""
         if self.acks < self.needed:
-            if not self.hopeless:
+            if not self.cannot_succeed:
                 return None
-            if self._may_be_nowhere():
-                return None  # Nothing was stored yet, and the last answers may make that certain (D3).
+            if self._may_be_unstored():
+                return None  # Nothing is stored yet, and the remaining replies may prove it (D3).
             return self.shortfall("too few replicas")
         if self._behind is None:
             return Written([])
         again, waiting = self._overtaken()
         return None if waiting else Written([(index, self._newer[index]) for index in again])
 
-    def _may_be_nowhere(self) -> bool:
-        """Whether nothing was stored yet, and the remaining replicas can still settle that."""
+    def _may_be_unstored(self) -> bool:
+        """Whether the write may still turn out to have been stored nowhere: every reply so far was a definite refusal,
+        and some replicas have yet to reply."""
         return not self.acks and not self.maybe and not self.complete
 
     def maybe_holds(self, index: int) -> bool:
@@ -113,8 +116,8 @@ class WriteQuorum:
         return bool(self.maybe) or self.replicas - self.failures > behind
 
     def _overtaken(self) -> tuple[list[int], set[int]]:
-        """For a batch with enough acknowledgements: the keys that can no longer reach the quorum because replicas hold
-        newer versions, and the keys that depend on missing replies."""
+        """Returns the batch indexes of keys for which some replicas already had a newer version, in two groups: keys
+        that can no longer reach a quorum and must be rewritten, and keys that still depend on outstanding replies."""
         pending = self.replicas - self.acks - self.failures
         again: list[int] = []
         waiting: set[int] = set()
@@ -126,12 +129,13 @@ class WriteQuorum:
         return again, waiting
 
     def unreachable(self, reachable: int) -> DHTError:
-        """The error of a batch that was not sent, because too few replicas are connected."""
+        """Returns the error for a batch of writes that was not sent, because too few replicas are connected."""
         kind = OutcomeUnknown if self.maybe else Unavailable
         return kind("too few replicas are reachable", needed=self.needed, answered=reachable)
 
     def shortfall(self, what: str) -> DHTError:
-        """The error of a batch that did not reach its quorum (D3). A silent replica may have stored it."""
+        """Returns the error for a batch of writes that missed its quorum (D3). It is OutcomeUnknown unless every
+        replica definitely did not store the batch."""
         if self.reason is not None:
             what = f"{what}: {self.reason.message}"
         silent = self.replicas - self.acks - self.failures
@@ -142,9 +146,9 @@ class WriteQuorum:
 
 
 class JointWriteQuorum(WriteQuorum):
-    """Counts for keys that change hands: a quorum of the old replicas **and** one of the new.
+    """Counts acknowledgements during a membership change: a quorum of the old replicas **and** one of the new.
 
-    Its base class counts over both sets. That tells whether the batch can be stored anywhere (D3).
+    The base class counts across both sets, which determines whether any replica may have stored the batch (D3).
 
     >>> quorum = JointWriteQuorum(("a", "b", "c"), ("b", "c", "d"), 2, 2)
     >>> quorum.add_ack("a", None); quorum.add_ack("b", None); quorum.step() is None
@@ -171,8 +175,8 @@ class JointWriteQuorum(WriteQuorum):
                 half.absent(replica)
 
     @property
-    def hopeless(self) -> bool:
-        return any(half.hopeless for _, half in self._halves)
+    def cannot_succeed(self) -> bool:
+        return any(half.cannot_succeed for _, half in self._halves)
 
     def add_ack(self, replica: str, superseded: list[tuple[int, int]] | None) -> None:
         WriteQuorum.add_ack(self, replica, superseded)
@@ -188,8 +192,8 @@ class JointWriteQuorum(WriteQuorum):
 
     def step(self) -> Written | DHTError | None:
         halves = [half for _, half in self._halves]
-        if self.hopeless:
-            return None if self._may_be_nowhere() else self.shortfall("too few replicas")
+        if self.cannot_succeed:
+            return None if self._may_be_unstored() else self.shortfall("too few replicas")
         if any(half.acks < half.needed for half in halves):
             return None
         again: set[int] = set()
@@ -201,13 +205,13 @@ class JointWriteQuorum(WriteQuorum):
         return None if waiting - again else Written([(index, self._newer[index]) for index in sorted(again)])
 
     def unreachable(self, reachable: int) -> DHTError:
-        return self._of_short_half(WriteQuorum.unreachable(self, reachable), reached=False)
+        return self._with_short_set_counts(WriteQuorum.unreachable(self, reachable), reached=False)
 
     def shortfall(self, what: str) -> DHTError:
-        return self._of_short_half(WriteQuorum.shortfall(self, what), reached=True)
+        return self._with_short_set_counts(WriteQuorum.shortfall(self, what), reached=True)
 
-    def _of_short_half(self, error: DHTError, *, reached: bool) -> DHTError:
-        """The error with the figures of the set that fell short."""
+    def _with_short_set_counts(self, error: DHTError, *, reached: bool) -> DHTError:
+        """Sets the error's `needed` and `answered` from the replica set that missed its quorum."""
         for _, half in self._halves:
             answered = half.acks if reached else half.replicas - half.failures
             if answered < half.needed:
@@ -218,15 +222,16 @@ class JointWriteQuorum(WriteQuorum):
 
 @dataclass(frozen=True, slots=True)
 class Agreed:
-    """The newest record of each key."""
+    """The read is complete. `records` has the newest record of each key."""
 
     records: list[bytes | None]
 
 
 @dataclass(frozen=True, slots=True)
 class Repair:
-    """Replicas differ: each (replica, indexes) should take the newest records. `blocking` says that too few replicas
-    hold them yet. `records` may then be returned only after `add_repaired` allows it."""
+    """Tells the caller that the replicas differ and need read repair. `stale` lists each outdated replica with the
+    indexes of the `records` to write to it. If `blocking`, too few replicas have the newest records, so the read must
+    not return until `add_repaired` reports that enough do."""
 
     records: list[bytes | None]
     stale: list[tuple[str, list[int]]]
@@ -234,10 +239,10 @@ class Repair:
 
 
 class ReadQuorum:
-    """Collects the replies to one batch of reads, and repairs differences before it answers (P2).
+    """Collects the replies to one batch of reads, and requests read repair before it returns a result (P2).
 
-    `repair_to` is the number of replicas that must hold the newest record before it is returned. 0 switches that off,
-    for consistency ONE.
+    `repair_to` is the number of replicas that must have the newest record before it is returned. 0 disables read
+    repair, for consistency ONE.
     """
 
     def __init__(self, needed: int, replicas: int, repair_to: int) -> None:
@@ -248,7 +253,8 @@ class ReadQuorum:
         self.failures = 0
         self.reason: DHTError | None = None
         self.contested: Collection[int] = ()
-        """Keys under consensus whose replicas show different ballots. A round must tell their values (R9)."""
+        """The batch indexes of keys under consensus whose replicas disagree. Read repair cannot fix those, so the
+        caller must read them with a Paxos round (R9)."""
         self._repairing = False
         self._records: list[bytes | None] = []
         self._holders: dict[int, set[str]] = {}
@@ -261,7 +267,8 @@ class ReadQuorum:
         self.reason = error
 
     def step(self) -> Agreed | Repair | DHTError | None:
-        """Returns the next step. Call it after each reply or failure of a read, but not of a repair."""
+        """Returns the read's outcome: the records (`Agreed`), a read repair to perform (`Repair`), or an error. Returns
+        None if more replies are needed. Call it after each reply or failure of the read, but not of a repair."""
         if self._repairing:
             return None
         replies = self.replies
@@ -295,7 +302,8 @@ class ReadQuorum:
         return Repair(newest, stale, self._repairing)
 
     def add_repaired(self, replica: str, indexes: list[int]) -> Agreed | None:
-        """Counts a replica that now holds these newest records, or newer ones."""
+        """Records that read repair has stored the keys at these batch indexes on a replica. Returns the read's result
+        once enough replicas have every newest record, and otherwise None."""
         for index in indexes:
             holders = self._holders.get(index)
             if holders is not None:
@@ -308,7 +316,8 @@ class ReadQuorum:
         return len(holders) >= self.repair_to
 
     def unrepaired(self) -> tuple[list[int], list[bytes]]:
-        """The indexes that must still be stored somewhere, with their newest records."""
+        """Returns the batch indexes and newest records of the keys that read repair has not yet stored on enough
+        replicas."""
         indexes = sorted(self._holders)
         return indexes, [self._records[i] or b"" for i in indexes]
 
@@ -326,7 +335,7 @@ class ReadQuorum:
 
 @dataclass(slots=True)
 class _ReadHalf:
-    """One of the two replica sets of a joint read."""
+    """The quorum count for either the old or the new replica set of a read during a membership change."""
 
     names: tuple[str, ...]
     needed: int
@@ -337,8 +346,8 @@ class _ReadHalf:
 
 
 class JointReadQuorum(ReadQuorum):
-    """Reads keys that change hands, with a quorum of the old replicas **and** one of the new. A repair needs both as
-    well. `new_needed` may be 0, because the new replicas need not be filled yet.
+    """Reads during a membership change, with a quorum of the old replicas **and** one of the new. Read repair also
+    needs both. `new_needed` may be 0, because the new replicas may not have received their data yet.
 
     >>> quorum = JointReadQuorum(("a", "b", "c"), ("b", "c", "d"), 2, 2, repair=True)
     >>> quorum.add_reply("a", [b"1"]); quorum.add_reply("b", [b"1"]); quorum.step() is None
@@ -363,35 +372,36 @@ class JointReadQuorum(ReadQuorum):
             half.failures += replica in half.names
 
     @property
-    def hopeless(self) -> bool:
-        """Whether one of the sets can no longer reach its quorum."""
+    def cannot_succeed(self) -> bool:
+        """Whether so many replicas have failed that the old or the new replica set can no longer reach its quorum."""
         return any(len(half.names) - half.failures < half.needed for half in self._halves)
 
     def step(self) -> Agreed | Repair | DHTError | None:
         if not self._repairing:
-            if self.hopeless:
+            if self.cannot_succeed:
                 return self.shortfall("too few replicas")
             if not self._enough({replica for replica, _ in self.replies}):
                 return None
         return ReadQuorum.step(self)
 
     def unreachable(self, reachable: Iterable[str]) -> Unavailable:
-        """The error of a batch that was not requested, because too few replicas of one set are connected."""
+        """Returns the error for a read that was not sent, because too few of the old or of the new replicas are
+        connected."""
         return self._short(Unavailable("too few replicas are reachable"), reachable)
 
     def _enough(self, holders: set[str]) -> bool:
         return all(half.among(holders) >= half.needed for half in self._halves)
 
     def shortfall(self, what: str) -> Unavailable:
-        """The error with the figures of the set that fell short: in answers, or in replicas that hold the newest
-        records."""
+        """Returns the error for a read that missed its quorum during a membership change. Its counts are those of the
+        replica set, old or new, in which too few replicas replied or could be repaired."""
         error = ReadQuorum.shortfall(self, what)
         if self._repairing:
             return self._short(error, next(iter(self._holders.values()), ()))
         return self._short(error, [replica for replica, _ in self.replies])
 
     def _short(self, error: Unavailable, reached: Iterable[str]) -> Unavailable:
-        """The error with the figures of the set in which these replicas are too few."""
+        """Sets the error's `needed` and `answered` from the replica set in which `reached` is not a quorum."""
         for half in self._halves:
             answered = half.among(reached)
             if answered < half.needed:
@@ -401,7 +411,7 @@ class JointReadQuorum(ReadQuorum):
 
 
 def merge(replies: list[list[bytes | None]]) -> list[bytes | None]:
-    """The newest record of each key. The order of bytes is the order of versions (record.py), and any record beats an
+    """Returns the newest record of each key. Byte order is version order (protocol/record.py), and any record beats an
     absent one."""
     return [
         max((record for record in column if record is not None), default=None) for column in zip(*replies, strict=True)

@@ -1,11 +1,11 @@
-"""The table of roles that a cluster has made itself, and the users whom it has shut out.
+"""The cluster's table of custom roles and revoked users.
 
-`{user}` in a prefix stands for the name of the user, so that ten thousand agents need one role. End such a prefix with
-a character that names cannot have, such as ":". With `agent:{user}`, ann could read the keys of anna.
+`{user}` in a prefix expands to the user's name, so one role can serve ten thousand agents. Follow it with a character
+that names cannot contain, such as ":". With `agent:{user}` alone, ann could read anna's keys.
 
-Certificates are made where the cluster cannot be asked, by clocks that may be wrong. So the time in a certificate and
-the mark of a revocation are one logical clock. A mark is never below a time that the cluster has met, or that the
-authority has written. The authority then makes the user's next certificate above the mark.
+Certificates are issued offline, on machines whose clocks may be wrong. Issue times and revocation times therefore form
+one logical clock. A revocation time is never below any issue time that the cluster has seen or that the CA has written,
+and the CA issues the user's next certificate above the revocation time.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from typing import TypeVar
 import msgspec
 
 from agi.core.dht.errors import UNREADABLE, InvalidRequest
-from agi.core.dht.protocol.access import BUILT_IN, RESERVED, ROLE_NAME, USER_NAME, Principal, Rights
+from agi.core.dht.protocol.access import BUILT_IN, RESERVED, ROLE_NAME, USER_NAME, Permissions, Principal
 from agi.core.dht.types import KEY_BYTES_MAX
 
 TABLE_KEY = RESERVED + b"roles"
-"""The table lies here, under consensus. No client can name this key (access.py)."""
+"""The internal key that stores the cluster's custom roles and revoked users. Clients cannot access it."""
 TABLE_BYTES_MAX = 64 * 1024
 PLACEHOLDER = "{user}"
 T = TypeVar("T")
@@ -30,7 +30,7 @@ _OPEN_END = re.compile(re.escape(PLACEHOLDER) + r"(?:[A-Za-z0-9._-]|$)")
 
 
 class Role(msgspec.Struct, array_like=True, frozen=True):
-    """Prefixes of keys that a role may read and write, and of names of locks."""
+    """The key prefixes that a role may read and write, and the prefixes of the lock names that it may acquire."""
 
     read: tuple[str, ...] = ()
     write: tuple[str, ...] = ()
@@ -38,11 +38,13 @@ class Role(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Table(msgspec.Struct, array_like=True, frozen=True):
-    """
+    """The cluster's custom roles and revoked users.
+
     Attributes:
-        number: how many changes have led to this table.
-        revoked: users, and when they were shut out, in seconds since 1970. Certificates from before do not count.
-        latest: the latest time in a user's certificate that was ahead of the cluster's clocks when the cluster met it.
+        number: the table's version, incremented by each change.
+        revoked: each revoked user's revocation time, in seconds since the Unix epoch. Older certificates are rejected.
+        latest: the latest issue time seen in a user certificate that was dated in the future. Revocations are dated no
+            earlier than this, so that they cover such certificates too.
     """
 
     number: int = 0
@@ -52,11 +54,11 @@ class Table(msgspec.Struct, array_like=True, frozen=True):
 
 
 class RoleOrder(msgspec.Struct, array_like=True, frozen=True):
-    """A change of the table: `set` a role, `remove` one, or `revoke` a user. `show` changes nothing. With `meet`, a
-    node tells of a certificate that is ahead of its clock.
+    """A command that changes the cluster's table of roles. `what` is `set` or `remove` for a role, `revoke` for a user,
+    or `show`, which changes nothing. With `meet`, a node reports a certificate whose issue time is ahead of its clock.
 
     Attributes:
-        made: the latest time in a certificate of this user, as far as the sender knows.
+        made: the latest issue time of this user's certificates that the sender knows.
     """
 
     what: str
@@ -74,79 +76,82 @@ def pack(table: Table | RoleOrder) -> bytes:
 
 
 def unpack_table(packed: bytes) -> Table:
-    """Raises InvalidRequest."""
+    """Decodes a role table. Raises InvalidRequest."""
     return _decoded(packed, Table, "table")
 
 
 def table_of(answer: object) -> Table:
-    """Returns the table in a node's answer, which was decoded already."""
+    """Builds the table of custom roles and revoked users from a node's already decoded reply to a role command."""
     return msgspec.convert(answer, Table)
 
 
 def unpack_order(packed: bytes) -> RoleOrder:
-    """Raises InvalidRequest."""
-    return _decoded(packed, RoleOrder, "order")
+    """Decodes a role command. Raises InvalidRequest."""
+    return _decoded(packed, RoleOrder, "command")
 
 
 def _decoded(packed: bytes, kind: type[T], what: str) -> T:
     try:
         return msgspec.msgpack.decode(packed, type=kind)
     except UNREADABLE as error:
-        raise InvalidRequest(f"no {what} of this version: {error}") from None
+        raise InvalidRequest(f"role {what} is malformed or not supported by this version: {error}") from None
 
 
 def changed(table: Table, order: RoleOrder, now: int) -> Table:
-    """Returns the table after an order. Raises InvalidRequest."""
+    """Returns the table of roles after applying a command, such as setting a role or revoking a user. Raises
+    InvalidRequest."""
     roles, revoked, latest = dict(table.roles), dict(table.revoked), table.latest
     if order.what == "set":
         _check(order.name, order.role)
         roles[order.name] = order.role
     elif order.what == "remove":
         if order.name not in roles:
-            raise InvalidRequest(f"there is no role {order.name!r} that could be removed")
+            raise InvalidRequest(f"there is no role {order.name!r} to remove")
         del roles[order.name]
     elif order.what == "revoke":
         if not USER_NAME.fullmatch(order.name):
-            raise InvalidRequest(f"{order.name!r} is no name of a user")
+            raise InvalidRequest(f"user name must be 1 to 64 letters, digits, '.', '_' or '-'; got {order.name!r}")
         revoked[order.name] = max(now, latest, order.made, revoked.get(order.name, 0))
     elif order.what == "meet":
         latest = max(latest, order.made)
     else:
-        raise InvalidRequest(f"unknown change of the roles: {order.what!r}")
+        raise InvalidRequest(f"unknown role command: {order.what!r}")
     after = Table(table.number + 1, roles, revoked, latest)
     if len(pack(after)) > TABLE_BYTES_MAX:
-        raise InvalidRequest(f"the roles would take over {TABLE_BYTES_MAX} bytes: put {PLACEHOLDER} into prefixes")
+        raise InvalidRequest(f"the role table would exceed {TABLE_BYTES_MAX} bytes: use {PLACEHOLDER} in prefixes")
     return after
 
 
 def _check(name: str, role: Role) -> None:
     if not ROLE_NAME.fullmatch(name) or name in BUILT_IN:
-        raise InvalidRequest(f"{name!r} cannot be the name of a role: take up to 64 letters, digits, '.', '_' and '-'")
+        raise InvalidRequest(
+            f"role name must be 1 to 64 letters, digits, '.', '_' or '-', and not a built-in role; got {name!r}"
+        )
     for prefix in (*role.read, *role.write, *role.lock):
         if len(prefix.encode()) > KEY_BYTES_MAX:
-            raise InvalidRequest(f"a prefix has at most {KEY_BYTES_MAX} bytes")
+            raise InvalidRequest(f"prefix must be at most {KEY_BYTES_MAX} bytes; got {len(prefix.encode())}")
         if _OPEN_END.search(prefix):
             raise InvalidRequest(
-                f"{prefix!r} needs a closing sign behind {PLACEHOLDER}, such as ':'. Without it ann could use what "
-                "anna has"
+                f"{prefix!r} needs a delimiter after {PLACEHOLDER}, such as ':'. Without it, user ann could access "
+                "the keys of user anna"
             )
 
 
-def rights_of(who: Principal, table: Table) -> Rights:
-    """Returns what a user may do with all roles together. Unknown roles give nothing."""
+def permissions_of(who: Principal, table: Table) -> Permissions:
+    """Returns the union of the permissions of a user's roles. Unknown roles grant nothing."""
 
     def own(prefixes: tuple[str, ...]) -> tuple[bytes, ...]:
         return tuple(prefix.replace(PLACEHOLDER, who.name).encode() for prefix in prefixes)
 
-    def rights(name: str) -> Rights:
+    def permissions(name: str) -> Permissions:
         if name in BUILT_IN:
             return BUILT_IN[name]
         role = table.roles.get(name, Role())
-        return Rights(own(role.read), own(role.write), own(role.lock))
+        return Permissions(own(role.read), own(role.write), own(role.lock))
 
-    return reduce(or_, map(rights, who.roles), Rights())
+    return reduce(or_, map(permissions, who.roles), Permissions())
 
 
 def is_revoked(who: Principal, table: Table) -> bool:
-    """Returns whether the user was shut out after the certificate was made."""
+    """Whether the user was revoked after this certificate was issued."""
     return who.name in table.revoked and who.since <= table.revoked[who.name]

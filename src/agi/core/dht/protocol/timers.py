@@ -1,9 +1,10 @@
-"""A timer wheel: thousands of deadlines behind one timer (after Varghese and Lauck, 1987).
+"""A timer wheel that multiplexes thousands of deadlines onto one timer (Varghese and Lauck, 1987).
 
-Deadlines are kept in slots of `tick_s`. `advance(now)` returns the items that are due, at most one tick late, never
-early. Adding costs one dictionary operation. An item that finished in time is ignored by its owner when it comes due.
+Deadlines are grouped into slots of `tick_s`. `advance(now)` returns the items that are due, never early and at most one
+tick late. Adding an item costs one dictionary operation. There is no cancellation: the owner ignores items that
+finished in time.
 
-The owner may sleep until the first full slot (`sleep`). An item that is due earlier wakes it.
+The owner may sleep until the first non-empty slot (`sleep`), and is woken if an earlier item is added.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ class TimerWheel(Generic[T]):
         self._wake: Callable[[], object] = bool
 
     def add(self, deadline: float, item: T) -> None:
-        """The first `advance` at or after `deadline` returns `item`."""
+        """Schedules `item`, so that `advance` returns it once `deadline` has passed."""
         slot = int(deadline / self._tick_s) + 1
         if slot < self._next:
             slot = self._next
@@ -40,7 +41,7 @@ class TimerWheel(Generic[T]):
     def advance(self, now: float) -> list[T]:
         current = int(now / self._tick_s)
         due: list[T] = []
-        if current - self._next > len(self._slots):  # After a long pause it does not walk the empty slots.
+        if current - self._next > len(self._slots):  # After a long pause, skip the empty slots.
             for slot in sorted(slot for slot in self._slots if slot <= current):
                 due += self._slots.pop(slot)
         else:
@@ -58,7 +59,7 @@ class TimerWheel(Generic[T]):
         return min(until, self._first * self._tick_s)
 
     def wake(self) -> None:
-        """Wakes the owner if it sleeps."""
+        """Calls the `wake` callback passed to `sleep`, if the timer wheel's owner is still sleeping."""
         if self._first:
             self._first = 0
             self._wake()

@@ -1,1 +1,1 @@
-"""Queues of work: the steps of producers and workers, and what operators see and mend."""
+"""Job queues: the operations of producers and workers, and tools for operators."""

@@ -1,7 +1,7 @@
-"""A port that speaks the Redis protocol, so that programs written for Redis run on a cluster (docs/redis.md).
+r"""Redis compatibility: a port that speaks the Redis protocol, so Redis clients can use a cluster (docs/redis.md).
 
-The port is a process beside its node. A string is a plain key with the same name and the same bytes, so native programs
-and programs of Redis share it. `read` shows native programs what a collection holds:
+The port runs as a sidecar process of its node. A Redis string is a plain key with the same name and bytes, so native
+clients and Redis clients share it. Native clients can decode a Redis collection with `read`:
 
 >>> read(b"\\0agi.dht.redis\\1h\\x81\\xc4\\x04name\\xc4\\x03ann")
 {b'name': b'ann'}
@@ -10,16 +10,24 @@ and programs of Redis share it. `read` shows native programs what a collection h
 from __future__ import annotations
 
 from agi.core.dht.errors import InvalidRequest
-from agi.core.dht.redis.sequences import Sequence
-from agi.core.dht.redis.values import Scores, Stream, Value, load
+from agi.core.dht.redis.model.chunked_list import Sequence
+from agi.core.dht.redis.model.large_collections import LargeCollection
+from agi.core.dht.redis.model.values import Scores, Stream, Value, load
 
 __all__ = ["Scores", "read"]
 
 
 def read(value: bytes | None) -> Value:
-    """Returns what a native client got from `get`: bytes, or a hash, list, set or sorted set as dict, list, set or
-    `Scores`. Raises InvalidRequest for a long list or a stream, whose members lie under several keys."""
+    """Decodes a Redis value that a native client read with any call (up to 8 MiB), or with `get_large` (any size).
+
+    A string is returned as bytes, and a hash, list, set or sorted set as a dict, list, set or `Scores`. Raises
+    InvalidRequest for a stream, and for the manifest of a collection whose members are in other keys.
+    """
     found = load(value)
-    if isinstance(found, Sequence | Stream):
-        raise InvalidRequest("a list of over 128 members or 16 KiB, or a stream: read it through the Redis port")
+    if isinstance(found, Stream):
+        raise InvalidRequest("a stream must be read through the Redis port")
+    if isinstance(found, Sequence | LargeCollection):
+        raise InvalidRequest(
+            f"this is only the manifest of a collection of {len(found)} members: read it with get_large"
+        )
     return found

@@ -1,1 +1,1 @@
-"""Brings replicas what they missed, and decides when a deleted key may be forgotten."""
+"""Hinted handoff, anti-entropy repair and tombstone garbage collection."""

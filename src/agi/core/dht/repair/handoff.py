@@ -1,18 +1,20 @@
-"""Hinted handoff: keeps the writes that replicas missed (protocol/hints.py), and delivers them when the replicas
+"""Hinted handoff: stores the writes that replicas missed (protocol/hints.py), and replays them when the replicas
 return.
 
-Three tasks do this. The first writes new hints to the store, one batch a turn of the event loop, after the
-acknowledgement of their write (D4). The second delivers hints to every target that can be reached, in order, a batch at
-a time. It forgets a batch only when the target has confirmed it. A target that fails keeps its hints and is tried again
-later. The third tells a target that hints for it were given up. The target then compares itself with all other replicas
-(antientropy.py), since the coordinator of a write need not be one.
+There are three tasks. The first saves new hints after their write is acknowledged (D4), in one batch per event loop
+iteration. The second replays hints to every reachable target, in order, and deletes a batch only once the target has
+acknowledged it. A target that fails keeps its hints and is retried later. The third notifies a target that hints for it
+were dropped. The target then runs anti-entropy repair with all other replicas (repair/antientropy.py), because a
+write's coordinator need not be a replica.
 
     put k -> n0, n1 stored it; n2 is down                 n0: hint (n2 on disk d, epoch 1, k)
-    n2 connects, on disk d                                n0 -> n2: ReplicaWrite HINT k; the answer removes the hint
+    n2 connects, on disk d                                n0 -> n2: ReplicaWrite HINT k; the reply removes the hint
     n2 connects, on disk e                                n0: the hint is dropped
 
-One batch at a time is under way over all targets, and at most `bytes_per_s` leave in a second. That limits the load on
-a returning node.
+To limit the load on a returning node, only one batch is in flight across all targets, and replay is throttled to
+`bytes_per_s`.
+
+Rules such as (D4) are in docs/protocol.md.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ import structlog
 from agi.core.dht.errors import DHTError, StorageClosed, StorageCorrupt, StorageError
 from agi.core.dht.protocol.hints import Hint, Hints
 from agi.core.dht.protocol.messages import HINT, Query, ReplicaWrite
-from agi.core.dht.replica.state import NodeBase
+from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.ring.topology import Topology
 from agi.core.dht.runtime.throttle import Throttle
 from agi.core.dht.transport.peers import Peer
@@ -34,16 +36,16 @@ from agi.core.dht.transport.peers import Peer
 _log = structlog.get_logger("agi.core.dht.repair.handoff")
 
 BATCH_BYTES_MAX = 256 * 1024
-"""Size limit of a delivered batch, unless a single record is larger. No more than one batch is ever under way."""
+"""Size limit of a replayed batch, unless a single record is larger. Only one batch is ever in flight."""
 BATCH_HINTS_MAX = 1000
 REPLY_TIMEOUT_S = 5.0
 BACKOFF_FIRST_S = 0.1
 BACKOFF_MAX_S = 10.0
 AGE_CHECK_S = 60.0
-"""How often hints for absent targets are checked for their age."""
+"""How often the hints for unreachable targets are checked for expiry."""
 PAUSE_MIN_S = 0.001
 TELL_EVERY_S = 1.0
-"""The shortest time between two messages to a target that keeps losing hints."""
+"""The minimum interval between notifications to a replica that hints for it were dropped."""
 SAVE_CHANGES_MAX = 1000
 SAVE_BYTES_MAX = 1024 * 1024
 """Limits of one write of hints to the store, since it blocks the event loop."""
@@ -53,15 +55,15 @@ LOAD_HINTS = 1000
 
 
 class Handoff:
-    """Keeps and delivers the hints of one node.
+    """Stores and replays the hints of one node.
 
     Args:
-        on_own_loss: told when hints for this node itself were given up, with the time of the oldest in ms.
+        on_own_loss: called when hints for this node itself were dropped, with the time of the oldest in ms.
 
     Attributes:
-        hints: the core, with its counts.
-        stopping: set to send no further batch.
-        replayed_bytes: keys and records sent since the start.
+        hints: the in-memory hint queues and their counters.
+        stopping: set to stop sending batches.
+        replayed_bytes: the size of the keys and records sent since startup.
     """
 
     def __init__(self, node: NodeBase, on_own_loss: Callable[[int], None]) -> None:
@@ -71,7 +73,7 @@ class Handoff:
         self.replayed_bytes = 0
         self._node = node
         self._me = node.node_id
-        """Its own store may miss a write too, while its disk is full."""
+        """This node's id. It may hold hints for itself, because its own store misses writes while its disk is full."""
         self._peers = node.peers
         self._clock = node.clock
         self._enabled = bytes_max > 0
@@ -108,18 +110,18 @@ class Handoff:
             self._wake.set()
 
     def connected(self, peer: Peer) -> None:
-        """Notes that a peer has returned."""
+        """Handles a peer's reconnection by replaying its hints without further backoff."""
         if peer.hello is not None and self._disks.get(peer.node_id) == peer.hello.disk_id:
             self._retry.pop(peer.node_id, None)
             self.wake()
 
     def wake(self) -> None:
-        """Wakes the tasks, because other nodes can be reached now."""
+        """Wakes the tasks that replay hints and report dropped ones, because more nodes may be reachable now."""
         self._wake.set()
         self._losses.set()
 
     def adopt(self, topology: Topology) -> None:
-        """Drops hints for nodes, or disks of them, that this topology does not name."""
+        """Drops the hints for nodes and disks that are not in this topology."""
         self._epoch = topology.epoch
         self._disks = {member.node_id: member.disk_id for member in topology.members}
         self.hints.keep(self._disks)
@@ -127,11 +129,11 @@ class Handoff:
         self.wake()
 
     async def drop(self, condition: Callable[[Hint], bool]) -> int:
-        """Forgets the hints that meet a condition. When it returns, that is durable and none of them is under way
-        (T10). Returns their number. Raises StorageError kinds: some hints may then return after a restart.
+        """Drops the hints that match a predicate, and returns their number. On return, the removal is durable and none
+        of them is in flight (T10). Raises StorageError kinds, in which case some hints may reappear after a restart.
 
-        `lambda hint: hint.node == "n2"` selects those of a target, `lambda hint: low <= ring.token(hint.key) <= high`
-        those of an arc.
+        For example, `lambda hint: hint.node == "n2"` selects the hints for node n2, and `lambda hint: low <=
+        ring.token(hint.key) <= high` those of a token range.
         """
         async with self._sending:
             count = self.hints.drop(condition)
@@ -140,7 +142,7 @@ class Handoff:
 
     @property
     def busy(self) -> bool:
-        """Whether a batch is under way."""
+        """Whether a batch of hints is being replayed or dropped right now."""
         return self._sending.locked()
 
     # --- the store
@@ -153,12 +155,12 @@ class Handoff:
             try:
                 async with asyncio.timeout(STORE_TIMEOUT_S):
                     page = await self._node.store.load_hints(start, LOAD_HINTS)
-            except StorageCorrupt as error:  # The node can do without the hints behind the damage.
+            except StorageCorrupt as error:  # The node can run without the hints after the corrupt one.
                 _log.error("hints_damaged", error=str(error))
                 self.hints.forget([start])
                 break
             except TimeoutError:
-                raise StorageError("the store did not return its hints in time") from None
+                raise StorageError("timed out loading hints from the store") from None
             found += page.hints
             self.hints.forget(page.damaged)
             if page.damaged:
@@ -171,7 +173,7 @@ class Handoff:
         self._unsaved.set()
 
     async def save(self) -> None:
-        """Writes new hints to the store, for ever."""
+        """Writes new hints to the store until cancelled."""
         while True:
             await self._unsaved.wait()
             self._unsaved.clear()
@@ -195,7 +197,7 @@ class Handoff:
                         await self._node.store.save_hints(changes.hints, changes.gone, synced=synced)
                     done = True
                 except TimeoutError:
-                    raise StorageError("the store did not take hints in time") from None
+                    raise StorageError("timed out writing hints to the store") from None
                 finally:
                     if done:
                         self.hints.saved()
@@ -206,7 +208,7 @@ class Handoff:
                 await asyncio.sleep(0)
 
     async def stop(self) -> None:
-        """Saves the remaining hints, once the tasks have ended."""
+        """Writes any unsaved hints to the store at shutdown. Call it after the background tasks have been cancelled."""
         try:
             await self._save()
         except DHTError as error:
@@ -216,7 +218,7 @@ class Handoff:
     # --- replay
 
     async def replay(self) -> None:
-        """Delivers hints to every target that can take them, for ever."""
+        """Replays hints to every reachable target until cancelled."""
         while True:
             self.hints.expire(self._clock.wall_ms())
             if self.hints.lost:
@@ -232,7 +234,8 @@ class Handoff:
                     await self._wake.wait()
 
     async def report_losses(self) -> None:
-        """Tells reachable targets which hints were given up, for ever."""
+        """Background loop that tells replicas when hints for them were dropped, so that they run anti-entropy repair
+        instead."""
         while True:
             await self._losses.wait()
             self._losses.clear()
@@ -260,7 +263,8 @@ class Handoff:
             )
 
     def _next(self, now: float) -> tuple[str | None, float | None]:
-        """Returns the next target, or None with the time of the next look (None: wait for an event)."""
+        """Returns (node, None) if a node's hints can be replayed now. Otherwise returns (None, time to check again),
+        where the time is None if only an event can change that."""
         due: float | None = None
         ready: list[str] = []
         for target in self.hints.pending():
@@ -299,7 +303,7 @@ class Handoff:
             _log.debug("hints_replayed", peer=node, hints=len(batch), bytes=size)
 
     async def _send(self, node: str, batch: list[Hint]) -> None:
-        """Sends a batch. Returns when the target holds each record or a newer one."""
+        """Replays a batch of hints to the replica that missed them. Returns once it has each record or a newer one."""
         keys, records = [hint.key for hint in batch], [hint.record for hint in batch]
         if node != self._me:
             await self._node.calls.call(node, ReplicaWrite(0, self._epoch, f"hints:{self._me}", HINT, keys, records))

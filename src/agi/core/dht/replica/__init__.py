@@ -1,1 +1,1 @@
-"""This node's records, its votes on keys under consensus, and their way to the disk."""
+"""The local replica: its records, its Paxos acceptor and group commit."""

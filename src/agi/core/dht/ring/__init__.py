@@ -1,6 +1,6 @@
-"""Which nodes hold a key: consistent hashing, two rings while members change, and the agreed topology.
+"""Key placement: consistent hashing, the joint ring of a membership change, and the agreed topology.
 
-`HashRing` is the ring for users of this package. `Ring` is the immutable one on which nodes work.
+`HashRing` is the public, mutable ring. `Ring` is the immutable one that nodes use.
 """
 
 from agi.core.dht.ring.consistent import (

@@ -1,1 +1,1 @@
-"""The process and its event loop: clocks, tasks, signals, freed memory, exit codes."""
+"""Process and event loop utilities: clocks, tasks, signals, memory management and exit codes."""

@@ -1,65 +1,70 @@
-"""The clocks of a node. They are passed in everywhere, so that a simulation can control them."""
+"""A node's clocks. They are injected everywhere, so that a simulation can control them."""
 
 from __future__ import annotations
 
 import time
-from functools import partial
 from math import inf
 from typing import Protocol
+
+from agi.core.dht import system
 
 
 class Clock(Protocol):
     def wall_ms(self) -> int:
-        """Returns milliseconds since the Unix epoch. They may jump or drift."""
+        """Returns milliseconds since the Unix epoch. This clock may jump or drift."""
 
     def monotonic(self) -> float:
-        """Returns seconds that only go forward, for deadlines and latencies."""
+        """Returns monotonic seconds, for deadlines and latencies."""
 
     def boottime(self) -> float:
-        """Like `monotonic`, but also counts while the machine sleeps. Leases need this, because other nodes go on
-        counting."""
+        """Like `monotonic`, but includes time during which the machine is suspended. Leases need this, because they
+        keep expiring on other nodes."""
 
 
 class SystemClock:
     def wall_ms(self) -> int:
         return time.time_ns() // 1_000_000
 
-    # These run several times in each request, so they have no Python frame.
+    # These run several times per request, so avoid the cost of a Python frame.
     monotonic = staticmethod(time.monotonic)
-    boottime = staticmethod(partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)))
+    boottime = staticmethod(system.boottime)
 
 
 CHECKED_S = 0.01
-"""How long a clock reading is cached. Checking on every call is too slow for the write path."""
+"""How long BoundedClock caches its comparison of the system clock with the peers' clocks. Comparing on every call is
+too slow for the write path."""
 
 
 SET_S = 10.0
-"""For this long after this clock was last right, its lead over the others may be real. All machines may have been
-suspended, or had their clocks set forward. The others report their clocks within this time, which is longer than two
-digests take."""
+"""When the system clock jumps ahead of the peers' clocks, TTLs allow for this long that the jump may be right: all
+machines may have been suspended, or had their clocks set forward. The peers report their clocks again within this time,
+which exceeds two intervals between their periodic messages."""
 
 
 SLOWER = 0.01
-"""A time that is ahead runs this much slower until the machines' clocks have caught up."""
+"""The clock slew rate. After the system clocks were set back, the time that a node uses runs slower by this fraction
+until they catch up."""
 AHEAD_MS_MAX = 86_400_000
-"""A time that is further ahead is given up at once. It would take months to catch up."""
+"""If the time that a node uses is further ahead of the system clocks than this, it is stepped back immediately, because
+slewing would take months."""
 
 
-class HeldClock:
-    """A clock whose wall time stays within the bounds of other nodes' clocks (Peers.heard_wall). One wrong clock then
-    makes no versions of the future, and does not expire live records.
+class BoundedClock:
+    """A clock whose wall time is clamped to the bounds of the peers' clocks. One wrong system clock therefore cannot
+    create future versions or expire live records.
 
-    The others' clocks are kept as their lead over `boottime`, so they stay valid while this machine sleeps. A machine
-    that was suspended from outside sees only its wall clock jump. Other suspended machines see the same. Until the
-    others have reported their clocks, times to live count from the later clock.
+    Peer clocks are stored as offsets from `boottime`, so they stay valid while this machine sleeps. A machine that is
+    suspended externally only sees its wall clock jump, as do other suspended machines. Until the peers have reported
+    their clocks, TTLs count from the later clock.
 
-    If all clocks are set back, the nodes' common time does not follow. It runs slower until the clocks have caught up.
-    Otherwise a time to live of seconds, given before, would last for as long as the clocks were set back. A node falls
-    back only to the time that the others keep, if its own was wrong alone.
+    If all system clocks are set back, the nodes' shared time slews instead: it runs slower until the clocks catch up.
+    Otherwise an existing TTL of a few seconds would be extended by the size of the step. If only this node's clock was
+    wrong, it steps back no further than the peers' time.
 
     Attributes:
-        own: the clock of this machine, which the others are told.
-        offset_ms: how far that clock is beyond the bounds.
+        own: this machine's system clock, which is reported to peers.
+        offset_ms: how far the system clock is ahead of (positive) or behind (negative) the range that the peers' clocks
+            allow.
     """
 
     def __init__(self, own: Clock) -> None:
@@ -72,30 +77,34 @@ class HeldClock:
         self._checked_at = own.boottime()
         self._checked_until = self._right_at = -inf
         self._ahead_ms = self._held_back_ms = 0.0
-        """The lead of the used wall time over `boottime`, and the further lead of this machine's clock."""
+        """`_ahead_ms` is the wall time that this clock returns, as an offset from `boottime`. `_held_back_ms` is how
+        far the system clock is ahead of that wall time."""
 
     def lead_ms(self, wall_ms: int) -> float:
-        """Returns how far a clock that shows `wall_ms` now is ahead of `boottime`. `hold` takes such values."""
+        """Converts a wall clock reading taken just now to an offset from this machine's time since boot. The offset
+        stays valid as time passes, so peers' clocks are stored in this form."""
         return wall_ms - self.boottime() * 1000
 
     def resume(self, wall_ms: int) -> None:
-        """Goes on from the time that an earlier process has stored. The clock may have been set back since."""
+        """Continues from the wall time that the node persisted before it restarted, in case the system clock has been
+        set back since."""
         self._ahead_ms = max(self._ahead_ms, self.lead_ms(wall_ms))
         self.check_again()
 
     def keep(self, low_ms: float, high_ms: float) -> None:
-        """Sets the bounds within which a time that is ahead may stay. They come from the times that the others keep,
-        as `lead_ms` returns them."""
+        """Sets the range within which this clock stays while it slews after the system clocks were set back. The range
+        derives from the slewed times that the peers use. Both limits are offsets from `boottime` (see `lead_ms`)."""
         self._kept_low_ms, self._kept_high_ms = low_ms, high_ms
 
     def hold(self, low_ms: float, high_ms: float, latest_ms: float) -> None:
-        """Sets the bounds of the wall time. `latest_ms` is the latest clock of the others while too few have reported
-        to tell which clock is right, else -inf. All values are as `lead_ms` returns them."""
+        """Sets the bounds, derived from the peers' clocks, to which the wall time is clamped. `latest_ms` is the latest
+        peer clock while too few peers have reported to decide which clock is right, and otherwise -inf. All values are
+        offsets from `boottime` (`lead_ms`)."""
         self._low_ms, self._high_ms, self._latest_ms = low_ms, high_ms, latest_ms
         self.check_again()
 
     def check_again(self) -> None:
-        """Makes the next reading check the machine's clock again."""
+        """Invalidates the cached reading of the system clock."""
         self._checked_until = -inf
 
     def wall_ms(self) -> int:
@@ -115,11 +124,11 @@ class HeldClock:
                 self._right_at = self.monotonic()
         return int(now * 1000 + self._ahead_ms)
 
-    def doubt_ms(self) -> int:
-        """Returns how much later it may be than `wall_ms` says. Expiring records live that much longer. They may
-        outlive their time while no node knows which clock is right, but never end early."""
+    def uncertainty_ms(self) -> int:
+        """Returns how far the true time may be ahead of `wall_ms`. TTLs are extended by this uncertainty, so while the
+        right clock is unknown, records may expire late but never early."""
         if self._latest_ms == -inf and self.lead_ms(self.own.wall_ms()) < self._ahead_ms + 2:
-            return 0  # This is nearly always so.
+            return 0  # The common case.
         self.check_again()
         self.wall_ms()
         later_ms = self._latest_ms - self._ahead_ms

@@ -1,18 +1,21 @@
-"""Handles SIGTERM, Ctrl-C and SIGHUP while a node's program is still being loaded."""
+"""Handles SIGTERM, Ctrl-C and SIGHUP while a node is still importing its modules."""
 
 from __future__ import annotations
 
 import os
 import signal
 
+from agi.core.dht import system
 
-def end_at_once() -> None:
-    """Makes SIGTERM and Ctrl-C end the process with exit code 0 until the node's event loop handles them. Nothing has
-    begun by then. SIGHUP ends no node, so it does nothing here.
 
-    Without this they would leave a traceback, or end the process by the signal. The first process of a container would
-    even ignore SIGTERM, and be killed after the container's grace period.
+def exit_on_signals() -> None:
+    """Makes SIGTERM and Ctrl-C exit with code 0 until the node's event loop installs its own handlers; there is nothing
+    to clean up before then. SIGHUP never stops a node, so it is ignored.
+
+    Otherwise these signals would print a traceback or kill the process. As PID 1 in a container, the node would even
+    ignore SIGTERM, and be killed after the grace period.
     """
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: os._exit(0))
-    signal.signal(signal.SIGHUP, lambda *_: None)
+    for number in system.HANG_UP:
+        signal.signal(number, lambda *_: None)

@@ -1,4 +1,4 @@
-"""Runs and ends asyncio tasks without leaving any behind."""
+"""Helpers that run and cancel asyncio tasks without leaking any."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 from typing import Any, TypeVar
 
+from agi.core.dht import system
 from agi.core.dht.errors import from_wire
 
 T = TypeVar("T")
@@ -17,20 +18,20 @@ CANCEL_AGAIN_S = 0.5
 
 
 async def until_sigterm(work: Coroutine[Any, Any, T]) -> T:
-    """Returns the result of a program's work. SIGTERM cancels the work, so that it can clean up, and this raises
+    """Runs a program's main coroutine. SIGTERM cancels it so that it can clean up, and this then raises
     CancelledError."""
     task = asyncio.ensure_future(work)
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    system.on_signal(asyncio.get_running_loop(), signal.SIGTERM, task.cancel)
     return await task
 
 
 async def cancel_all(tasks: Iterable[asyncio.Task[Any]]) -> None:
-    """Cancels these tasks and returns once all have ended, in whatever way.
+    """Cancels these tasks and waits until all have finished, whatever their outcome.
 
-    A cancellation can get lost. A library may take it for its own (grpc.aio sometimes does), or it may arrive while the
-    task handles another error. Tasks that still run after a while are therefore cancelled again.
+    A cancellation can get lost: a library may swallow it (grpc.aio sometimes does), or it may arrive while the task is
+    handling another error. Tasks that keep running are therefore cancelled again periodically.
     """
-    pending = list(dict.fromkeys(tasks))  # This keeps the order. A set would order the tasks by their addresses.
+    pending = list(dict.fromkeys(tasks))  # Keeps the order deterministic; a set would order tasks by address.
     while pending:
         for task in pending:
             task.cancel()
@@ -38,32 +39,32 @@ async def cancel_all(tasks: Iterable[asyncio.Task[Any]]) -> None:
         pending = [task for task in pending if task not in ended]
         for task in ended:
             if not task.cancelled():
-                task.exception()  # The owner of the task looks at the error itself.
+                task.exception()  # Mark it as retrieved; the task's owner handles the error.
 
 
 async def in_thread(work: Callable[[], T]) -> T:
-    """Runs blocking work in a thread. A cancellation waits for the end of the work, so that the caller can then release
-    what it uses."""
+    """Runs blocking work in a thread. If cancelled, waits for the work to finish, so that the caller can safely release
+    the resources that it uses."""
     working = asyncio.ensure_future(asyncio.to_thread(work))
     try:
         return await asyncio.shield(working)
     except asyncio.CancelledError:
         while not working.done():
-            with contextlib.suppress(asyncio.CancelledError):  # `cancel_all` cancels again after a while.
+            with contextlib.suppress(asyncio.CancelledError):  # `cancel_all` cancels repeatedly.
                 await asyncio.wait((working,))
         raise
 
 
 async def answered(ask: Callable[[Callable[..., None]], object]) -> T:
-    """Returns what a call passes to its callback. If that also gets an error, raises it."""
+    """Awaits a callback-style call: returns the result that it passes to its callback, or raises the error."""
     answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
     ask(partial(resolve, answer))
     return await answer
 
 
 def resolve(future: asyncio.Future[T], result: T, error: Exception | tuple[int, str, int, int] | None = None) -> None:
-    """Ends a future with the error, which may be in its wire form, or else with the result. Does nothing if the caller
-    has given up, since that has ended the future."""
+    """Completes a future with the error, which may be in wire form, or otherwise with the result. Does nothing if the
+    future is already done, as it is after the caller was cancelled."""
     if future.done():
         return
     if error is None:
@@ -73,7 +74,7 @@ def resolve(future: asyncio.Future[T], result: T, error: Exception | tuple[int, 
 
 
 async def first_of(*work: Coroutine[Any, Any, object]) -> None:
-    """Returns once one of these has ended, and raises its error. Cancels the others."""
+    """Waits for the first coroutine to finish, cancels the others, and raises its error if it failed."""
     tasks = [asyncio.ensure_future(each) for each in work]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -83,8 +84,9 @@ async def first_of(*work: Coroutine[Any, Any, object]) -> None:
 
 
 async def all_of(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
-    """Returns all results in order. At the first error it cancels the others and raises that error. If the call is
-    cancelled, it raises the cancellation even if one of them fails meanwhile, unlike `asyncio.gather`."""
+    """Runs coroutines concurrently and returns their results in order. On the first error, cancels the others and
+    raises it. Unlike `asyncio.gather`, a cancelled call always raises CancelledError, even if a coroutine fails
+    meanwhile."""
     tasks = [asyncio.ensure_future(each) for each in work]
     if not tasks:
         return []

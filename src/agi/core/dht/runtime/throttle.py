@@ -1,10 +1,10 @@
-"""Limits the log lines that one fault causes."""
+"""Rate limiting for log lines."""
 
 from __future__ import annotations
 
 
 class Throttle:
-    """Lets a few lines through in each second. A fault that affects every request must not cause a flood of lines.
+    """Allows a few log lines per second, so that a fault that affects every request cannot flood the log.
 
     >>> throttle = Throttle(per_second=2)
     >>> [throttle.allows(0.0), throttle.allows(0.1), throttle.allows(0.2), throttle.allows(1.5)]
@@ -16,7 +16,7 @@ class Throttle:
         self._second = -1
         self._left = 0
         self.suppressed = 0
-        """Lines held back since the last one that passed. The caller logs this number and sets it to 0."""
+        """The number of log lines suppressed since the last allowed one. The caller logs this count and resets it."""
 
     def allows(self, now: float) -> bool:
         second = int(now)

@@ -1,4 +1,4 @@
-"""The version of this program."""
+"""The installed version of this package."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from functools import cache
 
 @cache
 def program_version() -> str:
-    # Clients seldom need it, and it takes 10 ms to import.
+    # Imported lazily: clients rarely need it, and the import takes 10 ms.
     from importlib.metadata import PackageNotFoundError, version
 
     try:
         return version("agi-hpc")
-    except PackageNotFoundError:  # The program runs from a checkout without an installation.
+    except PackageNotFoundError:  # Running from a source checkout.
         return "unknown"

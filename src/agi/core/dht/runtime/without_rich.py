@@ -1,11 +1,11 @@
-"""Imported before structlog, which would load `rich` to colour tracebacks. A node writes none, and starts a tenth
+"""Imports structlog without `rich`, which it would load for coloured tracebacks. A node prints none, and starts 10%
 faster without those 52 modules."""
 
 import sys
 
 if "rich" not in sys.modules:
-    sys.modules["rich"] = None  # type: ignore[assignment]  # Python refuses the import then.
+    sys.modules["rich"] = None  # type: ignore[assignment]  # Makes `import rich` fail.
     try:
-        import structlog  # noqa: F401  # It looks for rich once.
+        import structlog  # noqa: F401  # It checks for rich only at import time.
     finally:
         del sys.modules["rich"]

@@ -1,10 +1,13 @@
-"""How are items found by meaning? Everything that one node knows of them:
+"""Vector search at one node:
 
-- filters.py: the conditions on fields, and how one item is judged
-- columns.py: the fields of many items as arrays, and how all are judged at once
-- dense.py, large.py, eight_bits.py: the vectors, and a process that helps where they are many
-- index.py: the items of one collection, and which of them a search proposes
-- indexes.py: keeps the indexes of this node equal to its store
+- search/filters.py: metadata filters, evaluated on one item
+- search/columns.py: columnar metadata, for evaluating a filter on all items at once
+- search/key_order.py: finds the items in a key range
+- search/dense.py, search/faiss_index.py, search/faiss_worker.py: the vectors, and a helper process for large
+  collections
+- search/index.py: the index of one collection, which returns a search's candidates
+- search/loading.py: reads a collection from the store
+- search/manager.py: keeps the node's indexes in sync with its store
 
-The arrays need numpy, which nodes import once somebody searches. docs/protocol.md has the rules (M1) to (M10).
+The arrays need numpy, which a node imports at its first search. docs/protocol.md has the rules (M1) to (M13).
 """

@@ -1,104 +1,270 @@
-"""One field of all items as an array, so that a filter judges many items at once.
+"""Evaluates filters on all rows of an index at once, with the same answers as search/filters.py.
 
-Numbers are kept as they are. All other values get a code, and a condition is judged once for each distinct one. A code
-is used again once nobody has its value.
+Each row keeps its metadata encoded, so loading an index decodes none. A field becomes a dictionary-encoded column when
+a filter first uses it, and a condition is then evaluated once per distinct value, mostly inside numpy. The results of
+recent filters are cached, so that repeating one evaluates only the rows that were written since.
 """
 
 from __future__ import annotations
 
+import asyncio
+import sys
+from collections import defaultdict
+from collections.abc import Hashable, Sequence
+from hashlib import blake2b
 from typing import Any
 
 import numpy as np
 
-from agi.core.dht.protocol.vectors import Field
-from agi.core.dht.search.filters import AMONG, EQUAL, NOT_AMONG, ORDER, OTHER, fits
+from agi.core.dht.errors import UNREADABLE
+from agi.core.dht.protocol.metadata import NESTED, unpack_fields
+from agi.core.dht.search import filters
+from agi.core.dht.search.filters import (
+    MISSING,
+    ORDER,
+    Clause,
+    Condition,
+    Filter,
+    Path,
+    ValueKind,
+    kind_of,
+    token_of,
+    value_at,
+)
 
 Array = np.ndarray[Any, Any]
 
-ABSENT, NUMBER = 0, 1
-"""The codes of rows without a value, and of rows whose value is in the array of numbers."""
-EXACT = 2.0**53
-"""64-bit floats cannot tell whole numbers from here on apart. Such rows pass, and the coordinator judges them."""
+COLUMNS_MAX = 64
+"""Maximum number of columns per index. Beyond that, the least recently used is evicted."""
+SELECTIONS_MAX = 16
+"""Maximum number of filters whose results an index caches."""
+SLICE_ROWS = 2048
+"""A filter yields to the event loop after decoding this many rows, and after each condition on more rows than this."""
+ROW_BYTES, VALUE_BYTES = 40, 120
+"""Approximate Python overhead per row, and per distinct value of a column."""
+UNREAD, ABSENT = 0, 1
+"""The reserved codes of a column: the row has not been decoded yet, or lacks the field."""
+
+_NESTED = NESTED.encode()
 
 
-class Column:
-    def __init__(self, rows: int) -> None:
-        self._codes = np.zeros(rows, np.int32)
-        self._numbers: Array | None = None
-        self._code_of: dict[tuple[bool, Field | bytes], int] = {}
-        """By the value, and whether it is a boolean: True is not 1 here."""
-        self._values: list[Field | bytes | None] = [None, None]
-        self._counts = [0, 0]
-        self._free: list[int] = []
+class Metadata:
+    """The metadata of an index's rows."""
+
+    def __init__(self) -> None:
+        self._packed: list[bytes] = []
+        self._bytes = 0
+        self._columns: dict[Path, Column] = {}
+        self._selections: dict[bytes, Selection] = {}
 
     @property
     def size_bytes(self) -> int:
-        return self._codes.nbytes + (0 if self._numbers is None else self._numbers.nbytes)
+        return self._bytes + ROW_BYTES * len(self._packed) + sum(cache.size_bytes for cache in self._caches())
 
-    def grow(self, rows: int) -> None:
-        self._codes = grown(self._codes, rows)
-        if self._numbers is not None:
-            self._numbers = grown(self._numbers, rows)
+    def _caches(self) -> list[Column | Selection]:
+        return [*self._columns.values(), *self._selections.values()]
 
-    def put(self, row: int, value: Field | bytes) -> None:
-        """Sets the value of a row that has none."""
-        if isinstance(value, int | float) and not isinstance(value, bool):
-            if self._numbers is None:
-                self._numbers = np.zeros(len(self._codes))
-            self._codes[row], self._numbers[row] = NUMBER, value
-            return
-        token = isinstance(value, bool), value
-        code = self._code_of.get(token)
-        if code is None:
-            code = self._code_of[token] = self._free.pop() if self._free else len(self._values)
-            if code == len(self._values):
-                self._values.append(value)
-                self._counts.append(0)
-            self._values[code] = value
-        self._counts[code] += 1
-        self._codes[row] = code
+    def put(self, rows: Sequence[int], packed: Sequence[bytes]) -> None:
+        """Sets the encoded metadata of rows that no running search reads."""
+        held = self._packed
+        held += [b""] * (max(rows) + 1 - len(held))
+        self._bytes += sum(map(len, packed)) - sum(map(len, map(held.__getitem__, rows)))
+        for row, each in zip(rows, packed, strict=True):
+            held[row] = each
+        for cache in self._caches():
+            cache.invalidate(rows)
 
-    def clear(self, row: int) -> None:
-        code, self._codes[row] = int(self._codes[row]), ABSENT
-        if code > NUMBER:
-            self._counts[code] -= 1
-            if not self._counts[code]:
-                value = self._values[code]
-                assert value is not None
-                del self._code_of[isinstance(value, bool), value]
-                self._free.append(code)
+    def evict_columns(self) -> None:
+        self._columns.clear()
+        self._selections.clear()
 
-    def fitting(self, rows: int, kind: str, wanted: Any) -> Array:
-        """Returns which of the first rows may meet a condition."""
-        codes = self._codes[:rows]
-        if kind in ORDER:
-            verdicts = np.array([not isinstance(value, bytes) and fits(value, kind, wanted) for value in self._values])
-        else:
-            verdicts = np.zeros(len(self._values), bool)
-            for each in (wanted,) if kind in (EQUAL, OTHER) else wanted:
-                verdicts[self._code_of.get((isinstance(each, bool), each), ABSENT)] = True
-            verdicts[ABSENT] = False
-            if kind in (OTHER, NOT_AMONG):
-                verdicts = ~verdicts
-        found: Array = verdicts[codes]
-        if self._numbers is None:
+    def _selection(self, where: Filter) -> Selection:
+        name = blake2b(where.packed).digest()  # A filter can be much larger than its results.
+        selection = self._selections.pop(name, None) or Selection()
+        if len(self._selections) >= SELECTIONS_MAX:
+            del self._selections[next(iter(self._selections))]
+        self._selections[name] = selection
+        return selection
+
+    async def matching(self, where: Filter, among: Array) -> Array:
+        """Returns a mask of the rows that are in the mask `among` and match a filter."""
+        if not where.packed:
+            return among
+        selection = self._selection(where)
+        if (unknown := selection.unknown(among)).any():
+            selection.learn(unknown, await self._evaluate(where.root, unknown))
+        return selection.selected(among)
+
+    async def _evaluate(self, part: Condition | Clause, among: Array) -> Array:
+        if isinstance(part, Condition):
+            return await self._satisfying(part, among)
+        left = among
+        for inner in part.parts:  # Each part looks only at the rows that are still undecided.
+            found = await self._evaluate(inner, left)
+            left = found if part.operator == filters.AND else left & ~found
+        return among & ~left if part.operator == filters.OR else left
+
+    async def _satisfying(self, condition: Condition, among: Array) -> Array:
+        if len(among) > SLICE_ROWS:
+            await asyncio.sleep(0)
+        column = self._column(condition.path)
+        unread = column.unread(among)
+        for at in range(0, len(unread), SLICE_ROWS):
+            if at:
+                await asyncio.sleep(0)
+            rows = unread[at : at + SLICE_ROWS]
+            column.fill(rows, self._values(rows, condition.path))
+        return column.satisfying(condition, among)
+
+    def _column(self, path: Path) -> Column:
+        column = self._columns.pop(path, None)
+        if column is None or column.distinct > 2 * len(self._packed) + SLICE_ROWS:  # Most of its values are unused.
+            column = Column()
+        if len(self._columns) >= COLUMNS_MAX:
+            del self._columns[next(iter(self._columns))]
+        self._columns[path] = column
+        return column
+
+    def _values(self, rows: Array, path: Path) -> list[Any]:
+        name, values = path[0].encode(), []
+        for packed in map(self._packed.__getitem__, rows.tolist()):
+            try:  # Looking for the name is much cheaper than decoding.
+                values.append(value_at(unpack_fields(packed), path) if name in packed or _NESTED in packed else MISSING)
+            except UNREADABLE:  # The coordinator rejects the item if it becomes a candidate.
+                values.append(MISSING)
+        return values
+
+
+class Selection:
+    """Which rows a filter selects, as far as that is known. All arguments and results are masks."""
+
+    def __init__(self) -> None:
+        self._known = np.zeros(0, bool)
+        self._selected = np.zeros(0, bool)
+
+    @property
+    def size_bytes(self) -> int:
+        return self._known.nbytes + self._selected.nbytes
+
+    def invalidate(self, rows: Sequence[int]) -> None:
+        size = len(self._known)
+        self._known[[row for row in rows if row < size]] = False
+
+    def unknown(self, among: Array) -> Array:
+        """Returns those of these rows that must be passed to `learn`."""
+        if len(self._known) < len(among):
+            size = len(among) + len(among) // 8
+            self._known, self._selected = grown(self._known, size), grown(self._selected, size)
+        found: Array = among & ~self._known[: len(among)]
+        return found
+
+    def learn(self, rows: Array, selected: Array) -> None:
+        self._known[: len(rows)] |= rows
+        self._selected[: len(rows)] &= ~rows
+        self._selected[: len(rows)] |= rows & selected
+
+    def selected(self, among: Array) -> Array:
+        found: Array = among & self._selected[: len(among)]
+        return found
+
+
+class Column:
+    """One field of all rows. Each row has a code, which is an index into the distinct values."""
+
+    def __init__(self) -> None:
+        self.distinct = ABSENT + 1
+        self._codes = np.zeros(0, np.int32)
+        self._code_of: dict[Hashable, int] = {MISSING: ABSENT}
+        self._values = np.zeros(self.distinct, object)
+        self._kinds = np.zeros(self.distinct, np.int8)
+        self._numbers = np.zeros(self.distinct)
+        self._lists_with: defaultdict[Hashable, list[int]] = defaultdict(list)
+        """For each element, the codes of the lists that contain it."""
+        self._bytes = 0
+
+    @property
+    def size_bytes(self) -> int:
+        return self._codes.nbytes + self._bytes
+
+    def invalidate(self, rows: Sequence[int]) -> None:
+        self._codes[[row for row in rows if row < len(self._codes)]] = UNREAD
+
+    def unread(self, among: Array) -> Array:
+        """Returns the rows of a mask that must be passed to `fill`."""
+        if len(self._codes) < len(among):
+            self._codes = grown(self._codes, len(among) + len(among) // 8)
+        return np.flatnonzero(among & (self._codes[: len(among)] == UNREAD))
+
+    def fill(self, rows: Array, values: Sequence[Any]) -> None:
+        known = self._code_of.get
+        self._codes[rows] = [known(token := token_of(value)) or self._add(token, value) for value in values]
+
+    def _add(self, token: Hashable, value: Any) -> int:
+        code = self._code_of[token] = self.distinct
+        self.distinct += 1
+        if code == len(self._kinds):
+            arrays = self._values, self._kinds, self._numbers
+            self._values, self._kinds, self._numbers = (grown(each, 2 * code) for each in arrays)
+        self._bytes += VALUE_BYTES + (len(repr(value)) if isinstance(value, list | dict) else sys.getsizeof(value))
+        if kind := kind_of(value):
+            self._values[code], self._kinds[code] = value, kind
+            if kind == ValueKind.NUMBER:
+                self._numbers[code] = value
+        elif isinstance(value, list):
+            self._bytes += VALUE_BYTES * len(value)
+            for element in {*map(token_of, value)}:
+                self._lists_with[element].append(code)
+        return code
+
+    def satisfying(self, condition: Condition, among: Array) -> Array:
+        codes = self._codes[: len(among)]
+        if 2 * np.count_nonzero(among) >= len(among):
+            found: Array = self._verdicts(condition, np.arange(self.distinct)).take(codes) & among
             return found
-        return np.where(codes == NUMBER, self._compared(self._numbers[:rows], kind, wanted), found)
+        found, rows = np.zeros(len(among), bool), np.flatnonzero(among)
+        codes = codes[rows]
+        found[rows] = self._verdicts(condition, codes if len(codes) < self.distinct else np.arange(self.distinct))[
+            codes
+        ]
+        return found
 
-    @staticmethod
-    def _compared(numbers: Array, kind: str, wanted: Any) -> Array:
-        given = [each for each in (wanted if kind in (AMONG, NOT_AMONG) else (wanted,)) if not isinstance(each, bool)]
-        given = [float(each) for each in given if not isinstance(each, str)]
-        if kind in ORDER:
-            met = ORDER[kind](numbers, given[0]) if given else np.zeros(len(numbers), bool)
+    def _verdicts(self, condition: Condition, wanted: Array) -> Array:
+        """Returns by code whether a value satisfies a condition. Only the entries of the `wanted` codes are valid."""
+        _, operator, operand, tokens = condition
+        verdicts = np.zeros(self.distinct, bool)
+        if operator == filters.EXISTS:
+            verdicts[ABSENT] = True
+            return ~verdicts if operand else verdicts
+        if operator in ORDER:
+            kind = kind_of(operand)
+            codes = self._of_kind(wanted, kind) if kind else np.zeros(0, int)
+            if kind == ValueKind.NUMBER:  # Floats decide, except between numbers that round to the same float.
+                numbers = self._numbers[codes]
+                verdicts[codes] = ORDER[operator](numbers, float(operand))
+                codes = codes[numbers == float(operand)]
+            verdicts[codes] = ORDER[operator](self._values[codes], np.array([operand], object))
+        elif operator in (filters.CONTAINS, filters.CONTAINS_ANY_CASE):
+            if isinstance(operand, str):
+                texts = self._values[codes := self._of_kind(wanted, ValueKind.TEXT)].tolist()
+                if operator == filters.CONTAINS_ANY_CASE:
+                    texts, operand = map(str.casefold, texts), operand.casefold()
+                verdicts[codes] = [operand in text for text in texts]
+            if operator == filters.CONTAINS:
+                verdicts[self._lists_with.get(token_of(operand), [])] = True
         else:
-            met = np.isin(numbers, given, invert=kind in (OTHER, NOT_AMONG))
-        found: Array = met | (np.abs(numbers) >= EXACT)
+            verdicts[[self._code_of.get(token, UNREAD) for token in tokens]] = True
+            verdicts[ABSENT] = None in tokens
+            if operator in (filters.OTHER, filters.NOT_AMONG):
+                return ~verdicts
+        return verdicts
+
+    def _of_kind(self, codes: Array, kind: ValueKind) -> Array:
+        found: Array = codes[self._kinds.take(codes) == int(kind)]
         return found
 
 
 def grown(old: Array, rows: int) -> Array:
-    """Returns a longer copy, filled with zeros."""
+    """Returns a copy of the array, extended with zeros to `rows` elements."""
     new = np.zeros(rows, old.dtype)
     new[: len(old)] = old
     return new

@@ -1,15 +1,18 @@
-"""The conditions of a search on the fields of items, such as `{"kind": "taste", "year": {"$gte": 2025}}`."""
+"""Metadata filters, such as `{"kind": "taste", "year": {"$gte": 2025}}`: parsing, and evaluation on one item.
+
+This module defines what a filter means. search/columns.py computes the same answers for many items at once.
+"""
 
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Mapping
-from typing import Any, TypeAlias
-
-import msgspec
+from collections.abc import Callable, Hashable, Mapping
+from datetime import date, datetime
+from enum import IntEnum
+from typing import Any, NamedTuple, TypeAlias
 
 from agi.core.dht.errors import UNREADABLE, InvalidRequest
-from agi.core.dht.protocol.vectors import Field, is_field
+from agi.core.dht.protocol.metadata import DEPTH_MAX, decode, encode, field_of, from_numpy, is_scalar, name_of
 
 ORDER: dict[str, Callable[[Any, Any], Any]] = {
     "$gt": operator.gt,
@@ -18,54 +21,230 @@ ORDER: dict[str, Callable[[Any, Any], Any]] = {
     "$lte": operator.le,
 }
 EQUAL, OTHER, AMONG, NOT_AMONG = "$eq", "$ne", "$in", "$nin"
-KNOWN = (EQUAL, OTHER, AMONG, NOT_AMONG, *ORDER)
+CONTAINS, CONTAINS_ANY_CASE, EXISTS = "$contains", "$icontains", "$exists"
+AND, OR, NOT = LOGICAL = "$and", "$or", "$not"
+BASIC = (EQUAL, OTHER, AMONG, NOT_AMONG, *ORDER)
+"""The operators of version 0.7."""
+OPERATORS = (*BASIC, CONTAINS, CONTAINS_ANY_CASE, EXISTS)
 
-Conditions: TypeAlias = list[tuple[str, str, Any]]
-"""All have to hold: (field, one of KNOWN, the value or values)."""
+CONDITIONS_MAX = 256
+VALUES_MAX = 20_000
+"""Maximum number of values in a filter, including the elements of its lists."""
+FILTER_BYTES_MAX = 1 << 20
 
+MISSING: Any = object()
+"""The value of a field that an item does not have."""
 
-def conditions_of(where: object) -> Conditions:
-    """Returns what a program has given as a filter. Raises InvalidRequest if nobody understands it."""
-    if not isinstance(where, Mapping):
-        raise InvalidRequest(f"a filter maps fields to values or conditions, not {where!r:.40}")
-    found: Conditions = []
-    for name, wanted in where.items():
-        for kind, value in wanted.items() if isinstance(wanted, Mapping) else ((EQUAL, wanted),):
-            if kind not in KNOWN:
-                raise InvalidRequest(f"a filter knows {', '.join(KNOWN)}, not {kind!r:.40} (field {name!r:.40})")
-            several = kind in (AMONG, NOT_AMONG)
-            if not (isinstance(value, list | tuple) and all(map(is_field, value)) if several else is_field(value)):
-                takes = "a list of texts, numbers or booleans" if several else "a text, a number, True or False"
-                raise InvalidRequest(f"the filter {kind} of the field {name!r:.40} takes {takes}, not {value!r:.40}")
-            found.append((name, kind, value))
-    return found
+Path: TypeAlias = tuple[str, ...]
 
 
-def unpacked(where: bytes) -> Conditions:
-    """Returns the conditions that a message carries. Raises InvalidRequest."""
-    try:
-        return conditions_of(msgspec.msgpack.decode(where)) if where else []
-    except UNREADABLE as error:
-        raise InvalidRequest(f"the filter cannot be read: {error}") from None
+class ValueKind(IntEnum):
+    """The types whose values can be ordered. As in Python, values of different kinds cannot."""
+
+    UNORDERED = 0
+    NUMBER = 1
+    TEXT = 2
+    DATE = 3
+    NAIVE_TIME = 4
+    AWARE_TIME = 5
 
 
-def meets(fields: Mapping[str, Field], conditions: Conditions) -> bool:
-    return all(fits(fields.get(name), kind, wanted) for name, kind, wanted in conditions)
+class Condition(NamedTuple):
+    """One operator on one field. `tokens` identifies the values that an equality or membership operator looks for."""
+
+    path: Path
+    operator: str
+    operand: Any
+    tokens: frozenset[Hashable]
 
 
-def fits(value: Field | None, kind: str, wanted: Any) -> bool:
-    """Judges one value, None for an item without the field. Text is compared with text, and numbers with numbers."""
-    if kind == EQUAL:
-        return _same(value, wanted)
-    if kind == OTHER:
-        return not _same(value, wanted)
-    if kind in (AMONG, NOT_AMONG):
-        return any(_same(value, each) for each in wanted) is (kind == AMONG)
-    if isinstance(value, bool) or isinstance(wanted, bool) or isinstance(value, str) is not isinstance(wanted, str):
-        return False
-    return value is not None and bool(ORDER[kind](value, wanted))
+class Clause(NamedTuple):
+    """Matches if all (AND), any (OR) or none (NOT) of its parts match."""
+
+    operator: str
+    parts: tuple[Condition | Clause, ...]
 
 
-def _same(value: Field | None, wanted: Field) -> bool:
-    """True is not 1 here."""
-    return value == wanted and isinstance(value, bool) is isinstance(wanted, bool)
+class FlatFilter(dict[str, Any]):
+    """A filter for items without nested metadata. Dots are just part of its names, so version 0.7 can evaluate it."""
+
+
+class Filter:
+    """A validated filter. Raises InvalidRequest if `where` is malformed or too large.
+
+    Attributes:
+        root: an AND of its top-level conditions and clauses.
+        packed: its encoding in requests. Empty if it has no conditions.
+    """
+
+    def __init__(self, where: object = None) -> None:
+        if where is not None and not isinstance(where, Mapping):
+            raise InvalidRequest(f"a filter must map fields to values or conditions; got {where!r:.40}")
+        self._conditions = self._values = 0
+        self._flat = isinstance(where, FlatFilter)
+        self.where, parts = self._parse(where, (), 0) if where else ({}, [])
+        self.root = Clause(AND, tuple(parts))
+        self.packed = encode(self.where) if where else b""
+        _check_size(len(self.packed), FILTER_BYTES_MAX, "bytes")
+
+    @classmethod
+    def unpack(cls, packed: bytes) -> Filter:
+        """Decodes the filter of a request. Raises InvalidRequest."""
+        _check_size(len(packed), FILTER_BYTES_MAX, "bytes")
+        try:
+            return cls(decode(packed) if packed else None)
+        except UNREADABLE as error:
+            raise InvalidRequest(f"the filter cannot be read: {error}") from None
+
+    def matches(self, fields: Mapping[str, Any]) -> bool:
+        return _matches(self.root, fields)
+
+    def basic_part(self) -> dict[str, Any]:
+        """Returns the top-level conditions that version 0.7 evaluates correctly (M11). Every item that matches the
+        filter matches them too."""
+        return {
+            name: wanted
+            for name, wanted in self.where.items()
+            if name not in LOGICAL and (self._flat or "." not in name) and _is_basic(wanted)
+        }
+
+    @property
+    def is_basic(self) -> bool:
+        return len(self.basic_part()) == len(self.where)
+
+    def _parse(self, where: object, path: Path, depth: int) -> tuple[dict[str, Any], list[Condition | Clause]]:
+        """Returns a filter with built-in types only, and the parts that must all match. `path` is the field that its
+        operators apply to."""
+        if not isinstance(where, Mapping) or not where:
+            place = f" (field {'.'.join(path)!r:.40})" if path else ""
+            raise InvalidRequest(f"each part of a filter must be a dict with a condition; got {where!r:.40}{place}")
+        if depth > DEPTH_MAX:
+            raise InvalidRequest(f"a filter must be nested at most {DEPTH_MAX} deep")
+        plain: dict[str, Any] = {}
+        parts: list[Condition | Clause] = []
+        for key, wanted in where.items():
+            name = name_of(key)
+            if name in LOGICAL:
+                listed = [wanted] if name == NOT and isinstance(wanted, Mapping) else wanted
+                if not isinstance(listed, list | tuple) or not listed:
+                    raise InvalidRequest(f"{name} takes a list of at least one filter; got {wanted!r:.40}")
+                parsed = [self._parse(each, path, depth + 1) for each in listed]
+                plain[name] = [each for each, _ in parsed]
+                parts.append(Clause(name, tuple(Clause(AND, tuple(each)) for _, each in parsed)))
+            elif name in OPERATORS and path:
+                parts.append(condition := self._condition(path, name, wanted))
+                plain[name] = condition.operand
+            elif name.startswith("$") and (path or name in OPERATORS or isinstance(wanted, list | tuple)):
+                raise InvalidRequest(
+                    f"filter operators are {', '.join(LOGICAL)}, and on a field {', '.join(OPERATORS)}; got "
+                    f"{name!r:.40}" + (f" (field {'.'.join(path)!r:.40})" if path else " without a field")
+                )
+            elif isinstance(wanted, Mapping):
+                plain[name], inner = self._parse(wanted, (*path, name), depth + 1)
+                parts += inner
+            else:
+                parts.append(condition := self._condition((*path, name), EQUAL, wanted))
+                plain[name] = condition.operand
+        return plain, parts
+
+    def _condition(self, path: Path, kind: str, given: Any) -> Condition:
+        given, name = [*given] if isinstance(given, set | frozenset) and kind in (AMONG, NOT_AMONG) else given, path[-1]
+        self._conditions += 1
+        _check_size(self._conditions, CONDITIONS_MAX, "conditions")
+        self._count(from_numpy(given), 0)
+        operand, takes = field_of(given, name), ""
+        if kind in (AMONG, NOT_AMONG):
+            if isinstance(operand, list):
+                return Condition(path, kind, operand, frozenset(map(token_of, operand)))
+            takes = "a list"
+        elif kind in ORDER and not kind_of(operand) and not isinstance(operand, bool):
+            takes = "a number, string or date"
+        elif kind == CONTAINS_ANY_CASE and not isinstance(operand, str):
+            takes = "a string"
+        elif kind == EXISTS and not isinstance(operand, bool):
+            takes = "True or False"
+        if takes:
+            raise InvalidRequest(f"the filter {kind} on field {name!r:.40} takes {takes}; got {given!r:.40}")
+        return Condition(path, kind, operand, frozenset((token_of(operand),)))
+
+    def _count(self, value: Any, depth: int) -> None:
+        """Counts an operand's values, so that an oversized one is refused before it is converted."""
+        if isinstance(value, list | tuple | dict) and depth <= DEPTH_MAX:
+            self._values += len(value)
+            _check_size(self._values, VALUES_MAX, "values")
+            for each in value.values() if isinstance(value, dict) else value:
+                if not isinstance(each, str | int):
+                    self._count(each, depth + 1)
+
+
+def _check_size(size: int, most: int, unit: str) -> None:
+    if size > most:
+        raise InvalidRequest(f"a filter must have at most {most:,} {unit}; got at least {size:,}")
+
+
+def _is_basic(wanted: Any) -> bool:
+    if not isinstance(wanted, dict):
+        return is_scalar(wanted)
+    return all(
+        kind in BASIC and all(map(is_scalar, operand if kind in (AMONG, NOT_AMONG) else (operand,)))
+        for kind, operand in wanted.items()
+    )
+
+
+def _matches(part: Condition | Clause, fields: Mapping[str, Any]) -> bool:
+    if isinstance(part, Condition):
+        return satisfies(value_at(fields, part.path), part)
+    each = (_matches(inner, fields) for inner in part.parts)
+    return all(each) if part.operator == AND else any(each) is (part.operator == OR)
+
+
+def value_at(value: Any, path: Path) -> Any:
+    """Returns a nested field, or MISSING. A name with dots is itself a path, unless a field has exactly that name."""
+    for name in path:
+        if not isinstance(value, dict):
+            return MISSING
+        if name in value:
+            value = value[name]
+        elif "." in name:
+            value = value_at(value, tuple(name.split(".")))
+        else:
+            return MISSING
+    return value
+
+
+def satisfies(value: Any, condition: Condition) -> bool:
+    """Evaluates a condition on one value, which may be MISSING."""
+    _, kind, operand, tokens = condition
+    if kind == EXISTS:
+        return (value is not MISSING) is operand
+    if kind in ORDER:
+        return kind_of(value) == kind_of(operand) != ValueKind.UNORDERED and bool(ORDER[kind](value, operand))
+    if kind == CONTAINS:
+        if isinstance(value, list):
+            return not tokens.isdisjoint(map(token_of, value))
+        return isinstance(value, str) and isinstance(operand, str) and operand in value
+    if kind == CONTAINS_ANY_CASE:
+        return isinstance(value, str) and operand.casefold() in value.casefold()
+    return (token_of(None if value is MISSING else value) in tokens) is (kind in (EQUAL, AMONG))
+
+
+def token_of(value: Any) -> Hashable:
+    """Returns a hashable stand-in that is equal for equal values, except that True differs from 1."""
+    kind = type(value)
+    if kind is bool:
+        return bool, value
+    if kind is list:
+        return list, tuple(map(token_of, value))
+    if kind is dict:
+        return dict, frozenset((name, token_of(each)) for name, each in value.items())
+    token: Hashable = value
+    return token
+
+
+_KINDS = {int: ValueKind.NUMBER, float: ValueKind.NUMBER, str: ValueKind.TEXT, date: ValueKind.DATE}
+
+
+def kind_of(value: Any) -> ValueKind:
+    if isinstance(value, datetime):
+        return ValueKind.NAIVE_TIME if value.utcoffset() is None else ValueKind.AWARE_TIME
+    return _KINDS.get(type(value), ValueKind.UNORDERED)

@@ -1,73 +1,95 @@
-"""The items of one collection at one node, as arrays in memory.
+"""The in-memory index of one collection at one node.
 
-Each vector has a row. The keys, and their groups (all up to the last colon), lead to the rows. A search sees the rows
-as they were when it began, while a thread compares them. Rows that are given up meanwhile are therefore used again only
-once it has ended.
+Each vector has a row. A search runs on a snapshot of the rows, partly in a thread, so rows that are freed in the
+meantime are reused only after it ends.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from heapq import nsmallest
+from itertools import compress
+from math import inf
+from typing import NamedTuple, TypeAlias
 
 import numpy as np
-from sortedcontainers import SortedDict
+from numpy.typing import ArrayLike
 
 from agi.core.dht.errors import InvalidRequest, StorageCorrupt
-from agi.core.dht.protocol.access import prefix_end
+from agi.core.dht.parts.large import inline_part
 from agi.core.dht.protocol.consensus import is_register, state_of
 from agi.core.dht.protocol.record import EXPIRES, FLAGS, HEADER, expires_ms_of
-from agi.core.dht.protocol.vectors import Definition, Packed, item_of
-from agi.core.dht.search.columns import Array, Column, grown
-from agi.core.dht.search.dense import is_comparable, numbers_of
-from agi.core.dht.search.filters import Conditions, fits
-from agi.core.dht.search.large import Large
+from agi.core.dht.protocol.vectors import Definition, Rank, sections_of, single_head
+from agi.core.dht.search.columns import Array, Metadata, grown
+from agi.core.dht.search.dense import is_comparable, matrix_of
+from agi.core.dht.search.faiss_index import FaissVectors
+from agi.core.dht.search.filters import Filter
+from agi.core.dht.search.key_order import KeyOrder
 
-KEY_BYTES = 250
-"""About what Python takes for a key, beyond the arrays."""
+KEY_BYTES = 210
+"""Approximate Python overhead per key, in addition to the arrays."""
 ROWS_LEAST = 256
-FIELDS_MAX = 256
-"""The index has a column for this many fields. Conditions on further ones are judged by the coordinator alone."""
 VERSION = 16
-"""The bytes of a record's header that tell it from others of its key."""
+"""The number of leading bytes of a record (version and writer id) that distinguish it from other writes of the same
+key."""
+BULK_KEYS = 32
+"""From this many records on, numpy decodes them together."""
+
+_HEADS = np.dtype(
+    {
+        "names": ["version", "flags", "expires", "head", "fields_size"],
+        "formats": [f"S{VERSION}", "u1", ">i8", f"S{len(single_head(1))}", "<u4"],
+        "offsets": [0, FLAGS, HEADER - 8, HEADER, HEADER + len(single_head(1))],
+    }
+)
+"""The start of a plain record (protocol/record.py) that holds an item (protocol/vectors.py)."""
+
+_Item: TypeAlias = tuple[bytes, bytes, int, bytes, bytes]
+"""An item on its way into the index: key, version, expiry time, encoded metadata and vectors."""
 
 
-class Moment(NamedTuple):
-    """What one search compares: the first `rows` of an index, as they are when it begins. `fitting` says which of them
-    count, None for all."""
+class IndexSnapshot(NamedTuple):
+    """The snapshot that one search runs on: the first `rows` rows of an index. `fitting` masks the eligible rows, and
+    `extra` is the number of vectors beyond one per key."""
 
     number: int
     rows: int
-    fitting: Array | None
+    fitting: Array
+    extra: int
+
+
+class Candidates(NamedTuple):
+    """The best keys of a search with their scores, and the rank of the next one, or None if there are no others."""
+
+    keys: list[bytes]
+    scores: list[float]
+    floor: Rank | None
 
 
 class Index:
-    """
+    """The vectors, metadata and versions of one collection's items.
+
     Attributes:
-        skipped: how many values under the prefix were left out, because their vectors are broken or of another size.
+        skipped: the number of values that were not indexed because their vectors are invalid or have the wrong
+            dimensions.
     """
 
-    def __init__(self, prefix: bytes, definition: Definition) -> None:
-        self._prefix = prefix
-        self._definition = definition
+    def __init__(self, definition: Definition) -> None:
+        self._dims = definition.dims
         self.skipped = 0
-        self._dense = Large(definition)
+        self.metadata = Metadata()
+        self._dense = FaissVectors(definition)
         self._keys: list[bytes] = []
         self._rows: dict[bytes, tuple[int, ...]] = {}
+        self._order = KeyOrder(self._keys)
         self._versions = np.zeros(0, f"S{VERSION}")
         self._expires = np.zeros(0, np.int64)
         self._used = np.zeros(0, bool)
-        self._gaps = 0
-        """How many rows are not in use."""
-        self._expiring = 0
-        self._groups: SortedDict[bytes, int] = SortedDict()
-        """How many rows each group has."""
-        self._group_of = Column(0)
-        self._fields: dict[str, Column] = {}
         self._free: list[int] = []
         self._given_up: deque[tuple[int, int]] = deque()
-        """Rows that searches under way may still compare, each with the number of the next search."""
+        """Freed rows that cannot be reused yet because running searches may read them. Each is paired with the number
+        of the first search that started after it was freed."""
         self._searches: dict[int, None] = {}
         self._next = 1
         self._vectors_max = 1
@@ -77,72 +99,130 @@ class Index:
 
     @property
     def size_bytes(self) -> int:
-        """About how much memory it takes."""
-        columns = sum(column.size_bytes for column in (self._group_of, *self._fields.values()))
+        """The approximate memory usage."""
         arrays = self._versions.nbytes + self._expires.nbytes + self._used.nbytes
-        return self._dense.size_bytes + columns + arrays + KEY_BYTES * len(self._rows)
+        return self._dense.size_bytes + self.metadata.size_bytes + arrays + KEY_BYTES * len(self._rows)
+
+    @property
+    def is_sparse(self) -> bool:
+        """Whether so many items were deleted that a new index would need far less memory."""
+        free = len(self._free)
+        return 4 * free > 3 * len(self._keys) and (free >= ROWS_LEAST or not self._rows)
 
     @property
     def has_process(self) -> bool:
-        """Whether a process finds candidates for its searches."""
+        """Whether a faiss helper process is running to speed up searches of this index."""
         return self._dense.has_process
 
     # --- changes
 
     def take(self, records: Mapping[bytes, bytes]) -> None:
-        """Takes in the present records of these keys. Older ones than it has change nothing."""
-        rows: list[int] = []
-        vectors = []
+        """Indexes the current records of these keys. Records older than the indexed ones are ignored."""
+        if len(records) >= BULK_KEYS:
+            records = self._take_in_bulk(records)
+        items: list[_Item] = []
         for key, record in records.items():
             held = self._rows.get(key)
             if held is not None:
                 if self._version(held) > record[:VERSION]:
                     continue
                 self._forget(key)
-            items = self._items(key, record)
-            if items:
-                own: list[int] = []
-                for item, numbers, expires_ms in items:
-                    own += (each := [self._place() for _ in range(item.count)])
-                    for row in each:
-                        self._describe(row, key, item, expires_ms)
-                    vectors.append(numbers)
-                self._versions[own] = record[:VERSION]
-                self._rows[key] = tuple(own)
-                self._vectors_max = max(self._vectors_max, len(own))
-                rows += own
-        if rows:
-            self._dense.put(rows, np.concatenate(vectors))
+            try:
+                if record[FLAGS] in (0, EXPIRES):
+                    self._decode(items, key, record, record, HEADER, record[FLAGS] and expires_ms_of(record))
+                elif is_register(record):
+                    # While a transaction is writing the key, either the old or the new value may turn out to be its
+                    # value, so both are indexed.
+                    state = state_of(record)
+                    for each in (state, state.hold):
+                        if each is not None and each.value is not None:
+                            self._decode(items, key, record, each.value, 0, each.expires_ms)
+            except StorageCorrupt:
+                self.skipped += 1
+        if items and not self._add(items):
+            sound = [item for item in items if is_comparable(matrix_of(item[-1], self._dims))]
+            self.skipped += len(items) - len(sound)
+            if sound:
+                self._add(sound)
 
-    def _items(self, key: bytes, record: bytes) -> list[tuple[Packed, Array, int]]:
-        """Returns the items that a record holds, each with its vectors and its expiry. A key that a transaction holds
-        may have two: the node does not know yet which of them counts."""
-        try:
-            if is_register(record):
-                state = state_of(record)
-                told = [(state.value, state.expires_ms)]
-                if state.hold is not None:
-                    told.append((state.hold.value, state.hold.expires_ms))
-                values = [(value, expires_ms) for value, expires_ms in told if value is not None]
-                found = [(item_of(value), expires_ms) for value, expires_ms in values]
-            elif record[FLAGS] in (0, EXPIRES):
-                found = [(item_of(record, HEADER), expires_ms_of(record))]
+    def _take_in_bulk(self, records: Mapping[bytes, bytes]) -> Mapping[bytes, bytes]:
+        """Indexes the plain records that hold a new item with one vector, as most do. Returns the other records."""
+        keys, values, size = [*records], [*records.values()], 4 * self._dims
+        heads = np.array(values, f"S{_HEADS.itemsize}").view(_HEADS)
+        starts = heads["fields_size"].astype(int) + _HEADS.itemsize
+        usual = (heads["head"] == single_head(self._dims)) & ((heads["flags"] | EXPIRES) == EXPIRES)
+        usual &= starts + size <= np.fromiter(map(len, values), int)
+        usual &= ~np.fromiter(map(self._rows.__contains__, keys), bool)
+        others = dict(compress(records.items(), (~usual).tolist()))
+        if others:
+            chosen = usual.tolist()
+            keys, values = [*compress(keys, chosen)], [*compress(values, chosen)]
+            heads, starts = heads[usual], starts[usual]
+        offsets, first = starts.tolist(), _HEADS.itemsize
+        vectors = matrix_of(
+            b"".join([each[at : at + size] for each, at in zip(values, offsets, strict=True)]), self._dims
+        )
+        if not keys or not is_comparable(vectors):
+            return records
+        fields = [each[first:at] for each, at in zip(values, offsets, strict=True)]
+        rows = self._fill(keys, heads["version"], np.where(heads["flags"], heads["expires"], 0), fields, vectors)
+        self._rows.update(zip(keys, zip(rows), strict=True))
+        return others
+
+    def _decode(self, items: list[_Item], key: bytes, record: bytes, value: bytes, at: int, expires_ms: int) -> None:
+        """Appends the item that starts at offset `at` of a value, if there is one. Raises StorageCorrupt."""
+        sections = sections_of(value, at)
+        if sections is None and (inline := inline_part(value, at)):
+            sections = sections_of(value := inline)
+        if sections is not None:
+            dims, fields, vectors, end = sections
+            if dims == self._dims:
+                items.append((key, record[:VERSION], expires_ms, value[fields:vectors], value[vectors:end]))
             else:
-                return []
-        except StorageCorrupt:
-            self.skipped += 1
-            return []
-        sound = []
-        for item, expires_ms in found:
-            if item is not None:
-                numbers = numbers_of(item)
-                if item.dims == self._definition.dims and is_comparable(numbers):
-                    sound.append((item, numbers, expires_ms))
-                else:
-                    self.skipped += 1
-        return sound
+                self.skipped += 1
 
-    def forget(self, keys: Sequence[bytes]) -> None:
+    def _add(self, items: list[_Item]) -> bool:
+        """Adds items. Returns False, and adds none, if any has an invalid vector (M8)."""
+        vectors = matrix_of(b"".join([item[-1] for item in items]), self._dims)
+        if not is_comparable(vectors):
+            return False
+        if len(vectors) > len(items):
+            items = [item for item in items for _ in range(len(item[-1]) // (4 * self._dims))]
+        keys, versions, expiries, fields, _ = zip(*items, strict=True)
+        held = self._rows
+        for row, key in zip(self._fill(keys, versions, expiries, fields, vectors), keys, strict=True):
+            if key in held:
+                held[key] += (row,)
+                self._vectors_max = max(self._vectors_max, len(held[key]))
+            else:
+                held[key] = (row,)
+        return True
+
+    def _fill(
+        self, keys: Sequence[bytes], versions: ArrayLike, expiries: ArrayLike, fields: Sequence[bytes], vectors: Array
+    ) -> list[int]:
+        """Stores each vector in a free row, and returns the rows."""
+        rows, row_keys = self._allocate(len(keys)), self._keys
+        for row, key in zip(rows, keys, strict=True):
+            row_keys[row] = key
+        places = np.array(rows)
+        self._order.invalidate(places)
+        self._versions[places], self._expires[places], self._used[places] = versions, expiries, True
+        self.metadata.put(rows, fields)
+        self._dense.put(rows, vectors)
+        return rows
+
+    def _allocate(self, count: int) -> list[int]:
+        rows = [self._free.pop() for _ in range(min(count, len(self._free)))]
+        new = range(len(self._keys), len(self._keys) + count - len(rows))
+        self._keys += [b""] * len(new)
+        if new.stop > len(self._used):
+            size = new.stop + new.stop // 4
+            self._versions, self._expires = grown(self._versions, size), grown(self._expires, size)
+            self._used = grown(self._used, size)
+        return [*rows, *new]
+
+    def forget(self, keys: Iterable[bytes]) -> None:
         """Forgets keys whose records are removed."""
         for key in keys:
             if key in self._rows:
@@ -151,46 +231,10 @@ class Index:
     def _version(self, rows: tuple[int, ...]) -> bytes:
         return bytes(self._versions[rows[0]]).ljust(VERSION, b"\0")
 
-    def _place(self) -> int:
-        """Returns a row that nobody uses."""
-        if self._free:
-            self._gaps -= 1
-            return self._free.pop()
-        row = len(self._keys)
-        self._keys.append(b"")
-        if row == len(self._used):
-            size = max(ROWS_LEAST, row + row // 4)
-            self._versions, self._expires = grown(self._versions, size), grown(self._expires, size)
-            self._used = grown(self._used, size)
-            for column in (self._group_of, *self._fields.values()):
-                column.grow(size)
-        return row
-
-    def _describe(self, row: int, key: bytes, item: Packed, expires_ms: int) -> None:
-        self._keys[row], self._used[row], self._expires[row] = key, True, expires_ms
-        self._expiring += expires_ms > 0
-        group = _group(key)
-        self._groups[group] = self._groups.get(group, 0) + 1
-        self._group_of.put(row, group)
-        for name, value in item.fields.items():
-            column = self._fields.get(name)
-            if column is None and len(self._fields) < FIELDS_MAX:
-                column = self._fields[name] = Column(len(self._used))
-            if column is not None:
-                column.put(row, value)
-
     def _forget(self, key: bytes) -> None:
-        group = _group(key)
         for row in self._rows.pop(key):
             self._used[row] = False
-            self._gaps += 1
-            self._expiring -= bool(self._expires[row])
-            self._groups[group] -= 1
-            for column in (self._group_of, *self._fields.values()):
-                column.clear(row)
             self._given_up.append((self._next, row))
-        if not self._groups[group]:
-            del self._groups[group]
         self._use_again()
 
     def _use_again(self) -> None:
@@ -200,82 +244,65 @@ class Index:
 
     # --- searches
 
-    def begin(self, start: bytes, end: bytes, conditions: Conditions, now_ms: int) -> Moment:
-        """Chooses the rows with start <= key < end that may meet the conditions. `end` has to follow."""
+    async def sort_keys(self) -> None:
+        """Prepares for the search of a key range, so that `begin` does not block the event loop."""
+        await self._order.sort()
+
+    def begin(self, start: bytes, end: bytes, now_ms: int) -> IndexSnapshot:
+        """Starts a search over the unexpired rows with start <= key < end. The caller must finish it by calling
+        `end`."""
         rows = len(self._keys)
-        masks = []
-        if start > self._prefix or (end and end < (prefix_end(self._prefix) or end + b"\0")):
-            masks.append(self._between(rows, start, end))
-        for name, kind, wanted in conditions:
-            column = self._fields.get(name)
-            if column is not None:
-                masks.append(column.fitting(rows, kind, wanted))
-            elif len(self._fields) < FIELDS_MAX:
-                masks.append(np.full(rows, fits(None, kind, wanted)))
-        if self._expiring:
-            expires = self._expires[:rows]
-            masks.append((expires == 0) | (expires > now_ms))
-        if self._gaps or masks:
-            masks.append(self._used[:rows])
-        moment = Moment(self._next, rows, np.logical_and.reduce(masks) if masks else None)
+        fitting, expires = self._used[:rows].copy(), self._expires[:rows]
+        if start or end:
+            fitting &= self._order.between(start, end)
+        if expires.any():
+            fitting &= (expires == 0) | (expires > now_ms)
+        moment = IndexSnapshot(self._next, rows, fitting, rows - len(self._free) - len(self._rows))
         self._searches[moment.number] = None
         self._next += 1
         return moment
 
-    def compare(self, moment: Moment, query: Array, limit: int) -> tuple[list[bytes], list[float], float, bool]:
-        """Returns the nearest keys with their scores, a floor, and whether these are all. No other item is nearer than
-        the floor. A thread may run this."""
-        most = limit * self._vectors_max + 1
-        rows, scores = self._dense.search(query, most, moment.rows, moment.fitting)
-        best: dict[bytes, float] = {}
-        for row, score in zip(rows.tolist(), scores.tolist(), strict=True):
-            key = self._keys[row]
-            if key not in best:
-                if len(best) == limit:
-                    return [*best], [*best.values()], score, False
-                best[key] = score
-        return [*best], [*best.values()], 0.0, True
+    async def narrow(self, moment: IndexSnapshot, where: Filter) -> IndexSnapshot:
+        """Restricts a search to the rows that match a filter."""
+        return moment._replace(fitting=await self.metadata.matching(where, moment.fitting))
 
-    def end(self, moment: Moment) -> None:
-        """Lets the rows be used again that were given up since."""
+    def compare(self, moment: IndexSnapshot, query: Array, limit: int, after: Rank | None = None) -> Candidates:
+        """Returns the keys nearest to `query` that rank after `after`. May run in a thread."""
+        most = min(limit * self._vectors_max, limit + moment.extra) + 1
+        ceiling = inf if after is None else -after[0]
+        rows, scores = self._dense.search(query, most, moment.rows, moment.fitting, ceiling)
+        best: dict[bytes, float] = {}
+        for rank in sorted(zip((-scores).tolist(), map(self._keys.__getitem__, rows.tolist()), strict=True)):
+            if rank[1] not in best and (after is None or rank > after):
+                if len(best) == limit:
+                    return Candidates([*best], [*best.values()], rank)
+                best[rank[1]] = -rank[0]
+        return Candidates([*best], [*best.values()], None)
+
+    def first(self, moment: IndexSnapshot, limit: int) -> Candidates:
+        """Returns the lowest keys, all with a score of 0. May run in a thread."""
+        eligible = dict.fromkeys(map(self._keys.__getitem__, np.flatnonzero(moment.fitting).tolist()))
+        keys = nsmallest(limit + 1, eligible)
+        floor = (0.0, keys.pop()) if len(keys) > limit else None
+        return Candidates(keys, [0.0] * len(keys), floor)
+
+    def end(self, moment: IndexSnapshot) -> None:
+        """Finishes a search, so that rows freed since it began can be reused."""
         del self._searches[moment.number]
         self._use_again()
 
     def differing(self, keys: Sequence[bytes], headers: Sequence[bytes | None]) -> list[bytes]:
-        """Returns the keys of which the store holds another record than the one that was taken in (M7)."""
+        """Returns the keys whose stored record differs from the indexed one (M7)."""
         return [
             key
             for key, header in zip(keys, headers, strict=True)
             if key in self._rows and (header is None or self._version(self._rows[key]) != header[:VERSION])
         ]
 
-    def _between(self, rows: int, start: bytes, end: bytes) -> Array:
-        """Takes whole groups, and looks at the keys only of groups that a bound cuts."""
-        whole: list[bytes] = []
-        cut: list[bytes] = []
-        for group in self._groups.irange(start, end or None, (True, False)):
-            last = prefix_end(group)
-            (whole if not end or (last and last <= end) else cut).append(group)
-        around = [start[:at] for at in range(len(start)) if at == 0 or start[at - 1] == _COLON]
-        cut += [group for group in around if group in self._groups]
-        fitting = self._group_of.fitting(rows, "$in", whole)
-        if cut:
-            for row in np.flatnonzero(self._group_of.fitting(rows, "$in", cut)).tolist():
-                key = self._keys[row]
-                fitting[row] = start <= key and (not end or key < end)
-        return fitting
-
-
-_COLON = ord(":")
-
-
-def _group(key: bytes) -> bytes:
-    return key[: key.rfind(b":") + 1]
-
 
 def vector_of(packed: bytes) -> Array:
-    """Returns the vector that a message carries. Raises InvalidRequest."""
+    """Decodes a search request's query vector into an array of 32-bit floats. Raises InvalidRequest."""
     vector = np.frombuffer(packed, np.float32)
     if not is_comparable(vector[None]):
-        raise InvalidRequest("a search takes a vector of finite numbers")
+        raise InvalidRequest("the query vector must contain only finite numbers")
     return vector

@@ -1,1 +1,1 @@
-"""Certificates: the small authority that makes them, and how a process uses its own."""
+"""TLS certificates: a minimal certificate authority (CA), and the identity that a process presents."""

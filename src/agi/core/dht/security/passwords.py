@@ -1,7 +1,7 @@
-"""Passwords for programs that cannot show a certificate.
+"""Passwords for clients that cannot present a certificate.
 
-A password is the principal of a user, signed by the authority. Nodes check it by the authority's certificate alone, so
-nobody stores passwords. It ends, and can be revoked, as a certificate.
+A password is a token: a user's principal, signed by the CA. Nodes verify it with the CA certificate alone, so no
+passwords are stored. It expires and can be revoked like a certificate.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 
 from agi.core.dht.protocol.access import USER, Principal, principal_of
-from agi.core.dht.security.certificates import flaw_today
+from agi.core.dht.security.certificates import validity_error
 from agi.core.dht.security.pem import certificates_in
 
 PURPOSE = b"agi-dht password\n"
-"""Begins what is signed, so that no signature for another purpose is a password."""
+"""A domain-separation prefix, so that a signature made for another purpose is never a valid password."""
 PASSWORD_BYTES_MAX = 4096
 
 
 def sign(key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey, principal: Principal) -> str:
-    """Returns the password of a user."""
-    told = principal.told.encode()
+    """Returns a signed password for a user."""
+    told = principal.uri_with_expiry.encode()
     if isinstance(key, rsa.RSAPrivateKey):
         signature = key.sign(PURPOSE + told, padding.PKCS1v15(), hashes.SHA256())
     else:
@@ -34,8 +34,7 @@ def sign(key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey, principal: Princip
 
 
 def user_of(password: str, trusted: bytes) -> Principal | None:
-    """Returns the user of a password that one of these authorities has signed, and that counts today. Otherwise returns
-    None."""
+    """Returns a password's user, or None unless one of these CAs signed it and it is currently valid."""
     if len(password) > PASSWORD_BYTES_MAX or not password.isascii():
         return None
     try:
@@ -46,7 +45,7 @@ def user_of(password: str, trusted: bytes) -> Principal | None:
     if principal is None or principal.kind != USER or principal.until <= time.time():
         return None
     for authority in certificates_in(trusted, "the authorities"):
-        if not flaw_today(authority) and _has_signed(authority.public_key(), signature, PURPOSE + told):
+        if not validity_error(authority) and _has_signed(authority.public_key(), signature, PURPOSE + told):
             return principal
     return None
 

@@ -1,7 +1,7 @@
-"""Takes private keys and certificates out of PEM text.
+"""Extracts private keys and certificates from PEM text.
 
-People join such files with many tools, in any order, and with text in between. So nothing is found by its position, and
-nobody passes on a file as it is: the key of an authority may be in it.
+Users concatenate PEM files with many tools, in any order and with text in between, so nothing is located by position. A
+file is never forwarded as is, because it may contain a CA's key.
 """
 
 from __future__ import annotations
@@ -25,13 +25,14 @@ UNREADABLE = (
     x509.InvalidVersion,
     x509.UnsupportedGeneralNameType,
 )
-"""What `cryptography` raises about keys and certificates that it cannot read."""
+"""The errors that `cryptography` raises for unparsable keys and certificates."""
 _BLOCK = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----", re.DOTALL)
 _UTF16 = (b"\xff\xfe", b"\xfe\xff")
 
 
 def certificates_in(packed: bytes, source: str) -> list[x509.Certificate]:
-    """Returns the certificates, each one once. Raises ConfigError."""
+    """Returns the certificates in PEM data, without duplicates. `source` names the file in errors. Raises
+    ConfigError."""
     found: dict[x509.Certificate, None] = {}
     for kind, content in _blocks(packed, source):
         if kind in (b"CERTIFICATE", b"X509 CERTIFICATE"):
@@ -45,14 +46,14 @@ def certificates_in(packed: bytes, source: str) -> list[x509.Certificate]:
 
 
 def keys_in(packed: bytes, source: str) -> list[PrivateKeyTypes]:
-    """Returns the private keys. Raises ConfigError."""
+    """Returns the private keys in PEM data. `source` names the file in errors. Raises ConfigError."""
     found = []
     for kind, content in _blocks(packed, source):
         if not kind.endswith(b"PRIVATE KEY"):
             continue
         if kind.startswith(b"ENCRYPTED") or b"ENCRYPTED" in content:
             raise ConfigError(
-                f"{source}: its private key is encrypted, and nobody is there to type the pass phrase: replace it by "
+                f"{source}: its private key is encrypted, and passphrases are not supported: replace it with "
                 f"what `openssl pkey -in {source}` prints"
             )
         try:
@@ -63,7 +64,7 @@ def keys_in(packed: bytes, source: str) -> list[PrivateKeyTypes]:
 
 
 def holds_key(packed: bytes, source: str) -> bool:
-    """Returns whether there is a private key, even an encrypted one. Raises ConfigError."""
+    """Returns whether PEM data contains a private key, even an encrypted one. Raises ConfigError."""
     return any(kind.endswith(b"PRIVATE KEY") for kind, _ in _blocks(packed, source))
 
 
@@ -78,7 +79,7 @@ def key_to_pem(key: PrivateKeyTypes) -> bytes:
 
 
 def may_sign(certificate: x509.Certificate) -> bool:
-    """Returns whether this is the certificate of an authority. Very old ones do not say it, but sign themselves."""
+    """Returns whether this is a CA certificate. Very old ones lack BasicConstraints, but are self-signed."""
     try:
         return certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
     except x509.ExtensionNotFound:
@@ -88,12 +89,12 @@ def may_sign(certificate: x509.Certificate) -> bool:
 
 
 def _blocks(packed: bytes, source: str) -> Iterator[tuple[bytes, bytes]]:
-    """Yields the kind and the content of each block."""
-    if packed.startswith(_UTF16):  # Some shells of Windows join files in this way.
+    """Yields the label and content of each PEM block."""
+    if packed.startswith(_UTF16):  # Some Windows shells write UTF-16 when concatenating files.
         packed = packed.decode("utf-16", "replace").encode()
     found = _BLOCK.findall(packed)
     if len(found) != packed.count(b"-----BEGIN "):
-        raise ConfigError(f"{source} is not whole: the end of a key or certificate is missing")
+        raise ConfigError(f"{source} is truncated: the end of a key or certificate is missing")
     yield from found
 
 

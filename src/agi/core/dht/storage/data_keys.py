@@ -1,4 +1,7 @@
-"""What a store keeps about its sealed records: the data keys of sealing.py. Without a key file it refuses to open."""
+"""Persists the wrapped data keys of an encrypted store (storage/encryption.py).
+
+A store that has data keys refuses to open without a key file.
+"""
 
 from __future__ import annotations
 
@@ -8,42 +11,46 @@ from agi.core.dht.errors import UNREADABLE, KeyFileUnusable, StorageCorrupt
 from agi.core.dht.storage.base import RecordStore
 
 NAME = "sealing"
-"""The store's named value that holds the data keys."""
+"""The name of the metadata item that holds the data keys."""
 
 
 class DataKey(msgspec.Struct, array_like=True, frozen=True):
-    """A data key as the store keeps it. `by` is the id of the key that wraps it."""
+    """A wrapped (encrypted) data key. `by` is the id of the master key that wraps it."""
 
     number: int
     by: str
     wrapped: bytes
 
 
-class KeptKeys(msgspec.Struct, array_like=True):
-    """`whole` says that the store holds nothing in clear any more."""
+class StoredDataKeys(msgspec.Struct, array_like=True):
+    """All data keys of a store. `whole` means that the store no longer contains any plaintext."""
 
     keys: list[DataKey]
     whole: bool = False
 
 
-async def load(store: RecordStore) -> KeptKeys | None:
-    """What an open store keeps; None if nothing was ever sealed. Raises StorageCorrupt."""
-    raw = await store.get_meta(NAME)
+async def load(store: RecordStore) -> StoredDataKeys | None:
+    """Loads an open store's data keys. Returns None if it was never encrypted. Raises StorageCorrupt."""
+    return decode(await store.get_meta(NAME))
+
+
+def decode(raw: bytes | None) -> StoredDataKeys | None:
+    """Decodes the metadata item NAME. Raises StorageCorrupt."""
     if not raw:
         return None
     try:
-        return msgspec.msgpack.decode(raw, type=KeptKeys)
+        return msgspec.msgpack.decode(raw, type=StoredDataKeys)
     except UNREADABLE as error:
         raise StorageCorrupt(f"the store's data keys cannot be read: {error}") from None
 
 
-async def save(store: RecordStore, kept: KeptKeys) -> None:
+async def save(store: RecordStore, kept: StoredDataKeys) -> None:
     await store.put_meta(NAME, msgspec.msgpack.encode(kept))
 
 
-async def refuse_sealed(store: RecordStore) -> None:
-    """Raises KeyFileUnusable if records of the store are sealed, since there is no key."""
+async def refuse_encrypted(store: RecordStore) -> None:
+    """Raises KeyFileUnusable if the store is encrypted. Called when no key file is configured."""
     if (kept := await load(store)) is not None:
         raise KeyFileUnusable(
-            f"the data is sealed with key {kept.keys[-1].by}: name its key file in dht.storage.key_file"
+            f"the data is encrypted with key {kept.keys[-1].by}: set dht.storage.key_file to its key file"
         )

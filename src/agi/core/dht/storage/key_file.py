@@ -1,6 +1,6 @@
-"""Key files: one key of 256 bits a line, in hex. The first key seals, and all of them open.
+"""Key files: one 256-bit master key per line, in hex. The first key encrypts, and any of them can decrypt.
 
-A key's id is the beginning of its hash, so messages can name a key without telling it.
+A key's id is a prefix of its hash, so messages can identify a key without revealing it.
 """
 
 from __future__ import annotations
@@ -8,11 +8,11 @@ from __future__ import annotations
 import hashlib
 import os
 import secrets
-import stat
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from agi.core.dht import system
 from agi.core.dht.errors import ConfigError, KeyFileUnusable
 from agi.core.dht.security.files import read_secret
 
@@ -20,8 +20,8 @@ KEY_BYTES = 32
 KEYS_MAX = 16
 FILE_BYTES_MAX = 64 * 1024
 _HEAD = """\
-# Keys that seal the data of agi-dht nodes. The first one seals, and all of them open.
-# Without these keys the data is lost. Keep a copy in a place of its own.
+# Encryption keys for the data of agi-dht nodes. The first key encrypts, and any of them can decrypt.
+# The data cannot be recovered without these keys. Keep a backup in a separate location.
 """
 
 
@@ -35,19 +35,19 @@ def id_of(secret: bytes) -> str:
 
 
 def read_keys(path: Path) -> list[Key]:
-    """The keys of a file, in its order. Raises KeyFileUnusable, also if users other than the owner may read it."""
+    """Returns a file's keys in order. Raises KeyFileUnusable, including when other users can read the file."""
     try:
         content = read_secret(path)
     except ConfigError as error:
         raise KeyFileUnusable(str(error)) from None
     except OSError as error:
-        way = "; `agi-dht key-file` makes one" if isinstance(error, FileNotFoundError) else ""
+        way = "; `agi-dht key-file` creates one" if isinstance(error, FileNotFoundError) else ""
         raise KeyFileUnusable(f"cannot read the key file {path}: {error.strerror}{way}") from None
     if len(content) > FILE_BYTES_MAX:
-        raise KeyFileUnusable(f"{path} is no key file: it is larger than {FILE_BYTES_MAX >> 10} KiB")
+        raise KeyFileUnusable(f"{path} is not a key file: it is larger than {FILE_BYTES_MAX >> 10} KiB")
     keys = [Key(id_of(secret), secret) for secret in _secrets(path, content)]
     if not keys:
-        raise KeyFileUnusable(f"the key file {path} has no key; `agi-dht key-file` makes one")
+        raise KeyFileUnusable(f"the key file {path} has no key; `agi-dht key-file` creates one")
     if len(keys) > KEYS_MAX:
         raise KeyFileUnusable(f"the key file {path} has {len(keys)} keys, and at most {KEYS_MAX} are allowed")
     return keys
@@ -62,35 +62,30 @@ def _secrets(path: Path, content: bytes) -> Iterator[bytes]:
             secret = bytes.fromhex(text.decode("ascii"))
         except ValueError:
             secret = b""
-        if len(secret) != KEY_BYTES:  # The message must not show the line: it may be a key with a typing error.
-            raise KeyFileUnusable(f"{path}, line {number}: a key is {2 * KEY_BYTES} hex digits")
+        if len(secret) != KEY_BYTES:  # Never quote the line, which may be a mistyped key.
+            raise KeyFileUnusable(f"{path}, line {number}: a key must be {2 * KEY_BYTES} hex digits")
         yield secret
 
 
 def write_keys(path: Path, keys: list[Key]) -> None:
-    """Writes a key file in one step. Only its owner may read a new one. An old one keeps its owner and rights.
+    """Writes a key file atomically. Raises KeyFileUnusable.
 
-    Raises KeyFileUnusable."""
-    path = path.resolve()  # A link stays a link.
+    A new file is readable only by its owner. An existing file keeps its owner and permissions.
+    """
+    path = path.resolve()  # Preserve a symlink by replacing its target.
     text = _HEAD + "".join(f"{key.secret.hex()}\n" for key in keys)
     unfinished = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
         try:
-            descriptor = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+            descriptor = system.open_file(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
             with os.fdopen(descriptor, "w") as file:
                 if path.exists():
-                    before = path.stat()
-                    os.fchown(descriptor, before.st_uid, before.st_gid)
-                    os.fchmod(descriptor, stat.S_IMODE(before.st_mode))
+                    system.copy_access(descriptor, path.stat())
                 file.write(text)
                 file.flush()
-                os.fsync(descriptor)
-            unfinished.replace(path)
-            folder = os.open(path.parent, os.O_RDONLY)
-            try:
-                os.fsync(folder)  # The new key seals data soon, so it may not get lost.
-            finally:
-                os.close(folder)
+                system.sync_file(descriptor)
+            system.despite_conflicts(lambda: unfinished.replace(path))
+            system.sync_path(path.parent)  # The new key must be durable before it encrypts data.
         finally:
             unfinished.unlink(missing_ok=True)
     except OSError as error:

@@ -1,7 +1,7 @@
-"""Packs a promise for a disk or server that may damage it: xxh3-64 of key and promise, then the promise.
+"""The checksummed storage format of a Paxos promise: the xxh3-64 of key and promise, followed by the promise.
 
-A lost or altered promise lets an acceptor accept a value that it has refused. So damage is always an error here, and
-nothing is skipped or repaired.
+A lost or altered promise would let an acceptor accept a value that it promised to reject. Corruption is therefore
+always an error, and is never skipped or repaired.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ _CHECKSUM_BYTES = 8
 
 
 def check_promises(promises: Iterable[bytes]) -> None:
-    """Raises ValueError for a value that is neither a promise nor empty. An empty value removes a promise."""
+    """Raises ValueError unless each value has the size of a promise, or is empty (which removes the promise)."""
     for promise in promises:
         if promise and len(promise) != PROMISE_BYTES:
-            raise ValueError(f"a promise is {PROMISE_BYTES} bytes, not {len(promise)}")
+            raise ValueError(f"a promise must be {PROMISE_BYTES} bytes; got {len(promise)}")
 
 
 def pack_promise(key: bytes, promise: bytes) -> bytes:
@@ -28,8 +28,8 @@ def pack_promise(key: bytes, promise: bytes) -> bytes:
 
 
 def unpack_promise(key: bytes, packed: bytes) -> bytes:
-    """Returns the promise. Raises StorageCorrupt if the checksum fails."""
+    """Decodes a stored promise. Raises StorageCorrupt if its checksum does not match."""
     promise = bytes(packed[_CHECKSUM_BYTES:])
     if len(promise) != PROMISE_BYTES or xxhash.xxh3_64_digest(key + promise) != packed[:_CHECKSUM_BYTES]:
-        raise StorageCorrupt(f"the promise of {key[:64]!r} fails its checksum")
+        raise StorageCorrupt(f"the stored Paxos promise of key {key[:64]!r} fails its checksum")
     return promise

@@ -1,10 +1,10 @@
-"""Holds disk space back, so that a store can still delete on a full disk.
+"""Reserves disk space with a ballast file, so that a store can still delete on a full disk.
 
-A deletion is a write, too, and so is every step that frees its space. The store therefore keeps a file that only takes
-up room. On a full disk it empties this file. It then takes deletions alone, until there is room for the whole file
-again. Asking the system for the free space would not do, because it does not know about most quotas.
+A deletion is itself a write, and so is every step that frees its space. The store therefore keeps a file whose only
+purpose is to occupy space. When the disk fills up, the store truncates the file and accepts only deletions until it can
+restore the file in full. Checking the free space would not work instead, because that ignores most quotas.
 
-An empty file says that the reserve is in use, so a store that restarts on a full disk knows it.
+An empty file means that the reserve is in use, so this state survives a restart.
 """
 
 from __future__ import annotations
@@ -13,19 +13,23 @@ import os
 import random
 from pathlib import Path
 
+from agi.core.dht import system
+
 MIB = 1024 * 1024
 SHARE, BYTES_MAX = 3, 256 * MIB
-"""The reserve is the data divided by SHARE, up to a limit. RocksDB needs this much to merge its newest tables."""
+"""The disk space reserved for deletions on a full disk is the data size divided by SHARE, up to BYTES_MAX. RocksDB
+needs that much to compact its newest tables."""
 STEP_BYTES = 8 * MIB
-"""It grows by such steps, and a store with less data has none."""
+"""The file that reserves disk space is sized in multiples of this, rounded down, so a small store reserves nothing."""
 SPARE_BYTES = 8 * MIB
-"""Free space needed beyond the reserve before the store takes values again."""
+"""After the disk was full, the store accepts new values again once it can recreate its space-reserving file and still
+have this many bytes free."""
 RESUME_SPARE_BYTES, RESUME_SPARE_FILES = 2 * MIB, 16
-"""Free space and free files needed to reopen after a full disk, beyond the part of the logs that no table has yet."""
+"""The free bytes and inodes required to reopen after a full disk, in addition to the unflushed part of the WAL."""
 
 
 class Reserve:
-    """The reserve of one data folder."""
+    """A placeholder file that reserves disk space in a data directory, so that deletions still work on a full disk."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -33,29 +37,33 @@ class Reserve:
 
     @property
     def in_use(self) -> bool:
-        """Whether the store has emptied it."""
+        """Whether the placeholder file has been emptied to free its space, because the disk was full."""
         try:
             return self._path.stat().st_size == 0
         except OSError:
             return False
 
     def release(self) -> bool:
-        """Frees the space. Returns whether there was any. Raises OSError."""
+        """Empties the placeholder file, so that deletions can use its disk space. Returns whether that freed any.
+        Raises OSError."""
         if self.in_use or not self._path.exists():
             return False
         os.truncate(self._path, 0)
         return True
 
-    def scrape(self) -> bool:
-        """Frees what else a store can spare at its start: RocksDB's old text logs. Otherwise like `release`."""
+    def delete_old_logs(self) -> bool:
+        """Frees more space at startup by deleting RocksDB's old info logs. Returns whether there were any."""
         logs = list(self._folder.glob("LOG.old.*"))
         for log in logs:
             log.unlink()
         return bool(logs)
 
     def fit(self, data_bytes: int) -> bool:
-        """Adapts an unused reserve to the size of the data, in any thread. It takes at most half of the free space.
-        Returns whether that was enough. Raises OSError, and then keeps its size."""
+        """Resizes the placeholder file that reserves disk space, in proportion to the data size but using at most half
+        of the free space. Not for use while the file has been emptied for a full disk.
+
+        Returns whether it reached the target size. May run in any thread. Raises OSError, leaving the size unchanged.
+        """
         size = self._path.stat().st_size if self._path.exists() else 0
         wanted = min(_wanted(data_bytes), size + _free(self._folder) // 2) // STEP_BYTES * STEP_BYTES
         if wanted > size:
@@ -67,8 +75,11 @@ class Reserve:
         return wanted == _wanted(data_bytes)
 
     def restore(self, data_bytes: int) -> bool:
-        """Fills an empty reserve if there is room, in any thread. Returns whether it is whole. Raises OSError, and then
-        stays empty."""
+        """Reserves disk space again after a full disk, by regrowing the emptied placeholder file. Returns False if
+        there is not enough free space yet.
+
+        May run in any thread. Raises OSError, leaving the file empty.
+        """
         wanted = _wanted(data_bytes)
         if _free(self._folder) < wanted + SPARE_BYTES:
             return False
@@ -79,16 +90,16 @@ class Reserve:
         return True
 
     def _grow(self, size: int, wanted: int) -> None:
-        handle = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        handle = os.open(self._path, os.O_WRONLY | os.O_CREAT | system.O_PLAIN, 0o644)
         try:
             try:
-                os.posix_fallocate(handle, size, wanted - size)
-                os.fsync(handle)  # Some file systems only now find out that there is no room.
-                if os.fstat(handle).st_blocks * 512 < wanted:  # It keeps no room for an empty range.
-                    block = random.randbytes(MIB)  # It may compress what it writes.
+                system.allocate(handle, size, wanted - size)
+                system.sync_file(handle)  # Some file systems report a lack of space only now.
+                if system.allocated_bytes(handle) < wanted:  # The file system did not allocate the blocks.
+                    block = random.randbytes(MIB)  # Random, in case the file system compresses.
                     for offset in range(0, wanted, MIB):
-                        os.pwrite(handle, block, offset)
-                    os.fsync(handle)
+                        system.write_at(handle, block, offset)
+                    system.sync_file(handle)
             except OSError:
                 os.ftruncate(handle, size)
                 raise
@@ -101,12 +112,10 @@ def _wanted(data_bytes: int) -> int:
 
 
 def _free(folder: Path) -> int:
-    space = os.statvfs(folder)
-    return space.f_bavail * space.f_frsize
+    return system.disk_space(folder)[0]
 
 
 def has_room(folder: Path, log_bytes: int) -> bool:
-    """Whether the disk has room for the replay of a log of this size and for new files. Raises OSError."""
-    space = os.statvfs(folder)
-    enough = space.f_bavail * space.f_frsize >= log_bytes + RESUME_SPARE_BYTES
-    return enough and (not space.f_files or space.f_favail >= RESUME_SPARE_FILES)
+    """Whether the disk has space and inodes to replay a WAL of this size. Raises OSError."""
+    free, _, inodes = system.disk_space(folder)
+    return free >= log_bytes + RESUME_SPARE_BYTES and (inodes is None or inodes >= RESUME_SPARE_FILES)

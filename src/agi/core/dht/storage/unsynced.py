@@ -1,7 +1,7 @@
-"""The latest writes of a store, until a sync has covered them.
+"""Retains a store's recent writes until a sync has covered them.
 
-A network file system may drop what it took earlier when it finds its server full. RocksDB's log then lacks writes that
-nobody refused. The store still has them here, and writes them once more.
+A network file system may drop writes that it already accepted when it finds that its server is full. RocksDB's WAL then
+lacks writes that never reported an error, so the store rewrites them from this buffer.
 """
 
 from __future__ import annotations
@@ -14,29 +14,33 @@ from agi.core.dht.errors import StorageError
 from agi.core.dht.storage.base import RecordBatch
 
 KEPT_BYTES_MAX = 64 * 1024 * 1024
-"""If a sync takes so long that this is exceeded, the oldest writes are given up."""
+"""The size limit of the in-memory copies of writes that are not synced to disk yet. If a slow sync lets them exceed it,
+the oldest copies are discarded."""
 
 
 class Unsynced:
-    """Batches in the order of their writes."""
+    """In-memory copies of the write batches that are not synced to disk yet, in order. They are written again if the
+    file system loses them."""
 
     def __init__(self) -> None:
         self._kept: deque[tuple[RecordBatch, int]] = deque()
         self._bytes = 0
         self._synced = 0
         self.written = 0
-        """How many batches there have been. `synced` takes this number, as it was when the sync began."""
+        """The total number of write batches added so far. Read it when a disk sync starts, and pass that value to
+        `synced` when the sync finishes."""
 
     def __len__(self) -> int:
         return len(self._kept)
 
     @property
-    def given_up(self) -> int:
-        """How many batches are neither synced nor kept."""
+    def discarded(self) -> int:
+        """The number of unsynced write batches whose copies were discarded because the buffer was full, and which
+        therefore cannot be written again."""
         return self.written - self._synced - len(self._kept)
 
     def add(self, batch: RecordBatch, size: int) -> None:
-        """`size` is that of its records, in bytes."""
+        """Retains a batch. `size` is the total size of its records, in bytes."""
         self._kept.append((batch, size))
         self._bytes += size
         self.written += 1
@@ -44,7 +48,7 @@ class Unsynced:
             self._drop()
 
     def synced(self, written: int) -> None:
-        """Forgets the first batches, which a sync has covered."""
+        """Drops the first `written` batches, which a sync has covered."""
         self._synced = max(self._synced, written)
         while len(self._kept) > self.written - self._synced:
             self._drop()
@@ -56,13 +60,16 @@ class Unsynced:
     def repeat(
         self, store: Callable[[RecordBatch], object], holds: Callable[[bytes, bytes], bool], following: Unsynced
     ) -> None:
-        """Stores once more what the log has lost. `store` adds each batch to `following`. After its StorageError the
-        rest is there, too. `holds` says whether the log has this record of a key."""
+        """Writes again the buffered batches that were lost from the write-ahead log (WAL) before they were synced.
+
+        `store` writes a batch and adds it to `following`, the buffer that replaces this one. If it raises StorageError,
+        the remaining batches are added there too. `holds` returns whether the database has a given key and record.
+        """
         batches = self.batches()
         for at in reversed(range(len(batches))):
             if records := batches[at][0].records:
-                with contextlib.suppress(StorageError, OSError):  # The value file lacks it.
-                    if holds(*next(iter(records.items()))):  # Then the log has all that came before, too.
+                with contextlib.suppress(StorageError, OSError):  # The record is missing from its value file.
+                    if holds(*next(iter(records.items()))):  # Then the WAL has all earlier batches too.
                         del batches[: at + 1]
                 break
         for at, (batch, _) in enumerate(batches):

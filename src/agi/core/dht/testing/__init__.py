@@ -1,17 +1,11 @@
-"""Simulated clusters for tests of programs: virtual time, hosts that die, and faults from a seed (docs/simulation.md).
+"""Deterministic simulation for testing applications: virtual time, crashing hosts and seeded faults.
 
-- simulation.py: `run_simulation`, the entry point
-- cluster.py: `SimCluster`, nodes on hosts; scenario.py draws its sizes, settings and faults
-- loop.py: an asyncio loop in virtual time, which knows the host of each callback
-- host.py: boots, kills and pauses a host; clock.py has its clocks, disk.py its disk
-- network.py: the network between hosts, on transport/memory.py
-- faults.py: plans of faults, and the driver that performs them
-- trace.py: the digest that shows that two runs are the same
-- checks.py: judges what clients saw of plain keys
-- history.py: histories of operations under consensus, which linearizability/ judges (docs/histories.md)
+Start with `run_simulation`, which runs a coroutine in virtual time, and `SimCluster`, which runs real nodes on
+simulated hosts, disks and a simulated network (docs/simulation.md). `check_history` checks what clients observed on
+plain keys, and `check_linearizability` checks histories of operations under consensus (docs/histories.md).
 
-A cluster also watches its nodes for broken rules: votes.py, reclaiming.py. The programs by which this package itself is
-tested use all this from outside, in the folder lab/ of the repository.
+A `SimCluster` also checks protocol invariants on its nodes while they run. The test programs for this package itself
+are built on these tools, and live in the repository's lab/ directory.
 """
 
 from importlib import import_module
@@ -78,9 +72,10 @@ _IN_THE_LAB = {
     "MemberNet": "lab.membership",
     "Report": "lab.report",
     "run_formation": "lab.formation",
-    "run_seed": "lab.trial",
+    "run_seed": "lab.seed",
 }
-"""Earlier versions offered these here. They test this package itself, so only its repository has them."""
+"""Maps names that earlier versions exported to their modules in the repository's lab/ directory. They test this package
+itself, so they are no longer installed with it."""
 
 
 def __getattr__(name: str) -> Any:

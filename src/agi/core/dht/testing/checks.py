@@ -1,13 +1,12 @@
-"""Judges a history of client calls by the guarantees alone, without a look into the system.
+"""Black-box checks of a history of client calls against the consistency guarantees.
 
-A history holds one `Call` per key and call, with the true times of its invocation and return. One call is before
-another only if it returned before the other was invoked. Calls that overlap may have either order. A write that was not
-acknowledged may take effect at any time after its invocation, or never. Every check returns the violations that it
-finds, as text.
+A history has one `Call` per key and call, with the true times of its invocation and return. A call precedes another
+only if it returned before the other was invoked; overlapping calls may take effect in either order. An unacknowledged
+write may take effect at any time after its invocation, or never. Each check returns the violations that it finds.
 
     put a ------|          acknowledged
-                   put b ------|      acknowledged, invoked after the return of a
-                                  get -> a        violates `order`: b was there before the read began
+                   put b ------|      acknowledged, invoked after put a returned
+                                  get -> a        violates `order`: b had taken effect before the read began
 """
 
 from __future__ import annotations
@@ -23,7 +22,8 @@ from agi.core.dht.types import Consistency
 
 NEVER = float("inf")
 _Known: TypeAlias = tuple[float, float | int, "Call"]
-"""(when a call had taken effect, its invocation or version, the call)"""
+"""An entry for the ordering checks: (a time by which a client call had taken effect, its invocation time or version,
+the call)."""
 
 
 class Action(enum.StrEnum):
@@ -36,20 +36,20 @@ class Outcome(enum.StrEnum):
     PENDING = "pending"
     OK = "ok"
     FAILED = "failed"
-    """The error promises that nothing was written. A read fails with any error."""
+    """The call failed with an error which guarantees that nothing was written. A read that fails with any error has
+    this outcome."""
     UNKNOWN = "unknown"
 
 
 @dataclass(slots=True)
 class Call:
-    """One client call, as far as it concerns one key.
+    """One client call on one key. A batch is recorded as one Call per key.
 
     Attributes:
-        value: the value that was written or read, and None for a delete or an absent key. Written values are unique in
-            a history.
-        invoked, returned: true virtual seconds. `returned` is NEVER while the call goes on.
-        version: the version of that value, or 0 if the call does not return it.
-        limit_s: the time limit of the call.
+        value: the value written or read; None for a delete or a missing key. Written values are unique in a history.
+        invoked, returned: true virtual time in seconds. `returned` is NEVER while the call is in flight.
+        version: the value's version, or 0 if the call does not return one.
+        limit_s: the call's timeout.
     """
 
     number: int
@@ -65,7 +65,7 @@ class Call:
     version: int = 0
 
     def __str__(self) -> str:
-        shown = "" if self.value is None and self.action is Action.DELETE else f" {_shown(self.value)}"
+        shown = "" if self.value is None and self.action is Action.DELETE else f" {_format_value(self.value)}"
         version = f" version {self.version:x}" if self.version else ""
         when = f"[{self.invoked:.6f}, {self.returned:.6f}]"
         return f"#{self.number} {self.client} {self.action} {self.key}{shown} {self.outcome}{version} {when}"
@@ -73,18 +73,19 @@ class Call:
 
 @dataclass(slots=True)
 class History:
-    """Calls in the order of their invocation."""
+    """The client calls recorded during a test, in the order of their invocation."""
 
     calls: list[Call] = field(default_factory=list)
 
     def acknowledged(self) -> int:
-        """How many writes were acknowledged at QUORUM or a stronger level."""
-        return sum(_counts(call) and call.action is not Action.READ for call in self.calls)
+        """Returns the number of writes that were acknowledged at QUORUM or a stronger level."""
+        return sum(_is_quorum_success(call) and call.action is not Action.READ for call in self.calls)
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A guarantee that did not hold: the name of its check, and the calls or replicas that show it."""
+    """A violation of a guarantee, found in a test. `check` names the check that failed, and `text` describes the calls
+    or replicas that show the violation."""
 
     check: str
     text: str
@@ -94,7 +95,8 @@ class Finding:
 
 
 def check_history(history: History) -> list[Finding]:
-    """Runs all checks of a finished history: `deadline`, and for each key `origin`, `order` and `version`."""
+    """Checks the recorded client calls of a finished test, and returns the violations: calls that exceeded their
+    timeout, reads of values that were never written, stale reads, and versions that decreased."""
     findings = list(check_deadlines(history.calls))
     by_key: dict[str, list[Call]] = defaultdict(list)
     for call in history.calls:
@@ -107,54 +109,54 @@ def check_history(history: History) -> list[Finding]:
 
 
 def check_deadlines(calls: Iterable[Call]) -> Iterable[Finding]:
-    """Every call ends by its deadline, in a result or an error (P5)."""
+    """Checks that every client call returned a result or an error within its timeout (rule P5 in docs/protocol.md)."""
     for call in calls:
         if call.returned - call.invoked > call.limit_s + 1e-6:
             yield Finding("deadline", f"{call} took longer than {call.limit_s:.3f} s")
 
 
 def check_origin(calls: Iterable[Call]) -> Iterable[Finding]:
-    """A read returns only values that somebody wrote, and not before their write began. It returns no value whose
-    writer was told that nothing is stored."""
+    """Checks that each value read was written by a put that began before the read returned and did not definitely
+    fail."""
     writes = {call.value: call for call in calls if call.action is Action.PUT}
     for read in calls:
         if read.action is not Action.READ or read.outcome is not Outcome.OK or read.value is None:
             continue
         write = writes.get(read.value)
         if write is None:
-            yield Finding("origin", f"{read} returned what nobody wrote")
+            yield Finding("origin", f"{read} returned a value that was never written")
         elif write.invoked >= read.returned:
-            yield Finding("origin", f"{read} returned what only {write} wrote")
+            yield Finding("origin", f"{read} returned the value of the later write {write}")
         elif write.outcome is Outcome.FAILED:
             yield Finding("origin", f"{read} returned {write}, which was reported as not stored")
 
 
 def check_order(calls: Sequence[Call]) -> Iterable[Finding]:
-    """A read never returns less than a write that was acknowledged, or read, before it began (P2).
+    """Checks that no read returns a value older than one that was acknowledged or read before it began (P2).
 
-    A write is outdated once another write has taken effect that was invoked after its acknowledgement. An absent key
-    counts as a value too: that of any delete, and of the time before the first write.
+    A write is stale once another write, invoked after its acknowledgement, has taken effect. A missing key counts as a
+    value too: the one left by any delete, and the initial one.
 
-    A put that meets a newer record gets a new version and so takes effect twice, before that record and after it (V2).
-    If a read returns the put's value at another version than the acknowledged one, this may be the first time. Then
-    only the writes that were acknowledged before the read began are outdated.
+    A put that finds a newer record is retried with a new version, and so takes effect twice: before that record and
+    after it (V2). A read that returns the put's value at a version other than the acknowledged one may have seen the
+    first of these. In that case, only writes acknowledged before the read began are stale.
     """
     writes = {call.value: call for call in calls if call.action is Action.PUT}
     known: list[_Known] = []
     for call in calls:
-        if not _counts(call):
+        if not _is_quorum_success(call):
             continue
         if call.action is not Action.READ:
             known.append((call.returned, call.invoked, call))
         elif call.value is not None and (seen := writes.get(call.value)) is not None:
             final = call.version and call.version == seen.version
             known.append((call.returned, seen.invoked if final else min(seen.invoked, call.invoked), seen))
-    times, measures, newest = _newest(known)
+    times, measures, newest = _running_maximum(known)
     deletes = [call for call in calls if call.action is Action.DELETE and call.outcome is not Outcome.FAILED]
     for read in calls:
-        if read.action is not Action.READ or not _counts(read):
+        if read.action is not Action.READ or not _is_quorum_success(read):
             continue
-        at = bisect_left(times, read.invoked) - 1  # Events at the same moment have no order.
+        at = bisect_left(times, read.invoked) - 1  # Simultaneous events are unordered.
         if at < 0:
             continue
         later, outdated = newest[at], measures[at]
@@ -169,31 +171,36 @@ def check_order(calls: Sequence[Call]) -> Iterable[Finding]:
 
 
 def check_versions(calls: Iterable[Call]) -> Iterable[Finding]:
-    """The versions of a key never go back, neither between reads nor from a write to later reads and writes."""
-    known: list[_Known] = [(call.returned, call.version, call) for call in calls if _counts(call) and call.version]
-    times, _, newest = _newest(known)
+    """Checks that a key's version never decreases, between reads or from a write to later reads and writes."""
+    known: list[_Known] = [
+        (call.returned, call.version, call) for call in calls if _is_quorum_success(call) and call.version
+    ]
+    times, _, newest = _running_maximum(known)
     for call in calls:
-        if _counts(call) and call.version:
+        if _is_quorum_success(call) and call.version:
             at = bisect_left(times, call.invoked) - 1
             if at >= 0 and newest[at].version > call.version:
                 yield Finding("version", f"{call} came after {newest[at]}")
 
 
 def check_scan(found: Sequence[tuple[str, bytes]], live: Mapping[str, bytes]) -> list[Finding]:
-    """A scan at rest returns exactly the live keys, in order."""
+    """Checks that a scan of a quiescent cluster returns exactly the live keys, in order."""
     findings = []
     keys = [key for key, _ in found]
     if keys != sorted(set(keys), key=str.encode):
-        findings.append(Finding("scan", f"not in key order, or not once each: {keys}"))
+        findings.append(Finding("scan", f"keys are out of order or duplicated: {keys}"))
     if dict(found) != live:
         wrong = sorted(key for key in {*keys, *live} if dict(found).get(key) != live.get(key))
-        shown = ", ".join(f"{key} {_shown(dict(found).get(key))} for {_shown(live.get(key))}" for key in wrong)
+        shown = ", ".join(
+            f"{key} {_format_value(dict(found).get(key))} for {_format_value(live.get(key))}" for key in wrong
+        )
         findings.append(Finding("scan", f"differs from the live set: {shown}"))
     return findings
 
 
-def _newest(known: list[_Known]) -> tuple[list[float], list[float | int], list[Call]]:
-    """For ascending times: the greatest second part of all entries up to that time, and the call of that entry."""
+def _running_maximum(known: list[_Known]) -> tuple[list[float], list[float | int], list[Call]]:
+    """Sorts (time, value, call) entries by time, and keeps each one whose value exceeds all earlier values. Returns
+    them as three parallel lists, so that a binary search finds the newest write known at any time."""
     known.sort(key=lambda entry: (entry[0], entry[1], entry[2].number))
     times: list[float] = []
     measures: list[float | int] = []
@@ -208,7 +215,7 @@ def _newest(known: list[_Known]) -> tuple[list[float], list[float | int], list[C
     return times, measures, newest
 
 
-def _counts(call: Call) -> bool:
+def _is_quorum_success(call: Call) -> bool:
     return call.outcome is Outcome.OK and call.level is not Consistency.ONE
 
 
@@ -216,5 +223,5 @@ def _acknowledged_at(write: Call) -> float:
     return write.returned if write.outcome is Outcome.OK else NEVER
 
 
-def _shown(value: bytes | None) -> str:
+def _format_value(value: bytes | None) -> str:
     return "nothing" if value is None else value.decode(errors="replace")

@@ -5,16 +5,17 @@ from __future__ import annotations
 from agi.core.dht.testing.trace import Trace
 
 EPOCH_MS = 1_700_000_000_000
-"""A true wall clock shows this at virtual time 0, in milliseconds since 1970."""
+"""The true wall-clock time at virtual time 0, in milliseconds since 1970."""
 DRIFT_MAX = 0.05
-"""Limit of a clock's drift. Real crystals stay within 1e-4, but tests of leases exaggerate."""
+"""Maximum clock drift. Real crystals stay within 1e-4, but lease tests exaggerate."""
 
 
 class SimClock:
-    """A host's clock (clock.Clock). All its times are computed from virtual time.
+    """The clock of a simulated host. It derives all its readings from the simulation's virtual time, with skew and
+    drift.
 
     Args:
-        trace: its `now` is the true time.
+        trace: the simulation's trace, whose `now` attribute is the true virtual time.
         skew_ms: how far the wall clock is ahead of true time; negative if it is behind.
         rate: seconds that this host counts in one true second. Its timers use the same rate, because `loop.time()` and
             `monotonic()` are one clock on a real machine. The rate is therefore fixed for the host's life.
@@ -44,18 +45,18 @@ class SimClock:
         return self.monotonic() + self._slept_s
 
     def sleep(self, seconds: float) -> None:
-        """Lets the machine sleep this long. All its clocks go on except `monotonic`."""
+        """Simulates a system suspend of this length: all clocks advance except `monotonic`."""
         self._slept_s += seconds
         self.skew_ms += int(seconds * 1000)
 
     def jump(self, by_ms: int) -> None:
-        """Sets the wall clock forward or back, which `monotonic` does not notice."""
+        """Steps the wall clock forward or back, without affecting `monotonic`."""
         self.skew_ms += by_ms
 
     def true_time(self, when: float) -> float:
-        """The virtual time at which `monotonic()` first shows `when` or more."""
+        """Returns the virtual time at which `monotonic()` first reaches `when`."""
         at = (when - self.offset_s) / self.rate
-        # Rounding must not make a timer fire early, since it would then be set again for ever.
+        # Rounding must not make a timer fire early, or it would be rescheduled forever.
         if self.offset_s + at * self.rate < when:
             at += 1e-9
         return at

@@ -1,7 +1,8 @@
-"""The faults of a simulation. They are drawn from a seed before the run, so a plan can be printed and replayed.
+"""Fault plans and the driver that injects them. A plan is generated from a seed before the run, so it can be printed
+and replayed.
 
 A plan begins with a safety phase of a given length, in which anything may fail at any time. Then everything is healed,
-and the cluster must converge. `FaultDriver.run` performs the plan and returns at the moment of healing.
+and the cluster must converge. `FaultDriver.run` executes the plan and returns once it has healed all faults.
 
     plan = FaultPlan.draw(sim.stream("plan"), ["n1", "n2", "n3"], safety_s=30.0)
     await FaultDriver(sim, network, disks, boot, plan).run()
@@ -25,49 +26,52 @@ from agi.core.dht.testing.network import LinkFaults, SimNetwork
 from agi.core.dht.testing.simulation import Simulation
 
 Policy: TypeAlias = Callable[[str, str, Message], Sequence[float]]
-"""A network's policy: (src, dst, message) -> the delays after which the message arrives. An empty result loses it."""
+"""Maps (src, dst, message) to the delay of each delivery of the message. An empty result drops it."""
 
 
 class FaultKind(enum.StrEnum):
     PARTITION = "partition"
-    """No message passes between `hosts` and the others."""
+    """A network partition: no message passes between the fault's `hosts` and all other hosts."""
     ONE_WAY = "one-way"
-    """No message passes from `hosts` to the others. The other direction works."""
+    """A one-way partition: messages from the fault's `hosts` to all other hosts are dropped, but the other direction
+    works."""
     CLOG = "clog"
-    """Messages from hosts[0] to hosts[1] are delayed until the end of the fault."""
+    """Messages from the fault's first host to its second are held back until the fault ends."""
     CRASH = "crash"
-    """hosts[0] dies and is booted again. It dies by kill -9, or with amount 1 by power loss."""
+    """The fault's host crashes and later restarts. The crash is a kill -9, or a power loss if the fault's `amount` is
+    1."""
     PAUSE = "pause"
-    """hosts[0] is paused, then goes on."""
+    """The process on the fault's host is suspended, as by SIGSTOP, and resumes when the fault ends."""
     CLOCK_JUMP = "clock-jump"
-    """The wall clock of hosts[0] jumps by `amount` ms, and back afterwards."""
+    """The wall clock of the fault's host jumps by `Fault.amount` milliseconds, and jumps back when the fault ends."""
     DEAF = "deaf"
-    """`hosts` lose `amount` percent of the records that others send them. Everything else arrives."""
+    """The fault's hosts miss `Fault.amount` percent of the replica writes sent to them. All other messages arrive."""
     UNTOLD = "untold"
-    """`hosts` learn late of the next epoch. From its first announcement until the end of this time, no news of epochs
-    and no request for votes reaches them. Everything else arrives."""
+    """The fault's hosts learn of the next topology change late. From its first announcement, they receive no topology
+    updates or requests to vote on one for the fault's duration. All other messages arrive."""
     WIPE = "wipe"
-    """hosts[0] gets an empty disk, and is booted again at once under its old name."""
+    """The fault's host loses its data: it gets an empty disk and restarts immediately under its old name."""
     ISOLATE = "isolate"
-    """The host that coordinates now, or else hosts[0], is cut off from the other hosts of the plan. With amount 1 it is
-    cut off from the clients' hosts too."""
+    """The node that currently coordinates Paxos writes, or the fault's host if there is none, is cut off from the other
+    nodes. If the fault's `amount` is 1, it is cut off from the clients too."""
     SWIZZLE = "swizzle"
-    """All messages to and from hosts[0] are delayed. A plan does this to several hosts, which begin and end one by
-    one."""
+    """All messages to and from the fault's host are held back until the fault ends. A fault plan applies this to
+    several hosts, with staggered starts and ends."""
     CUT = "cut"
-    """hosts[0] and the other `hosts` do not hear each other."""
+    """The fault's first host cannot exchange messages with its other hosts, in either direction."""
     FAR = "far"
-    """Messages from hosts[0] to hosts[1] take `amount` ms longer."""
+    """Messages from the fault's first host to its second take `Fault.amount` milliseconds longer."""
     LOSSY = "lossy"
-    """Of all messages from hosts[0], `amount` percent are lost."""
+    """`Fault.amount` percent of the messages sent by the fault's host are lost."""
 
 
-_NEWS = (TopologyNews, EpochPrepare)
+_EPOCH_MESSAGES = (TopologyNews, EpochPrepare)
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One fault, from `at_s` for `for_s` seconds. Its kind says what `hosts` and `amount` mean."""
+    """One injected fault, which starts at `at_s` and lasts `for_s` seconds. The meaning of `hosts` and `amount` depends
+    on its kind."""
 
     at_s: float
     for_s: float
@@ -78,18 +82,21 @@ class Fault:
 
 @dataclass(frozen=True, slots=True)
 class FaultMix:
-    """The ranges from which a plan is drawn. Times are in seconds, and chances are per message or disk operation.
+    """The frequencies and ranges from which a random fault schedule (FaultPlan) is generated. Times are in seconds, and
+    probabilities are per message or disk operation.
 
     Attributes:
-        every_s: the mean time between two faults of a kind. A kind without a time does not occur.
-        for_s: least and greatest duration of a fault. Short and long ones are equally common.
-        down_max: how many hosts may be crashed or paused at once; 0 for all of them.
-        power_loss_chance: the chance that a crash is a power loss. Otherwise only the process dies.
-        clock_jump_ms_max: the largest jump of a clock, in either direction.
-        deaf_percent: a DEAF fault loses one of these shares of the records.
-        few: how many hosts one DEAF or UNTOLD fault hits at most.
-        links, disk: upper bounds. Each chance is 0 in half of the plans, so that faults do not hide each other.
-            Otherwise it is drawn up to its bound, and holds for the whole phase.
+        every_s: the mean time between faults of each kind. Kinds that are not listed do not occur.
+        for_s: minimum and maximum duration of a fault. Durations are log-uniform.
+        down_max: how many hosts may be crashed or paused at the same time; 0 for no limit.
+        power_loss_chance: the probability that a crash is a power loss. Otherwise only the process dies.
+        clock_jump_ms_max: the largest clock jump, in either direction.
+        deaf_percent: the possible percentages of replica writes that a host misses in a DEAF fault; each fault picks
+            one.
+        few: the maximum number of hosts that miss replica writes (DEAF) or topology updates (UNTOLD) in one fault.
+        links, disk: the maximum probabilities of random message and disk faults. Each probability is 0 in half of the
+            plans, so that faults do not mask each other. Otherwise it is random up to its bound, and constant for the
+            whole phase.
     """
 
     every_s: Mapping[FaultKind, float] = field(
@@ -118,11 +125,12 @@ class FaultMix:
 
 @dataclass(frozen=True, slots=True)
 class FaultPlan:
-    """Faults in the order of their start. Those of links and disks hold for the whole phase.
+    """The faults to inject in one simulation, sorted by start time. The random message and disk faults, `links` and
+    `disk`, apply until `safety_s`.
 
     Attributes:
-        safety_s: when everything is healed. All faults end by then.
-        hosts: the hosts of nodes. A fault may also name a client's host, to pause it or to set its clock.
+        safety_s: the length of the fault injection phase, in seconds. All faults end by then.
+        hosts: the nodes' hosts. A fault may also target a client's host, to pause it or to step its clock.
     """
 
     safety_s: float
@@ -135,10 +143,10 @@ class FaultPlan:
     def draw(
         cls, rng: random.Random, hosts: Sequence[str], *, safety_s: float, mix: FaultMix | None = None
     ) -> FaultPlan:
-        """Draws a plan for these hosts. No host is crashed or paused twice at the same time. Raises ValueError for
-        fewer than two hosts."""
+        """Generates a random plan for these hosts, in which a host's crashes and pauses never overlap. Raises
+        ValueError for fewer than two hosts."""
         if len(hosts) < 2:
-            raise ValueError("faults between hosts need at least two of them")
+            raise ValueError(f"a fault plan needs at least two hosts; got {len(hosts)}")
         mix = mix or FaultMix()
         links = replace(
             mix.links,
@@ -208,19 +216,18 @@ def _arrivals(rng: random.Random, every_s: float, end_s: float) -> Iterator[floa
 
 
 class FaultDriver:
-    """Performs a plan on the hosts that it names.
+    """Injects the faults of a plan.
 
     Args:
-        sim, network: the simulation, and the network to which its hosts are attached. All hosts that the plan names
-            must exist when it runs.
+        sim, network: the simulation and its network. All hosts in the plan must exist when it runs.
         disks: the disk of each host that has one.
-        boot: boots the host of this name. The driver also boots hosts whose process ended by itself, for example
-            because a disk failed. It does so at the next event of the plan, and at the end.
-        wipe: kills a host and gives it an empty disk. Returns False if the cluster need not survive that now.
-        coordinator: returns the host that coordinates now, or "" if that is unknown.
+        boot: boots the named host. The driver also reboots hosts whose process exited on its own, for example after a
+            disk failure, at the plan's next event and at its end.
+        wipe: kills a host and gives it an empty disk. Returns False if the cluster is not required to survive that.
+        coordinator: returns the current coordinator's host, or "" if it is unknown.
 
     Attributes:
-        counts: number of faults of each kind that have begun.
+        counts: number of faults injected so far, by kind.
     """
 
     def __init__(
@@ -253,7 +260,7 @@ class FaultDriver:
             network.policy = self._lossy(network.policy)
 
     async def run(self) -> None:
-        """Performs the safety phase, heals everything, and returns."""
+        """Injects the plan's faults at their scheduled times, then heals them all and restarts crashed hosts."""
         plan, started = self._plan, self._sim.now
         touched = dict.fromkeys([*plan.hosts, *(name for fault in plan.faults for name in fault.hosts)])
         skews = {name: self._sim.hosts[name].clock.skew_ms for name in touched}
@@ -329,7 +336,7 @@ class FaultDriver:
             case FaultKind.ISOLATE:
                 self._network.unblock(self._isolated.pop(fault))
             case FaultKind.CLOG | FaultKind.SWIZZLE | FaultKind.UNTOLD | FaultKind.WIPE:
-                pass  # Delayed messages arrive by themselves, and a wiped disk stays empty.
+                pass  # Delayed messages arrive on their own, and a wiped disk stays empty.
 
     def _pairs(self, fault: Fault) -> list[tuple[str, str]]:
         if fault.kind is FaultKind.CUT:
@@ -341,10 +348,11 @@ class FaultDriver:
         return pairs if fault.kind is FaultKind.ONE_WAY else pairs + [(b, a) for a, b in pairs]
 
     def _lossy(self, policy: Policy) -> Policy:
-        """The network's policy, without the messages that DEAF, UNTOLD and LOSSY hosts must not receive."""
+        """Wraps the network's delivery policy so that it also drops the messages targeted by the active message-loss
+        faults (DEAF, UNTOLD and LOSSY)."""
 
         def deliver(src: str, dst: str, message: Message) -> Sequence[float]:
-            if self._unheard(dst, message) or (
+            if self._should_drop(dst, message) or (
                 src in self._lossy_hosts and self._chance.randrange(100) < self._lossy_hosts[src]
             ):
                 self._network.lost += 1
@@ -353,7 +361,7 @@ class FaultDriver:
 
         return deliver
 
-    def _unheard(self, dst: str, message: Message) -> bool:
+    def _should_drop(self, dst: str, message: Message) -> bool:
         if isinstance(message, ReplicaWrite):
             return any(dst in fault.hosts and self._chance.randrange(100) < fault.amount for fault in self._deaf)
         if isinstance(message, TopologyNews) and (order := unpack(message.topology).order) > self._newest:
@@ -361,7 +369,7 @@ class FaultDriver:
             for fault in self._untold:
                 self._late |= dict.fromkeys(fault.hosts, self._sim.now + fault.for_s)
             self._untold.clear()
-        return isinstance(message, _NEWS) and self._late.get(dst, 0.0) > self._sim.now
+        return isinstance(message, _EPOCH_MESSAGES) and self._late.get(dst, 0.0) > self._sim.now
 
     def _revive(self) -> None:
         for name in self._plan.hosts:

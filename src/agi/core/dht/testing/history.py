@@ -33,15 +33,15 @@ __all__ = [
 ]
 
 Value: TypeAlias = "bool | int | float | str | list[Value] | dict[str, Value] | None"
-"""Any value that JSON can express. None stands for null."""
+"""Any JSON value, with None for null."""
 FIELDS = ("process", "type", "f", "key", "value", "time")
 
 
 class MalformedHistory(ValueError):
-    """An event that no history can have, in a call or in a file. It was not recorded.
+    """An invalid event in a call or in a history file. The event was not recorded.
 
     Attributes:
-        file, line: its place; the first line is 1. They are "" and 0 for a call.
+        file, line: where the event is, counting lines from 1. They are "" and 0 for a call.
     """
 
     def __init__(self, problem: str, file: str = "", line: int = 0) -> None:
@@ -81,23 +81,23 @@ class Completion(enum.StrEnum):
 
     OK = "ok"
     FAIL = "fail"
-    """It never took effect, and never will."""
+    """The operation did not take effect, and never will."""
     INFO = "info"
-    """It may take effect at any time after its invocation, or never. The same holds for PENDING."""
+    """The operation's outcome is unknown: it may take effect at any time after its invocation, or never. The same holds
+    for PENDING."""
     PENDING = "pending"
 
 
 @dataclass(slots=True)
 class RecordedOperation:
-    """One operation of a history.
+    """One client operation, recorded for the linearizability checker.
 
     Attributes:
-        number: its place among the invocations, from 0.
-        f: a Function, or another name for a model of your own.
-        value: the value of its invocation.
-        result: the value of its `ok` completion, else None.
-        invoked, returned: the places of its two events among all events, from 0. `returned` is None while it is
-            pending.
+        number: its index among the invocations, from 0.
+        f: the kind of operation: a Function such as read or write, or any other name for a custom model.
+        value: the operation's argument, such as the value to write.
+        result: the operation's result if it succeeded, otherwise None.
+        invoked, returned: the indexes of its two events among all events, from 0. `returned` is None while pending.
         invoked_ns, returned_ns: the times of these events.
     """
 
@@ -124,7 +124,7 @@ class RecordedOperation:
 
 
 class OpenOperation:
-    """An operation under way. It is completed once, or never."""
+    """A handle for an in-flight operation, which can be completed at most once."""
 
     __slots__ = ("_history", "operation")
 
@@ -133,23 +133,23 @@ class OpenOperation:
         self.operation = operation
 
     def ok(self, value: Value = None) -> None:
-        """It took effect with this result (see Function)."""
+        """Records that the operation took effect with this result (see Function)."""
         self._history._complete(self.operation, Completion.OK, value)
 
     def fail(self) -> None:
-        """It never took effect, and never will."""
+        """Records that the operation did not take effect, and never will."""
         self._history._complete(self.operation, Completion.FAIL, None)
 
     def info(self) -> None:
-        """Its outcome is unknown. Its process may begin another operation."""
+        """Records that the outcome is unknown. The process may then begin another operation."""
         self._history._complete(self.operation, Completion.INFO, None)
 
 
 class OperationHistory:
-    """Operations in the order of their invocation. Each process has one operation at a time.
+    """Records operations in invocation order. Each process has at most one operation in flight.
 
     Args:
-        clock: returns the time of an event in ns, and never goes back.
+        clock: returns the current time in ns. It must be monotonic.
     """
 
     def __init__(self, clock: Callable[[], int] = time.monotonic_ns) -> None:
@@ -166,13 +166,13 @@ class OperationHistory:
         """Records that `process` begins an operation.
 
         Raises:
-            MalformedHistory: the process has another operation under way, `f` is unknown or does not take this value,
-                or the clock went back.
+            MalformedHistory: the process already has an operation in flight, `f` is unknown or does not accept this
+                value, or the clock went backwards.
         """
         return OpenOperation(self, self._invoke(process, f, key, value, self._clock()))
 
     def lines(self) -> Iterator[str]:
-        """Each event as a line of JSON, without the newline."""
+        """Yields each event as a line of JSON, without the newline."""
         events: list[tuple[int, RecordedOperation, bool]] = []
         for operation in self.operations:
             events.append((operation.invoked, operation, True))
@@ -191,7 +191,7 @@ class OperationHistory:
             yield json.dumps(told, separators=(",", ":"))
 
     def write(self, path: Path) -> None:
-        """Writes the history to a file. An existing file stays whole if that fails.
+        """Writes the history to a file atomically: on failure, an existing file is unchanged.
 
         Raises:
             OSError: the file cannot be written.
@@ -202,10 +202,10 @@ class OperationHistory:
 
     @classmethod
     def read(cls, path: Path) -> OperationHistory:
-        """Reads the history of a file.
+        """Reads a history from a file.
 
         Raises:
-            MalformedHistory: names the file and the line.
+            MalformedHistory: an event is invalid. The error gives the file and line.
             OSError: the file cannot be read.
         """
         content = path.read_bytes()
@@ -216,10 +216,10 @@ class OperationHistory:
 
     @classmethod
     def parse(cls, lines: Iterable[str | bytes], file: str = "history") -> OperationHistory:
-        """Reads a history from lines.
+        """Parses a history from lines of JSON.
 
         Raises:
-            MalformedHistory: names `file` and the line.
+            MalformedHistory: an event is invalid. The error gives `file` and the line.
         """
         history = cls()
         for number, line in enumerate(lines, 1):
@@ -232,36 +232,38 @@ class OperationHistory:
     def _event(self, event: Mapping[str, Any]) -> None:
         missing = [name for name in FIELDS if name not in event]
         if missing:
-            raise MalformedHistory(f"the event lacks {', '.join(missing)}")
+            raise MalformedHistory(f"the event is missing the fields: {', '.join(missing)}")
         process, kind, f, key, value, at_ns = (event[name] for name in FIELDS)
         if kind == "invoke":
             self._invoke(process, f, key, value, at_ns)
             return
         if kind not in ("ok", "fail", "info"):
-            raise MalformedHistory(f"the type is invoke, ok, fail or info, not {_shown(kind)}")
+            raise MalformedHistory(f"type must be invoke, ok, fail or info; got {_format_value(kind)}")
         operation = self._open.get(process) if _is_process(process) else None
         if operation is None:
-            raise MalformedHistory(f"process {_shown(process)} has no operation under way that could end as {kind}")
+            raise MalformedHistory(
+                f"process {_format_value(process)} has no operation in flight to complete with {kind}"
+            )
         if (operation.f, operation.key) != (f, key):
-            told = f"{_shown(f)} of {_shown(key)}"
-            raise MalformedHistory(f"process {process} began {operation.f} of {operation.key!r}, and ends {told}")
+            told = f"{_format_value(f)} of {_format_value(key)}"
+            raise MalformedHistory(f"process {process} began {operation.f} of {operation.key!r}, but completes {told}")
         outcome = Completion(kind)
         # After `fail` and `info` the value is at most a reason.
         self._complete(operation, outcome, value if outcome is Completion.OK else None, at_ns)
 
     def _invoke(self, process: int | str, f: str, key: str, value: Value, at_ns: int) -> RecordedOperation:
         if not _is_process(process):
-            raise MalformedHistory(f"a process is an int or a string, not {_shown(process)}")
+            raise MalformedHistory(f"process must be an int or a string; got {_format_value(process)}")
         if process in self._open:
-            raise MalformedHistory(f"process {process} still has an operation under way: {self._open[process]}")
+            raise MalformedHistory(f"process {process} already has an operation in flight: {self._open[process]}")
         if not isinstance(key, str):
-            raise MalformedHistory(f"a key is a string, not {_shown(key)}")
+            raise MalformedHistory(f"key must be a string; got {_format_value(key)}")
         if not isinstance(f, str) or f not in _INVOKED:
-            raise MalformedHistory(f"unknown f: {_shown(f)}")
+            raise MalformedHistory(f"unknown operation in the field f: {_format_value(f)}")
         value = _plain(value)
         if not _INVOKED[f](value):
-            raise MalformedHistory(f"{f} cannot have the value {_shown(value)}")
-        self._pass(at_ns)
+            raise MalformedHistory(f"{f} cannot have the value {_format_value(value)}")
+        self._advance_time(at_ns)
         operation = RecordedOperation(len(self.operations), process, Function(f), key, value, self._events, at_ns)
         self._events += 1
         self.operations.append(operation)
@@ -272,30 +274,33 @@ class OperationHistory:
         self, operation: RecordedOperation, outcome: Completion, result: Value, at_ns: int | None = None
     ) -> None:
         if operation.outcome is not Completion.PENDING:
-            raise MalformedHistory(f"{operation} is completed already")
+            raise MalformedHistory(f"{operation} is already completed")
         if outcome is Completion.OK:
             result = _plain(result)
             if not _is_result(operation, result):
-                raise MalformedHistory(f"{operation.f} {_shown(operation.value)} cannot result in {_shown(result)}")
+                raise MalformedHistory(
+                    f"{_format_value(result)} is not a valid result for the operation "
+                    f"{operation.f} {_format_value(operation.value)}"
+                )
         at_ns = self._clock() if at_ns is None else at_ns
-        self._pass(at_ns)
+        self._advance_time(at_ns)
         operation.outcome, operation.result = outcome, result
         operation.returned, operation.returned_ns = self._events, at_ns
         self._events += 1
         del self._open[operation.process]
 
-    def _pass(self, at_ns: int) -> None:
+    def _advance_time(self, at_ns: int) -> None:
         if not _is_int(at_ns) or at_ns < 0:
-            raise MalformedHistory(f"a time is an int of nanoseconds from 0 on, not {_shown(at_ns)}")
+            raise MalformedHistory(f"time must be an int of nanoseconds, at least 0; got {_format_value(at_ns)}")
         if at_ns < self._last_ns:
-            raise MalformedHistory(f"time went back, from {self._last_ns} to {at_ns} ns")
+            raise MalformedHistory(f"time went backwards, from {self._last_ns} to {at_ns} ns")
         self._last_ns = at_ns
 
 
 def _decoded(line: str | bytes) -> Mapping[str, Any]:
     try:
         text = line.decode("utf-8") if isinstance(line, bytes) else line
-        event = json.loads(text, object_pairs_hook=_once, parse_constant=_no_number)
+        event = json.loads(text, object_pairs_hook=_reject_duplicates, parse_constant=_reject_constant)
     except MalformedHistory:
         raise
     except (ValueError, RecursionError) as error:
@@ -305,19 +310,20 @@ def _decoded(line: str | bytes) -> Mapping[str, Any]:
     return event
 
 
-def _once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) != len(pairs):
-        raise MalformedHistory("an object has the same name twice")
+        raise MalformedHistory("a JSON object has a duplicate key")
     return found
 
 
-def _no_number(name: str) -> None:
+def _reject_constant(name: str) -> None:
     raise MalformedHistory(f"{name} is not JSON")
 
 
 def _plain(value: object) -> Value:
-    """The value as JSON would return it. It is a copy, since the caller may change its own."""
+    """Returns the value as it would be after a JSON round trip. It is a copy, because the caller may mutate the
+    original."""
     try:
         return _copied(value)
     except RecursionError as error:
@@ -334,7 +340,7 @@ def _copied(value: object) -> Value:
             return [_copied(part) for part in value]
         case dict() if all(isinstance(name, str) for name in value):
             return {name: _copied(part) for name, part in value.items()}
-    raise MalformedHistory(f"not a value of JSON: {_shown(value)}")
+    raise MalformedHistory(f"not a JSON value: {_format_value(value)}")
 
 
 def _is_int(value: object) -> bool:
@@ -359,7 +365,7 @@ _INVOKED: Mapping[str, Callable[[Value], bool]] = {
     Function.LOCK: _is_none,
     Function.UNLOCK: _is_int,
 }
-"""Whether an operation takes a value at its invocation."""
+"""For each kind of operation, a predicate that tests whether an argument is valid for it."""
 
 
 def _is_result(operation: RecordedOperation, result: Value) -> bool:
@@ -373,7 +379,7 @@ def _is_result(operation: RecordedOperation, result: Value) -> bool:
     return result is None or result is True or (result == operation.value and type(result) is type(operation.value))
 
 
-def _shown(value: object) -> str:
+def _format_value(value: object) -> str:
     text = repr(value)
     return text if len(text) <= 80 else f"{text[:80]}..."
 
@@ -382,4 +388,4 @@ History = OperationHistory
 Operation = RecordedOperation
 Handle = OpenOperation
 Outcome = Completion
-"""Programs that record histories import these names."""
+"""Alternative names for this module's classes, kept because applications import them."""

@@ -17,17 +17,18 @@ EndHook = Callable[[bool], None]
 
 
 class Host:
-    """Runs real node code. `boot(main)` starts a process, which owns everything that `main` starts.
+    """A simulated machine. `boot(main)` starts a process, which owns everything that `main` starts.
 
-    The process ends when `main` returns or is cancelled, and when `kill` is called. Its other tasks die with it. If
-    `main` raises, the simulation fails, so `main` must catch every error that may end a node.
+    The process exits when `main` returns or is cancelled, or when `kill` is called, and its other tasks die with it. If
+    `main` raises, the simulation fails, so `main` must catch every error that a node may legitimately exit with.
 
     Attributes:
-        name: its stable name, which traces show.
-        clock: the host's clock, which keeps its skew through restarts.
-        incarnation: number of processes that were started here.
-        on_end: hooks of the network and the disks, called in order with `power_loss` when a process has ended. They run
-            in no host's context. After them nothing of the process runs any more.
+        name: its stable name, as shown in traces.
+        clock: the host's clock, which keeps its skew across restarts.
+        incarnation: number of processes started on this host.
+        on_end: callbacks that tell the simulated network and disk that the process has exited. They are called in
+            order, with whether it was a power loss. They run outside any host's context, and no code of the process
+            runs after them.
     """
 
     __slots__ = ("_ended", "_loop", "_process", "_root", "clock", "incarnation", "name", "on_end")
@@ -52,9 +53,9 @@ class Host:
         return self._process is not None and self._process.state is ProcessState.PAUSED
 
     def boot(self, main: Main) -> None:
-        """Starts a process. Raises SimulationError if there is one."""
+        """Starts a process. Raises SimulationError if one is already running."""
         if self._process is not None:
-            raise SimulationError(f"{self.name} is running already")
+            raise SimulationError(f"{self.name} already has a running process")
         self.incarnation += 1
         process = self._loop.start(self.name, self.clock)
         self._process = process
@@ -65,10 +66,10 @@ class Host:
         self._root.add_done_callback(lambda task: self._main_done(process, task), context=context_of(None))
 
     def spawn(self, coro: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
-        """Starts another task in the running process. The caller must hold the task.
+        """Starts another task in the running process. The caller must keep a reference to the task.
 
-        The task never ends if the process is killed, so await it only with a deadline. Raises SimulationError without a
-        process.
+        The task never finishes if the process is killed, so await it only with a deadline. Raises SimulationError if
+        there is no process.
         """
         if self._process is None:
             coro.close()
@@ -76,17 +77,16 @@ class Host:
         return self._loop.create_task(coro, name=name, context=context_of(self._process))
 
     def run(self, callback: Callable[..., T], *args: object) -> T:
-        """Calls a function at once in the context of the process, even of a paused one. Raises SimulationError without
-        a process."""
+        """Calls a function synchronously in the process's context, even if the process is paused. Raises
+        SimulationError if there is no process."""
         if self._process is None:
             raise SimulationError(f"{self.name} is not running")
         return context_of(self._process).run(callback, *args)
 
     def kill(self, *, power_loss: bool = True) -> None:
-        """Ends the process like kill -9, or with `power_loss` like a power cut, which loses unsynced data of its disks.
+        """Kills the process like kill -9, or with `power_loss` like a power cut, which also loses unsynced disk writes.
 
-        If the process itself calls this, it ends after the running callback and before any other. Without a process
-        nothing happens.
+        If the process kills itself, it dies right after the current callback. Does nothing if there is no process.
         """
         process = self._process
         if process is None:
@@ -97,20 +97,20 @@ class Host:
             context_of(None).run(self._end, process, "kill", power_loss)
 
     def pause(self) -> None:
-        """Stops the process like SIGSTOP until `resume`. Everything else goes on. Without a process nothing happens."""
+        """Pauses the process like SIGSTOP until `resume`, while other hosts keep running. Does nothing without a
+        process."""
         if self._process is not None and self._process.state is ProcessState.RUNNING:
             self._loop.trace.record("pause", self.name)
             self._loop.pause(self._process)
 
     def resume(self) -> None:
-        """Lets the process go on, like SIGCONT. Without a paused process nothing happens."""
+        """Resumes the process, like SIGCONT. Does nothing unless it is paused."""
         if self._process is not None and self._process.state is ProcessState.PAUSED:
             self._loop.trace.record("resume", self.name)
             self._loop.resume(self._process)
 
     async def wait_end(self) -> None:
-        """Returns when the present process has ended, or at once if there is none. Only code outside the hosts may call
-        this."""
+        """Waits until the current process, if any, has exited. Only code outside the hosts may call this."""
         if self._ended is not None:
             await asyncio.shield(self._ended)
 

@@ -1,21 +1,20 @@
-"""An asyncio event loop in virtual time. Programs of many hosts run on it, and can be killed or paused without their
-help.
+"""An asyncio event loop in virtual time. It runs the processes of many hosts, and can kill or pause any of them without
+their cooperation.
 
-Time stands still while anything is ready, and then jumps to the next timer. A simulated hour therefore costs only its
-callbacks. There are no sockets and no threads. The program and its seed decide the one order in which everything runs.
+The clock is frozen while any callback is ready, and then jumps to the next timer, so a simulated hour costs only its
+callbacks. There are no sockets and no threads: the program and its seed fully determine the schedule.
 
-A context variable names the process whose code is running. asyncio copies the context into every handle, task and
-future callback. Each of them therefore belongs to the process whose code made it, and not to the one that triggers it.
-When host B sets the result of a future that host A awaits, A's wake-up still belongs to A. To kill a process, the loop
-only drops the handles and timers that it owns.
+A context variable identifies the running process. Because asyncio copies the context into every handle, task and future
+callback, each belongs to the process that created it, not the one that triggers it. When host B completes a future that
+host A awaits, the wake-up still belongs to A. To kill a process, the loop just drops its handles and timers.
 
-A killed process runs no further line of code. Its tasks are not cancelled, since that would run their `finally` blocks.
-They stay suspended until the simulation is over and nothing can notice the effects of these blocks (`bury`). Shared
-objects such as the network and disks learn of the death from the host's hooks (host.py).
+A killed process runs no further code. Its tasks are not cancelled, because that would run their `finally` blocks. They
+stay suspended until the simulation is over and those blocks can have no visible effect (`bury`). The host's hooks
+notify shared objects, such as the network and disks, of the death (testing/host.py).
 
-An object that serves several hosts must not carry the context of one into another. It may call into a host, to deliver
-a message or to end a connection, in one of two ways. It uses the context in which that host registered its handler
-(`contextvars.copy_context()` then, `call_later(..., context=...)` later), or `Host.run`.
+An object shared by several hosts must not leak one host's context into another. To call into a host, for example to
+deliver a message or close a connection, it uses either `Host.run` or the context in which that host registered its
+handler (`contextvars.copy_context()` at registration, then `call_later(..., context=...)`).
 """
 
 from __future__ import annotations
@@ -38,18 +37,18 @@ from agi.core.dht.testing.trace import Trace
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 STEPS_MAX = 50_000_000
-"""Limit of callbacks in one simulation. Each takes some 2 us."""
+"""Maximum number of callbacks in one simulation. Each takes about 2 us."""
 STEPS_AT_ONE_TIME_MAX = 1_000_000
-"""Limit of callbacks while the clock stands still. More of them mean a loop that never waits."""
+"""Maximum number of callbacks without the clock advancing. More indicate a busy loop."""
 EXECUTOR_DELAY_S_MAX = 0.001
 PENDING_SHOWN_MAX = 50
-"""Limit of tasks that a Deadlock or LimitReached lists."""
+"""Maximum number of tasks listed in a Deadlock or LimitReached error."""
 _CANCELLED_TIMERS_MIN = 200
 _CLOSE_ATTEMPTS_MAX = 16
 
 
 class SimulationError(Exception):
-    """The simulation cannot go on, or an error in it was not handled."""
+    """The simulation cannot continue, or had an unhandled error."""
 
 
 class Deadlock(SimulationError):
@@ -57,15 +56,15 @@ class Deadlock(SimulationError):
 
 
 class LimitReached(SimulationError):
-    """Virtual time or the number of callbacks passed its limit."""
+    """The simulation exceeded its limit on virtual time or callbacks."""
 
 
 class SimLoop(asyncio.BaseEventLoop):
-    """The event loop of a simulation. Use it through `run_simulation` (simulation.py), which also cleans up at the end.
+    """The event loop of a simulation. Use it through `run_simulation`, which also cleans up afterwards.
 
     Args:
-        rng: draws the virtual time that `run_in_executor` takes.
-        trace: notes every jump of the clock, and also holds the time.
+        rng: the source of the virtual delays of `run_in_executor`.
+        trace: records every clock jump, and holds the current time.
         limit_s: the simulation fails after this many virtual seconds.
         steps_max: the simulation fails after this many callbacks.
     """
@@ -76,11 +75,14 @@ class SimLoop(asyncio.BaseEventLoop):
         self.now = 0.0
         """Virtual seconds since the start. This is the true time, whatever the hosts' clocks show."""
         self.steps = 0
-        """Number of callbacks until now."""
+        """Number of callbacks run so far."""
         self.tasks = Tasks()
-        """Tasks that belong to no host."""
+        """The asyncio tasks that belong to no simulated host, such as those of the test itself."""
         self.processes: list[Process] = []
         """Every process that was started, including dead ones."""
+        self.slow_chance, self.slow_s = 0.0, 0.0
+        """The probability that an event loop iteration advances the virtual clock, and the maximum advance in seconds.
+        If iterations take no time, no message arrives and no sync finishes while a task yields with `sleep(0)`."""
         self._rng = rng
         self._limit_s = limit_s
         self._steps_max = steps_max
@@ -120,7 +122,7 @@ class SimLoop(asyncio.BaseEventLoop):
     def call_at(
         self, when: float, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> Any:
-        """Calls back when the caller's clock shows `when`. The callback belongs to the owner of its context."""
+        """Schedules a callback for time `when` on the caller's clock. It belongs to the owner of its context."""
         caller = owner_var.get()
         if context is None:
             timer = Timer(callback, args, copy_context(), caller, when, self)
@@ -133,14 +135,13 @@ class SimLoop(asyncio.BaseEventLoop):
         return timer
 
     def at(self, when: float, action: Callable[[], object]) -> None:
-        """Runs the action at this true time, outside hosts. Actions for the same time run in the order of their
-        calls."""
+        """Schedules an action at this true time, outside any host. Actions for the same time run in FIFO order."""
         self._timer_count += 1
         heappush(self._timers, (when, self._timer_count, Timer(action, (), self._world, None, when, self)))
 
     def call_into(self, process: Process, context: Context, callback: Callable[..., object], *args: object) -> None:
-        """Calls a function of a process from outside, at once if it runs, or else when it is resumed. A dead process
-        never runs it.
+        """Calls into a process from outside: synchronously if it is running, on resume if it is paused, and never if it
+        is dead.
 
         `context` comes from `context_of(process)` and must not be entered yet. An exception fails the simulation.
         """
@@ -154,7 +155,7 @@ class SimLoop(asyncio.BaseEventLoop):
             self.fail(error)
 
     def create_task(self, coro: Any, *, name: object = None, context: Context | None = None) -> asyncio.Task[Any]:
-        """Makes a task as asyncio does. Its name does not depend on what else ran in this interpreter."""
+        """Creates a task like asyncio, but with a deterministic default name."""
         owner = owner_var.get() if context is None else context.get(owner_var)
         self._task_count += 1
         task = asyncio.Task(coro, loop=self, name=str(name or f"task-{self._task_count}"), context=context)
@@ -166,7 +167,7 @@ class SimLoop(asyncio.BaseEventLoop):
     def call_soon_threadsafe(
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> Any:
-        """Calls back soon. Raises SimulationError in another thread, since a simulation has none."""
+        """Like `call_soon`. Raises SimulationError if called from another thread, because a simulation has none."""
         if threading.get_ident() != self._thread:
             raise SimulationError("a simulated program may not use threads: call_soon_threadsafe from another thread")
         return self.call_soon(callback, *args, context=context)
@@ -191,7 +192,7 @@ class SimLoop(asyncio.BaseEventLoop):
     # Running.
 
     def _run_once(self) -> None:
-        """Runs one turn: jumps to the next timer if nothing is ready, then runs everything that is ready. asyncio calls
+        """Runs one iteration: jumps to the next timer if nothing is ready, then runs all ready callbacks. asyncio calls
         this until the loop is stopped."""
         soon, timers = self._soon, self._timers
         if not soon:
@@ -202,6 +203,8 @@ class SimLoop(asyncio.BaseEventLoop):
                 self._raise_deadlock()
             if timers[0][0] > self.now:
                 self._jump(timers[0][0])
+        elif self.slow_chance and self._rng.random() < self.slow_chance:
+            self._jump(self.now + self._rng.uniform(0.0, self.slow_s))
         now = self.now
         while timers and timers[0][0] <= now:
             timer = heappop(timers)[2]
@@ -247,7 +250,7 @@ class SimLoop(asyncio.BaseEventLoop):
             self._timers_cancelled = 0
 
     def _drop_timers(self, unwanted: Callable[[Timer], bool]) -> list[Timer]:
-        """Removes these timers from the list in place, since `_run_once` holds the list."""
+        """Removes the matching timers in place, because `_run_once` holds a reference to the list."""
         dropped = [entry[2] for entry in self._timers if unwanted(entry[2])]
         self._timers[:] = [entry for entry in self._timers if not unwanted(entry[2])]
         heapify(self._timers)
@@ -255,11 +258,11 @@ class SimLoop(asyncio.BaseEventLoop):
             timer._queued = False
         return dropped
 
-    # Failing.
+    # Failures.
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Fails the simulation where asyncio would only log: an exception that nobody retrieved, or a pending task that
-        was destroyed."""
+        """Fails the simulation where asyncio would only log: on an unretrieved exception or a destroyed pending
+        task."""
         if not self._over:
             what = context.get("task") or context.get("future")
             name = what.get_name() if isinstance(what, asyncio.Task) else type(what).__name__
@@ -268,13 +271,13 @@ class SimLoop(asyncio.BaseEventLoop):
             self._failures.append(failure)
 
     def failures(self) -> list[BaseException]:
-        """Failures that nobody saw: reports to the exception handler, and exceptions of tasks that nobody retrieved."""
+        """Returns the unhandled failures: reports to the exception handler, and unretrieved task exceptions."""
         living = [process.tasks for process in self.processes if process.state is not ProcessState.DEAD]
         tasks = [task for owned in (self.tasks, *living) for task in owned.failed()]
         return self._failures + [error for task in tasks if (error := task.exception()) is not None]
 
     def fail(self, error: BaseException) -> None:
-        """Ends the simulation with this error after the present turn."""
+        """Fails the simulation with this error after the current iteration."""
         self._failures.append(error)
 
     def _raise_from_callback(self, handle: SimHandle, error: BaseException) -> NoReturn:
@@ -303,13 +306,13 @@ class SimLoop(asyncio.BaseEventLoop):
     # Processes.
 
     def start(self, name: str, clock: SimClock) -> Process:
-        """Makes a process without code. `create_task(..., context=context_of(process))` gives it some."""
+        """Creates an empty process. Use `create_task(..., context=context_of(process))` to run code in it."""
         process = Process(name, clock)
         self.processes.append(process)
         return process
 
     def end(self, process: Process) -> None:
-        """Kills a process as kill -9 does. From now on none of its code runs (see the head of this module)."""
+        """Kills a process like kill -9: none of its code runs again (see the module docstring)."""
         process.state = ProcessState.DEAD
         for task in process.tasks.pending():
             task._log_destroy_pending = False  # type: ignore[attr-defined]  # it is meant to vanish
@@ -321,25 +324,26 @@ class SimLoop(asyncio.BaseEventLoop):
         process.grave += timers
 
     def pause(self, process: Process) -> None:
-        """Stops a process like SIGSTOP. Its handles wait when they become ready."""
+        """Pauses a simulated process like SIGSTOP. Its callbacks are held back until it resumes."""
         process.state = ProcessState.PAUSED
 
     def resume(self, process: Process) -> None:
-        """Lets a process go on, like SIGCONT. All waiting handles are ready now, in order."""
+        """Resumes a simulated process like SIGCONT. The callbacks that were held back while it was paused run in
+        order."""
         process.state = ProcessState.RUNNING
         self._soon.extend(process.parked)
         process.parked = []
 
     def run_next(self, callback: Callable[[], object], context: Context) -> None:
-        """Runs the callback right after the present one, before everything else that is ready."""
+        """Runs the callback right after the current one, ahead of all other ready callbacks."""
         self._soon.appendleft(SimHandle(callback, (), context, None))
 
-    # The end.
+    # Shutdown.
 
     def bury(self) -> None:
-        """Ends everything that is suspended, and closes the loop.
+        """Closes all suspended coroutines, and then the loop.
 
-        Cleanup code runs now. Whatever it schedules or raises is ignored.
+        Their cleanup code runs now. Anything that it schedules or raises is ignored.
         """
         self._over = True
         tasks = sorted(asyncio.all_tasks(self), key=lambda task: task.get_name())
@@ -347,8 +351,12 @@ class SimLoop(asyncio.BaseEventLoop):
         try:
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")  # Cleanup code may make coroutines that it never awaits.
+                # Closing a task drops its async generators without closing what they await.
+                generators = list(self._asyncgens)  # type: ignore[attr-defined]  # asyncio tracks them
                 for task in tasks:
                     _dispose(task)
+                for generator in generators:
+                    _close(generator.ag_await)
                 for task in self._late:
                     _dispose(task)
                 for process in self.processes:
@@ -366,8 +374,13 @@ _immortal: list[object] = []
 
 def _dispose(task: asyncio.Task[Any]) -> None:
     task._log_destroy_pending = False  # type: ignore[attr-defined]  # it is meant to vanish
-    coro = task.get_coro()
-    for _ in range(_CLOSE_ATTEMPTS_MAX if inspect.iscoroutine(coro) else 0):
+    _close(task.get_coro())
+
+
+def _close(coro: object) -> None:
+    if not inspect.iscoroutine(coro):
+        return
+    for _ in range(_CLOSE_ATTEMPTS_MAX):
         try:
             coro.close()
         except RuntimeError:  # It awaits again in its cleanup code, so it must be closed again there.
@@ -375,7 +388,7 @@ def _dispose(task: asyncio.Task[Any]) -> None:
         except BaseException:  # noqa: BLE001  # The program is dead, so its last error does not matter.
             return
         return
-    _immortal.append(coro)  # It refuses to end, and would complain if it were collected.
+    _immortal.append(coro)  # It will not close, and would warn if it were garbage-collected.
 
 
 def _where(task: asyncio.Task[Any]) -> str:
@@ -388,7 +401,7 @@ def _where(task: asyncio.Task[Any]) -> str:
 
 def _refuse(name: str) -> Callable[..., object]:
     def refuse(self: SimLoop, *args: object, **kwargs: object) -> NoReturn:
-        raise SimulationError(f"{name} has no place in a simulation: use the simulated network, disk and clock")
+        raise SimulationError(f"{name} is not available in a simulation: use the simulated network, disk and clock")
 
     refuse.__name__ = name
     return refuse

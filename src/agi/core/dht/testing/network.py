@@ -1,10 +1,10 @@
-"""The simulated network, and its faults.
+"""The simulated network and its faults.
 
-`SimNetwork` is a MemoryNetwork that runs on true time and outside all hosts. A message therefore survives its sender,
-and the death, clock or pause of one host does not disturb the others.
+`SimNetwork` is a MemoryNetwork that runs on true time and outside all hosts, so a message outlives its sender, and one
+host's crash, clock or pause does not affect the others.
 
-`SimTransport` is one process's access to it. It calls into its host as the process that listened or connected. If that
-process is paused, the call waits for its resume. If it is dead, the call never happens.
+`SimTransport` is one process's access to the network. It invokes handlers in the context of the process that listened
+or connected. The call is deferred while that process is paused, and dropped if it is dead.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ from functools import partial
 import msgspec
 
 from agi.core.dht.errors import ConnectFailed, DHTError, LinkClosed, Overloaded, TransportError
+from agi.core.dht.protocol.access import Principal
 from agi.core.dht.protocol.messages import Message, Ping, Pong
+from agi.core.dht.security.identity import Identity
 from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.loop import SimLoop
 from agi.core.dht.testing.process import Process, context_of, current_process
@@ -27,12 +29,13 @@ from agi.core.dht.transport.base import CONNECT_TIMEOUT_S, Link, LinkHandler, Li
 from agi.core.dht.transport.memory import MemoryNetwork, MemoryTransport, _MemoryLink
 
 NOTICE_S = 0.001
-"""A process died but its machine lives on: its peers notice that after this time."""
+"""How long peers take to notice that a process has died while its machine is still up."""
 
 
 @dataclass(slots=True)
 class LinkFaults:
-    """The faults of messages. They may change at any time. Chances are per message, and times are in seconds.
+    """The latency and fault settings for messages on the simulated network, which may be changed at any time.
+    Probabilities are per message, and times are in seconds.
 
     Attributes:
         delay_min_s, delay_mean_s, delay_max_s: a delay is the minimum plus an exponential with this mean, and at most
@@ -53,21 +56,22 @@ class LinkFaults:
 
 
 class SimNetwork(MemoryNetwork):
-    """The network of one simulation. Its policy decides about every message.
+    """The network of one simulation. Its `policy` decides whether and when each message is delivered.
 
-    Messages from one host to another arrive in the order of sending, as on a connection, unless a fault reorders them.
+    Messages between two hosts arrive in the order sent, as on a TCP connection, unless a fault reorders them.
 
     Args:
-        loop: the loop of the simulation.
-        rng: draws delays and faults.
+        loop: the simulation's event loop.
+        rng: the source of delays and faults.
 
     Attributes:
-        faults: the present faults of messages.
-        lost, reordered, blocked: number of messages lost by chance, held back, and lost in a partition. MemoryNetwork
-            counts `duplicated`, `dropped` and `delivered`.
-        partitions: number of calls of `block` and `partition`.
-        far: how much longer messages take from one host to another, in seconds.
-        names: for each name that stands for several addresses, a function that looks them up.
+        faults: the current message faults.
+        lost, reordered, blocked: number of messages dropped at random, held back, and dropped by a partition.
+            MemoryNetwork counts `duplicated`, `dropped` and `delivered`.
+        partitions: number of calls to `block` and `partition`.
+        far: extra latency from one host to another, in seconds.
+        names: simulated DNS: maps a name to a function that returns its addresses.
+        principals: the user or node that each host authenticates as, in place of a TLS handshake.
     """
 
     def __init__(self, loop: SimLoop, rng: random.Random) -> None:
@@ -79,6 +83,7 @@ class SimNetwork(MemoryNetwork):
         self.partitions = 0
         self.far: dict[tuple[str, str], float] = {}
         self.names: dict[str, Callable[[], list[str]]] = {}
+        self.principals: dict[str, Principal] = {}
         self._loop = loop
         self._rng = rng
         self._hosts: dict[str, Host] = {}
@@ -90,15 +95,15 @@ class SimNetwork(MemoryNetwork):
         self.trace = self._record if loop.trace.written else None
 
     def attach(self, host: Host) -> None:
-        """Attaches a host. The network then notices the ends of its processes. With a power loss, their links only fall
-        silent."""
+        """Attaches a host, so that its links close when its process exits. After a power loss they just stop
+        responding."""
         self._hosts[host.name] = host
         host.on_end.append(lambda power_loss: self.crash(host.name, None if power_loss else NOTICE_S))
 
     # --- faults
 
     def block(self, pairs: Iterable[tuple[str, str]]) -> None:
-        """Loses all messages in these directions (src, dst) until `heal`, as in a one-way partition."""
+        """Drops all messages in these directions (src, dst) until `heal`, as in a one-way partition."""
         self.partitions += 1
         self._blocked.update(pairs)
 
@@ -117,7 +122,8 @@ class SimNetwork(MemoryNetwork):
         self._clogged_until[src, dst] = self._loop.now + for_s
 
     def heal(self) -> None:
-        """Ends all partitions, delays and chances of faults. Messages that are already delayed keep their times."""
+        """Clears all partitions, delays and random faults. Messages that are already delayed keep their arrival
+        times."""
         self._blocked.clear()
         self._clogged_until.clear()
         self.far.clear()
@@ -132,7 +138,8 @@ class SimNetwork(MemoryNetwork):
         self._loop.at(when, action)
 
     def unheard(self, link: Link) -> None:
-        """Answers with a reset if the machine is up but does not know the connection, as TCP does."""
+        """Handles a message for a connection that the receiving machine does not know: if the machine is up, it resets
+        the connection, as TCP does."""
         assert isinstance(link, _MemoryLink)
         src, dst = link._transport.host, link.other._transport.host
         host = self._hosts.get(dst)
@@ -152,7 +159,7 @@ class SimNetwork(MemoryNetwork):
             self.blocked += 1
             return ()
         if message.__class__ is Ping or message.__class__ is Pong:
-            for name in pair:  # The link itself answers these messages, but not while its process is stopped.
+            for name in pair:  # The link itself answers pings, but not while its process is paused.
                 if name in self._hosts and self._hosts[name].paused:
                     return ()
         faults, draw, now = self.faults, self._rng.random, self._loop.now
@@ -178,22 +185,45 @@ class SimNetwork(MemoryNetwork):
 
 
 class SimTransport(MemoryTransport):
-    """The access of one process to the SimNetwork. Make one for each process, not for each host. The arguments are
-    those of MemoryTransport."""
+    """One process's transport on a SimNetwork. Create one per process, not per host. It takes the same arguments as
+    MemoryTransport."""
+
+    async def _yield(self) -> None:
+        """Lets other tasks run, at a point where the real transport would wait for a thread or the kernel. Does so only
+        if the simulation is configured to let event loop iterations take time."""
+        loop = asyncio.get_running_loop()
+        if isinstance(loop, SimLoop) and loop.slow_chance:
+            await asyncio.sleep(0)
 
     async def listen(self, address: str, handler: LinkHandler) -> Listener:
+        await self._yield()
         return await super().listen(address, _owned(handler))
 
     async def resolve(self, address: str) -> list[str]:
         network = self.network
         assert isinstance(network, SimNetwork)
+        await self._yield()
         found = network.names[address]() if address in network.names else [address]
         if not found:
             raise ConnectFailed(f"{address} has no address")
         return found
 
     async def connect(self, address: str, handler: LinkHandler, timeout_s: float = CONNECT_TIMEOUT_S) -> Link:
-        return await super().connect(address, _owned(handler), timeout_s)
+        link = await super().connect(address, _owned(handler), timeout_s)
+        assert isinstance(link, _MemoryLink) and isinstance(self.network, SimNetwork)
+        principals = self.network.principals
+        link.principal, link.other.principal = principals.get(link.other._transport.host), principals.get(self.host)
+        await self._yield()
+        return link
+
+
+class SimIdentity(Identity):
+    """A stand-in for a node's TLS certificate in a simulation. It turns on access control, with each host authenticated
+    as the user or node listed in `SimNetwork.principals`."""
+
+    def __init__(self, principal: Principal) -> None:
+        super().__init__(lambda: None, str(principal))
+        self.principal, self.trusted_until = principal, principal.until
 
 
 def _owned(handler: LinkHandler) -> LinkHandler:
@@ -202,7 +232,8 @@ def _owned(handler: LinkHandler) -> LinkHandler:
 
 
 class _OwnedHandler:
-    """Calls a handler as the process to which it belongs."""
+    """Wraps a connection's message handler so that it runs as part of the simulated process that registered it: late if
+    that process is paused, and never if it is dead."""
 
     __slots__ = ("_context", "_handler", "_loop", "_process")
 
@@ -223,6 +254,6 @@ class _OwnedHandler:
     def _message(self, link: Link, message: msgspec.Struct) -> None:
         try:
             self._handler.message(link, message)
-        # The link ended while the message was answered. Any other error is a bug.
+        # The link closed while the handler was replying. Any other error is a bug.
         except (TransportError, Overloaded) as error:
             link.close(error)

@@ -1,5 +1,4 @@
-"""Gives orders to the nodes of a simulated cluster as operators do, and counts the changes of members that they
-complete."""
+"""Simulated operators: send administrative commands to the nodes and count the completed membership changes."""
 
 from __future__ import annotations
 
@@ -7,47 +6,60 @@ import asyncio
 import random
 from collections import Counter
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from agi.core.dht.errors import ChangeRefused, DHTError, InvalidRequest, Unavailable
 from agi.core.dht.membership.changes import MemberOrder
 from agi.core.dht.node.node import ClusterNode
-from agi.core.dht.protocol.view import GONE
+from agi.core.dht.protocol.swim.view import GONE
 from agi.core.dht.repair.antientropy import EVERYTHING
-from agi.core.dht.ring.topology import LEAVING, Topology
-from agi.core.dht.testing.scenario import Churn
-
-if TYPE_CHECKING:
-    from agi.core.dht.testing.cluster import SimCluster
+from agi.core.dht.ring.topology import LEAVING, NOTE_DONE, NOTE_REMOVED, Topology
+from agi.core.dht.testing.scenario import Churn, Scenario
+from agi.core.dht.testing.simulation import Simulation
 
 PROPOSE_TIMEOUT_S = 2.0
 KEEP_UP_S = 0.5
-"""Time between two orders to repair."""
-_DONE = "done: "
-_REMOVED = " is removed"
+"""Interval between repair commands."""
 _KINDS = {
-    "joins": " joins",
+    "joins": " join",
     "replacements": " replaces ",
     "new disks": " joins in its own place",
     "leaves": " leaves",
-    "removals": _REMOVED,
+    "removals": NOTE_REMOVED,
     "weights": " gets weight ",
 }
-"""The kinds of changes, by words in their notes. The last one that fits counts."""
+"""Maps each kind of membership change to a phrase that identifies it in the description (note) of the resulting
+topology. If several phrases match, the last wins."""
+
+
+class OperatedCluster(Protocol):
+    """The attributes and methods of a simulated cluster that `Operators`, the simulated administrators, need."""
+
+    sim: Simulation
+    scenario: Scenario
+    running: dict[str, ClusterNode]
+    replacing: set[str]
+    settling: bool
+
+    def newest(self) -> Topology | None: ...
+
+    def still_lost(self, newest: Topology) -> dict[str, str]: ...
 
 
 class Operators:
-    """Gives orders to nodes, each by tasks in the node's own process.
+    """Simulated administrators, which request membership changes and repairs. Their tasks run in each node's own
+    process.
 
     Attributes:
-        proposed, agreed: number of epochs that change only their note.
-        ordered, begun: number of changes that were ordered, and of those that began.
-        changes: number of completed changes by kind. `evictions` are removals that nobody had ordered.
-        resting: whether proposals and orders pause for a while.
-        keeping_up: whether nodes get constant orders to repair and to reclaim.
+        proposed, agreed: the number of topology updates proposed and agreed that change only the description, not the
+            members.
+        ordered, begun: number of membership changes requested and started.
+        changes: number of completed changes by kind. `evictions` are removals that no operator requested.
+        resting: whether proposals and commands are temporarily suspended.
+        keeping_up: whether the nodes are continuously told to run anti-entropy repair and tombstone garbage collection.
     """
 
-    def __init__(self, cluster: SimCluster) -> None:
+    def __init__(self, cluster: OperatedCluster) -> None:
         self.proposed = 0
         self.agreed = 0
         self.ordered = 0
@@ -61,15 +73,17 @@ class Operators:
         self._evicted: set[str] = set()
 
     def work(self, node: ClusterNode, incarnation: int) -> list[asyncio.Task[None]]:
-        """Starts the tasks that give orders to this node."""
+        """Starts and returns the tasks that send this node random administrative commands, such as membership
+        changes."""
         stream, name, churn = self._cluster.sim.stream, node.node_id, self._cluster.scenario.churn
-        notes = self._note(node, stream(f"operator/{name}/{incarnation}"))
+        notes = self._propose_notes(node, stream(f"operator/{name}/{incarnation}"))
         rng = stream(f"changes/{name}/{incarnation}")
         changes = self._change(node, rng) if churn is None else self._churn(node, rng, churn)
         return [asyncio.create_task(notes), asyncio.create_task(changes)]
 
-    async def _note(self, node: ClusterNode, rng: random.Random) -> None:
-        """Proposes epochs at this node that change only their note, until the faults are over."""
+    async def _propose_notes(self, node: ClusterNode, rng: random.Random) -> None:
+        """Has this node propose new topology epochs that change only the description (note), to exercise agreement
+        until the faults end."""
         cluster = self._cluster
         every_s = cluster.scenario.epochs_every_s * len(cluster.scenario.nodes)
         while every_s and not cluster.settling:
@@ -79,15 +93,14 @@ class Operators:
                 continue
             self.proposed += 1
             try:
-                await agreement.propose(partial(_noted, f"{node.node_id} {self.proposed}"), PROPOSE_TIMEOUT_S)
+                await agreement.propose(partial(_with_note, f"{node.node_id} {self.proposed}"), PROPOSE_TIMEOUT_S)
             except DHTError as error:
                 cluster.sim.trace.record("not-agreed", f"{node.node_id} {type(error).__name__}")
             else:
                 self.agreed += 1
 
     async def _change(self, node: ClusterNode, rng: random.Random) -> None:
-        """Orders at this node that a node leaves or is removed, or that a change is undone, until the faults are
-        over."""
+        """Sends this node random leave, remove and cancel commands, until the faults end."""
         cluster = self._cluster
         every_s = cluster.scenario.changes_every_s * len(cluster.scenario.nodes)
         while every_s and not cluster.settling:
@@ -95,13 +108,13 @@ class Operators:
             if node.epochs.agreement is None or cluster.settling or self.resting:
                 continue
             what = rng.choice(("leave", "leave", "remove", "cancel"))
-            await self._order(node, MemberOrder(what, rng.choice(node.known_topology.members).node_id))
+            await self._send_command(node, MemberOrder(what, rng.choice(node.known_topology.members).node_id))
 
     async def _churn(self, node: ClusterNode, rng: random.Random, churn: Churn) -> None:
-        """Orders one change after the other at this node.
+        """Requests one membership change after another through this node.
 
-        A member that lost its disk is removed, even after the faults are over, unless its host was started to replace
-        it.
+        A member that lost its disk is removed, even after the faults end, unless its host was started as its
+        replacement.
         """
         cluster = self._cluster
         every_s = cluster.scenario.changes_every_s * len(cluster.scenario.nodes)
@@ -117,15 +130,17 @@ class Operators:
                 member = topology.by_id.get(name)
                 held_up = topology.in_transition and member is not None and member.state != LEAVING
                 replaced = name in cluster.replacing
+                if member is not None and member.disk_id != lost[name] and replaced:
+                    continue  # This transition is its own replacement.
                 if held_up or cluster.settling or not (churn.evicts or replaced):
-                    await self._order(
+                    await self._send_command(
                         node, MemberOrder("cancel") if held_up else MemberOrder("remove", name, force=True)
                     )
             elif cluster.settling:
                 continue
             elif topology.in_transition:
                 if rng.random() < churn.cancel_share:
-                    await self._order(node, MemberOrder("cancel"))
+                    await self._send_command(node, MemberOrder("cancel"))
             elif not churn.rest_s or cluster.sim.now % (2 * churn.rest_s) < churn.rest_s:
                 force = rng.random() < churn.force_share
                 what, names = ("remove", dead) if dead and rng.getrandbits(1) else ("leave", list(topology.by_id))
@@ -136,10 +151,10 @@ class Operators:
                 if not names:
                     continue
                 order = MemberOrder(what, rng.choice(names), force=force, weight=rng.choice((1.0, 2.0, 3.0)))
-                if not (dead and churn.evicts):  # Another change in between would restart the wait before an eviction.
-                    await self._order(node, order)
+                if not (dead and churn.evicts):  # Another change would restart the eviction timeout.
+                    await self._send_command(node, order)
 
-    async def _order(self, node: ClusterNode, order: MemberOrder) -> None:
+    async def _send_command(self, node: ClusterNode, order: MemberOrder) -> None:
         self.ordered += 1
         removes = order.what == "remove"
         self._removing[order.node] += removes
@@ -147,7 +162,7 @@ class Operators:
             await node.changes.order(order)
         except DHTError as error:
             self._cluster.sim.trace.record("not-changed", f"{node.node_id} {order} {type(error).__name__}")
-            # After all other errors the change may still happen.
+            # After any other error, the change may still happen.
             if isinstance(error, ChangeRefused | InvalidRequest | Unavailable):
                 self._removing[order.node] -= removes
         else:
@@ -155,13 +170,14 @@ class Operators:
             self._removing[order.node] -= removes
 
     def saw(self, topology: Topology) -> None:
-        """Notes a topology that is on a disk. If nobody ordered a removal, it is an eviction."""
+        """Updates the counts of membership changes from a topology that a node has just stored. A removal that no
+        operator requested counts as an automatic eviction."""
         name = (topology.origin, *topology.order)
         if name in self._seen:
             return
         self._seen.add(name)
-        note = topology.note.removeprefix(_DONE)
-        member, removed, _ = note.partition(_REMOVED)
+        note = topology.note.removeprefix(NOTE_DONE)
+        member, removed, _ = note.partition(NOTE_REMOVED)
         if note == topology.note:
             if removed and topology.in_transition:
                 (self._evicted.discard if self._removing[member] > 0 else self._evicted.add)(member)
@@ -171,9 +187,9 @@ class Operators:
         self.changes["evictions"] += bool(removed) and member in self._evicted
 
     def repair_all_the_time(self) -> None:
-        """From now on, makes all nodes compare their replicas and reclaim all the time.
+        """Makes all nodes run anti-entropy repair and tombstone garbage collection continuously from now on.
 
-        The nodes are not restarted for that, so that their memory of the changes is judged too.
+        The nodes are not restarted, so that the state they built up during membership changes is tested too.
         """
         self.keeping_up = True
         for name in sorted(self._cluster.running):
@@ -189,6 +205,6 @@ class Operators:
             await asyncio.sleep(KEEP_UP_S)
 
 
-def _noted(note: str, base: Topology) -> Topology | None:
-    """An epoch with this note. None if the present one has it already."""
+def _with_note(note: str, base: Topology) -> Topology | None:
+    """Returns the next topology, changing only its description (note), or None if `base` already has that note."""
     return None if base.note == note else base.next(base.members, note, 0)

@@ -1,4 +1,4 @@
-"""Processes on the simulated loop, and the handles and tasks that belong to them (loop.py explains how)."""
+"""Processes on the simulated loop, and the handles and tasks that belong to them (testing/loop.py explains how)."""
 
 from __future__ import annotations
 
@@ -7,12 +7,9 @@ import enum
 import weakref
 from collections.abc import Callable
 from contextvars import Context, ContextVar, copy_context
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from agi.core.dht.testing.clock import SimClock
-
-if TYPE_CHECKING:
-    from agi.core.dht.testing.loop import SimLoop
 
 
 class ProcessState(enum.IntEnum):
@@ -22,7 +19,7 @@ class ProcessState(enum.IntEnum):
 
 
 class Process:
-    """One run of a program on a host, from boot to exit or kill. `SimLoop.start` makes it."""
+    """One run of a program on a host, from boot to exit or kill. Created by `SimLoop.start`."""
 
     __slots__ = ("clock", "grave", "name", "parked", "state", "tasks")
 
@@ -32,16 +29,17 @@ class Process:
         self.state = ProcessState.RUNNING
         self.tasks = Tasks()
         self.parked: list[SimHandle] = []
-        """Handles that became ready while it was paused, in order."""
+        """The callbacks that became ready while the process was paused, in the order in which they run when it
+        resumes."""
         self.grave: list[object] = []
-        """Remains of the dead process, kept so that none of its finalizers runs."""
+        """The dead process's tasks and handles, kept alive so that none of their finalizers runs."""
 
 
 owner_var: ContextVar[Process | None] = ContextVar("simulated process", default=None)
 
 
 def current_process() -> Process | None:
-    """The process whose code is running. None stands for code outside the hosts, such as the test's own."""
+    """Returns the process whose code is running, or None for code outside the hosts, such as the test itself."""
     return owner_var.get()
 
 
@@ -53,8 +51,8 @@ def context_of(process: Process | None) -> Context:
 
 
 class Tasks:
-    """Weak references to an owner's tasks, oldest first. A task that nobody holds must die here as it does in
-    reality."""
+    """Weak references to an owner's tasks, oldest first, so that an unreferenced task is collected as in a real
+    loop."""
 
     __slots__ = ("_limit", "_refs")
 
@@ -66,18 +64,22 @@ class Tasks:
         refs = self._refs
         refs.append(weakref.ref(task))
         if len(refs) > self._limit:
-            self._refs = [ref for ref in refs if (held := ref()) is not None and (not held.done() or _unseen(held))]
+            self._refs = [
+                ref for ref in refs if (held := ref()) is not None and (not held.done() or _has_unretrieved_error(held))
+            ]
             self._limit = 64 + 2 * len(self._refs)
 
     def pending(self) -> list[asyncio.Task[Any]]:
         return [task for ref in self._refs if (task := ref()) is not None and not task.done()]
 
     def failed(self) -> list[asyncio.Task[Any]]:
-        """Tasks that ended in an exception that nobody has retrieved."""
-        return [task for ref in self._refs if (task := ref()) is not None and task.done() and _unseen(task)]
+        """Returns the tasks that raised an exception that was never retrieved."""
+        return [
+            task for ref in self._refs if (task := ref()) is not None and task.done() and _has_unretrieved_error(task)
+        ]
 
 
-def _unseen(task: asyncio.Task[Any]) -> bool:
+def _has_unretrieved_error(task: asyncio.Task[Any]) -> bool:
     return bool(task._log_traceback)  # This is asyncio's own mark for an exception that was never retrieved.
 
 
@@ -104,6 +106,12 @@ class SimHandle:
         return self._cancelled
 
 
+class TimerQueue(Protocol):
+    """The event loop as a simulated timer sees it: a timer notifies the loop when it is cancelled."""
+
+    def _timer_cancelled(self) -> None: ...
+
+
 class Timer(SimHandle):
     __slots__ = ("_loop", "_queued", "_when")
 
@@ -114,7 +122,7 @@ class Timer(SimHandle):
         context: Context,
         owner: Process | None,
         when: float,
-        loop: SimLoop,
+        loop: TimerQueue,
     ) -> None:
         self._callback = callback
         self._args = args

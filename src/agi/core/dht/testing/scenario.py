@@ -1,6 +1,6 @@
-"""Draws what a seed of a simulated cluster is: sizes, settings, workload and faults.
+"""Generates a simulated cluster's scenario from a seed: size, settings, workload and faults.
 
-Each seed has a profile, so that faults do not hide each other. docs/simulation.md describes the profiles.
+Each seed has a profile that limits the kinds of fault, so that they do not mask each other (docs/simulation.md).
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import random
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from agi.core.dht.testing import aimed_faults as aimed
+from agi.core.dht.testing import targeted_faults as targeted
 from agi.core.dht.testing.disk import DiskFaults
 from agi.core.dht.testing.faults import Fault, FaultKind, FaultMix, FaultPlan
 from agi.core.dht.testing.network import LinkFaults
@@ -18,7 +18,7 @@ from agi.core.dht.testing.workload import Locking, Operation, Workload
 
 NODES_MIN, NODES_MAX = 3, 7
 SKEW_MS_MAX = 2_000
-"""Limit of the error of a node's wall clock at its start."""
+"""Maximum initial skew of a node's wall clock."""
 DRIFT = 0.01
 ONLY_ROUNDS_SHARE = 0.3
 
@@ -61,7 +61,7 @@ _EXPIRY = {FaultKind.PARTITION: 4.0, FaultKind.ONE_WAY: 4.0, FaultKind.CRASH: 1.
 _LINKS = LinkFaults(loss_chance=0.05, duplicate_chance=0.05, reorder_chance=0.2, reorder_s=0.05)
 _NO_DISK = DiskFaults()
 SLOW_DISK = DiskFaults(sync_s=(0.001, 0.02), slow_sync_chance=0.5, slow_sync_s=(0.02, 0.2))
-"""A power cut loses only unsynced data. Quick disks would seldom have any."""
+"""Disk settings with slow fsyncs. A power loss only loses unsynced data, of which a fast disk would rarely have any."""
 _DISK = replace(SLOW_DISK, full_chance=0.01, sync_error_chance=0.004)
 _MIXES = {
     Profile.CALM: FaultMix(every_s={}, links=LinkFaults(loss_chance=0.01, reorder_chance=0.3), disk=_NO_DISK),
@@ -84,13 +84,15 @@ _MIXES = {
 }  # fmt: skip
 _KEYS = (1, 2, 4, 8)
 _KEYS_HOT = (1, 1, 2, 4)
-"""Versions can only meet where keys are written again and again."""
+"""The key counts to choose from in tests of clock faults. They are small, because versions only collide on keys that
+are written frequently."""
 WIDE_SHARE, WIDE_KEYS = 0.4, 16
-"""This share of the seeds with more nodes than replicas has this many keys. A batch may hold any number of them."""
+"""Of the scenarios with more nodes than replicas, the fraction WIDE_SHARE uses WIDE_KEYS keys and batches of up to that
+size, so that one batch spans several replica sets."""
 _BLACKOUT_EVERY_S = {Profile.CONSENSUS: 4.0, Profile.POWER: 1.5, Profile.CLOCKS: 1.5, Profile.CHAOS: 5.0}
-"""Mean time between power cuts of the whole cluster."""
+"""The mean time between simulated power cuts of the whole cluster, for each kind of scenario that has them."""
 _CALMER = 2.5
-"""With locks, the mean times between faults of nodes are longer by this factor, since a holder needs some leases
+"""In scenarios that test locks, node faults are rarer by this factor, because a lock holder needs several lease periods
 without a fault."""
 
 CHURN_SHARE = 0.25
@@ -98,22 +100,25 @@ CONSENSUS_SHARE = 0.15
 EXPIRY_SHARE = 0.05
 CACHES_SHARE = 0.03
 WATCHED_SHARE = 0.15
-"""Shares of all seeds."""
+"""The fractions of all random seeds whose scenario tests membership changes, conditional writes, TTL expiry and client
+caches, and that has watching clients."""
 ABOUT_WATCHES_SHARE = 0.5
-"""Of the watched seeds without another subject."""
+"""Of the scenarios with watching clients and no other special focus, the fraction whose faults target watches."""
 CACHED_KEYS = 48
-_UNHEALED: dict[str, object] = {
+_NO_REPAIR: dict[str, object] = {
     "ring.virtual_nodes": 4,
     "replication.factor": 3,
     "network.connection_pool_size": 1,
     "hints.bytes_max_mb": 0,
     "repair.interval_ms": 0,
 }
-"""In seeds about caches and watches, nothing but reads, later writes and reclaiming brings a replica what it missed."""
+"""Node settings that turn off hinted handoff and anti-entropy repair, for tests of caches and watches. Only reads,
+later writes and tombstone garbage collection then update a stale replica."""
 WRONG_MS = (1_200_000, 7_200_000)
-"""Least and greatest error of the one wrong clock in a seed about expiry, in ms."""
+"""The minimum and maximum skew, in ms, of the one faulty clock in scenarios that test TTL expiry."""
 SHORT_TTL_S = 900.0
-"""Time to live in a seed about expiry. It is longer than a seed lasts, and shorter than the clock's error."""
+"""The TTL of values in scenarios that test expiry. It is longer than a run but shorter than the faulty clock's skew, so
+only a node that trusts that clock would expire them."""
 _CHURN = FaultMix(
     every_s={FaultKind.DEAF: 0.3, FaultKind.UNTOLD: 3.0, FaultKind.CLOG: 8.0},
     for_s=(0.5, 2.5),
@@ -121,26 +126,28 @@ _CHURN = FaultMix(
     links=replace(_LINKS, loss_chance=0.004),
     disk=SLOW_DISK,
 )
-"""These faults delay no change for long, since members must come and go while replicas are behind."""
+"""The faults for scenarios with continuous membership changes. They make replicas stale, but never stall a change for
+long, because members must keep joining and leaving."""
 
 
 class Turn(enum.StrEnum):
-    """The subject of a seed of churn."""
+    """The variants of the simulation scenario in which nodes continuously join and leave. Each stresses a different
+    kind of failure."""
 
     MOVE = "move"
-    """Replicas move while some of them are behind."""
+    """Data moves between nodes while some replicas have missed writes."""
     LAG = "lag"
-    """Some nodes learn of changes a little late. Keys are few and busy."""
+    """Some nodes learn of membership changes slightly late. There are a few hot keys."""
     STRAY = "stray"
-    """Some nodes learn of changes so late that they go on as before the change when it is over."""
+    """Some nodes learn of a membership change so late that they still use the old topology after it completes."""
     SHRINK = "shrink"
-    """Nodes leave until fewer remain than the factor, down to one."""
+    """Nodes leave until there are fewer than the replication factor, down to one."""
     LOSE = "lose"
-    """Disks are lost, and their nodes start again at once."""
+    """Disks are lost, and their nodes restart immediately."""
     ALL = "all"
-    """Crashes, pauses and partitions happen too."""
+    """Nodes also crash, pause, lose their disks and are partitioned while the membership changes."""
     RENEW = "renew"
-    """New nodes join, and the first ones leave for good, until none of them remains."""
+    """New nodes join, and the original nodes leave for good, until none of the originals remains."""
 
 
 _TURNS = {Turn.MOVE: 3, Turn.LAG: 2, Turn.STRAY: 2, Turn.SHRINK: 2, Turn.LOSE: 2, Turn.ALL: 1}
@@ -154,28 +161,28 @@ _TURN_EVERY_S: dict[Turn, dict[FaultKind, float]] = {
     Turn.ALL: {FaultKind.ONE_WAY: 6.0, FaultKind.PAUSE: 6.0, FaultKind.CRASH: 6.0, FaultKind.WIPE: 6.0},
 }
 RENEW_SHARE = 0.1
-"""Of the seeds of churn."""
+"""Of the scenarios with continuous membership changes, the fraction in which all original nodes are replaced."""
 EVICTION_MS = 200
-"""In clusters that evict dead members by themselves. It is short, so that the eviction comes before the member is
-back."""
+"""How long a member may be dead before the cluster removes it, in scenarios that test automatic eviction. It is short
+enough to expire before the member returns."""
 _TURN_FOR_S = {Turn.LAG: (0.3, 1.2), Turn.SHRINK: (3.0, 6.0)}
 
 
 @dataclass(frozen=True, slots=True)
 class Churn:
-    """How members change.
+    """Parameters for continuous membership changes.
 
     Attributes:
-        turn: the subject of the seed.
-        rest_s: after orders to leave for this long, there are none for as long; 0 for no rest.
-        away_s: least and greatest time until a node that was let go joins as new.
-        force_share: share of the orders to leave that are forced where fewer nodes than replicas remain.
-        cancel_share: chance that a change under way is undone when the next order is due. Otherwise that order is
-            dropped.
-        replaces_share: chance that a node that starts as new while a member is down takes its place.
-        weight_share: share of the orders that change a member's weight instead.
-        evicts: whether the cluster removes dead members by itself. Nothing is ordered while a member is dead.
-        renews: only the first nodes are told to leave, and they stay away.
+        turn: which kind of failure the scenario stresses, such as lost disks or a shrinking cluster.
+        rest_s: leave commands alternate with pauses, each period lasting this long; 0 for no pauses.
+        away_s: minimum and maximum time until a removed node rejoins as a new one.
+        force_share: fraction of leave commands that are forced, even if fewer nodes than replicas would remain.
+        cancel_share: probability that a change still in progress is cancelled when the next command is due. Otherwise
+            that command is skipped.
+        replaces_share: probability that a new node replaces a member that is down when it starts.
+        weight_share: fraction of commands that change a member's weight instead.
+        evicts: whether the cluster evicts dead members automatically. No change is requested while a member is dead.
+        renews: only the original nodes are told to leave, and they never rejoin.
     """
 
     turn: Turn
@@ -191,22 +198,23 @@ class Churn:
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """The parameters of one seed, made by `draw`.
+    """The parameters of one simulation run: its cluster, workload and faults. `draw` generates them from a random seed.
 
     Attributes:
-        nodes: names of the nodes and of their hosts.
-        peers: the configured addresses of each node. All lists together reach every node.
-        settings: the configuration without names and addresses.
-        skews_ms, rates: of each node's clock.
-        start_s: when each node is first booted.
-        faults_from_start: whether the faults begin at once, or only after the cluster has formed.
-        epochs_every_s: mean time between proposals of a new epoch, each at some node; 0 for none.
-        joiners: the nodes that start only after the cluster has formed. The lists of the others do not name them.
-        changes_every_s: mean time between orders at some node to let a node leave or to undo a change; 0 for none.
-        churn: how members change all the time. It replaces these orders.
-        watched: whether programs watch the keys (watching.py).
-        read_last: whether the judge reads only after all replicas have become equal by themselves. Otherwise it reads
-            first, and so sees what repair would hide. With churn it always reads first, but here only half of the keys.
+        nodes: names of the nodes and their hosts.
+        peers: each node's bootstrap addresses. Together, the lists reach every node.
+        settings: the configuration, without names and addresses.
+        skews_ms, rates: the skew and rate of each node's clock.
+        start_s: when each node first boots.
+        faults_from_start: whether faults begin immediately, or only after the cluster has formed.
+        epochs_every_s: mean time between proposals of a new topology version, each at a random node; 0 for none.
+        joiners: nodes that start only after the cluster has formed. They are not in the other nodes' peer lists.
+        changes_every_s: mean time between leave, remove or cancel commands, each at a random node; 0 for none.
+        churn: the parameters for continuous membership changes instead of occasional commands, or None.
+        watched: whether clients watch the keys (lab/watches.py).
+        read_last: whether the final reads wait until the replicas have converged on their own. Otherwise they come
+            first, to see what repair would hide. With churn they always come first, and this limits them to half of the
+            keys.
     """
 
     seed: int
@@ -230,8 +238,9 @@ class Scenario:
 
     @classmethod
     def draw(cls, seed: int, profile: Profile | None = None, turn: Turn | None = None) -> Scenario:
-        """Draws the scenario of a seed. Only tests that look for one kind of fault give a profile and a turn of
-        churn."""
+        """Generates a random scenario, always the same for the same seed. `profile` fixes the kind of faults, such as
+        network or power failures, instead of leaving it to the seed. `turn` likewise fixes the variant of a scenario
+        with continuous membership changes."""
         rng = random.Random(f"{seed}/scenario")
         drawn = rng.choices(list(_SHARES), list(_SHARES.values()))[0]
         profile = profile or drawn
@@ -282,7 +291,8 @@ class Scenario:
         )._with_wrong_clock()
 
     def _with_wrong_clock(self) -> Scenario:
-        """In a seed about expiry, one node's clock is wrong all the time, and the others are right."""
+        """Returns the scenario with one node's clock permanently and badly skewed, if it tests TTL expiry; otherwise
+        unchanged."""
         if self.profile is not Profile.EXPIRY:
             return self
         rng = random.Random(f"{self.seed}/wrong clock")
@@ -291,7 +301,7 @@ class Scenario:
 
     @property
     def addresses(self) -> list[str]:
-        """Where clients look for the cluster."""
+        """The addresses that clients connect to."""
         stay = self.churn is not None and self.churn.renews
         return [address_of(node) for node in self.nodes if stay or node not in self.joiners]
 
@@ -308,45 +318,50 @@ class Scenario:
         )
 
 
-def churns(seed: int) -> bool:
-    """Whether a seed is one of churn, unless a profile is given.
+def is_churn_seed(seed: int) -> bool:
+    """Whether this seed's scenario by default tests continuous membership changes (the churn profile).
 
-    `draw` does not decide this, so that the first start under the same number is not about churn.
+    This is decided outside `Scenario.draw`, because the cluster formation tests draw scenarios from the same seeds and
+    must not get membership changes.
     """
     return random.Random(f"{seed}/churn").random() < CHURN_SHARE
 
 
-def decides(seed: int) -> bool:
-    """Whether a seed without churn is one of contended decisions."""
+def is_consensus_seed(seed: int) -> bool:
+    """Whether this seed's scenario tests contended conditional writes (the consensus profile). The churn profile takes
+    precedence."""
     return random.Random(f"{seed}/consensus").random() < CONSENSUS_SHARE / (1 - CHURN_SHARE)
 
 
 def expires(seed: int) -> bool:
-    """Whether a seed without churn and contended decisions is about expiry."""
+    """Whether this seed's scenario tests TTL expiry (the expiry profile). The churn and consensus profiles take
+    precedence."""
     return random.Random(f"{seed}/expiry").random() < EXPIRY_SHARE / (1 - CHURN_SHARE - CONSENSUS_SHARE)
 
 
 def caches(seed: int) -> bool:
-    """Whether a seed of no other kind, which nobody watches, is about caches."""
+    """Whether this seed's scenario tests client-side caches (the caches profile). Watches and all other special
+    profiles take precedence."""
     rest = 1 - CHURN_SHARE - CONSENSUS_SHARE - EXPIRY_SHARE
     return random.Random(f"{seed}/cached").random() < CACHES_SHARE / rest
 
 
 def watches(seed: int) -> bool:
-    """Whether programs watch the keys of a seed, unless a profile is given."""
+    """Whether the simulation for this random seed by default includes clients that watch keys for changes."""
     return random.Random(f"{seed}/watched").random() < WATCHED_SHARE
 
 
-def is_about_watches(seed: int) -> bool:
-    """Whether a watched seed without churn, contended decisions and wrong clocks has faults aimed at watches."""
+def is_watches_seed(seed: int) -> bool:
+    """Whether this seed's scenario, if it has clients that watch keys, injects faults designed to make them miss
+    events. Scenarios that test membership changes, conditional writes or TTL expiry take precedence."""
     return random.Random(f"{seed}/about watches").random() < ABOUT_WATCHES_SHARE
 
 
 def _churn(seed: int, turn: Turn | None) -> Scenario:
-    """Draws a seed of churn.
+    """Generates a scenario that tests continuous membership changes (the churn profile).
 
-    The ring has few points, so that a change moves much. Hints and comparisons are off. A replica that missed a write
-    therefore gets it only from reads and later writes, until operators order repairs after the faults.
+    The ring has few virtual nodes, so each change moves a lot of data. Hints and anti-entropy repair are off, so only
+    reads and later writes update a stale replica, until the operators start repairs after the faults.
     """
     rng = random.Random(f"{seed}/churning")
     drawn = rng.choices(list(_TURNS), list(_TURNS.values()))[0]
@@ -420,7 +435,7 @@ def _churn(seed: int, turn: Turn | None) -> Scenario:
             locking=locking,
             large=_large(seed),
         ),
-        aimed.with_stops(
+        targeted.with_lock_faults(
             FaultPlan.draw(rng, nodes, safety_s=safety_s, mix=mix), locking, random.Random(f"{seed}/stops")
         ),
         rng.getrandbits(1) == 0,
@@ -441,18 +456,18 @@ def _churn(seed: int, turn: Turn | None) -> Scenario:
 
 
 def _watch(seed: int) -> Scenario:
-    """Draws a seed about watches.
+    """Generates a scenario whose faults are designed to make clients that watch keys miss events.
 
-    A write often reaches only two replicas. Hints and comparisons are off, and records are levelled only when their
-    tombstones go. So nothing soon brings a watcher what it has missed. Each seed has one kind of trouble, because one
-    would hide what another does.
+    A write often reaches only two replicas. Hints and anti-entropy repair are off, and replicas are only synchronized
+    by tombstone collection, so nothing quickly makes up for an event that a watcher missed. Each seed has a single
+    fault pattern, because one would mask the effects of another.
     """
     rng = random.Random(f"{seed}/watching")
     nodes = tuple(f"n{number}" for number in range(1, 1 + rng.choice((3, 3, 4))))
     safety_s = rng.uniform(8.0, 12.0)
-    trouble = rng.choice(aimed.TROUBLES)
+    pattern = rng.choice(targeted.WATCH_FAULTS)
     plan = FaultPlan.draw(rng, nodes, safety_s=safety_s, mix=_MIXES[Profile.CALM])
-    faults = [*aimed.missed_writes(rng, nodes, safety_s), *trouble(rng, nodes, safety_s)]
+    faults = [*targeted.missed_writes(rng, nodes, safety_s), *pattern(rng, nodes, safety_s)]
     return Scenario(
         seed,
         Profile.WATCHES,
@@ -460,11 +475,11 @@ def _watch(seed: int) -> Scenario:
         3,
         dict.fromkeys(nodes, tuple(map(address_of, nodes))),
         {
-            **_UNHEALED,
+            **_NO_REPAIR,
             "requests.hedge_budget": 0.5,
             "network.timeout_ms": 1000,
             "reclaim.interval_ms": 200,
-            "reclaim.lag_ms": 0 if trouble is aimed.gaps else 5000,
+            "reclaim.lag_ms": 0 if pattern is targeted.gaps else 5000,
         },
         {name: rng.randint(-SKEW_MS_MAX, SKEW_MS_MAX) for name in nodes},
         {name: 1.0 + rng.uniform(-DRIFT, DRIFT) for name in nodes},
@@ -489,21 +504,24 @@ def address_of(name: str) -> str:
 
 
 def _peers(nodes: tuple[str, ...], index: int, everyone: bool) -> tuple[str, ...]:
-    """All nodes, or this one and the next two. The short list reaches the others only through their lists."""
+    """Returns the bootstrap addresses for the node at `index`: those of all nodes if `everyone` is set, otherwise its
+    own and the next two, so that it must discover the rest through its peers."""
     known = nodes if everyone else tuple(nodes[(index + step) % len(nodes)] for step in range(3))
     return tuple(address_of(name) for name in known)
 
 
 def _repair(rng: random.Random) -> dict[str, object]:
-    """Compares replicas during the faults. Records younger than `timeout_ms` are left alone; clients have their own
-    deadlines."""
+    """Returns node settings that run anti-entropy repair often enough to overlap the faults. They shorten
+    `network.timeout_ms` too, because repair skips records younger than that; clients have their own timeouts."""
     return {"repair.interval_ms": rng.choice((200, 500, 2000)), "network.timeout_ms": rng.choice((100, 300, 1000))}
 
 
 def _reclaim(rng: random.Random, profile: Profile) -> dict[str, object]:
-    """Reclaims during the faults, up to versions so young that writes under way come too late for them.
+    """Returns node settings that run tombstone garbage collection (`reclaim.*`) aggressively during the faults, so that
+    it overtakes writes that are still in flight.
 
-    In some seeds nothing else brings a replica what it missed.
+    In some seeds, hints and anti-entropy repair are off, so garbage collection is the only thing that repairs a stale
+    replica.
     """
     settings: dict[str, object] = {
         "reclaim.interval_ms": rng.choice((200, 500, 2000)),
@@ -515,7 +533,8 @@ def _reclaim(rng: random.Random, profile: Profile) -> dict[str, object]:
 
 
 def _health(rng: random.Random) -> dict[str, object]:
-    """Makes the failure detector so hasty that it declares deaths, and nodes refute them, during the faults."""
+    """Returns failure detector settings so aggressive that nodes are declared dead, and refute it, during the
+    faults."""
     heartbeat_ms = rng.choice((200, 200, 500))
     return {
         "health.heartbeat_interval_ms": heartbeat_ms,
@@ -530,7 +549,7 @@ def _health(rng: random.Random) -> dict[str, object]:
 
 def _workload(rng: random.Random, profile: Profile, seed: int) -> Workload:
     if profile is Profile.CONSENSUS:
-        return _decisions(rng, rng.randint(2, 3), _locking(random.Random(f"{seed}/locking")))
+        return _consensus_workload(rng, rng.randint(2, 3), _locking(random.Random(f"{seed}/locking")))
     weights = {
         Operation.GET: 2.0,
         Operation.GET_ENTRY: 6.0,
@@ -564,7 +583,8 @@ def _large(seed: int) -> bool:
 
 
 def _widened(workload: Workload, seed: int, profile: Profile, spread: bool) -> Workload:
-    """Makes batches large in some seeds whose keys have different replica sets, so that one batch goes to many sets."""
+    """In some scenarios with more nodes than replicas (`spread`), returns the workload with more keys and larger
+    batches, so that one batch spans several replica sets. Otherwise returns it unchanged."""
     if not spread or profile is Profile.CONSENSUS or random.Random(f"{seed}/batches").random() >= WIDE_SHARE:
         return workload
     weights = {**workload.weights, Operation.GET_MANY: 2.0, Operation.PUT_MANY: 2.0, Operation.SCAN: 0.1}
@@ -572,7 +592,7 @@ def _widened(workload: Workload, seed: int, profile: Profile, spread: bool) -> W
 
 
 def _locking(rng: random.Random) -> Locking | None:
-    """Draws the competition for locks, which half of the seeds have."""
+    """Returns random parameters for clients that compete for locks. Half of the seeds get None: no locks."""
     if rng.getrandbits(1):
         return None
     lease_s = rng.choice((0.3, 0.3, 0.6, 1.2))
@@ -588,8 +608,9 @@ def _locking(rng: random.Random) -> Locking | None:
     )
 
 
-def _decisions(rng: random.Random, clients: int, locking: Locking | None) -> Workload:
-    """Contended registers, counters and sets. There is just enough plain work to keep all parts of the cluster busy."""
+def _consensus_workload(rng: random.Random, clients: int, locking: Locking | None) -> Workload:
+    """Returns a workload of heavily contended conditional writes (to values, counters and sets), with just enough plain
+    reads and writes to exercise the other paths."""
     return Workload(
         clients if locking is None else 1,
         workers=1,
@@ -611,7 +632,7 @@ def _plan(
 ) -> FaultPlan:
     mix = replace(_MIXES[profile], down_max=rng.choice((0, 1, (len(nodes) - 1) // 2)))
     if profile is Profile.CONSENSUS:
-        mix = replace(mix, clock_jump_ms_max=rng.choice((5_000, aimed.SET_BACK_MS_MAX)))
+        mix = replace(mix, clock_jump_ms_max=rng.choice((5_000, targeted.SET_BACK_MS_MAX)))
     if locking is not None:
         mix = replace(mix, every_s={kind: _CALMER * every_s for kind, every_s in mix.every_s.items()})
     plan = FaultPlan.draw(rng, nodes, safety_s=safety_s, mix=mix)
@@ -621,22 +642,23 @@ def _plan(
         every_s *= 1.0 if locking is None else _CALMER
         at_s = rng.expovariate(1.0 / every_s)
         while at_s < safety_s:
-            faults += aimed.blackout(rng, nodes, at_s, safety_s)
+            faults += targeted.blackout(rng, nodes, at_s, safety_s)
             at_s += 0.5 + rng.expovariate(1.0 / every_s)
-        if rng.getrandbits(1):  # A power cut just before the healing, so that nothing restores the lost data.
-            faults += aimed.blackout(rng, nodes, safety_s - 0.001, safety_s)
+        if rng.getrandbits(1):  # Cut the power just before healing, so that nothing restores the lost data.
+            faults += targeted.blackout(rng, nodes, safety_s - 0.001, safety_s)
     if profile is Profile.CLOCKS and rng.getrandbits(2):
-        at_s, back_ms = rng.uniform(0.2, 1.0), rng.randint(10_000, aimed.SET_BACK_MS_MAX)
+        at_s, back_ms = rng.uniform(0.2, 1.0), rng.randint(10_000, targeted.SET_BACK_MS_MAX)
         faults += [Fault(at_s, safety_s - at_s, FaultKind.CLOCK_JUMP, (name,), -back_ms) for name in nodes]
-    return aimed.with_stops(replace(plan, faults=tuple(sorted(faults, key=lambda fault: fault.at_s))), locking, rng)
+    return targeted.with_lock_faults(
+        replace(plan, faults=tuple(sorted(faults, key=lambda fault: fault.at_s))), locking, rng
+    )
 
 
 def _caches(seed: int) -> Scenario:
-    """Draws a seed about caches.
+    """Generates a scenario that tests whether client-side caches return stale values.
 
-    Reads overlap with writes, because messages are slow and overtake each other. A replica that missed a write gets it
-    only from reads and later writes. In half of the seeds keys move to new members, and the readers then hear only the
-    old ones.
+    Reads overlap with writes because messages are slow and reordered. Only reads and later writes update a stale
+    replica. In half of the seeds, keys move to new members while the readers can reach only the old ones.
     """
     rng = random.Random(f"{seed}/caching")
     count, joins = rng.choice(((3, 0), (4, 0), (3, 2), (3, 2)))
@@ -653,7 +675,7 @@ def _caches(seed: int) -> Scenario:
         3,
         dict.fromkeys(nodes, tuple(map(address_of, first))),
         {
-            **_UNHEALED,
+            **_NO_REPAIR,
             "requests.hedge_budget": 0.0,
             "network.timeout_ms": 300,
         },
@@ -671,6 +693,6 @@ def _caches(seed: int) -> Scenario:
             timeout_s=0.5,
             batch_max=1,
         ),
-        replace(plan, faults=tuple(aimed.apart(rng, first, safety_s, late=joins > 0))),
+        replace(plan, faults=tuple(targeted.reader_partitions(rng, first, safety_s, late=joins > 0))),
         joiners=nodes[count:],
     )

@@ -47,7 +47,7 @@ class Run(Generic[T]):
 
     Attributes:
         value: the result of the main coroutine.
-        hash: the hash of the trace.
+        hash: a hash of the run's schedule. Two runs with the same seed must have the same hash.
         time_s: virtual seconds that passed.
         steps: number of callbacks that ran.
     """
@@ -59,11 +59,11 @@ class Run(Generic[T]):
 
 
 class Simulation:
-    """The simulation as its main coroutine sees it.
+    """The handle that a simulation's main coroutine receives.
 
     Attributes:
-        seed, loop, trace: those of this run.
-        hosts: every host by name, in the order in which they were made.
+        seed, loop, trace: this run's seed, event loop and trace.
+        hosts: every host by name, in creation order.
     """
 
     def __init__(self, seed: int, loop: SimLoop, trace: Trace) -> None:
@@ -78,15 +78,14 @@ class Simulation:
         return self.loop.now
 
     def stream(self, name: str) -> random.Random:
-        """A random source that depends only on the seed and this name. One part of a simulation can therefore draw more
-        without a change for the others."""
+        """Returns a random generator that depends only on the seed and this name, so that one component can draw more
+        numbers without affecting the others."""
         return random.Random(f"{self.seed}/{name}")
 
     def host(self, name: str, *, skew_ms: int = 0, rate: float = 1.0, offset_s: float = 0.0) -> Host:
-        """Makes a host on which nothing runs. The clock's arguments are those of SimClock. Raises SimulationError for a
-        known name."""
+        """Creates an idle host. See SimClock for the clock arguments. Raises SimulationError if the name is taken."""
         if name in self.hosts:
-            raise SimulationError(f"there already is a host {name}")
+            raise SimulationError(f"a host named {name} already exists")
         host = Host(self.loop, name, SimClock(self.trace, skew_ms=skew_ms, rate=rate, offset_s=offset_s))
         self.hosts[name] = host
         return host
@@ -100,22 +99,22 @@ def run_simulation(
     steps_max: int = STEPS_MAX,
     trace_path: Path | None = None,
 ) -> Run[T]:
-    """Runs `main(simulation)` to its end. Everything else that still runs then is thrown away.
+    """Runs `main(simulation)` to completion, and discards anything that is still running then.
 
     Args:
-        limit_s: limit of virtual seconds.
-        steps_max: limit of callbacks.
-        trace_path: a file for the trace as text.
+        limit_s: maximum virtual time in seconds.
+        steps_max: maximum number of callbacks.
+        trace_path: a file to write the text trace to.
 
     Raises:
         Deadlock: nothing is ready and no timer is set.
-        LimitReached: a limit was passed.
-        SimulationError: a callback or a host's main coroutine raised an exception, or a task did that nobody awaited.
+        LimitReached: a limit was exceeded.
+        SimulationError: a callback, a host's main coroutine or an unawaited task raised an exception.
 
-    It also raises what `main` raises. A note on the error names the seed, the virtual time, the trace hash and all
+    Exceptions from `main` propagate. A note on the exception gives the seed, the virtual time, the trace hash and any
     other failures.
     """
-    with _own_garbage(), _seeded_entropy(seed):
+    with _deterministic_gc(), _seeded_entropy(seed):
         return _run(seed, main, limit_s, steps_max, trace_path)
 
 
@@ -126,17 +125,17 @@ def _run(
     steps_max: int,
     trace_path: Path | None,
 ) -> Run[T]:
-    """Once this has returned, nothing refers to the simulation, and its memory can be freed."""
+    """Runs the simulation in its own stack frame, so that nothing references it afterwards and it can be freed."""
     trace = Trace(trace_path)
     loop = SimLoop(random.Random(f"{seed}/loop"), trace, limit_s=limit_s, steps_max=steps_max)
     simulation = Simulation(seed, loop, trace)
     try:
         value = loop.run_until_complete(main(simulation))
-        gc.collect()  # An exception that nobody retrieved is reported when its future is collected.
+        gc.collect()  # An unretrieved exception is only reported when its future is collected.
         failures = loop.failures()
         if failures:
             raise SimulationError(
-                f"nobody handled {len(failures)} failures; the first is {failures[0]!r}"
+                f"{len(failures)} failures were not handled; the first is {failures[0]!r}"
             ) from failures[0]
         return Run(value, trace.hash(), loop.now, loop.steps)
     except BaseException as error:
@@ -150,16 +149,16 @@ def _run(
 
 
 def free_clients() -> None:
-    """Frees what is left of a simulation. Its clients are thrown away, and need no close()."""
+    """Garbage-collects what is left of a simulation, without warnings about its unclosed clients."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", ResourceWarning)
         gc.collect()
 
 
 @contextmanager
-def _own_garbage() -> Iterator[None]:
-    """Prevents garbage collections at moments that depend on earlier work of the interpreter. Existing objects are left
-    alone, so the collection afterwards only costs the simulation's own garbage."""
+def _deterministic_gc() -> Iterator[None]:
+    """Disables garbage collection, whose timing would depend on the interpreter's earlier work. Existing objects are
+    frozen, so the final collection only scans the simulation's own."""
     enabled = gc.isenabled()
     gc.disable()
     gc.freeze()
@@ -178,7 +177,7 @@ def _seeded_entropy(seed: int) -> Iterator[None]:
     urandom, private, state = os.urandom, random._urandom, random.getstate()  # type: ignore[attr-defined]  # as below
     os.urandom = random._urandom = source.randbytes  # type: ignore[attr-defined]  # `secrets` uses the latter
     name, number = socket.gethostname, os.getpid
-    socket.gethostname, os.getpid = lambda: "host", lambda: 1  # Holders of locks are named after both.
+    socket.gethostname, os.getpid = lambda: "host", lambda: 1  # Lock holder names include both.
     random.seed(f"{seed}/module")
     try:
         yield
@@ -194,7 +193,7 @@ def _drop(logger: object, name: str, event: MutableMapping[str, Any]) -> Mapping
 
 @contextmanager
 def quiet_logs() -> Iterator[None]:
-    """Turns off the logs of the nodes, since thousands of nodes die here."""
+    """Silences the nodes' logs, which would otherwise report thousands of simulated crashes."""
     before = structlog.get_config()
     structlog.configure(
         # The default processors would format the traceback of each death, which takes a seventh of a run's time.

@@ -1,4 +1,4 @@
-"""The work that clients of a simulated cluster are to do, as a scenario says it."""
+"""The parameters of a simulated cluster's client workload."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from dataclasses import dataclass
 
 PREFIX = "k"
 TIMED, TTL_S = b"t", 30 * 86_400.0
-"""Values with this prefix were put with a time to live, which no record of them may lose.
+"""Values with this prefix were written with a TTL, which every copy of the record must keep.
 
-It is TTL_S unless the seed is about expiry. Most clocks may be wrong at once, but no error is that large.
+The TTL is TTL_S, except in the expiry profile. Most clocks may be skewed at the same time, but never by that much.
 """
 
 
 class Operation(enum.StrEnum):
-    """The operations of a worker."""
+    """The kinds of request that a simulated client sends."""
 
     GET = "get"
     GET_ENTRY = "get_entry"
     GET_ONE = "get_one"
-    """A read at consistency ONE, of which only the origin is judged."""
+    """A read at consistency ONE. It may be stale, so the only check is that it returns a value that was written."""
     PUT = "put"
     DELETE = "delete"
     GET_MANY = "get_many"
@@ -31,7 +31,7 @@ class Operation(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Locking:
-    """How clients compete for locks.
+    """The parameters of a simulated workload in which clients compete for distributed locks.
 
     Attributes:
         contenders, tasks: number of hosts, and of competing tasks on each.
@@ -68,24 +68,25 @@ class Locking:
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """The work of a cluster's clients.
+    """The workload of a cluster's clients.
 
     Attributes:
         clients, workers: number of client hosts, and of workers on each.
-        keys: number of keys. With few keys, calls meet more often.
-        weights: how often each operation is drawn, relative to the others.
-        think_s: mean time between two calls of a worker.
-        timeout_s: the deadline of each call.
-        batch_max: limit of keys in a batch.
+        keys: number of keys. Fewer keys mean more contention.
+        weights: the relative frequency of each operation.
+        think_s: mean time between a worker's calls.
+        timeout_s: the timeout of each call.
+        batch_max: maximum number of keys in a batch.
         page_size: page size of scans.
-        all_share: share of reads and writes at consistency ALL.
-        registers, counters, sets: number of keys under consensus, by kind.
-        deciders: number of workers on each client host for these keys.
-        fresh_s: how long registers are used before new ones replace them; 0 for ever.
-        locking: how further clients compete for locks, if any do.
-        ttl_s: the time to live of half of the values.
-        large: whether some values are so large that clients read them from one replica, and only headers from the
-            others.
+        all_share: fraction of reads and writes at consistency ALL.
+        registers, counters, sets: the number of keys updated through Paxos: by conditional writes, increments and set
+            updates.
+        deciders: the number of workers on each client host that use the Paxos keys.
+        fresh_s: how long the keys for conditional writes are used before new ones replace them; 0 to never replace
+            them.
+        locking: the lock workload of additional clients, if any.
+        ttl_s: the TTL that half of the values get.
+        large: whether some values are so large that clients read them from one replica, and only headers from the rest.
     """
 
     clients: int
@@ -112,7 +113,8 @@ class Workload:
 
     @property
     def register_names(self) -> list[str]:
-        """Their names without the suffix that `fresh_s` adds."""
+        """Returns the names of the keys used for conditional writes, without the suffix that changes every `fresh_s`
+        seconds."""
         return [f"register:{number}" for number in range(self.registers)]
 
     @property
@@ -125,5 +127,5 @@ class Workload:
 
     @property
     def decides(self) -> bool:
-        """Whether every client uses keys under consensus."""
+        """Whether the workload includes operations that go through Paxos: conditional writes, counters or sets."""
         return bool(self.registers or self.counters or self.sets)

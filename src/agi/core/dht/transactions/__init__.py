@@ -1,4 +1,4 @@
-"""Changes of several keys in one step. A client takes these steps, or a node for callers of gRPC.
+"""The client side of atomic multi-key transactions. It also runs in nodes, for gRPC callers.
 
-protocol/transactions.py says what each step does to a key, and docs/transactions.md what users get.
+protocol/transactions.py defines what each step does to a key, and docs/transactions.md states the guarantees.
 """

@@ -1,7 +1,7 @@
 """Translates our errors into gRPC statuses.
 
-A failed call ends with the nearest status code, for clients that know only status codes. It also carries an ErrorDetail
-in its trailing metadata, which says more.
+A failed call returns the closest status code, for clients that only understand those, and an ErrorDetail with the
+specifics in its trailing metadata.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from agi.core.dht.proto.dht_pb2 import ErrorDetail
 
 ERROR_METADATA_KEY = "dht-error-bin"
 ERROR_MESSAGE_BYTES_MAX = 2048
-"""Limits the text of an error, so that it fits into HTTP/2 metadata. Peers limit that to 8 KiB. The text travels twice:
-in the ErrorDetail, and in the status, where all but printable ASCII takes three bytes for one."""
+"""Limits an error message so that it fits into HTTP/2 metadata, which peers cap at 8 KiB. The message is sent twice: in
+the ErrorDetail, and in the status, where percent-encoding triples every byte that is not printable ASCII."""
 
-_STATUS: tuple[tuple[type[DHTError], grpc.StatusCode], ...] = (  # The first class that matches counts.
+_STATUS: tuple[tuple[type[DHTError], grpc.StatusCode], ...] = (  # The first matching class wins.
     (errors.InvalidRequest, grpc.StatusCode.INVALID_ARGUMENT),
     (errors.Overloaded, grpc.StatusCode.RESOURCE_EXHAUSTED),
     (errors.StorageFull, grpc.StatusCode.RESOURCE_EXHAUSTED),
     (errors.Unavailable, grpc.StatusCode.UNAVAILABLE),
-    # This is not UNAVAILABLE, because many clients repeat such calls by themselves.
+    # Not UNAVAILABLE, because many clients retry that status automatically.
     (errors.OutcomeUnknown, grpc.StatusCode.UNKNOWN),
     (errors.StaleEpoch, grpc.StatusCode.ABORTED),
     (errors.VersionConflict, grpc.StatusCode.FAILED_PRECONDITION),
@@ -52,7 +52,7 @@ _STATUS: tuple[tuple[type[DHTError], grpc.StatusCode], ...] = (  # The first cla
 
 
 def error_detail(error: DHTError) -> ErrorDetail:
-    """Returns the error as the gRPC wire carries it."""
+    """Converts an error to its gRPC message."""
     code, message, needed, answered = error.to_wire()
     return ErrorDetail(
         code=code,
@@ -65,24 +65,24 @@ def error_detail(error: DHTError) -> ErrorDetail:
 
 
 def status_of(kind: type[DHTError]) -> grpc.StatusCode:
-    """Returns the status that ends a call which fails with this kind of error."""
+    """Returns the gRPC status code for an error class."""
     return next(status for known, status in _STATUS if issubclass(kind, known))
 
 
 def to_status(error: DHTError) -> tuple[grpc.StatusCode, tuple[tuple[str, bytes], ...]]:
-    """Returns the status that ends a failed call, and its trailing metadata."""
+    """Returns the status code and trailing metadata for a failed call."""
     return status_of(type(error)), ((ERROR_METADATA_KEY, error_detail(error).SerializeToString()),)
 
 
 async def abort(context: aio.ServicerContext[Any, Any], error: DHTError) -> NoReturn:
-    """Ends the call with that error."""
+    """Aborts the call with this error."""
     status, metadata = to_status(error)
     await context.abort(status, _cut_for_status(str(error)), metadata)
 
 
 def set_status(context: aio.ServicerContext[Any, Any], error: DHTError) -> None:
-    """Sets the error with which the call ends once its servicer returns. `abort` leaves frames that refer to each other
-    until the garbage collector runs. Strangers could cause too many of them."""
+    """Sets the error with which the call fails once its servicer returns. Unlike `abort`, this leaves no reference
+    cycles for the garbage collector, which unauthenticated callers could otherwise pile up."""
     status, metadata = to_status(error)
     context.set_code(status)
     context.set_details(_cut_for_status(str(error)))
@@ -90,13 +90,13 @@ def set_status(context: aio.ServicerContext[Any, Any], error: DHTError) -> None:
 
 
 def _cut(text: str) -> str:
-    """Cuts the text to ERROR_MESSAGE_BYTES_MAX of UTF-8. A lone surrogate becomes a question mark, because protobuf
-    refuses it."""
+    """Truncates the text to ERROR_MESSAGE_BYTES_MAX of UTF-8. A lone surrogate becomes a question mark, because
+    protobuf rejects it."""
     return text.encode(errors="replace")[:ERROR_MESSAGE_BYTES_MAX].decode(errors="ignore")
 
 
 def _cut_for_status(text: str) -> str:
-    """Cuts the text so that it has ERROR_MESSAGE_BYTES_MAX in the percent-encoding of gRPC."""
+    """Truncates the text so that it fits in ERROR_MESSAGE_BYTES_MAX after gRPC's percent-encoding."""
     packed = _cut(text).encode()
     if len(packed) * 3 > ERROR_MESSAGE_BYTES_MAX:
         ends = accumulate(1 if 0x20 <= byte < 0x7F and byte != 0x25 else 3 for byte in packed)

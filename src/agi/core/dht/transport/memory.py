@@ -1,18 +1,17 @@
-"""Links inside one process, for tests and whole-cluster simulations. They produce faults on demand and repeat a run
-exactly.
+"""An in-process transport for tests and cluster simulations, with fault injection and deterministic replay.
 
-A `MemoryNetwork` joins hosts. A `MemoryTransport` is one host's access to it. Messages pass through the codec, so no
-object is shared and every frame limit holds. Hooks of the network decide the fate of each message and of each attempt
-to connect. Nothing here draws randomness or depends on the order of a set. With deterministic hooks on a deterministic
-loop two runs have equal traces.
+A `MemoryNetwork` connects hosts, and a `MemoryTransport` is one host's access to it. Messages pass through the codec,
+so no objects are shared and all frame limits apply. The network's hooks decide the fate of each message and connection
+attempt. Nothing here uses randomness or set order, so with deterministic hooks and a deterministic loop, two runs
+produce identical traces.
 
     network = MemoryNetwork()
     server = await MemoryTransport(network, "b").listen("b:7000", handler)
     link = await MemoryTransport(network, "a").connect("b:7000", other_handler)
-    network.policy = lambda src, dst, message: [0.010, 0.500] if src == "a" else []   # twice there, never back
+    network.policy = lambda src, dst, message: [0.010, 0.500] if src == "a" else []   # duplicate; drop replies
 
-If the policy drops a message, only that message is lost and the link lives on. TCP is not that harsh, but the contract
-allows it: messages are delivered at most once, unless the policy duplicates them.
+If the policy drops a message, the link stays open. That is harsher than TCP, but the transport contract allows it:
+delivery is at most once, unless the policy duplicates a message.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ from agi.core.dht.transport.base import (
     Transport,
 )
 from agi.core.dht.transport.codec import FrameReader, encode
-from agi.core.dht.transport.silence import Sign, Silence
+from agi.core.dht.transport.keepalive import Keepalive, KeepaliveAction
 from agi.core.dht.types import format_address, parse_address
 
 _log = logging.getLogger("agi.core.dht.transport")
@@ -65,17 +64,17 @@ def _no(src: str, dst: str) -> bool:
 class MemoryNetwork:
     """The shared network of one test or simulation. Hosts are plain names.
 
-    Hooks (they must not change the message):
-        policy(src, dst, message): returns the delay in seconds of each copy that arrives. `[]` loses the message, and
-            two entries duplicate it. It decides about pings and pongs too. Default: one copy at once, in order.
-        can_connect(src, dst): whether packets of a connection attempt arrive. If it says no while a link closes, the
-            other side stays half-open. Default: always.
-        refuses(src, dst): whether an attempt that `can_connect` forbids fails at once (True), or waits for its timeout
-            as in a partition (False, the default).
-        trace(line): gets a line for every connect, delivery, drop and close. Its words are equal from run to run.
+    Hooks (they must not modify the message):
+        policy(src, dst, message): returns the delay in seconds of each delivered copy. `[]` drops the message, and two
+        entries duplicate it. It also applies to pings and pongs. Default: one copy, immediately and in order.
+        can_connect(src, dst): whether the packets of a connection attempt arrive. If it returns False while a link
+        closes, the other side stays half-open. Default: always.
+        refuses(src, dst): whether an attempt that `can_connect` blocks fails immediately (True), or times out as in a
+        partition (False, the default).
+        trace(line): receives a deterministic line for every connect, delivery, drop and close.
 
     Attributes:
-        delivered, dropped, duplicated: copies of messages until now. A message that finds its link closed is dropped.
+        delivered, dropped, duplicated: message counts so far. A message that arrives at a closed link is dropped.
     """
 
     def __init__(self) -> None:
@@ -89,18 +88,18 @@ class MemoryNetwork:
         self._listeners: dict[tuple[str, str], _MemoryListener] = {}
         self._transports: dict[str, list[MemoryTransport]] = {}
         self._next_port: dict[str, int] = {}
-        # The network has its own heap, because the loop's does not keep the order of equal times.
+        # The network has its own heap, because the loop's does not preserve the order of equal deadlines.
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._sequence = 0
         self._wake: asyncio.Handle | None = None
         self._wake_at = 0.0
 
     def crash(self, host: str, notice_after_s: float | None = None) -> None:
-        """Stops a host. Its links, listeners and transports disappear, and its handlers are not told.
+        """Crashes a host: its links, listeners and transports disappear without notifying its handlers.
 
-        Messages that it has sent still arrive. Its peers get `link_closed` after `notice_after_s`, as when a process is
-        killed and its kernel tells them. With None they notice by their idle timeout, as when the machine is gone. A
-        new MemoryTransport of the same name is the host started again.
+        Messages that it has already sent still arrive. Its peers get `link_closed` after `notice_after_s`, as when the
+        kernel closes a killed process's sockets. With None, they only notice through their idle timeout, as when the
+        machine fails. To restart the host, create a new MemoryTransport with the same name.
         """
         self._say(f"crash {host}")
         for transport in self._transports.pop(host, []):
@@ -114,7 +113,7 @@ class MemoryNetwork:
             del self._listeners[key]
 
     def cut(self, link: Link) -> None:
-        """Breaks one link. Both sides get `link_closed` with LinkClosed, and messages under way are lost."""
+        """Breaks one link. Both sides get `link_closed` with LinkClosed, and messages in flight are lost."""
         assert isinstance(link, _MemoryLink)
         for end in (link, link.other):
             self.at(self.now(), partial(end.ended, LinkClosed(f"the link to {end.peer} was cut")))
@@ -122,14 +121,14 @@ class MemoryNetwork:
     # --- for the transports
 
     def unheard(self, link: Link) -> None:
-        """Runs when a message reaches an end that is already closed. It does nothing here. A simulation may reset the
-        link."""
+        """Called when a message sent on `link` arrives after the other end has closed. Does nothing here; a simulation
+        overrides it to reset the connection."""
 
     def now(self) -> float:
         return asyncio.get_running_loop().time()
 
     def at(self, when: float, action: Callable[[], None]) -> None:
-        """Runs the action at that loop time. Actions of equal times run in the order of these calls."""
+        """Schedules an action at a loop time. Actions with equal times run in scheduling order."""
         self._sequence += 1
         heapq.heappush(self._queue, (when, self._sequence, action))
         if self._wake is None or when < self._wake_at:
@@ -146,10 +145,10 @@ class MemoryNetwork:
             self._wake = loop.call_at(self._wake_at, self._run)
 
     def _run(self) -> None:
-        # A timer may fire a clock tick early. Its actions are due nevertheless.
+        # A timer may fire one clock tick early, but its actions are still due.
         now = max(self.now(), self._wake_at)
-        last = self._sequence  # Actions that these ones cause belong to the next turn.
-        self._wake_at = -math.inf  # They arm no timer before this turn is over.
+        last = self._sequence  # Actions scheduled by these ones run in the next iteration.
+        self._wake_at = -math.inf  # Keeps them from arming a timer during this iteration.
         queue = self._queue
         try:
             while queue and queue[0][0] <= now and queue[0][1] <= last:
@@ -174,12 +173,12 @@ class MemoryNetwork:
 class MemoryTransport(Transport):
     """One host's access to a MemoryNetwork.
 
-    It listens on its own name, on a wildcard host, or on `unix:/path`, which only the same host reaches.
+    It can listen on its own name, on a wildcard host, or on `unix:/path`, which only the same host can reach.
 
     Args:
         network: the network that it shares with the other hosts.
-        host: its name, as in the addresses that others connect to.
-        ping_interval_s, idle_timeout_s: as for Silence.
+        host: its name, as used in addresses.
+        ping_interval_s, idle_timeout_s: see transport/keepalive.py.
     """
 
     def __init__(
@@ -253,7 +252,7 @@ class _MemoryListener(Listener):
 
 
 class _MemoryLink(Link):
-    """One end of a link. `other` is the end that gets the messages sent here."""
+    """One end of an in-memory connection between two test hosts. `other` is the opposite end."""
 
     other: _MemoryLink
 
@@ -265,9 +264,9 @@ class _MemoryLink(Link):
         self._network = transport.network
         self._handler = handler
         self._heard_at = self._network.now()
-        self._silence = Silence(transport.ping_interval_s, transport.idle_timeout_s, self._heard_at)
+        self._keepalive = Keepalive(transport.ping_interval_s, transport.idle_timeout_s, self._heard_at)
         self._asks, self.unanswered = not accepted, False  # As in NativeLink.
-        self._under_way_bytes = 0
+        self._in_flight_bytes = 0
         self._last_arrival = 0.0
 
     @property
@@ -283,14 +282,14 @@ class _MemoryLink(Link):
     def send_frame(self, frame: bytes) -> None:
         if self.closed:
             raise LinkClosed(f"the link to {self.peer} is closed")
-        if self._under_way_bytes and self._under_way_bytes + len(frame) > SEND_BUFFER_BYTES_MAX:
-            raise Overloaded(f"{self._under_way_bytes} bytes wait for {self.peer} already")
+        if self._in_flight_bytes and self._in_flight_bytes + len(frame) > SEND_BUFFER_BYTES_MAX:
+            raise Overloaded(f"{self._in_flight_bytes} bytes are already queued for {self.peer}")
         if self._asks:
             self.unanswered = True
         self._launch(frame)
 
     def flush(self) -> None:
-        """Does nothing, because messages leave at once."""
+        """Does nothing, because messages are never buffered."""
 
     def close(self, error: DHTError | None = None) -> None:
         if self.closed:
@@ -304,13 +303,13 @@ class _MemoryLink(Link):
     # --- the network's side
 
     def ended(self, error: DHTError | None) -> None:
-        """Takes the end of the link from the network."""
+        """Called by the network when the link has closed."""
         if not self.closed:
             self._forget()
             self._report_closed(error)
 
     def vanish(self) -> None:
-        """Ends the link without a callback, because the host has crashed."""
+        """Closes the link without a callback, because the host has crashed."""
         self._forget()
 
     def _forget(self) -> None:
@@ -323,7 +322,7 @@ class _MemoryLink(Link):
         self._network._say(f"close {self.name} {type(error).__name__ if error else 'in order'}")
         try:
             self._handler.link_closed(self, error)
-        except Exception:  # noqa: BLE001  # A handler's exception concerns only its link.
+        except Exception:  # noqa: BLE001  # A handler's exception affects only its link.
             _log.exception("the handler of the link to %s failed", self.peer)
 
     def _launch(self, frame: bytes) -> None:
@@ -339,11 +338,11 @@ class _MemoryLink(Link):
             copy = _decode(frame) if number else message
             arrival = now + delay_s
             self._last_arrival = max(self._last_arrival, arrival)
-            self._under_way_bytes += len(frame)
+            self._in_flight_bytes += len(frame)
             network.at(arrival, partial(self._arrive, frame, copy))
 
     def _arrive(self, frame: bytes, message: Message) -> None:
-        self._under_way_bytes -= len(frame)
+        self._in_flight_bytes -= len(frame)
         if self.other.closed:
             self._drop(frame, message, "closed")
             self._network.unheard(self)
@@ -371,15 +370,15 @@ class _MemoryLink(Link):
                 self.close(LinkClosed(f"a message could not be handled: {type(error).__name__}"))
 
     def _tick(self) -> None:
-        """Looks for silence, once per ping interval."""
+        """Runs the keepalive check, once per ping interval."""
         if self.closed:
             return
         now = self._network.now()
-        sign = self._silence.judge(self._heard_at, now, now, unanswered=self.unanswered)
-        if sign is Sign.GONE:
+        action = self._keepalive.judge(self._heard_at, now, now, unanswered=self.unanswered)
+        if action is KeepaliveAction.GONE:
             self.close(LinkClosed(f"{self.peer} was silent for {now - self._heard_at:.1f} s"))
             return
-        if sign is Sign.ASK:
+        if action is KeepaliveAction.ASK:
             with contextlib.suppress(Overloaded):
                 self.send_frame(_PING)
             self.unanswered = True

@@ -1,7 +1,7 @@
-"""Counts the links that a node refuses, and logs few of them.
+"""Counts the links that a node refuses, and logs them with a rate limit.
 
-A scraper at the wrong port comes every second, and a client with a wrong setting retries for days. Each reason is
-therefore logged at once, and after that at most every AGAIN_S seconds. The line then has the number of omitted ones.
+A scraper on the wrong port connects every second, and a misconfigured client retries for days. Each reason is therefore
+logged the first time, and then at most every AGAIN_S seconds, with the number of suppressed lines.
 
 >>> from agi.core.dht.runtime.clock import SystemClock
 >>> refusals = Refusals(SystemClock())
@@ -21,18 +21,19 @@ _log = structlog.get_logger("agi.core.dht.transport.refusals")
 
 AGAIN_S = 10.0
 REASONS_MAX = 16
-"""Limits the reasons that are told apart within AGAIN_S. All others count as one."""
+"""The maximum number of distinct reasons for refusing a connection that get their own log rate limit. Further reasons
+share one."""
 
 
 class Refusals:
-    """The refused links of one node.
+    """Counts and logs the links that one node refuses.
 
     Args:
-        heard: called for each line that is logged, with the reason, the number of omitted ones, and who was refused.
+        heard: called for each logged line with the reason, the number of suppressed lines, and the refused peer.
 
     Attributes:
         total: the number of refused links.
-        quiet: whether refusals are expected, as while the node stops.
+        quiet: whether refusals are expected, for example during shutdown.
     """
 
     def __init__(self, clock: Clock, heard: Callable[[str, int, Mapping[str, str]], None] | None = None) -> None:
@@ -43,7 +44,7 @@ class Refusals:
         self._logged: dict[str, tuple[float, int]] = {}
 
     def add(self, event: str, reason: str, **who: str) -> None:
-        """Counts a refused link, and logs it if its reason is due."""
+        """Counts a refused link, and logs it unless its reason is rate-limited."""
         self.total += 1
         left_out = self.left_out(reason, self._clock.monotonic())
         if left_out is not None:
@@ -53,7 +54,8 @@ class Refusals:
                 self._heard(reason, left_out, who)
 
     def left_out(self, reason: str, now: float) -> int | None:
-        """Returns how many lines like this one were omitted before it, or None if this one is omitted too."""
+        """Applies the log rate limit for connections refused for this reason. Returns None if this refusal must not be
+        logged, otherwise the number of log lines suppressed since the last one."""
         logged = self._logged
         if reason not in logged and len(logged) >= REASONS_MAX:
             logged = self._logged = {each: last for each, last in logged.items() if now < last[0] + AGAIN_S}

@@ -1,4 +1,4 @@
-"""The peers behind accepted links."""
+"""Groups accepted links into one session per remote process."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from time import monotonic
 import structlog
 
 from agi.core.dht.errors import DHTError, LinkClosed, Overloaded, TransportError
-from agi.core.dht.protocol.access import Principal, Rights
+from agi.core.dht.protocol.access import Permissions, Principal
 from agi.core.dht.protocol.messages import Goodbye, Hello, Message
 from agi.core.dht.runtime.throttle import Throttle
 from agi.core.dht.transport.base import Link
@@ -20,21 +20,33 @@ from agi.core.dht.types import BATCH_BYTES_MAX, BULK_VALUE_BYTES
 _log = structlog.get_logger("agi.core.dht.transport.sessions")
 
 _lines = Throttle()
-"""A peer that was away, or a process that was suspended, leaves thousands of replies at once."""
+"""Rate-limits the log: an unreachable peer or a suspended process leaves thousands of undeliverable replies at once."""
 REFUSED_MAX = 1024
-"""Limits the refused writes of one client that a node remembers."""
+"""How many ids of refused write requests a node remembers per client, so that it also refuses their duplicates."""
 
 
 def author_of(principal: Principal | None, name: str) -> str:
-    """Returns the name of a client together with its user, if that is known."""
+    """Returns the name that identifies a client as the author of its writes: `user/client` if it is authenticated,
+    otherwise just the client's name."""
     return name if principal is None else f"{principal.name}/{name}"
 
 
 class PeerSession:
-    """The process behind an accepted link, after its Hello. All links of one process share a session, so a large reply
-    can leave on another link than its request came on."""
+    """A remote process that has completed the handshake. All of its links share the session, so a large reply can use a
+    different link than its request."""
 
-    __slots__ = ("author", "counted", "kind", "links", "member", "name", "principal", "refused", "rights", "run_id")
+    __slots__ = (
+        "author",
+        "counted",
+        "kind",
+        "links",
+        "member",
+        "name",
+        "permissions",
+        "principal",
+        "refused",
+        "run_id",
+    )
 
     def __init__(
         self,
@@ -43,31 +55,33 @@ class PeerSession:
         run_id: str,
         member: bool,
         principal: Principal | None = None,
-        rights: Rights | None = None,
+        permissions: Permissions | None = None,
     ) -> None:
         self.kind = kind
         self.name = name
         self.run_id = run_id
         self.member = member
         self.principal = principal
-        self.rights = rights
-        """What the client may do. None stands for everything."""
+        self.permissions = permissions
+        """The client's permissions. None allows everything."""
         self.author = author_of(principal, name)
-        """Names the peer's writes. A user who gives another's name repeats none of the other's requests."""
+        """The name that identifies this client's writes when retries are deduplicated. It includes the authenticated
+        user, so that one user cannot pass requests off as another's retries by using the same client name."""
         self.links: list[Link] = []
         self.refused: dict[int, None] = {}
         self.counted = 0
-        """The number of the client's last report of its calls."""
+        """The sequence number of the last usage statistics that this client sent to the node."""
 
     @property
     def key(self) -> tuple[str, str, str]:
-        """What links of the same process have in common. A client's name does not suffice: another client may give the
-        same one, and would get its answers."""
+        """The key that groups the links of one process. The client's name is not enough, because another client could
+        use the same name and receive its replies."""
         return (self.kind, self.author, self.run_id) if self.kind == "client" else (self.kind, self.name, "")
 
-    def turns_away(self, number: int, ready: bool) -> bool:
-        """Returns whether a write is refused. A refused write stays refused, because its client has taken it to another
-        node. A repeated frame would otherwise write it a second time."""
+    def refuses_write(self, number: int, ready: bool) -> bool:
+        """Returns whether to refuse the client's write request with this id: either the node is not `ready`, or it has
+        refused that request before. The client retries a refused write on another node, so accepting a duplicate later
+        would apply it twice."""
         refused = self.refused
         if ready and number not in refused:
             return False
@@ -77,14 +91,14 @@ class PeerSession:
         return True
 
     def send(self, link: Link, message: Message) -> None:
-        """Answers on the link of the request. Large frames may take another link of the pool. Raises TransportError."""
+        """Replies on the request's link, or on another link of the pool for a large frame. Raises TransportError."""
         frame = encode(message)
         if len(frame) >= BULK_VALUE_BYTES and len(self.links) > 1:
             link = self.links[-1] if link is self.links[0] else link
         link.send_frame(frame)
 
     def answer(self, link: Link, reply: Message) -> None:
-        """Sends a reply as `send` does. If that fails it is only logged."""
+        """Sends a reply to the peer, and logs a failure instead of raising it."""
         try:
             self.send(link, reply)
         except (TransportError, Overloaded) as error:
@@ -92,8 +106,8 @@ class PeerSession:
 
 
 def deliver(send: Callable[[Message], object], reply: Message, **about: str) -> bool:
-    """Sends a reply. Returns whether that was possible. A failure is logged with `about`, and concerns nobody else: the
-    link is lost or full, so its peer gives up or asks again."""
+    """Sends a reply, and returns whether it was queued. A failure is only logged, with the fields in `about`: the link
+    is closed or full, so the peer will time out or retry."""
     try:
         send(reply)
     except (TransportError, Overloaded) as error:
@@ -109,7 +123,8 @@ def _undeliverable(error: DHTError, **about: str) -> None:
 
 
 class PeerSessions:
-    """All sessions of a node."""
+    """The sessions of all clients and nodes that are connected to this node. A session groups the connections of one
+    remote process."""
 
     def __init__(self) -> None:
         self._by_key: dict[tuple[str, str, str], PeerSession] = {}
@@ -123,17 +138,23 @@ class PeerSessions:
         return any(session.kind == "client" for session in self._by_key.values())
 
     def join(
-        self, link: Link, hello: Hello, member: bool, principal: Principal | None = None, rights: Rights | None = None
+        self,
+        link: Link,
+        hello: Hello,
+        member: bool,
+        principal: Principal | None = None,
+        permissions: Permissions | None = None,
     ) -> PeerSession:
-        """Adds a link to the session of the process that sent this Hello, and returns the session."""
+        """Adds a connection to the session of the remote process that sent this handshake message, creating the session
+        if needed. Returns the session."""
         run_id = hello.run_id
-        if hello.kind == "client" and not run_id:  # Earlier clients do not tell which links belong together.
+        if hello.kind == "client" and not run_id:  # Older clients do not identify which links belong together.
             run_id = f"link {next(self._nameless)}"
-        fresh = PeerSession(hello.kind, hello.name, run_id, member, principal, rights)
+        fresh = PeerSession(hello.kind, hello.name, run_id, member, principal, permissions)
         session = self._by_key.get(fresh.key)
         if session is not None and session.run_id != run_id:
             for earlier in session.links.copy():  # These links belong to an earlier process.
-                earlier.close(LinkClosed(f"another process of {hello.name} has started"))
+                earlier.close(LinkClosed(f"{hello.name} reconnected from a new process, so its old link was closed"))
             session = None
         if session is None:
             session = self._by_key[fresh.key] = fresh
@@ -141,17 +162,17 @@ class PeerSessions:
         return session
 
     def forget(self, session: PeerSession, link: Link) -> None:
-        """Takes the end of a link."""
+        """Removes a closed link, and drops the session with its last link."""
         session.links.remove(link)
         if not session.links and self._by_key.get(session.key) is session:
             del self._by_key[session.key]
 
     def say_goodbye(self) -> None:
-        """Tells clients that this node stops. They close their links once they have their answers."""
+        """Notifies clients that this node is stopping. They close their links once their requests are answered."""
         for session in self:
             if session.kind == "client":
                 for link in session.links.copy():
-                    # The client is gone, or so far behind that it will notice.
+                    # If this fails, the client is gone, or so far behind that it will notice anyway.
                     with contextlib.suppress(TransportError, Overloaded):
                         link.send(Goodbye())
 
@@ -162,10 +183,10 @@ class PeerSessions:
 
 
 def cut(records: list[bytes | None], bytes_max: int = BATCH_BYTES_MAX) -> list[bytes | None]:
-    """Returns the first records that fit `bytes_max` together, at least one. The sender of the request asks again for
-    the rest."""
+    """Truncates the records of a reply to those that fit in `bytes_max`, keeping at least one. The requester fetches
+    the rest with another request."""
     try:
-        total = sum(map(len, records))  # type: ignore[arg-type]  # mostly none is absent, and this is the hot path
+        total = sum(map(len, records))  # type: ignore[arg-type]  # hot path: usually no record is None
     except TypeError:
         total = sum(map(len, filter(None, records)))
     if total <= bytes_max:

@@ -1,10 +1,10 @@
-"""Links whose large frames travel by UCX, beside the TCP connection (`network.transport: ucx`).
+"""Links that send large frames over UCX alongside their TCP connection (`network.transport: ucx`).
 
-Both sides tell their UCX address in the Hello. Only then does a large frame leave by UCX, and an `Aside` takes its
-place in the TCP stream. So messages keep their order, and TCP still tells whether the other side lives. The receiver
-fetches a frame when its turn comes, at most AHEAD_BYTES early, so frames cannot fill its memory.
+Both sides advertise their UCX address in the Hello. After that, a large frame goes over UCX, and an `Aside` placeholder
+takes its position in the TCP stream. Messages therefore stay in order, and TCP still detects a dead peer. The receiver
+prefetches at most AHEAD_BYTES, so frames cannot exhaust its memory.
 
-If UCX fails, the link closes like a broken one. The next links to that process use TCP alone for a while.
+If UCX fails, the link closes like any broken link, and new links to that process use only TCP for a while.
 """
 
 from __future__ import annotations
@@ -24,40 +24,43 @@ from agi.core.dht.protocol.messages import Aside, Hello, Message
 from agi.core.dht.transport.base import IDLE_TIMEOUT_S, PING_INTERVAL_S, SEND_BUFFER_BYTES_MAX, LinkHandler
 from agi.core.dht.transport.codec import FrameReader, encode
 from agi.core.dht.transport.native import HEARTBEATS, NativeLink, NativeTransport
-from agi.core.dht.transport.one_port import OnePort
+from agi.core.dht.transport.port_mux import PortMux
 from agi.core.dht.transport.ucx import EndpointFailed, Fetched, Offer, Sent, Ucx, UcxUnusable
 from agi.core.dht.types import FRAME_BYTES_MAX
 
 _log = logging.getLogger("agi.core.dht.transport")
 
 BYTES_MIN = 256 * 1024
-"""Smaller frames leave by TCP if neither side says otherwise. Without RDMA, UCX was slower than sockets for them."""
+"""The default minimum size of a message that is sent over UCX instead of TCP. Without RDMA, UCX is slower than sockets
+for smaller ones."""
 AHEAD_BYTES = 8 * 1024 * 1024
-"""How much a link fetches before the turn of the frames has come."""
+"""The maximum number of bytes that one connection fetches over UCX ahead of the message that it is handling."""
 OFFERS_MAX = 100_000
-"""Limits the frames that wait at the other side of a link. That side stops far earlier, unless it is broken."""
+"""The maximum number of messages that a peer may have announced over UCX on one connection without their having been
+fetched. Only a faulty sender gets near it."""
 TICK_S = 0.005
-"""With some networks UCX misses events. While anything is under way, somebody looks this often."""
+"""The polling interval while transfers are in flight, because UCX misses events on some networks."""
 DISTRUST_S = 60.0
-"""After UCX has failed towards a process, links to it use TCP alone for this long."""
+"""After a UCX transfer to a process fails, connections to that process use only TCP for this long."""
 AWAITED_S = 10.0
-"""A link closes if the next frame has not come by UCX for this long."""
+"""A link closes if its next frame does not arrive over UCX within this time."""
 MORE_BYTES = 256 * 1024
-"""How much a link reads by TCP meanwhile."""
-STOOD_S = 2.0
-"""If a link ends after UCX has moved nothing of what was sent for this long, UCX counts as failed."""
+"""While a connection waits for a large message to arrive over UCX, it buffers about this many bytes of later TCP
+messages before it stops reading."""
+STALLED_S = 2.0
+"""If a connection closes while the peer has fetched none of its pending UCX messages for this long, UCX is blamed, and
+new connections to that peer use TCP for a while."""
 KEPT_S = 30.0
-"""How long UCX stays connected to a process after the last link to it has ended."""
+"""How long the UCX connection to a process stays open after the last TCP connection to it has closed."""
 _TOKEN_BYTES = 8
 _ADDRESS = slice(_TOKEN_BYTES + 4, None)
 
 
 class UcxTransport(NativeTransport):
-    """Like NativeTransport, and large frames travel by UCX between two such transports. Unix sockets carry all frames
-    themselves.
+    """A NativeTransport that sends large frames over UCX if the peer supports it. Unix socket links never use UCX.
 
     Args:
-        bytes_min: frames of at least this size leave by UCX. 0: what the other side says.
+        bytes_min: the minimum size of a message sent over UCX, or 0 to use the peer's setting.
     """
 
     def __init__(
@@ -67,9 +70,9 @@ class UcxTransport(NativeTransport):
         ping_interval_s: float = PING_INTERVAL_S,
         idle_timeout_s: float = IDLE_TIMEOUT_S,
         bound: Mapping[str, socket.socket] | None = None,
-        port: OnePort | None = None,
+        port: PortMux | None = None,
     ) -> None:
-        """Raises UcxUnusable."""
+        """Sets up the TCP transport and starts a UCX worker. Raises UcxUnusable."""
         super().__init__(ping_interval_s=ping_interval_s, idle_timeout_s=idle_timeout_s, bound=bound, port=port)
         self.bytes_min = bytes_min
         self.traffic.ucx_bytes = 0
@@ -79,19 +82,22 @@ class UcxTransport(NativeTransport):
         self._tick: asyncio.TimerHandle | None = None
         self._by_token: dict[bytes, UcxLink] = {}
         self._endpoints: dict[bytes, int] = {}
-        """One for each process. To close it ends the other direction too, so it stays for a while after the last
-        link."""
+        """The UCX connection (endpoint) to each peer process, by UCX address. Closing one also closes the opposite
+        direction, so it stays open for a while after the last TCP connection to that process."""
         self._by_number: dict[int, tuple[UcxLink, int, int]] = {}
-        """The link, the frame's number there, and its size, for each send and fetch under way."""
+        """For each UCX transfer in flight, by its number: the connection that it belongs to, the message's sequence
+        number there, and its size."""
         self._distrusted: dict[bytes, float] = {}
         self.awaiting: set[UcxLink] = set()
-        """Links that wait for a frame."""
+        """Links that are waiting for a UCX frame."""
 
     def new_link(self, handler: LinkHandler, *, accepted: bool = False) -> NativeLink:
         return UcxLink(self, handler, accepted=accepted)
 
     def offer(self, link: UcxLink) -> bytes:
-        """Returns what the other side has to know to send to this link."""
+        """Prepares a connection to receive messages over UCX. Returns the bytes to advertise to the peer in the
+        handshake: a random id of the connection, the minimum message size for using UCX, and this process's UCX
+        address."""
         if self._loop is None:
             self._loop = link.loop
             link.loop.add_reader(self._ucx.event_fd, self._progress)
@@ -100,7 +106,8 @@ class UcxTransport(NativeTransport):
         return link.token + self.bytes_min.to_bytes(4, "big") + self._ucx.address
 
     def reach(self, link: UcxLink, address: bytes) -> bool:
-        """Returns whether there is an endpoint for this address. Otherwise the link has to use TCP."""
+        """Opens a UCX connection to the peer's UCX address, unless one exists. Returns False if that fails, or UCX has
+        recently failed for that peer, so that `link` must use TCP instead."""
         if self._distrusted.get(address, 0.0) > link.loop.time():
             return False
         if address not in self._endpoints:
@@ -112,8 +119,8 @@ class UcxTransport(NativeTransport):
         return True
 
     def distrust(self, link: UcxLink, address: bytes, reason: str) -> None:
-        """Lets links to a process use TCP for a while. If UCX has never reached it, that lasts as long as the process:
-        each new attempt would leave its messages in memory."""
+        """Makes links to a process fall back to TCP for a while. If UCX has never reached that process, the fallback is
+        permanent, because each new attempt would leak its messages."""
         now = link.loop.time()
         self._distrusted = {known: until for known, until in self._distrusted.items() if until > now}
         worked = address not in self._endpoints or self._ucx.is_proven(self._endpoints[address])
@@ -122,10 +129,11 @@ class UcxTransport(NativeTransport):
         _log.warning("large messages to %s use TCP %s: %s", link.peer, how_long, reason)
 
     def carry(self, link: UcxLink, theirs: bytes, number: int, frame: bytes) -> None:
-        """Offers a frame to the other side. Raises UcxUnusable."""
+        """Starts sending one large message over UCX. `theirs` holds the UCX parameters from the peer's handshake, and
+        `number` is the message's sequence number on `link`. Raises UcxUnusable."""
         token, endpoint = theirs[:_TOKEN_BYTES], self._endpoints.get(theirs[_ADDRESS])
         if endpoint is None:
-            raise UcxUnusable("UCX lost the other side")
+            raise UcxUnusable("the UCX connection to the peer was lost")
         sending = self._ucx.send(endpoint, token + number.to_bytes(8, "big"), frame)
         self._by_number[sending] = link, number, len(frame)
         self._count_ucx(len(frame))
@@ -149,7 +157,8 @@ class UcxTransport(NativeTransport):
         self.progress_soon()
 
     def _let_go(self, link: UcxLink, address: bytes) -> None:
-        """Waits no longer for the messages of an ended link, and disconnects from a process without links."""
+        """Forgets a closed connection's unfinished UCX transfers, and closes the UCX connection to its peer process
+        unless other connections still use it."""
         self._by_number = {number: entry for number, entry in self._by_number.items() if entry[0] is not link}
         if address in self._endpoints and all(link.address != address for link in self._by_token.values()):
             self._ucx.disconnect(self._endpoints.pop(address))
@@ -183,7 +192,7 @@ class UcxTransport(NativeTransport):
             if link is None:
                 self._ucx.release(event)
             else:
-                link.offered(int.from_bytes(event.header[_TOKEN_BYTES:], "big"), event)
+                link.on_offer(int.from_bytes(event.header[_TOKEN_BYTES:], "big"), event)
         elif isinstance(event, EndpointFailed):
             self._ucx.disconnect(event.endpoint)
             for address in [known for known, endpoint in self._endpoints.items() if endpoint == event.endpoint]:
@@ -192,7 +201,7 @@ class UcxTransport(NativeTransport):
                     self._distrusted[address] = math.inf
         else:
             if (entry := self._by_number.pop(event.number, None)) is None:
-                return  # Its link ended long ago.
+                return  # Its link closed long ago.
             link, number, size = entry
             if event.status:
                 link.broken(f"UCX could not move a message: status {event.status}")
@@ -205,7 +214,8 @@ class UcxTransport(NativeTransport):
 
 
 class UcxLink(NativeLink):
-    """A link that may send large frames by UCX. `token` names it in what the other side sends."""
+    """A TCP connection that sends its large messages over UCX instead. `token` is a random id that the peer attaches to
+    its UCX messages, so that they can be matched to this connection."""
 
     owner: UcxTransport
 
@@ -213,28 +223,32 @@ class UcxLink(NativeLink):
         super().__init__(owner, handler, accepted=accepted)
         self.token = secrets.token_bytes(_TOKEN_BYTES)
         self._theirs = b""
-        """The other side's token, least size and address, once it has told them."""
+        """The UCX parameters from the peer's handshake: its id for this connection, the minimum message size for using
+        UCX, and its UCX address. Empty while UCX is not in use."""
         self._bytes_min = 0
         self._number = 0
-        self._flying = 0
-        """Bytes that the other side has not fetched yet."""
+        self._in_flight_bytes = 0
+        """The total size of the messages sent over UCX that the peer has not fetched yet."""
         self._moved_at = 0.0
-        """When it last fetched something, or the first of these bytes were offered."""
+        """When sending over UCX last made progress: the peer fetched a message, or a send began while none was pending.
+        Used to detect a stall."""
         self._offers: dict[int, Offer] = {}
         self._frames: dict[int, bytearray] = {}
         self._held = 0
-        """Bytes that were fetched, or are about to be, and had no turn yet."""
+        """The total size of the incoming UCX messages that have been fetched, or are being fetched, but have not been
+        handled yet."""
         self._awaited: int | None = None
         self._tail: Iterator[Message] = iter(())
-        """The awaited frame's mark, and what follows it."""
+        """The received messages that cannot be handled until an earlier large message arrives over UCX. The first is
+        the placeholder that marks that message's position in the TCP stream."""
         self._more: list[Message] = []
-        """What TCP has brought since, at the end of `_tail`."""
+        """Messages that arrived over TCP while the link was waiting for a UCX frame. They form the end of `_tail`."""
         self._more_bytes = 0
         self._late: asyncio.TimerHandle | None = None
 
     @property
     def address(self) -> bytes:
-        """The UCX address of the other side, once it has told it."""
+        """The peer's UCX address, once it has advertised it."""
         return self._theirs[_ADDRESS]
 
     # --- sending
@@ -243,19 +257,20 @@ class UcxLink(NativeLink):
         if not isinstance(message, Hello) or self.peer.startswith("unix:") or self.closed:
             return super().send(message)
         frame = encode(msgspec.structs.replace(message, ucx=self.owner.offer(self)))
-        super().send_frame(frame)  # The other side learns from it how UCX reaches this one.
+        super().send_frame(frame)  # The Hello must use TCP, because it carries the UCX address.
         return len(frame)
 
     def agree(self, theirs: bytes) -> None:
-        """Takes what the other side has offered."""
+        """Records the UCX address and settings that the peer advertised in its handshake, so that large messages use
+        UCX from now on."""
         self._theirs = theirs
         self._bytes_min = self.owner.bytes_min or int.from_bytes(theirs[_TOKEN_BYTES:][:4], "big") or BYTES_MIN
 
     def send_frame(self, frame: bytes) -> None:
         if not self._theirs or len(frame) < self._bytes_min or self.closed:
             return super().send_frame(frame)
-        if self._flying and self._flying + len(frame) > SEND_BUFFER_BYTES_MAX:
-            raise Overloaded(f"{self._flying} bytes wait for {self.peer} already")
+        if self._in_flight_bytes and self._in_flight_bytes + len(frame) > SEND_BUFFER_BYTES_MAX:
+            raise Overloaded(f"{self._in_flight_bytes} bytes are already queued for {self.peer}")
         if not self.owner.reach(self, self.address):
             self._theirs = b""
             return super().send_frame(frame)
@@ -266,24 +281,25 @@ class UcxLink(NativeLink):
         except UcxUnusable as error:
             self.broken(str(error))
             raise LinkClosed(f"the link to {self.peer} broke: {error}") from None
-        if not self._flying:
+        if not self._in_flight_bytes:
             self._moved_at = self.loop.time()
-        self._flying += len(frame)
+        self._in_flight_bytes += len(frame)
         return None
 
     def sent(self, size: int) -> None:
-        """Notes that the other side has fetched a frame."""
-        self._flying -= size
+        """Records that the peer has finished fetching a message of `size` bytes over UCX."""
+        self._in_flight_bytes -= size
         self._moved_at = self.loop.time()
 
     @property
-    def held_up(self) -> int | None:
-        return self._flying or super().held_up
+    def blocked_bytes(self) -> int | None:
+        return self._in_flight_bytes or super().blocked_bytes
 
     # --- receiving
 
     def incoming(self, messages: Iterator[Message]) -> Iterator[Message]:
-        """The messages in their order. Stops at a frame that is still to come, and goes on when it is there."""
+        """Yields the messages received over TCP in order, replacing each placeholder with the large message that was
+        sent over UCX instead. Stops if that message has not arrived yet; handling resumes when it does."""
         for message in messages:
             if isinstance(message, Aside):
                 frame = self._frames.pop(message.number, None)
@@ -302,7 +318,7 @@ class UcxLink(NativeLink):
         self._more, self._more_bytes = [], 0
         self._awaited, self._tail = mark.number, chain((mark,), following, self._more)
         self._late = self.loop.call_later(AWAITED_S, self._give_up)
-        self.resting = True
+        self.handling_paused = True
         self.owner.awaiting.add(self)
         self.owner.progress_soon()
         self._fetch()
@@ -314,33 +330,34 @@ class UcxLink(NativeLink):
         if self._awaited is None:
             self.handle(self.incoming(iter(messages)))
             return
-        # The link reads on, or it would not notice its end.
+        # Keep reading, or the link would not notice that the peer has closed it.
         self.handle(message for message in messages if message.__class__ in HEARTBEATS)
         self._more += [message for message in messages if message.__class__ not in HEARTBEATS]
         self._more_bytes += len(data)
         if self._more_bytes > MORE_BYTES:
-            self.rest()
+            self.pause_handling()
 
     def _give_up(self) -> None:
-        reason = "a message did not come by UCX in time"
-        if self.ended:  # The other side had closed the link. Until now its earlier messages could still arrive.
+        reason = "timed out waiting for a UCX message"
+        if self.ended:  # The peer had already closed, and the link stayed only for its earlier messages.
             self.finish(ConnectionError(reason))
         else:
             self.broken(reason)
 
-    def offered(self, number: int, offer: Offer) -> None:
+    def on_offer(self, number: int, offer: Offer) -> None:
         if offer.length > FRAME_BYTES_MAX + 4:
             self.owner.release(offer)
             self.close(FrameTooLarge(f"a frame of {offer.length} bytes was announced; the limit is {FRAME_BYTES_MAX}"))
             return
         self._offers[number] = offer
         if len(self._offers) > OFFERS_MAX:
-            self.close(Overloaded(f"{OFFERS_MAX} messages wait at the other side already"))
+            self.close(Overloaded(f"{OFFERS_MAX} messages are already waiting to be fetched from the peer"))
         else:
             self._fetch()
 
     def _fetch(self) -> None:
-        """Fetches the awaited frame, and the next ones as far as there is room."""
+        """Starts fetching the large messages that the peer has offered over UCX: the one that this connection is
+        waiting for, and later ones up to AHEAD_BYTES."""
         number = self._awaited if self._awaited in self._offers else next(iter(self._offers), None)
         while number is not None:
             offer = self._offers[number]
@@ -360,14 +377,16 @@ class UcxLink(NativeLink):
             self._late = None
             self.owner.awaiting.discard(self)
             tail, self._awaited, self._tail = self._tail, None, iter(())
-            self.go_on(self.incoming(tail))
+            self.resume_handling(self.incoming(tail))
 
-    # --- the end
+    # --- closing
 
     def finish(self, error: Exception | None) -> None:
-        stood_s = self.loop.time() - self._moved_at
-        if self._flying and self._theirs and stood_s > STOOD_S:  # The other side may live, and UCX not reach it.
-            self.owner.distrust(self, self.address, f"UCX moved nothing for {stood_s:.1f} s")
+        stalled_s = self.loop.time() - self._moved_at
+        if (
+            self._in_flight_bytes and self._theirs and stalled_s > STALLED_S
+        ):  # The peer may be alive but unreachable over UCX.
+            self.owner.distrust(self, self.address, f"UCX made no progress for {stalled_s:.1f} s")
         if self._late is not None:
             self._late.cancel()
         self.owner.awaiting.discard(self)
@@ -380,7 +399,7 @@ class UcxLink(NativeLink):
         super().finish(error)
 
     def broken(self, reason: str) -> None:
-        """Ends the link, because UCX failed."""
+        """Closes the link after a UCX failure."""
         if self.closed:
             return
         if self._theirs:

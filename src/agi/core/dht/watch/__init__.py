@@ -1,13 +1,14 @@
-"""Watches: a program hears of each change of a key or a prefix (docs/watch.md; W1 to W14 in docs/protocol.md).
+"""Watches: change notifications for a key or a prefix (docs/watch.md; W1 to W14 in docs/protocol.md).
 
-The way of an event, from the merge at a replica to the program:
+The path of an event, from the merge at a replica to the application:
 
-- feeds.py: a node notes which keys it has merged, and tells each watcher of them; ranges.py finds who watches a key
-- following.py: a watcher follows all nodes, and notices what it has missed
-- gathering.py: weighs what the nodes tell, until a state is certain
-- inbox.py: what waits for the program; reader.py has `Watch` and `LiveCopy`, which it reads
-- for_caches.py: the same for `client.cache`, whose values are in kept.py
+- watch/feeds.py: a node tracks the keys that it has merged and reports them to each watcher; watch/ranges.py finds the
+  watchers of a key
+- watch/subscriptions.py: a watcher subscribes to all nodes and detects gaps in their feeds
+- watch/reconcile.py: reconciles the nodes' reports until a state is confirmed
+- watch/inbox.py: buffers events for the application, which reads them through `Watch` and `LiveCopy` (watch/reader.py)
+- watch/invalidation.py: invalidates the entries of `client.cache` (watch/cache_entries.py)
 
-Two modules connect this to the two kinds of watchers: client/view_for_watches.py for clients, and
-node/relayed_watches.py for callers of gRPC and of the console.
+There are two kinds of watcher, each with an adapter: client/cluster/watch_view.py for clients, and
+node/handlers/watch_relay.py for gRPC callers and the console.
 """

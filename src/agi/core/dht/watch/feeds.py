@@ -1,14 +1,14 @@
-"""Tells clients that watch of every record that this replica merges.
+"""The node side of watches: reports every record that this replica merges to the clients that watch its key.
 
-A feed is one client's watch of one range at this node. It keeps the keys that have changed here and that the client has
-not confirmed: no values, and no numbers of changes. When the client can take more, the present records of some of these
-keys leave. A key that has changed a thousand times meanwhile is therefore sent once.
+A feed is one client's watch of one range at this node. It stores only the set of changed keys that the client has not
+acknowledged, without values or change counts. When the client has capacity, the current records of some of those keys
+are sent. A key that changed a thousand times in the meantime is therefore sent once.
 
-A feed whose set is full forgets it, and goes through its range once instead. So does a feed that begins with what there
-is. `ahead` has the parts that it has still to go through. Changes there need no note, because the feed will pass them.
-The set and these parts together miss nothing, whatever the pace of the client, and take a bounded amount of memory.
+When the set overflows, the feed discards it and scans its range once instead. A feed that must send the initial state
+does the same. `ahead` lists the spans still to be scanned; changes there need no tracking, because the scan will reach
+them. Together, the set and these spans miss nothing and use bounded memory, however slow the client is.
 
-A feed outlives its link for `keep_s`. A client that returns in time has missed nothing.
+A feed outlives its link by `keep_s`, so a client that reconnects in time misses nothing.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ from agi.core.dht.watch.ranges import Range, Ranges, is_range
 FEEDS_MAX = 16_384
 BATCH_BYTES = 256 * 1024
 INLINE_BYTES = 4096
-"""Larger records travel as their headers. The client reads those that it needs."""
+"""A watching client is sent only the header of a changed record that is larger than this. It reads the value separately
+if it needs it."""
 RETRY_S = 0.1
 LOOK_S = 0.5
 
@@ -44,15 +45,15 @@ Span: TypeAlias = tuple[bytes, bytes]
 
 @dataclass(frozen=True, slots=True)
 class FeedPace:
-    """
+    """Flow control settings for the change notifications that a node sends to one watch (its feed).
+
     Attributes:
-        keys_max: the keys that a feed remembers.
-        batch_keys, window: the size of a batch, and the keys that a client may leave unconfirmed. A small batch counts
-            as BATCH_LEAST of them.
-        keep_s: how long a feed outlives its link.
-        again_s: what a client has not confirmed for this time is sent again. A link that loses no message never needs
-            that.
-        lazy_s: the replicas beyond a majority wait this long, and then tell of many keys together.
+        keys_max: the maximum number of unsent changed keys that a feed tracks. Beyond that, it rescans its key range.
+        batch_keys: the maximum number of keys per message.
+        window: the maximum number of keys sent but not yet acknowledged. A small batch counts as BATCH_LEAST keys.
+        keep_s: how long a feed is kept after its client disconnects.
+        again_s: the time after which unacknowledged batches are resent. Only a lossy connection needs this.
+        lazy_s: how long a replica that is not needed for a majority delays its notifications, in order to batch them.
     """
 
     keys_max: int = 4096
@@ -63,11 +64,11 @@ class FeedPace:
     lazy_s: float = 0.25
 
 
-class Merged(Protocol):
-    """The replica whose merges are told.
+class WatchedReplica(Protocol):
+    """The part of the local replica that a node uses to report changed keys to watching clients.
 
     Attributes:
-        feeds: hears of every merge. It is None while nobody watches.
+        feeds: the node's watches, which the replica notifies of every record that it stores. None if there are none.
     """
 
     feeds: Feeds | None
@@ -78,7 +79,7 @@ class Merged(Protocol):
         """Reads the durable record of each key."""
 
     def unsettled(self) -> Collection[bytes]:
-        """Returns the keys that are about to change in the store."""
+        """Returns the keys with writes that are accepted but not yet synced, so a scan may miss them."""
 
     async def scan(
         self, start: bytes, end: bytes, limit: int, bytes_max: int, done: Callable[[Page, WireError | None], None]
@@ -87,24 +88,26 @@ class Merged(Protocol):
 
 
 class ClientFeed:
-    """
+    """A node's state for one watch of one client: the changes that it still has to send, and those awaiting
+    acknowledgement.
+
     Attributes:
-        name: random. Another name tells the client that the feed of before is forgotten.
-        dirty: keys that have changed, the oldest first.
-        flying: batches that were sent and not confirmed, each with its keys or the part of the range that it listed.
-        aloft: how many keys they have.
-        number: that of the last batch.
-        ahead: the parts of the range that the feed has still to go through.
-        reading: a page of the range is being read. Until it is there, the feed's place is unknown.
-        lost: the set was full in that time, so the feed begins again behind that page.
-        full: the client can take no more for now.
-        probes: for each question of the client, how many of the first keys in `dirty` are older. None: the range has to
-            be gone through first.
+        name: a random id. A new id tells the client that the node lost this state, so changes may have been missed.
+        dirty: the changed keys that have not been sent yet, oldest first.
+        unacked: the unacknowledged batches, each with its keys and, for a scan page, the key range that it covers.
+        unacked_keys: the number of keys in those batches.
+        number: the sequence number of the last batch.
+        ahead: the key ranges still to be scanned, for the initial snapshot or because `dirty` overflowed.
+        reading: a page of that scan is being read, so the scan's position is unknown.
+        lost: `dirty` overflowed during that read, so the scan restarts after the page.
+        full: the client cannot accept more changes for now.
+        probes: the client's requests to be told once all earlier changes are sent. Each maps to the number of keys in
+            `dirty` that must be sent first, or to None if the scan must finish first.
     """
 
     __slots__ = (
-        "ahead", "aloft", "dirty", "flying", "full", "key", "left_at", "link", "listing", "lost", "name", "number",
-        "probes", "range", "reading", "sent_at", "session", "turn", "waits",
+        "ahead", "dirty", "full", "key", "left_at", "link", "listing", "lost", "name", "number", "probes", "range",
+        "reading", "sent_at", "session", "turn", "unacked", "unacked_keys", "waits",
     )  # fmt: skip
 
     def __init__(self, key: tuple[Any, int], name: int, span: Range) -> None:
@@ -115,8 +118,8 @@ class ClientFeed:
         self.link: Link | None = None
         self.left_at = self.sent_at = 0.0
         self.dirty: dict[bytes, None] = {}
-        self.flying: dict[int, tuple[list[bytes], Span | None]] = {}
-        self.number = self.listing = self.aloft = 0
+        self.unacked: dict[int, tuple[list[bytes], Span | None]] = {}
+        self.number = self.listing = self.unacked_keys = 0
         self.ahead: list[Span] = []
         self.full = self.reading = self.lost = self.turn = self.waits = False
         self.probes: dict[int, int | None] = {}
@@ -124,41 +127,41 @@ class ClientFeed:
     def will_pass(self, key: bytes) -> bool:
         return any(start <= key < end for start, end in self.ahead)
 
-    def go_through(self) -> None:
-        """Forgets what has changed, and goes through all of the range. It begins where it is, so that a client which is
-        always late gets the last keys too."""
+    def rescan(self) -> None:
+        """Discards the changed keys and scans the whole range instead. A scan in progress continues and wraps around,
+        so that a client that is always behind still reaches the end of the range."""
         start, end = self.range.start, self.range.end
         at = self.ahead[0][0] if self.ahead else start
         self.dirty.clear()
         self.ahead = [(at, end), (start, at)] if at > start else [(start, end)]
         self.probes = dict.fromkeys(self.probes)
 
-    def take_back(self) -> None:
-        """Takes back what was sent and not confirmed."""
-        flying, self.flying, self.aloft = self.flying, {}, 0
-        for keys, span in flying.values():
+    def requeue_unacked(self) -> None:
+        """Queues the changes that the watching client has not acknowledged, so that they are sent again."""
+        unacked, self.unacked, self.unacked_keys = self.unacked, {}, 0
+        for keys, span in unacked.values():
             if span is not None:
                 self.ahead.append(span)
             else:
                 self.dirty.update(dict.fromkeys(keys))
-        if flying:
+        if unacked:
             self.probes = dict.fromkeys(self.probes)
 
 
 class Feeds:
-    """All feeds of one node.
+    """Sends change notifications to all clients that watch keys at this node. Each watch has one `ClientFeed`.
 
     Args:
-        epoch: returns the number of the node's topology.
-        is_prompt: returns whether this node tells of a key at once.
+        epoch: returns the node's current topology epoch.
+        is_prompt: returns whether this node reports changes of a key at once, rather than delaying them to batch them.
 
     Attributes:
-        rounds: how often a full set became a way through the range.
+        rounds: how often a watch fell so far behind that its key range had to be rescanned.
     """
 
     def __init__(
         self,
-        replica: Merged,
+        replica: WatchedReplica,
         clock: Clock,
         rng: random.Random,
         metrics: Metrics,
@@ -181,9 +184,9 @@ class Feeds:
         self._feeds: dict[tuple[Any, int], ClientFeed] = {}
         self._by_link: dict[Link, dict[ClientFeed, None]] = {}
         self._owing: dict[ClientFeed, None] = {}
-        """Feeds without a link, and those with unconfirmed batches. Time concerns no others."""
+        """The watches whose client is disconnected or has not acknowledged some changes. Only these can time out."""
         self._awake: dict[ClientFeed, None] = {}
-        self._woken_at = self._looked_at = 0.0
+        self._woken_at = self._checked_at = 0.0
 
     def __len__(self) -> int:
         return len(self._feeds)
@@ -191,7 +194,8 @@ class Feeds:
     # --- the write path
 
     def changed(self, keys: Iterable[bytes]) -> None:
-        """Notes keys whose records were merged just now, whoever brought them (W1)."""
+        """Queues these just-written keys for every watch that covers them, whether the write came from a client or from
+        repair (W1)."""
         bounds, inner = self._ranges.bounds, self._ranges.inner
         for key in keys:
             span = inner[bisect_right(bounds, key)]
@@ -215,7 +219,8 @@ class Feeds:
             asyncio.get_running_loop().call_later(self.pace.lazy_s, self._wake_late, feed)
 
     def _bound(self, feed: ClientFeed) -> None:
-        """Keeps the set below its limit (W7)."""
+        """If a watch has too many unsent changed keys, discards them and rescans its key range instead, which bounds
+        its memory (W7)."""
         if len(feed.dirty) <= self.pace.keys_max:
             return
         self.rounds += 1
@@ -223,7 +228,7 @@ class Feeds:
             feed.lost = True
             feed.dirty.clear()
         else:
-            feed.go_through()
+            feed.rescan()
 
     def _wake_late(self, feed: ClientFeed) -> None:
         feed.waits = False
@@ -238,11 +243,12 @@ class Feeds:
         self._awake[feed] = None
 
     def _send_all(self) -> None:
-        """Reads what is next for each feed. Feeds that need the same keys share a read."""
+        """Reads and sends the next batch of changes for each watch that is ready. Watches that need the same keys share
+        a read."""
         awake, self._awake = self._awake, {}
         batches: dict[tuple[bytes, ...], list[tuple[ClientFeed, int]]] = {}
         for feed in awake:
-            if feed.link is None or feed.reading or feed.full or feed.aloft >= self.pace.window:
+            if feed.link is None or feed.reading or feed.full or feed.unacked_keys >= self.pace.window:
                 continue
             feed.turn = not feed.turn
             if feed.ahead and (feed.turn or not feed.dirty):
@@ -260,12 +266,13 @@ class Feeds:
             self._replica.read(keys, partial(self._send, keys, feeds, self._woken_at), bytes_max=BATCH_BYTES)
 
     def _depart(self, feed: ClientFeed, keys: list[bytes], span: Span | None = None) -> int:
-        """Returns the number of a new batch."""
+        """Records a batch of changes as awaiting the watching client's acknowledgement, and returns its sequence
+        number."""
         feed.number += 1
-        if not feed.flying:
+        if not feed.unacked:
             feed.sent_at = self._clock.monotonic()
-        feed.flying[feed.number] = keys, span
-        feed.aloft += max(len(keys), BATCH_LEAST)
+        feed.unacked[feed.number] = keys, span
+        feed.unacked_keys += max(len(keys), BATCH_LEAST)
         self._owing[feed] = None
         return feed.number
 
@@ -277,32 +284,34 @@ class Feeds:
         records: list[bytes | None],
         error: WireError | None,
     ) -> None:
-        """Sends records that are durable by now (W6)."""
+        """Sends a batch of changed records to the watching clients, now that they are durable (W6). Requeues the keys
+        if the read failed."""
         if error is not None:
             for feed, number in feeds:
-                if feed.flying.pop(number, None) is not None:
-                    feed.aloft -= max(len(keys), BATCH_LEAST)
+                if feed.unacked.pop(number, None) is not None:
+                    feed.unacked_keys -= max(len(keys), BATCH_LEAST)
                     feed.dirty.update(dict.fromkeys(keys))
                     feed.probes = dict.fromkeys(feed.probes)
                     self._bound(feed)
                 asyncio.get_running_loop().call_later(RETRY_S, self._wake, feed)
             return
-        shown = [*map(_shown, records), *[b""] * (len(keys) - len(records))]
+        shown = [*map(_wire_record, records), *[b""] * (len(keys) - len(records))]
         self._metrics.watch_delay.observe(self._clock.monotonic() - since, len(feeds))
         for feed, number in feeds:
-            self._tell_changes(feed, number, keys, shown)
+            self._send_changes(feed, number, keys, shown)
 
-    def _tell_changes(
+    def _send_changes(
         self, feed: ClientFeed, number: int, keys: list[bytes], records: list[bytes | None], span: Span | None = None
     ) -> None:
         self._metrics.watch_records += len(keys)
-        first = next(iter(feed.flying), number)
+        first = next(iter(feed.unacked), number)
         self._tell(feed, Changes(feed.key[1], feed.name, number, keys, records, span, self._epoch(), first))
         if feed.dirty or feed.ahead or feed.probes:
             self._wake(feed)
 
     async def _read_page(self, feed: ClientFeed) -> None:
-        """Goes on through the range."""
+        """Reads the next page of a watch's key range, for its initial snapshot or after its set of changed keys
+        overflowed."""
         start, end = feed.ahead[0]
         # These are merged, but a scan does not see them yet.
         feed.dirty.update(dict.fromkeys(key for key in self._replica.unsettled() if start <= key < end))
@@ -312,7 +321,7 @@ class Feeds:
     def _send_page(self, feed: ClientFeed, start: bytes, end: bytes, page: Page, error: WireError | None) -> None:
         feed.reading = False
         if self._feeds.get(feed.key) is not feed:
-            return  # It has ended meanwhile.
+            return  # The feed was closed in the meantime.
         if error is not None:
             asyncio.get_running_loop().call_later(RETRY_S, self._wake, feed)
         else:
@@ -323,16 +332,16 @@ class Feeds:
                 del feed.ahead[0]
         if feed.lost:
             feed.lost = False
-            feed.go_through()
+            feed.rescan()
         elif feed.ahead:
             feed.dirty = {key: None for key in feed.dirty if not feed.will_pass(key)}
         feed.probes = dict.fromkeys(feed.probes)
         if error is None:
             number = self._depart(feed, keys, (start, reached))
-            self._tell_changes(feed, number, keys, [_shown(record) for _, record in page.items], (start, reached))
+            self._send_changes(feed, number, keys, [_wire_record(record) for _, record in page.items], (start, reached))
 
     def _answer(self, feed: ClientFeed) -> None:
-        """Answers questions of the client whose changes have all departed."""
+        """Answers each of the client's progress requests (probes) for which all earlier changes have now been sent."""
         for probe, left in list(feed.probes.items()):
             if left is None and not feed.ahead and not feed.reading:
                 feed.probes[probe] = left = len(feed.dirty)
@@ -342,13 +351,14 @@ class Feeds:
 
     def _tell(self, feed: ClientFeed, message: Message) -> None:
         if feed.link is not None and feed.session is not None:
-            # A message that cannot be sent now comes again, after the link's end or `again_s`.
+            # A message that cannot be sent now is resent after a reconnect or after `again_s`.
             deliver(partial(feed.session.send, feed.link), message, peer=feed.link.peer)
 
     # --- clients
 
     def follow(self, session: PeerSession, link: Link, request: Follow) -> None:
-        """Begins a feed, or goes on with it. Raises InvalidRequest, Overloaded."""
+        """Handles a client's Follow request by opening or resuming the change feed for its watch. Raises
+        InvalidRequest, Overloaded."""
         feed = self._feeds.get((session.key, request.id))
         span = (request.start, request.end)
         if feed is None or (feed.range.start, feed.range.end) != span:
@@ -357,18 +367,18 @@ class Feeds:
             self._forget_link(feed)
             feed.session, feed.link = session, link
             self._by_link.setdefault(link, {})[feed] = None
-            feed.take_back()
+            feed.requeue_unacked()
         elif feed.full:
-            feed.take_back()
+            feed.requeue_unacked()
         feed.full = False
-        if request.lists and request.probe != feed.listing:  # It may come twice.
+        if request.lists and request.probe != feed.listing:  # The request may be a duplicate.
             feed.listing = request.probe
-            if feed.reading:  # The page under way belongs to another round.
+            if feed.reading:  # The page being read belongs to an earlier scan.
                 feed.lost = True
                 feed.dirty.clear()
             else:
                 feed.ahead = []
-                feed.go_through()
+                feed.rescan()
         self._bound(feed)
         if request.probe:
             feed.probes[request.probe] = None
@@ -377,9 +387,9 @@ class Feeds:
 
     def _begin(self, session: PeerSession, number: int, span: Span) -> ClientFeed:
         if not is_range(*span):
-            raise InvalidRequest("a watch is about a key or a prefix")
+            raise InvalidRequest("a watch must cover exactly one key or prefix")
         if len(self._feeds) >= FEEDS_MAX:
-            raise Overloaded(f"{FEEDS_MAX} watches are open at this node already: close some, or add nodes")
+            raise Overloaded(f"{FEEDS_MAX} watches are already open at this node: close some, or add nodes")
         self._drop(self._feeds.get((session.key, number)))
         around = self._by_span.get(span)
         if around is None:
@@ -390,18 +400,18 @@ class Feeds:
         return feed
 
     def took(self, session: PeerSession, link: Link, request: Took) -> None:
-        """Takes a confirmation."""
+        """Handles a watching client's acknowledgement of batches of changes, which makes room to send more."""
         feed = self._feeds.get((session.key, request.id))
         if feed is None or feed.name != request.feed:
             return
-        confirmed = [number for number in feed.flying if number <= request.batch]
+        confirmed = [number for number in feed.unacked if number <= request.batch]
         if confirmed:  # Otherwise the client still waits for the first of them, which may be lost.
             feed.sent_at = self._clock.monotonic()
         for number in confirmed:
-            keys, _ = feed.flying.pop(number)
-            feed.aloft -= max(len(keys), BATCH_LEAST)
+            keys, _ = feed.unacked.pop(number)
+            feed.unacked_keys -= max(len(keys), BATCH_LEAST)
         if feed.full and not request.full:
-            feed.take_back()
+            feed.requeue_unacked()
             self._bound(feed)
         feed.full = request.full
         if feed.dirty or feed.ahead or feed.probes:
@@ -411,7 +421,7 @@ class Feeds:
         self._drop(self._feeds.get((session.key, request.id)))
 
     def refuse(self, session: PeerSession, allows: Callable[[bytes, bytes], bool], error: DHTError) -> None:
-        """Ends the feeds of a client that it may not have any more (W13)."""
+        """Ends, with `error`, those of a client's watches whose key range it is no longer permitted to read (W13)."""
         gone = [feed for link in session.links for feed in self._by_link.get(link, ())]
         for feed in gone:
             if not allows(feed.range.start, feed.range.end):
@@ -424,19 +434,19 @@ class Feeds:
             feed.left_at = self._clock.monotonic()
             self._owing[feed] = None
 
-    def look(self, now: float) -> None:
-        """Forgets feeds whose clients stay away, and sends again what was not confirmed."""
-        if now < self._looked_at + LOOK_S or not self._owing:
+    def tick(self, now: float) -> None:
+        """Drops the watches of clients that have not reconnected in time, and resends unacknowledged changes."""
+        if now < self._checked_at + LOOK_S or not self._owing:
             return
-        self._looked_at = now
+        self._checked_at = now
         for feed in list(self._owing):
             if feed.link is None:
                 if now > feed.left_at + self.pace.keep_s:
                     self._drop(feed)
-            elif not feed.flying:
+            elif not feed.unacked:
                 del self._owing[feed]
             elif not feed.full and now > feed.sent_at + self.pace.again_s:
-                feed.take_back()
+                feed.requeue_unacked()
                 self._bound(feed)
                 self._wake(feed)
 
@@ -462,8 +472,8 @@ class Feeds:
             self._replica.feeds = None
 
 
-def _shown(record: bytes | None) -> bytes | None:
-    """Returns a record as it travels."""
+def _wire_record(record: bytes | None) -> bytes | None:
+    """Returns a record as it is sent to the client: whole, or only its header if it is large."""
     if record is None or len(record) <= INLINE_BYTES:
         return record
     return record[:FLAGS] + bytes((record[FLAGS] | CUT,)) + record[FLAGS + 1 : HEADER]

@@ -1,8 +1,8 @@
-"""Ranges of keys that somebody watches, and the search for all of them that hold a key.
+"""An index of watched key ranges that finds all ranges containing a key.
 
-A range is a single key or all keys with a prefix. Two of them are therefore apart, or one is within the other. Their
-bounds cut the keys into pieces. Each piece knows the innermost range around it, and each range the next one around
-itself. One binary search therefore finds all ranges of a key.
+A range is a single key or a prefix, so two ranges are either disjoint or nested. Their bounds divide the key space into
+intervals. Each interval points to the innermost range that contains it, and each range to the next enclosing one. A
+single binary search therefore finds all ranges of a key.
 
 >>> ranges = Ranges()
 >>> plans, plan = ranges.add(b"plan:", b"plan;"), ranges.add(b"plan:7", b"plan:7\\0")
@@ -25,7 +25,8 @@ def of_key(key: bytes) -> tuple[bytes, bytes]:
 
 
 def of_prefix(prefix: bytes) -> tuple[bytes, bytes]:
-    """Returns the range of a prefix, without the keys of the cluster itself."""
+    """Returns the (start, end) bounds of the keys with this prefix, excluding the keys that the cluster reserves for
+    itself."""
     return prefix, before_reserved(prefix_end(prefix))
 
 
@@ -38,8 +39,8 @@ class Range:
     """Keys with start <= key < end.
 
     Attributes:
-        outer: the next larger range around it.
-        watchers: what the caller keeps here, in order.
+        outer: the smallest range that encloses it.
+        watchers: the caller's watchers of this range, in insertion order.
     """
 
     __slots__ = ("end", "outer", "start", "watchers")
@@ -52,10 +53,11 @@ class Range:
 
 
 class Ranges:
-    """
+    """A set of disjoint or nested key ranges.
+
     Attributes:
-        bounds: where the pieces begin, sorted. The first piece has no beginning.
-        inner: for each piece, the innermost range around it.
+        bounds: the sorted start keys of the intervals. The first interval has no lower bound.
+        inner: for each interval, the innermost range that contains it.
     """
 
     def __init__(self) -> None:
@@ -101,7 +103,8 @@ class Ranges:
         self._join(gone.start)
 
     def _cut(self, at: bytes) -> int:
-        """Returns the piece that begins at this key, and makes it if there is none."""
+        """Makes the key `at` a boundary in the sorted list that divides the key space among watched ranges. Returns the
+        index of the interval that starts there."""
         place = bisect_left(self.bounds, at)
         if place == len(self.bounds) or self.bounds[place] != at:
             self.bounds.insert(place, at)
@@ -109,7 +112,7 @@ class Ranges:
         return place + 1
 
     def _join(self, at: bytes) -> None:
-        """Drops a bound that separates nothing any more."""
+        """Removes the interval boundary at this key if both sides now belong to the same watched range."""
         place = bisect_left(self.bounds, at)
         if self.inner[place] is self.inner[place + 1]:
             del self.bounds[place], self.inner[place + 1]

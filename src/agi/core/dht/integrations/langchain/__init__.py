@@ -1,6 +1,6 @@
-"""LangChain: answers of models that all processes share, a store of bytes, and documents that are found by meaning."""
+"""LangChain integrations: a shared LLM cache, a byte store and a vector store."""
 
-from agi.core.dht.integrations.langchain.answers import DHTByteStore, DHTCache
-from agi.core.dht.integrations.langchain.vectors import DHTVectorStore
+from agi.core.dht.integrations.langchain.cache import DHTByteStore, DHTCache
+from agi.core.dht.integrations.langchain.vectorstore import DHTVectorStore
 
 __all__ = ["DHTByteStore", "DHTCache", "DHTVectorStore"]

@@ -1,4 +1,4 @@
-"""LangGraph: checkpoints of graphs, the long-term memory of agents, and results of nodes."""
+"""LangGraph integrations: a checkpointer, a long-term memory store and a node cache."""
 
 from agi.core.dht.integrations.langgraph.cache import DHTNodeCache
 from agi.core.dht.integrations.langgraph.saver import DHTSaver

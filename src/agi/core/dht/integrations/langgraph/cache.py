@@ -1,4 +1,4 @@
-"""The cache of LangGraph's nodes."""
+"""A shared cache for the results of LangGraph nodes."""
 
 from __future__ import annotations
 
@@ -10,35 +10,35 @@ import msgspec
 
 from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.integrations.cache_base import CachesValues, harmless
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.integrations.langgraph.writes import Typed
-from agi.core.dht.integrations.values import CachesValues, harmless
 from agi.core.dht.parts.escaping import part
 
 with needs("langgraph"):
     from langgraph.cache.base import BaseCache, FullKey, Namespace
     from langgraph.checkpoint.serde.base import SerializerProtocol
 
-ASKED = "cached results of nodes cannot be read, so the nodes run"
-LOST = "results of nodes were not cached"
+READ_FAILED = "cached results of nodes cannot be read, so the nodes run"
+WRITE_FAILED = "results of nodes were not cached"
 
 _encode = msgspec.msgpack.Encoder().encode
 _typed = msgspec.msgpack.Decoder(Typed).decode
 
 
 class DHTNodeCache(CachesValues, BaseCache[Any]):
-    """Keeps the results of nodes that have a `CachePolicy`, so that no process runs them again for the same input.
+    """Caches the results of graph nodes that have a `CachePolicy`, so that no process reruns them for the same input.
 
         graph = builder.compile(cache=DHTNodeCache.connect("localhost:7000", prefix="reports:"))
 
-    A graph never fails because of its cache. Whatever hinders the cache, the node runs, and a warning is logged.
+    A cache error never fails a graph: a warning is logged and the node runs.
 
     Args:
-        client: as for every drop-in (docs/integrations.md).
-        prefix: names the program. LangGraph knows a node only by its name and function, which others may have, too.
-            Another prefix also lets nodes run again after their code has changed.
-        ttl_seconds: the time to live of results whose policy states none. None keeps them.
-        serde: translates values. None takes LangGraph's own.
+        client: a connected client, or None to use AGI_DHT_CONNECT (docs/integrations.md).
+        prefix: identifies the application. LangGraph identifies a node only by its name and function, which other
+            applications may share. Change the prefix to invalidate the cache after a code change.
+        ttl_seconds: the TTL of results whose policy sets none. None means no expiry.
+        serde: the serializer. Defaults to LangGraph's.
     """
 
     def __init__(
@@ -51,29 +51,29 @@ class DHTNodeCache(CachesValues, BaseCache[Any]):
     ) -> None:
         if not prefix:
             raise InvalidRequest(
-                "other programs may have nodes of the same names: name yours, as in DHTNodeCache(prefix='reports:')"
+                "prefix is required, because other applications may use the same node names; try prefix='reports:'"
             )
         CachesValues.__init__(self, client, prefix=prefix, ttl_seconds=ttl_seconds)
         BaseCache.__init__(self, serde=serde)
 
     def get(self, keys: Sequence[FullKey]) -> dict[FullKey, Any]:
-        with harmless(ASKED):
-            return self._restored(keys, self._wait(self._keys.get_many(map(_name, keys))))
+        with harmless(READ_FAILED):
+            return self._deserialize(keys, self._wait(self._keys.get_many(map(_name, keys))))
         return {}
 
     async def aget(self, keys: Sequence[FullKey]) -> dict[FullKey, Any]:
-        with harmless(ASKED):
-            return self._restored(keys, await self._run(self._keys.get_many(map(_name, keys))))
+        with harmless(READ_FAILED):
+            return self._deserialize(keys, await self._run(self._keys.get_many(map(_name, keys))))
         return {}
 
     def set(self, pairs: Mapping[FullKey, tuple[Any, int | None]]) -> None:
-        with harmless(LOST):
-            for ttl, items in self._packed(pairs).items():
+        with harmless(WRITE_FAILED):
+            for ttl, items in self._serialize(pairs).items():
                 self._wait(self._keys.put_many(items, ttl))
 
     async def aset(self, pairs: Mapping[FullKey, tuple[Any, int | None]]) -> None:
-        with harmless(LOST):
-            for ttl, items in self._packed(pairs).items():
+        with harmless(WRITE_FAILED):
+            for ttl, items in self._serialize(pairs).items():
                 await self._run(self._keys.put_many(items, ttl))
 
     def clear(self, namespaces: Sequence[Namespace] | None = None) -> None:
@@ -84,14 +84,14 @@ class DHTNodeCache(CachesValues, BaseCache[Any]):
         for under in _under(namespaces):
             await self._run(self._keys.delete_prefix(under))
 
-    def _packed(self, pairs: Mapping[FullKey, tuple[Any, int | None]]) -> dict[float | None, dict[str, bytes]]:
-        """Returns the results by their times to live."""
-        lives: dict[float | None, dict[str, bytes]] = {}
+    def _serialize(self, pairs: Mapping[FullKey, tuple[Any, int | None]]) -> dict[float | None, dict[str, bytes]]:
+        """Serializes the results and groups them by TTL."""
+        by_ttl: dict[float | None, dict[str, bytes]] = {}
         for key, (value, ttl) in pairs.items():
-            lives.setdefault(ttl or self.ttl_seconds, {})[_name(key)] = _encode(self.serde.dumps_typed(value))
-        return lives
+            by_ttl.setdefault(ttl or self.ttl_seconds, {})[_name(key)] = _encode(self.serde.dumps_typed(value))
+        return by_ttl
 
-    def _restored(self, keys: Sequence[FullKey], held: Mapping[str, bytes | None]) -> dict[FullKey, Any]:
+    def _deserialize(self, keys: Sequence[FullKey], held: Mapping[str, bytes | None]) -> dict[FullKey, Any]:
         return {key: self.serde.loads_typed(_typed(value)) for key in keys if (value := held[_name(key)]) is not None}
 
 

@@ -1,8 +1,8 @@
-"""Items of LangGraph's long-term memory as JSON.
+"""JSON encoding of LangGraph store items.
 
-JSON lacks bytes, dates and sets, which LangGraph's store in memory takes. Each of them becomes a dict with MARK as its
-only key, and what LangGraph's serializer makes of it. If the value of an item has this word itself, all of it becomes
-such a dict, with a longer word for the marks within it.
+LangGraph's in-memory store accepts bytes, dates and sets, which JSON cannot represent. Each such value becomes a dict
+whose only key is MARK and whose value is the output of LangGraph's serializer. If the item itself contains MARK, the
+whole item is wrapped in such a dict, and a longer marker is used inside it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _serializer = JsonPlusSerializer()
 
 
 def packed(namespace: tuple[str, ...], key: str, value: dict[str, Any], minutes: float | None) -> bytes:
-    """Returns an item with all of its names. Raises TypeError if the value cannot be stored."""
+    """Encodes an item with its namespace, key and TTL. Raises TypeError if the value is not serializable."""
     word, text = MARK, None
     while text is None:
         text = _marked(value, word)
@@ -34,15 +34,16 @@ def packed(namespace: tuple[str, ...], key: str, value: dict[str, Any], minutes:
 
 
 def opened(item: bytes) -> tuple[list[str], str, dict[str, Any], float | None]:
-    """Returns namespace, key, value and time to live in minutes."""
-    if (found := item_of(item)) is not None:  # It has vectors.
+    """Decodes an item into its namespace, key, value and TTL in minutes."""
+    if (found := item_of(item)) is not None:  # The item has embeddings.
         item = found.value
     namespace, key, value, minutes = json.loads(item, object_hook=_restoring(MARK) if MARK.encode() in item else None)
     return namespace, key, value, minutes
 
 
 def _marked(value: dict[str, Any], word: str) -> str | None:
-    """Returns a value as JSON, or None if it has this word itself."""
+    """Encodes a value as JSON, wrapping anything that JSON cannot represent in a dict with the key `word`. Returns None
+    if the value itself contains `word`."""
     marks = 0
 
     def mark(value: object) -> dict[str, list[str]]:

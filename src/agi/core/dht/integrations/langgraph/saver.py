@@ -1,4 +1,4 @@
-"""The checkpointer of LangGraph."""
+"""A LangGraph checkpointer."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from typing import Any
 
 from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.errors import InvalidValue
+from agi.core.dht.integrations.cache_base import KeepsValues
 from agi.core.dht.integrations.frameworks import needs
-from agi.core.dht.integrations.langgraph.steps import RENEWED_AFTER, CheckpointStep, Found, StepPlace, Steps
+from agi.core.dht.integrations.langgraph.checkpoints import RENEWED_AFTER, CheckpointStep, Found, StepPlace, Steps
 from agi.core.dht.integrations.langgraph.writes import Typed, Write
-from agi.core.dht.integrations.values import KeepsValues
 
 with needs("langgraph"):
     from langchain_core.runnables import RunnableConfig
@@ -30,16 +30,16 @@ with needs("langgraph"):
 
 
 class DHTSaver(KeepsValues, BaseCheckpointSaver[str]):
-    """Keeps the checkpoints of graphs, so that any machine can go on with a thread.
+    """Stores graph checkpoints, so that any machine can resume a thread.
 
         graph = builder.compile(checkpointer=DHTSaver.connect("localhost:7000"))
 
     Args:
-        client: as for every drop-in (docs/integrations.md).
-        prefix: all keys begin with it.
-        ttl_seconds: a thread is forgotten after this time without a new checkpoint, or up to half of it later. All of a
-            thread lives on while it is in use. None keeps threads. Programs that share threads give the same.
-        serde: translates values. None takes LangGraph's own.
+        client: a connected client, or None to use AGI_DHT_CONNECT (docs/integrations.md).
+        prefix: the prefix of all keys.
+        ttl_seconds: a thread expires after this long without a new checkpoint, or up to 50% later. An active thread
+            keeps its whole history. None means no expiry. Applications that share threads must use the same value.
+        serde: the serializer. Defaults to LangGraph's.
     """
 
     default_prefix = "langgraph:"
@@ -58,12 +58,12 @@ class DHTSaver(KeepsValues, BaseCheckpointSaver[str]):
         self._steps = Steps(self._keys)
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        found = self._wait(self._steps.find(*_wanted(config)))
-        return found and self._restored(found, config)
+        found = self._wait(self._steps.find(*_checkpoint_address(config)))
+        return found and self._to_checkpoint_tuple(found, config)
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        found = await self._run(self._steps.find(*_wanted(config)))
-        return found and self._restored(found, config)
+        found = await self._run(self._steps.find(*_checkpoint_address(config)))
+        return found and self._to_checkpoint_tuple(found, config)
 
     def list(
         self,
@@ -73,8 +73,8 @@ class DHTSaver(KeepsValues, BaseCheckpointSaver[str]):
         before: RunnableConfig | None = None,
         limit: int | None = None,
     ) -> Iterator[CheckpointTuple]:
-        for found in self._wait_each(self._listed(config, filter, before, limit), 1):
-            yield self._restored(found, config)
+        for found in self._wait_each(self._iterate_matching(config, filter, before, limit), 1):
+            yield self._to_checkpoint_tuple(found, config)
 
     async def alist(
         self,
@@ -84,8 +84,8 @@ class DHTSaver(KeepsValues, BaseCheckpointSaver[str]):
         before: RunnableConfig | None = None,
         limit: int | None = None,
     ) -> AsyncIterator[CheckpointTuple]:
-        async for found in self._run_each(self._listed(config, filter, before, limit), 1):
-            yield self._restored(found, config)
+        async for found in self._run_each(self._iterate_matching(config, filter, before, limit), 1):
+            yield self._to_checkpoint_tuple(found, config)
 
     def put(
         self,
@@ -95,7 +95,7 @@ class DHTSaver(KeepsValues, BaseCheckpointSaver[str]):
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
         place = _place(config, checkpoint["id"])
-        self._wait(self._steps.put(place, *self._packed(place, config, checkpoint, metadata, new_versions)))
+        self._wait(self._steps.put(place, *self._serialize_step(place, config, checkpoint, metadata, new_versions)))
         return _config(place, config)
 
     async def aput(
@@ -106,24 +106,26 @@ class DHTSaver(KeepsValues, BaseCheckpointSaver[str]):
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
         place = _place(config, checkpoint["id"])
-        await self._run(self._steps.put(place, *self._packed(place, config, checkpoint, metadata, new_versions)))
+        await self._run(
+            self._steps.put(place, *self._serialize_step(place, config, checkpoint, metadata, new_versions))
+        )
         return _config(place, config)
 
     def put_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
     ) -> None:
         place = _place(config, config["configurable"]["checkpoint_id"])
-        self._wait(self._steps.put_writes(place, self._packed_writes(writes, task_id, task_path)))
+        self._wait(self._steps.put_writes(place, self._serialize_writes(writes, task_id, task_path)))
 
     async def aput_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
     ) -> None:
         place = _place(config, config["configurable"]["checkpoint_id"])
-        await self._run(self._steps.put_writes(place, self._packed_writes(writes, task_id, task_path)))
+        await self._run(self._steps.put_writes(place, self._serialize_writes(writes, task_id, task_path)))
 
     def get_next_version(self, current: str | float | None, channel: None) -> str:
-        """Returns a version that no other branch of the thread has, since a channel's values lie under their
-        versions."""
+        """Returns a version that is unique across the thread's branches, because channel values are keyed by
+        version."""
         number = 0 if current is None else int(str(current).partition(".")[0])
         return f"{number + 1:032}.{secrets.token_hex(8)}"
 
@@ -134,10 +136,10 @@ class DHTSaver(KeepsValues, BaseCheckpointSaver[str]):
         await self._run(self._steps.delete_thread(_thread(thread_id)))
 
     def delete_for_runs(self, run_ids: Sequence[str]) -> None:
-        self._wait(self._steps.drop(None, self._made_by(run_ids)))
+        self._wait(self._steps.drop(None, self._select_by_run(run_ids)))
 
     async def adelete_for_runs(self, run_ids: Sequence[str]) -> None:
-        await self._run(self._steps.drop(None, self._made_by(run_ids)))
+        await self._run(self._steps.drop(None, self._select_by_run(run_ids)))
 
     def copy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
         self._wait(self._steps.copy_thread(_thread(source_thread_id), _thread(target_thread_id)))
@@ -146,18 +148,18 @@ class DHTSaver(KeepsValues, BaseCheckpointSaver[str]):
         await self._run(self._steps.copy_thread(_thread(source_thread_id), _thread(target_thread_id)))
 
     def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
-        chosen = self._unneeded(strategy)
+        chosen = self._select_for_pruning(strategy)
         for thread in thread_ids:
             self._wait(self._steps.drop(_thread(thread), chosen))
 
     async def aprune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
-        chosen = self._unneeded(strategy)
+        chosen = self._select_for_pruning(strategy)
         for thread in thread_ids:
             await self._run(self._steps.drop(_thread(thread), chosen))
 
-    # Values are translated in the caller's thread. The client's thread has others to serve.
+    # Serialization runs in the caller's thread, so that it does not block the client's shared thread.
 
-    def _packed(
+    def _serialize_step(
         self,
         place: StepPlace,
         config: RunnableConfig,
@@ -178,30 +180,30 @@ class DHTSaver(KeepsValues, BaseCheckpointSaver[str]):
         )
         return step, {name: self.serde.dumps_typed(values[name]) for name in new_versions if name in step.held}
 
-    def _packed_writes(self, writes: Sequence[tuple[str, Any]], task: str, path: str) -> Sequence[Write]:
+    def _serialize_writes(self, writes: Sequence[tuple[str, Any]], task: str, path: str) -> Sequence[Write]:
         return [
             Write(task, WRITES_IDX_MAP.get(channel, number), channel, path, self.serde.dumps_typed(value))
             for number, (channel, value) in enumerate(writes)
         ]
 
-    def _restored(self, found: Found, config: RunnableConfig | None) -> CheckpointTuple:
+    def _to_checkpoint_tuple(self, found: Found, config: RunnableConfig | None) -> CheckpointTuple:
         place, step = found.place, found.step
-        checkpoint = self._loaded(step.checkpoint, "the checkpoint", place)
+        checkpoint = self._deserialize(step.checkpoint, "the checkpoint", place)
         checkpoint["channel_values"] = {
-            channel: self._loaded(value, f"channel {channel!r}", place) for channel, value in found.values.items()
+            channel: self._deserialize(value, f"channel {channel!r}", place) for channel, value in found.values.items()
         }
         return CheckpointTuple(
             config=_config(place, config),
             checkpoint=checkpoint,
-            metadata=self._loaded(step.metadata, "the metadata", place),
+            metadata=self._deserialize(step.metadata, "the metadata", place),
             parent_config=None if step.parent is None else _config(place._replace(id=step.parent), config),
             pending_writes=[
-                (write.task, write.channel, self._loaded(value, f"a write to {write.channel!r}", place))
+                (write.task, write.channel, self._deserialize(value, f"a write to {write.channel!r}", place))
                 for write, value in sorted(found.writes, key=lambda each: _order(each[0]))
             ],
         )
 
-    def _loaded(self, value: Typed, what: str, place: StepPlace) -> Any:
+    def _deserialize(self, value: Typed, what: str, place: StepPlace) -> Any:
         try:
             return self.serde.loads_typed(value)
         except Exception as error:
@@ -210,9 +212,9 @@ class DHTSaver(KeepsValues, BaseCheckpointSaver[str]):
                 "stored with another `serde`, or another version of a class?"
             ) from error
 
-    # --- choices
+    # --- selecting checkpoints
 
-    def _listed(
+    def _iterate_matching(
         self,
         config: RunnableConfig | None,
         wanted: Mapping[str, Any] | None,
@@ -231,19 +233,21 @@ class DHTSaver(KeepsValues, BaseCheckpointSaver[str]):
             thread, namespace, checkpoint, get_checkpoint_id(before) if before else None, limit, fits
         )
 
-    def _made_by(self, run_ids: Iterable[str]) -> Callable[[Mapping[str, CheckpointStep]], Iterable[str]]:
+    def _select_by_run(self, run_ids: Iterable[str]) -> Callable[[Mapping[str, CheckpointStep]], Iterable[str]]:
         runs = {*run_ids}
         return lambda steps: [
             name for name in steps if self.serde.loads_typed(steps[name].metadata).get("run_id") in runs
         ]
 
-    def _unneeded(self, strategy: str) -> Callable[[Mapping[str, CheckpointStep]], Iterable[str]]:
-        """Returns what chooses the steps to delete."""
+    def _select_for_pruning(self, strategy: str) -> Callable[[Mapping[str, CheckpointStep]], Iterable[str]]:
+        """Returns a function that takes a thread's checkpoints and selects those to delete under this pruning
+        strategy."""
         if strategy not in ("keep_latest", "delete"):
-            raise ValueError(f"the strategy is 'keep_latest' or 'delete', not {strategy!r}")
+            raise ValueError(f"strategy must be 'keep_latest' or 'delete'; got {strategy!r}")
 
         def older(steps: Mapping[str, CheckpointStep]) -> Iterable[str]:
-            """Keeps the newest step, and those from which LangGraph rebuilds its delta channels."""
+            """Selects all checkpoints except the newest and the ancestors that LangGraph needs to rebuild its delta
+            channels."""
             name = max(steps)
             metadata = self.serde.loads_typed(steps[name].metadata)
             missing, kept = {*metadata.get("counters_since_delta_snapshot", ())}, set()
@@ -262,13 +266,13 @@ def _order(write: Write) -> Any:
     return writes_sort_key(write.path, write.task, write.index)
 
 
-def _wanted(config: RunnableConfig) -> tuple[str, str, str | None]:
+def _checkpoint_address(config: RunnableConfig) -> tuple[str, str, str | None]:
     place = _place(config, "")
     return place.thread, place.namespace, get_checkpoint_id(config)
 
 
 def _thread(id: object) -> str:
-    """Returns the id of a thread as text. UTF-8 lacks half characters, so they are spelled out."""
+    """Returns a thread id as a string. Lone surrogates are escaped, because UTF-8 cannot encode them."""
     return str(id).encode(errors="backslashreplace").decode()
 
 
@@ -278,6 +282,6 @@ def _place(config: RunnableConfig, checkpoint: str) -> StepPlace:
 
 
 def _config(place: StepPlace, asked: RunnableConfig | None) -> RunnableConfig:
-    """Names a checkpoint. The caller's thread may be an int."""
+    """Returns the config that identifies a checkpoint. It keeps the caller's thread id, which may be an int."""
     thread = asked["configurable"]["thread_id"] if asked else place.thread
     return {"configurable": {"thread_id": thread, "checkpoint_ns": place.namespace, "checkpoint_id": place.id}}

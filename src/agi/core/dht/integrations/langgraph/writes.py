@@ -1,7 +1,7 @@
-"""What tasks have written since a checkpoint. LangGraph goes on from there if the step is not finished.
+"""Pending writes: the task outputs since a checkpoint, from which LangGraph resumes an unfinished step.
 
-All writes of a step are in one list, under one key. While this process changes the list, further writes wait, and the
-next change takes them all. A step may have thousands of tasks at the same time.
+All writes of a step are stored in one list under one key. A step may have thousands of concurrent tasks, so writes that
+arrive while this process is updating the list are batched into the next update.
 """
 
 from __future__ import annotations
@@ -15,18 +15,20 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from agi.core.dht.integrations.keys import OwnKeys
+from agi.core.dht.integrations.keyspace import OwnKeys
 
 Typed: TypeAlias = tuple[str, bytes]
-"""What serializers of LangGraph make of a value: the name of its form, and bytes."""
+"""The output of a LangGraph serializer: a type name and the bytes."""
 
 LIST_BYTES = 64 * 1024
-"""A list has values up to this size. Once it is full, new values get keys of their own, unless they are tiny."""
+"""The size limit of the key that holds a checkpoint's pending writes. Beyond it, values larger than TINY_BYTES are
+stored under their own keys."""
 TINY_BYTES = 256
 
 
 class Write(msgspec.Struct, array_like=True, frozen=True):
-    """A value that a task has written. A large one lies under the key of the list, a colon and `hash`."""
+    """One output of a LangGraph task, saved before the next checkpoint so that a resumed run need not repeat the task.
+    If the value is stored under a separate key, `value` is None and `hash` identifies that key."""
 
     task: str
     index: int
@@ -40,25 +42,27 @@ _encode = msgspec.msgpack.Encoder().encode
 opened = msgspec.msgpack.Decoder(list[Write]).decode
 
 
-class _Full(Exception):
-    """A list has no room for these values."""
+class _ListFull(Exception):
+    """Signals that a checkpoint's list of pending writes has no room for these values, so they must be stored under
+    their own keys."""
 
 
 class WriteLists:
-    """Adds writes to the lists of steps."""
+    """Appends task outputs (pending writes) to the list stored for each checkpoint, combining concurrent appends into
+    one write."""
 
     def __init__(self, keys: OwnKeys) -> None:
         self._keys = keys
         self._next: dict[tuple[int, str], tuple[list[Write], asyncio.Task[None]]] = {}
-        """The change of each list that has not begun, with what it will add. Forked processes have changes of their
-        own, so the process is named, too."""
-        self._turns: WeakValueDictionary[tuple[int, str], asyncio.Lock] = WeakValueDictionary()
+        """The next update of each list, with the writes that it will add. Keyed by process id too, because a forked
+        process runs its own updates."""
+        self._locks: WeakValueDictionary[tuple[int, str], asyncio.Lock] = WeakValueDictionary()
 
     async def add(self, key: str, writes: Iterable[Write]) -> None:
-        """Adds writes of a task. A task that is repeated keeps its first ones, but errors and interrupts, which have
-        indexes below 0, are replaced."""
+        """Adds a task's outputs to the list of pending writes stored at `key`. If the task is retried, its original
+        outputs are kept, except that errors and interrupts (which have negative indexes) are replaced."""
         name = os.getpid(), key
-        if name not in self._next or self._next[name][1].done():  # It is cancelled if its client was closed.
+        if name not in self._next or self._next[name][1].done():  # Closing the client cancels the task.
             added: list[Write] = []
             self._next[name] = added, asyncio.create_task(self._change(name, added))
         added, change = self._next[name]
@@ -66,13 +70,13 @@ class WriteLists:
         await asyncio.shield(change)
 
     async def _change(self, name: tuple[int, str], new: list[Write]) -> None:
-        async with self._turns.setdefault(name, asyncio.Lock()):
+        async with self._locks.setdefault(name, asyncio.Lock()):
             del self._next[name]
             key = name[1]
             try:
                 await self._merge(key, new)
-            except _Full:
-                await self._merge(key, await self._apart(key, new))
+            except _ListFull:
+                await self._merge(key, await self._offload_large(key, new))
 
     async def _merge(self, key: str, new: list[Write]) -> None:
         def merged(old: bytes | None) -> bytes:
@@ -82,13 +86,13 @@ class WriteLists:
                     held[each.task, each.index] = each
             value = _encode([*held.values()])
             if len(value) > LIST_BYTES and any(map(_is_large, new)):
-                raise _Full
+                raise _ListFull
             return value
 
         await self._keys.update(key, merged)
 
-    async def _apart(self, key: str, writes: list[Write]) -> list[Write]:
-        """Stores large values under keys of their own. Returns what is left for the list."""
+    async def _offload_large(self, key: str, writes: list[Write]) -> list[Write]:
+        """Stores large values under their own keys, and returns the entries for the list."""
         items, left = {}, []
         for write in writes:
             if _is_large(write):

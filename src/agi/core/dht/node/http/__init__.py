@@ -1,1 +1,1 @@
-"""A node's HTTP pages for operators."""
+"""A node's HTTP endpoints: health probes, metrics and the web console."""

@@ -1,8 +1,8 @@
-"""Decides whether a history of operations (history.py) is linearizable, and shows where it is not (docs/histories.md).
+"""A linearizability checker for histories of operations (testing/history.py, docs/histories.md).
 
-- checker.py: the search, and its result
-- models.py: how a register and a lock behave when operations come one at a time, and the interface for your own models
-- __main__.py: the command `python -m agi.core.dht.testing.linearizability FILE...`
+- testing/linearizability/checker.py: the search and its result
+- testing/linearizability/models.py: sequential models of a register and a lock, and the interface for custom models
+- testing/linearizability/__main__.py: the command `python -m agi.core.dht.testing.linearizability FILE...`
 """
 
 from agi.core.dht.testing.linearizability.checker import LIMIT, Result, Verdict, Violation, check

@@ -1,7 +1,7 @@
-"""`python -m agi.core.dht.testing.linearizability FILE...` prints a verdict for each history, and its violations.
+"""`python -m agi.core.dht.testing.linearizability FILE...` prints each history's verdict and violations.
 
-The exit code is 0 if all histories are linearizable, and 1 if one is not. Otherwise it is 2: a history is undecided, or
-a file is no history.
+The exit code is 0 if all histories are linearizable, 1 if any is not, and otherwise 2: a history is undecided or a file
+is not a valid history.
 """
 
 from __future__ import annotations

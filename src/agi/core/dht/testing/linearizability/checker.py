@@ -1,38 +1,37 @@
-"""Decides whether a history of operations (history.py) is linearizable, and shows where it is not.
+"""Checks whether a history of operations (testing/history.py) is linearizable, and locates any violation.
 
-A history is linearizable if its operations can be put in one order with two properties. Performed alone in that order,
-each operation gives its recorded result. And no operation comes before one that had returned before it was invoked
-(Herlihy and Wing, "Linearizability: a correctness condition for concurrent objects", TOPLAS 12(3), 1990). Failed
-operations are not in the order. An operation of unknown outcome is anywhere after its invocation, or absent.
+A history is linearizable if its operations have a total order in which each operation, executed sequentially, gives its
+recorded result, and none precedes an operation that returned before it was invoked (Herlihy and Wing, "Linearizability:
+a correctness condition for concurrent objects", TOPLAS 12(3), 1990). Failed operations are omitted. An operation with
+an unknown outcome may appear anywhere after its invocation, or not at all.
 
-The search is that of Wing and Gong ("Testing and verifying concurrent objects", Journal of Parallel and Distributed
-Computing 17, 1993). It has the memory of Lowe ("Testing for linearizability", Concurrency and Computation 29(4), 2017:
-Wing & Gong graph search). It walks depth-first over configurations and enters none twice. A configuration is the set of
-linearized operations, and the state that they leave. Each object is checked alone, since a history is linearizable if
-and only if it is so for each object (Herlihy and Wing, theorem 1; Horn and Kroening, "Faster linearizability checking
-via P-compositionality", FORTE 2015).
+The algorithm is Wing and Gong's depth-first search ("Testing and verifying concurrent objects", Journal of Parallel and
+Distributed Computing 17, 1993) with Lowe's memoization ("Testing for linearizability", Concurrency and Computation
+29(4), 2017), so it visits no configuration twice. A configuration is a set of linearized operations and the resulting
+state. Objects are checked independently, because a history is linearizable if and only if each object's history is
+(Herlihy and Wing, theorem 1; Horn and Kroening, "Faster linearizability checking via P-compositionality", FORTE 2015).
 
-Five rules cut the search. Each keeps a linearization of the rest, if there is one, with no more operations of unknown
-outcome:
+Five rules prune the search. If the remaining operations have a linearization, each rule preserves one that uses no more
+unknown-outcome operations:
 
-1. Observers (reads, refusals) never change the state. They are linearized as soon as they may come next and their
-   result is right, since any linearization allows them to move forward to there.
-2. An operation of unknown outcome is used only where it is needed. It must change the state, and the next operation
-   must not be one that ignores the state (`Step.blind`).
-3. Of equal operations of unknown outcome, the one invoked first is used first. It can stand wherever a later one can.
-4. A configuration is not entered if an earlier one could go on in all the same ways. That one has the same state and
-   the same operations of known outcome, and has used no other operations of unknown outcome. (Lowe's case is equal
-   sets.)
-5. A value is not replaced while others need it (reads, compare-and-set from it) and nothing is left that gives it
-   again.
+1. Observers (reads and refusals) never change the state. They are linearized as soon as they are eligible and their
+   result matches, because any linearization allows moving them up to that point.
+2. An unknown-outcome operation is used only where it is needed: it must change the state, and the next operation must
+   not be one that ignores the state (`Step.blind`).
+3. Among identical unknown-outcome operations, the earliest is used first, because it fits wherever a later one does.
+4. A configuration is skipped if a visited one dominates it: that one has the same state and the same known-outcome
+   operations, and has used a subset of its unknown-outcome operations. (Lowe requires equal sets.)
+5. A value is not overwritten while remaining operations need it (reads, or a compare-and-set from it) and none can
+   produce it again.
 
-The five together keep a linearization too. Consider the least of all entered configurations that can be completed. It
-has the fewest operations of known outcome left, then the fewest of unknown outcome still needed, then the fewest of
-these used. If a rule refuses the next step of its shortest completion, that rule names an even lesser configuration
-that was entered.
+The rules are also sound in combination. Among the visited configurations that can be completed, take the minimal one:
+the fewest known-outcome operations left, then the fewest unknown-outcome operations still needed, then the fewest used.
+If a rule prunes the next step of its shortest completion, that rule identifies a smaller visited configuration, which
+is a contradiction.
 
-A model also drops operations of unknown outcome that nothing in the history could reveal. The problem is still
-NP-complete. A limit on configurations therefore makes the verdict `unknown`, but never wrong.
+A model also drops unknown-outcome operations that nothing in the history could observe. The problem remains
+NP-complete, so the number of configurations is limited. Reaching the limit gives the verdict `unknown`, never a wrong
+verdict.
 """
 
 from __future__ import annotations
@@ -49,37 +48,39 @@ from agi.core.dht.testing.linearizability.models import UNTOLD, LockModel, Model
 __all__ = ["LIMIT", "SHOWN", "Result", "Verdict", "Violation", "check"]
 
 LIMIT: Final = 1_000_000
-"""An object is given up after this many configurations, which take up to 300 MB and some 10 s."""
+"""The maximum number of search states that the linearizability checker visits per key before it gives up. That many
+take up to 300 MB and about 10 s."""
 SHOWN: Final = 20
-"""Limit of operations that are printed of a failing prefix."""
+"""The maximum number of operations printed in the report of a linearizability violation."""
 STATES_SHOWN: Final = 8
 SUMS_MAX: Final = 1_000_000
-"""Limit of values that additions of unknown outcome could produce. Beyond it the search does without rule 5."""
+"""The maximum number of counter values to enumerate for increments whose outcome is unknown. Above it, the search no
+longer prunes orders that overwrite a value which is still needed (rule 5 in the module docstring)."""
 
 
 class Verdict(enum.StrEnum):
     LINEARIZABLE = "linearizable"
     VIOLATION = "violation"
     UNKNOWN = "unknown"
-    """The search was given up at its limit."""
+    """The checker gave up after visiting its maximum number of search states, so the history may or may not be
+    linearizable."""
 
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """An object whose operations have no order.
+    """A key or lock whose recorded operations are not linearizable, with the evidence.
 
     Attributes:
-        model, key: the object.
-        prefix: its operations in the shortest prefix of the history that is not linearizable, in the order of their
-            invocation. The prefix ends with the completion of `failing`. Operations that were not completed by then are
-            pending, and failed operations are left out.
-        failing: the operation whose completion nothing explains.
-        states: some states that were possible before it, as the model's `show` prints them. States are left out if they
-            need an operation of unknown outcome that nothing else reveals. Empty if the search for states was given up.
-        window_ns: from the earliest invocation to the completion of `failing`. It covers `failing` and the completed
-            operations that overlap it.
-        shortest: False if the search for the shortest prefix was given up at the limit, so that a shorter one may
-            exist.
+        model, key: the name of the specification that was violated, such as "register" or "lock", and the key.
+        prefix: its operations in the shortest non-linearizable prefix of the history, in invocation order. The prefix
+            ends with the completion of `failing`. Operations not completed by then are pending, and failed operations
+            are omitted.
+        failing: the operation whose result no linearization explains.
+        states: some states that were possible before it, formatted by the model's `show`. Omits states that need an
+            otherwise unobserved unknown-outcome operation. Empty if the search for states reached its limit.
+        window_ns: the time span that covers `failing` and the completed operations that overlap it, from the earliest
+            invocation to the completion of `failing`.
+        shortest: False if the search for the shortest prefix reached its limit, so a shorter one may exist.
     """
 
     model: str
@@ -91,7 +92,8 @@ class Violation:
     shortest: bool = True
 
     def describe(self, shown: int = SHOWN) -> str:
-        """Text for people: the failing operation, and the last `shown` operations of the prefix."""
+        """Returns a readable report of the violation: the operation whose result cannot be explained, and the last
+        `shown` operations that lead up to it."""
         begin_ns, end_ns = self.window_ns
         states = "; ".join(self.states) or "not known"
         shortest = "smallest failing prefix" if self.shortest else "a failing prefix"
@@ -111,14 +113,15 @@ class Violation:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The result of a check.
+    """The result of a linearizability check.
 
     Attributes:
-        verdict: VIOLATION if any object violates its model, else UNKNOWN if any was given up.
-        objects, operations: number of them in the history.
-        explored: number of configurations, without the searches for prefixes.
-        violations: at most one per object.
-        undecided: the objects that were given up, each as "model 'key'".
+        verdict: VIOLATION if any key's operations are not linearizable, else UNKNOWN if the search gave up on any key,
+            else LINEARIZABLE.
+        objects, operations: the number of keys and locks, and of operations, in the history.
+        explored: the number of search states visited, excluding those visited to narrow down violations.
+        violations: at most one for each key or lock.
+        undecided: the keys and locks on which the search gave up, each as "model 'key'".
     """
 
     verdict: Verdict
@@ -129,10 +132,10 @@ class Result:
     undecided: tuple[str, ...] = ()
 
     def describe(self, shown: int = SHOWN) -> str:
-        """Text for people: the verdict in one line, and below it all violations and undecided objects."""
+        """Returns a readable report: a line with the verdict, then all violations and undecided objects."""
         lines = [f"{self.verdict} ({self.objects} objects, {self.operations} operations, {self.explored} states)"]
         lines += [violation.describe(shown) for violation in self.violations]
-        lines += [f"{name}: given up" for name in self.undecided]
+        lines += [f"{name}: search limit reached" for name in self.undecided]
         return "\n".join(lines)
 
 
@@ -140,15 +143,15 @@ _LOCKS = frozenset({Function.LOCK, Function.UNLOCK})
 
 
 def check(operations: Iterable[RecordedOperation], *, limit: int = LIMIT, model: Model | None = None) -> Result:
-    """Whether the operations of a history are linearizable. They may be given in any order.
+    """Checks whether a history is linearizable. The operations may be passed in any order.
 
     Args:
-        limit: limit of configurations for each object, and again for the search of its shortest failing prefix.
-        model: the model of all objects, each of which is a key. Without it, lock and unlock use a LockModel, and all
-            others a RegisterModel. A lock and a register with the same key are two objects.
+        limit: the maximum number of search states per key, and again for narrowing down a violation.
+        model: the model for every key. By default, lock and unlock use a LockModel and all other operations a
+            RegisterModel. A lock and a register with the same key are separate objects.
 
     Raises:
-        MalformedHistory: the model does not know an operation.
+        MalformedHistory: the model does not support an operation.
     """
     objects: dict[tuple[str, str], list[RecordedOperation]] = defaultdict(list)
     models: dict[str, Model] = {}
@@ -178,31 +181,34 @@ def check(operations: Iterable[RecordedOperation], *, limit: int = LIMIT, model:
 _LOCK, _REGISTER = LockModel(), RegisterModel()
 _FORCED, _KNOWN, _UNKNOWN = range(3)
 _Mark: TypeAlias = tuple[int, int, int, list[int], int, State, int, int, int, int, bool]
-"""A choice: its kind, the chosen operation, and the configuration in which it was made."""
+"""A point to which the linearizability search can backtrack: the kind of choice made there, the operation chosen, and
+the search state before it."""
 
 
 @dataclass(slots=True)
 class _Search:
-    """The search of one object.
+    """The search for a linearization of one object's operations.
 
-    Operations with a result have numbers in the order of their invocation. Their calls and returns are nodes of a
-    doubly linked list in the order of time. Linearizing an operation lifts its nodes out. The calls before the first
-    return may come next.
+    Completed operations are numbered in invocation order. Their calls and returns form a doubly linked list in time
+    order, and linearizing an operation unlinks both of its nodes. The calls before the first return are eligible next.
 
-    The linearized operations are a short bitset: all before `base` are linearized, and bit i of `ahead` stands for base
-    + i. `used` is the bitset of the used operations of unknown outcome.
+    The set of linearized operations is a compact bitset: all before `base` are linearized, and bit i of `ahead`
+    represents operation base + i. `used` is the bitset of the unknown-outcome operations used so far.
     """
 
     model: Model
     operations: Sequence[RecordedOperation]
     limit: int
     foresight: bool = True
-    """Whether rule 5 applies. Without it the search gets as far as possible."""
+    """Whether to prune orders that overwrite a value which a remaining operation still needs. Without this pruning, the
+    search gets as far into the history as possible, which helps to locate a violation."""
     explored: int = 0
     deepest: int = -1
-    """The place of the latest return before which all operations could be linearized."""
+    """How far the search has got: the index in the history of the latest operation return before which all operations
+    could be linearized."""
     states: list[State] = field(default_factory=list)
-    """Some states that were possible at that place."""
+    """Some of the states that the key could have at the furthest point that the search reached, for the violation
+    report."""
 
     def run(self) -> Verdict:
         steps: list[Step] = []
@@ -243,10 +249,10 @@ class _Search:
         trail: list[_Mark] = []
         state, held, base, ahead, used = self.model.initial, supply.initial, 0, 0, 0
         idle = False
-        """Whether the last choice was an operation of unknown outcome that nothing has needed yet."""
+        """Whether the operation linearized last has an unknown outcome, and no later operation has depended on it
+        yet."""
         while True:
-            # A new configuration: linearize the observers that are right in it, then check whether it was entered
-            # before.
+            # In a new configuration, linearize the matching observers, then check whether it was visited before.
             choices = []
             node = after[size]
             while node != size and is_call[node]:
@@ -269,11 +275,11 @@ class _Search:
             if self._enters(entered, (base, ahead, state), used):
                 choices.sort()  # The operation that returned first probably took effect first.
             else:
-                chosen = options  # The configuration is left at once.
+                chosen = options  # Backtrack immediately.
             if self.explored > self.limit:
                 return Verdict.UNKNOWN
             while True:
-                # The next choice here: first the operations that may come next, then those of unknown outcome.
+                # Make the next choice: try eligible operations first, then those with an unknown outcome.
                 following: State | None = None
                 while chosen < len(choices):
                     op = owner[choices[chosen]]
@@ -311,7 +317,7 @@ class _Search:
                     idle = True
                     state, held = following, supply.take(known + op)
                     break
-                # No choice is left: go back to the last real choice, and continue there.
+                # No choice is left, so backtrack to the last choice that was not forced.
                 kind = _FORCED
                 while kind == _FORCED:
                     if not trail:
@@ -332,7 +338,8 @@ class _Search:
     def _enters(
         self, entered: dict[tuple[int, int, State], list[int]], known: tuple[int, int, State], used: int
     ) -> bool:
-        """Whether no entered configuration could do everything that this one can."""
+        """Marks a search state as visited. Returns False if it can be pruned, because an equivalent state was already
+        reached with a subset of its unknown-outcome operations (rule 4)."""
         sets = entered.get(known)
         if sets is None:
             entered[known] = [used]
@@ -347,10 +354,10 @@ class _Search:
 
 
 class _Supply:
-    """Counts how often the operations that are left need and give each value, for rule 5.
+    """Counts how many of the remaining operations need each value and how many produce it, so that the search never
+    overwrites a value that is still needed (pruning rule 5).
 
-    Steps with a result have the first numbers, and steps of unknown outcome the next ones. Values have numbers too, and
-    -1 stands for none.
+    Completed steps are numbered first, then unknown-outcome steps. Values are numbered too, with -1 for none.
     """
 
     def __init__(self, model: Model, known: Sequence[Step], unknown: Sequence[Step], wanted: bool) -> None:
@@ -369,20 +376,22 @@ class _Supply:
                 self._given[numbers[value]] += 1
 
     def short(self) -> bool:
-        """Whether a value is needed that nothing gives."""
+        """Whether some operation needs a value that no operation produces."""
         return self._on and any(
             needed and not given and value != self.initial
             for value, (needed, given) in enumerate(zip(self._needed[:-1], self._given[:-1], strict=True))
         )
 
     def loses(self, step: int, held: int) -> bool:
-        """Whether the step would replace the present value although others need it and nothing gives it again."""
+        """Whether linearizing operation number `step` next would overwrite the current value, `held`, although a
+        remaining operation needs that value and none can write it again."""
         if not self._on or held < 0 or self._given[held] or self._gives[step] in (held, -1):
             return False
         return self._needed[held] > (self._needs[step] == held)
 
     def take(self, step: int) -> int:
-        """Notes that the step is linearized. Returns the value that it leaves, or -1."""
+        """Records that operation number `step` has been linearized, so it no longer needs or supplies a value. Returns
+        the number of the value that it writes, or -1."""
         self._needed[self._needs[step]] -= 1
         self._given[self._gives[step]] -= 1
         return self._gives[step]
@@ -397,8 +406,8 @@ def _is_foreseen(step: Step) -> bool:
 
 
 def _sums(steps: Iterable[Step]) -> set[int] | None:
-    """All ints that additions of unknown outcome could make from the values that other steps give. None if there are
-    too many."""
+    """Returns every value that a counter could reach if any subset of the increments with unknown outcome took effect,
+    or None if there are too many."""
     starts, added = {0}, set[int]()
     for step in steps:
         if step.adds is not None:
@@ -411,7 +420,8 @@ def _sums(steps: Iterable[Step]) -> set[int] | None:
 
 
 def _twins(steps: Iterable[Step]) -> list[int]:
-    """For each step, the place of the last step before it that does the same, or -1."""
+    """Returns, for each operation, the index of the previous one with an identical effect, or -1. The search tries
+    identical operations in only one order."""
     last: dict[Hashable, int] = {}
     twins = []
     for place, step in enumerate(steps):
@@ -431,7 +441,8 @@ def _unlift(after: list[int], before: list[int], call: int, end: int) -> None:
 
 
 def _with(base: int, ahead: int, place: int) -> tuple[int, int]:
-    """Adds one place to the bitset."""
+    """Adds the index `place` to a set of operation indexes, and returns the new (base, ahead). The set contains all
+    indexes below `base`, and `base + i` for each bit i of `ahead`."""
     ahead |= 1 << (place - base)
     if ahead & 1:
         ones = (~ahead & (ahead + 1)).bit_length() - 1
@@ -440,20 +451,21 @@ def _with(base: int, ahead: int, place: int) -> tuple[int, int]:
 
 
 def _violation(model: Model, key: str, operations: Sequence[RecordedOperation], limit: int) -> Violation:
-    """Finds the shortest prefix that fails, by halving, since every longer prefix fails too."""
+    """Builds the report for a key whose history is not linearizable. It finds the shortest non-linearizable prefix of
+    the history by binary search, which works because every longer prefix fails too."""
     ends = sorted(op.returned for op in operations if op.outcome is Completion.OK and op.returned is not None)
     low, high = 0, len(ends) - 1
     shortest, left = True, limit
 
     def search(end: int, foresight: bool) -> tuple[Verdict, _Search]:
         nonlocal left
-        # Only a part of the limit is used, so that something is left for later searches.
+        # Use only part of the limit, to leave some for later searches.
         made = _Search(model, _cut(operations, ends[end]), left // 4, foresight)
         verdict = made.run()
         left = max(0, left - made.explored)
         return verdict, made
 
-    # This is the place that is looked for, or slightly before it.
+    # The deepest point reached is at the answer, or slightly before it.
     probe = ends.index(search(high, foresight=False)[1].deepest)
     while low < high:
         probe = min(max(probe, low), high - 1)
@@ -480,7 +492,7 @@ def _violation(model: Model, key: str, operations: Sequence[RecordedOperation], 
 
 
 def _cut(operations: Iterable[RecordedOperation], end: int) -> list[RecordedOperation]:
-    """The operations as they were just after the event `end`."""
+    """Returns the history as it was just after event `end`."""
     kept = []
     for op in operations:
         if op.invoked > end:

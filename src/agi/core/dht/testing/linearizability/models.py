@@ -1,6 +1,6 @@
-"""How the objects of a history behave when operations come one at a time, in the form that checker.py needs.
+"""Sequential models of a register and a lock, for the linearizability checker.
 
-A model turns the operations of one object into steps, which are functions from one state to the next. A state is any
+A model turns one object's operations into steps, which are functions from one state to the next. A state is any
 hashable value except None.
 """
 
@@ -18,23 +18,25 @@ __all__ = ["UNTOLD", "LockModel", "Model", "RegisterModel", "State", "Step"]
 State: TypeAlias = Hashable
 """The state of an object in a model. It is never None."""
 UNTOLD: Final = ("untold",)
-"""Stands for a value that a step needs or gives and that is not known beforehand."""
+"""A sentinel meaning that the value which an operation requires (`Step.needs`) or writes (`Step.gives`) is not known in
+advance."""
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """The effect of an operation on the state of its object.
+    """The effect of one operation on the state of a key or lock, as the linearizability checker applies it.
 
     Attributes:
-        apply: returns the next state, or None if the operation could not have had its result, or no effect.
+        apply: returns the next state, or None if in this state the operation could not have had its result or any
+            effect.
         observer: whether it never changes the state.
-        blind: whether it applies in every state and always leaves the same one. If that is not quite so, its result
-            must never get worse when an operation of unknown outcome right before it is left out.
-        same: equal for operations that do the same.
-        needs: the value that the object must hold before it, or UNTOLD if several would do.
-        gives: the value that the object holds after it. UNTOLD is always allowed, and right for observers. For any
-            other step without `adds` it turns off rule 5 in the search of this object.
-        adds: the number that is added to any int that the object holds. None counts as 0.
+        blind: whether it applies in every state and always produces the same one. It is enough that omitting an
+            unknown-outcome operation right before it never makes its result worse.
+        same: a key that is equal for operations with identical effects.
+        needs: the value that the object must have before it, or UNTOLD if several are possible.
+        gives: the value that the object has after it. UNTOLD is always allowed, and is correct for observers. On any
+            other step without `adds`, it disables the pruning of orders that overwrite a needed value.
+        adds: the amount that it adds to the object's value, where a value of None counts as 0.
     """
 
     apply: Callable[[State], State | None]
@@ -47,26 +49,29 @@ class Step:
 
 
 class Model(Protocol):
-    """How an object behaves when operations come one at a time."""
+    """The sequential specification of an object such as a register or a lock, against which the linearizability checker
+    tests a history."""
 
     name: str
     initial: State
     initial_value: Hashable
-    """The first value of the object, in the form of `Step.gives`."""
+    """The value that the object has before any operation, in the same representation as the values that operations
+    write (`Step.gives`)."""
 
     def steps(self, operations: Sequence[RecordedOperation]) -> list[Step | None]:
-        """Returns a step for each operation of one object, or None for an operation that may be dropped.
+        """Converts each recorded operation on one object to a state transition (Step), or to None if it cannot affect
+        the verdict.
 
         The operations come in the order of their invocation. Each is `ok` or of unknown outcome, and only the latter
         may be dropped.
         """
 
     def show(self, state: State) -> str:
-        """A state as text for people."""
+        """Formats a state for error reports."""
 
 
 def _frozen(value: Value) -> Hashable:
-    """A hashable form that is equal only for equal JSON, whereas in Python 1 == True == 1.0."""
+    """Returns a hashable form that is equal only for equal JSON values, whereas in Python 1 == True == 1.0."""
     if value is None or type(value) is int or type(value) is str:
         return value
     return (json.dumps(value, sort_keys=True),)
@@ -80,7 +85,8 @@ _Register: TypeAlias = tuple[Hashable, int | None]
 
 
 class RegisterModel:
-    """A key of a map: a value, null if there is none, and the greatest token that has written.
+    """The sequential specification of one key, against which the checker tests a history. Its state is the value (null
+    if absent) and the highest fencing token that has written it.
 
         read          results in the value
         write         sets it; delete sets it to null
@@ -115,16 +121,17 @@ def _refused(operation: RecordedOperation) -> bool:
 
 
 def _unseen(operations: Sequence[RecordedOperation], told: bool) -> set[int]:
-    """Numbers of operations of unknown outcome that nobody can notice: reads, and writes of unseen values.
+    """Returns the numbers of the operations that the checker can ignore because their outcome is unknown and nothing
+    observed them: reads, and writes of unseen values.
 
-    A value is unseen if no read returned it and no cas expects it. After it comes a blind write, or nothing.
+    A value is unseen if no read returned it and no cas expects it, so only a blind write can follow it.
 
-    `told` says that something was refused. Then only reads are dropped, since a refusal reveals any value except the
-    expected one.
+    `told` means that some operation was refused. Then only reads are dropped, because a refusal can observe any value
+    except the expected one.
     """
     unknown = {op.number: op for op in operations if op.outcome is not Completion.OK}
     dropped = {number for number, op in unknown.items() if op.f == Function.READ}
-    # A sum can be any int, so an addition may have seen any int, or an absent key.
+    # A sum can be any int, so an increment may have observed any int, or a missing key.
     if told or any(op.f == Function.INCR for op in operations):
         return dropped
     while True:
@@ -147,7 +154,7 @@ def _pair(operation: RecordedOperation) -> tuple[Value, Value]:
 
 
 def _left(operation: RecordedOperation) -> Hashable:
-    """The value that a write of any kind leaves."""
+    """Returns the value that a write of any kind stores."""
     match operation.f:
         case Function.CAS | Function.FENCED_WRITE:
             return _frozen(_pair(operation)[1])
@@ -173,7 +180,7 @@ def _register_step(operation: RecordedOperation, tokens_tell: bool) -> Step:
             token, value = _pair(operation)
             assert isinstance(token, int)
             return _fencing(token, _frozen(value), refused)
-    raise MalformedHistory(f"a {RegisterModel.name} has no such operation: {operation}")
+    raise MalformedHistory(f"the {RegisterModel.name} model has no such operation: {operation}")
 
 
 def _reading(value: Hashable) -> Step:
@@ -197,7 +204,8 @@ def _comparing(old: Hashable, new: Hashable, refused: bool) -> Step:
 
 
 def _adding(delta: int, total: int | None) -> Step:
-    """`total` is None if it is unknown."""
+    """Returns the state transition for incrementing a counter by `delta`. `total` is the sum that the client received,
+    or None if it is unknown."""
 
     def apply(state: State) -> State | None:
         value, token = _register(state)
@@ -225,7 +233,7 @@ def _fencing(token: int, value: Hashable, refused: bool) -> Step:
         greatest = _register(state)[1]
         return (value, token) if greatest is None or greatest <= token else None
 
-    # An operation before it can only have raised the token, and so made it impossible.
+    # An earlier operation can only raise the token, which can only prevent this write.
     return Step(apply, blind=True, same=("fenced_write", token, value), gives=value)
 
 
@@ -234,18 +242,19 @@ def _register(state: State) -> _Register:
 
 
 class LockModel:
-    """A lock whose holders get fencing tokens, and lose it silently when their lease expires.
+    """The sequential specification of a lock with leases and fencing tokens, against which the checker tests a history.
+    A holder loses the lock without any recorded event when its lease expires.
 
         lock    results in a token greater than all before it. The lock need not be free, since an expired lease is not
                 recorded.
         unlock  [token]: this is the last token that was given, and it was not unlocked since
 
-    So the model demands two things. Tokens rise in every order that real time allows. And no client unlocks a lock that
-    is free or another's; a refused unlock is recorded as failed. Leases must ensure that only one client holds the lock
-    at a time. Where they fail, fenced writes protect the data (RegisterModel).
+    The model checks two properties: each acquisition gets a higher token than all that finished before it began, and
+    only the current holder can unlock (a refused unlock is recorded as failed). It does not check mutual exclusion,
+    which depends on the leases. If those fail, fenced writes protect the data (RegisterModel).
 
-    A lock of unknown outcome may have given a token that nobody saw, which can be any greater one. The state is
-    therefore (lower bound of the last token, whether it is exactly that token, whether the lock is held).
+    An acquisition with an unknown outcome may have been issued any higher token, which the history does not show. The
+    state is therefore (lower bound of the last token, whether it is exactly that token, whether the lock is held).
     """
 
     name = "lock"
@@ -280,7 +289,7 @@ def _lock_step(operation: RecordedOperation) -> Step | None:
             return _unlocking(operation.value)
         case Function.UNLOCK:
             return None  # No operation needs a free lock.
-    raise MalformedHistory(f"a {LockModel.name} has no such operation: {operation}")
+    raise MalformedHistory(f"the {LockModel.name} model has no such operation: {operation}")
 
 
 def _locking(token: int) -> Step:
@@ -292,12 +301,12 @@ def _locking(token: int) -> Step:
     return Step(apply, blind=True)
 
 
-def _lock_somehow(state: State) -> State:
+def _lock_by_unknown_holder(state: State) -> State:
     low = _lock(state)[0]
     return (None if low is None else low + 1, False, True)
 
 
-_LOCKING_UNKNOWN = Step(_lock_somehow, blind=True, same="lock")
+_LOCKING_UNKNOWN = Step(_lock_by_unknown_holder, blind=True, same="lock")
 
 
 def _unlocking(token: int) -> Step:

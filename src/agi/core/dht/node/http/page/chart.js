@@ -1,4 +1,4 @@
-// A line chart of the last hour. It can be read by pointer, by arrow keys, as words and as a table.
+// A line chart of the last hour, accessible by pointer, arrow keys, screen reader and as a table.
 import { html, useState } from "./preact-htm.js";
 import { number, time } from "./words.js";
 
@@ -30,7 +30,7 @@ export function Chart({ title, unit, at, lines, query }) {
   const [place, setPlace] = useState(-1);
   const last = at.length - 1;
   if (last < 1) {
-    return html`<div class="card chart"><h2>${title}</h2><p class="soft">The first minute is being counted.</p></div>`;
+    return html`<div class="card chart"><h2>${title}</h2><p class="soft">Collecting the first data points.</p></div>`;
   }
   const shown = place >= 0 && place <= last ? place : last;
   const top = ceiling(Math.max(...lines.flatMap((line) => line.values.map((value) => value ?? 0))));
@@ -79,7 +79,7 @@ function highest(values) {
   return known.length ? Math.max(...known) : null;
 }
 
-/** The places of every nth value, the last one first. */
+/** The indices of every nth value, last first. */
 function every(values, n) {
   const places = [];
   for (let i = values.length - 1; i >= 0; i -= n) places.push(i);

@@ -1,11 +1,11 @@
-// The console of a cluster. It asks the node that serves it every 2 s, and only while it is seen.
+// The cluster console. It polls the node that serves it every 2 s, but only while the page is visible.
 import { html, render, useEffect, useRef, useState } from "./preact-htm.js";
 import { Chart } from "./chart.js";
 import { ms, number, percent, size, span, time } from "./words.js";
 
 const ASK_MS = 2000, HOUR_MS = 10000, PATIENCE_MS = 8000, PAUSE_MS = 200;
 
-/** Asks the node. Throws an Error that says what is wrong. */
+/** Fetches JSON from the node. Throws an Error with the node's message on failure. */
 async function ask(path) {
   const answer = await fetch(path, { cache: "no-store", signal: AbortSignal.timeout(PATIENCE_MS) });
   const found = await answer.json();
@@ -14,8 +14,8 @@ async function ask(path) {
 }
 
 /**
- * Asks again and again while the page is seen. Returns the last answer, the error since then, and its time.
- * `then` returns what to ask after an answer, and when.
+ * Polls while the page is visible. Returns the last response, its time, and any error since.
+ * `then` maps a response to the next path and the delay before requesting it.
  */
 function useAnswers(path, everyMs, then = () => [path, everyMs]) {
   const [known, setKnown] = useState({ found: null, error: "", at: 0 });
@@ -44,11 +44,11 @@ function useAnswers(path, everyMs, then = () => [path, everyMs]) {
 }
 
 function said(error) {
-  return error.name === "TimeoutError" || error instanceof TypeError ? "the node does not answer" : error.message;
+  return error.name === "TimeoutError" || error instanceof TypeError ? "the node is not responding" : error.message;
 }
 
 /**
- * A table. Each column is [title, value to sort by, text, options]. Its heading sorts if `sorts` is set.
+ * A table. Each column is [title, sort value, text, options]. With `sorts`, clicking a heading sorts by it.
  */
 function Table({ caption, columns, rows, sorts, name }) {
   const [by, setBy] = useState({ column: 0, down: false });
@@ -97,57 +97,57 @@ function Overview({ state, now }) {
   const late = (share, names) =>
     `histogram_quantile(${share}, sum by (le) (rate(dht_client_operation_duration_seconds_bucket{operation=~"${names}"}[1m])))`;
   const reads = "get|get_many|scan", writes = "put|delete|update|put_many|delete_many";
-  // The last point is that of the tiles above, so that both say the same.
+  // The last point comes from the tiles above, so that both agree.
   const line = (name, figure) => ({ name, values: [...past[figure], state[figure]] });
   const at_s = past && [...past.at_s, Math.max(now / 1000, (past.at_s.at(-1) ?? 0) + 1)];
   return html`
     <dl class="figures">
-      <div><dt>reads a second</dt><dd>${number(state.reads_s)}</dd></div>
-      <div><dt>writes a second</dt><dd>${number(state.writes_s)}</dd></div>
+      <div><dt>reads per second</dt><dd>${number(state.reads_s)}</dd></div>
+      <div><dt>writes per second</dt><dd>${number(state.writes_s)}</dd></div>
       <div><dt>read, p99</dt><dd>${ms(state.read_p99_ms)}</dd></div>
       <div><dt>write, p99</dt><dd>${ms(state.write_p99_ms)}</dd></div>
-      <div><dt>failed a second</dt><dd class=${state.failed_s > 0 ? "bad" : ""}>${number(state.failed_s)}</dd></div>
+      <div><dt>failures per second</dt><dd class=${state.failed_s > 0 ? "bad" : ""}>${number(state.failed_s)}</dd></div>
       <div><dt>replication lag</dt><dd class=${state.lag_s > 0 ? "warn" : ""}>${span(state.lag_s)}</dd></div>
     </dl>
     ${hour.error && !past && html`<section><p class="soft">The last hour cannot be shown: ${hour.error}</p></section>`}
     ${past && html`<div class="charts">
-      <${Chart} title="Calls a second" unit="/s" at=${at_s} lines=${[line("reads", "reads_s"), line("writes", "writes_s")]}
+      <${Chart} title="Calls per second" unit="/s" at=${at_s} lines=${[line("reads", "reads_s"), line("writes", "writes_s")]}
         query=${rate(`dht_client_operations_total{operation=~"${reads}"}`)} />
-      <${Chart} title="Time of a read, in ms" unit="ms" at=${at_s} lines=${[line("p50", "read_p50_ms"), line("p99", "read_p99_ms")]}
+      <${Chart} title="Read latency (ms)" unit="ms" at=${at_s} lines=${[line("p50", "read_p50_ms"), line("p99", "read_p99_ms")]}
         query=${late(0.99, "get")} />
-      <${Chart} title="Time of a write, in ms" unit="ms" at=${at_s} lines=${[line("p50", "write_p50_ms"), line("p99", "write_p99_ms")]}
+      <${Chart} title="Write latency (ms)" unit="ms" at=${at_s} lines=${[line("p50", "write_p50_ms"), line("p99", "write_p99_ms")]}
         query=${late(0.99, "put|delete|update")} />
-      <${Chart} title="Failed calls a second" unit="/s" at=${at_s} lines=${[line("failed", "failed_s")]}
+      <${Chart} title="Failed calls per second" unit="/s" at=${at_s} lines=${[line("failed", "failed_s")]}
         query=${rate("dht_client_failures_total")} />
     </div>`}
-    <section><h2>Nodes</h2><${Table} sorts caption="ops/s are keys that the node reads and writes as a replica. p99 is its own part of the time."
+    <section><h2>Nodes</h2><${Table} sorts caption="ops/s counts the keys that the node reads and writes as a replica. p99 is its local latency."
       columns=${NODES} rows=${state.nodes} name=${(row) => row.node_id} /></section>`;
 }
 
 const REPLICAS = [
   ["node", (row) => row.node_id],
-  ["keeps for others", (row) => row.hints, (row) => !row.hints_for ? "-"
-    : Object.entries(row.hints_for).map(([name, count]) => `${number(count)} writes for ${name}`).join(", ") || "nothing", "wrap"],
+  ["pending hints", (row) => row.hints, (row) => !row.hints_for ? "-"
+    : Object.entries(row.hints_for).map(([name, count]) => `${number(count)} writes for ${name}`).join(", ") || "none", "wrap"],
   ["lag", (row) => row.lag_s, (row) => span(row.lag_s), "n"],
-  ["compared with all peers", (row) => row.last_round_s, (row) => (row.last_round_s === null ? "not yet" : row.last_round_s === undefined ? "-" : `${span(row.last_round_s)} ago`), "n"],
-  ["filled by the change", (row) => row.change?.arcs_done ?? 0, (row) => row.change?.note
-    ? html`<progress max=${row.change.arcs || 1} value=${row.change.arcs_done} aria-label="filled ranges" /> ${row.change.arcs_done} of ${row.change.arcs}` : "-"],
+  ["last full repair", (row) => row.last_round_s, (row) => (row.last_round_s === null ? "not yet" : row.last_round_s === undefined ? "-" : `${span(row.last_round_s)} ago`), "n"],
+  ["rebalancing progress", (row) => row.change?.arcs_done ?? 0, (row) => row.change?.note
+    ? html`<progress max=${row.change.arcs || 1} value=${row.change.arcs_done} aria-label="token ranges received" /> ${row.change.arcs_done} of ${row.change.arcs}` : "-"],
 ];
 
 function Replication({ state }) {
-  return html`<section><h2>Change of the members</h2>
-      <p>${state.in_transition ? `Under way: ${state.note}` : "None is under way."}</p></section>
-    <section><h2>Replicas</h2><${Table} sorts caption="The lag is the age of the oldest write that the node knows some replica to lack."
+  return html`<section><h2>Membership change</h2>
+      <p>${state.in_transition ? `In progress: ${state.note}` : "None in progress."}</p></section>
+    <section><h2>Replicas</h2><${Table} sorts caption="Lag is the age of the oldest write that the node knows a replica has missed."
       columns=${REPLICAS} rows=${state.nodes} name=${(row) => row.node_id} /></section>`;
 }
 
-/** What the replicas of a key that answer hold, without doubles, and how many do not answer. */
+/** The distinct states among a key's reachable replicas, and the number of unreachable ones. */
 function compared(found) {
   const heard = found.replicas.filter((each) => !each.error);
   return [new Set(heard.map((each) => `${each.state} ${each.version}`)), found.replicas.length - heard.length];
 }
 
-/** The key in an address that ends with #key/KEY. */
+/** The key in a URL that ends with #key/KEY. */
 function named() {
   try {
     return decodeURIComponent(location.hash.split("/").slice(1).join("/"));
@@ -159,7 +159,7 @@ function named() {
 function Key() {
   const [key, setKey] = useState(named()), [asked, setAsked] = useState(named());
   const path = asked && `console/key?key=${encodeURIComponent(asked)}`;
-  // The node answers the next question once the key changes. Nobody tells of replicas that become equal, so the page asks.
+  // Long-poll for the next change. Replicas converging raise no event, so poll normally while they differ.
   const known = useAnswers(path, ASK_MS, (found) => {
     const [kinds, away] = compared(found);
     return found.seen && kinds.size < 2 && !away ? [`${path}&seen=${found.seen}`, PAUSE_MS] : [path, ASK_MS];
@@ -173,12 +173,12 @@ function Key() {
   const [kinds, away] = found ? compared(found) : [new Set(), 0];
   return html`<section><h2>One key and its replicas</h2>
     <form onSubmit=${look}><label>Key<input value=${key} required maxlength="1024" autocomplete="off" spellcheck=${false}
-      onInput=${(event) => setKey(event.target.value)} /></label><button>Look</button></form>
+      onInput=${(event) => setKey(event.target.value)} /></label><button>Inspect</button></form>
     <div aria-live="polite">${known.error && html`<p class="bad">${known.error}</p>`}
     ${found && html`<p class=${kinds.size > 1 || away ? "warn" : ""}>${away > 0 && `${away} of ${found.replicas.length} replicas cannot be reached. `}
-        ${kinds.size > 1 ? "The replicas differ. A read at QUORUM makes them equal." : kinds.size === 0 ? ""
-          : [...kinds][0].startsWith("absent") ? "No replica holds this key." : away ? "The others hold the same." : "All replicas hold the same."}</p>
-      <${Table} caption=${`${found.key} has token ${found.token}. Changes show by themselves.`} rows=${found.replicas} columns=${[
+        ${kinds.size > 1 ? "The replicas differ. A QUORUM read will repair them." : kinds.size === 0 ? ""
+          : [...kinds][0].startsWith("absent") ? "No replica holds this key." : away ? "The others agree." : "All replicas agree."}</p>
+      <${Table} caption=${`${found.key} has token ${found.token}. This view updates automatically.`} rows=${found.replicas} columns=${[
         ["replica", (held) => held.node_id],
         ["state", (held) => held.state, (held) => (held.error ? `${held.state}: ${held.error}` : held.state), "wrap"],
         ["version", (held) => held.version ?? "-"],
@@ -189,13 +189,13 @@ function Key() {
 }
 
 function Value({ name, version }) {
-  // The version makes the page ask again once the key has changed.
+  // Including the version triggers a refetch when the key changes.
   const { found, error } = useAnswers(`console/value?key=${encodeURIComponent(name)}&version=${version}`, HOUR_MS);
   if (!found || found.value === null) return error && html`<p class="bad">${error}</p>`;
   let text = found.value;
-  try { text = JSON.stringify(JSON.parse(text), null, 2); } catch { /* It is no JSON. */ }
+  try { text = JSON.stringify(JSON.parse(text), null, 2); } catch { /* Not JSON. */ }
   return html`<h2>Value</h2><pre>${text}</pre>
-    ${found.bytes > text.length && found.bytes > 65536 && html`<p class="soft">This is the beginning of ${size(found.bytes)}.</p>`}`;
+    ${found.bytes > text.length && found.bytes > 65536 && html`<p class="soft">Truncated. The full value is ${size(found.bytes)}.</p>`}`;
 }
 
 /** The keys with a prefix, a page at a time. */
@@ -207,23 +207,23 @@ function List() {
   useEffect(() => setPages([""]), [prefix]);
   return html`<section><h2>Keys${prefix && html` that begin with <code>${prefix}</code>`}</h2>
     ${error && html`<p class="bad">${error}</p>`}
-    ${found && html`<${Table} caption=${found.keys.length ? "In order. A key leads to its value and replicas." : "There are none."} rows=${found.keys} name=${(key) => key}
+    ${found && html`<${Table} caption=${found.keys.length ? "Select a key to see its value and replicas." : "There are none."} rows=${found.keys} name=${(key) => key}
       columns=${[["key", (key) => key, (key) => html`<a href=${`#key/${encodeURIComponent(key)}`}>${key}</a>`, "wrap"]]} />
-    <p>${pages.length > 1 && html`<button type="button" onClick=${() => setPages(pages.slice(0, -1))}>Before</button> `}
-      ${found.next && html`<button type="button" onClick=${() => setPages([...pages, found.next])}>More</button>`}</p>`}</section>`;
+    <p>${pages.length > 1 && html`<button type="button" onClick=${() => setPages(pages.slice(0, -1))}>Previous</button> `}
+      ${found.next && html`<button type="button" onClick=${() => setPages([...pages, found.next])}>Next</button>`}</p>`}</section>`;
 }
 
 function Kinds() {
   const { found, error } = useAnswers("console/prefixes", 3 * HOUR_MS);
   if (!found) return html`<section><h2>Keys</h2><p class=${error ? "bad" : "soft"}>${error || "Counting the keys."}</p></section>`;
   const about = found.estimated ? "about " : "";
-  return html`<section><h2>Keys by the beginnings of their names</h2>
+  return html`<section><h2>Keys by prefix</h2>
     ${found.prefixes.length === 0 && html`<p>There are no keys.</p>`}
-    ${found.prefixes.length > 0 && html`<${Table} sorts caption=${found.estimated ? "The nodes looked at a part of the keys." : "Each key counts once, not once a replica."}
+    ${found.prefixes.length > 0 && html`<${Table} sorts caption=${found.estimated ? "Estimated from a sample of the keys." : "Each key counts once, not once per replica."}
       rows=${found.prefixes} name=${(row) => row.prefix} columns=${[
-        ["keys that begin with", (row) => row.prefix, (row) => html`<a href=${`#list/${encodeURIComponent(row.prefix)}`}>${row.prefix
+        ["prefix", (row) => row.prefix, (row) => html`<a href=${`#list/${encodeURIComponent(row.prefix)}`}>${row.prefix
           ? html`<code>${row.prefix}</code>` : "no colon or slash"}</a>`, "wrap"],
-        ["newest change", (row) => row.newest_ms, (row) => `${span(Math.max(0, Math.round((Date.now() - row.newest_ms) / 1000)))} ago`],
+        ["last modified", (row) => row.newest_ms, (row) => `${span(Math.max(0, Math.round((Date.now() - row.newest_ms) / 1000)))} ago`],
         ["keys", (row) => row.keys, (row) => about + number(row.keys), "n"],
         ["size", (row) => row.bytes, (row) => about + size(row.bytes), "n"],
       ]} />`}</section>`;
@@ -231,67 +231,67 @@ function Kinds() {
 
 function Slow() {
   const { found, error } = useAnswers("console/slow", ASK_MS);
-  if (!found) return html`<section><h2>Slow requests</h2><p class="soft">${error || "Asking the nodes."}</p></section>`;
+  if (!found) return html`<section><h2>Slow requests</h2><p class="soft">${error || "Loading."}</p></section>`;
   return html`<section><h2>Slow requests</h2>
     ${found.slow.length === 0 && html`<p>None since the nodes started.</p>`}
-    ${found.slow.length > 0 && html`<${Table} caption="The last 100, from observability.slow_request_ms on. grep the logs for the correlation id."
+    ${found.slow.length > 0 && html`<${Table} caption="The last 100 requests slower than observability.slow_request_ms. Search the logs for the correlation id."
       rows=${found.slow} columns=${[
         ["time", (row) => time(row.at_ms / 1000)],
         ["node", (row) => row.node_id],
         ["request", (row) => row.kind],
         ["keys", (row) => row.keys, (row) => number(row.keys), "n"],
-        ["took", (row) => row.ms, (row) => ms(row.ms), "n"],
+        ["duration", (row) => row.ms, (row) => ms(row.ms), "n"],
         ["correlation id", (row) => row.trace, (row) => html`<code>${row.trace}</code>`, "wrap"],
       ]} />`}</section>`;
 }
 
 function Locks() {
   const { found, error } = useAnswers("console/locks", ASK_MS);
-  if (!found) return html`<section><h2>Locks</h2><p class=${error ? "bad" : "soft"}>${error || "Asking the nodes."}</p></section>`;
+  if (!found) return html`<section><h2>Locks</h2><p class=${error ? "bad" : "soft"}>${error || "Loading."}</p></section>`;
   const over = (lock) => lock.renewed_s > lock.lease_s;
   return html`<section><h2>Locks</h2>
-    ${found.locks.length === 0 && html`<p>Nobody holds a lock.</p>`}
+    ${found.locks.length === 0 && html`<p>No locks are held.</p>`}
     ${!found.all && html`<p class="warn">There are more. These are the first by name.</p>`}
-    ${found.locks.length > 0 && html`<${Table} sorts caption="A holder renews its lease in time. After the lease another may take the lock."
+    ${found.locks.length > 0 && html`<${Table} sorts caption="A holder must keep renewing its lease. Once it expires, another client can take the lock."
       rows=${found.locks} name=${(lock) => lock.name} columns=${[
         ["lock", (lock) => lock.name, null, "wrap"],
         ["holder", (lock) => lock.holder, null, "wrap"],
-        ["renewed", (lock) => lock.renewed_s, (lock) => html`<span class=${over(lock) ? "warn" : ""}>${span(Math.round(lock.renewed_s))} ago${over(lock) ? ", lease over" : ""}</span>`],
+        ["renewed", (lock) => lock.renewed_s, (lock) => html`<span class=${over(lock) ? "warn" : ""}>${span(Math.round(lock.renewed_s))} ago${over(lock) ? ", lease expired" : ""}</span>`],
         ["lease", (lock) => lock.lease_s, (lock) => span(lock.lease_s), "n"],
-        ["waiting", (lock) => lock.waiting.length, (lock) => lock.waiting.join(", ") || "nobody", "wrap"],
+        ["waiting", (lock) => lock.waiting.length, (lock) => lock.waiting.join(", ") || "none", "wrap"],
         ["token", (lock) => lock.token],
       ]} />`}</section>`;
 }
 
 function Search() {
   const { found, error } = useAnswers("console/search", ASK_MS);
-  if (!found) return html`<section><h2>Search</h2><p class=${error ? "bad" : "soft"}>${error || "Asking the nodes."}</p></section>`;
-  const state = (row) => row.refused ? "no memory" : row.ready ? "ready" : "reads its items";
+  if (!found) return html`<section><h2>Search</h2><p class=${error ? "bad" : "soft"}>${error || "Loading."}</p></section>`;
+  const state = (row) => row.refused ? "out of memory" : row.ready ? "ready" : row.node_id ? "loading" : "not loaded";
   return html`<section><h2>Search</h2>
-    ${found.indexes.length === 0 && html`<p>Nobody has searched by meaning within the last hour.</p>`}
-    ${found.indexes.length > 0 && html`<${Table} sorts caption="Each node keeps the vectors of its items in memory while somebody searches."
+    ${found.indexes.length === 0 && html`<p>No collections.</p>`}
+    ${found.indexes.length > 0 && html`<${Table} sorts caption="Each node keeps a collection's vectors in memory while it is being searched."
       rows=${found.indexes} name=${(row) => `${row.collection} ${row.dims} ${row.node_id}`} columns=${[
         ["collection", (row) => row.collection, null, "wrap"],
         ["node", (row) => row.node_id],
-        ["state", state, (row) => html`<span class=${row.refused ? "bad" : row.ready ? "" : "warn"}>${state(row)}</span>`],
-        ["items", (row) => row.items, (row) => number(row.items), "n"],
-        ["numbers each", (row) => row.dims, null, "n"],
+        ["state", state, (row) => html`<span class=${row.refused ? "bad" : row.ready || !row.node_id ? "" : "warn"}>${state(row)}</span>`],
+        ["items", (row) => row.items, (row) => row.node_id ? number(row.items) : "", "n"],
+        ["dimensions", (row) => row.dims, null, "n"],
         ["memory", (row) => row.bytes, (row) => size(row.bytes), "n"],
-        ["compared by", (row) => row.faiss ? "faiss" : "numpy"],
-        ["left out", (row) => row.skipped, (row) => html`<span class=${row.skipped ? "warn" : ""}>${number(row.skipped)}</span>`, "n"],
+        ["engine", (row) => row.faiss ? "faiss" : row.node_id ? "numpy" : ""],
+        ["skipped", (row) => row.skipped, (row) => html`<span class=${row.skipped ? "warn" : ""}>${number(row.skipped)}</span>`, "n"],
       ]} />`}</section>`;
 }
 
 function Queues() {
   const { found, error } = useAnswers("console/queues", ASK_MS);
-  if (!found) return html`<section><h2>Queues</h2><p class=${error ? "bad" : "soft"}>${error || "Asking the nodes."}</p></section>`;
-  return html`<section><h2>Queues of work</h2>
+  if (!found) return html`<section><h2>Queues</h2><p class=${error ? "bad" : "soft"}>${error || "Loading."}</p></section>`;
+  return html`<section><h2>Job queues</h2>
     ${found.queues.length === 0 && html`<p>There are none.</p>`}
-    ${found.queues.length > 0 && html`<${Table} sorts caption="The nodes count every 10 s. agi-dht queue NAME tells who works at what, and why jobs are dead."
+    ${found.queues.length > 0 && html`<${Table} sorts caption="Updated every 10 s. agi-dht queue NAME lists running jobs and why jobs were dead-lettered."
       rows=${found.queues} name=${(queue) => queue.name} columns=${[
         ["queue", (queue) => queue.name, null, "wrap"],
         ["waiting", (queue) => queue.waiting, (queue) => number(queue.waiting), "n"],
-        ["the next one for", (queue) => queue.oldest_s, (queue) => queue.waiting ? span(Math.round(queue.oldest_s)) : "-", "n"],
+        ["next job waiting for", (queue) => queue.oldest_s, (queue) => queue.waiting ? span(Math.round(queue.oldest_s)) : "-", "n"],
         ["running", (queue) => queue.running, (queue) => number(queue.running), "n"],
         ["delayed", (queue) => queue.delayed, (queue) => number(queue.delayed), "n"],
         ["dead", (queue) => queue.dead, (queue) => html`<span class=${queue.dead ? "warn" : ""}>${number(queue.dead)}</span>`, "n"],
@@ -301,15 +301,15 @@ function Queues() {
 
 function Ring() {
   const { found, error } = useAnswers("console/ring", HOUR_MS);
-  if (!found) return html`<section><h2>Ring</h2><p class="soft">${error || "Asking the node."}</p></section>`;
+  if (!found) return html`<section><h2>Ring</h2><p class="soft">${error || "Loading."}</p></section>`;
   const most = Math.max(...found.ring.map((row) => row.held));
   const part = (share) => `${(share * 100).toFixed(1)} %`;
-  return html`<section><h2>Ring</h2><${Table} sorts caption="The part of all keys that a node holds, by the ring. With few keys the real parts differ."
+  return html`<section><h2>Ring</h2><${Table} sorts caption="Each node's share of the ring. With few keys, its share of the data may differ."
     rows=${found.ring} name=${(row) => row.node_id} columns=${[
       ["node", (row) => row.node_id],
       ["as first replica", (row) => row.first, (row) => part(row.first), "n"],
       ["as any replica", (row) => row.held, (row) => part(row.held), "n"],
-      ["compared", (row) => row.held, (row) => html`<span class="bar" style=${{ width: `${(row.held / most) * 100}%` }}></span>`, "bar-cell"],
+      ["relative share", (row) => row.held, (row) => html`<span class="bar" style=${{ width: `${(row.held / most) * 100}%` }}></span>`, "bar-cell"],
     ]} /></section>`;
 }
 
@@ -332,14 +332,14 @@ function App() {
   useEffect(() => {
     if (state) document.title = `${state.tone === "good" && !error ? "✓" : "!"} ${state.cluster} - agi-dht`;
   }, [state?.tone, state?.cluster, error]);
-  if (!state) return html`<p>${error ? `No figures yet: ${error}.` : "Asking the cluster."}</p>`;
+  if (!state) return html`<p>${error ? `No data yet: ${error}.` : "Loading."}</p>`;
   const [, View] = VIEWS[here];
   return html`
     <header>
       <span class="soft">${state.cluster}, ${state.nodes.length} nodes, epoch ${state.epoch}</span>
       <div role="status">
         <h1 class=${error ? "warn" : state.tone}><span aria-hidden="true">${state.tone === "good" && !error ? "✓ " : "! "}</span>${error
-          ? `${error[0].toUpperCase()}${error.slice(1)}. These figures are of ${time(at / 1000)}.` : state.headline}</h1>
+          ? `${error[0].toUpperCase()}${error.slice(1)}. Showing data from ${time(at / 1000)}.` : state.headline}</h1>
       </div>
       ${state.missing.length > 0 && html`<ul class="reasons">${state.missing.map((reason) => html`<li key=${reason}>${reason}</li>`)}</ul>`}
       ${(state.remedies ?? []).map(({ why, command }) => html`<p class="remedy" key=${command}>${why} <code>${command}</code></p>`)}

@@ -1,6 +1,6 @@
-// Numbers and times for people.
+// Formats numbers and times for display.
 
-/** Three digits of small numbers, whole large ones. */
+/** Three significant digits for small numbers, no decimals for large ones. */
 export function number(value) {
   if (value === null || value === undefined) return "-";
   const digits = value === 0 || Number.isInteger(value) || value >= 100 ? 0 : value >= 10 ? 1 : 2;
@@ -21,12 +21,12 @@ export function percent(share) {
   return share === null || share === undefined ? "-" : `${Math.round(share * 100)} %`;
 }
 
-/** A time of today, by this browser's clock. */
+/** A time of day in the browser's time zone. */
 export function time(seconds) {
   return new Date(seconds * 1000).toLocaleTimeString("en-GB");
 }
 
-/** A short length of time. */
+/** A short duration. */
 export function span(seconds) {
   if (seconds === null || seconds === undefined) return "-";
   if (seconds < 120) return `${number(seconds)} s`;

@@ -1,0 +1,130 @@
+"""Measures how soon a directory with 100,000 items answers its first search, beside Chroma. Part of bench/search.py.
+
+Each measurement runs in a new process, as a script that opens its store would: `search_start.py STORE DIRECTORY`.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import json
+import os
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+K, BATCH, WARM_UP, QUERIES, ROUNDS = 10, 1000, 100, 60, 4
+FILTERS = None, {"group": 7}, {"group": {"$lt": 80}}, {"group": {"$lt": 200}}
+STORES = {"local": "this store in local mode", "read-only": "the same with `read_only=True`", "chroma": "Chroma"}
+HEAD = (
+    "| store | CPU s from open to first hit | the same with imports | CPU ms per search "
+    "| with a filter for 1 in 400 | for 1 in 5 | for 1 in 2 |\n|---|---|---|---|---|---|---|"
+)
+
+Search = Callable[[Any, Any], object]
+
+
+def fill(folder: Path, vectors: Any, queries: Any, groups: Any) -> None:
+    """Fills both stores, except with the batches that an earlier run has stored."""
+    from agi.core.dht import NewItem, SyncDHTClient
+
+    folder.mkdir(parents=True, exist_ok=True)
+    np.save(folder / "queries.npy", queries)
+    batches = [range(at, min(at + BATCH, len(vectors))) for at in range(0, len(vectors), BATCH)]
+    with SyncDHTClient.open(folder / "state", timeout=60) as client:
+        notes = client.collection("notes:", dims=vectors.shape[1])
+        for some in batches:
+            if not all(notes.get_many(map(str, some)).values()):
+                notes.put_many({str(n): NewItem(vectors[n], b"text %d" % n, _fields(n, groups)) for n in some})
+    if importlib.util.find_spec("chromadb") is not None:
+        with _chroma_client(folder) as chroma:
+            held = chroma.get_or_create_collection("notes", metadata={"hnsw:space": "cosine"})
+            for some in batches[held.count() // BATCH :]:
+                texts, metadatas = [f"text {n}" for n in some], [_fields(n, groups) for n in some]
+                held.add([*map(str, some)], vectors[some.start : some.stop], metadatas, texts)
+
+
+def _fields(number: int, groups: Any) -> dict[str, Any]:
+    return {"group": int(groups[number])}
+
+
+def table(folder: Path) -> list[str]:
+    """Measures each store in a filled directory. Chroma is left out if it is not installed."""
+    stores = dict(STORES)
+    if importlib.util.find_spec("chromadb") is None:
+        print(f"{stores.pop('chroma')} is left out: it is not installed", file=sys.stderr)
+    lines = [HEAD]
+    for name, title in stores.items():
+        command = [sys.executable, __file__, name, str(folder)]
+        lines.append(f"| {title} | {subprocess.check_output(command, text=True, timeout=900).strip()} |")
+    return lines
+
+
+def _chroma_client(folder: Path) -> Any:
+    import chromadb
+
+    return chromadb.PersistentClient(str(folder / "chroma"), chromadb.Settings(anonymized_telemetry=False))
+
+
+@contextmanager
+def _opened(store: str, folder: Path) -> Iterator[tuple[Search, list[int]]]:
+    """Yields a search function, and the processes that serve it."""
+    if store == "chroma":
+        held = _chroma_client(folder).get_collection("notes")
+        yield (lambda query, where: held.query(query_embeddings=[query], n_results=K, where=where)), []
+        return
+    from agi.core.dht import SyncDHTClient
+
+    with SyncDHTClient.open(folder / "state", read_only=store == "read-only", timeout=60) as client:
+        notes = client.collection("notes:")
+        node = [] if store == "read-only" else [json.loads((folder / "state/dht.open").read_text())["pid"]]
+        yield (lambda query, where: notes.search(query, K, where=where)), node
+
+
+def _cpu_s(nodes: list[int]) -> float:
+    """The CPU time of this process, these nodes, and their descendants."""
+    found, total = [os.getpid(), *nodes], 0.0
+    for pid in found:
+        for children in Path(f"/proc/{pid}/task").glob("*/children"):
+            found += [child for child in map(int, children.read_text().split()) if child not in found]
+        exited = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[13:15]
+        total += process_cpu_s(pid) + sum(map(int, exited)) / os.sysconf("SC_CLK_TCK")
+    return total
+
+
+def process_cpu_s(pid: int) -> float:
+    """Reads the clock that clock_getcpuclockid(3) names on Linux, since /proc counts in steps of 10 ms."""
+    return time.clock_gettime(~pid << 3 | 2)
+
+
+def measure(store: str, folder: Path) -> str:
+    queries = np.load(folder / "queries.npy")
+    importlib.import_module("chromadb" if store == "chroma" else "agi.core.dht.client.sync.client")
+    imported_s = _cpu_s([])
+    with _opened(store, folder) as (search, nodes):
+        search(queries[0], None)
+        first_s = _cpu_s(nodes)
+        cells = [f"{first_s - imported_s:.2f}", f"{first_s:.2f}"]
+        for query in queries[:WARM_UP]:  # Meanwhile the faiss helper starts, and gets its vectors.
+            search(query, None)
+            threading.Event().wait(0.1)
+        spent_s = [0.0] * len(FILTERS)
+        for where in FILTERS:
+            search(queries[0], where)
+        for some in np.split(queries[-QUERIES:], ROUNDS):  # In turns, so that the host's load affects all alike.
+            for place, where in enumerate(FILTERS):
+                before = _cpu_s(nodes)
+                for query in some:
+                    search(query, where)
+                spent_s[place] += _cpu_s(nodes) - before
+    return " | ".join([*cells, *(f"{each / QUERIES * 1e3:.1f}" for each in spent_s)])
+
+
+if __name__ == "__main__":
+    print(measure(sys.argv[1], Path(sys.argv[2])))

@@ -1,0 +1,96 @@
+"""Gives the blocking client the interface of the asyncio client, so that every kind of call can run through it."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from agi.core.dht.client.sync.bridge import SyncWrapper, unwrap
+from lab.swarm import keys
+from lab.swarm.caller import Caller
+
+THREADS = 48
+CHUNK = 500
+
+
+class Threads:
+    """Runs blocking calls in a thread pool.
+
+    A thread cannot be cancelled, so it finishes the call of a cancelled task. `abandoned` has those calls.
+    """
+
+    def __init__(self) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.pool = ThreadPoolExecutor(THREADS, "soak")
+        self.abandoned: list[asyncio.Future[Any]] = []
+
+    async def run(self, call: Callable[[], Any]) -> Any:
+        future = asyncio.get_running_loop().run_in_executor(self.pool, call)
+        try:
+            return await asyncio.shield(future)
+        except asyncio.CancelledError:
+            self.abandoned.append(future)
+            raise
+
+
+class Awaited:
+    """A proxy for a blocking object, such as a client, lock or queue. A method is awaitable if its asyncio counterpart
+    is, and then runs in a thread.
+
+    Args:
+        inline: run methods in the current thread instead, as a transaction's function does.
+    """
+
+    def __init__(self, target: Any, threads: Threads, *, inline: bool = False) -> None:
+        self._target, self._threads, self._inline = target, threads, inline
+
+    def __getattr__(self, name: str) -> Any:
+        attribute = getattr(self._target, name)
+        if not inspect.ismethod(attribute):
+            return attribute
+        if inspect.iscoroutinefunction(getattr(unwrap(self._target), name)):
+            return functools.partial(self._call, attribute)
+        return lambda *args, **kwargs: self._result(attribute(*args, **kwargs))
+
+    async def __aenter__(self) -> Any:
+        return await self._call(self._target.__enter__)
+
+    async def __aexit__(self, *details: object) -> None:
+        await self._call(self._target.__exit__, *details)
+
+    async def _call(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        named = {name: self._argument(value) for name, value in kwargs.items()}
+        call = functools.partial(method, *map(self._argument, args), **named)
+        return self._result(call() if self._inline else await self._threads.run(call))
+
+    def _argument(self, value: Any) -> Any:
+        if inspect.iscoroutinefunction(value):
+            return functools.partial(self._call_back, value)
+        return value._target if isinstance(value, Awaited) else value
+
+    def _call_back(self, function: Callable[[Any], Coroutine[Any, Any, Any]], argument: Any) -> Any:
+        """Calls an async function from a thread. A transaction's function stays in that thread; a job's function moves
+        to the event loop, because it sleeps and updates the model."""
+        if not isinstance(argument, SyncWrapper):
+            return asyncio.run_coroutine_threadsafe(function(argument), self._threads.loop).result()
+        return asyncio.run(function(Awaited(argument, self._threads, inline=True)))
+
+    def _result(self, value: Any) -> Any:
+        if isinstance(value, SyncWrapper):
+            return Awaited(value, self._threads)
+        return self._iterate(value) if isinstance(value, Iterator) else value
+
+    async def _iterate(self, items: Iterator[Any]) -> AsyncIterator[Any]:
+        while chunk := await self._threads.run(lambda: [item for _, item in zip(range(CHUNK), items, strict=False)]):
+            for item in chunk:
+                yield item
+
+
+async def sequential(caller: Caller) -> None:
+    """A run of single reads and writes, after which a client with one busy thread switches to its fast path."""
+    for _ in range(100):
+        await caller.rng.choice((keys.get, keys.put))(caller)

@@ -1,0 +1,57 @@
+"""Makes some nodes behave as version 0.7.1 does, since the simulator cannot run released code.
+
+Such a node refuses a batch with a one-phase commit, aborts a transaction without checking its anchor for heartbeats,
+and does not stream. tests/core/dht/released runs the real version.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+from unittest.mock import patch
+
+from msgspec.structs import replace
+
+from agi.core.dht.coordinator.consensus import Registers
+from agi.core.dht.coordinator.pending_ops import Answer
+from agi.core.dht.membership import migration
+from agi.core.dht.protocol.consensus import COMMIT_ALL, TRY_ABORT
+from agi.core.dht.protocol.messages import Op, Update
+from agi.core.dht.repair import antientropy, streaming
+from agi.core.dht.replica.node_state import NodeBase
+
+UNKNOWN_KIND = 127
+
+
+def draw(seed: int, nodes: Sequence[str]) -> list[str]:
+    """Returns the nodes that act as older ones. Most seeds have none."""
+    rng = random.Random(f"{seed}/older nodes")
+    return [name for name in nodes if rng.random() < 0.6] if rng.random() < 0.3 else []
+
+
+@contextmanager
+def applied(older: Collection[str]) -> Iterator[None]:
+    start, run = Registers.start, Registers.run
+
+    def refusing(self: Registers, request: Update, *rest: Any) -> None:
+        if self.requests.me in older:
+            ops = [replace(op, kind=UNKNOWN_KIND) if op.kind == COMMIT_ALL else op for op in request.ops]
+            request = replace(request, ops=ops)
+        start(self, request, *rest)
+
+    def impatient(self: Registers, op: Op, deadline: float, answer: Answer, *rest: Any) -> None:
+        if self.requests.me in older and op.kind == TRY_ABORT and op.tx is not None:
+            op.tx.keeps = False
+        run(self, op, deadline, answer, *rest)
+
+    def can_stream(node: NodeBase, name: str) -> bool:
+        return node.node_id not in older and name not in older and streaming.can_stream(node, name)
+
+    with (
+        patch.multiple(Registers, start=refusing, run=impatient),
+        patch.object(migration, "can_stream", can_stream),
+        patch.object(antientropy, "can_stream", can_stream),
+    ):
+        yield

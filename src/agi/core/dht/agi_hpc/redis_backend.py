@@ -1,0 +1,119 @@
+"""A standalone storage backend on a Redis server, which provides expiry and determines durability."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from agi.core.dht.agi_hpc.storage_backends import StorageBackend, complete
+from agi.core.dht.errors import ConfigError, StorageClosed, StorageError
+from agi.core.dht.protocol.entry import DHTEntry
+from agi.core.dht.runtime.clock import Clock, SystemClock
+from agi.core.dht.types import check_value, encode_key
+
+if TYPE_CHECKING:
+    from redis.asyncio import Redis
+
+PREFIX = b"agi-dht-entry:"
+TIMEOUT_S = 5.0
+PAGE_KEYS = 1000
+_SPECIAL = {ord(character): f"\\{character}" for character in "*?[]\\"}
+
+
+class RedisBackend(StorageBackend):
+    """Stores entries on the Redis server at `url`, such as `redis://localhost:6379/0`. Requires `agi-hpc[redis]`.
+
+    `scan` and `count` iterate over every key on the server. For backward compatibility, passing `prefix` and `token_of`
+    returns a node's Redis store instead.
+    """
+
+    def __new__(cls, url: str, prefix: str | None = None, token_of: Any = None, **settings: Any) -> Any:
+        if prefix is None:
+            return super().__new__(cls)
+        from agi.core.dht.storage.redis.store import RedisStore
+
+        return RedisStore(url, prefix, token_of, **settings)
+
+    def __init__(self, url: str, *, clock: Clock | None = None) -> None:
+        self.url = url
+        self._clock = clock or SystemClock()
+        self._client: Redis | None = None
+
+    async def open(self) -> None:
+        """Connects to the server. Raises ConfigError, StorageError."""
+        if self._client is not None:
+            return
+        try:
+            from redis.asyncio import Redis
+        except ImportError:
+            raise ConfigError("RedisBackend requires the redis package: pip install 'agi-hpc[redis]'") from None
+        try:
+            self._client = Redis.from_url(self.url, socket_timeout=TIMEOUT_S, socket_connect_timeout=TIMEOUT_S)
+        except ValueError as error:
+            raise ConfigError(f"invalid Redis URL: {error}") from None
+        try:
+            async with self._call() as client:
+                await client.ping()
+        except BaseException:
+            await self.close()
+            raise
+
+    async def close(self) -> None:
+        client, self._client = self._client, None
+        if client is not None:
+            await client.aclose()
+
+    @asynccontextmanager
+    async def _call(self) -> AsyncIterator[Redis]:
+        from redis.exceptions import RedisError
+
+        if self._client is None:
+            raise StorageClosed("the store is not open")
+        try:
+            yield self._client
+        except (RedisError, OSError) as error:
+            raise StorageError(f"the Redis server failed: {error or type(error).__name__}") from error
+
+    async def get(self, key: str) -> DHTEntry | None:
+        async with self._call() as client:
+            stored = await client.get(PREFIX + encode_key(key))
+        return None if stored is None else _entry(key, stored)
+
+    async def put(self, entry: DHTEntry) -> bool:
+        key, value = encode_key(entry.key), check_value(entry.value)
+        created_ms, updated_ms, expires_ms = complete(entry, self._clock.wall_ms())
+        stored = msgspec.msgpack.encode((value, entry.version, entry.ttl_seconds, created_ms, updated_ms))
+        async with self._call() as client:
+            await client.set(PREFIX + key, stored, pxat=expires_ms or None)
+        return True
+
+    async def delete(self, key: str) -> bool:
+        async with self._call() as client:
+            return bool(await client.delete(PREFIX + encode_key(key)))
+
+    async def scan(self, prefix: str, limit: int) -> list[DHTEntry]:
+        found: list[DHTEntry] = []
+        keys = sorted(await self._keys(prefix))
+        async with self._call() as client:
+            while keys and len(found) < limit:
+                page, keys = keys[: limit - len(found)], keys[limit - len(found) :]
+                for key, stored in zip(page, await client.mget(page), strict=True):
+                    if stored is not None:  # It may have expired meanwhile.
+                        found.append(_entry(key[len(PREFIX) :].decode(), stored))
+        return found
+
+    async def count(self) -> int:
+        return len(await self._keys(""))
+
+    async def _keys(self, prefix: str) -> set[bytes]:
+        pattern = PREFIX.decode() + prefix.translate(_SPECIAL) + "*"
+        async with self._call() as client:
+            return {key async for key in client.scan_iter(pattern, PAGE_KEYS)}
+
+
+def _entry(key: str, stored: Any) -> DHTEntry:
+    value, version, ttl_seconds, created_ms, updated_ms = msgspec.msgpack.decode(stored)
+    return DHTEntry(key, value, version, ttl_seconds, created_ms / 1000, updated_ms / 1000)

@@ -1,0 +1,1 @@
+"""Backups of snapshots: the backup directory, and merging the nodes' checkpoints to restore them."""

@@ -1,0 +1,252 @@
+"""The backup directory, which holds any number of snapshots.
+
+    agi-dht-backup         marks the directory, and is locked while it is in use
+    files/CHECKSUM         a file of a checkpoint. Snapshots share equal files, so each is transferred once
+    snapshots/NAME.json    the manifest, which maps each node's file names to checksums
+
+A manifest is written last and deleted first, so a snapshot that is listed has all of its files. Every method blocks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import re
+import secrets
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Annotated, Self
+
+import msgspec
+import xxhash
+
+from agi.core.dht import system
+from agi.core.dht.errors import UNREADABLE, FolderUnusable, InvalidRequest, StorageCorrupt, StorageError, StorageFull
+from agi.core.dht.protocol.snapshots import FileName, ReplicaSets, SnapshotInfo
+from agi.core.dht.ring.topology import unpack
+from agi.core.dht.storage.files import file_checksum, is_system_file
+
+MARKER = "agi-dht-backup"
+FORMAT = 1
+_PARTIAL = ".partial"
+_CHECKSUM = re.compile(r"[0-9a-f]{32}")
+
+
+class BackupFile(msgspec.Struct, frozen=True):
+    size: int
+    checksum: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")]
+
+
+class BackupManifest(msgspec.Struct, frozen=True):
+    """A snapshot in a backup. `files` has each node's files by name."""
+
+    info: SnapshotInfo
+    files: dict[str, dict[FileName, BackupFile]]
+
+    @property
+    def size(self) -> int:
+        return sum(file.size for files in self.files.values() for file in files.values())
+
+    @property
+    def origin(self) -> str:
+        """Identifies the cluster of which the snapshot was taken."""
+        return unpack(self.info.topology).origin
+
+
+class _ManifestFile(msgspec.Struct):
+    format: int
+    checksum: str
+    snapshot: msgspec.Raw
+
+
+@contextlib.contextmanager
+def file_errors(doing: str) -> Iterator[None]:
+    """Converts an OSError to StorageFull or FolderUnusable."""
+    try:
+        yield
+    except OSError as error:
+        kind = StorageFull if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG) else FolderUnusable
+        raise kind(f"{doing}: {error.strerror or error}") from error
+
+
+def is_unused(path: Path, *ignored: str) -> bool:
+    """Whether a directory is empty, apart from `ignored` and what the system has put there. Raises OSError."""
+    return all(entry.name in ignored or is_system_file(entry.name) for entry in path.iterdir())
+
+
+def _second_of(name: str) -> str:
+    """Returns the time in a snapshot's name, which sorts before all names of that second."""
+    return name.partition("-")[0]
+
+
+class BackupDirectory:
+    """A backup directory, locked from `open` to `close`. Every method may raise StorageError kinds."""
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        self.path = Path(path).absolute()
+        self._files, self._manifests = self.path / "files", self.path / "snapshots"
+        self._lock = -1
+
+    def writing(self) -> contextlib.AbstractContextManager[None]:
+        return file_errors(f"cannot write the backup in {self.path}")
+
+    def _reading(self) -> contextlib.AbstractContextManager[None]:
+        return file_errors(f"cannot read the backup in {self.path}")
+
+    def open(self, *, write: bool = False) -> Self:
+        """Locks the directory, exclusively for `write`, which also creates it."""
+        marker = self.path / MARKER
+        with self.writing() if write else self._reading():
+            if write and not marker.exists():
+                system.make_private_directory(self.path)  # A missing parent may be a volume that is not mounted.
+                if not is_unused(self.path):
+                    raise FolderUnusable(f"{self.path} must be a backup or an empty directory, but has other files")
+                marker.touch()
+            elif not marker.exists():
+                raise FolderUnusable(f"{self.path} is not a backup: `agi-dht snapshot --to` creates one")
+            self._lock = os.open(marker, (os.O_RDWR if write else os.O_RDONLY) | system.O_PLAIN)
+            try:
+                system.lock_descriptor(self._lock, shared=not write)
+                if write:
+                    self._files.mkdir(mode=0o700, exist_ok=True)
+                    self._manifests.mkdir(mode=0o700, exist_ok=True)
+            except OSError as error:
+                self.close()
+                if isinstance(error, BlockingIOError):
+                    raise FolderUnusable(f"another process is using the backup in {self.path}") from None
+                raise
+        return self
+
+    def close(self) -> None:
+        lock, self._lock = self._lock, -1
+        if lock >= 0:
+            os.close(lock)
+
+    # --- reading
+
+    def names(self) -> list[str]:
+        """Hidden files are skipped, because some tools add one beside each file that they copy."""
+        return sorted(path.stem for path in self._manifests.glob("[!.]*.json"))
+
+    def manifest(self, name: str) -> BackupManifest:
+        """Raises InvalidRequest if there is no such snapshot, and StorageCorrupt."""
+        if name not in self.names():
+            raise InvalidRequest(f"{self.path} has no snapshot {name!r}")
+        path = self._manifests / f"{name}.json"
+        with self._reading():
+            text = path.read_bytes()
+        try:
+            stored = msgspec.json.decode(text, type=_ManifestFile)
+            if stored.format != FORMAT:
+                raise FolderUnusable(f"{path} has format {stored.format}, but this version reads {FORMAT}: upgrade")
+            if stored.checksum != xxhash.xxh3_128_hexdigest(bytes(stored.snapshot)):
+                raise StorageCorrupt(f"the manifest {path} fails its checksum")
+            manifest = msgspec.json.decode(stored.snapshot, type=BackupManifest)
+        except UNREADABLE as error:
+            raise StorageCorrupt(f"the manifest {path} is damaged: {error}") from None
+        if manifest.info.name != name:
+            raise StorageCorrupt(f"the manifest {path} belongs to snapshot {manifest.info.name}")
+        if not ReplicaSets(unpack(manifest.info.topology)).have_quorum(manifest.files):
+            raise StorageCorrupt(f"the manifest {path} lacks a majority of some replica set")
+        return manifest
+
+    def survey(self) -> tuple[list[BackupManifest], dict[str, str]]:
+        """Returns the intact manifests, oldest first, and what is wrong with each of the others, by name."""
+        manifests, damaged = [], {}
+        for name in self.names():
+            try:
+                manifests.append(self.manifest(name))
+            except StorageCorrupt as error:
+                damaged[name] = error.message
+        return sorted(manifests, key=lambda manifest: manifest.info.taken_ms), damaged
+
+    def choose(self, name: str | None) -> BackupManifest:
+        """Returns the named snapshot, or else the latest. Raises InvalidRequest if that is ambiguous."""
+        if name is not None:
+            return self.manifest(name)
+        manifests, damaged = self.survey()
+        if damaged and (not manifests or max(damaged) > _second_of(manifests[-1].info.name)):
+            raise StorageCorrupt(f"{damaged[max(damaged)]}; it may be the latest, so choose another with --snapshot")
+        if not manifests:
+            raise InvalidRequest(f"{self.path} has no complete snapshot")
+        if len({manifest.origin for manifest in manifests}) > 1:  # The latest may be of an empty replacement.
+            raise InvalidRequest(f"{self.path} has snapshots of several clusters: choose one with --snapshot")
+        return manifests[-1]
+
+    def path_of(self, file: BackupFile) -> Path:
+        return self._files / file.checksum
+
+    def defect(self, file: BackupFile) -> str:
+        """Reads a file, and returns what is wrong with it, or an empty string."""
+        try:
+            return "" if file_checksum(self.path_of(file)) == file.checksum else "fails its checksum"
+        except FileNotFoundError:
+            return "is missing"
+        except OSError as error:
+            return f"cannot be read: {error.strerror}"
+
+    def check_files(self, manifest: BackupManifest, intact: set[BackupFile]) -> None:
+        """Raises StorageCorrupt unless all files of a snapshot are intact. Skips those in `intact`, and adds to it."""
+        for node, files in manifest.files.items():
+            for name, file in files.items():
+                if file not in intact and (defect := self.defect(file)):
+                    raise StorageCorrupt(
+                        f"snapshot {manifest.info.name} is damaged: {self.path_of(file)} ({name} of {node}) {defect}"
+                    )
+                intact.add(file)
+
+    # --- writing
+
+    def new_partial(self) -> Path:
+        """Returns a path to which to write a file before `add_file`."""
+        return self._files / f"{secrets.token_hex(8)}{_PARTIAL}"
+
+    def add_file(self, partial: Path, file: BackupFile) -> None:
+        with self.writing():
+            system.sync_path(partial)
+            if file_checksum(partial) != file.checksum:
+                raise StorageCorrupt(f"the copy of a file in {self.path} differs from the node's")
+            system.despite_conflicts(lambda: partial.replace(self.path_of(file)))
+
+    def add_manifest(self, manifest: BackupManifest) -> None:
+        """Completes a snapshot, once all of its files have been added."""
+        body = msgspec.json.encode(manifest)
+        stored = _ManifestFile(FORMAT, xxhash.xxh3_128_hexdigest(body), msgspec.Raw(body))
+        with self.writing():
+            if not os.path.samestat(os.fstat(self._lock), (self.path / MARKER).stat()):
+                raise FolderUnusable(f"{self.path} was replaced during the backup")
+            for files in manifest.files.values():
+                for file in files.values():
+                    self.path_of(file).stat()
+            partial = self.new_partial()
+            partial.write_bytes(msgspec.json.encode(stored) + b"\n")
+            for path in (partial, self._files, self.path, self.path.parent):
+                system.sync_path(path)
+            system.despite_conflicts(lambda: partial.replace(self._manifests / f"{manifest.info.name}.json"))
+            system.sync_path(self._manifests)
+
+    def delete(self, names: list[str]) -> None:
+        """Deletes these snapshots, and every file that no other snapshot needs."""
+        with self.writing():
+            for name in names:
+                (self._manifests / f"{name}.json").unlink()
+            system.sync_path(self._manifests)
+            needed = set[str]()
+            for name in self.names():  # Even a damaged manifest keeps its files, in case someone repairs it.
+                needed.update(_CHECKSUM.findall((self._manifests / f"{name}.json").read_text("latin-1")))
+            for path in self._files.iterdir():
+                if path.suffix == _PARTIAL or (_CHECKSUM.fullmatch(path.name) and path.name not in needed):
+                    path.unlink()
+
+    def prune(self, added: BackupManifest, keep: int | None) -> tuple[list[str], dict[str, str]]:
+        """Deletes the snapshots of the cluster of `added`, except for that one and the latest `keep`. Returns their
+        names, and the damaged manifests, which neither count nor are deleted."""
+        try:
+            manifests, damaged = self.survey()
+            own = [each.info.name for each in manifests if each.origin == added.origin]
+            expired = [] if keep is None else [name for name in own[:-keep] if name != added.info.name]
+            self.delete(expired)
+        except StorageError as error:
+            raise type(error)(f"snapshot {added.info.name} is complete, but cleaning up failed: {error}") from error
+        return expired, damaged

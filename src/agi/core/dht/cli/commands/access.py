@@ -1,0 +1,144 @@
+"""`agi-dht access`: custom roles and user revocation."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+import msgspec
+
+from agi.core.dht.cli import output
+from agi.core.dht.cli.connection import addresses, cluster_options, connection_options
+from agi.core.dht.security.dns_and_env_names import IDENTITY_VARIABLE
+
+if TYPE_CHECKING:
+    from agi.core.dht.protocol.roles import RoleOrder, Table
+
+COMMAND_TIMEOUT_S = 10.0
+
+
+@click.group(no_args_is_help=True)
+def access() -> None:
+    """Define roles by key prefix, and revoke users.
+
+    The roles admin, writer and reader are built in. These commands require an admin identity.
+    """
+
+
+@access.command("set")
+@click.argument("role")
+@click.option("--read", multiple=True, metavar="PREFIX", help="Allow reading keys with this prefix. Repeatable.")
+@click.option("--write", multiple=True, metavar="PREFIX", help="Allow writing and deleting keys with this prefix.")
+@click.option("--lock", multiple=True, metavar="PREFIX", help="Allow taking locks whose names have this prefix.")
+@cluster_options(timeout=False)
+def set_role(role: str, read: tuple[str, ...], write: tuple[str, ...], lock: tuple[str, ...]) -> None:
+    """Create a role, or replace all of its permissions.
+
+    {user} in a prefix expands to the user's name, which gives each user a private key range. An empty prefix matches
+    all keys. Connected users get the new permissions within 2 seconds.
+
+    --json prints the same as `access show`.
+
+    Example:
+
+        agi-dht access set agent --read skill: --write 'agent:{user}:'
+
+        agi-dht certs user ann --role agent
+    """
+    from agi.core.dht.protocol.roles import Role, RoleOrder
+
+    _send_command(RoleOrder("set", role, Role(read, write, lock)))
+
+
+@access.command()
+@click.argument("role")
+@cluster_options(timeout=False)
+def remove(role: str) -> None:
+    """Remove a role. Its users keep the permissions of their other roles.
+
+    --json prints the same as `access show`.
+
+    Example:
+
+        agi-dht access remove agent
+    """
+    from agi.core.dht.protocol.roles import RoleOrder
+
+    _send_command(RoleOrder("remove", role))
+
+
+@access.command()
+@click.argument("user")
+@cluster_options(timeout=False)
+def revoke(user: str) -> None:
+    """Revoke a user, invalidating all identities issued so far.
+
+    The user's connections are closed within 2 seconds. To restore access, issue a new identity. If the CA is in the
+    same directory as your own identity, revocation works regardless of clock skew.
+
+    --json prints the same as `access show`.
+
+    Example:
+
+        agi-dht access revoke ann
+    """
+    from agi.core.dht.protocol.roles import RoleOrder
+    from agi.core.dht.security.authority import file_name, has_authority
+    from agi.core.dht.security.revoked import latest_issue_time, remember
+
+    folder = Path(os.environ.get(IDENTITY_VARIABLE, "")).parent
+    identity = folder / f"{file_name(user)}.pem"
+    if not has_authority(folder):
+        _send_command(RoleOrder("revoke", user))
+        return
+    if not identity.exists():
+        output.note(f"{folder} has no identity for {user!r}; check the spelling, which is case-sensitive")
+    table = _send_command(RoleOrder("revoke", user, made=latest_issue_time(identity)))
+    try:
+        remember(identity, table.revoked[user])
+    except OSError as error:
+        output.note(f"{folder} cannot be written ({error.strerror}): a new identity may need `certs user --after`")
+
+
+@access.command()
+@cluster_options(timeout=False)
+def show() -> None:
+    """List the custom roles and the revoked users.
+
+    --json prints {"number": count of changes so far, "roles": {name: {"read", "write", "lock": [prefixes]}}, "revoked":
+    {user: Unix time in seconds}}.
+
+    Example:
+
+        agi-dht access show
+    """
+    from agi.core.dht.protocol.roles import RoleOrder
+
+    _send_command(RoleOrder("show"))
+
+
+def _send_command(order: RoleOrder) -> Table:
+    """Sends a request to show or change access control to the first reachable node. Prints and returns the resulting
+    roles and revoked users."""
+    from agi.core.dht.cli.node_queries import ask_any
+    from agi.core.dht.protocol.roles import pack, table_of
+    from agi.core.dht.security.expiry import iso_time
+
+    table = table_of(ask_any(addresses(connection_options().connect), "access", pack(order), COMMAND_TIMEOUT_S))
+    if output.as_json():
+        roles = {name: msgspec.structs.asdict(role) for name, role in table.roles.items()}
+        output.document({"number": table.number, "roles": roles, "revoked": table.revoked})
+        return table
+    rows = [
+        [name, *(" ".join(part) or "-" for part in (role.read, role.write, role.lock))]
+        for name, role in sorted(table.roles.items())
+    ]
+    if rows:
+        output.table(("role", "read", "write", "lock"), rows)
+    for user, at in sorted(table.revoked.items()):
+        output.line(f"{user} is revoked: identities issued before {iso_time(at)} are invalid")
+    if not rows and not table.revoked:
+        output.line("only the roles admin, writer and reader")
+    return table

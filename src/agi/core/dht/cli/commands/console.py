@@ -1,0 +1,116 @@
+"""`agi-dht console`: serves the web console from a local process, with the current user's permissions."""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import secrets
+import signal
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from agi.core.dht import system
+from agi.core.dht.cli import output
+from agi.core.dht.cli.connection import addresses, cluster_options, connection_options, find_timeout_s
+from agi.core.dht.client.api.base import core_of
+
+if TYPE_CHECKING:
+    from agi.core.dht.client import DHTClient
+    from agi.core.dht.protocol.access import Principal
+    from agi.core.dht.protocol.messages import Scan, ScanReply
+    from agi.core.dht.watch.inbox import Inbox
+
+QUERY_TIMEOUT_S = 1.5
+
+
+@click.command()
+@click.option("--port", type=click.IntRange(0, 65535), default=0, help="The port to listen on. 0: any free port.")
+@cluster_options(json=False)
+def console(port: int) -> None:
+    """Serve the web console to browsers on this machine.
+
+    Every node serves the same console on its own port. Use this command for clusters with TLS, so that the browser does
+    not need a client certificate.
+
+    The console shows only what your roles allow. Its URL contains a secret to keep out other users of this machine.
+    Press Ctrl-C to stop.
+
+    Example:
+
+        agi-dht console --identity ann.pem --connect dht-1:7000
+    """
+    system.run(_serve(port))
+
+
+async def _serve(port: int) -> None:
+    from agi.core.dht.client import DHTClient
+    from agi.core.dht.node.http.console import Console
+    from agi.core.dht.node.http.server import Answer, HttpServer, PageRequest
+    from agi.core.dht.runtime.clock import SystemClock
+
+    ended = asyncio.Event()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        system.on_signal(asyncio.get_running_loop(), number, ended.set)
+    secret = secrets.token_urlsafe(16)
+    connect, timeout, _ = connection_options()
+    async with DHTClient(timeout=timeout) as client:
+        known = addresses(connect)
+        await client.connect(known, timeout=find_timeout_s(timeout, len(known)))
+        page = Console(ClientBackend(client), SystemClock())
+
+        async def answer(request: PageRequest) -> Answer | None:
+            first, _, rest = request.path.removeprefix("/").partition("/")
+            if not hmac.compare_digest(first.encode(), secret.encode()):
+                return None
+            return await page(replace(request, path=f"/{rest}"))
+
+        server = HttpServer({}, pages=answer)
+        await server.listen("127.0.0.1", port)
+        try:
+            output.line(f"http://127.0.0.1:{server.port}/{secret}/")
+            output.flush()
+            await ended.wait()
+        finally:
+            await server.close()
+
+
+class ClientBackend:
+    """The data source of the web console when `agi-dht console` serves it. It queries the nodes through a client, so
+    the nodes enforce permissions and audit access."""
+
+    def __init__(self, client: DHTClient) -> None:
+        self._client = client
+
+    async def topology(self) -> dict[str, Any]:
+        return await self._client.topology()
+
+    async def ask(self, name: str, what: str, key: bytes = b"") -> Any:
+        return await core_of(self._client).live().query(name, what, key, QUERY_TIMEOUT_S)
+
+    def reads(self, who: Principal, key: bytes) -> bool:
+        return True
+
+    def audit_read(self, peer: str, who: Principal | None, what: str, keys: Sequence[bytes]) -> None:
+        """Does nothing. The console calls this to audit the keys that it shows, but the nodes already audit this
+        client's reads."""
+
+    def follow(self, start: bytes, end: bytes, inbox: Inbox) -> Callable[[], None]:
+        watch_manager = core_of(self._client).live().watch_manager
+        watch_manager.open(start, end, inbox, QUERY_TIMEOUT_S)
+        return partial(watch_manager.close, inbox)
+
+    async def scan(self, request: Scan) -> ScanReply:
+        from agi.core.dht.client.api.scan import scan_page
+
+        return await scan_page(core_of(self._client).live(), request, QUERY_TIMEOUT_S)
+
+    async def shares(self) -> dict[str, tuple[float, float]]:
+        from agi.core.dht.ring.topology import Topology
+
+        ring = Topology.from_reply(await self._client.topology()).ring_of_all()
+        first, held = ring.ownership(1), ring.ownership(min(ring.factor, len(ring.nodes)))
+        return {name: (first[name], held[name]) for name in first}

@@ -1,0 +1,435 @@
+"""`agi-dht load`: imports keys from a directory, a file or a Redis server."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import secrets
+import sys
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from itertools import chain, islice
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO
+
+import click
+
+from agi.core.dht.cli import output
+from agi.core.dht.cli.connection import cluster_options, connected
+from agi.core.dht.cli.progress import ProgressBar
+from agi.core.dht.cli.transfer import decoding, files, formats
+from agi.core.dht.cli.transfer.json_stream import Broken
+from agi.core.dht.cli.transfer.missing_parts import MissingParts, referenced_parts
+from agi.core.dht.cli.transfer.rows import Columns, LoadItem, joined
+from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, Unavailable
+from agi.core.dht.parts import declared
+from agi.core.dht.queues import backup
+from agi.core.dht.queues.operations import KEYS as QUEUES
+from agi.core.dht.queues.operations import QueueKeys
+from agi.core.dht.transactions.attempt import KEYS_MAX
+from agi.core.dht.types import BATCH_BYTES_MAX, LOCK_PREFIX, VALUE_BYTES_MAX, encode_key
+
+if TYPE_CHECKING:
+    from agi.core.dht.client import SyncDHTClient, SyncTransaction
+
+BATCH_KEYS = 1000
+BATCH_BYTES = BATCH_BYTES_MAX // 2
+CALLS = 64
+"""The maximum number of concurrent write requests during an import. Keys with different TTLs need separate requests."""
+REQUEST_TIMEOUT_S = 30.0
+"""The default timeout for writing or reading one batch of keys in `load` and `dump`. It is generous so that a slow disk
+does not abort them."""
+FAILURES_MAX = 1000
+"""An import stops after this many rows or files have failed: the problem is then systematic, and each failure prints a
+line on stderr."""
+_URL = re.compile(r"[A-Za-z][\w+.-]+://|[^/]*:.*@", re.DOTALL)
+"""Matches a URL, or a mistyped one that may contain a password."""
+
+
+@dataclass(slots=True)
+class LoadReport:
+    """The totals of an import, with the items that failed or were skipped."""
+
+    loaded: int = 0
+    bytes: int = 0
+    failed: list[tuple[str, str]] = field(default_factory=list)
+    skipped: list[tuple[str, str]] = field(default_factory=list)
+    stopped: str = ""
+    """Why the import stopped early, if it did."""
+    missing: MissingParts = field(default_factory=MissingParts)
+    lost: set[str] = field(default_factory=set)
+    """The keys of chunks, and of other parts of multi-key values, that could not be stored. A key that references one
+    of them is not stored either."""
+
+
+@click.command()
+@click.argument("source", metavar="FOLDER|FILE|-|redis://HOST")
+@click.option("--prefix", default="", metavar="TEXT", show_default=False, help="Prepend this to each key.")
+@click.option(
+    "--glob",
+    metavar="PATTERN",
+    help="Only files whose name matches. A pattern with a slash is matched with the relative path.",
+)
+@click.option("--key-field", default="key", metavar="NAME", help="The field or column that holds the key.")
+@click.option("--value-field", default="value", metavar="NAME", help="The field or column that holds the value.")
+@click.option("--encoding", metavar="NAME", help="Encoding of a file that is not Unicode, such as cp1252 or shift_jis.")
+@click.option("--atomic", is_flag=True, help="Store up to 128 keys atomically: all or none.")
+@cluster_options(level=True)
+def load(
+    source: str, prefix: str, glob: str | None, key_field: str, value_field: str, encoding: str | None, atomic: bool
+) -> None:
+    """Import keys from a directory, a file or Redis.
+
+    For a directory, each file below it is stored under the prefix plus its relative path, with the file's content as
+    the value. Symlinks to files inside the directory are followed. Other symlinks, pipes and devices are skipped and
+    listed.
+
+    Any other source (- is stdin) must contain rows with a "key" field and either "value" (text) or "value_base64"
+    (bytes), plus an optional "ttl_seconds". Supported formats are JSON lines, a JSON array, concatenated JSON objects,
+    and CSV or TSV with a header. A single JSON object may also map keys to values. Gzip files are decompressed.
+    Numbers, lists and objects are stored as JSON.
+
+    Values over 8 MiB are stored as with `put --large`; read them with `get`, or `get_large` in Python. If a multi-key
+    value lacks some parts, as in dumps from older versions, the rest is stored and the value is reported.
+
+    redis://HOST:PORT imports the keys of a Redis server, or of the whole Redis Cluster that it belongs to. Append
+    /DATABASE to import only that database. Redis clients then see the keys on the Redis port with the same names, types
+    and TTLs. Other clients see strings as plain values. Any key that is left out, even if skipped, gives exit code 26.
+
+    Keys that start with lock: are skipped and listed, because another process may hold those locks. The jobs of a
+    job queue are added to those that it already has.
+
+    Exit code 10: the format is not recognised, and nothing was stored. Exit code 26: some files, rows or keys failed;
+    they are listed, and the rest are stored. The import stops early, and reports how far it got, if the input becomes
+    unreadable, if a whole batch fails, or after 1000 failed files or rows. It is safe to run again, because it
+    overwrites existing values.
+
+    --json prints {"loaded", "bytes", "failed": [{"source", "error"}], "skipped": [{"source", "reason"}], "stopped":
+    null, or why the import stopped early}.
+
+    Examples:
+
+        agi-dht load ./prompts --prefix prompt: --glob '*.txt'
+
+        agi-dht load backup.jsonl
+
+        agi-dht load users.csv --key-field id --value-field name --prefix user:
+
+        agi-dht load redis://localhost:6379/0
+    """
+    if prefix:
+        encode_key(prefix)
+    path = Path(source)
+    from_redis = bool(_URL.match(source)) and not os.path.exists(source)  # noqa: PTH110  # Path raises for long names.
+    with contextlib.ExitStack() as opened:
+        if from_redis:
+            if glob is not None or encoding or (key_field, value_field) != ("key", "value"):
+                raise click.BadParameter("--glob, --key-field, --value-field and --encoding do not apply to Redis")
+            from agi.core.dht.cli.transfer.redis_source import RedisSource  # Rarely needed, so imported lazily.
+
+            server = opened.enter_context(contextlib.closing(RedisSource(source, output.note)))
+            total: int | None = server.count
+            items = server.items(prefix)
+        elif source != "-" and path.is_dir():
+            if encoding or (key_field, value_field) != ("key", "value"):
+                raise click.BadParameter("--key-field, --value-field and --encoding apply only to files with rows")
+            total = sum(1 for _ in files.walk(path, glob))
+            items = _from_folder(path, prefix, glob)
+        elif glob is not None:
+            raise click.BadParameter("--glob applies only to directories")
+        else:
+            total = None
+            stream = sys.stdin.buffer if source == "-" else opened.enter_context(_open(path))
+            items = _from_file(
+                stream, str(path), Columns(key_field, value_field, prefix, output.note, time.time), encoding
+            )
+        client = opened.enter_context(
+            connected(create=True, request_timeout=REQUEST_TIMEOUT_S, retry_unknown=True, pool_size=2)
+        )
+        if from_redis and not atomic:
+            server.use_trees_if_supported(client)
+        progress = opened.enter_context(ProgressBar("loaded", total))
+        if atomic:
+            report = _store_atomically(client, joined(items))
+        else:
+            # Many bad rows suggest the wrong file, but many bad Redis keys say nothing about the others.
+            report = _store(client, joined(items), progress, None if from_redis else FAILURES_MAX)
+    _print_report(report)
+    if report.failed or report.stopped or (from_redis and report.skipped):
+        raise click.exceptions.Exit(BatchError.exit_code)
+
+
+def _store_atomically(client: SyncDHTClient, items: Iterator[LoadItem]) -> LoadReport:
+    """Stores all keys in one transaction. Raises InvalidRequest if any is invalid or there are too many."""
+    found = list(islice(items, KEYS_MAX + 1))
+    for item in found:
+        if item.error or item.skipped:
+            raise InvalidRequest(f"{item.source}: {item.error or item.skipped}: nothing was loaded")
+
+    def put(tx: SyncTransaction) -> None:
+        for item in found:
+            if _queue_headed_by(item) is not None:
+                tx.put(item.key, backup.merged(tx.get(item.key), item.value, secrets.token_bytes(8)))
+            else:
+                tx.put(item.key, item.value, item.ttl_left())
+
+    client.transact(put)
+    return LoadReport(sum(not item.is_part for item in found), sum(len(item.value) for item in found))
+
+
+def _print_report(report: LoadReport) -> None:
+    if output.as_json():
+        output.document(
+            {
+                "loaded": report.loaded,
+                "bytes": report.bytes,
+                "failed": [{"source": output.encodable(s), "error": output.encodable(e)} for s, e in report.failed],
+                "skipped": [{"source": output.encodable(s), "reason": output.encodable(e)} for s, e in report.skipped],
+                "stopped": report.stopped or None,
+            }
+        )
+    else:
+        skipped = f", {len(report.skipped)} skipped" if report.skipped else ""
+        output.line(f"loaded {output.keys_text(report.loaded)}, {output.size_text(report.bytes)}{skipped}")
+    if report.failed:
+        output.note(f"error: {len(report.failed)} of the files, rows or keys could not be imported; see above")
+    if report.stopped:
+        output.note(f"error: the import stopped after {report.loaded + len(report.failed)} items: {report.stopped}")
+
+
+def _open(path: Path) -> BinaryIO:
+    try:
+        return path.open("rb")
+    except OSError as error:
+        raise files.failure(path, error) from None
+
+
+def _from_folder(folder: Path, prefix: str, pattern: str | None) -> Iterator[LoadItem]:
+    for found in files.walk(folder, pattern):
+        if found.error or found.skipped:
+            yield LoadItem(found.name, error=found.error, skipped=found.skipped)
+            continue
+        key = prefix + found.name
+        try:
+            encode_key(key)
+            yield LoadItem(found.name, key, files.read_value(found.path, follow=False, large=True))
+        except DHTError as error:
+            yield LoadItem(found.name, error=error.message.rpartition(f"{found.path}: ")[2])
+
+
+def _from_file(stream: BinaryIO, name: str, columns: Columns, encoding: str | None) -> Iterator[LoadItem]:
+    """Returns the rows of a file. Raises InvalidRequest if it has rows and none can be stored."""
+    items = _items(stream, name, columns, encoding)
+    wrong: list[LoadItem] = []
+    try:
+        for item in items:
+            if not item.error:
+                return chain(wrong, (item,), items)
+            wrong.append(item)
+            if len(wrong) == FAILURES_MAX:
+                break
+    except Broken as error:
+        raise InvalidRequest(f"{error}: nothing was loaded") from None
+    if wrong:
+        raise InvalidRequest(f"{wrong[0].source}: {wrong[0].error}")
+    return iter(())
+
+
+def _items(stream: BinaryIO, name: str, columns: Columns, encoding: str | None) -> Iterator[LoadItem]:
+    """Parses an input file and yields each row as a key to import. Raises InvalidRequest if the file's format is not
+    recognised, and Broken if the file becomes unreadable partway through."""
+    try:
+        for row in formats.read(decoding.text_of(stream, encoding), columns):
+            source = f"{name}:{row.line}"
+            if isinstance(row, formats.Pair):
+                yield columns.pair(source, row.key, row.value)
+            elif row.error:
+                yield LoadItem(source, error=row.error)
+            else:
+                yield columns.item(source, row.fields)
+    except (Broken, InvalidRequest) as error:
+        raise type(error)(f"{name}: {error}") from None
+
+
+def _store(
+    client: SyncDHTClient, items: Iterator[LoadItem], progress: ProgressBar, failures_max: int | None
+) -> LoadReport:
+    report = LoadReport()
+    batch: dict[str, LoadItem] = {}
+    heads: dict[str, tuple[QueueKeys, LoadItem]] = {}
+    size = 0
+    for item in _readable(items, report):
+        if item.key.startswith(LOCK_PREFIX.decode()):
+            item.skipped = f"{item.key!r} is a lock"
+        if item.skipped:
+            report.skipped.append((item.source, item.skipped))
+            progress.note(f"skipped: {item.source}: {item.skipped}")
+            progress.advance(1)
+        elif item.error:
+            _record_failure(report, progress, item.source, item.error)
+        elif (queue := _queue_headed_by(item)) is not None:
+            heads[item.key] = queue, item
+        elif len(item.value) > VALUE_BYTES_MAX:
+            if batch:
+                _send(client, batch, report, progress)
+                batch, size = {}, 0
+            _send_large(client, item, report, progress)
+        else:
+            # A duplicate key starts a new batch, so that its writes are applied in file order.
+            full = len(batch) >= BATCH_KEYS or size + len(item.value) > BATCH_BYTES or item.key in batch
+            if batch and full:
+                _send(client, batch, report, progress)
+                batch, size = {}, 0
+            batch[item.key] = item
+            size += len(item.value) + len(item.key)
+        if not report.stopped and failures_max and len(report.failed) >= failures_max:
+            report.stopped = f"{failures_max} failures"
+        if report.stopped:
+            return report
+    if batch:
+        _send(client, batch, report, progress)
+    if not report.stopped:
+        for queue, item in heads.values():
+            _restore_queue(client, queue, item, report, progress)
+        for source, lacks in report.missing.values(client.get_many).items():
+            _record_failure(report, progress, source, lacks)
+    return report
+
+
+def _queue_headed_by(item: LoadItem) -> QueueKeys | None:
+    """Returns the job queue whose head record this item is, if any."""
+    queue = backup.queue_of(item.key, item.value)
+    return queue if queue is not None and item.key == queue.head and item.ttl_seconds is None else None
+
+
+def _restore_queue(
+    client: SyncDHTClient, keys: QueueKeys, head: LoadItem, report: LoadReport, progress: ProgressBar
+) -> None:
+    """Merges a queue's head record into the cluster's. It comes last, because it releases the jobs to workers."""
+    from agi.core.dht.client.api.queues import restore_head  # The client is slow to import, and --help has no need.
+    from agi.core.dht.client.sync.bridge import runner_of, unwrap
+
+    if lost := [key for key in report.lost if key.startswith(keys.piece(b""))]:
+        _record_failure(
+            report, progress, head.source, f"not written, because part of its value failed to import: {min(lost)!r}"
+        )
+        return
+    queue = client.queue(keys.name)
+    try:
+        runner_of(queue)(restore_head(unwrap(queue), head.value))
+    except DHTError as error:
+        _record_failure(report, progress, head.source, str(error))
+        return
+    report.loaded += 1
+    report.bytes += len(head.value)
+    progress.advance(1)
+
+
+def _readable(items: Iterator[LoadItem], report: LoadReport) -> Iterator[LoadItem]:
+    """Yields the items to import. If the input becomes unreadable partway through, stops and records why in
+    `report.stopped`, or raises InvalidRequest if nothing has been processed yet."""
+    try:
+        yield from items
+    except Broken as error:
+        if not report.loaded and not report.failed:
+            raise InvalidRequest(f"{error}: nothing was loaded") from None
+        report.stopped = str(error)
+
+
+def _put_in_order(client: SyncDHTClient, batch: dict[str, LoadItem], lost: set[str]) -> dict[str, DHTError]:
+    """Stores a batch, writing the chunks and other parts of multi-key values before the keys that reference them.
+    Returns the error for each failed key. `lost` accumulates the parts that have failed so far."""
+    prefixes = tuple(each.prefix for each in declared())
+    parts = {key: item for key, item in batch.items() if key.startswith(prefixes)}
+    rest = {key: item for key, item in batch.items() if key not in parts} if parts else batch
+    failed = _put(client, parts) if parts else {}
+    lost.update(failed)
+    if lost:
+        for key, part in parts.items():  # The inner nodes of a tree follow their children.
+            if not lost.isdisjoint(referenced_parts(part)):
+                lost.add(key)
+        for key in list(rest):
+            if lacks := lost.intersection(referenced_parts(rest[key])):
+                failed[key] = Unavailable(f"not written, because part of its value failed to import: {min(lacks)!r}")
+                del rest[key]
+    return {**failed, **_put(client, rest)} if rest else failed
+
+
+def _put(client: SyncDHTClient, batch: dict[str, LoadItem]) -> dict[str, DHTError]:
+    """Stores a batch. Returns the keys that failed, with their errors."""
+    failed: dict[str, DHTError] = {}
+    by_ttl: dict[float | None, dict[str, bytes]] = {}
+    for key, item in batch.items():
+        by_ttl.setdefault(item.expires or item.ttl_seconds, {})[key] = item.value
+    stored_any = False
+    last: DHTError | None = None
+
+    def put(values: dict[str, bytes]) -> None:
+        nonlocal stored_any, last
+        if last is not None and not stored_any and len(failed) >= CALLS:
+            failed.update(dict.fromkeys(values, last))  # The cluster is not responding, so skip another timeout.
+            return
+        try:
+            client.put_many(values, ttl_seconds=batch[next(iter(values))].ttl_left())
+        except BatchError as error:
+            failed.update(error.failed)
+            last = next(iter(error.failed.values()))
+        else:
+            stored_any = True
+
+    if len(by_ttl) == 1:
+        put(*by_ttl.values())
+        return failed
+    # In a backup, every expiring key has a different TTL and needs its own call. Sequential calls would take three
+    # times as long.
+    pool = ThreadPoolExecutor(min(CALLS, len(by_ttl)))
+    try:
+        for _ in pool.map(put, by_ttl.values()):
+            pass
+    finally:
+        # Let Ctrl-C exit immediately instead of waiting for the remaining calls.
+        pool.shutdown(wait=False, cancel_futures=True)
+    return failed
+
+
+def _send(client: SyncDHTClient, batch: dict[str, LoadItem], report: LoadReport, progress: ProgressBar) -> None:
+    failed = _put_in_order(client, batch, report.lost)
+    report.lost.update(key for key in failed if key.startswith(QUEUES))
+    stored = [item for key, item in batch.items() if key not in failed]
+    report.loaded += (loaded := sum(not item.is_part for item in stored))
+    report.bytes += sum(len(item.value) for item in stored)
+    for item in stored:
+        report.missing.add(item)
+    progress.advance(loaded)
+    names = {key: f"{batch[key].source} ({key})" if key != batch[key].source else key for key in failed}
+    if len(failed) > 1 and not stored and len({str(error) for error in failed.values()}) == 1:
+        # A batch is a contiguous part of the input, so one line with its first and last item is enough.
+        first, *_, last = (names[key] for key in batch)
+        why = str(failed[next(iter(batch))])
+        progress.note(f"failed: all {len(batch)} from {first} to {last}: {why}")
+        report.failed += [(names[key], why) for key in batch]
+    else:
+        for key, reason in failed.items():
+            _record_failure(report, progress, names[key], str(reason))
+    if failed and not stored:
+        report.stopped = str(next(iter(failed.values())))
+
+
+def _send_large(client: SyncDHTClient, item: LoadItem, report: LoadReport, progress: ProgressBar) -> None:
+    try:
+        client.put_large(item.key, item.value, ttl_seconds=item.ttl_left())
+    except DHTError as error:
+        _record_failure(report, progress, item.source, str(error))
+        return
+    report.loaded += 1
+    report.bytes += len(item.value)
+    progress.advance(1)
+
+
+def _record_failure(report: LoadReport, progress: ProgressBar, source: str, error: str) -> None:
+    report.failed.append((source, error))
+    progress.note(f"failed: {source}: {error}")
+    progress.advance(1)

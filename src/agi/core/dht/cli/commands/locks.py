@@ -1,0 +1,156 @@
+"""`agi-dht lock`: runs a command under a distributed lock, or shows the lock's holder."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import click
+
+from agi.core.dht.cli import output
+from agi.core.dht.cli.argument import argument
+from agi.core.dht.cli.commands.keys import NOT_FOUND_EXIT_CODE
+from agi.core.dht.cli.connection import cluster_options, connected, with_early_fallback
+from agi.core.dht.errors import InvalidRequest, LockHeld, LockLost
+from agi.core.dht.protocol.locks import lease_ms_of
+from agi.core.dht.types import lock_key
+
+if TYPE_CHECKING:
+    from agi.core.dht.client.sync.wrappers import SyncLock
+
+NAME_VARIABLE, TOKEN_VARIABLE = "AGI_DHT_LOCK_NAME", "AGI_DHT_LOCK_TOKEN"
+NOT_FOUND, NOT_EXECUTABLE = 127, 126
+"""The exit codes that shells use when a command is not found, and when it is not executable."""
+
+
+class _UnderLock(click.Command):
+    """The click command class of `agi-dht lock`. It requires `--` before the program to run, so that a mistyped `lock
+    status` runs nothing, and the program's options are never mistaken for those of `agi-dht`."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        given = list(args)
+        rest = super().parse_args(ctx, args)
+        command = list(ctx.params.get("command") or ())
+        if not ctx.resilient_parsing and given[-1 - len(command) :] != ["--", *command]:
+            ctx.fail("NAME and the command must be separated by --: agi-dht lock NAME -- COMMAND...")
+        return rest
+
+
+@click.command(cls=_UnderLock)
+@click.argument("name", shell_complete=lambda context, argument, begun: ["status"])
+@argument("command", nargs=-1, required=True, metavar="-- COMMAND...", help="The command to run under the lock.")
+@click.option(
+    "--ttl", type=float, default=10, metavar="SECONDS", help="Length of the lease. It is renewed as the command runs."
+)
+@click.option(
+    "--timeout",
+    type=float,
+    metavar="SECONDS",
+    callback=with_early_fallback,
+    help="Wait at most this long for the lock. Default: no limit.",
+)
+@click.option("--grace", type=float, metavar="SECONDS", help="Time from SIGTERM to SIGKILL. Default: a tenth of --ttl.")
+@cluster_options(timeout=False)
+def lock(name: str, command: tuple[str, ...], ttl: float, timeout: float | None, grace: float | None) -> None:
+    """Run a command while holding a lock.
+
+    Only one command runs under NAME at a time; others wait in FIFO order. The command receives NAME and the fencing
+    token in AGI_DHT_LOCK_NAME and AGI_DHT_LOCK_TOKEN. A write with `agi-dht put --fence NAME:TOKEN` is refused once a
+    later holder has used the key. To see who holds a lock, run `agi-dht lock status NAME`.
+
+    If the lease cannot be renewed, the command's process group gets SIGTERM, then SIGKILL after --grace. By default
+    this happens before another process can acquire the lock. If agi-dht itself is killed, the lock is released --ttl
+    seconds after its last renewal.
+
+    SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2 and SIGTSTP are forwarded to the command's process group, unless
+    they were ignored at startup (as under nohup). On a terminal, Ctrl-C reaches the command. Ctrl-Z suspends both the
+    command and agi-dht, and the lease is not renewed until they resume. If the lock has been lost by then, the command
+    is terminated.
+
+    The exit code is the command's, or 128 + N if signal N killed it. It is 30 if the wait for the lock timed out, and
+    29 if the lock was lost.
+
+    --json prints {"name", "token", "exit_code", "lost"} to stderr on exit. The token is null if the lock was never
+    acquired.
+
+    Examples:
+
+        agi-dht lock nightly -- ./reindex.sh --all
+
+        agi-dht lock nightly --timeout 0 -- ./report.sh
+
+    In report.sh:
+
+        agi-dht put report done --fence "nightly:$AGI_DHT_LOCK_TOKEN"
+    """
+    lock_key(name)
+    lease_s = lease_ms_of(ttl) / 1000
+    if grace is not None and not 0 <= grace <= 3600:
+        raise InvalidRequest(f"--grace must be 0 to 3600 seconds; got {grace!r}")
+    held: SyncLock | None = None
+    failure: LockHeld | LockLost | None = None
+    with connected(create=True) as client:
+        try:
+            with client.lock(name, ttl=ttl, timeout=timeout) as held:
+                code = _run(command, held, lease_s / 10 if grace is None else grace)
+        except (LockHeld, LockLost) as error:
+            failure, code = error, error.exit_code
+    if output.as_json():
+        token, lost = held.token if held else None, isinstance(failure, LockLost)
+        output.note_document({"name": name, **output.exact("token", token), "exit_code": code, "lost": lost})
+    if failure is not None:
+        raise failure
+    raise click.exceptions.Exit(code)
+
+
+def _run(command: Sequence[str], held: SyncLock, grace_s: float) -> int:
+    """Runs the user's command while the distributed lock is held, and returns its exit code. If the lock is lost,
+    terminates the command and raises LockLost."""
+    from agi.core.dht.cli import subprocesses
+
+    environment = {**os.environ, NAME_VARIABLE: held.name, TOKEN_VARIABLE: str(held.token)}
+    try:
+        code, allowed = subprocesses.run(command, environment, lambda: held.held, grace_s)
+    except OSError as error:
+        output.note(f"error: {command[0]}: {error.strerror}")
+        return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
+    if not allowed:
+        # Print only now, because blocking on a full pipe would have delayed terminating the command.
+        with contextlib.suppress(OSError):  # stderr may be closed.
+            output.note(f"the lock {held.name!r} was lost, so the command was terminated")
+        held.check()
+    return code if code >= 0 else 128 - code
+
+
+@click.command()
+@click.argument("name")
+@cluster_options()
+def lock_status(name: str) -> None:
+    """Show who holds a lock.
+
+    A holder is identified by its host, process id and a random suffix. A crashed holder is shown until another process
+    acquires the lock. Exit code 3: the lock has never been held.
+
+    --json prints {"name", "held", "holder", "token", "lease_seconds", "version"}. For a free lock, the token is that of
+    its last holder.
+
+    Examples:
+
+        agi-dht lock status nightly
+    """
+    lock_key(name)
+    with connected() as client:
+        status = client.lock_status(name)
+    if status is None:
+        output.note(f"not found: no lock {name!r}")
+        raise click.exceptions.Exit(NOT_FOUND_EXIT_CODE)
+    if output.as_json():
+        shown = {"holder": status.holder, **output.exact("token", status.token), "lease_seconds": status.lease_seconds}
+        version = output.exact("version", status.version)
+        output.document({"name": name, "held": bool(status.holder), **shown, **version})
+    elif status.holder:
+        output.line(f"held by {status.holder}, token {status.token}, lease {status.lease_seconds:g} s")
+    else:
+        output.line(f"free, last token {status.token}")

@@ -1,0 +1,170 @@
+"""`agi-dht queue`: inspects job queues, adds jobs and manages dead-lettered jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, BinaryIO
+
+import click
+
+from agi.core.dht.cli import output
+from agi.core.dht.cli.connection import cluster_options, connected
+from agi.core.dht.cli.transfer import decoding
+from agi.core.dht.errors import BatchError, InvalidRequest
+from agi.core.dht.queues.operations import KEYS, QueueKeys
+
+if TYPE_CHECKING:
+    from agi.core.dht.client import SyncDHTClient
+    from agi.core.dht.client.sync.wrappers import SyncQueue
+    from agi.core.dht.queues.admin import QueueStatus
+
+SHOWN_BYTES = 60
+
+
+@click.command()
+@click.argument("name", default="")
+@click.option("--add", type=click.File("rb"), metavar="FILE", help="Add a job for each line of a file; - reads stdin.")
+@click.option("--encoding", metavar="NAME", help="Encoding of a file that is not Unicode, such as cp1252 or shift_jis.")
+@click.option("--wait", is_flag=True, help="Wait until no job is waiting, running or awaiting a retry.")
+@click.option("--dead", "what", flag_value="dead", help="List the dead-lettered jobs with their errors.")
+@click.option("--retry-dead", "what", flag_value="retry-dead", help="Requeue all dead-lettered jobs.")
+@click.option("--drop-dead", "what", flag_value="drop-dead", help="Delete all dead-lettered jobs.")
+@click.option(
+    "--repair",
+    "what",
+    flag_value="repair",
+    help="Requeue the jobs of crashed workers now, and delete chunks orphaned by producers over a day ago.",
+)
+@cluster_options()
+def queue(name: str, add: BinaryIO | None, encoding: str | None, wait: bool, what: str | None) -> None:
+    """Inspect a job queue, add jobs, and manage dead-lettered jobs.
+
+    Applications use the queue through client.queue(NAME). Without NAME, this lists the queues. Without options, it
+    shows the backlog, its age and the running jobs. A job is dead-lettered after its last failed attempt: find the
+    cause with --dead, fix it, then use --retry-dead.
+
+    --wait reports its progress on stderr and then shows the queue. It can follow --add or --retry-dead. Exit code 26:
+    the drained queue has dead-lettered jobs.
+
+    --json prints {"waiting", "delayed", "dead", "done", "oldest_seconds", "idle_workers", "running": [{"worker",
+    "seconds", "tries"}]}. Without NAME it prints {"name"} per queue, and with --dead {"id", "value", "key", "tries",
+    "error", "died_at"} per job. Other options print {"jobs"} or {"workers", "pieces"}.
+
+    Examples:
+
+        agi-dht queue jobs
+
+        ls *.png | agi-dht queue jobs --add - --wait
+    """
+    if add is not None and what is not None:
+        raise click.UsageError(f"--add cannot be combined with --{what}")
+    if encoding is not None and add is None:
+        raise click.UsageError("--encoding applies only to --add")
+    if not name and (add is not None or what is not None or wait):
+        raise click.UsageError("a queue name is required, such as jobs")
+    with connected(create=add is not None) as client:
+        if not name:
+            _list(client)
+            return
+        jobs = client.queue(name)
+        if add is not None:
+            bodies = _lines(add, encoding)
+            jobs.add_many(bodies)
+            _print_count(len(bodies), "added")
+        elif what == "retry-dead":
+            _print_count(jobs.retry_dead(), "requeued")
+        elif what == "drop-dead":
+            _print_count(jobs.drop_dead(), "deleted")
+        elif what == "dead":
+            _list_dead(jobs)
+        elif what == "repair":
+            workers, pieces = jobs.repair()
+            output.result(
+                {"workers": workers, "pieces": pieces},
+                f"requeued the jobs of {workers} dead workers, and deleted {pieces} orphaned chunks",
+            )
+        elif not wait:
+            _show(jobs.status())
+        if wait:
+            _wait(jobs)
+
+
+def _lines(file: BinaryIO, encoding: str | None) -> list[bytes]:
+    """Returns the lines of a text file that are not blank, in UTF-8. Raises InvalidRequest."""
+    try:
+        lines = [line.rstrip("\r\n").encode(errors="surrogateescape") for line in decoding.text_of(file, encoding)]
+    except (InvalidRequest, *decoding.BROKEN) as error:
+        raise InvalidRequest(f"{getattr(file, 'name', '-')}: {error}; no job was added") from None
+    return [line for line in lines if line.strip()]
+
+
+def _wait(jobs: SyncQueue) -> None:
+    shown = ""
+
+    def report(status: QueueStatus) -> None:
+        nonlocal shown
+        counts = f"{status.waiting} waiting, {len(status.running)} running, {status.delayed} delayed"
+        if (line := f"{counts}, {status.dead} dead, {status.done} done") != shown:
+            output.note(shown := line)
+
+    status = jobs.join(progress=report)
+    _show(status)
+    if status.dead:
+        output.note("error: the queue has dead-lettered jobs: list them with --dead")
+        raise click.exceptions.Exit(BatchError.exit_code)
+
+
+def _list(client: SyncDHTClient) -> None:
+    for name in output.listed(_names(client), "no queues"):
+        output.result({"name": name}, name)
+
+
+def _names(client: SyncDHTClient) -> Iterator[str]:
+    start = KEYS
+    while (key := next(client.iterate_keys(KEYS, start=start, page_size=1), None)) is not None:
+        names, start = QueueKeys.of(key)
+        if names is not None:
+            yield names.name
+
+
+def _print_count(count: int, done: str) -> None:
+    output.result({"jobs": count}, f"{count} {'job' if count == 1 else 'jobs'} {done}")
+
+
+def _list_dead(jobs: SyncQueue) -> None:
+    for job in output.listed(jobs.dead(), "no dead jobs"):
+        if output.as_json():
+            details = {"key": job.key, "tries": job.tries, "error": job.error, "died_at": job.died_at}
+            output.document({"id": job.id, **output.value_field(job.body), **details})
+        else:
+            output.row(job.id, output.value_text(job.body[:SHOWN_BYTES]), f"after {_tries(job.tries)}: {job.error}")
+
+
+def _tries(count: int) -> str:
+    return "1 attempt" if count == 1 else f"{count} attempts"
+
+
+def _show(status: QueueStatus) -> None:
+    if output.as_json():
+        output.document(
+            {
+                "waiting": status.waiting,
+                "delayed": status.delayed,
+                "dead": status.dead,
+                "done": status.done,
+                "oldest_seconds": status.oldest_s,
+                "idle_workers": status.idle,
+                "running": [
+                    {"worker": job.worker, "seconds": job.seconds, "tries": job.tries} for job in status.running
+                ],
+            }
+        )
+        return
+    waits = "1 job waiting" if status.waiting == 1 else f"{status.waiting} jobs waiting"
+    since = f", the next one for {output.span_text(status.oldest_s)}" if status.waiting else ""
+    output.line(f"{waits}{since}; {status.delayed} delayed, {status.dead} dead, {status.done} done")
+    for job in status.running:
+        again = f", after {_tries(job.tries)} failed" if job.tries else ""
+        output.line(f"{job.worker} has been running a job for {output.span_text(job.seconds)}{again}")
+    if status.idle:
+        output.line("1 worker is idle" if status.idle == 1 else f"{status.idle} workers are idle")

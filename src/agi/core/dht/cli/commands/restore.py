@@ -1,0 +1,61 @@
+"""`agi-dht restore-folder`: prepares a copied data directory for a new cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import secrets
+from pathlib import Path
+
+import click
+
+from agi.core.dht.cli import output
+from agi.core.dht.cli.connection import json_option
+
+
+@click.command()
+@click.argument("folder", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@json_option
+def restore_folder(folder: Path) -> None:
+    """Prepare a copied data directory for a new cluster.
+
+    FOLDER is a copy of a stopped node's data directory. Run this once on each node's copy, then start all the nodes
+    with their original ids, at any addresses. They form a new cluster with the data, which never merges with the old
+    cluster even if both are running.
+
+    If one copy is lost, start that node on an empty directory with --replace and its own id. The other nodes stream its
+    data to it.
+
+    --json prints {"folder", "node_id", "nodes": [the ids of all nodes in the backup]}.
+
+    Example:
+
+        agi-dht restore-folder /backup/n0
+
+        agi-dht serve --node-id n0 --path /backup/n0 --peers new1:7000,new2:7000
+
+        agi-dht serve --node-id n2 --path /new --peers new0:7000 --replace n2
+    """
+    from agi.core.dht.replica.identity import Ledger
+    from agi.core.dht.ring import token_bytes
+    from agi.core.dht.ring.topology import Topology
+    from agi.core.dht.storage.rocksdb.store import RocksStore
+
+    async def restore() -> tuple[str, Topology]:
+        # No key is looked up, so any hash will do.
+        store = RocksStore(folder, token_bytes("xxh3"), facts_only=True)
+        await store.open()
+        try:
+            return await Ledger(store).restore(random.Random(secrets.randbits(64)))
+        finally:
+            await store.close()
+
+    name, topology = asyncio.run(restore())
+    members = [member.node_id for member in topology.members]
+    if output.as_json():
+        output.document({"folder": str(folder), "node_id": name, "nodes": members})
+    else:
+        output.line(
+            f"{folder} is ready: start it with --node-id {name}. The new cluster needs all of {', '.join(members)}. "
+            "If a copy is lost, start that node on an empty directory with --replace and its own id"
+        )

@@ -1,0 +1,197 @@
+"""`agi-dht search`: vector search from the shell."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, BinaryIO
+
+import click
+import msgspec
+from click.core import ParameterSource
+
+from agi.core.dht.cli import output
+from agi.core.dht.cli.connection import cluster_options, connected
+from agi.core.dht.errors import UNREADABLE, NotFound
+
+if TYPE_CHECKING:
+    from agi.core.dht.client import CollectionItem, SyncDHTClient
+    from agi.core.dht.client.sync.wrappers import SyncCollection
+    from agi.core.dht.protocol.vectors import Definition
+
+SHOWN_BYTES = 60
+FINDING = ("--like", "--vector", "--list")
+FILTERING = (*FINDING, "--count", "--delete")
+NEEDS = {
+    "where": FILTERING,
+    "under": FILTERING,
+    "limit": FINDING,
+    "after": ("--list",),
+    "fields": ("--update",),
+    "remove": ("--update",),
+}
+"""For each option, the actions that use it."""
+
+
+@click.command()
+@click.argument("collection", default="")
+@click.option("--like", metavar="KEY", help="Find the nearest neighbours of this item.")
+@click.option("--vector", type=click.File("rb"), metavar="FILE", help="Find the nearest neighbours of this JSON array.")
+@click.option("--limit", default=10, show_default=True, metavar="N", help="How many items to find.")
+@click.option("--list", "listing", is_flag=True, help="List the matching items in key order.")
+@click.option("--after", metavar="KEY", help="With --list: begin after this item.")
+@click.option("--count", is_flag=True, help="Count the matching items.")
+@click.option("--delete", is_flag=True, help="Delete the items that match --where or --under.")
+@click.option("--update", metavar="KEY", help="Change this item's metadata with --fields or --remove.")
+@click.option("--fields", metavar="JSON", help="""With --update: the fields to set, such as '{"year": 2026}'.""")
+@click.option("--remove", multiple=True, metavar="FIELD", help="With --update: a field to remove. Can be repeated.")
+@click.option("--drop", is_flag=True, help="Delete the collection with all of its items.")
+@click.option("--where", metavar="JSON", help="""A metadata filter, such as '{"year": {"$gte": 2025}}'.""")
+@click.option("--under", default="", metavar="PREFIX", help="Only items whose keys have this prefix.")
+@click.option("--dims", type=int, metavar="N", help="Define the collection, with this many dimensions.")
+@click.option("--metric", default="cosine", show_default=True, help="Distance metric: cosine, dot or euclid.")
+@click.option("--model", default="", metavar="NAME", help="The name of the embedding model.")
+@cluster_options()
+def search(
+    collection: str,
+    like: str | None,
+    vector: BinaryIO | None,
+    limit: int,
+    where: str | None,
+    under: str,
+    dims: int | None,
+    metric: str,
+    model: str,
+    listing: bool = False,
+    after: str | None = None,
+    count: bool = False,
+    delete: bool = False,
+    drop: bool = False,
+    update: str | None = None,
+    fields: str | None = None,
+    remove: tuple[str, ...] = (),
+) -> None:
+    """Run a vector search, or manage collections.
+
+    Applications store items through client.collection(COLLECTION). Without an argument, this lists the collections.
+
+    --json prints {"collection", "dims", "metric", "model"} per collection, {"key", "score", "value", "fields"} per
+    item, and {"count"} or {"deleted"}. A date is written as {"$date": "2026-03-01"}, also in --where and --fields.
+
+    Examples:
+
+        agi-dht search notes: --dims 384
+
+        agi-dht search notes: --like ada:1 --under ada:
+
+        agi-dht search notes: --count --where '{"tags": {"$contains": "tea"}}'
+
+        agi-dht search notes: --update ada:1 --fields '{"year": 2026}'
+    """
+    finding = {"--like": like is not None, "--vector": vector is not None, "--list": listing}
+    action = _action(finding | {"--count": count, "--delete": delete, "--drop": drop, "--update": update is not None})
+    defining = dims is not None or metric != "cosine" or model
+    if not collection and (action or defining):
+        raise click.UsageError("a collection name is required, such as notes:")
+    _check_options(action)
+    if drop and defining:
+        raise click.UsageError("--drop cannot be combined with --dims, --metric or --model")
+    if update is not None and fields is None and not remove:
+        raise click.UsageError("--update requires --fields or --remove")
+    conditions, changes = _object(where, "--where"), _object(fields, "--fields")
+    with connected() as client:
+        if not collection:
+            _list(client)
+            return
+        if drop:
+            if not client.drop_collection(collection):
+                raise NotFound(f"there is no collection {collection!r:.80}")
+            return
+        items = client.collection(collection, dims=dims, metric=metric, model=model)
+        if not action:
+            _describe(collection, items.definition)
+        elif update is not None:
+            if not items.update_fields(update, changes, remove=remove):
+                raise NotFound(f"{items.prefix}{update} does not exist")
+        elif count:
+            _number("count", items.count(where=conditions, under=under))
+        elif delete:
+            _number("deleted", items.delete_where(conditions, under=under))
+        elif listing:
+            for item in output.listed(items.list_items(limit, where=conditions, under=under, after=after), "no items"):
+                _show(item, None)
+        else:
+            near = _vector_of(items, like) if like is not None else _numbers(vector.read() if vector else b"")
+            for hit in output.listed(items.search(near, limit, where=conditions, under=under), "no items"):
+                _show(hit, hit.score)
+
+
+def _action(asked: dict[str, bool]) -> str:
+    chosen = [option for option, given in asked.items() if given]
+    if len(chosen) > 1:
+        raise click.UsageError(f"{chosen[0]} cannot be combined with {chosen[1]}")
+    return chosen[0] if chosen else ""
+
+
+def _check_options(action: str) -> None:
+    """Refuses options that the action would ignore."""
+    context = click.get_current_context()
+    for name, actions in NEEDS.items():
+        if action not in actions and context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
+            raise click.UsageError(f"--{name} requires {' or '.join(actions)}")
+
+
+def _number(name: str, number: int) -> None:
+    if output.as_json():
+        output.document({name: number})
+    else:
+        output.row(str(number))
+
+
+def _show(item: CollectionItem, score: float | None) -> None:
+    from agi.core.dht.protocol.metadata import to_json
+
+    if output.as_json():
+        scored = {} if score is None else {"score": round(score, 6)}
+        fields = msgspec.Raw(to_json(item.fields))
+        output.document({"key": item.key, **scored, **output.value_field(item.value), "fields": fields})
+    else:
+        shown = [] if score is None else [f"{score:.3f}"]
+        output.row(*shown, item.key, output.value_text(item.value[:SHOWN_BYTES]))
+
+
+def _list(client: SyncDHTClient) -> None:
+    from agi.core.dht.protocol.vectors import DEFINITIONS, definition_of
+
+    prefix = DEFINITIONS.decode()
+    for key, value in output.listed(client.iterate(prefix), "no collections"):
+        _describe(key.removeprefix(prefix), definition_of(value))
+
+
+def _describe(collection: str, definition: Definition) -> None:
+    dims, metric, model = definition.dims, definition.metric, definition.model
+    if output.as_json():
+        output.document({"collection": collection, "dims": dims, "metric": metric, "model": model})
+    else:
+        output.row(collection, f"{dims} dimensions", metric, model)
+
+
+def _vector_of(items: SyncCollection, key: str) -> Any:
+    item = items.get(key)
+    if item is None or not item.vectors:
+        raise NotFound(f"{items.prefix}{key} does not exist or has no vector")
+    return item.vectors[0]
+
+
+def _numbers(text: bytes) -> Any:
+    try:
+        return msgspec.json.decode(text)
+    except UNREADABLE as error:
+        raise click.BadParameter(f"--vector must be JSON, such as [0.1, 0.2]: {error}") from None
+
+
+def _object(text: str | None, option: str) -> dict[str, Any]:
+    from agi.core.dht.protocol.metadata import from_json
+
+    try:
+        return {} if text is None else from_json(text)
+    except ValueError as error:
+        raise click.BadParameter(f"""{option} must be JSON, such as '{{"kind": "taste"}}': {error}""") from None

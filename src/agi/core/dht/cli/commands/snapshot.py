@@ -1,0 +1,298 @@
+"""`agi-dht snapshot`, `verify-backup` and `restore`: consistent online backups."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from agi.core.dht.backup.directory import BackupDirectory, BackupFile
+from agi.core.dht.cli import output
+from agi.core.dht.cli.argument import argument
+from agi.core.dht.cli.connection import cluster_options, connected, json_option
+from agi.core.dht.cli.progress import ProgressBar
+from agi.core.dht.client.api import snapshots
+from agi.core.dht.client.api.base import core_of
+from agi.core.dht.client.api.restore import ClusterRestore, batches
+from agi.core.dht.client.api.status import fetch_status
+from agi.core.dht.client.sync.bridge import runner_of, unwrap
+from agi.core.dht.errors import BatchError, InvalidRequest, KeyFileUnusable, StorageCorrupt
+from agi.core.dht.protocol.snapshots import SnapshotInfo
+from agi.core.dht.runtime.entry_point import FILE
+
+if TYPE_CHECKING:
+    from agi.core.dht.backup.reader import OpenSnapshot
+
+
+def _path(context: click.Context, parameter: click.Parameter, value: str | None) -> Path | None:
+    if value == "":  # It would mean the working directory.
+        raise click.BadParameter("the path is empty; is a shell variable unset?")
+    return None if value is None else Path(value)
+
+
+_DIRECTORY: dict[str, Any] = {"type": click.Path(file_okay=False), "callback": _path, "metavar": "DIR"}
+_backup_argument = argument("backup", help="The directory that `snapshot --to` wrote.", **_DIRECTORY)
+_key_file_option = click.option(
+    "--key-file", "key_files", type=FILE, multiple=True, help="A key file of an encrypted snapshot. May be repeated."
+)
+
+
+@click.command()
+@click.option("--to", help="Copy the snapshot into this backup directory, and leave none on the nodes.", **_DIRECTORY)
+@click.option("--keep", type=click.IntRange(min=1), metavar="N", help="Afterwards, keep only the latest N snapshots.")
+@click.option("--max-pause", type=float, metavar="SECONDS", help="The longest pause of writes. Default: 1.")
+@click.option("--list", "listing", is_flag=True, help="List the snapshots instead of taking one.")
+@click.option("--delete", metavar="NAME", help="Delete this snapshot instead of taking one.")
+@click.option("--copy", metavar="NAME", help="With --to: copy this snapshot from the nodes instead of taking one.")
+@cluster_options()
+def snapshot(
+    to: Path | None, keep: int | None, max_pause: float | None, listing: bool, delete: str | None, copy: str | None
+) -> None:
+    """Take a consistent snapshot, and copy it to a backup.
+
+    The snapshot has all data as of one instant, with every transaction entirely or not at all. Writes pause for a
+    moment, and no node stops. It needs a majority of every key's replicas.
+
+    With --to, only the files that the directory lacks are transferred. Without it, the snapshot stays in the nodes'
+    data directories, where it does not survive the loss of their disks. --keep, --list and --delete apply to the same
+    place.
+
+    --json prints {"name", "taken_ms", "nodes", "absent": {node: reason}, "pause_ms", "deleted", and "folders" or, with
+    --to, "bytes", "transferred" and "damaged": {older snapshot: reason}}. With --list it prints {"snapshots": [{"name",
+    "taken_ms", "nodes", "complete", "bytes"}]}, and exits with code 26 if a node did not reply.
+
+    Examples:
+
+        agi-dht snapshot --to /backup/dht --keep 14
+
+        agi-dht snapshot --to /backup/dht --list
+
+        agi-dht snapshot --connect ./state
+    """
+    modes = listing + (delete is not None) + (copy is not None)
+    if modes > 1:
+        raise click.UsageError("use only one of --list, --delete and --copy")
+    if (modes and max_pause is not None) or (modes and copy is None and keep is not None):
+        raise click.UsageError("--keep and --max-pause apply only when a snapshot is taken")
+    if copy is not None and to is None:
+        raise click.UsageError("--copy needs --to")
+    if listing:
+        _list(to)
+    elif delete is not None:
+        _delete(delete, to)
+    else:
+        with connected() as client, _transfer_progress() as show:
+            if copy is not None and to is not None:
+                taken = runner_of(client)(snapshots.copy_snapshot(core_of(unwrap(client)), copy, to, keep, show))
+            else:
+                pause = 1.0 if max_pause is None else max_pause
+                taken = client.snapshot(to, keep=keep, max_pause=pause, on_progress=show)
+        _report(taken, to)
+
+
+@contextlib.contextmanager
+def _transfer_progress() -> Iterator[Callable[[int, int], None]]:
+    with contextlib.ExitStack() as stack:
+        bars: list[ProgressBar] = []
+
+        def show(done: int, total: int) -> None:
+            if not bars:
+                bars.append(stack.enter_context(ProgressBar("backed up", total, sizes=True)))
+            bars[0].advance(done - bars[0].done)
+
+        yield show
+
+
+def _report(taken: dict[str, Any], to: Path | None) -> None:
+    for node, reason in taken["absent"].items():
+        output.note(f"the snapshot is complete without {node}: {reason}")
+    for name, reason in taken.get("damaged", {}).items():
+        output.note(f"warning: {reason}; remove it with --delete {name}")
+    if output.as_json():
+        output.document(taken)
+        return
+    output.line(f"snapshot {taken['name']}: writes paused for {taken['pause_ms']:.0f} ms")
+    if to is None:
+        output.table(("node", "directory"), sorted(taken["folders"].items()))
+    else:
+        size, transferred = output.size_text(taken["bytes"]), output.size_text(taken["transferred"])
+        output.line(f"{size} in {to}, of which {transferred} were new")
+    if taken["deleted"]:
+        output.line(f"deleted {', '.join(taken['deleted'])}")
+
+
+def _list(to: Path | None) -> None:
+    found: list[tuple[SnapshotInfo, int | None]]
+    damaged: dict[str, str] = {}
+    if to is None:
+        with connected() as client:
+            infos, errors = runner_of(client)(snapshots.list_snapshots(core_of(unwrap(client))))
+        found = [(info, None) for info in infos]
+    else:
+        with contextlib.closing(BackupDirectory(to).open()) as backup:
+            manifests, damaged = backup.survey()
+        found, errors = [(manifest.info, manifest.size) for manifest in manifests], {}
+    rows: list[dict[str, Any]] = [
+        {"name": i.name, "taken_ms": i.taken_ms, "nodes": i.nodes, "complete": snapshots.is_complete(i), "bytes": size}
+        for i, size in found
+    ]
+    if output.as_json():
+        output.document({"snapshots": rows})
+    else:
+        output.table(("name", "taken", "nodes", "complete" if to is None else "size"), map(_cells, rows))
+    if damaged:
+        raise StorageCorrupt(f"some snapshots are not listed: {'; '.join(damaged.values())}")
+    for node, error in sorted(errors.items()):
+        output.note(f"error: the snapshots on {node} are not listed: {error}")
+    if errors:
+        raise click.exceptions.Exit(BatchError.exit_code)
+
+
+def _cells(row: dict[str, Any]) -> tuple[str, ...]:
+    last = ("yes" if row["complete"] else "no") if row["bytes"] is None else output.size_text(row["bytes"])
+    return row["name"], output.time_text(row["taken_ms"]), ",".join(row["nodes"]), last
+
+
+def _delete(name: str, to: Path | None) -> None:
+    if to is None:
+        with connected() as client:
+            run, core = runner_of(client), core_of(unwrap(client))
+            run(snapshots.delete_snapshot(core, run(snapshots.find_snapshot(core, name))))
+    else:
+        if name not in BackupDirectory(to).names():
+            raise InvalidRequest(f"{to} has no snapshot {name!r}")
+        with contextlib.closing(BackupDirectory(to).open(write=True)) as backup:
+            backup.delete([name])
+    output.result({"deleted": [name]}, f"deleted {name}")
+
+
+@click.command("verify-backup")
+@_backup_argument
+@click.option("--snapshot", "name", metavar="NAME", help="Only this snapshot. Default: all.")
+@_key_file_option
+@json_option
+def verify_backup(backup: Path, name: str | None, key_files: tuple[Path, ...]) -> None:
+    """Check a backup without restoring it.
+
+    Compares every file of every snapshot with its checksum, and then reads every record of the latest snapshot as a
+    restore would. This also finds damage that a node had before the backup. The records of an encrypted snapshot are
+    decrypted only with --key-file. Needs no cluster, and changes nothing.
+
+    --json prints {"snapshots": [the names of those checked], "records": the number read, or null}.
+
+    Example:
+
+        agi-dht verify-backup /backup/dht
+    """
+    from agi.core.dht.backup.reader import open_snapshot
+
+    with contextlib.closing(BackupDirectory(backup).open()) as directory:
+        names = directory.names() if name is None else [name]
+        if not names:
+            raise InvalidRequest(f"{backup} has no complete snapshot")
+        intact, manifests, damaged = set[BackupFile](), [], []
+        for each in names:
+            try:
+                manifests.append(directory.manifest(each))
+                directory.check_files(manifests[-1], intact)
+            except StorageCorrupt as error:
+                damaged.append(error.message)
+        if damaged:
+            raise StorageCorrupt(f"{len(damaged)} of {len(names)} snapshots cannot be restored: {'; '.join(damaged)}")
+        with open_snapshot(directory, max(manifests, key=lambda manifest: manifest.info.taken_ms)) as latest:
+            latest.leave_out_damaged()
+            count = None
+            if key_files or not latest.encrypted:
+                latest.unlock(key_files)
+                with ProgressBar("verified", None) as progress:
+                    for _ in batches(latest.merge.records()):
+                        progress.advance(latest.merge.count - progress.done)
+                count = latest.merge.count
+    if latest.damaged:
+        raise StorageCorrupt(f"snapshot {latest.manifest.info.name} can still be restored, but {latest.damage}")
+    read = "its records need --key-file" if count is None else f"read its {count} records"
+    text = f"the files of {len(names)} snapshots are intact; the latest is {latest.manifest.info.name}; {read}"
+    output.result({"snapshots": names, "records": count}, text)
+
+
+@click.command()
+@_backup_argument
+@click.option("--into", help="Create this data directory, instead of restoring into a cluster.", **_DIRECTORY)
+@click.option("--snapshot", "name", metavar="NAME", help="The snapshot to restore. Default: the latest.")
+@_key_file_option
+@cluster_options()
+def restore(backup: Path, into: Path | None, name: str | None, key_files: tuple[Path, ...]) -> None:
+    """Restore a backup into a new directory or cluster.
+
+    The target must be empty, so nothing is ever overwritten. A cluster may have any size, and all of its nodes must be
+    up. It serves no data until the restore has finished; after an interruption, run the same command again.
+
+    Keys keep their versions and expiry times. Locks, fences, queues, collections and roles are restored. Settings,
+    certificates and audit logs are not.
+
+    An encrypted snapshot needs the key files of its time. The first one also encrypts the directory of --into.
+
+    --json prints {"name", "taken_ms", "records": the number in the snapshot, including tombstones}.
+
+    Examples:
+
+        agi-dht restore /backup/dht --into ./state
+
+        agi-dht restore /backup/dht --connect new1:7000
+    """
+    from agi.core.dht.backup.reader import open_snapshot
+    from agi.core.dht.backup.restore import check_target, restore_directory
+
+    if into is not None:
+        context = click.get_current_context()
+        if (
+            "--connect" in context.meta
+            or context.get_parameter_source("connect") is click.core.ParameterSource.COMMANDLINE
+        ):
+            raise click.UsageError("use either --into or --connect")
+        check_target(into)
+    with contextlib.closing(BackupDirectory(backup).open()) as directory:
+        manifest = directory.choose(name)
+        directory.check_files(manifest, set())
+        with open_snapshot(directory, manifest) as opened, ProgressBar("restored", None) as progress:
+            opened.unlock(key_files)
+
+            def show(count: int) -> None:
+                progress.advance(max(0, count - progress.done))
+
+            if into is None:
+                opened.leave_out_damaged()  # Records that were sent could not be taken back.
+                _restore_cluster(opened, show)
+            else:
+                restore_directory(opened, into, next(iter(key_files), None), show)
+    for node, reason in opened.damaged.items():
+        output.note(f"the restore is complete without {node}, whose data was damaged: {reason}")
+    info, count = manifest.info, opened.merge.count
+    text = f"restored snapshot {info.name} of {output.time_text(info.taken_ms)}: {count} records"
+    output.result({"name": info.name, "taken_ms": info.taken_ms, "records": count}, text)
+
+
+def _restore_cluster(opened: OpenSnapshot, show: Callable[[int], None]) -> None:
+    from agi.core.dht.backup.restore import roles_of
+
+    with connected(create=True) as client:
+        run, core = runner_of(client), core_of(unwrap(client))
+        if opened.encrypted:
+            plain = [node for node, state in run(fetch_status(core)).items() if state.get("sealed") == {}]
+            if plain:
+                raise KeyFileUnusable(
+                    f"the snapshot is encrypted, but {', '.join(plain)} would store it as plaintext: set "
+                    "storage.key_file there, or use --into"
+                )
+        target = ClusterRestore(core, opened.manifest.info.name)
+        try:
+            if run(target.begin()):
+                for batch in batches(opened.merge.records()):
+                    run(target.send(batch))
+                    show(opened.merge.count)
+            run(target.finish(roles_of(opened)))
+        finally:
+            run(target.close())

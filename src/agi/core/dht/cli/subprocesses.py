@@ -1,0 +1,229 @@
+"""Runs a command in its own process group, so that it can be terminated together with all its children.
+
+This is shell-style job control, except that our group stays in the foreground until the command needs the terminal. We
+receive the keyboard's signals and forward them, so neither an enclosing script nor a downstream pager loses the
+terminal unnecessarily.
+
+When the command reads from the terminal or changes its modes, the kernel stops it (SIGTTIN, SIGTTOU). We then hand the
+terminal over, and reclaim it at the end. If Ctrl-Z suspends the command, we suspend too so that the shell notices, and
+both resume together.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from agi.core.dht import system
+from agi.core.dht.cli import output
+
+POLL_S = 0.05
+"""How often to check whether the child command has been suspended, or must be terminated because its lock was lost."""
+KILLED_S = 1.0
+"""How long to wait for the child command's process group to disappear after SIGKILL. Unreaped zombies would otherwise
+make the wait endless."""
+FORWARDED_SIGNALS = (
+    signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGTSTP,
+)  # fmt: skip
+_WANT_TERMINAL = (signal.SIGTTIN, signal.SIGTTOU)
+
+
+class CommandResult(NamedTuple):
+    """How a child command ended. `code` is its exit code, or -N if signal N killed it. `allowed` is False if it was
+    terminated because the caller's condition for running it, such as holding a lock, no longer held."""
+
+    code: int
+    allowed: bool
+
+
+def run(
+    command: Sequence[str], environment: Mapping[str, str], allowed: Callable[[], bool], grace_s: float
+) -> CommandResult:
+    """Runs a command, forwarding this process's signals to the command's process group.
+
+    If `allowed` returns False or an exception occurs, the group gets SIGTERM, then SIGKILL after `grace_s`, and the
+    call returns once the group is empty. Processes that have left the group are out of reach. Raises OSError.
+    """
+    group = _ProcessGroup()
+    with group.forwarding_signals():
+        child = subprocess.Popen(command, env=environment, process_group=0)
+        terminal = _Terminal(group)
+        exited = False
+        try:
+            group.begin(child.pid)
+            exited = _wait_while_allowed(child, terminal, allowed)
+        finally:
+            try:
+                if not exited:
+                    group.end(child, grace_s)
+            finally:
+                terminal.close()
+    assert child.returncode is not None
+    return CommandResult(child.returncode, exited)
+
+
+def _wait_while_allowed(child: subprocess.Popen[bytes], terminal: _Terminal, allowed: Callable[[], bool]) -> bool:
+    """Waits for the child process, polling `allowed` to see whether it may keep running. Returns True if it exited, or
+    False as soon as `allowed` returns False."""
+    while True:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            child.wait(POLL_S)
+        if not allowed():
+            return False
+        if child.returncode is not None:
+            return True
+        terminal.follow(child.pid, allowed)
+
+
+class _ProcessGroup:
+    """The process group in which a child command runs, so that signals reach the command and all its descendants."""
+
+    def __init__(self) -> None:
+        self.number = 0
+        self._early: list[int] = []
+
+    def begin(self, number: int) -> None:
+        self.number = number
+        while self._early:
+            self.send(self._early.pop(0))
+
+    def send(self, number: int) -> None:
+        try:
+            system.signal_group(self.number, number)
+        except ProcessLookupError:
+            return  # Every process in the group has exited.
+        except PermissionError as error:
+            with contextlib.suppress(OSError):  # stderr may be closed.
+                output.note(f"error: {signal.Signals(number).name} cannot be sent to the command: {error.strerror}")
+
+    def end(self, child: subprocess.Popen[bytes], grace_s: float) -> None:
+        """Terminates the group that `child` leads, and waits until it is empty."""
+        gone = False
+        try:
+            deadline = time.monotonic() + grace_s
+            self.send(signal.SIGTERM)
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                child.wait(grace_s)
+                gone = self.wait_until_empty(deadline)
+        finally:
+            if not gone:
+                self.send(signal.SIGKILL)
+                child.wait()
+                self.wait_until_empty(time.monotonic() + KILLED_S)
+
+    def wait_until_empty(self, deadline: float) -> bool:
+        """Waits for the group to become empty. Returns whether it did so before the deadline."""
+        pause = threading.Event()
+        while True:
+            try:
+                system.signal_group(self.number, 0)
+            except ProcessLookupError:
+                return True
+            except PermissionError:
+                return False  # The group now belongs to another user, so we cannot signal it.
+            if time.monotonic() >= deadline:
+                return False
+            pause.wait(POLL_S)
+
+    @contextlib.contextmanager
+    def forwarding_signals(self) -> Iterator[None]:
+        """Forwards signals to the group, except those that were ignored at startup (as under nohup)."""
+        if not _in_main_thread():
+            yield
+            return
+
+        def forward(number: int, _frame: Any) -> None:
+            if self.number:
+                self.send(number)
+            else:
+                self._early.append(number)
+
+        before = {number: signal.getsignal(number) for number in FORWARDED_SIGNALS}
+        caught = [number for number in FORWARDED_SIGNALS if before[number] not in (signal.SIG_IGN, None)]
+        for number in caught:
+            signal.signal(number, forward)
+        try:
+            yield
+        finally:
+            for number in caught:
+                signal.signal(number, before[number])
+
+
+class _Terminal:
+    """The controlling terminal, if any, and whether it has been handed to the command."""
+
+    def __init__(self, group: _ProcessGroup) -> None:
+        self._group = group
+        self._file: int | None = None
+        self._given = False
+
+    def follow(self, leader: int, allowed: Callable[[], bool]) -> None:
+        """Handles job control for the child command. If it was stopped because it needs the terminal, moves it to the
+        foreground. If Ctrl-Z suspended it, suspends this process too."""
+        if not _in_main_thread():
+            return
+        with contextlib.suppress(ChildProcessError):  # The command has exited.
+            number = system.stop_signal(leader)
+            if number is not None and number != signal.SIGSTOP:  # The sender of SIGSTOP also sends SIGCONT.
+                self._stopped(number, allowed)
+
+    def _stopped(self, number: int, allowed: Callable[[], bool]) -> None:
+        wanted = number in _WANT_TERMINAL
+        if not (wanted and self._hand_over()):
+            wanted = wanted or self._given
+            self._take_back()
+            _suspend_self(number)
+            if not allowed():
+                return  # The lock was lost in the meantime. Leave the command suspended until it is killed.
+            if wanted:
+                self._hand_over()
+        self._group.send(signal.SIGCONT)
+
+    def _hand_over(self) -> bool:
+        """Moves the command to the foreground if we hold the terminal. Returns whether it did."""
+        if self._file is None:
+            with contextlib.suppress(OSError):  # There is no terminal.
+                self._file = os.open("/dev/tty", os.O_RDWR)
+        with contextlib.suppress(OSError):  # The terminal was hung up.
+            if self._file is not None and os.tcgetpgrp(self._file) == os.getpgrp():
+                os.tcsetpgrp(self._file, self._group.number)
+                self._given = True
+                return True
+        return False
+
+    def close(self) -> None:
+        self._take_back()
+        if self._file is not None:
+            os.close(self._file)
+
+    def _take_back(self) -> None:
+        if self._given and self._file is not None:
+            # Block SIGTTOU, which would otherwise suspend a background process that calls tcsetpgrp.
+            before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
+            try:
+                with contextlib.suppress(OSError):  # The terminal was hung up.
+                    os.tcsetpgrp(self._file, os.getpgrp())
+            finally:
+                signal.pthread_sigmask(signal.SIG_SETMASK, before)
+            self._given = False
+
+
+def _suspend_self(number: int) -> None:
+    """Suspends this process until SIGCONT. Has no effect in an orphaned process group."""
+    before = signal.signal(number, signal.SIG_DFL)
+    try:
+        # Signal the current thread. Otherwise it could run on and resume the command before the process is suspended.
+        signal.pthread_kill(threading.get_ident(), number)
+    finally:
+        signal.signal(number, before)
+
+
+def _in_main_thread() -> bool:
+    """Whether this is the main thread, the only one that can handle signals."""
+    return threading.current_thread() is threading.main_thread()

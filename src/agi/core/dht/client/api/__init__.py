@@ -1,0 +1,1 @@
+"""The public client calls, one module per feature. client/async_client.py combines them into `DHTClient`."""

@@ -1,0 +1,289 @@
+"""Reads and deletes multi-key values as a whole, for backups, copies and prefix deletes. Such a value has a main key
+and further keys, called its parts, such as the chunks of a large value (parts/)."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable
+from dataclasses import dataclass, field, replace
+
+from agi.core.dht.client.api.base import CallGroup, KeyValueClient, core_of
+from agi.core.dht.client.api.large_values import READS_MAX, LargeValues
+from agi.core.dht.client.api.queue_store import ClientQueueStore
+from agi.core.dht.client.api.scan import ScanCursor, next_entries, next_keys, start_scan
+from agi.core.dht.errors import AccessDenied, BatchError, InvalidValue, StorageCorrupt, Unavailable
+from agi.core.dht.parts import claims_on, declared, is_inner, parts_below, parts_of
+from agi.core.dht.parts.large import MARK
+from agi.core.dht.queues.backup import QueueDump, queue_of
+from agi.core.dht.queues.operations import QueueKeys
+from agi.core.dht.runtime.retry import TIMEOUT_S
+from agi.core.dht.types import Consistency, Entry, encode_key
+
+PARTS_AT_ONCE = 64
+"""The approximate number of secondary keys (parts) of multi-key values that one request fetches."""
+
+
+@dataclass(frozen=True, slots=True)
+class EntryWithParts:
+    """A key together with the other keys that make up its value.
+
+    Attributes:
+        entry: the key and its value. A `put_large` value is reassembled here.
+        parts: the value's other keys. When copying, write them before `entry`.
+        lacks: a description of what is missing from the store; empty if the value is complete.
+    """
+
+    entry: Entry
+    parts: list[Entry] = field(default_factory=list)
+    lacks: str = ""
+
+
+@dataclass(slots=True)
+class PartsScan:
+    """The cursor of `iterate_whole`: the ranges left to scan and the entries already fetched.
+
+    Attributes:
+        queue: the job queue whose keys the scan is passing. Its jobs are read after that, by `dump`.
+    """
+
+    spans: deque[ScanCursor]
+    timeout: float | None
+    entries: deque[Entry] = field(default_factory=deque)
+    prefix: str = ""
+    queue: QueueKeys | None = None
+    dump: AsyncIterator[list[tuple[Entry, str]]] | None = None
+
+    @property
+    def over(self) -> bool:
+        return not (self.entries or self.spans or self.queue)
+
+    def has_passed(self, prefix: str) -> bool:
+        """Returns whether the scan, which has reached this prefix, has no more keys with it."""
+        return not self.entries[0].key.startswith(prefix) if self.entries else not self.spans
+
+
+class PartsCalls(CallGroup):
+    """The `DHTClient` methods that treat a value spread over several keys (a main key and its parts) as one unit."""
+
+    async def iterate_whole(
+        self: KeyValueClient, prefix: str = "", *, timeout: float | None = None
+    ) -> AsyncIterator[EntryWithParts]:
+        """Yields a consistent snapshot of each value under a prefix, together with any further keys that store it (its
+        parts).
+
+        Each result has `entry` (the key and value), `parts` (the other keys that make up the value) and `lacks` (what
+        is missing from the store, if anything). A `put_large` value is reassembled in `entry`. Parts are not yielded
+        separately unless `prefix` selects them. A job queue yields all of its unfinished jobs even while it is in use,
+        and its head record last. `timeout` applies to each request.
+        """
+        store = PartsStore(self)
+        cursor = store.start_scan(prefix, timeout=timeout)
+        while not cursor.over:
+            for value in await store.next_values(cursor):
+                yield value
+
+    async def delete_prefix(self: KeyValueClient, prefix: str, *, timeout: float | None = None) -> int:
+        """Deletes all keys with a prefix, and any further keys that store their values (parts, such as chunks). Returns
+        the number of keys deleted, excluding parts.
+
+        The call is not atomic: keys written concurrently may remain. `timeout` applies to each request.
+
+        Raises BatchError with the keys that failed. The remaining keys were then not attempted.
+        """
+        return await PartsStore(self).delete_prefix(prefix, lambda _: True, timeout)
+
+
+class PartsStore:
+    """Scans and deletes multi-key values as a whole (the main key and the parts that it references), through a client's
+    key-value methods."""
+
+    def __init__(self, client: KeyValueClient) -> None:
+        self._client = client
+        self._core = core_of(client)
+
+    async def delete_prefix(self, prefix: str, chosen: Callable[[Entry], bool], timeout: float | None) -> int:
+        """Deletes the keys under a prefix for which `chosen` returns True, and the chunks or other parts that their
+        values reference. Returns the number of keys deleted."""
+        count = 0
+        for span in self.start_scan(prefix, timeout=timeout).spans:
+            while not span.over:
+                named = {
+                    entry.key: _parts_to_delete(entry)
+                    for entry in await next_entries(self._core, span)
+                    if chosen(entry)
+                }
+                failure: BatchError | None = None
+                try:
+                    count += sum((await self._client.delete_many(named, timeout=timeout)).values())
+                except BatchError as error:
+                    failure = error
+                    for key in error.failed:
+                        del named[key]
+                parts = [part for own in named.values() if not await self._is_claimed(own, timeout) for part in own]
+                await self._delete_parts(parts, timeout)
+                if failure is not None:
+                    raise failure
+        return count
+
+    async def _delete_parts(self, parts: list[str], timeout: float | None) -> None:
+        """Deletes these parts and all below them. The nodes garbage-collect those that the user may not write, such as
+        the parts of a Redis collection."""
+        while parts:
+            inner = await self._parts(list(filter(is_inner, parts)), timeout)
+            try:
+                await self._client.delete_many(parts, timeout=timeout)
+            except BatchError as error:
+                if not all(isinstance(each, AccessDenied) for each in error.failed.values()):
+                    raise
+            parts = _below(inner.values())
+
+    async def _is_claimed(self, parts: list[str], timeout: float | None) -> bool:
+        """Returns whether these parts of one value may belong to another key too, or the user may not find out. The
+        nodes then garbage-collect them."""
+        if not parts or (prefix := claims_on(parts[0])) is None:
+            return False
+        cursor = start_scan(self._core, prefix, consistency=Consistency.QUORUM, timeout=timeout)
+        try:
+            while not cursor.over:
+                if await next_keys(self._core, cursor):
+                    return True
+        except AccessDenied:
+            return True
+        return False
+
+    def start_scan(self, prefix: str = "", *, timeout: float | None = None) -> PartsScan:
+        """Returns a cursor over the keys under a prefix. It skips the key ranges that hold the chunks and other parts
+        of multi-key values."""
+        if prefix != "":
+            encode_key(prefix)  # A scan would take None for the empty prefix, which matches every key.
+        span = replace(start_scan(self._core, prefix, timeout=timeout), wants_manifests=True)
+        parts = [encode_key(each.prefix) for each in declared() if not prefix.startswith(each.prefix)]
+        return PartsScan(deque(span.without(parts)), timeout, prefix=prefix)
+
+    async def next_values(self, cursor: PartsScan) -> list[EntryWithParts]:
+        """Returns the next values of the scan, or an empty list at the end."""
+        found: list[EntryWithParts] = []
+        while not found and not cursor.over:
+            if not cursor.entries and cursor.spans:
+                cursor.entries.extend(await next_entries(self._core, cursor.spans[0]))
+                if cursor.spans[0].over:
+                    cursor.spans.popleft()
+            if cursor.queue is not None and cursor.has_passed(cursor.queue.prefix):
+                found = await self._next_jobs(cursor, cursor.queue)
+                continue
+            named: list[tuple[Entry, list[str]]] = []
+            count = 0
+            while cursor.entries and count < PARTS_AT_ONCE:
+                entry = cursor.entries[0]
+                cursor.queue = cursor.queue or queue_of(entry.key, entry.value, cursor.prefix)
+                if cursor.queue is not None and not entry.key.startswith(cursor.queue.prefix):
+                    break
+                if cursor.queue is not None and QueueDump.covers(cursor.queue, entry.key):
+                    cursor.entries.popleft()
+                    continue
+                if entry.value.startswith(MARK):
+                    if not named:
+                        found = await self._reassemble(cursor.entries.popleft(), cursor.timeout)
+                    break
+                try:
+                    names = parts_of(entry.key, entry.value)
+                except InvalidValue as error:
+                    if not named:
+                        found = [EntryWithParts(cursor.entries.popleft(), lacks=error.message)]
+                    break
+                named.append((cursor.entries.popleft(), names))
+                count += len(names)
+            if named:
+                found = await self._with_parts(named, cursor.timeout)
+        return found
+
+    async def _next_jobs(self, cursor: PartsScan, queue: QueueKeys) -> list[EntryWithParts]:
+        """Returns the next keys that contain a queue's jobs, or an empty list after the last."""
+        if cursor.dump is None:
+            store = ClientQueueStore(self._client, cursor.timeout or TIMEOUT_S, lambda steps: steps.close())
+            cursor.dump = QueueDump(store, queue).entries()
+        found = await anext(cursor.dump, None)
+        if found is None:
+            cursor.queue = cursor.dump = None
+        return [EntryWithParts(entry, lacks=lacks) for entry, lacks in found or ()]
+
+    async def _reassemble(self, entry: Entry, timeout: float | None) -> list[EntryWithParts]:
+        """Reassembles a `put_large` value. Returns an empty list if it was deleted concurrently."""
+        try:
+            whole = await LargeValues(self._client).get_entry(entry.key, timeout)
+        except StorageCorrupt as error:
+            return [EntryWithParts(entry, lacks=error.message)]
+        return [] if whole is None else [EntryWithParts(whole)]
+
+    async def _with_parts(self, named: list[tuple[Entry, list[str]]], timeout: float | None) -> list[EntryWithParts]:
+        """Fetches the further keys (parts) that these entries' values reference, and returns each entry with its
+        parts."""
+        held = await self._parts([part for _, names in named for part in names], timeout)
+        found = []
+        for entry, own in named:
+            below = _below(held[name] for name in own)
+            names = await self._descend(below, held, timeout) + own
+            parts = [part for name in names if (part := held[name]) is not None]
+            is_whole = len(parts) == len(names)
+            whole = EntryWithParts(entry, parts) if is_whole else await self._reread(entry, held, timeout)
+            if whole is not None:
+                found.append(whole)
+        return found
+
+    async def _descend(
+        self, names: list[str], known: dict[str, Entry | None], timeout: float | None, level: Consistency | None = None
+    ) -> list[str]:
+        """Reads these parts and all parts below them into `known`, and returns their keys, deepest first. Parts are
+        immutable, so it skips those that it has."""
+        found: list[str] = []
+        while names:
+            known |= await self._parts([name for name in names if known.get(name) is None], timeout, level)
+            found, names = names + found, _below(known[name] for name in names)
+        return found
+
+    async def _reread(
+        self, entry: Entry, known: dict[str, Entry | None], timeout: float | None
+    ) -> EntryWithParts | None:
+        """Rereads a multi-key value of which some keys were missing, which usually means that it was replaced
+        concurrently."""
+        for _ in range(READS_MAX):
+            now = await self._core.read_entry(entry.key, Consistency.LINEARIZABLE, timeout)
+            if now is None:
+                return None
+            # A single replica may be missing some.
+            names = await self._descend(parts_of(now.key, now.value), known, timeout, Consistency.QUORUM)
+            held = {name: known[name] for name in names}
+            parts = [part for part in held.values() if part is not None]
+            if len(parts) == len(names):
+                return EntryWithParts(now, parts)
+            if now.version == entry.version:
+                lacks = next(name for name, part in held.items() if part is None)
+                return EntryWithParts(
+                    now, parts, f"{len(names) - len(parts)} of its {len(names)} parts are missing, such as {lacks!r}"
+                )
+            entry = now
+        raise Unavailable(f"other writers replaced {entry.key[:64]!r} during all {READS_MAX} attempts to read it")
+
+    async def _parts(
+        self, names: list[str], timeout: float | None, level: Consistency | None = None
+    ) -> dict[str, Entry | None]:
+        if not names:
+            return {}
+        try:
+            return await self._client.get_entries(names, consistency=level, timeout=timeout)
+        except BatchError as error:
+            raise next(iter(error.failed.values())) from None
+
+
+def _below(parts: Iterable[Entry | None]) -> list[str]:
+    """Returns the keys of the parts that these parts reference."""
+    return [name for part in parts if part is not None for name in parts_below(part.key, part.value)]
+
+
+def _parts_to_delete(entry: Entry) -> list[str]:
+    """Returns the further keys (parts) to delete along with this entry. If its value cannot be parsed, the nodes
+    garbage-collect them later."""
+    try:
+        return parts_of(entry.key, entry.value)
+    except InvalidValue:
+        return []

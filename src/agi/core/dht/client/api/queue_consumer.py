@@ -1,0 +1,187 @@
+"""Takes and finishes the jobs of one `Queue` object, and replaces its worker after that has ended."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Callable
+from typing import NamedTuple
+
+from agi.core.dht.client.api.queue_worker import POLL_S, QueueManager, QueueWorker
+from agi.core.dht.errors import ClientClosed, JobLost
+from agi.core.dht.protocol.queues import NextJobs, QueueAnswer
+from agi.core.dht.queues import admin
+from agi.core.dht.queues.operations import LoadedJob, QueueSteps
+
+ADDING_S = 1.0
+"""How much longer a worker that is about to time out waits for delayed jobs that are already due."""
+JITTER_S = 0.05
+"""Jitter, so that workers do not all poll for a delayed job at the same moment."""
+
+
+class Delivery(NamedTuple):
+    """A job, and the worker whose lease covers it."""
+
+    worker: QueueWorker
+    job: LoadedJob
+
+    @property
+    def number(self) -> int:
+        return self.job.claim.number
+
+
+class Consumer:
+    """The worker side of one `Queue` object.
+
+    Args:
+        steps: the queue operations, on a store that retries forever.
+    """
+
+    def __init__(self, manager: QueueManager, steps: QueueSteps, lease_s: float) -> None:
+        self.manager = manager
+        self.steps = steps
+        self.worker: QueueWorker | None = None
+        self._lease_s = lease_s
+        self._worker_lock = asyncio.Lock()
+
+    async def take(
+        self, timeout: float | None, ended: Delivery | None = None, halted: Callable[[], bool] = bool
+    ) -> Delivery | None:
+        """Acknowledges the job `ended`, if any, and takes the next one in the same write.
+
+        Returns None on timeout, or instead of waiting if `halted()` is true. `interrupt` makes it check that.
+        """
+        loop = asyncio.get_running_loop()
+        until = math.inf if timeout is None else loop.time() + timeout
+        while True:
+            worker = await self._ensure_worker()
+            waits = worker.listening and loop.time() < until
+            if ended is not None and ended.worker is not worker:
+                with contextlib.suppress(JobLost):
+                    await self.end(ended)
+                ended = None
+            number = worker.new_number()
+            ends = () if ended is None else (ended.job.claim,)
+            try:
+                job, answer = await self.steps.take(worker.name, number, ends, waits=waits)
+                if ended is not None:
+                    await self._after_end(ended, answer)
+                    ended = None
+            except (Exception, asyncio.CancelledError):
+                self.drop(worker, number)
+                if ended is not None:  # That job succeeded, so acknowledge it anyway.
+                    self.manager.later(self.end(ended))
+                raise
+            if job is not None and not worker.check_lease():  # It expired during the call. Retry as a new worker.
+                self.drop(worker, number)
+                continue
+            if job is not None:
+                if answer.ready:
+                    worker.wake()
+                return Delivery(worker, job)
+            worker.release(number)
+            if answer.look:  # Delayed jobs are due, and this client is enqueuing them.
+                until = max(until, loop.time() + ADDING_S)
+            if loop.time() >= until:
+                return None
+            if not waits:
+                await worker.listen()
+            if halted() or (waits and not await self._wait(worker, answer, until, halted)):
+                self.manager.later(worker.pass_on())
+                return None
+
+    def interrupt(self) -> None:
+        """Wakes all waiting `take` calls."""
+        while self.worker is not None and self.worker.wake():
+            pass
+
+    async def _wait(self, worker: QueueWorker, answer: QueueAnswer, until: float, halted: Callable[[], bool]) -> bool:
+        """Waits until a job may be available. Returns False on timeout, or when halted."""
+        loop, rng = asyncio.get_running_loop(), self.manager.core.rng
+        began, look_ms = loop.time() - answer.now_ms / 1000, answer.look_ms
+        while not halted():
+            look_at = loop.time() + POLL_S * (0.8 + 0.4 * rng.random())
+            if look_ms:
+                look_at = min(look_at, began + look_ms / 1000 + JITTER_S * rng.random())
+            if await worker.wait(min(look_at, until) - loop.time()) or worker.ended:
+                return not halted()
+            head = await self.steps.head()  # Reading the head is cheaper than a failed take.
+            # The node's clock may have been behind when it replied. If ours is ahead, the take just finds nothing.
+            now_ms = max(int(1000 * (loop.time() - began)), self.steps.store.wall_ms())
+            look_ms = head.look_ms(now_ms)
+            if head.ready or 0 < look_ms <= now_ms:
+                return not halted()
+            if loop.time() >= until:
+                break
+        return False
+
+    async def _ensure_worker(self) -> QueueWorker:
+        if self.worker is None or self.worker.ended:
+            async with self._worker_lock:
+                if self.manager.closed:
+                    raise ClientClosed("the client is closed")
+                if self.worker is None or self.worker.ended:
+                    worker = QueueWorker(self.manager, self.steps, self._lease_s)
+                    await worker.begin()
+                    self.worker = self.manager.workers[worker.name] = worker
+        return self.worker
+
+    async def is_drained(self) -> bool:
+        """Returns whether the queue is drained, apart from jobs that this client's application got from `take`."""
+        steps = self.steps
+        own = {(worker.name, number) for worker in self.manager.workers.values() for number in worker.manual}
+        head = await steps.head()
+        if any((taken.worker, taken.number) not in own for taken in head.taken):
+            return False  # The usual answer, without the write that asks for the time.
+        now_ms = await steps.now_ms()
+        if await admin.is_drained(steps, now_ms, own):
+            return True
+        await steps.relay_abandoned()
+        if not 0 < head.look_ms(now_ms) <= now_ms:
+            await steps.schedule_sweep()
+        return False
+
+    async def end(self, delivery: Delivery) -> None:
+        """Acknowledges a job. Raises JobLost."""
+        answer = await self.steps.change(NextJobs(delivery.worker.name, ends=[delivery.job.claim]))
+        await self._after_end(delivery, answer)
+        if answer.lost and not delivery.worker.check_lease():
+            raise _lost(delivery)
+
+    async def _after_end(self, delivery: Delivery, answer: QueueAnswer) -> None:
+        """Cleans up after acknowledging a job. Only this worker can finish its jobs while it has the lease, so if the
+        job was already gone, an earlier attempt of this call acknowledged it."""
+        worker, job = delivery
+        worker.release(delivery.number)
+        if job.stored.key and (not answer.lost or worker.check_lease()):
+            await self.steps.mark_done(job.stored)
+
+    async def fail(self, delivery: Delivery, error: str, delay_s: float) -> None:
+        """Reports a failed attempt. Raises JobLost."""
+        had = await self.steps.fail(delivery.job, error, delay_s)
+        delivery.worker.release(delivery.number)
+        if not had and not delivery.worker.check_lease():
+            raise _lost(delivery)
+
+    async def hand_back(self, worker: QueueWorker, number: int) -> None:
+        """Requeues a job that this worker has or may have been given, without counting an attempt."""
+        worker.release(number)
+        await self.steps.change(NextJobs(worker.name, back=[number]))
+
+    def drop(self, worker: QueueWorker, number: int) -> None:
+        """Hands a job back in the background."""
+        worker.release(number)
+        self.manager.later(self.hand_back(worker, number))
+
+
+async def outcome_of(task: asyncio.Task[None]) -> None:
+    """Waits for a task of `QueueWorker.finish`, and raises its error. Cancelling the caller leaves the task running."""
+    await asyncio.wait((task,))
+    if task.cancelled():
+        raise ClientClosed("the client is closed")
+    task.result()
+
+
+def _lost(delivery: Delivery) -> JobLost:
+    return JobLost(f"the worker's lease expired, so job {delivery.job.id} may have been redelivered")

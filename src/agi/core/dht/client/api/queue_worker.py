@@ -1,0 +1,323 @@
+"""A queue worker: one lease that covers all of its jobs, and a wake-up key that it watches while idle (Q7, Q9).
+
+The lease is renewed for as long as the process runs, however long a job takes, and by the lease keeper if a job blocks
+the interpreter. A worker whose lease is not renewed cancels its jobs before they can be redelivered. It then restarts
+under a new name, so that cleanup of the old worker cannot affect its new jobs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import logging
+import math
+from collections import deque
+from collections.abc import Coroutine, Iterator
+from typing import Any
+
+from agi.core.dht.client.api.base import KeyValueClient, core_of
+from agi.core.dht.client.api.queue_keeper import KeptLease, LeaseKeeper, worker_place
+from agi.core.dht.errors import DHTError
+from agi.core.dht.protocol.locks import MARGIN, RENEW_AFTER
+from agi.core.dht.protocol.queues import NextJobs
+from agi.core.dht.queues.operations import QueueSteps
+from agi.core.dht.runtime.clock import SystemClock
+from agi.core.dht.runtime.tasks import cancel_all
+
+_log = logging.getLogger("agi.core.dht.client")
+
+SLICE_S = 0.5
+"""Timers stop while the machine is suspended, so a worker checks its clock at least this often."""
+POLL_S = 10.0
+"""An idle worker polls the queue this often, in case the client that should have woken it has crashed."""
+LISTEN_S = 1.0
+"""How long a worker waits for the watch on its wake-up key to be established."""
+WATCH_AGAIN_S = 1.0
+CLOSE_WAIT_S = 1.0
+"""How long `close` waits to requeue this client's jobs. Any that remain are redelivered when the lease expires."""
+
+
+class QueueManager:
+    """The state that a client's queues share: their workers and background operations.
+
+    Args:
+        settings: the arguments with which another process can create a client like this one, or None if it cannot.
+
+    Attributes:
+        workers: the running workers, by name.
+        closed: whether the client is closing, so that no new worker may start.
+        simulated: whether the client runs on a simulated clock, and therefore leaves signals and processes alone.
+    """
+
+    def __init__(self, client: KeyValueClient, settings: dict[str, Any] | None) -> None:
+        self.client = client
+        self.core = core_of(client)
+        self.workers: dict[str, QueueWorker] = {}
+        self.closed = False
+        self.simulated = type(self.core.clock) is not SystemClock
+        self.keeper = LeaseKeeper(self.core, None if self.simulated else settings)
+        self._tasks: dict[asyncio.Task[None], None] = {}
+
+    def later(self, steps: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Runs a queue operation in the background."""
+        task = asyncio.get_running_loop().create_task(steps, name="queue")
+        self._tasks[task] = None
+        task.add_done_callback(self._finished)
+        return task
+
+    def _finished(self, task: asyncio.Task[None]) -> None:
+        del self._tasks[task]
+        if not task.cancelled():
+            with _errors_logged():
+                task.result()
+
+    async def flush(self) -> None:
+        """Waits briefly for the background operations, and for those that they start."""
+        until = self.core.clock.monotonic() + CLOSE_WAIT_S
+        while self._tasks and (left_s := until - self.core.clock.monotonic()) > 0:
+            await asyncio.wait([*self._tasks], timeout=left_s)
+
+    async def close(self) -> None:
+        """Stops all workers and requeues their jobs."""
+        self.closed = True
+        self.keeper.close()
+        closing = [asyncio.create_task(worker.close()) for worker in self.workers.values()]
+        if pending := [*closing, *self._tasks]:
+            await asyncio.wait(pending, timeout=CLOSE_WAIT_S)
+        await cancel_all([*closing, *self._tasks])
+
+
+@contextlib.contextmanager
+def _errors_logged() -> Iterator[None]:
+    try:
+        yield
+    except DHTError as error:
+        _log.info("a background queue operation failed and is left to other workers: %s", error)
+
+
+class QueueWorker:
+    """Holds the lease for the jobs that one `Queue` object has taken, and wakes the tasks that wait for a job.
+
+    Args:
+        steps: the queue operations, on a store that retries forever.
+
+    Attributes:
+        name: the worker's name in the head record.
+        held: the numbers of the jobs that it has or is about to get, each with the task running it, if any.
+        manual: those of them that the application got from `take`.
+        ended: whether it has stopped taking jobs.
+        lost: whether its lease expired before it could be renewed.
+    """
+
+    def __init__(self, manager: QueueManager, steps: QueueSteps, lease_s: float) -> None:
+        self.name = manager.core.rng.randbytes(6).hex()
+        self.held: dict[int, asyncio.Future[object] | None] = {}
+        self.manual: set[int] = set()
+        self.ended = False
+        self.lost = False
+        self._manager = manager
+        self._clock = manager.core.clock
+        self._rng = manager.core.rng
+        self._steps = steps
+        self._lease_s = lease_s
+        self._numbers = itertools.count(1)
+        self._lease_until = 0.0
+        self._kept: KeptLease | None = None
+        self._deadlines: dict[int, float] = {}
+        self._renew_at = 0.0
+        self._used_at = 0.0
+        self._waiting: deque[asyncio.Future[None]] = deque()
+        self._listening = asyncio.Event()
+        self._tasks: list[asyncio.Task[None]] = []
+        self._finishing: set[asyncio.Task[None]] = set()
+
+    async def begin(self) -> None:
+        """Acquires the lease and starts renewing it."""
+        await self._manager.keeper.start(self._lease_s)
+        self._used_at = self._clock.boottime()
+        await self._renew()
+        self._kept = self._manager.keeper.register(self._steps.keys.worker(self.name), self._lease_s, self._used_at)
+        self._spawn(self._keep(), "keep")
+        self._spawn(self._relay(), "relay")
+
+    def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        self._tasks.append(asyncio.create_task(work, name=f"queue worker {self.name}: {name}"))
+
+    def new_number(self) -> int:
+        """Reserves and returns the number for the next job."""
+        self._used_at = self._clock.boottime()
+        self.held[number := next(self._numbers)] = None
+        return number
+
+    def finish(self, steps: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Acknowledges or fails a job in a task of its own. Stopping halfway would strand or duplicate the job."""
+        task = self._manager.later(steps)
+        self._finishing.add(task)
+        task.add_done_callback(self._finishing.discard)
+        return task
+
+    def release(self, number: int) -> None:
+        """Forgets a job that is finished or handed back."""
+        self.held.pop(number, None)
+        self.manual.discard(number)
+        if self._deadlines.pop(number, None) is not None:
+            self._publish_deadline()
+
+    def set_time_limit(self, number: int, seconds: float) -> None:
+        """Sets a job's time limit. The keeper stops renewing the lease once all running jobs have exceeded theirs."""
+        self._deadlines[number] = self._clock.boottime() + seconds
+        self._publish_deadline()
+
+    def _publish_deadline(self) -> None:
+        if self._kept is not None:
+            self._kept.set_deadline(max(self._deadlines.values(), default=math.inf))
+
+    # --- the lease
+
+    def check_lease(self) -> bool:
+        """Returns whether the lease is still valid, or was given up in good order. Otherwise cancels all jobs."""
+        if not self.ended and (now := self._clock.boottime()) >= self._lease_until:
+            if self._kept is not None:
+                self._lease_until = max(self._lease_until, self._kept.kept_at + (1 - MARGIN) * self._lease_s)
+            if now >= self._lease_until:
+                self._lose()
+        return not self.lost
+
+    async def _renew(self) -> None:
+        sent = self._clock.boottime()
+        await self._steps.renew(self.name, worker_place(), self._lease_s)
+        self._lease_until = max(self._lease_until, sent + (1 - MARGIN) * self._lease_s)
+        if self._kept is not None:
+            self._kept.renewed(sent)
+        self._renew_at = sent + RENEW_AFTER * self._lease_s * (0.8 + 0.2 * self._rng.random())
+
+    async def _keep(self) -> None:
+        """Renews the lease while there are jobs or waiting tasks, and requeues the jobs of dead workers."""
+        renewing: asyncio.Task[None] | None = None
+        try:
+            while True:
+                await asyncio.sleep(min(SLICE_S, self._lease_s / 16))
+                now = self._clock.boottime()
+                if not self.check_lease():
+                    return
+                if renewing is not None and not renewing.done():
+                    continue
+                if self.held or self._waiting:
+                    self._used_at = now
+                elif now >= self._used_at + self._lease_s:
+                    break
+                if now >= self._renew_at:
+                    self._renew_at = now + RENEW_AFTER * self._lease_s
+                    renewing = asyncio.create_task(self._maintain_leases())
+        finally:
+            self._end()
+            await cancel_all([*self._tasks[1:], *([renewing] if renewing is not None else [])])
+            self._manager.workers.pop(self.name, None)
+        self._steps.store.later(self._steps.leave(self.name))
+
+    def _end(self) -> None:
+        self.ended = True
+        if self._kept is not None:
+            self._kept.release()
+            self._kept = None
+
+    async def _maintain_leases(self) -> None:
+        try:
+            await self._renew()
+            await self._requeue_abandoned()
+        except DHTError as error:  # The error is permanent, so this worker's next call raises it too.
+            _log.info("a worker cannot maintain its lease: %s", error)
+
+    async def _requeue_abandoned(self) -> None:
+        head = await self._steps.head()
+        await self._steps.free_dead(head)
+        # A delayed duplicate of a retried command may have assigned this worker a job that it does not know of (Q2).
+        unknown = [taken.number for taken in head.taken if taken.worker == self.name and taken.number not in self.held]
+        if unknown:
+            await self._steps.change(NextJobs(self.name, back=unknown))
+
+    async def _relay(self) -> None:
+        """Relays abandoned outbox entries (Q12). This has its own task, because a scan must not delay a renewal."""
+        while True:
+            await asyncio.sleep(POLL_S)
+            with _errors_logged():
+                await self._steps.relay_abandoned()
+
+    def _lose(self) -> None:
+        """Cancels all jobs after the lease has expired, because they may be redelivered now."""
+        self.lost = self.ended = True
+        if self.held:
+            _log.warning("a worker could not renew its lease in time and is cancelling its jobs")
+        for task in self.held.values():
+            if task is not None:
+                task.cancel()
+        while self._waiting:
+            self.wake()
+
+    async def close(self) -> None:
+        """Stops the worker and requeues its jobs."""
+        self._end()
+        await cancel_all(self._tasks)
+        while self._waiting:
+            self.wake()
+        if self._finishing:
+            await asyncio.wait(self._finishing)
+        if not self.lost:
+            await self._steps.leave(self.name)
+
+    # --- waiting
+
+    async def listen(self) -> None:
+        """Starts watching the wake-up key, and waits until the watch is established."""
+        if self.ended:  # Nothing would cancel a task started now. The caller continues with a new worker.
+            return
+        if len(self._tasks) == 2:
+            self._spawn(self._listen(), "listen")
+        try:
+            async with asyncio.timeout(LISTEN_S):
+                await self._listening.wait()
+        except TimeoutError:
+            self._listening.set()  # Polling covers for the missing watch.
+
+    @property
+    def listening(self) -> bool:
+        return self._listening.is_set()
+
+    async def _listen(self) -> None:
+        while True:
+            try:
+                async with self._manager.client.watch(self._steps.keys.bell(self.name)) as watch:
+                    async for event in watch:
+                        self._listening.set()
+                        if not event.complete and event.value is not None and not self.wake():
+                            self._steps.store.later(self.pass_on())
+            except DHTError as error:
+                _log.info("a worker cannot watch its wake-up key: %s", error)
+                await asyncio.sleep(WATCH_AGAIN_S)
+
+    async def pass_on(self) -> None:
+        """Tells the queue that this worker is no longer waiting, so that another is woken if there are jobs."""
+        await self._steps.change(NextJobs(self.name))
+
+    def wake(self) -> bool:
+        """Wakes the task that has waited longest. Returns False if none is waiting."""
+        while self._waiting:
+            if not (waiting := self._waiting.popleft()).done():
+                waiting.set_result(None)
+                return True
+        return False
+
+    async def wait(self, seconds: float) -> bool:
+        """Waits for a wake-up. Returns False on timeout."""
+        woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting.append(woken)
+        try:
+            async with asyncio.timeout(max(0.001, seconds)):
+                await woken
+            return True
+        except TimeoutError:
+            return False
+        finally:
+            if woken in self._waiting:
+                self._waiting.remove(woken)

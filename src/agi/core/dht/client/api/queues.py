@@ -1,0 +1,351 @@
+"""Job queues (`DHTClient.queue`) with at-least-once delivery, for any number of producers and workers on any hosts.
+
+queues/operations.py implements the operations, and protocol/queues.py the state machine of the head record. Each
+`Queue` object that takes jobs has one worker (client/api/queue_worker.py), which starts with the first job and stops
+when it is idle.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from typing import Any
+
+from agi.core.dht.client.api.base import CallGroup
+from agi.core.dht.client.api.queue_consumer import Consumer, Delivery, outcome_of
+from agi.core.dht.client.api.queue_signals import stopped_by_sigterm
+from agi.core.dht.client.api.queue_store import ClientQueueStore
+from agi.core.dht.client.api.queue_work import CHECK_FIRST_S, CHECK_MAX_S, WorkLoop, check_job_function
+from agi.core.dht.client.api.queue_worker import QueueManager
+from agi.core.dht.client.api.transactions import Transaction, after_commit, current_transaction, is_inside
+from agi.core.dht.errors import DHTError, InvalidKey, InvalidRequest, InvalidTTL, TimedOut
+from agi.core.dht.protocol.locks import LEASE_MS_MAX
+from agi.core.dht.protocol.queues import NextJobs
+from agi.core.dht.queues import admin, backup
+from agi.core.dht.queues.admin import DeadJob, QueueStatus
+from agi.core.dht.queues.operations import TAKEOVER_S, QueueKeys, QueueSteps
+from agi.core.dht.runtime.loop_affinity import Unsendable
+from agi.core.dht.runtime.retry import TIMEOUT_S
+from agi.core.dht.types import check_timeout, real_number, whole_number
+
+LEASE_S_MIN = 1.0
+DELAY_S_MAX = 366 * 86400.0
+CONCURRENCY_MAX = 1024
+GRACE_S = 8.0
+"""The default grace period, which ends before Docker kills a container (10 s)."""
+RELAY_WAIT_S = 1.0
+"""How long a committed transaction waits for its jobs to reach the queue. The rest happens in the background."""
+
+
+class Job(Unsendable):
+    """A job delivered to this worker by `Queue.take`. Finish it with `done` or `fail`.
+
+    Attributes:
+        id: the job's id, which stays the same across retries.
+        body: the payload passed to `add`.
+        key: its idempotency key, or an empty string.
+        tries: the number of earlier failed attempts.
+    """
+
+    _instead = "a job cannot be copied or sent to another process: send its body, and finish it here"
+
+    def __init__(self, queue: Queue, delivery: Delivery) -> None:
+        job = delivery.job
+        self.id, self.body, self.key, self.tries = job.id, job.stored.body, job.stored.key, job.tries
+        self._queue = queue
+        self._delivery = delivery
+        self._finishing: asyncio.Task[None] | None = None
+
+    def __repr__(self) -> str:
+        return f"<Job {self.id} of {self._queue.name!r}>"
+
+    async def done(self) -> None:
+        """Acknowledges the job as complete.
+
+        Raises JobLost if this worker's lease expired, in which case the job may have been redelivered.
+        """
+        await self._finish(lambda: self._queue._consumer.end(self._delivery))
+
+    async def fail(self, error: object = "", *, delay: float = 0.0) -> None:
+        """Marks this attempt as failed, so that the job is retried after `delay` seconds.
+
+        After its last attempt, the job moves to the dead-letter queue with `error`. Raises JobLost if this worker's
+        lease expired.
+        """
+        text, delay_s = str(error), _seconds("delay", delay, DELAY_S_MAX)
+        await self._finish(lambda: self._queue._consumer.fail(self._delivery, text, delay_s))
+
+    async def _finish(self, steps: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Finishes the job even if the caller is cancelled. A further call then only waits for that outcome."""
+        worker = self._delivery.worker
+        if self._finishing is None:
+            if self._delivery.number not in worker.held:
+                raise InvalidRequest(f"job {self.id} was already finished with done() or fail()")
+            self._finishing = worker.finish(steps())
+        try:
+            await outcome_of(self._finishing)
+        except DHTError:
+            self._finishing = None
+            raise
+        self._finishing = None
+
+
+class Queue(Unsendable):
+    """A job queue with at-least-once delivery, returned by `DHTClient.queue`. Any number of clients can share it.
+
+    Attributes:
+        name: the queue's name.
+    """
+
+    _instead = "a queue cannot be copied or sent to another process: call queue() on a client in that process"
+
+    def __init__(self, manager: QueueManager, name: str, *, lease: float, tries: int) -> None:
+        lease_s, count = real_number(lease), whole_number(tries)
+        if lease_s is None or not LEASE_S_MIN <= lease_s <= LEASE_MS_MAX / 1000:
+            raise InvalidTTL(
+                f"lease must be between {LEASE_S_MIN:g} and {LEASE_MS_MAX // 1000} seconds; got {lease!r:.40}"
+            )
+        if count is None or count < 1:
+            raise InvalidRequest(f"tries must be a positive integer; got {tries!r:.40}")
+        self.name = name
+        self._manager = manager
+        self._tries = count
+        self._keys = QueueKeys(name)
+        self._adding = self._steps(TIMEOUT_S)
+        self._working = self._steps(math.inf)
+        self._consumer = Consumer(manager, self._working, lease_s)
+        self._loops: list[WorkLoop] = []
+        self._stopped = False
+
+    def __repr__(self) -> str:
+        return f"<Queue {self.name!r}>"
+
+    def _steps(self, patience_s: float) -> QueueSteps:
+        return QueueSteps(
+            ClientQueueStore(self._manager.client, patience_s, self._manager.later), self._keys, self._tries
+        )
+
+    # --- producers
+
+    async def add(
+        self,
+        body: bytes,
+        *,
+        delay: float = 0.0,
+        key: str = "",
+        timeout: float | None = None,
+        tx: Transaction | None = None,
+    ) -> None:
+        """Appends a job to the queue, immediately or after `delay` seconds.
+
+        `key` is an idempotency key: within one day, a job with the same key is added only once. Inside a transaction's
+        function, or with its `tx`, the job is added if and only if the transaction commits.
+
+        Raises InvalidValue, InvalidKey, Unavailable, and OutcomeUnknown if the job may have been added. With a `key`,
+        retrying is safe.
+        """
+        delay_s, steps = _seconds("delay", delay, DELAY_S_MAX), self._within(timeout)
+        if not isinstance(key, str):
+            raise InvalidKey(f"a job's idempotency key must be a str; got {key!r:.40}")
+        if tx := self._transaction(tx, timeout, idempotent=bool(key)):
+            self._add_on_commit(tx, [body], delay_s, key)
+        elif key:
+            await steps.add_once(body, delay_s, key, min(TAKEOVER_S, (timeout or math.inf) / 3))
+        else:
+            await steps.add([body], delay_s)
+
+    async def add_many(
+        self,
+        bodies: Iterable[bytes],
+        *,
+        delay: float = 0.0,
+        timeout: float | None = None,
+        tx: Transaction | None = None,
+    ) -> None:
+        """Appends any number of jobs, in order.
+
+        Up to 4,096 jobs or 4 MiB are added atomically. If a larger call fails, its first jobs may have been added. In a
+        transaction, as in `add`, the jobs count towards its size limit.
+        """
+        if isinstance(bodies, bytes | str):
+            raise InvalidRequest("add_many() takes a list of bodies: use add() for a single job")
+        delay_s = _seconds("delay", delay, DELAY_S_MAX)
+        if tx := self._transaction(tx, timeout):
+            self._add_on_commit(tx, bodies, delay_s, "")
+        else:
+            await self._within(timeout).add(bodies, delay_s)
+
+    def _transaction(self, tx: object, timeout: float | None, *, idempotent: bool = False) -> Transaction | None:
+        """Returns the transaction that new jobs belong to: `tx`, or else the one that this client is running."""
+        if tx is None:
+            current = current_transaction(self._manager.core)
+            if current is None and is_inside() and not idempotent:  # The other client may use another cluster.
+                raise InvalidRequest("inside another client's transaction, add jobs with `tx=tx` or an idempotency key")
+            return current
+        if not isinstance(tx, Transaction):
+            raise InvalidRequest(f"tx must be the argument of a transaction's function; got {tx!r:.40}")
+        if timeout is not None:
+            raise InvalidRequest("timeout cannot be combined with tx: pass it to transact()")
+        return tx
+
+    def _add_on_commit(self, tx: Transaction, bodies: Iterable[bytes], delay_s: float, key: str) -> None:
+        """Writes the jobs to the queue's outbox, and relays them after the commit (Q12)."""
+        entry = self._adding.outbox_entry(bodies, delay_s, key)
+        tx.put(*entry)
+
+        async def relay() -> None:
+            await asyncio.wait([self._manager.later(self._adding.relay(*entry))], timeout=RELAY_WAIT_S)
+
+        after_commit(tx, relay)
+
+    async def join(
+        self, *, timeout: float | None = None, progress: Callable[[QueueStatus], object] | None = None
+    ) -> QueueStatus:
+        """Waits until the queue is drained: no job is waiting, running or awaiting a retry. Returns its status then.
+
+        Dead-lettered jobs, and delayed jobs that are not due, do not count. `progress` is called with the status about
+        once a second. Raises TimedOut after `timeout` seconds. With None, waits forever, also through outages.
+        """
+        if progress is not None and not callable(progress):
+            raise InvalidRequest(f"progress must be a function; got {progress!r:.40}")
+        seconds = math.inf if timeout is None else _seconds("timeout", timeout, DELAY_S_MAX)
+        clock = self._manager.core.clock
+        until, report_at, pause_s = clock.monotonic() + seconds, 0.0, CHECK_FIRST_S
+        while True:
+            steps = self._working if timeout is None else self._steps(max(until - clock.monotonic(), CHECK_MAX_S))
+            if await admin.is_drained(steps, clock.wall_ms()):
+                return await admin.status(steps)
+            if progress is not None and clock.monotonic() >= report_at:
+                report_at = clock.monotonic() + CHECK_MAX_S
+                progress(await admin.status(steps))
+            if (left_s := until - clock.monotonic()) <= 0:
+                raise TimedOut(f"queue {self.name!r} was not drained within {seconds:g} s")
+            await asyncio.sleep(min(pause_s, left_s))
+            pause_s = min(2 * pause_s, CHECK_MAX_S)
+
+    # --- operators
+
+    async def status(self) -> QueueStatus:
+        """Returns the number of waiting jobs, each worker's running jobs, and how long the next job has waited."""
+        return await admin.status(self._adding)
+
+    async def dead(self) -> AsyncIterator[DeadJob]:
+        """Yields the jobs in the dead-letter queue, which have failed their last attempt."""
+        async for _, _, job in admin.dead_jobs(self._adding):
+            yield job
+
+    async def retry_dead(self) -> int:
+        """Requeues all dead-lettered jobs with their attempt counts reset. Returns their number."""
+        return await admin.retry_dead(self._adding)
+
+    async def drop_dead(self) -> int:
+        """Deletes all dead-lettered jobs. Returns their number."""
+        return await admin.drop_dead(self._adding)
+
+    async def repair(self) -> tuple[int, int]:
+        """Requeues the jobs of dead workers now, and deletes chunks orphaned by crashed producers.
+
+        Returns the number of dead workers and of deleted chunks. Running workers also requeue such jobs automatically.
+        """
+        return await admin.repair(self._adding)
+
+    def _within(self, timeout: float | None) -> QueueSteps:
+        return self._adding if timeout is None else self._steps(check_timeout(timeout))
+
+    # --- workers
+
+    async def work(
+        self,
+        function: Callable[[bytes], Awaitable[object]],
+        *,
+        concurrency: int = 1,
+        idle: float | None = None,
+        time_limit: float | None = None,
+        grace: float = GRACE_S,
+    ) -> int:
+        """Runs a worker: calls `function` with the body of each job. Returns the number of jobs that succeeded.
+
+        A job is acknowledged when the function returns. If the function raises, the job is retried with exponential
+        backoff: after 1 s, then 2 s, and so on. If the call is cancelled, its running jobs are requeued. Cluster
+        failures do not stop the worker. Unless the application handles SIGTERM, a worker in the main thread shuts down
+        as with `stop` before that signal ends the process.
+
+        Args:
+            concurrency: the maximum number of jobs to run at a time.
+            idle: return after this many seconds without a job, once the queue is drained (see `join`). None runs
+                forever.
+            time_limit: an attempt that takes longer than this many seconds is cancelled, and counts as failed.
+            grace: how many seconds running jobs get to finish after `stop` or SIGTERM.
+        """
+        count, idle_s = whole_number(concurrency), None if idle is None else _seconds("idle", idle, DELAY_S_MAX)
+        if count is None or not 1 <= count <= CONCURRENCY_MAX:
+            raise InvalidRequest(f"concurrency must be between 1 and {CONCURRENCY_MAX}; got {concurrency!r:.40}")
+        check_job_function(function)
+        limit_s = None if time_limit is None else _seconds("time_limit", time_limit, DELAY_S_MAX)
+        if limit_s == 0:
+            raise InvalidRequest("time_limit must be positive, or None for no limit; got 0")
+        loop = WorkLoop(self._consumer, function, idle_s, limit_s, _seconds("grace", grace, DELAY_S_MAX))
+        self._loops.append(loop)
+        try:
+            if self._stopped:
+                return 0
+            async with contextlib.nullcontext() if self._manager.simulated else stopped_by_sigterm(loop.stop):
+                return await loop.run(count)
+        finally:
+            self._loops.remove(loop)
+
+    def stop(self) -> None:
+        """Makes the `work` calls of this object shut down gracefully, and later ones return at once.
+
+        They take no more jobs, and give running jobs their `grace` period. Jobs that are unfinished then are handed
+        back without using up an attempt. This call does not wait, and is safe in a job, a signal handler or any thread.
+        """
+        self._stopped = True
+        for loop in self._loops.copy():
+            loop.stop()
+
+    async def take(self, *, timeout: float | None = None) -> Job | None:
+        """Returns the next job, or None if none arrives within `timeout` seconds. With None, waits forever.
+
+        The job belongs to this client until you call its `done` or `fail`, or the client closes or crashes.
+        """
+        delivery = await self._consumer.take(None if timeout is None else _seconds("timeout", timeout, DELAY_S_MAX))
+        if delivery is None:
+            return None
+        delivery.worker.manual.add(delivery.number)
+        return Job(self, delivery)
+
+
+async def restore_head(queue: Queue, dumped: bytes) -> None:
+    """Merges a dumped head record into a queue that may be in use. The dump's other keys must already be stored."""
+    steps = queue._adding
+    name = steps.store.new_id()
+    await queue._manager.client.update(steps.keys.head, lambda value: backup.merged(value, dumped, name))
+    await steps.change(NextJobs(""))  # This wakes a worker.
+    await queue._manager.flush()
+
+
+class QueueCalls(CallGroup):
+    """The job queue method of `DHTClient`."""
+
+    _queues: QueueManager
+
+    def queue(self, name: str, *, lease: float = 30.0, tries: int = 5) -> Queue:
+        """Returns the job queue with this name. Any number of clients can add jobs to it and run them (docs/queue.md).
+
+        Args:
+            lease: if a worker crashes, its jobs are redelivered after about this many seconds.
+            tries: a job moves to the dead-letter queue after this many failed attempts, including worker crashes.
+
+        Raises InvalidKey, InvalidTTL, InvalidRequest.
+        """
+        return Queue(self._queues, name, lease=lease, tries=tries)
+
+
+def _seconds(what: str, value: object, most: float) -> float:
+    seconds = real_number(value)
+    if seconds is None or not 0 <= seconds <= most:
+        raise InvalidRequest(f"{what} must be between 0 and {most:g} seconds; got {value!r:.40}")
+    return float(seconds)

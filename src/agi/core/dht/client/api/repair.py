@@ -1,0 +1,81 @@
+"""On-demand anti-entropy repair. The client starts a repair on one node at a time and polls its progress.
+
+A progress report (repair/antientropy.py) has these fields:
+
+- "running", "peers" (the number of peers to compare with) and "done" (the number finished);
+- "ranges" and "differing_ranges";
+- "differences": keys that were stale on one side;
+- "young": keys skipped because they were being written;
+- "keys_sent", "keys_received", "bytes_sent" and "bytes_received";
+- "failed": the reason for each peer that failed;
+- "progress": None, or the "peer", "done" (0 to 1), "keys" and "left_s" of a comparison that has run for over a second;
+- after a repair with `lose_data`: the number of keys "given_up", and the names of those "dropped" and "replaced".
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from agi.core.dht.client.core.session import ClientSession
+from agi.core.dht.errors import DHTError, InvalidRequest, Overloaded
+
+POLL_S = 0.1
+POLL_FAILURES_MAX = 20
+"""The client gives up on a node after this many consecutive failed polls."""
+TOKENS = 1 << 64
+
+
+async def run_repairs(
+    session: ClientSession,
+    names: Sequence[str],
+    tokens: tuple[int, int] | None,
+    on_progress: Callable[[str, dict[str, Any]], object] | None,
+    lose_data: bool,
+) -> dict[str, dict[str, Any]]:
+    """Repairs the nodes one at a time and returns the final report of each. Raises InvalidRequest."""
+    key = b""
+    if tokens is not None:
+        first, last = tokens
+        if not 0 <= first <= last < TOKENS:
+            raise InvalidRequest(f"a token range must satisfy 0 <= first <= last < 2^64; got {first}-{last}")
+        key = first.to_bytes(8, "big") + last.to_bytes(8, "big")
+    unknown = sorted(set(names) - session.cluster.nodes.keys())
+    if unknown:
+        raise InvalidRequest(f"there is no node {unknown[0]!r} in the cluster")
+    states: dict[str, dict[str, Any]] = {}
+    for name in names:
+        try:
+            states[name] = await _repair(session, name, "give_up" if lose_data else "repair", key, on_progress)
+        except DHTError as error:
+            states[name] = {"error": str(error)}
+    return states
+
+
+async def _repair(
+    session: ClientSession,
+    name: str,
+    what: str,
+    key: bytes,
+    on_progress: Callable[[str, dict[str, Any]], object] | None,
+) -> dict[str, Any]:
+    state: dict[str, Any] = await session.query(name, what, key)
+    failures = 0
+    while state["running"]:
+        if on_progress is not None:
+            on_progress(name, state)
+        await asyncio.sleep(POLL_S)
+        try:
+            state = await session.query(name, "repair_state")
+        except Overloaded:
+            continue
+        except DHTError:
+            failures += 1
+            if failures >= POLL_FAILURES_MAX:
+                raise
+        else:
+            failures = 0
+    if on_progress is not None:
+        on_progress(name, state)
+    return state

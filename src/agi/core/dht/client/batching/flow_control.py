@@ -1,0 +1,123 @@
+"""Flow control for reads of large values: limits the keys per request and the bytes in flight.
+
+A node's reply is at most one frame. The client estimates value sizes from its recent reads, and splits a large batch
+into parts that each fit a reply. A window limits the parts in flight and the rest are queued, so neither the links nor
+this process buffer everything at once.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Any
+
+from agi.core.dht.client.batching.batch import Batch, Sink
+from agi.core.dht.errors import DHTError
+from agi.core.dht.protocol.record_sizes import RecordSizes
+from agi.core.dht.types import BATCH_BYTES_MAX
+
+PACED_BYTES = BATCH_BYTES_MAX // 4
+"""Read batches whose expected reply is smaller than this bypass flow control and are sent immediately."""
+PART_BYTES = BATCH_BYTES_MAX - 64 * 1024
+"""The target reply size when a large read is split into smaller batches. It is below the maximum reply size because
+record sizes vary."""
+WINDOW_BYTES = 4 * BATCH_BYTES_MAX
+"""The maximum total size of the replies expected for in-flight reads. One batch is always allowed, however large."""
+
+
+class _CountingSink:
+    """Forwards the results of one piece of a split read, and reports when that piece is complete."""
+
+    __slots__ = ("_ended", "_left", "_sink")
+
+    def __init__(self, sink: Sink, keys: int, ended: Callable[[], None]) -> None:
+        self._sink = sink
+        self._left = keys
+        self._ended = ended
+
+    def ok(self, places: Sequence[int] | None, results: Sequence[Any]) -> None:
+        self._sink.ok(places, results)
+        self._count(len(results))
+
+    def fail(self, places: Iterable[int], error: DHTError) -> None:
+        failed = list(places)
+        self._sink.fail(failed, error)
+        self._count(len(failed))
+
+    def _count(self, keys: int) -> None:
+        left, self._left = self._left, self._left - keys
+        if self._left <= 0 < left:
+            self._ended()
+
+
+class Pacing:
+    """Flow control for one client's reads: splits large reads into smaller batches, and limits the reply bytes in
+    flight.
+
+    Args:
+        send: sends a batch.
+
+    Attributes:
+        sizes: the sizes of recently read records, from which reply sizes are estimated.
+        in_flight: the expected reply bytes of the batches in flight.
+    """
+
+    def __init__(self, send: Callable[[Batch], None]) -> None:
+        self._send = send
+        self._waiting: deque[Batch] = deque()
+        self._sending = False
+        self._parts = 0
+        self.sizes = RecordSizes()
+        self.in_flight = 0.0
+
+    def takes(self, batch: Batch) -> bool:
+        """Splits a read whose expected reply is large into smaller batches and queues them. Returns whether it did. A
+        retry of such a batch reuses the batch's share of the in-flight byte limit."""
+        keys, record_bytes = len(batch.keys), self.sizes.mean_bytes
+        if keys * record_bytes < PACED_BYTES or isinstance(batch.sink, _CountingSink):
+            return False
+        most = max(1, int(PART_BYTES / record_bytes))
+        if keys <= most:
+            self._waiting.append(batch)
+        else:
+            parts = (range(first, min(first + most, keys)) for first in range(0, keys, most))
+            self._waiting.extend(batch.part(places) for places in parts)
+        self._go_on()
+        return True
+
+    def withdraw_late(self, now: float) -> list[Batch]:
+        """Removes and returns the queued batches whose deadline has passed."""
+        over = [batch for batch in self._waiting if batch.deadline <= now]
+        if over:
+            self._waiting = deque(batch for batch in self._waiting if batch.deadline > now)
+        return over
+
+    def batches(self) -> list[Batch]:
+        """Returns the read batches that flow control has queued and not yet sent."""
+        return list(self._waiting)
+
+    def forget_all(self) -> None:
+        self._waiting.clear()
+
+    def _go_on(self) -> None:
+        if self._sending:  # If a part completes synchronously, the loop below sends the next one.
+            return
+        self._sending = True
+        try:
+            while self._waiting:
+                expected = len(self._waiting[0].keys) * self.sizes.mean_bytes
+                if self._parts and self.in_flight + expected > WINDOW_BYTES:
+                    break
+                batch = self._waiting.popleft()
+                self._parts += 1
+                self.in_flight += expected
+                batch.sink = _CountingSink(batch.sink, len(batch.keys), partial(self._ended, expected))
+                self._send(batch)
+        finally:
+            self._sending = False
+
+    def _ended(self, expected: float) -> None:
+        self._parts -= 1
+        self.in_flight = self.in_flight - expected if self._parts else 0.0
+        self._go_on()

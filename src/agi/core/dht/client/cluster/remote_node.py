@@ -1,0 +1,119 @@
+"""A client's view of one node: its links and its clocks.
+
+A client never uses its own clock to order writes. It keeps two readings of each node's clocks instead. The reading from
+the last consensus reply determines how long the node may still start an operation. The hybrid logical clock from other
+replies provides the versions of direct puts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+
+from agi.core.dht.errors import LinkClosed, Overloaded
+from agi.core.dht.protocol.hlc import from_ms
+from agi.core.dht.protocol.messages import Ping
+from agi.core.dht.transport.base import Link
+from agi.core.dht.transport.codec import encode
+from agi.core.dht.types import BULK_VALUE_BYTES
+
+BLURRED_S = 1.0
+"""After this long, the estimate of a node's boot clock may be so far behind that the node rejects a request as late."""
+DRIFT = 1 / 8
+"""The maximum relative drift between two clocks, as assumed for leases (protocol/locks.py)."""
+HLC_PER_S = from_ms(1000) * (1 - 1 / 2000)
+"""The minimum advance of a hybrid logical clock per second. An overestimate would feed back through each put's version
+and push all clocks further ahead."""
+
+_PING = encode(Ping())
+_NEAR = ("unix:", "127.", "[::1]:", "localhost:")
+"""Prefixes of addresses on this host."""
+
+
+class Remote:
+    """A node as seen by a client.
+
+    Attributes:
+        links: the open connections, the last of which carries large values. Empty if the node is not connected.
+        draining: connections that receive outstanding replies but carry no new requests, because the node is shutting
+            down (client/core/session.py) or they were replaced.
+        run_id: identifies the node's process, and changes when it restarts.
+        host_table: the path of the shared-memory file in which the node publishes write-once values, if any.
+        feeds: whether the node supports watches.
+        deletes: whether the node accepts deletes that clients send straight to the replicas.
+        searches: whether the node supports vector search.
+        filters: whether it supports the whole filter language, listing and paging.
+        heard: the approximate time at which the node's last message arrived.
+        silent: whether the node has outstanding requests and has stopped responding (client/batching/dispatcher.py).
+        hlc: the node's hybrid logical clock in its last consensus reply; 0 if unknown.
+    """
+
+    def __init__(self, node_id: str, address: str) -> None:
+        self.node_id = node_id
+        self.address = address
+        self.links: list[Link] = []
+        self.draining: list[Link] = []
+        self.run_id = self.host_table = ""
+        self.heard = self._asked = 0.0
+        self.silent = self.feeds = self.deletes = self.searches = self.filters = False
+        self.hlc = self._boottime_us = 0
+        self._boottime_read_at = 0.0
+        self._version = (0, 0.0)
+
+    @property
+    def is_near(self) -> bool:
+        """Whether the node runs on this machine."""
+        return bool(self.links) and self.links[0].peer.startswith(_NEAR)
+
+    def send(self, frame: bytes) -> None:
+        """Sends an encoded frame. Raises LinkClosed, Overloaded."""
+        links = self.links
+        if not links:
+            raise LinkClosed(f"{self.node_id} is not connected")
+        links[-1 if len(frame) >= BULK_VALUE_BYTES else 0].send_frame(frame)
+
+    def answers_ping(self, now: float) -> bool:
+        """Whether the node has answered the last ping. If not, pings it, at most once per tick."""
+        if self._asked > self.heard and self.links and not self.links[0].unanswered:
+            self.heard = now
+            return True
+        if self._asked < now:
+            self._asked = now
+            with contextlib.suppress(LinkClosed, Overloaded):
+                self.send(_PING)
+        return False
+
+    def stop_sending(self) -> None:
+        """Starts draining the links: they receive outstanding replies but carry no new requests."""
+        self.replace_links([])
+
+    def replace_links(self, links: list[Link]) -> None:
+        """Switches to new links. The old ones stay open for outstanding replies."""
+        self.draining, self.links = self.draining + self.links, links
+
+    def take_links(self) -> list[Link]:
+        """Removes and returns all links, leaving the node disconnected."""
+        links, self.links, self.draining = self.links + self.draining, [], []
+        return links
+
+    def set_clocks(self, boottime_us: int, hlc: int, now: float) -> None:
+        """Stores a new reading of the node's boot clock and hybrid logical clock. 0 means unknown, because the node may
+        have restarted."""
+        self._boottime_us, self.hlc, self._boottime_read_at = boottime_us, hlc, now
+
+    def boottime_us(self, now: float) -> int:
+        """Returns a lower bound on the node's boot clock, allowing for drift; 0 if unknown."""
+        known = self._boottime_us
+        return known + int((now - self._boottime_read_at) * (1 - DRIFT) * 1e6) if known else 0
+
+    def is_blurred(self, now: float) -> bool:
+        """Returns whether `boottime_us` may be well behind the node's clock, because the reading is old."""
+        return now - self._boottime_read_at > BLURRED_S
+
+    def set_version(self, hlc: int, now: float) -> None:
+        """Stores a recent reading of the node's hybrid logical clock, for the versions of direct puts."""
+        self._version = (hlc, now)  # One assignment: threads may read it (client/sync/fast_path.py).
+
+    def version_at(self, now: float) -> int:
+        """Returns a close lower bound on the node's hybrid logical clock; 0 if unknown."""
+        known, read_at = self._version
+        return known and known + int((now - read_at) * HLC_PER_S)

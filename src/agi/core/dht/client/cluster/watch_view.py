@@ -1,0 +1,66 @@
+"""Adapts a client's `ClusterView` to the interface that watches need."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from agi.core.dht.client.cluster.remote_node import Remote
+from agi.core.dht.client.cluster.view import ClusterView
+from agi.core.dht.errors import Overloaded, TransportError
+from agi.core.dht.protocol.hlc import physical_ms
+from agi.core.dht.protocol.messages import Get
+from agi.core.dht.ring.topology import Topology
+from agi.core.dht.ring.transition import JointSet
+from agi.core.dht.watch.reconcile import Sets
+
+
+class ViewForWatches:
+    def __init__(self, cluster: ClusterView) -> None:
+        self._cluster = cluster
+        self._joint: Topology | None = None
+
+    @property
+    def nodes(self) -> Mapping[str, Remote]:
+        return self._cluster.nodes
+
+    @property
+    def factor(self) -> int:
+        return int(self._cluster.topology["factor"])
+
+    @property
+    def replica_count(self) -> int:
+        return 1 if self._cluster.topology["lost"] else self._cluster.replica_count
+
+    def need(self, name: str) -> None:
+        self._cluster.need((name,))
+
+    def is_at(self, epoch: int) -> bool:
+        if epoch > self._cluster.epoch:
+            self._cluster.outdated.set()
+        return epoch == self._cluster.epoch
+
+    def now_ms(self, now: float) -> int:
+        return physical_ms(max((node.version_at(now) for node in self._cluster.up), default=0))
+
+    def replicas(self, key: bytes) -> Sets | None:
+        """Returns a key's replica sets. During a membership change they come from the last topology reply."""
+        cluster = self._cluster
+        if cluster.steady:
+            return (tuple(cluster.nodes) if cluster.ring is None else cluster.ring.replicas(key),)
+        answer = cluster.topology
+        if answer["lost"]:
+            return None
+        if self._joint is None or self._joint.epoch != answer["epoch"]:
+            self._joint = Topology.from_reply(answer)
+        names = self._joint.ring().replicas(key)
+        return (names.old, names.new) if isinstance(names, JointSet) else (names,)
+
+    def read(self, request: Get) -> bool:
+        node = next((node for node in self._cluster.coordinators() if node.feeds and node.links), None)
+        if node is None:
+            return False
+        try:
+            node.links[0].send(request)
+        except (TransportError, Overloaded):
+            return False
+        return True

@@ -1,0 +1,1 @@
+"""What every client call builds on: the base class, the session, node discovery and failover."""

@@ -1,0 +1,71 @@
+"""Unbatched requests to a single node: scan pages, searches, lock waits and queries."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from agi.core.dht.errors import DHTError, TimedOut, from_wire
+from agi.core.dht.protocol.messages import LockWait, LockWaitReply, Query, QueryReply, Scan, ScanReply
+from agi.core.dht.protocol.search_messages import Nearest, NearestReply
+from agi.core.dht.transport.base import Link
+
+Answer = QueryReply | ScanReply | NearestReply | LockWaitReply
+
+
+class NodeRequests:
+    """A client's pending unbatched requests, matched to their replies by message id.
+
+    Args:
+        number: generates message ids.
+    """
+
+    def __init__(self, number: Callable[[], int]) -> None:
+        self._number = number
+        self._pending: dict[int, tuple[str, asyncio.Future[Answer]]] = {}
+
+    async def call(self, link: Link, name: str, message: Query | Scan | Nearest | LockWait, timeout_s: float) -> Answer:
+        """Sends a request and returns the reply. `name` is the node id, or empty if not known yet. Raises
+        Unavailable."""
+        message.id = number = self._number()
+        future: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+        self._pending[number] = (name, future)
+        try:
+            link.send(message)
+            async with asyncio.timeout(timeout_s):
+                return await future
+        except TimeoutError:
+            raise TimedOut(f"{name or link.peer} did not answer within {timeout_s:g} s") from None
+        finally:
+            del self._pending[number]
+
+    async def query(self, link: Link, name: str, what: str, key: bytes, timeout_s: float) -> Any:
+        """Sends a query (node/handlers/queries.py) and returns the decoded response. Raises Unavailable, or the node's
+        error."""
+        return decode_reply(await self.call(link, name, Query(0, what, int(timeout_s * 1000), key), timeout_s))
+
+    def take_reply(self, answer: Answer) -> None:
+        _, future = self._pending.get(answer.id, ("", None))
+        if future is not None and not future.done():
+            future.set_result(answer)
+
+    def has_pending(self, name: str) -> bool:
+        """Returns whether a request to this node is pending."""
+        return any(node == name for node, _ in self._pending.values())
+
+    def fail(self, error: DHTError, name: str | None = None) -> None:
+        """Fails the pending requests to one node, or to all nodes, because no reply can arrive."""
+        for node, future in list(self._pending.values()):
+            if name in (None, node) and not future.done():
+                future.set_exception(error)
+
+
+def decode_reply(reply: Answer) -> Any:
+    """Decodes the body of a QueryReply, or raises the error that it carries."""
+    assert isinstance(reply, QueryReply)
+    if reply.error is not None:
+        raise from_wire(*reply.error)
+    return msgspec.msgpack.decode(reply.body)

@@ -1,0 +1,108 @@
+"""The base of the blocking classes, whose methods run the asyncio methods in the client's thread.
+
+Each blocking method is written out, so that editors can show its signature and description.
+scripts/sync_docstrings.py copies the docstrings from the asyncio classes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Protocol, TypeVar
+
+from agi.core.dht.errors import ClientClosed
+from agi.core.dht.runtime.loop_affinity import Unsendable
+
+P = ParamSpec("P")
+S_co = TypeVar("S_co", covariant=True)
+T = TypeVar("T")
+
+CHUNK = 100
+"""The number of items that a blocking iterator fetches from the client's thread at a time."""
+
+
+class CoroutineRunner(Protocol):
+    """Runs a coroutine in the client's thread and returns its result."""
+
+    def __call__(self, coroutine: Coroutine[Any, Any, T], /) -> T: ...
+
+
+def _in_this_process(call: CoroutineRunner) -> CoroutineRunner:
+    """Restricts a runner to this process. A client reconnects in a fork, but its locks stay with the parent."""
+    pid = os.getpid()
+
+    def checked(coroutine: Coroutine[Any, Any, T], /) -> T:
+        if os.getpid() != pid:
+            coroutine.close()
+            raise ClientClosed("this object cannot be used after a fork: get a new one from the client in this process")
+        return call(coroutine)
+
+    return checked
+
+
+class SyncWrapper(Unsendable, Generic[S_co]):
+    """The base of the blocking classes. It wraps the asyncio object `inner`."""
+
+    _inner: S_co
+    _call: CoroutineRunner
+
+    def __init__(self, inner: S_co, call: CoroutineRunner) -> None:
+        self._inner = inner
+        self._call = _in_this_process(call)
+
+    def __repr__(self) -> str:
+        return f"<Sync{repr(self._inner).removeprefix('<').removeprefix(f'{type(self._inner).__module__}.')}"
+
+    def __reduce__(self) -> NoReturn:
+        if isinstance(self._inner, Unsendable):
+            self._inner.__reduce__()  # Its error has the specific advice.
+        super().__reduce__()
+
+
+def unwrap(wrapper: SyncWrapper[T]) -> T:
+    """Returns the asyncio object behind a blocking one. Its coroutines must run in the client's thread."""
+    return wrapper._inner
+
+
+def runner_of(wrapper: SyncWrapper[Any]) -> CoroutineRunner:
+    """Returns the function that runs a coroutine in the client's thread and blocks for its result."""
+    return wrapper._call
+
+
+def iterate_blocking(items: AsyncIterator[T], call: CoroutineRunner) -> Iterator[T]:
+    """Yields the items of an async iterator, which runs in the client's thread."""
+    try:
+        while some := call(next_of(items)):
+            yield from some
+    finally:
+        with contextlib.suppress(ClientClosed):
+            call(_end(items))
+
+
+def with_arguments_of(
+    other: Callable[Concatenate[Any, P], None],
+) -> Callable[[Callable[..., None]], Callable[Concatenate[Any, P], None]]:
+    """Gives an `__init__` the signature of another."""
+
+    def given(init: Callable[..., None]) -> Callable[Concatenate[Any, P], None]:
+        return functools.update_wrapper(init, other, ("__annotations__",), ())
+
+    return given
+
+
+async def next_of(items: AsyncIterator[T], at_once: int = CHUNK) -> list[T]:
+    """Returns up to `at_once` further items, or an empty list at the end."""
+    some: list[T] = []
+    async for item in items:
+        some.append(item)
+        if len(some) == at_once:
+            break
+    return some
+
+
+async def _end(items: AsyncIterator[Any]) -> None:
+    close = getattr(items, "aclose", None)
+    if close is not None:
+        await close()

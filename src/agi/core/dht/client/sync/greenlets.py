@@ -1,0 +1,40 @@
+"""Support for applications that gevent has monkey-patched, so that their threads are greenlets.
+
+An event loop running in a greenlet would block all other greenlets of its thread. The client's loop therefore gets a
+native thread, and only the calling greenlet waits for a result.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
+from typing import Any
+
+from agi.core.dht.errors import InvalidRequest
+
+
+def are_threads() -> bool:
+    """Returns whether gevent has replaced threads with greenlets. Raises InvalidRequest if eventlet has."""
+    patcher = sys.modules.get("eventlet.patcher")
+    if patcher is not None and patcher.is_monkey_patched("thread"):
+        raise InvalidRequest("eventlet has replaced threads, which the client needs: patch with thread=False")
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))
+
+
+def spawner() -> Callable[..., object]:
+    """Returns a function with which any thread can call `function(*args)` in a new greenlet of the current thread."""
+    gevent = sys.modules["gevent"]
+    return partial(gevent.get_hub().loop.run_callback_threadsafe, gevent.spawn)
+
+
+def wait(future: Future[Any], timeout_s: float | None = None) -> None:
+    """Yields to other greenlets until another thread completes the future, or until the timeout."""
+    gevent = sys.modules["gevent"]
+    ended = gevent.event.Event()
+    with gevent.get_hub().loop.async_() as signal:
+        signal.start(ended.set)  # A signal sent before this would be lost.
+        future.add_done_callback(lambda _: signal.active and signal.send())  # With libuv, a closed one would raise.
+        ended.wait(timeout_s)

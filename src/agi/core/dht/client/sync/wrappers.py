@@ -1,0 +1,632 @@
+"""Blocking versions of locks, queues, transactions, watches, collections and caches.
+
+The client's background thread renews their leases and receives their notifications.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import math
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from queue import SimpleQueue
+from typing import Self
+
+from agi.core.dht.client.api.cache import Cache, lookup_of
+from agi.core.dht.client.api.locks import Lock, LockControl
+from agi.core.dht.client.api.queue_signals import sigterm_handler
+from agi.core.dht.client.api.queue_work import CHECK_MAX_S, WrongFunctionKind, check_job_function
+from agi.core.dht.client.api.queues import GRACE_S, Job, Queue
+from agi.core.dht.client.api.search import Collection, CollectionItem, Hit, NewItem
+from agi.core.dht.client.api.transactions import Transaction
+from agi.core.dht.client.arguments import keys_of
+from agi.core.dht.client.sync import greenlets
+from agi.core.dht.client.sync.bridge import CoroutineRunner, SyncWrapper, iterate_blocking, unwrap
+from agi.core.dht.errors import ClientClosed, DHTError, InvalidRequest, LockHeld, LockLost, TimedOut, Unavailable
+from agi.core.dht.protocol.metadata import Field
+from agi.core.dht.protocol.vectors import Definition, Vector
+from agi.core.dht.queues.admin import DeadJob, QueueStatus
+from agi.core.dht.types import Consistency, Fence, real_number
+from agi.core.dht.watch.inbox import WatchEvent
+from agi.core.dht.watch.reader import LiveCopy, Watch
+
+
+class SyncLock(SyncWrapper[Lock]):
+    """A single acquisition of a distributed lock, returned by `client.lock` and `client.try_lock`. Use it once.
+
+    A thread cannot be cancelled, so losing the lock does not interrupt the block. Instead `held` becomes False, and the
+    next `check()` or the end of the block raises LockLost.
+
+    Attributes:
+        name: the lock's name.
+    """
+
+    def __init__(self, lock: Lock, call: CoroutineRunner) -> None:
+        super().__init__(lock, call)
+        self.name = lock.name
+        self._control = LockControl(lock)
+
+    @property
+    def token(self) -> int:
+        """The fencing token, which is higher than that of every earlier holder. It stays readable after release. Raises
+        InvalidRequest if the lock was never acquired.
+        """
+        return self._inner.token
+
+    @property
+    def fence(self) -> Fence:
+        """The lock's name and token, which other processes can pass as `fence` to `put`, `delete` and `get`. Raises
+        InvalidRequest if the lock was never acquired, and LockLost if it was lost.
+        """
+        return self._inner.fence
+
+    @property
+    def held(self) -> bool:
+        """Whether the lock is held right now, so that no other client can have it."""
+        return self._inner.held
+
+    def check(self) -> None:
+        """Raises LockLost if the lock is not held."""
+        self._inner.check()
+
+    def release(self) -> None:
+        """Releases the lock. The client that has waited longest acquires it next.
+
+        Raises LockLost, or InvalidRequest if the lock was already released or never acquired; nothing changes in those
+        cases. Raises OutcomeUnknown or Unavailable if the release could not be confirmed before the lease expired.
+        """
+        self._call(self._inner.release())
+
+    def acquire(self, *, wait: bool) -> bool:
+        """Tries to acquire the lock and returns whether it is held. For internal use: applications use `with`."""
+        try:
+            return self._call(self._control.acquire(wait=wait))
+        except DHTError:
+            raise
+        except BaseException:  # Interrupted: the lock may have been acquired without the caller knowing.
+            self._call(self._control.release_if_held())
+            raise
+
+    def __enter__(self) -> Self:
+        if self._control.begin_block():
+            self.check()
+        elif not self.acquire(wait=True):
+            raise LockHeld(self._control.timeout_message())
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
+        try:
+            self._call(self._control.end_block(failed=kind is not None))
+        except ClientClosed:
+            if kind is None:
+                raise LockLost(f"the lock {self.name!r} was given up: its client was closed") from None
+
+
+class SyncJob(SyncWrapper[Job]):
+    """A job delivered to this worker by `SyncQueue.take`. Finish it with `done` or `fail`.
+
+    Attributes:
+        id: the job's id, which stays the same across retries.
+        body: the payload passed to `add`.
+        key: its idempotency key, or an empty string.
+        tries: the number of earlier failed attempts.
+    """
+
+    def __init__(self, job: Job, call: CoroutineRunner) -> None:
+        super().__init__(job, call)
+        self.id, self.body, self.key, self.tries = job.id, job.body, job.key, job.tries
+
+    def done(self) -> None:
+        """Acknowledges the job as complete.
+
+        Raises JobLost if this worker's lease expired, in which case the job may have been redelivered.
+        """
+        self._call(self._inner.done())
+
+    def fail(self, error: object = "", *, delay: float = 0.0) -> None:
+        """Marks this attempt as failed, so that the job is retried after `delay` seconds.
+
+        After its last attempt, the job moves to the dead-letter queue with `error`. Raises JobLost if this worker's
+        lease expired.
+        """
+        self._call(self._inner.fail(error, delay=delay))
+
+
+class SyncQueue(SyncWrapper[Queue]):
+    """A job queue with at-least-once delivery, returned by `SyncDHTClient.queue`.
+
+    The lease is renewed in the background, so even a function that computes for hours keeps its job.
+    """
+
+    def __init__(self, queue: Queue, call: CoroutineRunner) -> None:
+        super().__init__(queue, call)
+        self.name = queue.name
+
+    def add(
+        self,
+        body: bytes,
+        *,
+        delay: float = 0.0,
+        key: str = "",
+        timeout: float | None = None,
+        tx: SyncTransaction | None = None,
+    ) -> None:
+        """Appends a job to the queue, immediately or after `delay` seconds.
+
+        `key` is an idempotency key: within one day, a job with the same key is added only once. Inside a transaction's
+        function, or with its `tx`, the job is added if and only if the transaction commits.
+
+        Raises InvalidValue, InvalidKey, Unavailable, and OutcomeUnknown if the job may have been added. With a `key`,
+        retrying is safe.
+        """
+        self._call(self._inner.add(body, delay=delay, key=key, timeout=timeout, tx=_transaction_of(tx)))
+
+    def join(
+        self, *, timeout: float | None = None, progress: Callable[[QueueStatus], object] | None = None
+    ) -> QueueStatus:
+        """Waits until the queue is drained: no job is waiting, running or awaiting a retry. Returns its status then.
+
+        Dead-lettered jobs, and delayed jobs that are not due, do not count. `progress` is called with the status about
+        once a second. Raises TimedOut after `timeout` seconds. With None, waits forever, also through outages.
+        """
+        if not callable(progress) or (timeout is not None and not (real_number(timeout) or 0) > 0):
+            return self._call(self._inner.join(timeout=timeout, progress=progress))
+        until = math.inf if timeout is None else time.monotonic() + timeout
+        while True:  # In steps, so that `progress` runs in the calling thread.
+            seen: list[QueueStatus] = []
+            try:
+                step_s = max(0.0, min(CHECK_MAX_S, until - time.monotonic()))
+                return self._call(self._inner.join(timeout=step_s, progress=seen.append))
+            except (TimedOut, Unavailable):
+                if time.monotonic() >= until:
+                    raise TimedOut(f"queue {self.name!r} was not drained within {timeout:g} s") from None
+            if seen:
+                progress(seen[-1])
+
+    def status(self) -> QueueStatus:
+        """Returns the number of waiting jobs, each worker's running jobs, and how long the next job has waited."""
+        return self._call(self._inner.status())
+
+    def dead(self) -> Iterator[DeadJob]:
+        """Yields the jobs in the dead-letter queue, which have failed their last attempt."""
+        yield from iterate_blocking(self._inner.dead(), self._call)
+
+    def retry_dead(self) -> int:
+        """Requeues all dead-lettered jobs with their attempt counts reset. Returns their number."""
+        return self._call(self._inner.retry_dead())
+
+    def drop_dead(self) -> int:
+        """Deletes all dead-lettered jobs. Returns their number."""
+        return self._call(self._inner.drop_dead())
+
+    def repair(self) -> tuple[int, int]:
+        """Requeues the jobs of dead workers now, and deletes chunks orphaned by crashed producers.
+
+        Returns the number of dead workers and of deleted chunks. Running workers also requeue such jobs automatically.
+        """
+        return self._call(self._inner.repair())
+
+    def add_many(
+        self,
+        bodies: Iterable[bytes],
+        *,
+        delay: float = 0.0,
+        timeout: float | None = None,
+        tx: SyncTransaction | None = None,
+    ) -> None:
+        """Appends any number of jobs, in order.
+
+        Up to 4,096 jobs or 4 MiB are added atomically. If a larger call fails, its first jobs may have been added. In a
+        transaction, as in `add`, the jobs count towards its size limit.
+        """
+        if not isinstance(bodies, bytes | str):
+            bodies = list(bodies)  # Consume the iterator here, since it may not be thread-safe.
+        self._call(self._inner.add_many(bodies, delay=delay, timeout=timeout, tx=_transaction_of(tx)))
+
+    def work(
+        self,
+        function: Callable[[bytes], object],
+        *,
+        concurrency: int = 1,
+        idle: float | None = None,
+        time_limit: float | None = None,
+        grace: float = GRACE_S,
+    ) -> int:
+        """Runs a worker: calls `function` with the body of each job. Returns the number of jobs that succeeded.
+
+        A job is acknowledged when the function returns. If the function raises, the job is retried with exponential
+        backoff: after 1 s, then 2 s, and so on. If the call is interrupted, its running jobs are requeued. Cluster
+        failures do not stop the worker. Unless the application handles SIGTERM, a worker in the main thread shuts down
+        as with `stop` before that signal ends the process.
+
+        Args:
+            concurrency: the maximum number of jobs to run at a time.
+            idle: return after this many seconds without a job, once the queue is drained (see `join`). None runs
+                forever.
+            time_limit: an attempt that takes longer than this many seconds is cancelled, and counts as failed.
+            grace: how many seconds running jobs get to finish after `stop` or SIGTERM.
+
+        `function` is a plain function, and runs in up to `concurrency` threads. A thread cannot be stopped, so the
+        function runs to its end even if its job is cancelled or handed back.
+        """
+        check_job_function(function)
+        threads = _JobThreads(function, f"queue {self.name}", replace_stuck=time_limit is not None)
+        try:
+            with sigterm_handler():
+                return self._call(
+                    self._inner.work(threads.do, concurrency=concurrency, idle=idle, time_limit=time_limit, grace=grace)
+                )
+        finally:
+            threads.end()
+
+    def stop(self) -> None:
+        """Makes the `work` calls of this object shut down gracefully, and later ones return at once.
+
+        They take no more jobs, and give running jobs their `grace` period. Jobs that are unfinished then are handed
+        back without using up an attempt. This call does not wait, and is safe in a job, a signal handler or any thread.
+        """
+        self._inner.stop()
+
+    def take(self, *, timeout: float | None = None) -> SyncJob | None:
+        """Returns the next job, or None if none arrives within `timeout` seconds. With None, waits forever.
+
+        The job belongs to this client until you call its `done` or `fail`, or the client closes or crashes.
+        """
+        job = self._call(self._inner.take(timeout=timeout))
+        return None if job is None else SyncJob(job, self._call)
+
+
+def _transaction_of(tx: SyncTransaction | None) -> Transaction | None:
+    return unwrap(tx) if isinstance(tx, SyncTransaction) else tx
+
+
+class _JobThreads:
+    """The daemon threads that run the jobs of one `work` call, one per concurrent job.
+
+    They stop with the process, even in the middle of a job. An executor's threads would keep the process alive after
+    Ctrl-C until their functions returned. Under gevent, each job gets a greenlet in the thread that called `work`.
+
+    Args:
+        replace_stuck: whether to start another thread in place of one that is still running a cancelled job.
+    """
+
+    def __init__(self, function: Callable[[bytes], object], name: str, *, replace_stuck: bool) -> None:
+        self._function = function
+        self._replace_stuck = replace_stuck
+        self._name = name
+        self._jobs: SimpleQueue[tuple[bytes, Future[None]] | None] = SimpleQueue()
+        self._threads = self._running = 0
+        self._stuck: list[Future[None]] = []
+        self._spawn = greenlets.spawner() if greenlets.are_threads() else None
+
+    async def do(self, body: bytes) -> None:
+        done: Future[None] = Future()
+        if self._spawn is not None:
+            self._spawn(self._run_job, body, done)
+            await asyncio.wrap_future(done)
+            return
+        self._running += 1
+        self._stuck = [done for done in self._stuck if not done.done()]
+        if self._running + len(self._stuck) > self._threads:
+            self._threads += 1
+            threading.Thread(target=self._run, name=f"{self._name} {self._threads}", daemon=True).start()
+        self._jobs.put((body, done))
+        try:
+            await asyncio.wrap_future(done)
+        finally:
+            self._running -= 1
+            if self._replace_stuck and not done.done():
+                self._stuck.append(done)
+
+    def end(self) -> None:
+        for _ in range(self._threads):
+            self._jobs.put(None)
+
+    def _run(self) -> None:
+        while (job := self._jobs.get()) is not None:
+            self._run_job(*job)
+
+    def _run_job(self, body: bytes, done: Future[None]) -> None:
+        if done.set_running_or_notify_cancel():
+            try:
+                self._do(body)
+            except BaseException as error:  # noqa: BLE001  # This fails the job, not the thread.
+                done.set_exception(error)
+            else:
+                done.set_result(None)
+
+    def _do(self, body: bytes) -> None:
+        try:
+            result = self._function(body)
+        except (StopIteration, SystemExit) as error:  # A future rejects the first; the second stops event loops.
+            raise RuntimeError(repr(error)) from error
+        if inspect.isawaitable(result):
+            if inspect.iscoroutine(result):
+                result.close()
+            raise WrongFunctionKind
+
+
+class SyncTransaction(SyncWrapper[Transaction]):
+    """The handle through which a `SyncDHTClient.transact` function reads and writes. Valid only inside that
+    function."""
+
+    def get(self, key: str) -> bytes | None:
+        """Returns a key's value, or None if it is absent. The result reflects this transaction's own writes."""
+        return self._call(self._inner.get(key))
+
+    def get_many(self, keys: Iterable[str]) -> dict[str, bytes | None]:
+        """Returns the value of each key, or None where it is absent, reflecting this transaction's own writes."""
+        return self._call(self._inner.get_many(keys))
+
+    def expect(self, key: str, version: int) -> None:
+        """Aborts the transaction with VersionConflict unless the key is at this version. 0 means absent."""
+        self._call(self._inner.expect(key, version))
+
+    def put(self, key: str, value: bytes, ttl_seconds: float | None = None, *, keep_ttl: bool = False) -> None:
+        """Buffers a write, which is applied atomically with the others when the transaction commits. With `keep_ttl`,
+        the key keeps its expiry time.
+        """
+        self._inner.put(key, value, ttl_seconds, keep_ttl=keep_ttl)
+
+    def delete(self, key: str) -> None:
+        """Buffers a delete, which is applied atomically with the other writes when the transaction commits."""
+        self._inner.delete(key)
+
+
+class SyncWatch(SyncWrapper[Watch], Iterator[WatchEvent]):
+    """An iterator over the latest state of each key that changes. Returned by `SyncDHTClient.watch`."""
+
+    def next(self, timeout: float | None = None) -> WatchEvent:
+        """Returns the next event. Raises TimedOut after `timeout` seconds, and the errors of `SyncDHTClient.watch`."""
+        return self._call(self._inner.next(timeout))
+
+    def close(self) -> None:
+        """Ends the watch. Closing twice is harmless."""
+        self._call(self._inner.close())
+
+    def __next__(self) -> WatchEvent:
+        try:
+            return self.next()
+        except InvalidRequest:
+            if self._inner.closed:
+                raise StopIteration from None
+            raise
+
+    def __enter__(self) -> Self:
+        self._call(self._inner.__aenter__())
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class SyncLiveCopy(SyncWrapper[LiveCopy], Mapping[str, bytes]):
+    """A read-only, continuously updated mapping of the keys under a prefix. Returned by `SyncDHTClient.copy`.
+
+    Any thread may read it.
+    """
+
+    def changed(self, timeout: float | None = None) -> None:
+        """Waits until something has changed since the last call, or since the copy was opened. Raises TimedOut after
+        `timeout` seconds, and the errors of `SyncDHTClient.watch`.
+        """
+        self._call(self._inner.changed(timeout))
+
+    def catch_up(self, timeout: float | None = None) -> None:
+        """Waits until the copy includes every write that was acknowledged before this call. This costs one request per
+        node. Raises TimedOut if too few nodes reply within `timeout`, and the errors of `SyncDHTClient.watch`.
+        """
+        self._call(self._inner.catch_up(timeout))
+
+    def close(self) -> None:
+        """Ends the watch. Closing twice is harmless."""
+        self._call(self._inner.close())
+
+    def __getitem__(self, key: str) -> bytes:
+        return self._inner[key]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._inner)
+
+    def __len__(self) -> int:
+        return len(self._inner)
+
+    @property
+    def changes(self) -> int:
+        """The number of changes applied so far. Comparing it is a cheap way to detect updates."""
+        return self._inner.changes
+
+    def __enter__(self) -> Self:
+        self._call(self._inner.__aenter__())
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class SyncCollection(SyncWrapper[Collection]):
+    """A set of items under one key prefix that supports vector search. Returned by `SyncDHTClient.collection`."""
+
+    @property
+    def prefix(self) -> str:
+        """The prefix under which the items are stored."""
+        return self._inner.prefix
+
+    @property
+    def definition(self) -> Definition:
+        """The number of dimensions, the distance metric and the name of the embedding model."""
+        return self._inner.definition
+
+    def packed(
+        self, vector: Vector | Sequence[Vector], value: bytes = b"", fields: Mapping[str, Field] | None = None
+    ) -> bytes:
+        """Serializes an item, for client methods such as `put(..., if_absent=True)` and `put_large`."""
+        return self._inner.packed(vector, value, fields)
+
+    def put(
+        self,
+        key: str,
+        vector: Vector | Sequence[Vector],
+        value: bytes = b"",
+        *,
+        fields: Mapping[str, Field] | None = None,
+        ttl_seconds: float | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Stores an item and returns its version. The item is searchable as soon as the call returns.
+
+        `vector` is one embedding or a list of them; with several, a search scores the closest. `fields` is the metadata
+        that searches can filter on.
+
+        Raises InvalidRequest if the vector does not match the collection's definition, and the errors of
+        `SyncDHTClient.put`.
+        """
+        return self._call(self._inner.put(key, vector, value, fields=fields, ttl_seconds=ttl_seconds, timeout=timeout))
+
+    def put_many(
+        self, items: Mapping[str, NewItem], *, ttl_seconds: float | None = None, timeout: float | None = None
+    ) -> dict[str, int]:
+        """Stores any number of items and returns their versions.
+
+        If any vector is invalid, nothing is written. Otherwise the call is not atomic: it raises BatchError with the
+        keys that failed.
+        """
+        return self._call(self._inner.put_many(items, ttl_seconds=ttl_seconds, timeout=timeout))
+
+    def get(self, key: str, *, timeout: float | None = None) -> CollectionItem | None:
+        """Returns an item, or None if it does not exist."""
+        return self._call(self._inner.get(key, timeout=timeout))
+
+    def delete(self, key: str, *, timeout: float | None = None) -> bool:
+        """Deletes an item and returns whether it existed. No search finds it after the call returns."""
+        return self._call(self._inner.delete(key, timeout=timeout))
+
+    def update_fields(
+        self, key: str, fields: Mapping[str, Field], *, remove: Iterable[str] = (), timeout: float | None = None
+    ) -> bool:
+        """Atomically sets some of an item's metadata fields and removes others, and returns whether the item exists.
+        Its other fields, vectors, payload and expiry time stay.
+
+        Raises InvalidRequest for invalid metadata, and the errors of `SyncDHTClient.update`.
+        """
+        return self._call(self._inner.update_fields(key, fields, remove=keys_of(remove), timeout=timeout))
+
+    def search(
+        self,
+        vector: Vector,
+        k: int = 10,
+        *,
+        where: Mapping[str, object] | None = None,
+        under: str = "",
+        after: Hit | None = None,
+        consistency: Consistency | str | None = None,
+        timeout: float | None = None,
+    ) -> list[Hit]:
+        """Returns the `k` nearest neighbours of a vector, closest first. Items with equal scores are in key order.
+
+        The result is never partial: the call fails if a part of the collection cannot be searched. Unless `timeout` is
+        given, it waits for nodes that are still loading the collection.
+
+        Args:
+            where: a metadata filter, such as `{"kind": "taste", "year": {"$gte": 2025}}`.
+            under: search only the items whose keys start with this prefix.
+            after: the last hit of the same search's previous page.
+            consistency: `"one"` costs about half as much, but may miss the most recent writes.
+
+        Raises InvalidRequest for an invalid vector or filter, Unavailable, and ConfigError if the collection's vectors
+        do not fit in the nodes' memory.
+        """
+        return self._call(
+            self._inner.search(
+                vector, k, where=where, under=under, after=after, consistency=consistency, timeout=timeout
+            )
+        )
+
+    def list_items(
+        self,
+        limit: int = 100,
+        *,
+        where: Mapping[str, object] | None = None,
+        under: str = "",
+        after: str | None = None,
+        consistency: Consistency | str | None = None,
+        timeout: float | None = None,
+    ) -> list[CollectionItem]:
+        """Returns the first `limit` items that match a filter, in key order. Fewer mean that there are no more.
+
+        For the next page, pass the last item's key as `after`. The other arguments and the errors are those of
+        `search`.
+        """
+        return self._call(
+            self._inner.list_items(
+                limit, where=where, under=under, after=after, consistency=consistency, timeout=timeout
+            )
+        )
+
+    def count(
+        self,
+        *,
+        where: Mapping[str, object] | None = None,
+        under: str = "",
+        consistency: Consistency | str | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Returns the number of items that match a filter. The arguments and errors are those of `search`."""
+        return self._call(self._inner.count(where=where, under=under, consistency=consistency, timeout=timeout))
+
+    def delete_where(self, where: Mapping[str, object], *, under: str = "", timeout: float | None = None) -> int:
+        """Deletes the items that match a filter, and returns their number.
+
+        The call is not atomic. It lists and deletes a page at a time, so an item that is written meanwhile may remain,
+        or be deleted although it has just stopped matching. `timeout` applies to each request.
+
+        Raises InvalidRequest if there is neither a condition nor `under`, BatchError, and the errors of `search`.
+        """
+        return self._call(self._inner.delete_where(where, under=under, timeout=timeout))
+
+    def get_many(self, keys: Iterable[str], *, timeout: float | None = None) -> dict[str, CollectionItem | None]:
+        """Returns the item for each key, or None where it does not exist. Raises BatchError if some reads fail."""
+        return self._call(self._inner.get_many(keys_of(keys), timeout=timeout))
+
+    def delete_many(self, keys: Iterable[str], *, timeout: float | None = None) -> dict[str, bool]:
+        """Deletes any number of items and returns whether each existed. Raises BatchError if some deletes fail."""
+        return self._call(self._inner.delete_many(keys_of(keys), timeout=timeout))
+
+
+class SyncCache(SyncWrapper[Cache]):
+    """A read-through cache for the keys under a prefix, with bounded staleness. Returned by `SyncDHTClient.cache`.
+
+    Any thread may use it, and a cache hit is served without involving the client's background thread.
+    """
+
+    def __init__(self, inner: Cache, call: CoroutineRunner) -> None:
+        super().__init__(inner, call)
+        self._lookup = lookup_of(inner)
+
+    def close(self) -> None:
+        """Discards all cached values and ends the subscription. Closing a closed cache does nothing."""
+        self._call(self._inner.close())
+
+    def __len__(self) -> int:
+        return len(self._inner)
+
+    def get(self, key: str, *, timeout: float | None = None) -> bytes | None:
+        """Returns a key's value, or None if it is absent. Reads from the cluster only on a cache miss.
+
+        Raises InvalidKey, Unavailable.
+        """
+        found = self._lookup(key)
+        return found.value if found is not None else self._call(self._inner.get(key, timeout=timeout))
+
+    def get_many(self, keys: Iterable[str], *, timeout: float | None = None) -> dict[str, bytes | None]:
+        """Returns the value of each key, or None where it is absent. Raises the same errors as `get`."""
+        return self._call(self._inner.get_many(keys_of(keys), timeout=timeout))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()

@@ -1,0 +1,332 @@
+"""The base class of integrations: runs calls from any thread or event loop, with a sync or an async client.
+
+Frameworks call some methods from threads and others from event loops, sometimes on the same object. An integration
+implements each call once, as a coroutine, and addresses its keys without the prefix (integrations/keyspace.py):
+
+    class Notes(Integration):
+        default_prefix = "notes:"
+
+        async def aget(self, name: str) -> bytes | None:
+            return await self._run(self._keys.get(name))
+
+        def get(self, name: str) -> bytes | None:
+            return self._wait(self._keys.get(name))
+
+Applications may copy an integration, or fork. A copy shares the original's client. A forked process connects its own
+client, unless the application supplied one. Subclasses must therefore use `self._dht` and never cache the client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import threading
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterator, Sequence
+from typing import Any, ClassVar, Self, TypeVar, cast
+from weakref import WeakValueDictionary
+
+from agi.core.dht import system
+from agi.core.dht.client import DHTClient, SyncDHTClient
+from agi.core.dht.client.api.base import core_of
+from agi.core.dht.client.sync.bridge import CHUNK, next_of, runner_of, unwrap
+from agi.core.dht.client.sync.client import run_in_client_thread
+from agi.core.dht.errors import ClientClosed, DHTError, InvalidRequest
+from agi.core.dht.integrations.journal import SMALL_BYTES, Journal
+from agi.core.dht.integrations.keyspace import PATIENCE_S, OwnKeys, owner
+from agi.core.dht.runtime.loop_affinity import FORKED
+
+T = TypeVar("T")
+
+RECONNECT_S = 10.0
+"""After a failed connection attempt, a forked process waits this long before it reconnects."""
+
+
+class SharedClient:
+    """The client that an integration shares with its copies.
+
+    Args:
+        client: a client that the application has connected, or None to connect to `addresses`.
+        addresses, identity: see `Integration.connect`.
+    """
+
+    def __init__(
+        self,
+        client: DHTClient | SyncDHTClient | None = None,
+        addresses: Sequence[str] | str | None = None,
+        identity: str | os.PathLike[str] | None = None,
+    ) -> None:
+        self.supplied = client is not None
+        self.place = addresses, identity
+        self.id = secrets.token_hex(8)
+        self._client = client
+        self._closed = ""
+        """The message of the ClientClosed error that any further use raises, or empty while the client is usable."""
+        self._lock = threading.Lock()
+        self._failed: tuple[float, DHTError] | None = None
+        _shared_clients[self.id] = self
+
+    @property
+    def client(self) -> DHTClient | SyncDHTClient:
+        """The client, connected on first use. Raises ClientClosed, and any error of `connect`."""
+        return self._client or self._connected()
+
+    @property
+    def dht(self) -> DHTClient:
+        """The underlying async client."""
+        client = self.client
+        return unwrap(client) if isinstance(client, SyncDHTClient) else client
+
+    def _connected(self) -> DHTClient | SyncDHTClient:
+        with self._lock:
+            if self._closed:
+                raise ClientClosed(self._closed)
+            if self._client is None:
+                if self._failed and time.monotonic() < self._failed[0] + RECONNECT_S:
+                    raise self._failed[1]
+                addresses, identity = self.place
+                client = SyncDHTClient(identity=identity)
+                try:
+                    client.connect(addresses)
+                except BaseException as error:
+                    client.close()
+                    if isinstance(error, DHTError):
+                        self._failed = time.monotonic(), error
+                    raise
+                self._client = client
+            return self._client
+
+    @property
+    def closed(self) -> bool:
+        return bool(self._closed)
+
+    def open(self) -> None:
+        """Allows reconnecting after `close`, unless the application supplied the client."""
+        self._closed = "" if not self.supplied else self._closed
+        self._failed = None
+
+    def close(self) -> None:
+        with self._lock:
+            client, self._client = self._client, None
+            self._closed = self._closed or "the client is closed"
+        if isinstance(client, SyncDHTClient):
+            client.close()
+
+    def forked(self) -> None:
+        """Discards the client in a forked process, where inherited connections are unusable."""
+        self._lock, self._client, self._failed = threading.Lock(), None, None
+        if self.supplied:
+            self._closed = f"{FORKED}, or let the integration own its client, as DHTCache.connect(...) does"
+
+
+_shared_clients: WeakValueDictionary[str, SharedClient] = WeakValueDictionary()
+_unpickled_clients: dict[str, SharedClient] = {}
+"""Shared clients for unpickled integrations, by addresses and identity. They are cached because every task that a
+worker process receives carries another copy."""
+
+
+def _mark_forked() -> None:
+    for shared in list(_shared_clients.values()):
+        shared.forked()
+
+
+system.at_fork(after_in_child=_mark_forked)
+
+
+class Integration:
+    """Base class of all integrations.
+
+    Args:
+        client: a connected client, which the application must close. If None, the integration connects to the cluster
+            in the environment variable AGI_DHT_CONNECT, and `close` disconnects it.
+        prefix: the prefix of all keys. Integrations with different prefixes are isolated from each other.
+    """
+
+    default_prefix: ClassVar[str]
+    patience_s: ClassVar[float] = PATIENCE_S
+    """How long calls are retried during node failures."""
+    _arguments: tuple[tuple[Any, ...], dict[str, Any]]
+    _owns_client = False
+
+    def __new__(cls, *positional: Any, **named: Any) -> Self:
+        instance = super().__new__(cls)
+        named.pop("client", None)
+        instance._arguments = positional[1:], named  # Kept for pickling.
+        return instance
+
+    def __init__(self, client: DHTClient | SyncDHTClient | None = None, *, prefix: str | None = None) -> None:
+        if not isinstance(client, DHTClient | SyncDHTClient | SharedClient | None):
+            advice = f"{type(self).__name__}.connect(...) takes addresses"
+            raise InvalidRequest(f"{type(self).__name__} requires a connected client; got {client!r:.40}. {advice}")
+        self.prefix = self.default_prefix if prefix is None else prefix
+        if (other := owner(self.prefix)) is not None:
+            raise InvalidRequest(f"prefix {self.prefix!r:.80} must not be inside the reserved prefix {other!r:.80}")
+        self._shared_client = client if isinstance(client, SharedClient) else SharedClient(client)
+        self._owns_client = client is None
+        self._shared_client.client  # noqa: B018  # Connect now, to fail early.
+        shared = self._shared_client
+        self._keys = OwnKeys(lambda: shared.dht, self.prefix, self.patience_s)
+
+    @classmethod
+    def connect(
+        cls,
+        addresses: Sequence[str] | str | None = None,
+        *,
+        identity: str | os.PathLike[str] | None = None,
+        **settings: Any,
+    ) -> Self:
+        """Creates an instance that owns its client.
+
+        Args:
+            addresses: see `DHTClient.connect`.
+            identity: the client's certificate file, for secured clusters. Defaults to AGI_DHT_IDENTITY.
+            settings: the other arguments of this class's constructor.
+        """
+        shared = SharedClient(None, addresses, identity)
+        try:
+            instance = cls(shared, **settings)  # type: ignore[arg-type]  # `__init__` also accepts a SharedClient
+        except BaseException:
+            shared.close()
+            raise
+        instance._owns_client = True
+        return instance
+
+    def __copy__(self) -> Self:
+        """Returns a copy that shares the client. Only the original closes it."""
+        instance = object.__new__(type(self))
+        vars(instance).update(vars(self), _owns_client=False)
+        return instance
+
+    def __deepcopy__(self, _: object) -> Self:
+        return self.__copy__()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Supports pickling. The receiving process connects one client, which all its copies share."""
+        if self._shared_client.supplied:
+            name = type(self).__name__
+            raise InvalidRequest(
+                f"an integration that was given a client cannot be pickled: create the {name} with {name}.connect(...)"
+            )
+        return _again, (type(self), *self._shared_client.place, self._arguments, self._shared_client.id)
+
+    def close(self) -> None:
+        """Closes the client if this object owns it. Idempotent."""
+        if self._owns_client:
+            self._shared_client.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await _in_thread(self.close)
+
+    # --- helpers for subclasses
+
+    @property
+    def _dht(self) -> DHTClient:
+        return self._shared_client.dht
+
+    async def _in_journal(
+        self, name: str, call: Callable[[Journal], Awaitable[T]], small_bytes: int = SMALL_BYTES
+    ) -> T:
+        """Runs `call` on the journal (an append-only log, integrations/journal.py) with this name, and returns its
+        result."""
+        keys = OwnKeys(lambda: self._dht, None, self.patience_s)
+        key, ttl_seconds = await self._keys.start() + name, self._keys.ttl_seconds
+        return await call(Journal(keys, key, small_bytes=small_bytes, ttl_seconds=ttl_seconds))
+
+    @property
+    def _sync(self) -> SyncDHTClient | None:
+        """The client if it is a `SyncDHTClient`, otherwise None."""
+        client = self._shared_client.client
+        return client if isinstance(client, SyncDHTClient) else None
+
+    async def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Runs a coroutine on the client's event loop without blocking the caller's."""
+        if asyncio._get_running_loop() is None:  # The caller runs under trio.
+            return await _in_thread(self._wait, coroutine)
+        client = self._client_for(coroutine)
+        if isinstance(client, SyncDHTClient):
+            return await run_in_client_thread(client, coroutine)
+        loop = self._client_loop(coroutine)
+        if loop is asyncio.get_running_loop():
+            return await coroutine
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, loop))
+
+    def _wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Runs a coroutine on the client's event loop and blocks until it finishes. Raises InvalidRequest if called
+        from the event loop of a `DHTClient`, because that would deadlock."""
+        client = self._client_for(coroutine)
+        if isinstance(client, SyncDHTClient):
+            return runner_of(client)(coroutine)
+        loop = self._client_loop(coroutine)
+        if asyncio._get_running_loop() is loop:
+            coroutine.close()
+            raise InvalidRequest(
+                "this call would block its DHTClient's event loop: use the async method, or give the "
+                f"{type(self).__name__} a SyncDHTClient"
+            )
+        return system.result_of(asyncio.run_coroutine_threadsafe(coroutine, loop))
+
+    async def _run_each(self, found: AsyncIterator[T], batch_size: int = CHUNK) -> AsyncIterator[T]:
+        """Yields the items of an async iterator that runs on the client's event loop."""
+        while batch := await self._run(next_of(found, batch_size)):
+            for each in batch:
+                yield each
+
+    def _wait_each(self, found: AsyncIterator[T], batch_size: int = CHUNK) -> Iterator[T]:
+        """Yields the items of an async iterator that runs on the client's event loop, blocking the calling thread while
+        it waits."""
+        while batch := self._wait(next_of(found, batch_size)):
+            yield from batch
+
+    def _client_for(self, coroutine: Coroutine[Any, Any, Any]) -> DHTClient | SyncDHTClient:
+        try:
+            return self._shared_client.client
+        except BaseException:
+            coroutine.close()
+            raise
+
+    def _client_loop(self, coroutine: Coroutine[Any, Any, Any]) -> asyncio.AbstractEventLoop:
+        client = self._dht
+        if not core_of(client).connected or not core_of(client).loop.is_running():
+            coroutine.close()
+            core_of(client).live()  # Raises the appropriate error.
+        return core_of(client).loop
+
+
+async def _in_thread(call: Callable[..., T], *arguments: Any) -> T:
+    """Like `asyncio.to_thread`, but also works under trio."""
+    if asyncio._get_running_loop() is not None:
+        return await asyncio.to_thread(call, *arguments)
+    from anyio import to_thread  # Frameworks that support trio depend on anyio.
+
+    return cast(T, await to_thread.run_sync(call, *arguments))
+
+
+def refuse_arguments(names: Collection[str], call: str) -> None:
+    """Raises InvalidRequest if a framework's `**kwargs` passed any of these arguments, which `call` cannot honour."""
+    if names:
+        raise InvalidRequest(f"{call} does not support the argument {', '.join(sorted(names))}, so nothing was done")
+
+
+def _again(
+    kind: type[Integration],
+    addresses: Sequence[str] | str | None,
+    identity: str | os.PathLike[str] | None,
+    arguments: tuple[tuple[Any, ...], dict[str, Any]],
+    id: str,
+) -> Integration:
+    shared = _shared_clients.get(id)
+    if shared is None or shared.closed:
+        place = repr((addresses, identity))
+        shared = _unpickled_clients[place] = _unpickled_clients.get(place) or SharedClient(None, addresses, identity)
+    positional, named = arguments
+    return kind(shared, *positional, **named)  # type: ignore[arg-type]  # `__init__` also accepts a SharedClient

@@ -1,0 +1,362 @@
+"""The key namespace of an integration, and reads and writes within it.
+
+An integration addresses its keys by name, relative to its prefix. A prefix of the form `WORD:`, whose only colon is at
+the end, is used as is, because no such prefix can be a prefix of another. Any other prefix is followed by a tag, which
+is its hash:
+
+    prefix="user:"      user:notes:a
+    prefix="user1"      user1~eff89d018b2a:notes:a
+    prefix="user:1:"    user:1:~645bbf302823:notes:a
+
+Each key therefore identifies its owner, and no integration mistakes another's keys for its own.
+
+Versions before 0.7.0 had no tags. A prefix that holds their data stays untagged, so that old and new applications can
+share it. The first new application to use a prefix checks for such legacy keys, and records the result in a marker:
+HELD or FREE. Keys that a new integration stored under an overlapping prefix do not count as legacy keys, because that
+prefix's marker was written first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from dataclasses import replace
+from typing import TypeVar
+from weakref import WeakKeyDictionary
+
+import xxhash
+
+from agi.core.dht.client import DHTClient
+from agi.core.dht.client.api.base import core_of
+from agi.core.dht.client.api.parts import PartsStore
+from agi.core.dht.client.api.scan import next_entries, next_keys, start_scan
+from agi.core.dht.errors import AccessDenied, BatchError, DHTError, InvalidValue, VersionConflict
+from agi.core.dht.parts import parts_of
+from agi.core.dht.parts.escaping import part
+from agi.core.dht.parts.large import MARK
+from agi.core.dht.runtime.retry import is_retryable, retry_until_known
+from agi.core.dht.types import SCAN_LIMIT_MAX, VALUE_BYTES_MAX, Entry
+
+T = TypeVar("T")
+
+PATIENCE_S = 30.0
+"""How long calls are retried during node failures. It covers nodes that restart after 15 s."""
+NOTES = "journal::"
+"""The key prefix of the markers that record whether an integration's prefix holds data from before 0.7.0.
+
+It is under `journal:` because users with custom roles have permission for that prefix. Cluster dumps omit the markers,
+which are derived again after a dump is loaded.
+"""
+HELD, FREE = b"held", b"free"
+STARTS_MAX = 10_000
+"""How many integration prefixes are cached per client, each with the full key prefix that it resolves to."""
+
+_TAG = re.compile("~[0-9a-f]{12}:")
+_starts: WeakKeyDictionary[DHTClient, dict[str, str]] = WeakKeyDictionary()
+
+
+def tagged(prefix: str) -> str:
+    """Returns the prefix followed by its tag, `~HASH:`. The tag keeps its keys apart from those of overlapping
+    prefixes, such as `user1` and `user10`."""
+    return f"{prefix}~{xxhash.xxh3_64_hexdigest(prefix.encode())[:12]}:"
+
+
+def owner(key: str) -> str | None:
+    """Returns the integration prefix under which a key was stored, including its hash suffix (`PREFIX~HASH:`), or None
+    if the key has no such suffix. For this module's own bookkeeping keys, returns their prefix, NOTES."""
+    if key.startswith(NOTES):
+        return NOTES
+    if "~" in key:
+        for found in _TAG.finditer(key):
+            if tagged(key[: found.start()]) == key[: found.end()]:
+                return key[: found.end()]
+    return None
+
+
+def is_word(prefix: str) -> bool:
+    return len(prefix) > 1 and prefix.find(":") == len(prefix) - 1
+
+
+class OwnKeys:
+    """The keys of one integration.
+
+    The methods mirror those of `DHTClient`, but take names relative to the prefix. Values may have any size, and calls
+    are retried during node failures, so writes must be idempotent.
+
+    Args:
+        client: returns the client. It is called for every operation, because a forked process has a different client.
+        prefix: the integration's prefix. With None, names are full keys.
+        patience_s: how long calls are retried.
+
+    Attributes:
+        ttl_seconds: the default TTL of writes.
+    """
+
+    def __init__(self, client: Callable[[], DHTClient], prefix: str | None, patience_s: float = PATIENCE_S) -> None:
+        self._client = client
+        self._prefix = prefix or ""
+        self._patience_s = patience_s
+        self.known_start = "" if prefix is None else None
+        self.ttl_seconds: float | None = None
+
+    async def start(self) -> str:
+        """Returns the string that all of this integration's keys start with: its prefix, plus a hash suffix if the
+        prefix could overlap with another."""
+        if self.known_start is None:
+            self.known_start = await self._resolve_prefix()
+        return self.known_start
+
+    # --- reading
+
+    async def get(self, name: str) -> bytes | None:
+        key = await self.start() + name
+        value = await self.call_with_retries(lambda client, timeout: client.get(key, timeout=timeout))
+        return await self._get_large(key) if value is not None and value.startswith(MARK) else value
+
+    async def exists(self, name: str) -> bool:
+        key = await self.start() + name
+        return await self.call_with_retries(lambda client, timeout: client.exists(key, timeout=timeout))
+
+    async def get_many(self, names: Iterable[str]) -> dict[str, bytes | None]:
+        start = await self.start()
+        keys = [start + name for name in names]
+        found = (
+            await self.call_with_retries(lambda client, timeout: client.get_many(keys, timeout=timeout)) if keys else {}
+        )
+        for key, value in found.items():
+            if value is not None and value.startswith(MARK):
+                found[key] = await self._get_large(key)
+        return {key[len(start) :]: value for key, value in found.items()}
+
+    async def get_entries(self, names: Iterable[str]) -> dict[str, Entry | None]:
+        start = await self.start()
+        keys = [start + name for name in names]
+        found = (
+            await self.call_with_retries(lambda client, timeout: client.get_entries(keys, timeout=timeout))
+            if keys
+            else {}
+        )
+        return {key[len(start) :]: entry and await self._to_named_entry(entry) for key, entry in found.items()}
+
+    async def iterate_keys(
+        self,
+        under: str = "",
+        *,
+        start: str | None = None,
+        end: str | None = None,
+        page_size: int = SCAN_LIMIT_MAX,
+        reverse: bool = False,
+    ) -> AsyncIterator[str]:
+        """Yields the keys that begin with `under`. Both are relative to the integration's prefix."""
+        before = await self.start()
+        span = start_scan(
+            core_of(self._client()),
+            before + under,
+            start=None if start is None else before + start,
+            end=None if end is None else before + end,
+            page_size=page_size,
+            reverse=reverse,
+        )
+        while not span.over:
+            for key in await self.call_with_retries(lambda client, _: next_keys(core_of(client), span)):
+                if self.owns_key(key):
+                    yield key[len(before) :]
+
+    async def iterate_entries(self, under: str = "", *, page_size: int = SCAN_LIMIT_MAX) -> AsyncIterator[Entry]:
+        """Yields the entries whose keys begin with `under`. `under` and each entry's `key` are relative to the
+        integration's prefix."""
+        span = start_scan(core_of(self._client()), await self.start() + under, page_size=page_size)
+        while not span.over:
+            for entry in await self.call_with_retries(lambda client, _: next_entries(core_of(client), span)):
+                if self.owns_key(entry.key) and (named := await self._to_named_entry(entry)):
+                    yield named
+
+    # --- writing
+
+    async def put_many(self, items: Mapping[str, bytes], ttl_seconds: float | None = None) -> None:
+        start, ttl_seconds = await self.start(), ttl_seconds or self.ttl_seconds
+        small: dict[str, bytes] = {}
+        large: dict[str, bytes] = {}
+        for name, value in items.items():
+            kind = large if len(value) > VALUE_BYTES_MAX or value.startswith(MARK) else small
+            kind[start + name] = value
+        if small:
+            await self.call_with_retries(
+                lambda client, timeout: client.put_many(small, ttl_seconds=ttl_seconds, timeout=timeout)
+            )
+        for key in large:
+            await self._put_large(key, large[key], ttl_seconds)
+
+    async def update(
+        self, name: str, change: Callable[[bytes | None], bytes | None], ttl_seconds: float | None = None
+    ) -> bytes | None:
+        key, ttl_seconds = await self.start() + name, ttl_seconds or self.ttl_seconds
+        return await self.call_with_retries(
+            lambda client, timeout: client.update(key, change, ttl_seconds=ttl_seconds, timeout=timeout)
+        )
+
+    async def touch(self, name: str, ttl_seconds: float | None) -> None:
+        """Resets a value's TTL."""
+        key = await self.start() + name
+        await self.call_with_retries(lambda client, timeout: client.touch(key, ttl_seconds, timeout=timeout))
+
+    async def renew(self, under: str) -> None:
+        """Resets the TTL of all of the integration's keys that begin with `under` to the default, `ttl_seconds`."""
+        names = [name async for name in self.iterate_keys(under)]
+        for first in range(0, len(names), SCAN_LIMIT_MAX):
+            some = names[first : first + SCAN_LIMIT_MAX]
+            await asyncio.gather(*(self.touch(name, self.ttl_seconds) for name in some))
+
+    async def delete_many(self, names: Iterable[str], *, whole: bool = True) -> dict[str, bool]:
+        """Deletes keys, given relative to the integration's prefix, and returns for each whether it existed.
+
+        Args:
+            whole: also delete the chunks and other keys that the values reference (parts/).
+        """
+        start = await self.start()
+        keys = [start + name for name in names]
+        if not keys:
+            return {}
+        held = (
+            await self.call_with_retries(lambda client, timeout: client.get_many(keys, timeout=timeout))
+            if whole
+            else {}
+        )
+        parts = [each for key, value in held.items() for each in _part_keys(key, value)]
+        gone = await self.call_with_retries(lambda client, timeout: client.delete_many(keys, timeout=timeout))
+        if parts:
+            await self.call_with_retries(lambda client, timeout: client.delete_many(parts, timeout=timeout))
+        return {key[len(start) :]: there for key, there in gone.items()}
+
+    async def delete_prefix(self, under: str = "", is_own: Callable[[str, bytes], bool] = lambda *_: True) -> int:
+        """Deletes the names that begin with `under`, and returns their number.
+
+        Args:
+            is_own: given a name and its value, returns whether they belong to this integration. A prefix that has no
+                hash suffix, because it holds data from before 0.7.0, may also contain the keys of longer prefixes.
+        """
+        start = await self.start()
+        mixed = start == self._prefix and not is_word(start)
+
+        def chosen(entry: Entry) -> bool:
+            if mixed and not entry.value.startswith(MARK) and not is_own(entry.key[len(start) :], entry.value):
+                return False
+            return self.owns_key(entry.key)
+
+        return await self.call_with_retries(
+            lambda client, timeout: PartsStore(client).delete_prefix(start + under, chosen, timeout)
+        )
+
+    # --- internals
+
+    async def call_with_retries(self, call: Callable[[DHTClient, float | None], Awaitable[T]]) -> T:
+        try:
+            return await call(self._client(), None)
+        except DHTError as error:
+            if not self._patience_s or not is_retryable(error):
+                raise
+        return await retry_until_known(lambda timeout: call(self._client(), timeout), self._patience_s)
+
+    async def _get_large(self, key: str) -> bytes | None:
+        return await self.call_with_retries(lambda client, timeout: client.get_large(key, timeout=timeout))
+
+    async def _put_large(self, key: str, value: bytes, ttl_seconds: float | None) -> None:
+        """Stores a large value. Only its manifest has a TTL and is renewed; nodes delete orphaned chunks."""
+        await self.call_with_retries(lambda client, timeout: client.put_large(key, value, timeout=timeout))
+        if ttl_seconds:
+            await self.call_with_retries(lambda client, timeout: client.touch(key, ttl_seconds, timeout=timeout))
+
+    async def _to_named_entry(self, entry: Entry) -> Entry | None:
+        """Returns a copy of an entry without the integration's prefix in its key, and with a chunked value read in
+        full. Returns None if that value was deleted in the meantime."""
+        value: bytes | None = entry.value
+        if entry.value.startswith(MARK):
+            value = await self._get_large(entry.key)
+        return None if value is None else replace(entry, key=entry.key[len(self.known_start or "") :], value=value)
+
+    def owns_key(self, key: str) -> bool:
+        """Returns whether a key under this prefix is ours, and not that of another integration."""
+        return owner(key) in (None, self.known_start)
+
+    # --- prefix resolution
+
+    async def _resolve_prefix(self) -> str:
+        prefix, client = self._prefix, self._client()
+        starts = _starts.setdefault(client, {})
+        if prefix not in starts:
+            held = False
+            try:
+                held = await (
+                    self._is_legacy_prefix(client)
+                    if is_word(prefix)
+                    else self.call_with_retries(lambda client, _: self._is_legacy_prefix(client))
+                )
+            except DHTError:
+                if not is_word(prefix):
+                    raise
+                return prefix  # A `WORD:` prefix writes the marker only for the benefit of other prefixes.
+            if len(starts) >= STARTS_MAX:
+                starts.clear()
+            starts[prefix] = prefix if held or is_word(prefix) else tagged(prefix)
+        return starts[prefix]
+
+    async def _is_legacy_prefix(self, client: DHTClient) -> bool:
+        """Returns whether the prefix holds keys written by versions before 0.7.0, and so must be used without a hash
+        suffix. The first call records the answer in the cluster."""
+        marker = _marker_key(self._prefix)
+        with contextlib.suppress(AccessDenied):
+            if (known := await client.get(marker)) is not None:
+                return known == HELD
+        held = False
+        with contextlib.suppress(AccessDenied):  # Without permission for the marker, every process has to scan.
+            held = await self._has_legacy_keys(client)
+            try:
+                await client.put(marker, HELD if held else FREE, if_absent=True)
+            except VersionConflict:
+                return await client.get(marker) == HELD
+        return held
+
+    async def _has_legacy_keys(self, client: DHTClient) -> bool:
+        """Returns whether the prefix holds any key written by a version before 0.7.0, by scanning it."""
+        after: str | None = None
+        while True:
+            key = await anext(client.iterate_keys(self._prefix, start=after, page_size=1), None)
+            if key is None:
+                return False
+            neighbour = owner(key) or await self._neighbour(client, key)
+            if neighbour is None:
+                return True
+            if len(neighbour) <= len(self._prefix):
+                return False  # That prefix contains ours, so it owns the remaining keys too.
+            after = neighbour + "\U0010ffff"
+
+    async def _neighbour(self, client: DHTClient, key: str) -> str | None:
+        """Returns the prefix of another integration that wrote this key, or None. This is for keys that do not identify
+        their owner by a hash suffix, so it looks up which prefixes are registered in the cluster."""
+        markers = {_marker_key(key[:end]): key[:end] for end in range(1, len(key) + 1) if key[:end] != self._prefix}
+        try:
+            found = await client.get_many(markers)
+        except BatchError as error:
+            if not any(isinstance(each, AccessDenied) for each in error.failed.values()):
+                raise
+            return None
+        for marker, prefix in markers.items():
+            longer = len(prefix) > len(self._prefix)
+            if (found[marker] == HELD and longer) or (found[marker] == FREE and is_word(prefix)):
+                return prefix
+        return None
+
+
+def _part_keys(key: str, value: bytes | None) -> list[str]:
+    """Returns the further keys, such as chunks, to delete along with a value. If the value cannot be decoded, the nodes
+    garbage-collect them later."""
+    try:
+        return [] if value is None else parts_of(key, value)
+    except InvalidValue:
+        return []
+
+
+def _marker_key(prefix: str) -> str:
+    return NOTES + part(prefix)

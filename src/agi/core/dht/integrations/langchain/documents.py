@@ -1,0 +1,102 @@
+"""How LangChain documents are stored as collection items, and which part of a filter the nodes can decide.
+
+An item's payload is the document's text and metadata as JSON. Its fields repeat the metadata for the nodes, and have
+the flag COMPLETE if they repeat all of it. They do not if version 0.7 wrote the item, which kept only numbers, booleans
+and short strings, or if the metadata has a very large value or one that only JSON can represent, such as NaN. The nodes
+pass such items on whenever the missing fields could matter, and the store checks every item against its real metadata.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Mapping
+from datetime import date
+from functools import partial
+from typing import Any
+
+from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.integrations.frameworks import needs
+from agi.core.dht.protocol.metadata import Field, field_of, from_numpy, name_of
+from agi.core.dht.protocol.vectors import Vector, pack_item, vectors_of
+from agi.core.dht.search.filters import AMONG, EQUAL, EXISTS, NOT_AMONG, OR, ORDER, Filter
+
+with needs("langchain"):
+    from langchain_core.documents import Document
+
+COMPLETE = "\0complete"
+TEXT_CHARS = 128
+"""The longest string that every item has in its fields."""
+FIELD_CHARS = 1 << 16
+"""The longest string, list or dict that new items have in their fields."""
+
+
+def pack_document(text: str, metadata: Mapping[str, Any], vector: Vector, dims: int) -> bytes:
+    """Encodes a document as an item. Raises InvalidRequest, naming the field, for metadata that cannot be stored."""
+    fields: dict[str, Field] = {}
+    plain, complete = {}, True
+    for name, value in metadata.items():
+        try:
+            plain[name] = field = field_of(value, name_of(name))
+        except InvalidRequest as refusal:
+            plain[name], complete = _as_json(value, refusal), False
+            if isinstance(name, str) and isinstance(number := plain[name], int | float) and abs(number) >= 1 << 63:
+                fields[name] = float(max(-sys.float_info.max, min(number, sys.float_info.max)))  # For comparisons.
+        else:
+            if _is_too_long(field):
+                complete = False
+            else:
+                fields[name] = field
+    if complete:
+        fields[COMPLETE] = True
+    payload = json.dumps([text, plain], default=lambda day: day.isoformat(), ensure_ascii=False)
+    return pack_item(fields, vectors_of(vector, dims), dims, payload.encode(errors="surrogatepass"))
+
+
+def _is_too_long(field: Field) -> bool:
+    """Whether a value is better not repeated in the fields."""
+    if isinstance(field, list | dict):
+        try:
+            field = json.dumps(field)
+        except TypeError:  # It contains a date, which only the fields preserve.
+            return False
+    return isinstance(field, str) and len(field) > FIELD_CHARS
+
+
+def _as_json(value: Any, refusal: InvalidRequest) -> Any:
+    try:
+        return json.loads(json.dumps(value, default=partial(_convert, refusal)))
+    except (TypeError, ValueError, RecursionError):
+        raise refusal from None
+
+
+def _convert(refusal: InvalidRequest, value: Any) -> Any:
+    if (converted := from_numpy(value)) is value:
+        raise refusal
+    return converted
+
+
+def document_of(name: str, payload: bytes, fields: Mapping[str, Field]) -> Document:
+    text, metadata = json.loads(payload)
+    # Only the fields know which strings of the JSON are dates.
+    metadata |= {key: value for key, value in fields.items() if isinstance(value, date | list | dict)}
+    return Document(id=name, page_content=text, metadata=metadata)
+
+
+def where_of(wanted: Filter) -> dict[str, Any]:
+    """Returns a filter for the nodes that matches the same complete items, and at least the same other ones."""
+    safe = {name: each for name, each in wanted.basic_part().items() if _is_safe(each)}
+    rest = {name: each for name, each in wanted.where.items() if name not in safe}
+    return safe | {OR: [{COMPLETE: {EXISTS: False}}, rest]} if rest else safe
+
+
+def _is_safe(wanted: Any) -> bool:
+    """Whether a basic condition on an item's fields accepts all items whose real metadata satisfies it."""
+    for operator, operand in wanted.items() if isinstance(wanted, dict) else ((EQUAL, wanted),):
+        for value in operand if operator in (AMONG, NOT_AMONG) else (operand,):
+            if isinstance(value, str):
+                if operator in ORDER or (operator in (EQUAL, AMONG) and len(value) > TEXT_CHARS):
+                    return False
+            elif abs(value) >= 1 << 63:
+                return False
+    return True

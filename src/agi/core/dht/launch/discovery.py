@@ -1,0 +1,120 @@
+"""Lets other jobs discover a launched cluster through a small file that exists while the launch runs.
+
+`--name lab` puts the file in the user's home directory, which most sites share between hosts. `--path FOLDER` puts it
+next to the data.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from pathlib import Path
+from typing import Self
+
+import msgspec
+
+from agi.core.dht.client import SyncDHTClient
+from agi.core.dht.errors import ConfigError, DHTError
+from agi.core.dht.local_mode.lock_files import starting
+from agi.core.dht.security.files import write_file
+from agi.core.dht.security.job_certificates import shared_home
+
+PROBE_TIMEOUT_S = 3.0
+"""How long to wait for the nodes of a cluster that an earlier `agi-dht launch` advertised in a file. If they do not
+respond, that launch was killed and the file is stale."""
+BESIDE_DATA = "launch.json"
+
+
+class Notice(msgspec.Struct):
+    """The content of the file in which `agi-dht launch` advertises its running cluster, so that other jobs can connect.
+
+    Attributes:
+        connect: the nodes' addresses, as a value for AGI_DHT_CONNECT.
+        identity: the path of the client certificate, as a value for AGI_DHT_IDENTITY. Empty if clients find it by the
+            cluster's address, or need none.
+        where: a human-readable description of the job and its host.
+    """
+
+    connect: str
+    identity: str
+    where: str
+
+
+class LaunchClaim:
+    """Reserves a cluster name and a data directory for one `agi-dht launch`, so that two launches never start clusters
+    with the same name or data.
+
+    Attributes:
+        found: how to connect to a running cluster that already has this name and should be reused, or None.
+    """
+
+    def __init__(self, name: str | None, data: str, wait_s: float) -> None:
+        """Raises ConfigError if the name is unusable or another launch is using the data directory."""
+        self.found: Notice | None = None
+        self._files = [Path(data, BESIDE_DATA)] if data else []
+        self._published: Notice | None = None
+        self._lock = contextlib.ExitStack()
+        if name is not None:
+            file = _discovery_file(name)
+            if not self._lock.enter_context(starting(str(file.parent), wait_s, f"{file.stem}.lock")):
+                raise ConfigError(f"another launch named {name} has not formed its cluster within {wait_s:g} s")
+            if (found := _running(file)) is not None:
+                self._lock.close()
+                self.found = found
+                return
+            self._files.append(file)
+        if data and (holder := _running(self._files[0])) is not None:
+            self._lock.close()
+            raise ConfigError(
+                f"{data} is in use {holder.where}. Connect to its cluster with AGI_DHT_CONNECT={holder.connect}"
+            )
+
+    def publish(self, notice: Notice) -> None:
+        """Writes the files that tell other jobs how to connect to the newly formed cluster, and releases the lock on
+        its name. Raises ConfigError."""
+        self._published = notice
+        for file in self._files:
+            try:
+                write_file(file, msgspec.json.encode(notice), 0o600, lasting=False)
+            except OSError as error:
+                raise ConfigError(f"cannot write {file}: {error.strerror or error}") from None
+        self._lock.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._lock.close()
+        for file in self._files if self._published is not None else ():
+            with contextlib.suppress(OSError):
+                if file.read_bytes() == msgspec.json.encode(self._published):  # A later launch may have replaced it.
+                    file.unlink()
+
+
+def _discovery_file(name: str) -> Path:
+    if not re.fullmatch(r"\w[\w.-]{0,63}", name, re.ASCII):
+        raise ConfigError(f"--name must be 1 to 64 letters, digits, dots, hyphens or underscores; got {name!r}")
+    try:
+        folder = shared_home() / "named"
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    except (OSError, RuntimeError) as error:
+        advice = "pass AGI_DHT_CONNECT to other jobs instead"
+        raise ConfigError(f"--name requires a writable home directory: {error}; {advice}") from None
+    return folder / f"{name}.json"
+
+
+def _running(file: Path) -> Notice | None:
+    """Reads the connection details that an earlier launch wrote to `file`, and returns them if its cluster still
+    responds, otherwise None. Blocks for up to PROBE_TIMEOUT_S."""
+    try:
+        notice = msgspec.json.decode(file.read_bytes(), type=Notice)
+    except (OSError, msgspec.MsgspecError):
+        return None
+    client = SyncDHTClient(identity=notice.identity or None)
+    try:
+        client.connect(notice.connect, timeout=PROBE_TIMEOUT_S)
+    except DHTError:
+        return None
+    finally:
+        client.close()
+    return notice

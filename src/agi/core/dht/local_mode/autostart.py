@@ -1,0 +1,206 @@
+"""Connects to a directory's local-mode node, starting it if necessary: `open("./state")`.
+
+RocksDB lets only one process open the files. The node is a separate process, so that it outlives the client that
+started it and a busy client cannot delay the others.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import json
+import os
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from agi.core.dht import system
+from agi.core.dht.errors import ConnectFailed, FolderUnusable, StorageFull, from_wire
+from agi.core.dht.local_mode import standby
+from agi.core.dht.local_mode.lock_files import (
+    HOLDER,
+    LOCK,
+    LOG,
+    SOCKET,
+    START_S,
+    holder_of,
+    listener,
+    other_file,
+    starting,
+)
+from agi.core.dht.local_mode.sharing import share
+from agi.core.dht.runtime.native_threads import start_native_thread
+
+LOG_BYTES_MAX = 1 << 20
+_PYTHON_SETTINGS = ("PYTHONHOME", "PYTHONPYCACHEPREFIX")
+"""The interpreter settings that the node inherits. They locate the standard library and the compiled modules."""
+
+
+def reach_folder(folder: str, timeout_s: float = START_S, *, again: bool = False) -> list[str]:
+    """Returns the addresses that serve the directory's data. Blocks while a node starts.
+
+    This is the directory's socket or, if it belongs to a cluster member that is not running, the other members.
+
+    Args:
+        again: the client is reconnecting, so a missing directory is an error instead of being created.
+
+    Raises StorageError or a subclass, ConnectFailed.
+    """
+    if listener(folder) is not None:
+        return [_socket(folder)]
+    if again and not Path(folder, "CURRENT").exists():
+        raise FolderUnusable(f"{folder} was deleted or moved while it was in use")
+    until = time.monotonic() + timeout_s
+    try:
+        with _untouched_if_refused(folder), starting(folder, timeout_s) as first:
+            if listener(folder) is not None:  # Another client started it first.
+                return [_socket(folder)]
+            if not first:
+                raise ConnectFailed(f"another process is opening {folder}, and did not finish within {timeout_s:g} s")
+            return _start(folder, until)
+    except OSError as error:
+        message = f"cannot open {folder}: {error.strerror or error}"
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise StorageFull(message) from error
+        if isinstance(error, PermissionError) and system.HAS_FILE_MODES:
+            message += f". To share it with a group, its owner must run `chmod -R g+rwX {folder}; chmod g+s {folder}`"
+        raise FolderUnusable(message) from error
+
+
+def _socket(folder: str) -> str:
+    return f"unix:{Path(folder, SOCKET)}"
+
+
+@contextlib.contextmanager
+def _untouched_if_refused(folder: str) -> Iterator[None]:
+    """Creates the directory, and restores its previous state if it turns out to be unusable."""
+    place = Path(folder)
+    new = not place.exists()
+    before = _prepare(folder)
+    try:
+        yield
+    except FolderUnusable:
+        with contextlib.suppress(OSError):
+            for name in (LOG, HOLDER, LOCK):
+                if name not in before:
+                    Path(place, name).unlink(missing_ok=True)
+            if new:
+                place.rmdir()
+        raise
+
+
+def _prepare(folder: str) -> list[str]:
+    """Creates the directory and lists it. Refuses one with unrelated files, because a store adds dozens of its own."""
+    try:
+        system.make_private_directory(Path(folder), parents=True)
+        names = [path.name for path in Path(folder).iterdir()]
+    except FileExistsError:
+        what = "a file" if Path(folder).exists() else "a broken symbolic link"
+        raise FolderUnusable(f"{folder} is {what}; a store must be a directory") from None
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        raise FolderUnusable(
+            f"cannot open {folder}: {error.strerror or error}; choose a directory that you own"
+        ) from error
+    if other := other_file(names):
+        raise FolderUnusable(f"{folder} holds other files, such as {other}: choose a new or empty directory")
+    if not (system.may_write(folder) and os.access(folder, os.X_OK)):
+        holder = holder_of(folder)
+        last = f"; process {holder['pid']} on {holder['host']} had it open last" if {"host", "pid"} <= {*holder} else ""
+        way = (
+            f"Connect to its node at {holder['address']}" if "address" in holder else "Choose a directory that you own"
+        )
+        raise FolderUnusable(f"cannot open {folder}: no write permission{last}. {way}")
+    return names
+
+
+def _start(folder: str, until: float) -> list[str]:
+    """Starts the node and waits until it is serving. Raises its startup error, if any."""
+    python, environment = _python(), _environment()
+    name = standby.standby_name(folder, (python, environment["PYTHONPATH"]))
+    woken = standby.wake(name)
+    report = b"" if woken is None else _read_report(woken, folder, until)
+    if not report:  # No process was on standby, or it was just exiting.
+        report = _read_report(_spawn(folder, python, environment, name), folder, until)
+    if not report:
+        lines = Path(folder, LOG).read_text("utf-8", "replace").strip().splitlines()[-1:] or ["its log is empty"]
+        raise FolderUnusable(f"the node of {folder} did not start: {lines[0]:.300}")
+    answer = json.loads(report)
+    if "error" in answer:
+        raise from_wire(*answer["error"])
+    members: list[str] = answer["members"]
+    return members or [_socket(folder)]
+
+
+def _spawn(folder: str, python: str, environment: dict[str, str], standby_name: str) -> int:
+    """Starts a node process, and returns the descriptor of its report."""
+    log = Path(folder, LOG)
+    large = log.exists() and log.stat().st_size > LOG_BYTES_MAX
+    command = [python, "-P", "-m", "agi.core.dht.node.lifecycle.local_mode", folder]
+    with log.open("wb" if large else "ab") as file:
+        share(folder, LOG)
+        source, reap = system.spawn_daemon(
+            lambda report: [*command, str(report), standby_name], environment, file.fileno()
+        )
+    with contextlib.suppress(RuntimeError):  # No thread can start while the interpreter exits.
+        start_native_thread(reap)
+    return source
+
+
+def _read_report(source: int, folder: str, until: float) -> bytes:
+    """Reads a node's report and closes the descriptor. The result is empty if the node exited without one."""
+    try:
+        report = system.read_report(source, until)
+    finally:
+        os.close(source)
+    if report is None:
+        raise ConnectFailed(
+            f"the node of {folder} did not start in time; see {Path(folder, LOG)}, or pass a longer connect_timeout"
+        )
+    return report
+
+
+def _python() -> str:
+    """Returns the interpreter's path. Under uWSGI and the like, set it with `multiprocessing.set_executable`."""
+    spawn = sys.modules.get("multiprocessing.spawn")  # Slow to import, and `set_executable` would have done so.
+    given = os.fsdecode(getattr(spawn, "get_executable", lambda: sys.executable)() or "")
+    if Path(given).name.lower().startswith(("python", "pypy")):
+        return given
+    for name in ("bin/python3", "python.exe", "Scripts/python.exe"):
+        if (beside := Path(sys.exec_prefix, name)).exists():
+            return str(beside)
+    raise FolderUnusable(f"cannot start a node: {given!r} is not Python; call multiprocessing.set_executable()")
+
+
+def _environment() -> dict[str, str]:
+    """Returns the node's environment: the client's, without DHT_* settings and without the application's own modules.
+
+    Otherwise a `queue.py` next to the application would break the node. PYTHONPATH takes precedence over the standard
+    library, so that is listed first: an installed backport such as `pathlib` must not shadow it.
+    """
+    root = str(Path(__file__).parents[4])
+    main = getattr(sys.modules.get("__main__"), "__file__", None)
+    own = set()
+    with contextlib.suppress(FileNotFoundError):  # The working directory was deleted.
+        if main:
+            own.add(str(Path(main).absolute().parent))
+        own.add(str(Path.cwd()))
+    standard = str(Path(os.__file__).parent)
+    installed = []
+    for entry in sys.path:
+        with contextlib.suppress(FileNotFoundError):  # A relative entry, in a working directory that was deleted.
+            if isinstance(entry, str) and entry:  # Imports ignore other entries, such as a Path.
+                path = os.path.abspath(entry)  # noqa: PTH100  # Path.absolute keeps "..".
+                if path not in own and not Path(path).is_relative_to(standard):
+                    installed.append(path)
+    kept = {
+        name: value
+        for name, value in os.environ.items()
+        if (name in _PYTHON_SETTINGS and Path(value).is_absolute()) or not name.startswith(("DHT_", "PYTHON"))
+    }
+    return {
+        **kept,
+        "PYTHONPATH": os.pathsep.join(dict.fromkeys([standard, str(Path(standard, "lib-dynload")), root, *installed])),
+    }

@@ -1,0 +1,146 @@
+"""The small files in a data directory through which local-mode clients and nodes coordinate.
+
+Unlike signals, they work across containers and, except for the socket, across hosts that share a file system.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import json
+import os
+import re
+import socket
+import threading
+import time
+from collections.abc import Collection, Iterator
+from pathlib import Path
+from typing import Any
+
+from agi.core.dht import system
+from agi.core.dht.local_mode.sharing import share
+from agi.core.dht.storage.dir_lock import in_use
+from agi.core.dht.storage.files import is_system_file
+
+SOCKET = "dht.sock"
+LOCK = "dht.lock"
+"""Locked by the process that is starting or replacing the directory's node, and by the node while it closes."""
+HOLDER = "dht.open"
+"""Records the process and host that have the directory open, and the node's address if it has one."""
+WANTED = "dht.wanted"
+"""Created by `agi-dht serve` to request a takeover. The local-mode node then exits."""
+LOG = "dht.log"
+OURS = "dht."
+_DATABASE_FILE = re.compile(
+    r"CURRENT|IDENTITY|LOCK|LOG(\.old\.\d+)?|(MANIFEST|OPTIONS)-\d+(\.dbtmp)?|\d+\.(log|sst|dbtmp)"
+    r"|rocksdict-config\.json|known|reserve|values-\d+\.dat"
+)
+RELEASE = "release"
+"""The query with which a client announces that it is closing. The reply is whether the node closes the directory."""
+START_S, CLOSE_S = 30.0, 60.0
+"""How long a client waits for a node to start, by default, and to close the directory."""
+LOOK_S = 0.02
+
+_held: dict[tuple[int, int, str], object] = {}
+"""The locks that threads of this process hold, by directory and name, because POSIX locks only exclude processes."""
+system.at_fork(after_in_child=_held.clear)
+pause = threading.Event().wait
+
+
+def listener(folder: str) -> int | None:
+    """Returns the pid listening on the directory's socket, 0 if that pid is not visible, or None without a listener."""
+    return system.process_at(str(Path(folder, SOCKET)))
+
+
+def holder_of(folder: str) -> dict[str, Any]:
+    """Returns the `pid`, `host` and, if any, `address` that the directory's last node recorded."""
+    try:
+        return dict(json.loads(Path(folder, HOLDER).read_text()))
+    except (OSError, ValueError, TypeError):
+        return {}
+
+
+def record_holder(folder: str, address: str = "") -> None:
+    """Records that this process has the directory open."""
+    holder = {"pid": os.getpid(), "host": socket.gethostname()}
+    with contextlib.suppress(OSError):  # Best effort: it only helps diagnostics and clients on other hosts.
+        Path(folder, HOLDER).write_text(json.dumps({**holder, "address": address} if address else holder))
+
+
+def clear_holder(folder: str) -> None:
+    with contextlib.suppress(OSError):
+        Path(folder, HOLDER).unlink()
+
+
+def is_store_file(name: str) -> bool:
+    return name.startswith(OURS) or _DATABASE_FILE.fullmatch(name) is not None
+
+
+def other_file(names: Collection[str]) -> str:
+    """Returns the first file name that does not belong to a store, or an empty string.
+
+    A first start that is in progress or was interrupted has created some of the database's files, but not CURRENT.
+    """
+    if "CURRENT" in names:
+        return ""
+    begun = any(name.startswith(OURS) for name in names)
+    ours = (name for name in names if name.startswith(".") or is_system_file(name) or (begun and is_store_file(name)))
+    return min({*names} - {*ours}, default="")
+
+
+def has_store(folder: str) -> bool:
+    return os.access(Path(folder, "CURRENT"), os.F_OK)
+
+
+def is_read_only(folder: str) -> bool:
+    """Whether the directory contains a store that this process may read, but neither write nor reach a node of."""
+    database_lock, writable = Path(folder, "LOCK"), system.may_write(folder)
+    if writable and (system.may_write(database_lock) or not os.access(database_lock, os.F_OK)):
+        return False
+    if not os.access(Path(folder, "CURRENT"), os.R_OK) or listener(folder) is not None:
+        return False
+    # A node that is starting may be about to share its files, and one with an address can be reached there.
+    return not ((writable or "address" in holder_of(folder)) and in_use(Path(folder)))
+
+
+@contextlib.contextmanager
+def starting(folder: str, timeout_s: float, lock: str = LOCK) -> Iterator[bool]:
+    """Holds the lock for starting, replacing or closing a directory's node. Yields False on timeout. Raises OSError.
+
+    It is a POSIX record lock, so it works over NFS, is not inherited by a fork, and is released if the process is
+    killed.
+    """
+    until, directory, me = time.monotonic() + timeout_s, Path(folder).stat(), object()
+    key = (directory.st_dev, directory.st_ino, lock)
+    file = None
+    try:
+        while _held.setdefault(key, me) is not me or (file := _try_lock(folder, lock)) is None:
+            if time.monotonic() >= until:
+                break
+            pause(LOOK_S)
+        yield file is not None
+    finally:
+        if file is not None:
+            os.close(file)
+        if _held.get(key) is me:
+            del _held[key]
+
+
+def _try_lock(folder: str, name: str) -> int | None:
+    path = Path(folder, name)
+    try:
+        file = os.open(path, os.O_RDWR | os.O_CREAT | system.O_PLAIN, 0o600)
+    except PermissionError:
+        pause(LOOK_S)  # Another user may have just created it, and be about to share it.
+        file = os.open(path, os.O_RDWR | os.O_CREAT | system.O_PLAIN, 0o600)
+    share(folder, name)
+    try:
+        system.lock_for_process(file)
+        if path.exists() and os.path.samestat(os.fstat(file), path.stat()):
+            return file  # Otherwise the previous holder unlinked it after a failed start.
+    except OSError as error:
+        if error.errno not in (errno.EACCES, errno.EAGAIN, errno.ENOENT):
+            os.close(file)
+            raise
+    os.close(file)
+    return None

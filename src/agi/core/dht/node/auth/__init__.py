@@ -1,0 +1,1 @@
+"""Access control on a node: permission checks, roles and the audit log."""

@@ -1,0 +1,174 @@
+"""Decides what a node writes to its audit log, and refuses requests that cannot be logged.
+
+The entry is written before the node acts on a message. So no client gets a reply to an unlogged request, and a full
+disk refuses a write before it is stored. Node-to-node messages are not logged, because each results from a client
+request to some node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import structlog
+
+from agi.core.dht.errors import StorageError
+from agi.core.dht.observability.audit import AuditLog
+from agi.core.dht.observability.audit_heads import SignedHead
+from agi.core.dht.protocol.catalog import ACCESS, ALL, ROWS, WRITES, refuse
+from agi.core.dht.runtime.clock import Clock
+from agi.core.dht.runtime.tasks import in_thread
+from agi.core.dht.transport.base import Link
+from agi.core.dht.transport.refusals import Refusals
+from agi.core.dht.transport.sessions import PeerSession
+
+_log = structlog.get_logger("agi.core.dht.node.auth.audit")
+
+SYNC_S = 1.0
+"""How often the audit log is synced to disk. A power loss can lose the entries of one interval."""
+LEVELS = {"access": ACCESS, "writes": WRITES, "all": ALL}
+_LINES = {row.kind: row.audit for row in ROWS if row.audit is not None}
+
+
+def _text(keys: Sequence[bytes]) -> list[str]:
+    """Decodes keys as text. One joined decode is several times faster than one per key."""
+    texts = b"\n".join(keys).decode("utf-8", "backslashreplace").split("\n")
+    return texts if len(texts) == len(keys) else [key.decode("utf-8", "backslashreplace") for key in keys]
+
+
+class Auditor:
+    """Writes one node's logins, refused connections and client requests to its audit log.
+
+    Args:
+        log: the audit log, not yet opened.
+        level: how much to log: "access", "writes" or "all".
+
+    Attributes:
+        level: the same setting as a number: ACCESS, WRITES or ALL.
+        events: the number of log entries, excluding those that only record the hash of an audit log.
+        refusals: counts the requests that were refused because they could not be logged.
+    """
+
+    def __init__(self, log: AuditLog, level: str, clock: Clock) -> None:
+        self.log = log
+        self.level = LEVELS[level]
+        self._heads = 0
+        self._events = {kind: describe for kind, (least, describe) in _LINES.items() if least <= self.level}
+        self._clock = clock
+        self._denials = Refusals(clock)
+        self.refusals = Refusals(clock)
+        self._troubles = Refusals(clock)
+
+    def start(self, node_id: str) -> None:
+        """Opens the log. Raises StorageError or a subclass."""
+        self.log.open(node_id)
+        self.log.write("start")
+
+    async def keep(self) -> None:
+        """Periodically syncs and rotates the log.
+
+        Raises StorageError if a sync fails. That stops the node, because the state of the disk is then unknown.
+        """
+        while True:
+            await asyncio.sleep(SYNC_S)
+            self.log.check_free_space()
+            head = self.log.head
+            if head != self.log.synced:
+                await in_thread(partial(self.log.sync, head))
+            try:
+                self.log.turn()
+            except StorageError as error:
+                self._troubles.add("audit_log_not_turned", str(error))
+
+    def stop(self) -> None:
+        """Closes the log, if it is open."""
+        if not self.log.is_open:
+            return
+        try:
+            self.log.write("stop")
+            self.log.close()
+        except StorageError as error:
+            _log.warning("audit_log_ends_early", error=str(error))
+
+    @property
+    def trouble(self) -> str:
+        """Why client requests cannot be logged and are being refused, or an empty string."""
+        return self.log.trouble
+
+    @property
+    def events(self) -> int:
+        return self.log.head.number - self._heads
+
+    def keep_head(self, head: SignedHead, of: str) -> None:
+        """Records another node's signed chain head (the number and hash of its latest audit line) in this audit log, as
+        evidence against later tampering. Raises StorageError."""
+        self._heads += 1
+        self.log.write(
+            "head",
+            f"node {of}",
+            node=head.node,
+            log=head.log,
+            line=head.number,
+            head=head.chain,
+            signature=head.signature,
+            certificate=head.certificate,
+        )
+
+    # --- client activity
+
+    def admits(self, session: PeerSession, link: Link, message: Any) -> bool:
+        """Logs a client's message if the audit level requires it.
+
+        If logging fails, sends the client an error and returns False. The message must then not take effect.
+        """
+        describe = self._events.get(message.__class__)
+        if describe is None or session.kind != "client":
+            return True
+        level, what, keys, trace = describe(message)
+        if level > self.level:
+            return True
+        try:
+            self.write(what, session.author, link.peer, _text(keys), trace or f"{session.name}:{message.id}")
+        except StorageError as error:
+            link.send(refuse(message, error.to_wire()))
+            return False
+        return True
+
+    def write(self, what: str, who: str, peer: str, keys: list[str], trace: str) -> None:
+        """Logs a client request. Raises StorageError on failure, in which case the request must not be executed."""
+        try:
+            self.log.write(what, who, peer, keys, trace)
+        except StorageError as error:
+            self.refusals.add("not_audited", str(error), peer=peer)
+            raise
+
+    def greeted(self, name: str, link: Link) -> None:
+        """Logs a new client connection.
+
+        The client is admitted even if logging fails, so that an operator can investigate and free space. Its requests
+        are still audited individually.
+        """
+        self._note("login", name, link.peer)
+
+    def refused(self, reason: str, more: int, who: Mapping[str, str]) -> None:
+        """Logs a refused connection. `more` counts similar refusals that were suppressed to keep a flood out of the
+        log."""
+        self._note("refused", who.get("name", ""), who.get("peer", ""), error=reason, more=more)
+
+    def denied(self, who: str, peer: str, message: Any) -> None:
+        """Logs a denied request, rate-limited per user, operation and key."""
+        _, describe = _LINES.get(type(message), (ACCESS, None))
+        _, what, keys, trace = describe(message) if describe is not None else (ACCESS, type(message).__name__, (), "")
+        more = self._denials.left_out(f"{who} {what} {keys[:1]!r}", self._clock.monotonic())
+        if more is not None:
+            self._note(what, who, peer, _text(keys), trace, error="AccessDenied", more=more)
+
+    def _note(self, *event: Any, **fields: Any) -> None:
+        """Writes an audit entry and only warns if that fails. It is for events that cannot be refused, such as a
+        login."""
+        try:
+            self.log.write(*event, **fields)
+        except StorageError as error:
+            self._troubles.add("not_audited", str(error))

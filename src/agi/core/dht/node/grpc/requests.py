@@ -1,0 +1,162 @@
+"""Validates gRPC requests and converts each to the equivalent native message."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.node.grpc import search as grpc_search
+from agi.core.dht.node.grpc.messages import (
+    CheckedKeys,
+    Conditional,
+    ServiceCall,
+    fence_of,
+    is_conditional,
+    level_of,
+    operation_of,
+    range_of,
+    ttl_ms_of,
+)
+from agi.core.dht.proto import dht_pb2 as pb
+from agi.core.dht.protocol import messages, search_messages
+from agi.core.dht.protocol.consensus import LOOK, PUT, QUEUE, REMOVE
+from agi.core.dht.protocol.vectors import DEFINITIONS
+from agi.core.dht.queues.operations import QueueKeys
+from agi.core.dht.types import LOCK_PREFIX, SCAN_LIMIT_MAX, Consistency, check_value, encode_key
+from agi.core.dht.watch.ranges import of_key, of_prefix
+
+
+def get(request: pb.GetRequest, call: ServiceCall) -> messages.Get | messages.Update:
+    keys, level = [encode_key(request.key)], level_of(request.consistency) or call.levels.read_consistency
+    if request.HasField("fence"):
+        return update(request, call)
+    return messages.Get(call.number, level, call.timeout_ms, keys)
+
+
+def put(request: pb.PutRequest, call: ServiceCall) -> messages.Put | messages.Update:
+    keys, values = [encode_key(request.key)], [check_value(request.value)]
+    level, ttl_ms = level_of(request.consistency) or call.levels.write_consistency, ttl_ms_of(request.ttl_ms)
+    if is_conditional(request):
+        return update(request, call)
+    return messages.Put(0, level, call.timeout_ms, keys, values, ttl_ms)
+
+
+def delete(request: pb.DeleteRequest, call: ServiceCall) -> messages.Delete | messages.Update:
+    keys, level = [encode_key(request.key)], level_of(request.consistency) or call.levels.write_consistency
+    return update(request, call) if is_conditional(request) else messages.Delete(0, level, call.timeout_ms, keys)
+
+
+def update(request: Conditional | pb.GetRequest, call: ServiceCall) -> messages.Update:
+    return messages.Update(call.number, call.timeout_ms, [operation_of(request)])
+
+
+def batch_get(request: pb.BatchGetRequest, call: ServiceCall) -> messages.Get:
+    level, call.batch = level_of(request.consistency) or call.levels.read_consistency, CheckedKeys(request.keys)
+    return messages.Get(call.number, level, call.timeout_ms, call.batch.keys)
+
+
+def batch_put(request: pb.BatchPutRequest, call: ServiceCall) -> messages.Put:
+    level, ttl_ms = level_of(request.consistency) or call.levels.write_consistency, ttl_ms_of(request.ttl_ms)
+    batch = call.batch = CheckedKeys(
+        [entry.key for entry in request.entries], [entry.value for entry in request.entries]
+    )
+    return messages.Put(0, level, call.timeout_ms, batch.keys, batch.values, ttl_ms)
+
+
+def batch_delete(request: pb.BatchDeleteRequest, call: ServiceCall) -> messages.Delete:
+    level, call.batch = level_of(request.consistency) or call.levels.write_consistency, CheckedKeys(request.keys)
+    return messages.Delete(0, level, call.timeout_ms, call.batch.keys)
+
+
+def scan(request: pb.ScanRequest, call: ServiceCall) -> messages.Scan:
+    """Converts a gRPC scan request to the native message. It reads values even with `keys_only`, because the response
+    includes their timestamps and versions."""
+    low, high = range_of(request)
+    level, limit = level_of(request.consistency) or call.levels.read_consistency, request.limit or SCAN_LIMIT_MAX
+    return messages.Scan(call.number, level, call.timeout_ms, low, high, limit, reverse=request.reverse)
+
+
+def collection(request: pb.CollectionRequest, call: ServiceCall) -> messages.Get | messages.Put:
+    """Converts a request to create or describe a vector collection to a write or read of the key that stores its
+    definition.
+
+    The result is used only to check permissions. node/grpc/search.py executes the request.
+    """
+    keys = [DEFINITIONS + encode_key(request.collection)]
+    if request.dims:
+        return messages.Put(call.number, Consistency.QUORUM, call.timeout_ms, keys, [b""])
+    return messages.Get(call.number, Consistency.QUORUM, call.timeout_ms, keys)
+
+
+def put_items(request: pb.PutItemsRequest, call: ServiceCall) -> messages.Put:
+    encode_key(request.collection)
+    level, ttl_ms = level_of(request.consistency) or call.levels.write_consistency, ttl_ms_of(request.ttl_ms)
+    batch = call.batch = CheckedKeys([request.collection + item.key for item in request.items])
+    return messages.Put(0, level, call.timeout_ms, batch.keys, [], ttl_ms)
+
+
+def search(request: pb.SearchRequest, call: ServiceCall) -> search_messages.Nearest:
+    asked = grpc_search.nearest_of(request, call, _read_level(request, call), request.limit or 10)
+    if request.HasField("after"):
+        asked.after_score, asked.after_key = request.after.score, encode_key(request.collection + request.after.key)
+    return asked
+
+
+def list_items(request: pb.ListItemsRequest, call: ServiceCall) -> search_messages.Nearest:
+    asked = grpc_search.nearest_of(request, call, _read_level(request, call), request.limit or 100)
+    if request.HasField("after"):
+        asked.after_key = encode_key(request.collection + request.after)
+    return asked
+
+
+def count_items(request: pb.CountItemsRequest, call: ServiceCall) -> search_messages.Nearest:
+    return grpc_search.nearest_of(request, call, _read_level(request, call))
+
+
+def delete_items(request: pb.DeleteItemsRequest, call: ServiceCall) -> search_messages.Nearest:
+    """Returns the listing of the items to delete. The service checks the permission to delete them."""
+    asked = grpc_search.nearest_of(request, call, Consistency.QUORUM)
+    if not asked.where and not request.under:
+        raise InvalidRequest(f"`where` must have a condition unless `under` is set; got {request.where!r:.40}")
+    return asked
+
+
+def _read_level(request: pb.SearchRequest | pb.ListItemsRequest | pb.CountItemsRequest, call: ServiceCall) -> int:
+    return level_of(request.consistency) or call.levels.read_consistency
+
+
+def transact(request: pb.TransactRequest, call: ServiceCall) -> messages.Update:
+    """Converts a gRPC transaction to a native message that lists the keys read and written, on which permissions are
+    checked. node/grpc/transactions.py runs the transaction itself."""
+    fence = fence_of(request.fence) if request.HasField("fence") else None
+    ops = [messages.Op(b"", encode_key(each.key), LOOK, version=each.version, fence=fence) for each in request.reads]
+    for each in request.writes:
+        key, kind = encode_key(each.key), PUT if each.HasField("value") else REMOVE
+        if key.startswith(LOCK_PREFIX):
+            raise InvalidRequest("a transaction cannot write lock keys, because that would block lease renewals")
+        ttl_ms = ttl_ms_of(each.ttl_ms)
+        ops.append(messages.Op(b"", key, kind, value=check_value(each.value), ttl_ms=ttl_ms, fence=fence))
+    return messages.Update(call.number, call.timeout_ms, ops)
+
+
+def queue(request: pb.AddJobsRequest | pb.NextJobRequest, call: ServiceCall) -> messages.Update:
+    """Returns a native message that writes to a job queue's key prefix. It is used only to check the caller's
+    permissions; node/grpc/queues.py executes the request."""
+    prefix = encode_key(QueueKeys(request.queue).prefix)
+    return messages.Update(call.number, call.timeout_ms, [messages.Op(b"", prefix, QUEUE)])
+
+
+def query(what: str) -> Callable[[Any, ServiceCall], messages.Query]:
+    return lambda request, call: messages.Query(0, what, 0, encode_key(request.key) if what == "locate" else b"")
+
+
+def watch(request: pb.WatchRequest, call: ServiceCall) -> messages.Follow:
+    if request.key and request.prefix:
+        raise InvalidRequest("a watch takes either a key or a prefix, not both")
+    span = of_key(encode_key(request.key)) if request.key else of_prefix(_prefix(request.prefix))
+    return messages.Follow(call.number, *span)
+
+
+def _prefix(prefix: str) -> bytes:
+    return encode_key(prefix) if prefix else b""

@@ -1,0 +1,696 @@
+"""A node's implementation of the gRPC service in dht.proto.
+
+This thin layer validates a request, passes the equivalent native message to the node's coordinator or scanner, and
+converts the reply to protobuf. Each call costs one future. The internal deadline is slightly before the gRPC deadline,
+so our more detailed error arrives before gRPC's own.
+
+Every write has an id in the coordinator's deduplication table (protocol/dedup.py): the caller's (client_id, sequence),
+or a locally generated number. gRPC callers do not flag retries, so a call with a known id joins the in-flight write or
+receives its result. The write runs again only if it failed entirely and stored nothing.
+
+Conditional writes, fenced writes and counters go to the coordinator as consensus operations, whose ids every node
+recognizes. This service also caches the results of those that succeeded, and marks an attempt as a retry if the
+previous outcome is unknown. Fenced reads are consensus operations too, but do not use the caller's id, because they are
+idempotent.
+
+If a caller cancels a call, its write continues and may still take effect.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from functools import partial
+from operator import attrgetter
+from typing import Any, NamedTuple, TypeVar, cast
+
+import msgspec
+import structlog
+import xxhash
+from google.protobuf.message import DecodeError
+from grpc import aio
+from grpc_health.v1 import health
+from grpc_health.v1.health_pb2_grpc import add_HealthServicer_to_server
+from grpc_reflection.v1alpha import reflection
+
+from agi.core.dht.coordinator.consensus import decided
+from agi.core.dht.coordinator.reads import TRUNCATED
+from agi.core.dht.coordinator.requests import TIMEOUT_MS_MAX, ReplyTo
+from agi.core.dht.errors import (
+    ClientClosed,
+    DHTError,
+    FenceRejected,
+    InvalidRequest,
+    NotACounter,
+    NotReady,
+    OutcomeUnknown,
+    Overloaded,
+    Unavailable,
+    VersionConflict,
+    WrongFence,
+    from_wire,
+)
+from agi.core.dht.node.auth.guard import denied
+from agi.core.dht.node.grpc import cluster_info, queues, requests, search
+from agi.core.dht.node.grpc.health import Health
+from agi.core.dht.node.grpc.messages import (
+    REPLY_BYTES_MAX,
+    Context,
+    ServiceCall,
+    TolerantServer,
+    client_name,
+    cursor_of,
+    parent_of,
+    raise_first,
+    record_of,
+    result_of,
+    resume_at,
+    trace_of,
+)
+from agi.core.dht.node.grpc.parts import parts_reader
+from agi.core.dht.node.grpc.transactions import NodeSteps, transact
+from agi.core.dht.node.handlers.client_requests import keys_in
+from agi.core.dht.node.node import ClusterNode
+from agi.core.dht.observability.metrics import ANSWERS
+from agi.core.dht.observability.tracing import Parent
+from agi.core.dht.parts.redis_values import MANIFESTS, reassemble_page, reassemble_record, stored_form
+from agi.core.dht.proto import dht_pb2 as pb
+from agi.core.dht.proto.dht_pb2_grpc import DHTServicer, add_DHTServicer_to_server
+from agi.core.dht.protocol import messages, search_messages
+from agi.core.dht.protocol.access import before_reserved
+from agi.core.dht.protocol.catalog import ALL, WRITES, refused
+from agi.core.dht.protocol.consensus import NAME_BYTES, name_of
+from agi.core.dht.protocol.dedup import RequestTable
+from agi.core.dht.protocol.record import HEADER
+from agi.core.dht.runtime.tasks import resolve
+from agi.core.dht.transport.grpc import SERVICE_NAME, caller_of
+from agi.core.dht.transport.grpc_proxy import caller_address
+from agi.core.dht.transport.grpc_status import abort
+from agi.core.dht.transport.legacy_grpc_tunnel import serve_exchange
+from agi.core.dht.transport.native import NativeTransport
+from agi.core.dht.transport.sessions import author_of
+from agi.core.dht.watch.inbox import Events
+from agi.core.dht.watch.reassembly import Reassembler
+
+_log = structlog.get_logger("agi.core.dht.node.grpc.service")
+
+CALLS_MAX = 1024
+"""The maximum number of in-flight calls, excluding Exchange. Further ones fail with Overloaded."""
+WATCHED_BYTES_MAX = 4 * 1024 * 1024 - 2048
+"""The default size limit for a value in a watch event. A larger value is omitted, because it would exceed gRPC's
+default message limit of 4 MiB and break the stream each time it is reopened. The 2 KiB to spare are for the key."""
+ENTRY_BYTES = 24
+"""The per-record overhead in a response, in addition to the encoded record and its key."""
+_DECIDED = frozenset((VersionConflict.code, NotACounter.code, WrongFence.code, FenceRejected.code))
+"""The codes of errors with a definite outcome, such as a failed condition. After one of them, a retried write is known
+not to have been applied by any earlier attempt either."""
+
+Response = TypeVar("Response")
+
+
+class OperationState:
+    """What the gRPC service remembers about a conditional write or counter update, so that a retry does not apply it
+    twice.
+
+    It holds a hash of the request, the calls that wait for it and, on success, its result. `unknown` is set if an
+    attempt may have been applied, so that the next attempt checks first.
+    """
+
+    __slots__ = ("content", "in_flight", "result", "unknown", "waiting")
+
+    def __init__(self, content: bytes) -> None:
+        self.content = content
+        self.result: messages.OpResult | None = None
+        self.in_flight = False
+        self.unknown = False
+        self.waiting: list[asyncio.Future[messages.OpResult]] = []
+
+
+class Service:
+    """Serves one node's gRPC calls. Call `register` first, `start` once the node has started, and `stop` once it has
+    stopped.
+
+    Args:
+        on_failed: called if the background task that reports the node's health fails.
+    """
+
+    def __init__(self, node: ClusterNode, on_failed: Callable[[DHTError], None]) -> None:
+        vars(self).update({name: partial(self._serve, row) for name, row in CALLS.items()})
+        self._node = node
+        self._on_failed = on_failed
+        self._started_at_ms = node.clock.wall_ms()
+        self._name = f"grpc-{secrets.token_hex(8)}"
+        """A random client name, under which the writes of callers that send no `client_id` are identified."""
+        self._tunnels = NativeTransport(identity=None if node.guard is None else node.guard.identity)
+        """Serves clients that tunnel the native protocol through the streaming gRPC call `Exchange`."""
+        self._in_flight = 0
+        self._numbers = 0
+        self._waiting: dict[asyncio.Future[Any], type[DHTError]] = {}
+        self._writes: dict[tuple[str, int], list[asyncio.Future[Any]]] = {}
+        """The calls waiting for each write, by write id. Retries add further calls."""
+        self._tried: RequestTable[OperationState] = RequestTable(node.config.requests.dedup_entries)
+        self._health = Health(("", SERVICE_NAME), lambda: not node.waiting_for)
+        self._poll: asyncio.Task[None] | None = None
+        self._debug = node.config.observability.log_level == "debug"
+        """Whether the log level is debug, in which case every request is logged with its correlation id."""
+
+    # --- lifecycle
+
+    def register(self, server: aio.Server) -> None:
+        """Adds this service, health and reflection to a server that has not started yet."""
+        add_DHTServicer_to_server(cast(DHTServicer, self), cast(aio.Server, TolerantServer(server)))
+        add_HealthServicer_to_server(self._health, server)
+        reflection.enable_server_reflection((SERVICE_NAME, health.SERVICE_NAME, reflection.SERVICE_NAME), server)
+
+    def start(self) -> None:
+        """Starts reporting the node's readiness to health watchers."""
+        self._poll = asyncio.get_running_loop().create_task(self._health.follow(), name="health")
+        self._poll.add_done_callback(self._poll_ended)
+
+    def withdraw(self) -> None:
+        """Reports NOT_SERVING to health checks and ends all watches, so that callers move to other nodes before this
+        one shuts down."""
+        self._health.close()
+        self._node.relayed_watches.end()
+
+    async def stop(self) -> None:
+        """Fails all pending calls. Call it after the node has stopped, when they can no longer get a reply."""
+        self._health.close()
+        self._node.relayed_watches.end()
+        if self._poll is not None:
+            self._poll.cancel()
+            await asyncio.gather(self._poll, return_exceptions=True)
+        for future, kind in list(self._waiting.items()):
+            if not future.done():
+                future.set_exception(kind(f"{self._node.node_id} stopped before the call completed"))
+
+    def _poll_ended(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._on_failed(DHTError(f"{task.get_name()} failed: {error!r}"))
+            _log.critical("background_task_failed", task=task.get_name(), error=repr(error), exc_info=error)
+
+    # --- RPC entry points
+
+    async def Exchange(self, request_iterator: AsyncIterator[pb.Frame], context: Context) -> None:
+        if self._node.stopping:
+            await abort(context, NotReady(f"{self._node.node_id} is stopping"))
+        await serve_exchange(self._tunnels, self._node, request_iterator, context)
+
+    async def _serve(self, row: CallRow, request: Any, context: Context) -> Any:
+        """Runs a call and returns its response, or aborts it with a typed error."""
+        if self._in_flight >= CALLS_MAX:
+            await abort(context, Overloaded(f"{CALLS_MAX} calls are already in flight at {self._node.node_id}"))
+        self._in_flight += 1
+        operation = "" if isinstance(request, DecodeError) else row.counted
+        calls, began, parent = self._node.client_calls, self._node.clock.monotonic(), parent_of(context)
+        own, failure = None if parent is None else Parent.new(parent.trace_id), ""
+        try:
+            if isinstance(request, DecodeError):
+                raise InvalidRequest(f"the request cannot be decoded: {request}")
+            call = self._call(request, context)
+            if own is not None:
+                call.trace = f"{call.trace or f'{self._name}:{call.number}'} {own}"
+            auditor = self._node.auditor
+            if auditor is not None and row.level <= auditor.level:
+                who = author_of(call.who, getattr(request, "client_id", "") or "gRPC")
+                auditor.write(row.event, who, caller_address(context.peer()), list(row.keys(request)), call.trace)
+            asked = row.to_message(request, call)
+            self._authorize(asked, call)
+            return await row.answer(self, asked, call)
+        except DHTError as error:
+            failure = "" if isinstance(error, ANSWERS) else type(error).__name__
+            if operation:
+                calls.failed(operation, error)
+            await abort(context, error)
+        finally:
+            self._in_flight -= 1
+            if operation:
+                batch = getattr(request, "keys", None) or getattr(request, "entries", None) or (request,)
+                took_s = self._node.clock.monotonic() - began
+                calls.ended(operation, took_s, keys=len(batch))
+                if parent is not None and own is not None:
+                    name = f"coordinate {operation}"
+                    self._node.spans.ended(parent, name, took_s, len(batch), own.span_id, error=failure)
+
+    def _call(self, request: Any, context: Context) -> ServiceCall:
+        left_s = context.time_remaining()
+        left_ms = self._node.config.network.timeout_ms if left_s is None else min(left_s * 1000, TIMEOUT_MS_MAX)
+        self._numbers += 1
+        call = ServiceCall(request, self._numbers, left_ms, trace_of(context), self._node.config.replication)
+        call.write, call.peer = context.write, context.peer
+        guard = self._node.guard
+        if guard is not None:
+            call.who = guard.check(caller_of(context))
+            call.permissions = guard.permissions_of(call.who)
+        return call
+
+    def _authorize(self, asked: messages.Message, call: ServiceCall) -> None:
+        if call.permissions is not None and refused(call.permissions, asked):
+            self._node.deny(caller_address(call.peer()), call.who, asked)
+            assert self._node.guard is not None
+            raise self._node.guard.denial(call.who, call.permissions)
+
+    # --- single keys
+
+    async def _get(self, asked: messages.Get | messages.Update, call: ServiceCall) -> pb.GetResponse:
+        if isinstance(asked, messages.Update):
+            asked.ops[0].name = secrets.token_bytes(NAME_BYTES)
+            trace = call.trace or f"{self._name}:{call.number}"
+            record = (await self._operate(asked, OperationState(b""), trace, call)).record
+        else:
+            reply = await self._read(asked, call)
+            raise_first(reply.errors)
+            record = reply.records[0]
+        record = await reassemble_record(parts_reader(self._node, call), call.request.key, record)
+        return pb.GetResponse() if record is None else pb.GetResponse(found=True, record=record_of(record))
+
+    async def _put(self, asked: messages.Put | messages.Update, call: ServiceCall) -> pb.PutResponse:
+        if isinstance(asked, messages.Update):
+            return pb.PutResponse(version=(await self._update(asked, call)).version)
+        versions, errors = await self._write(asked, call)
+        raise_first(errors)
+        return pb.PutResponse(version=versions[0])
+
+    async def _delete(self, asked: messages.Delete | messages.Update, call: ServiceCall) -> pb.DeleteResponse:
+        if isinstance(asked, messages.Update):
+            return pb.DeleteResponse(existed=bool((await self._update(asked, call)).number))
+        existed, errors = await self._write(asked, call)
+        raise_first(errors)
+        return pb.DeleteResponse(existed=bool(existed[0]))
+
+    async def _compare_and_set(self, asked: messages.Update, call: ServiceCall) -> pb.CompareAndSetResponse:
+        return pb.CompareAndSetResponse(version=(await self._update(asked, call)).version)
+
+    async def _increment(self, asked: messages.Update, call: ServiceCall) -> pb.IncrementResponse:
+        result = await self._update(asked, call)
+        return pb.IncrementResponse(value=result.number, version=result.version)
+
+    async def _touch(self, asked: messages.Update, call: ServiceCall) -> pb.TouchResponse:
+        result = await self._update(asked, call)
+        return pb.TouchResponse(found=bool(result.number), version=result.version if result.number else 0)
+
+    async def _transact(self, asked: messages.Update, call: ServiceCall) -> pb.TransactResponse:
+        node = self._node
+        await transact(NodeSteps(node), asked, node.hlc.tick(node.clock.wall_ms()))
+        return pb.TransactResponse()
+
+    async def _add_jobs(self, asked: messages.Update, call: ServiceCall) -> pb.AddJobsResponse:
+        self._node.ready_coordinator()
+        await queues.add(self._node, call)
+        return pb.AddJobsResponse()
+
+    async def _next_job(self, asked: messages.Update, call: ServiceCall) -> pb.NextJobResponse:
+        self._node.ready_coordinator()
+        return await queues.next_job(self._node, call)
+
+    # --- batches
+
+    async def _batch_get(self, asked: messages.Get, call: ServiceCall) -> pb.BatchGetResponse:
+        batch = call.batch
+        records: Sequence[bytes | None] = ()
+        if batch.keys:
+            reply = await self._read(asked, call)
+            batch.failed(reply.errors)
+            records = reply.records
+        found = dict(zip(batch.places, records, strict=True))
+        results = []
+        size, cut, read = 0, False, parts_reader(self._node, call)
+        for place in range(batch.size):
+            detail, record = batch.details.get(place), found.get(place)
+            if record is not None and not cut and record.startswith(MANIFESTS, HEADER):
+                record = await reassemble_record(read, call.request.keys[place], record)
+            if detail is None and record is not None:
+                cut = cut or (size > 0 and size + len(record) + ENTRY_BYTES > REPLY_BYTES_MAX)
+                if cut:
+                    detail = batch.detail(TRUNCATED.to_wire())
+            if detail is not None:
+                results.append(pb.BatchGetResponse.Result(error=detail))
+            elif record is None:
+                results.append(pb.BatchGetResponse.Result())
+            else:
+                size += len(record) + ENTRY_BYTES
+                results.append(pb.BatchGetResponse.Result(found=True, record=record_of(record)))
+        return pb.BatchGetResponse(results=results)
+
+    async def _batch_put(self, asked: messages.Put, call: ServiceCall) -> pb.BatchPutResponse:
+        result, written = pb.BatchPutResponse.Result, await self._write_batch(asked, call)
+        return pb.BatchPutResponse(results=[result(error=e) if e else result(version=v) for v, e in written])
+
+    async def _batch_delete(self, asked: messages.Delete, call: ServiceCall) -> pb.BatchDeleteResponse:
+        result, written = pb.BatchDeleteResponse.Result, await self._write_batch(asked, call)
+        return pb.BatchDeleteResponse(results=[result(error=e) if e else result(existed=bool(v)) for v, e in written])
+
+    async def _write_batch(
+        self, asked: messages.Put | messages.Delete, call: ServiceCall
+    ) -> list[tuple[int, pb.ErrorDetail | None]]:
+        """Executes a batch of puts or deletes. Returns a pair for each key in request order: the new version (for a
+        delete, whether the key existed), and the key's error or None."""
+        batch = call.batch
+        done: dict[int, int] = {}
+        if batch.keys:
+            results, errors = await self._write(asked, call)
+            batch.failed(errors)
+            done = dict(zip(batch.places, results, strict=True))
+        return [(done.get(place, 0), batch.details.get(place)) for place in range(batch.size)]
+
+    # --- scans
+
+    async def _scan(self, asked: messages.Scan, call: ServiceCall) -> pb.ScanResponse:
+        low, high, reverse = asked.start, asked.end, asked.reverse
+        if call.request.cursor:
+            asked.start, asked.end = resume_at(call.request.cursor, low, high, reverse=reverse)
+        asked.end = before_reserved(asked.end)
+        page: messages.ScanReply = await self._request(self._node.ready_coordinator().scan, asked, call)
+        if not call.request.keys_only:
+            await reassemble_page(parts_reader(self._node, call), page)
+        response = pb.ScanResponse(reverse=reverse)
+        size, following = 0, page.next
+        for key, record in zip(page.keys, page.records, strict=True):
+            size += ENTRY_BYTES + len(key) + (HEADER if call.request.keys_only else len(record))
+            if size > REPLY_BYTES_MAX and response.entries:
+                following = key + b"\0" if reverse else key
+                break
+            # A native client may have stored a key that is not UTF-8.
+            text = key.decode(errors="replace")
+            response.entries.add(key=text, record=record_of(record, keys_only=call.request.keys_only))
+        if following:
+            response.next_cursor = cursor_of(following, low, high, reverse=reverse)
+        return response
+
+    async def _collection(self, asked: messages.Message, call: ServiceCall) -> pb.CollectionResponse:
+        return await search.define(self._node, call, self._read)
+
+    async def _put_items(self, asked: messages.Put, call: ServiceCall) -> pb.BatchPutResponse:
+        await search.pack_items(asked, call, self._read)
+        return await self._batch_put(asked, call)
+
+    async def _search(self, asked: search_messages.Nearest, call: ServiceCall) -> pb.SearchResponse:
+        return await search.search(asked, call, self._read, self._find)
+
+    async def _list_items(self, asked: search_messages.Nearest, call: ServiceCall) -> pb.ListItemsResponse:
+        return await search.list_items(asked, call, self._read, self._find)
+
+    async def _count_items(self, asked: search_messages.Nearest, call: ServiceCall) -> pb.CountItemsResponse:
+        pages = search.matching_keys(asked, call, self._read, self._find)
+        return pb.CountItemsResponse(count=sum([len(keys) async for keys in pages]))
+
+    async def _delete_items(self, asked: search_messages.Nearest, call: ServiceCall) -> pb.DeleteItemsResponse:
+        level, deleted = call.levels.write_consistency, 0
+        self._authorize(messages.Delete(0, level, call.timeout_ms, [asked.start]), call)  # Even if nothing matches.
+        async for keys in search.matching_keys(asked, call, self._read, self._find):
+            self._authorize(write := messages.Delete(0, level, call.timeout_ms, keys), call)
+            call.number = self._numbers = self._numbers + 1  # Otherwise the page would count as a retry of the last.
+            existed, errors = await self._write(write, call)
+            raise_first(errors)
+            deleted += sum(map(bool, existed))
+        return pb.DeleteItemsResponse(deleted=deleted)
+
+    # --- watches
+
+    async def _watch(self, asked: messages.Follow, call: ServiceCall) -> None:
+        """Streams changes until the caller cancels. Watches have their own limit and do not count towards CALLS_MAX."""
+        self._node.ready_coordinator()
+        events, watches, guard = Events(), self._node.relayed_watches, self._node.guard
+        listener = Reassembler(watches.watch_manager, events, parts_reader(self._node, call))
+        table = None if guard is None else guard.table
+        value_bytes_max = call.request.value_bytes_max or WATCHED_BYTES_MAX
+        self._in_flight -= 1
+        try:
+            watches.open(asked.start, asked.end, listener, call.patience_s)
+            while True:
+                await events.wait(lambda: len(events) > 0, None)
+                event = events.take()
+                if events.has_room():
+                    listener.resume()
+                if guard is not None and guard.table is not table:  # Recheck permissions after a role change (W13).
+                    table, permissions = guard.table, guard.permissions_of(guard.check(call.who))
+                    if permissions is not None and refused(permissions, asked):
+                        raise denied(call.who, permissions)
+                message = pb.WatchEvent(key=event.key, version=event.version, complete=event.complete)
+                if event.value is not None and len(event.value) > value_bytes_max:
+                    message = pb.WatchEvent(left_out=event.key, version=event.version)
+                elif event.value is not None:
+                    message.value = event.value
+                else:
+                    message.gone = not event.complete
+                await call.write(message)
+        except ClientClosed as error:
+            raise NotReady(error.message) from None
+        finally:
+            self._in_flight += 1
+            listener.close()
+
+    # --- the cluster
+
+    async def _topology(self, asked: messages.Query, call: ServiceCall) -> pb.GetTopologyResponse:
+        self._node.ready_coordinator()
+        return cluster_info.topology(self._node)
+
+    async def _locate(self, asked: messages.Query, call: ServiceCall) -> pb.LocateResponse:
+        self._node.ready_coordinator()
+        return cluster_info.place_of(self._node, asked.key)
+
+    async def _status(self, asked: messages.Query, call: ServiceCall) -> pb.StatusResponse:
+        return await cluster_info.status(self._node, self._started_at_ms)
+
+    # --- coordinator calls
+
+    async def _read(self, asked: messages.Get, call: ServiceCall) -> messages.GetReply:
+        answer: messages.GetReply = await self._request(self._node.ready_coordinator().get, asked, call)
+        return answer
+
+    async def _find(self, asked: search_messages.Nearest, call: ServiceCall) -> Any:
+        return await self._request(self._node.ready_coordinator().search, asked, call)
+
+    async def _request(
+        self,
+        start: Callable[[Any, ReplyTo, str], None],
+        asked: messages.Get | messages.Scan | search_messages.Nearest,
+        call: ServiceCall,
+    ) -> Any:
+        """Runs a read-only request and returns its reply, or raises its error."""
+        reply: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        trace = call.trace or f"{self._name}:{call.number}"
+        if self._debug:
+            _log.debug(type(asked).__name__.lower(), trace=trace, keys=keys_in(asked))
+        start(asked, partial(resolve, reply, error=None), trace)
+        answer = await self._answer(reply, Unavailable, call)
+        if answer.error is not None:
+            raise from_wire(*answer.error)
+        return answer
+
+    async def _write(
+        self, write: messages.Put | messages.Delete, call: ServiceCall
+    ) -> tuple[Sequence[int], list[messages.KeyError_] | None]:
+        """Runs an unconditional put or delete under an id that deduplicates retries, and returns the per-key results
+        and errors."""
+        if getattr(call.request, "retry", False):
+            raise InvalidRequest("retry is only for writes with a condition or a fence: omit it from a plain write")
+        client, write.id = self._write_id(call)
+        name = (client, write.id)
+        coordinator = self._node.coordinator
+        if coordinator is not None:
+            coordinator.try_again(*name)
+        # Never refuse a known write, because it may already be stored.
+        if coordinator is None or not coordinator.knows(*name):
+            coordinator = self._node.ready_coordinator()
+        future: asyncio.Future[messages.PutReply | messages.DeleteReply] = asyncio.get_running_loop().create_future()
+        same = self._writes.get(name)
+        if same is not None:
+            same.append(future)
+            self._node.metrics.retries_deduplicated += 1
+        else:
+            same = self._writes[name] = [future]
+            trace = call.trace or f"{client}:{write.id}"
+            if self._debug:
+                _log.debug(type(write).__name__.lower(), trace=trace, keys=len(write.keys))
+            coordinator.write(write, partial(self._written, name), client, trace)
+        try:
+            reply = await self._answer(future, OutcomeUnknown, call)
+        finally:
+            same.remove(future)
+        if reply.error is not None:
+            raise from_wire(*reply.error)
+        results = reply.versions if isinstance(reply, messages.PutReply) else reply.existed
+        if isinstance(reply, messages.PutReply) != isinstance(write, messages.Put) or len(results) != len(write.keys):
+            raise InvalidRequest("this client_id and sequence belong to another write: use a new sequence")
+        return results, reply.errors
+
+    def _write_id(self, call: ServiceCall) -> tuple[str, int]:
+        """Returns a write's id as (client, sequence), from the caller or generated locally."""
+        request = call.request
+        if not getattr(request, "client_id", ""):
+            return self._name, call.number
+        if not request.sequence:
+            raise InvalidRequest("a write with a client_id needs a unique sequence of at least 1; got 0")
+        return author_of(call.who, client_name(request.client_id)), request.sequence
+
+    async def _update(self, asked: messages.Update, call: ServiceCall) -> messages.OpResult:
+        """Runs a conditional write or counter update through consensus, under an id that deduplicates retries. Returns
+        its result or raises its error."""
+        op, request = asked.ops[0], call.request
+        client, number = self._write_id(call)
+        if request.retry and not request.client_id:
+            raise InvalidRequest("a retry needs the client_id and the sequence of the first call")
+        tried = OperationState(b"")
+        if request.client_id:
+            tried = self._known(client, number, xxhash.xxh3_128_digest(msgspec.msgpack.encode(op)))
+            op.name = name_of(client, number)
+            op.retry = request.retry or tried.unknown
+        else:
+            op.name = secrets.token_bytes(NAME_BYTES)
+        if tried.result is not None:
+            return tried.result
+        op.expected = await stored_form(parts_reader(self._node, call), op.key, op.expected)
+        return await self._operate(asked, tried, call.trace or f"{client}:{number}", call)
+
+    async def _operate(
+        self, asked: messages.Update, tried: OperationState, trace: str, call: ServiceCall
+    ) -> messages.OpResult:
+        """Runs one operation through consensus, and returns its result or raises its error. If an attempt of the same
+        operation is still in flight, waits for that one instead."""
+        coordinator = self._node.ready_coordinator()
+        future: asyncio.Future[messages.OpResult] = asyncio.get_running_loop().create_future()
+        tried.waiting.append(future)
+        if not tried.in_flight:
+            tried.in_flight = True
+            op = asked.ops[0]
+            if self._debug:
+                _log.debug("update", trace=trace, operation=op.name.hex(), retry=op.retry)
+            op.trace = trace
+            # If this node is slow, the caller may retry the same operation id at another node.
+            asked.asked_us = int(self._node.clock.boottime() * 1e6) if tried.content else 0
+            coordinator.update(asked, partial(self._updated, tried), self._name)
+        try:
+            return decided(await self._answer(future, OutcomeUnknown, call))
+        finally:
+            tried.waiting.remove(future)
+
+    def _known(self, client: str, number: int, content: bytes) -> OperationState:
+        """Returns what is known about earlier attempts of the write with this client name and sequence number, or a new
+        record if there were none. Raises InvalidRequest if they identify a different write."""
+        tried = self._tried.get(client, number)
+        if tried is None:
+            tried = OperationState(content)
+            self._tried.add(client, number, tried, 1)
+        elif tried.content != content:
+            raise InvalidRequest("this client_id and sequence belong to another write: use a new sequence")
+        elif tried.result is not None or tried.in_flight:
+            self._node.metrics.retries_deduplicated += 1
+        return tried
+
+    def _updated(self, tried: OperationState, reply: messages.Message) -> None:
+        assert isinstance(reply, messages.UpdateReply)
+        result = result_of(reply)
+        tried.in_flight = False
+        if result.error is None:
+            tried.result = result
+        elif result.error[0] == OutcomeUnknown.code:
+            tried.unknown = True
+        elif result.error[0] in _DECIDED:
+            tried.unknown = False
+        for future in tried.waiting:
+            resolve(future, result, None)
+
+    def _written(self, name: tuple[str, int], reply: messages.Message) -> None:
+        for future in self._writes.pop(name):
+            resolve(future, reply, None)
+
+    async def _answer(self, future: asyncio.Future[Response], otherwise: type[DHTError], call: ServiceCall) -> Response:
+        """Waits for the coordinator's reply to a gRPC call. If none has arrived shortly before the call's deadline,
+        raises the error class `otherwise`."""
+        late = asyncio.get_running_loop().call_later(call.patience_s, self._time_out, future, otherwise)
+        self._waiting[future] = otherwise
+        try:
+            return await future
+        finally:
+            late.cancel()
+            del self._waiting[future]
+
+    def _time_out(self, future: asyncio.Future[Any], kind: type[DHTError]) -> None:
+        """Fails a call that timed out. The coordinator's own timeout error is preferred, as it has replica counts."""
+        try:
+            if self._node.coordinator is not None and not self._node.stopping:
+                self._node.coordinator.advance(self._node.clock.monotonic())
+        finally:
+            if not future.done():
+                effect = ": the operation may have taken effect" if kind is OutcomeUnknown else ""
+                future.set_exception(kind(f"the replicas did not answer by the deadline{effect}"))
+
+
+class CallRow(NamedTuple):
+    """One entry of the RPC table: how a gRPC method is validated, authorized, executed, counted and audited.
+
+    Attributes:
+        to_message: validates the request and returns the equivalent native message. A caller without permission to send
+            that message gets AccessDenied.
+        answer: executes that message.
+        counted: the operation label in metrics and traces, or empty if the call is not counted.
+        level, event, keys: the lowest audit level that logs the call, and the content of its audit entry.
+    """
+
+    to_message: Callable[[Any, ServiceCall], messages.Message]
+    answer: Callable[[Service, Any, ServiceCall], Awaitable[Any]]
+    counted: str
+    level: int
+    event: str
+    keys: Callable[[Any], Iterable[str]]
+
+
+def _key(request: Any) -> list[str]:
+    return [request.key]
+
+
+def _collection(request: Any) -> list[str]:
+    return [request.collection]
+
+
+def _items(request: pb.PutItemsRequest) -> list[str]:
+    return [request.collection + item.key for item in request.items]
+
+
+def _entries(request: pb.BatchPutRequest) -> list[str]:
+    return [entry.key for entry in request.entries]
+
+
+CALLS = {
+    "Get": CallRow(requests.get, Service._get, "get", ALL, "get", _key),
+    "Put": CallRow(requests.put, Service._put, "put", WRITES, "put", _key),
+    "Delete": CallRow(requests.delete, Service._delete, "delete", WRITES, "delete", _key),
+    "CompareAndSet": CallRow(requests.update, Service._compare_and_set, "update", WRITES, "put", _key),
+    "Increment": CallRow(requests.update, Service._increment, "update", WRITES, "add", _key),
+    "Transact": CallRow(
+        requests.transact,
+        Service._transact,
+        "update",
+        WRITES,
+        "transact",
+        lambda asked: [each.key for each in (*asked.reads, *asked.writes)],
+    ),
+    "AddJobs": CallRow(requests.queue, Service._add_jobs, "update", WRITES, "queue", lambda asked: [asked.queue]),
+    "NextJob": CallRow(requests.queue, Service._next_job, "", WRITES, "queue", lambda asked: [asked.queue]),
+    "Touch": CallRow(requests.update, Service._touch, "update", WRITES, "touch", _key),
+    "Scan": CallRow(
+        requests.scan, Service._scan, "scan", ALL, "scan", lambda asked: [asked.prefix + asked.start, asked.end]
+    ),
+    "Collection": CallRow(requests.collection, Service._collection, "", WRITES, "collection", _collection),
+    "PutItems": CallRow(requests.put_items, Service._put_items, "put_many", WRITES, "put", _items),
+    "Search": CallRow(requests.search, Service._search, "search", ALL, "search", _collection),
+    "ListItems": CallRow(requests.list_items, Service._list_items, "search", ALL, "search", _collection),
+    "CountItems": CallRow(requests.count_items, Service._count_items, "search", ALL, "search", _collection),
+    "DeleteItems": CallRow(requests.delete_items, Service._delete_items, "delete_many", WRITES, "delete", _collection),
+    "Watch": CallRow(requests.watch, Service._watch, "", ALL, "watch", lambda asked: [asked.key or asked.prefix]),
+    "BatchGet": CallRow(requests.batch_get, Service._batch_get, "get_many", ALL, "get", attrgetter("keys")),
+    "BatchPut": CallRow(requests.batch_put, Service._batch_put, "put_many", WRITES, "put", _entries),
+    "BatchDelete": CallRow(
+        requests.batch_delete, Service._batch_delete, "delete_many", WRITES, "delete", attrgetter("keys")
+    ),
+    "GetTopology": CallRow(requests.query("topology"), Service._topology, "", ALL, "topology", lambda asked: []),
+    "Locate": CallRow(requests.query("locate"), Service._locate, "", ALL, "locate", _key),
+    "Status": CallRow(requests.query("status"), Service._status, "", ALL, "status", lambda asked: []),
+}
+"""How each gRPC method is handled, by method name. Only `Exchange`, which tunnels the native protocol, is handled
+elsewhere."""
+if rest := {method.name for method in pb.DESCRIPTOR.services_by_name["DHT"].methods} - CALLS.keys() - {"Exchange"}:
+    raise ImportError(f"calls of dht.proto without a row in CALLS: {', '.join(sorted(rest))}")

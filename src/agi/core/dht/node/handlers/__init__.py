@@ -1,0 +1,1 @@
+"""Handlers for the native messages that a node receives from clients and peers."""

@@ -1,0 +1,80 @@
+"""Estimates the key count, size and last modification time for each key prefix.
+
+Hashing spreads keys evenly over the ring, so a node samples token ranges until it has seen enough keys, and
+extrapolates.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Collection
+
+from agi.core.dht.protocol.hlc import physical_ms
+from agi.core.dht.protocol.record import FLAGS, SHRUNK, TOMBSTONE, expires_ms_of, hlc_of, watermark_position
+from agi.core.dht.replica.node_state import NodeBase
+from agi.core.dht.ring.transition import JointRing
+
+KEYS_MAX = 20_000
+"""How many keys a node samples to estimate the statistics per prefix. It finishes the token range in which it reaches
+this number."""
+PAGE_KEYS = 500
+"""Keys read from the store at a time. Requests are served between pages."""
+PREFIXES_MAX = 200
+_BEGINNING = re.compile(rb"[^:/]{1,64}[:/]")
+
+
+def prefix_of(key: bytes) -> bytes:
+    """Returns a key's prefix up to and including its first colon or slash, or empty bytes.
+
+    >>> prefix_of(b"agent:7:state"), prefix_of(b"a/b"), prefix_of(b"alone")
+    (b'agent:', b'a/', b'')
+    """
+    found = _BEGINNING.match(key)
+    return b"" if found is None else found[0]
+
+
+async def prefixes(node: NodeBase, away: Collection[str] = ()) -> dict[str, object]:
+    """Returns a row of [prefix, keys, bytes, last modified in ms] for each key prefix, and whether the numbers are
+    estimates.
+
+    So that the results of all nodes add up, a key is counted only by its first replica, skipping the unreachable nodes
+    listed in `away`.
+    """
+    assert node.ring is not None
+    ring = node.ring.after if isinstance(node.ring, JointRing) else node.ring
+    mine = [
+        part
+        for part in ring.partitions()
+        if next((name for name in part.replicas if name not in away), "") == node.node_id
+    ]
+    width = seen = keys = 0
+    for part in mine:
+        width += part.width
+    found: dict[bytes, list[int]] = {}
+    now_ms = node.clock.wall_ms()
+    for part in mine:
+        if keys >= KEYS_MAX:
+            break
+        seen += part.width
+        for first, last in part.ranges():
+            after, complete = None, False
+            while not complete:
+                page = await node.store.list_tokens(first, last, PAGE_KEYS, after)
+                for key, header, size in page.items:
+                    if header[FLAGS] & (TOMBSTONE | SHRUNK) or 0 < expires_ms_of(header) <= now_ms:
+                        continue
+                    keys += 1
+                    row = found.setdefault(prefix_of(key), [0, 0, 0])
+                    row[0] += 1
+                    row[1] += size
+                    row[2] = max(row[2], physical_ms(watermark_position(hlc_of(header))))
+                complete = page.complete
+                after = page.items[-1][0] if page.items else after
+                await asyncio.sleep(0)
+    scale = width / seen if seen else 1.0
+    rows: list[tuple[bytes, int, int, int]] = [
+        (name, round(row[0] * scale), round(row[1] * scale), row[2]) for name, row in found.items()
+    ]
+    rows.sort(key=lambda row: -row[1])
+    return {"prefixes": rows[:PREFIXES_MAX], "more": max(0, len(rows) - PREFIXES_MAX), "estimated": seen < width}

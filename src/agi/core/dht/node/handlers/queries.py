@@ -1,0 +1,374 @@
+"""Handles infrequent administrative queries, such as topology, status, stats and locate."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from functools import partial
+from inspect import isawaitable
+
+import msgspec
+import structlog
+
+from agi.core.dht.coordinator.requests import TIMEOUT_MS_MAX
+from agi.core.dht.errors import (
+    UNREADABLE,
+    DHTError,
+    InvalidRequest,
+    NotReady,
+    Overloaded,
+)
+from agi.core.dht.membership.changes import MemberOrder
+from agi.core.dht.node.auth.audit_witnesses import HEAD
+from agi.core.dht.node.auth.role_table import NUMBER, ORDER
+from agi.core.dht.node.components import NodeComponents
+from agi.core.dht.node.handlers.prefix_stats import prefixes
+from agi.core.dht.node.handlers.watch_relay import RelayedWatches
+from agi.core.dht.node.queue_stats import QueueStatsCollector
+from agi.core.dht.node.restore_target import RestoreTarget
+from agi.core.dht.node.snapshots import NodeSnapshots
+from agi.core.dht.node.stats import NodeStats, rss_bytes
+from agi.core.dht.observability.client_stats import CallReport
+from agi.core.dht.protocol.access import CHANGES, PUBLISH
+from agi.core.dht.protocol.catalog import refuse
+from agi.core.dht.protocol.consensus import BALLOT_BYTES, is_register, state_of
+from agi.core.dht.protocol.messages import Hello, Query, QueryReply, ReplicaRead, ReplicaReadReply, WireError
+from agi.core.dht.protocol.record import FLAGS, TOMBSTONE
+from agi.core.dht.protocol.snapshots import RESTORE, RESTORE_RECORDS, SNAPSHOT, SNAPSHOT_READ
+from agi.core.dht.runtime.tasks import answered
+from agi.core.dht.transport.base import Link
+from agi.core.dht.transport.codec import encode
+from agi.core.dht.transport.sessions import PeerSession
+
+_log = structlog.get_logger("agi.core.dht.node.handlers.queries")
+
+NOTHING = msgspec.msgpack.encode({})
+QUERIES_MAX = 256
+"""The maximum number of concurrent queries. Further ones fail with Overloaded."""
+
+
+class Queries:
+    """Handles the administrative queries sent to one node."""
+
+    def __init__(
+        self,
+        node: NodeComponents,
+        stats: NodeStats,
+        queues: QueueStatsCollector,
+        watches: RelayedWatches,
+        snapshots: NodeSnapshots,
+        restore: RestoreTarget,
+    ) -> None:
+        self._snapshots = snapshots
+        self._restore = restore
+        self._node = node
+        self._watches = watches
+        self._stats = stats
+        self._queues = queues
+        self.in_flight = 0
+
+    def request(self, session: PeerSession, link: Link, request: Query) -> None:
+        """Handles a query from a client or a peer."""
+        if request.what == HEAD and self._node.audit_witnesses is not None:
+            session.answer(link, QueryReply(request.id, b"", self._node.audit_witnesses.take(session, request.key)))
+            return
+        if request.what == PUBLISH:
+            self._publish(session, link, request)
+            return
+        if self.in_flight >= QUERIES_MAX:
+            error = Overloaded(f"{self.in_flight} queries are already in flight at {self._node.node_id}")
+            link.send(refuse(request, error.to_wire()))
+            return
+        self.in_flight += 1
+        self._node.own(self._reply(session, link, request), "query")
+
+    def _publish(self, session: PeerSession, link: Link, request: Query) -> None:
+        """Broadcasts a client's pub/sub message to all peers, or hands a peer's message to the local Redis port.
+
+        There are no retries, so delivery is at most once.
+        """
+        node = self._node
+        if session.kind == "node":
+            if node.on_pubsub is not None:
+                node.on_pubsub(request.key)
+            return
+        frame = encode(Query(0, PUBLISH, 0, request.key))
+        for peer in list(node.peers.usable.values()):
+            try:
+                peer.send_in_order(frame)
+            except DHTError as error:
+                _log.debug("message_not_passed", peer=peer.node_id, reason=error.message)
+        session.answer(link, QueryReply(request.id, NOTHING))
+
+    async def _reply(self, session: PeerSession, link: Link, request: Query) -> None:
+        try:
+            reply = QueryReply(request.id, *await self._try_answer(session, request))
+        finally:
+            self.in_flight -= 1
+        if request.id:  # A client that is about to close expects no reply.
+            session.answer(link, reply)
+
+    async def _try_answer(self, session: PeerSession, request: Query) -> tuple[bytes, WireError | None]:
+        try:
+            if request.what == "topology" and request.key and self._node.topology is not None:
+                return msgspec.msgpack.encode(
+                    {**self.topology(), "calls_counted": self._count(session, request.key)}
+                ), None
+            if request.what == "queues" and (permissions := session.permissions) is not None:
+                return msgspec.msgpack.encode(self._queues.readable(permissions.reads)), None
+            if request.what == NUMBER and self._node.roles is not None:
+                return self._node.roles.compare(session, request.key), None
+            async with asyncio.timeout(min(max(1, request.timeout_ms), TIMEOUT_MS_MAX) / 1000):
+                return await self.answer(request.what, request.key), None
+        except DHTError as error:
+            return b"", error.to_wire()
+        except TimeoutError:
+            return b"", NotReady(f"the {request.what!r} query timed out at {self._node.node_id}").to_wire()
+        except Exception as error:  # noqa: BLE001  # the caller would fail over and crash the next node too
+            _log.exception("query_failed", what=request.what)
+            return b"", DHTError(f"{self._node.node_id} cannot answer the {request.what!r} query: {error!r}").to_wire()
+
+    def _count(self, session: PeerSession, packed: bytes) -> int:
+        """Adds a client's call counts and latencies to this node's metrics, unless they have been added before. Clients
+        attach them to their topology queries.
+
+        Returns their sequence number as an acknowledgement, or 0 if this version cannot decode them.
+        """
+        try:
+            report = msgspec.msgpack.decode(packed, type=CallReport)
+        except UNREADABLE as error:
+            _log.debug("calls_not_counted", client=session.name, error=str(error))
+            return 0
+        if report.number > session.counted:
+            session.counted = report.number
+            self._node.client_calls.add(report)
+        return report.number
+
+    async def answer(self, what: str, key: bytes) -> bytes:
+        """Runs the administrative query named `what`, such as "status", and returns its result as MessagePack. `key` is
+        the query's argument. Raises InvalidRequest for an unknown query."""
+        node, number = self._node, int.from_bytes(key[:8], "big")
+        if what != "status" and node.topology is None:
+            raise node.not_ready()
+        if what == ORDER:
+            if node.roles is None:
+                raise InvalidRequest("roles need certificates: start the nodes with --certs")
+            return await node.roles.order(key)
+        answers: dict[str, Callable[[], object]] = {
+            "status": self.status,
+            "topology": self.topology,
+            "history": self._history,
+            "stats": self.stats,
+            "work": lambda: self._stats.past(number),
+            "waiters": lambda: node.coordinator.registers.lines.waiting() if node.coordinator is not None else {},
+            "indexes": lambda: {"indexes": node.indexes.state()},
+            "spans": lambda: node.spans.of(key.decode("ascii", "replace")),
+            "slow": lambda: list(node.metrics.slow),
+            "queues": lambda: [msgspec.to_builtins(queue) for queue in self._queues.found],
+            "prefixes": lambda: prefixes(node, key.decode().split("\n")),
+            "missed": lambda: node.antientropy.missed(number),
+            "repair": lambda: node.antientropy.repair(_bounds(key)),
+            "give_up": lambda: node.antientropy.repair(_bounds(key), lose_data=True),
+            "change": lambda: node.changes.order(_order(key)),
+            "room": lambda: node.reclaimer.ready_for_change(gains=bool(key)),
+            "repair_state": node.antientropy.repair_state,
+            SNAPSHOT: lambda: self._snapshots.order(key),
+            SNAPSHOT_READ: lambda: self._snapshots.read(key),
+            RESTORE: lambda: self._restore.order(key),
+            RESTORE_RECORDS: lambda: self._restore.store_records(key),
+        }
+        if len(key) > 8:
+            answers[CHANGES] = lambda: self._watches.changes(number, key[8:])
+        if key:
+            answers["locate"] = lambda: self.locate(key)
+        if what not in answers:
+            raise InvalidRequest(f"unknown query {what!r}")
+        answer = answers[what]()
+        if isawaitable(answer):
+            answer = await answer
+        return msgspec.msgpack.encode({} if answer is None else answer)
+
+    async def _history(self) -> object:
+        return [msgspec.to_builtins(past) for past in await self._node.ledger.history.load() or ()]
+
+    def topology(self) -> dict[str, object]:
+        """Returns the cluster's members, their addresses and the settings that a client needs to route requests. A
+        member that this node has not connected to has no data address."""
+        node = self._node
+        topology = node.topology
+        assert topology is not None
+        members = []
+        for member in topology.members:
+            if member.node_id == node.node_id:
+                hello: Hello | None = node.hello()
+                reachable = True
+            else:
+                hello = node.peers.all[member.node_id].hello
+                reachable = member.node_id in node.peers.connected
+            members.append(
+                {
+                    **msgspec.structs.asdict(member),
+                    "data_address": hello.data_address if hello is not None else "",
+                    "http_address": hello.http_address if hello is not None else "",
+                    "reachable": reachable,
+                    "status": node.detector.status(member.node_id).name,
+                }
+            )
+        return {
+            "cluster": topology.cluster,
+            "generation": topology.generation,
+            "epoch": topology.epoch,
+            "hlc": node.replica.hlc(),
+            "digest": topology.digest,
+            "voters": list(topology.voters),
+            "note": topology.note,
+            "in_transition": topology.in_transition,
+            "lost": [member.node_id for member in topology.lost],
+            "decided_ms": topology.decided_ms,
+            "factor": topology.factor,
+            "virtual_nodes": topology.virtual_nodes,
+            "hash_algorithm": topology.hash_algorithm,
+            "read_consistency": node.config.replication.read_consistency.name,
+            "write_consistency": node.config.replication.write_consistency.name,
+            "timeout_ms": node.config.network.timeout_ms,
+            "retry_count": node.config.network.retry_count,
+            "members": members,
+            "counts_calls": node.node_id,
+        }
+
+    async def status(self) -> dict[str, object]:
+        """Returns this node's state and its view of its peers."""
+        node = self._node
+        stats = await node.store.stats()
+        return {
+            "node_id": node.node_id,
+            "address": node.address,
+            "ready": not node.waiting_for,
+            "waiting_for": node.waiting_for,
+            "missing_peers": node.bootstrap.missing if node.bootstrap is not None and node.topology is None else (),
+            "serves": node.topology is not None and not node.stopping and not node.write_trouble,
+            "boot": node.identity.boot,
+            "epoch": node.topology.epoch if node.topology is not None else 0,
+            "generation": node.topology.generation if node.topology is not None else 0,
+            "keys": stats.records,
+            "keys_exact": stats.exact,
+            "bytes": stats.bytes,
+            "storage": node.store.name,
+            "data_folder": node.store.folder,
+            "sealed": node.store.sealing(),
+            "security": self._security(),
+            "audit_trouble": node.auditor.trouble if node.auditor is not None else "",
+            "faster": self._fast_transports(),
+            "hints": {target.node: target.hints for target in node.handoff.hints.pending()},
+            "hints_lost": dict(node.handoff.hints.lost),
+            "repair": node.antientropy.state(),
+            "reclaim": node.reclaimer.state() if node.topology is not None else {},
+            "change": node.migration.state(),
+            "peers": {
+                name: {
+                    "connected": name in node.peers.connected,
+                    "status": node.detector.status(name).name,
+                    "error": peer.last_error,
+                }
+                for name, peer in node.peers.all.items()
+            },
+        }
+
+    def _fast_transports(self) -> dict[str, object]:
+        """Returns the state and traffic of shared memory and UCX, if they are configured."""
+        table, traffic = self._node.table, self._node.traffic
+        found: dict[str, object] = {}
+        if table is not None:
+            found["shared_memory"] = {"open": table.is_open, "values": table.published}
+        if self._node.config.network.transport == "ucx":
+            carried = traffic.ucx_bytes if traffic is not None else None
+            found["ucx"] = {"open": carried is not None, "bytes": carried or 0}
+        return found
+
+    def _security(self) -> dict[str, object]:
+        """Returns the TLS mode, whether the node is exposed without authentication, and when its certificates
+        expire."""
+        node = self._node
+        identity = node.guard.identity if node.guard is not None else None
+        return {
+            "tls": "off" if identity is None else "optional" if identity.plain else "required",
+            "exposed": node.exposed,
+            "certificate_until": identity and identity.principal.until,
+            "authority_until": identity and identity.trusted_until,
+        }
+
+    async def stats(self) -> dict[str, object]:
+        node = self._node
+        stats = await node.store.stats()
+        metrics = node.metrics
+        return {
+            "node_id": node.node_id,
+            "cpu_s": time.process_time(),
+            "rss_bytes": rss_bytes(),
+            "gets": metrics.operations["get"],
+            "puts": metrics.operations["put"],
+            "deletes": metrics.operations["delete"],
+            "scans": metrics.operations["scan"],
+            "searches": metrics.operations["search"],
+            "read_repairs": metrics.read_repairs,
+            "failures": sum(metrics.failures.values()),
+            "keys": stats.records,
+            "keys_exact": stats.exact,
+            "bytes": stats.bytes,
+            **self._stats.now(),
+        }
+
+    async def locate(self, key: bytes) -> dict[str, object]:
+        """Returns a key's position on the hash ring (its token), the nodes that store it, and the state of each node's
+        copy."""
+        node = self._node
+        ring = node.ring
+        assert ring is not None and node.topology is not None
+        replicas = ring.preference(key, node.topology.replica_count)
+        held = await asyncio.gather(*(self._replica_state(name, key) for name in replicas))
+        return {"token": ring.token(key), "replicas": dict(zip(replicas, held, strict=True))}
+
+    async def _replica_state(self, name: str, key: bytes) -> dict[str, object]:
+        try:
+            record = await self._read(name, key)
+        except DHTError as error:
+            return {"state": "unreachable", "error": str(error)}
+        if record is None:
+            return {"state": "absent"}
+        state = state_of(record)
+        live = state.value is not None and not 0 < state.expires_ms <= self._node.clock.wall_ms()
+        return {
+            "state": "live" if live else "tombstone" if record[FLAGS] & TOMBSTONE else "expired",
+            "version": state.version,
+            "bytes": len(record),
+            "expires_at": state.expires_ms or None,
+            "ballot": record[:BALLOT_BYTES].hex() if is_register(record) else None,
+        }
+
+    async def _read(self, name: str, key: bytes) -> bytes | None:
+        node = self._node
+        if name != node.node_id:
+            assert node.topology is not None
+            reply = await node.calls.call(name, ReplicaRead(0, node.topology.epoch, "locate", [key]))
+            assert isinstance(reply, ReplicaReadReply)
+            return reply.records[0]
+        records: list[bytes | None] = await answered(partial(node.replica.read, [key]))
+        return records[0]
+
+
+def _order(packed: bytes) -> MemberOrder:
+    try:
+        return msgspec.msgpack.decode(packed, type=MemberOrder)
+    except UNREADABLE as error:
+        raise InvalidRequest(f"malformed membership command: {error}") from None
+
+
+def _bounds(packed: bytes) -> tuple[int, int]:
+    """Decodes the range of the hash ring that a repair request covers: its first and last token, 8 bytes each. Empty
+    input means the whole ring."""
+    if not packed:
+        return 0, (1 << 64) - 1
+    if len(packed) != 16:
+        raise InvalidRequest(f"a token range must be 16 bytes; got {len(packed)}")
+    return int.from_bytes(packed[:8], "big"), int.from_bytes(packed[8:], "big")

@@ -1,0 +1,102 @@
+"""Fetches the cluster state and the keys that the web console displays."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Protocol
+
+import msgspec
+
+from agi.core.dht.coordinator.coordinator import replied
+from agi.core.dht.errors import DHTError
+from agi.core.dht.node.node import ClusterNode
+from agi.core.dht.protocol.access import Principal
+from agi.core.dht.protocol.catalog import ALL
+from agi.core.dht.protocol.messages import Query, QueryReply, Scan, ScanReply
+from agi.core.dht.ring.transition import JointRing
+from agi.core.dht.runtime.tasks import in_thread
+from agi.core.dht.watch.inbox import Inbox
+
+SHARES_MAX = 256
+"""The largest cluster, in nodes, for which the console shows each node's share of the hash ring. Beyond it the
+computation would slow the node; `agi-dht ring` runs it on the client instead."""
+WATCH_S = 5.0
+"""The timeout for starting a watch."""
+
+
+class Source(Protocol):
+    async def topology(self) -> dict[str, Any]:
+        """Returns the cluster's members, their addresses and its replication settings. Raises DHTError."""
+
+    async def ask(self, name: str, what: str, key: bytes = b"") -> Any:
+        """Sends a query to a node and returns its result. Raises DHTError."""
+
+    def reads(self, who: Principal, key: bytes) -> bool:
+        """Returns whether a principal may read a key."""
+
+    def audit_read(self, peer: str, who: Principal | None, what: str, keys: Sequence[bytes]) -> None:
+        """Records a console read in the audit log. Raises StorageError if it cannot be logged."""
+
+    def follow(self, start: bytes, end: bytes, inbox: Inbox) -> Callable[[], None]:
+        """Starts watching a key range and delivers its changes to `inbox`. Returns a function that stops the watch.
+        Raises DHTError."""
+
+    async def scan(self, request: Scan) -> ScanReply:
+        """Returns a page of keys. Raises DHTError."""
+
+    async def shares(self) -> dict[str, tuple[float, float]]:
+        """Returns two fractions of the hash ring for each node: where it is the first replica, and where it is any
+        replica. Raises DHTError."""
+
+
+class NodeSource:
+    """Fetches the web console's data from within a node, which queries the other nodes over its existing
+    connections."""
+
+    def __init__(self, node: ClusterNode) -> None:
+        self._node = node
+        self._shares: tuple[str, dict[str, tuple[float, float]]] = "", {}
+        """The digest of a topology, and each node's share of the hash ring as computed for that topology."""
+
+    async def topology(self) -> dict[str, Any]:
+        return dict(msgspec.msgpack.decode(await self._node.queries.answer("topology", b"")))
+
+    async def ask(self, name: str, what: str, key: bytes = b"") -> Any:
+        if name == self._node.node_id:
+            return msgspec.msgpack.decode(await self._node.queries.answer(what, key))
+        reply = await self._node.calls.call(name, Query(0, what, 1000, key))
+        if not isinstance(reply, QueryReply):
+            raise DHTError(f"node {name} answered the console's {what!r} query with a {type(reply).__name__} message")
+        return msgspec.msgpack.decode(reply.body)
+
+    def reads(self, who: Principal, key: bytes) -> bool:
+        permissions = self._node.guard.permissions_of(who) if self._node.guard is not None else None
+        return permissions is None or permissions.reads(key)
+
+    def audit_read(self, peer: str, who: Principal | None, what: str, keys: Sequence[bytes]) -> None:
+        auditor = self._node.auditor
+        if auditor is not None and auditor.level >= ALL:
+            texts = [key.decode("utf-8", "backslashreplace") for key in keys]
+            auditor.write(what, f"console of {who or 'an anonymous user'}", peer, texts, "")
+
+    def follow(self, start: bytes, end: bytes, inbox: Inbox) -> Callable[[], None]:
+        watches = self._node.relayed_watches
+        watches.open(start, end, inbox, WATCH_S)
+        return partial(watches.watch_manager.close, inbox)
+
+    async def scan(self, request: Scan) -> ScanReply:
+        page: ScanReply = await replied(self._node.ready_coordinator().scan, request, "console")
+        return page
+
+    async def shares(self) -> dict[str, tuple[float, float]]:
+        ring, topology = self._node.ring, self._node.topology
+        if ring is None or topology is None:
+            raise self._node.not_ready()
+        if len(topology.members) > SHARES_MAX:
+            raise DHTError(f"the console cannot show ring shares for over {SHARES_MAX} nodes: use `agi-dht ring`")
+        after = ring.after if isinstance(ring, JointRing) else ring
+        if self._shares[0] != topology.digest:
+            first, held = await in_thread(lambda: (after.ownership(1), after.ownership(topology.replica_count)))
+            self._shares = topology.digest, {name: (first[name], held[name]) for name in first}
+        return self._shares[1]

@@ -1,0 +1,137 @@
+"""Determines a node's listen addresses and its advertised address.
+
+If a node is given only its peers, it asks the kernel which source address routes to them, without sending a packet.
+That requires resolving the peers' names, so a node that starts before DNS is available waits for it.
+
+The node advertises an IP address, because other nodes may be unable to resolve its host name. An address change costs
+only one epoch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+
+import structlog
+
+from agi.core.dht.config import Config, is_loopback
+from agi.core.dht.errors import ConnectFailed
+from agi.core.dht.runtime.tasks import all_of
+from agi.core.dht.transport.resolver import Resolver
+from agi.core.dht.transport.sockets import EVERYWHERE
+from agi.core.dht.types import format_address, parse_address
+
+_log = structlog.get_logger("agi.core.dht.node.lifecycle.addresses")
+
+LOOPBACK = "127.0.0.1"
+HOST_TIMEOUT_S = 30.0
+RETRY_S = 0.5
+PATIENCE_S = 10.0
+"""How long a node waits for a peer's name to resolve before falling back to the address of its own host name. If nodes
+start sequentially, the peers' names may not exist until this node is serving."""
+LOG_INTERVAL_S = 10.0
+
+
+async def listen_hosts(config: Config) -> list[str]:
+    """Returns the IP addresses to listen on, as far as they follow from the configuration without a DNS lookup of the
+    peers. Raises ConnectFailed."""
+    host = config.network.host
+    if config.listens_anywhere:
+        return list(EVERYWHERE)
+    if config.listens_towards_peers:
+        return [LOOPBACK]
+    try:
+        return await _look_up(Resolver(), host, HOST_TIMEOUT_S)
+    except ConnectFailed as error:
+        raise ConnectFailed(f"cannot listen: {error}; set dht.network.host to an address of this machine") from error
+
+
+async def own_addresses(config: Config) -> list[str]:
+    """Returns the local addresses that route to the peers, waiting until there is one.
+
+    The first is the one to advertise. It is a loopback address only if all peers are on this machine.
+    """
+    names, loop = Resolver(), asyncio.get_running_loop()
+    started = loop.time()
+    logged_at, said = float("-inf"), ""
+    peers = dict.fromkeys(parse_address(peer)[0] for peer in config.remote_peers)
+    while True:
+        answers = await all_of(_source_address(names, peer) for peer in peers)
+        found = dict.fromkeys(answer for answer in answers if isinstance(answer, str))
+        missing = "; ".join(str(answer) for answer in answers if isinstance(answer, ConnectFailed))
+        if not missing or any(not is_loopback(address) for address in found):
+            return sorted(found, key=is_loopback)
+        if loop.time() - started > PATIENCE_S:
+            own = next((address for address in await _own_host_addresses(names) if not is_loopback(address)), "")
+            if own:
+                _log.warning("address_guessed", address=own, reason=missing)
+                return [own]
+        if missing != said or loop.time() - logged_at > LOG_INTERVAL_S:
+            said, logged_at = missing, loop.time()
+            _log.warning("waiting_for_address", reason=missing, advice="correct the name in --peers if it is wrong")
+        await asyncio.sleep(RETRY_S)
+
+
+async def name_of(address: str) -> str:
+    """Returns this machine's host name if it resolves to `address`, otherwise the address. The result is used in a new
+    node's id.
+
+    The check keeps ids unique: several machines may be called `localhost` or `ubuntu`, but such a name does not resolve
+    to the address at which the peers reach them.
+    """
+    return socket.gethostname() if address in await _own_host_addresses(Resolver()) else address
+
+
+async def is_here(host: str) -> bool:
+    """Whether `host` refers to this machine and no other."""
+    try:
+        addresses = await _look_up(Resolver(), host)
+    except ConnectFailed:
+        return False
+    return all(not is_loopback(address) and _can_bind(address) for address in addresses)
+
+
+def _can_bind(address: str) -> bool:
+    """Returns whether an IP address belongs to this machine, by binding a socket to it. Always False if the system lets
+    sockets bind to foreign addresses, as load balancers do."""
+    family, foreign = (socket.AF_INET6, "2001:db8::1") if ":" in address else (socket.AF_INET, "192.0.2.1")
+    bound = []
+    for host in (address, foreign):
+        with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.bind((host, 0))
+            bound.append(host)
+    return bound == [address]
+
+
+async def _own_host_addresses(names: Resolver) -> list[str]:
+    try:
+        return await _look_up(names, socket.gethostname())
+    except ConnectFailed:
+        return []
+
+
+async def _source_address(names: Resolver, host: str) -> str | ConnectFailed:
+    """Returns the source address that this machine would use to reach `host`, or the error that prevents it."""
+    try:
+        addresses = await _look_up(names, host)
+    except ConnectFailed as error:
+        return error
+    reason = "no route to host"
+    for address in addresses:
+        if is_loopback(address):
+            return address  # The peer is on this machine, and other local nodes use the same address.
+        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            try:
+                probe.connect((address, 9))  # Connecting a UDP socket sends nothing.
+            except OSError as error:
+                reason = error.strerror or str(error)
+            else:
+                return str(probe.getsockname()[0])
+    return ConnectFailed(f"{host}: {reason}")
+
+
+async def _look_up(names: Resolver, host: str, timeout_s: float = 2.0) -> list[str]:
+    """Resolves a host, with IPv4 first because IPv6 addresses may be temporary. Raises ConnectFailed."""
+    found = await names.resolve(format_address(host, 1), timeout_s)  # The port does not matter.
+    return sorted((parse_address(address)[0] for address in found), key=lambda address: ":" in address)

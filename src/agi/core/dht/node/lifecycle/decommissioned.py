@@ -1,0 +1,64 @@
+"""Keeps a decommissioned node from rejoining its cluster when its supervisor restarts it (`cluster.stay_out`).
+
+A marker file is written to the data directory once the node's data is retired. An operator deletes it to let the node
+rejoin.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import structlog
+
+from agi.core.dht import system
+from agi.core.dht.config import Config
+from agi.core.dht.errors import DHTError
+from agi.core.dht.node.http.endpoints import decommissioned_server
+from agi.core.dht.node.lifecycle.addresses import listen_hosts
+from agi.core.dht.node.lifecycle.ports import Ports
+from agi.core.dht.node.lifecycle.tls_setup import certificate_of
+
+_log = structlog.get_logger("agi.core.dht.node.lifecycle.decommissioned")
+
+MARK = "left"
+LOOK_S = 0.5
+
+
+def mark(config: Config, port: int) -> None:
+    """Durably marks this node as decommissioned. Raises OSError."""
+    file = config.storage_path(port) / MARK
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text("This node was decommissioned. Delete this file to let it rejoin its cluster.\n")
+    for path in (file, file.parent):
+        system.sync_path(path)
+
+
+async def stay_out(config: Config, port: int, ended: asyncio.Event) -> None:
+    """Waits until the marker file is deleted or `ended` is set, answering health probes as alive but not ready.
+
+    Raises ConnectFailed if the port cannot be bound.
+    """
+    file = config.storage_path(port) / MARK
+    if not file.exists():
+        return
+    reason = f"this node was decommissioned: delete {file} to let it rejoin its cluster"
+    identity = certificate_of(config, config.node.id or config.store_name(port), "localhost")
+    server, ports, hosts = decommissioned_server(reason, identity), Ports(config), await listen_hosts(config)
+    try:
+        ports.open(hosts, port)
+        ports.open_legacy_ports(hosts)
+        ports.admit(server.arrivals)
+        _log.warning("stays_out", reason=reason)
+        while file.exists() and not ended.is_set():
+            try:
+                await asyncio.wait_for(ended.wait(), LOOK_S)
+            except TimeoutError:
+                if identity is not None:
+                    with contextlib.suppress(DHTError):  # The previous certificate stays in use.
+                        await asyncio.to_thread(identity.refresh)
+    finally:
+        await ports.stop(0.0)
+        await server.close()
+    if not ended.is_set():
+        _log.warning("joins_again")

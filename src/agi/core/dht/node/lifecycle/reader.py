@@ -1,0 +1,107 @@
+"""Serves a read-only data directory inside the client's process: `open("./state", read_only=True)`.
+
+The node's request handlers run on the client's event loop, over an in-memory transport and a snapshot of the directory.
+There is no process, socket or lock, and no second implementation of the read rules.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import random
+from pathlib import Path
+
+from agi.core.dht.config import Config, load_config
+from agi.core.dht.errors import FolderUnusable
+from agi.core.dht.local_mode.lock_files import has_store
+from agi.core.dht.node.node import ClusterNode
+from agi.core.dht.observability.logs import library_logging
+from agi.core.dht.replica.identity import Ledger
+from agi.core.dht.ring import token_bytes
+from agi.core.dht.runtime.clock import SystemClock
+from agi.core.dht.runtime.tasks import cancel_all
+from agi.core.dht.storage.base import STORE_TIMEOUT_S
+from agi.core.dht.storage.rocksdb.snapshot import SnapshotStore
+from agi.core.dht.transport.memory import MemoryNetwork, MemoryTransport
+
+_TIMER_TASK = "tick"
+"""The only background task that reads need. The others maintain replicas and reclaim space."""
+
+
+class DirectoryReader:
+    """A directory that is open for reading.
+
+    Attributes:
+        wire: the transport on which `address` reaches it.
+        store: the snapshot, once `open` has returned.
+    """
+
+    address = "unix:reader"
+    store: SnapshotStore
+
+    def __init__(self) -> None:
+        # Neither end can fail alone, so the links never time out.
+        self.wire = MemoryTransport(MemoryNetwork(), "localhost", idle_timeout_s=math.inf)
+        self._cleanup = contextlib.AsyncExitStack()
+
+    async def open(self, folder: str) -> None:
+        """Raises FolderUnusable, StorageCorrupt, KeyFileUnusable."""
+        if not has_store(folder):
+            raise FolderUnusable(f"{folder} contains no store that this user may read, and read_only=True creates none")
+        async with contextlib.AsyncExitStack() as cleanup:
+            cleanup.enter_context(library_logging())
+            node = await self._load(folder, cleanup)
+            await node.start()
+            cleanup.push_async_callback(node.stop)
+            async with asyncio.timeout(STORE_TIMEOUT_S):
+                await node.formed.wait()
+            await cancel_all([task for task in node.tasks if task.get_name() != _TIMER_TASK])
+            self._cleanup = cleanup.pop_all()
+
+    async def _load(self, folder: str, cleanup: contextlib.AsyncExitStack) -> ClusterNode:
+        defaults = load_config(None, {}, {})
+        cache_mb = defaults.bytes_max("dht.storage.cache_size_mb") >> 20
+        algorithm = defaults.ring.hash_algorithm
+        while True:  # The store needs the hash algorithm, which is itself stored there.
+            self.store = store = SnapshotStore(Path(folder), token_bytes(algorithm), cache_mb)
+            await store.open()
+            cleanup.push_async_callback(store.close)
+            ledger = Ledger(store)
+            topology = await ledger.topology.load()
+            if topology is None and not await ledger.owner() and await ledger.restore_state.load():
+                return self._node(defaults, "restored", "127.0.0.1:1")  # It forms its cluster in memory.
+            if topology is None:
+                raise FolderUnusable(f"{folder} is not initialized yet: open it once without read_only")
+            if topology.hash_algorithm == algorithm:
+                break
+            algorithm = topology.hash_algorithm
+            await store.close()
+        if len(topology.members) > 1:
+            raise FolderUnusable(
+                f"{folder} belongs to a cluster of {len(topology.members)} nodes, so it may lack some writes and "
+                "cannot be read alone: connect to the cluster"
+            )
+        settings = {
+            "cluster.name": topology.cluster,
+            "replication.factor": topology.factor,
+            "ring.virtual_nodes": topology.virtual_nodes,
+            "ring.hash_algorithm": algorithm,
+        }
+        return self._node(load_config(None, {}, settings), await ledger.owner(), topology.members[0].address)
+
+    def _node(self, config: Config, node_id: str, address: str) -> ClusterNode:
+        return ClusterNode(
+            config,
+            node_id=node_id,
+            address=address,
+            store=self.store,
+            wire=self.wire,
+            listen=[self.address],
+            clock=SystemClock(),
+            rng=random.SystemRandom(),
+            on_fatal=lambda error: None,  # The node logs it, and refuses further requests with it.
+        )
+
+    async def close(self) -> None:
+        await self._cleanup.aclose()

@@ -1,0 +1,77 @@
+"""Reports whether and why the cluster is under-replicated, from one node's point of view."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import lru_cache
+
+from agi.core.dht.node.components import NodeComponents
+from agi.core.dht.protocol.swim.view import GONE
+from agi.core.dht.ring import TOKENS, Ring
+from agi.core.dht.ring.transition import JointRing, has_quorum
+
+
+def under_replication_reasons(node: NodeComponents) -> list[str]:
+    """Returns readable reasons why the cluster is under-replicated, or an empty list if this node knows of none.
+
+    If `repair.interval_ms` is 0, anti-entropy repair is off. A replica that lacks a write then goes unnoticed, unless
+    hinted handoff has recorded that write.
+    """
+    return list(_reasons(node))
+
+
+def without_quorum(node: NodeComponents) -> float:
+    """Returns the fraction of keys that have no quorum among the nodes that this node can reach."""
+    if node.ring is None or node.peers.all.keys() == node.peers.usable.keys():
+        return 0.0
+    return _without_quorum(node.ring, frozenset((node.node_id, *node.peers.usable)))
+
+
+def lag_s(node: NodeComponents) -> float:
+    """Returns the replication lag in seconds: the age of the oldest write that a replica is known to have missed, or 0.
+
+    This covers the writes that this node keeps for other replicas (hints), and the writes that it was told it missed
+    itself.
+    """
+    now_ms = node.clock.wall_ms()
+    since_ms = min(node.handoff.hints.missing_since_ms or now_ms, node.antientropy.lacks_since_ms or now_ms)
+    return max(0, now_ms - since_ms) / 1000
+
+
+def _reasons(node: NodeComponents) -> Iterator[str]:
+    topology = node.topology
+    if topology is None:
+        yield node.waiting_for
+        return
+    if topology.in_transition:
+        yield f"a membership change is in progress: {topology.note}"
+    for name, peer in sorted(node.peers.all.items()):
+        status = node.detector.status(name)
+        if status in GONE:
+            yield f"{name} is {status.word}"
+        elif name not in node.peers.connected:
+            yield f"{name} is not connected: {peer.last_error}"
+    missing = sorted(node.peers.all.keys() - node.peers.usable.keys())
+    if share := without_quorum(node):
+        yield f"{share:.2%} of the keys have no quorum without {', '.join(missing)}"
+    more = topology.factor - topology.replica_count
+    if more > 0:
+        exist = f"{topology.replica_count} of {topology.factor} replicas exist"
+        yield f"{exist}: {more} more node{'s are' if more > 1 else ' is'} needed"
+    hints, repair = node.handoff.hints, node.antientropy
+    for target in hints.pending():
+        yield f"{target.hints} hints wait for {target.node}"
+    for name, count in sorted(hints.lost.items()):
+        yield f"{count} hints for {name} were dropped, and it has not been notified yet"
+    if damaged := len(repair.scrubber.damaged):
+        yield f"{node.node_id} has damaged data in {damaged} of its token ranges"
+    if node.store.tables is not None and node.store.tables.damaged:
+        yield f"{node.node_id} has damaged tables: {', '.join(sorted(node.store.tables.damaged))}"
+    if repair.checked and repair.not_compared:
+        yield f"not all ranges were compared yet with {', '.join(repair.not_compared)}"
+
+
+@lru_cache(maxsize=1)  # This visits every arc, and health probes call it often.
+def _without_quorum(ring: Ring | JointRing, up: frozenset[str]) -> float:
+    """Returns the fraction of the ring that has no quorum among the nodes in `up`."""
+    return sum(part.width for part in ring.partitions() if not has_quorum(part.replicas, up)) / TOKENS

@@ -1,0 +1,259 @@
+"""A node's part in a snapshot of the cluster. The client (client/api/snapshots.py) sends these steps:
+
+    prepare   flush the store, while writes continue
+    pause     let no record change (B1), for at most `pause_ms`
+    cut       create a checkpoint and resume writes. It counts only if they were paused throughout (B3)
+    export    list the checkpoint's files, which the client then reads
+    keep      make the checkpoint permanent. Until then it expires, so a client that dies leaves nothing behind
+    confirm   record that the snapshot is complete, for the metrics
+    delete    abort the snapshot, or delete its checkpoint
+    scrub     verify the whole store now, because the client has found damage in the checkpoint
+
+Rules such as (B1) are in docs/protocol.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections import deque
+from collections.abc import AsyncIterator
+
+import msgspec
+import structlog
+
+from agi.core.dht.errors import DHTError, InvalidRequest, StorageCorrupt, Unavailable
+from agi.core.dht.node.components import NodeComponents
+from agi.core.dht.protocol.snapshots import SnapshotOrder, SnapshotRead, decode_request
+from agi.core.dht.storage.checkpoints import Checkpoints
+
+_log = structlog.get_logger("agi.core.dht.node.snapshots")
+
+PREPARED_S, YIELD_AFTER_S = 30.0, 5.0
+"""How long a prepared node waits for the pause, and how long if another snapshot needs the node."""
+DELETED_KEPT = 16
+UNUSED_S = 600.0
+"""A temporary checkpoint is deleted once no client has used it for this long."""
+PART_BYTES = 2 * 1024 * 1024
+
+
+class SnapshotBarrier:
+    """Takes one checkpoint, from "prepare" to the end of "cut".
+
+    Attributes:
+        failure: why the checkpoint does not count, or an empty string.
+        paused_at_ms, paused_s: when the pause began on the wall clock, and how long it lasted.
+    """
+
+    def __init__(self, node: NodeComponents, order: SnapshotOrder) -> None:
+        self._node = node
+        self.order = order
+        self.prepared, self._cutting, self.ended = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._timer: asyncio.TimerHandle | None = None
+        self._paused_since: float | None = None
+        self._prepared_at = math.inf
+        self.failure = ""
+        self.paused_at_ms, self.paused_s = 0, 0.0
+
+    async def run(self, checkpoints: Checkpoints) -> None:
+        try:
+            await checkpoints.create(self.order.name, self._hold())
+        except DHTError as error:
+            self.abort(error.message)
+        finally:
+            self._resume()
+            self.prepared.set()
+            self.ended.set()
+
+    @contextlib.asynccontextmanager
+    async def _hold(self) -> AsyncIterator[None]:
+        self._abort_after(PREPARED_S, "the client did not continue")
+        self._prepared_at = self._node.clock.monotonic()
+        self.prepared.set()
+        await self._cutting.wait()
+        self.check()
+        yield
+        self._resume()
+        self.check()
+
+    @property
+    def abandoned(self) -> bool:
+        """Whether the client has probably died between "prepare" and "pause"."""
+        waited_s = self._node.clock.monotonic() - self._prepared_at
+        return not self.paused_at_ms and not self.ended.is_set() and waited_s > YIELD_AFTER_S
+
+    def check(self) -> None:
+        """Raises Unavailable if the snapshot was aborted, or the topology has changed (B3, B4)."""
+        topology = self._node.known_topology
+        if topology.digest != self.order.digest or topology.in_transition:
+            self.abort("the membership is changing")
+        if self.failure:
+            raise Unavailable(self.failure)
+
+    def pause(self) -> None:
+        if not self.prepared.is_set():
+            self.abort("the node was not prepared")
+        self.check()
+        if self._paused_since is None and not self._cutting.is_set():  # Otherwise this is a duplicate.
+            self._abort_after(self.order.pause_ms / 1000, f"the pause exceeded {self.order.pause_ms} ms")
+            self._paused_since, self.paused_at_ms = self._node.clock.monotonic(), self._node.clock.wall_ms()
+            self._node.replica.pause()
+
+    def cut(self) -> None:
+        if self._paused_since is None and not self._cutting.is_set():
+            self.abort("the node was not paused")
+        self._cutting.set()
+
+    def abort(self, reason: str) -> None:
+        self.failure = self.failure or reason
+        self._resume()
+        self._cutting.set()
+
+    def _abort_after(self, seconds: float, reason: str) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = asyncio.get_running_loop().call_later(seconds, self.abort, reason)
+
+    def _resume(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._paused_since is not None:
+            self.paused_s, self._paused_since = self._node.clock.monotonic() - self._paused_since, None
+            self._node.metrics.snapshot_pause_s = self.paused_s
+            self._node.replica.resume()
+
+
+class NodeSnapshots:
+    """Handles the snapshot requests of one node, which takes one checkpoint at a time.
+
+    Attributes:
+        confirmed_ms: when the last complete snapshot with this node in it was taken, or 0.
+    """
+
+    def __init__(self, node: NodeComponents) -> None:
+        self._node = node
+        self._barrier: SnapshotBarrier | None = None
+        self._used: dict[str, float] = {}
+        """When each temporary checkpoint was last used, on the monotonic clock."""
+        self._deleted: deque[str] = deque(maxlen=DELETED_KEPT)
+        """The latest snapshots that were cancelled or deleted, whose "prepare" may still arrive."""
+        self._expiring = False
+        self.confirmed_ms = 0
+
+    async def load(self) -> None:
+        """Loads the time of the last snapshot, and lets the temporary checkpoints of earlier processes expire."""
+        self.confirmed_ms = await self._node.ledger.snapshot_ms.load() or 0
+        if self._node.store.checkpoints is not None:
+            for name, label in (await self._node.store.checkpoints.labels()).items():
+                if label is None:
+                    self._expire_later(name)
+                    self._used[name] -= UNUSED_S
+
+    @property
+    def _checkpoints(self) -> Checkpoints:
+        store = self._node.store
+        if store.checkpoints is None:
+            raise InvalidRequest(f"snapshots need the rocksdb store; got {store.name}. Use `agi-dht dump` instead")
+        return store.checkpoints
+
+    async def order(self, packed: bytes) -> object:
+        """Executes a `SnapshotOrder`. Raises InvalidRequest, Unavailable, StorageError kinds."""
+        order, checkpoints = decode_request(packed, SnapshotOrder), self._checkpoints
+        if order.step in ("prepare", "pause", "cut"):
+            return await self._advance(order)
+        if order.step == "export":
+            self._touch(order.name)
+            return await checkpoints.files(order.name)
+        if order.step == "delete":
+            await self._delete(order.name)
+            return None
+        if order.step == "scrub":
+            self._node.antientropy.scrubber.suspect_all()
+            return None
+        if order.info is None:
+            raise InvalidRequest(f"the step {order.step!r} needs a description of the snapshot")
+        if order.step == "keep":
+            location = await checkpoints.keep(order.name, msgspec.json.encode(order.info))
+            self._used.pop(order.name, None)
+            return location
+        await self._node.ledger.snapshot_ms.store(order.info.taken_ms)
+        self.confirmed_ms = order.info.taken_ms
+        _log.info("snapshot_taken", name=order.name)
+        return None
+
+    async def _advance(self, order: SnapshotOrder) -> dict[str, object]:
+        barrier = self._barrier
+        if barrier is None or barrier.order.name != order.name:
+            if order.step != "prepare" or order.name in self._deleted:
+                raise Unavailable(f"snapshot {order.name} is not prepared")
+            if barrier is not None and barrier.abandoned:
+                await self._delete(barrier.order.name)
+            barrier = self._begin(order)
+        if order.step == "prepare":
+            await barrier.prepared.wait()
+        elif order.step == "pause":
+            barrier.pause()
+        else:
+            barrier.cut()
+            await barrier.ended.wait()
+        if barrier.failure:
+            raise Unavailable(barrier.failure)
+        if order.step == "prepare":
+            barrier.check()
+            return {"topology": self._node.known_topology.packed}
+        return {"paused_at_ms": barrier.paused_at_ms, "paused_s": barrier.paused_s}
+
+    def _begin(self, order: SnapshotOrder) -> SnapshotBarrier:
+        node = self._node
+        if self._barrier is not None and not self._barrier.ended.is_set():
+            raise Unavailable(f"snapshot {self._barrier.order.name} is in progress")
+        if node.stopping or node.restoring or node.write_trouble:
+            raise node.not_ready()
+        if damage := node.antientropy.scrubber.state():  # A restore could not use its checkpoint.
+            raise StorageCorrupt(f"its data is damaged: {damage[0]['error']}")
+        barrier = self._barrier = SnapshotBarrier(node, order)
+        node.own(barrier.run(self._checkpoints), "snapshot")
+        self._expire_later(order.name)
+        return barrier
+
+    async def _delete(self, name: str) -> None:
+        self._deleted.append(name)
+        barrier = self._barrier
+        if barrier is not None and barrier.order.name == name:
+            barrier.abort("the snapshot was cancelled")
+            await barrier.ended.wait()
+        await self._checkpoints.delete(name)
+        self._used.pop(name, None)
+
+    async def read(self, packed: bytes) -> object:
+        """Answers a `SnapshotRead`, or without one returns the labels of the permanent checkpoints."""
+        if not packed:
+            return [label for label in (await self._checkpoints.labels()).values() if label is not None]
+        request = decode_request(packed, SnapshotRead)
+        self._touch(request.name)
+        if request.offset is None:
+            return await self._checkpoints.checksum(request.name, request.file)
+        return await self._checkpoints.read(request.name, request.file, request.offset, PART_BYTES)
+
+    def _touch(self, name: str) -> None:
+        if name in self._used:
+            self._used[name] = self._node.clock.monotonic()
+
+    def _expire_later(self, name: str) -> None:
+        self._used[name] = self._node.clock.monotonic()
+        if not self._expiring:
+            self._expiring = True
+            self._node.own(self._expire(), "temporary checkpoints")
+
+    async def _expire(self) -> None:
+        while self._used:
+            for name in list(self._used):
+                now = self._node.clock.monotonic()
+                if self._used.get(name, now) <= now - UNUSED_S:
+                    try:
+                        await self._delete(name)
+                    except DHTError as error:
+                        _log.warning("snapshot_not_deleted", name=name, error=str(error))
+            await asyncio.sleep(UNUSED_S / 10)
+        self._expiring = False

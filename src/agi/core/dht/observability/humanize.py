@@ -1,0 +1,55 @@
+"""Human-readable sizes and durations."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+
+def size_text(count: int) -> str:
+    """Formats a byte count.
+
+    >>> size_text(999), size_text(1536), size_text(3 << 30)
+    ('999 B', '1.5 KiB', '3.0 GiB')
+    """
+    if count < 1024:
+        return f"{count} B"
+    size = float(count)
+    for unit in ("KiB", "MiB", "GiB", "TiB"):
+        size /= 1024
+        if size < 1024 or unit == "TiB":
+            break
+    return f"{size:.1f} {unit}"
+
+
+def span_text(seconds: float) -> str:
+    """Formats a duration in seconds or minutes."""
+    return f"{max(0.0, seconds):.0f} s" if seconds < 600 else f"{seconds / 60:.0f} min"
+
+
+def left_text(seconds: float | None) -> str:
+    """Formats an estimate of the remaining time, to be appended to a progress line.
+
+    >>> left_text(42.3), left_text(None)
+    (', about 42 s left', '')
+    """
+    return f", about {span_text(max(1.0, seconds))} left" if seconds else ""
+
+
+def has_estimate(line: str) -> bool:
+    """Whether a line contains a `left_text`.
+
+    >>> has_estimate(f"n1 has filled 3 of 9 arcs{left_text(70)}"), has_estimate("n0 sees that n1 is left")
+    (True, False)
+    """
+    return " left" in line.partition(", about ")[2]
+
+
+def repair_text(progress: Mapping[str, Any]) -> str:
+    """Formats the progress of an anti-entropy exchange.
+
+    >>> repair_text({"peer": "n2", "done": 0.425, "keys": 12000, "left_s": 42.3})
+    'repair with n2 is 42% done, 12,000 keys copied, about 42 s left'
+    """
+    done = f"repair with {progress['peer']} is {progress['done']:.0%} done"
+    return f"{done}, {progress['keys']:,} keys copied{left_text(progress['left_s'])}"

@@ -1,0 +1,65 @@
+"""Reopens the log file after it has been rotated.
+
+Tools such as logrotate rename the file to which a shell or supervisor redirected stderr. Only this process can reopen
+it, because only it knows that it writes there.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+import time
+from pathlib import Path
+
+from agi.core.dht import system
+
+LOOK_S = 1.0
+"""How often to check whether the log file has been rotated. A missing file is created only on the second check, because
+logrotate may be about to create it."""
+
+
+class MovedFile:
+    """Keeps a file descriptor writing to the same path when the log file there is renamed or deleted. It does nothing
+    for pipes and terminals.
+
+    Attributes:
+        check_now: set it to check for a rotation on the next write, and to create a missing file immediately.
+    """
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._path: Path | None = None
+        self._check_at = 0.0
+        self._missing = self.check_now = False
+        with contextlib.suppress(OSError):  # It is not a file, or the file is deleted.
+            path = system.path_of(descriptor)
+            if stat.S_ISREG(os.fstat(descriptor).st_mode) and os.path.samestat(path.stat(), os.fstat(descriptor)):
+                self._path = path
+                # Without O_APPEND, writing after a copytruncate rotation would leave a hole in the file.
+                system.set_append(descriptor)
+
+    def follow(self) -> None:
+        """Reopens the log file if it has been rotated. The descriptor then refers to the new file, and so do stdout and
+        stderr if they wrote to the old one."""
+        if self._path is None or (not self.check_now and time.monotonic() < self._check_at):
+            return
+        check_now, self.check_now, self._check_at = self.check_now, False, time.monotonic() + LOOK_S
+        with contextlib.suppress(OSError):  # If the directory is gone or not writable, keep using the old file.
+            before = os.fstat(self._descriptor)
+            try:
+                if os.path.samestat(self._path.stat(), before):
+                    self._missing = False
+                    return
+            except FileNotFoundError:
+                if not check_now and not self._missing:
+                    self._missing = True
+                    return
+            flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | system.O_PLAIN
+            present = os.open(self._path, flags, stat.S_IMODE(before.st_mode))
+            self._missing = False
+            for number in (self._descriptor, 1, 2):
+                with contextlib.suppress(OSError):  # It is closed.
+                    if os.path.samestat(os.fstat(number), before):
+                        os.dup2(present, number, inheritable=number <= 2)
+            os.close(present)

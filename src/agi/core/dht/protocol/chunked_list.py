@@ -1,0 +1,168 @@
+"""A long list stored in small records: immutable chunks, and segments that reference them.
+
+The list's head is one mutable record with an ordered list of segments. The newest elements are stored inline in the
+head. Older ones are stored in chunks, each under its own key. When there are many segments, adjacent ones move into an
+index chunk, which contains segments instead of elements. The head therefore stays small however long the list is, and
+both ends are at most one chunk away.
+
+To spill elements, a client stores the chunk first and then makes the head reference it. Elements have increasing
+positions, so a segment still identifies its elements after other clients have removed some from its ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+import msgspec
+
+MEMBERS, PIECE = 0, 1
+"""Where a segment of a list stores its elements: inline in the list's head record (MEMBERS), or in a separate chunk
+record (PIECE). From level 2 up, the chunk is an index of segments one level lower."""
+INLINE_MEMBERS, INLINE_BYTES = 128, 16 * 1024
+"""Once a list's head record holds this many elements or bytes inline, they move to a separate chunk record."""
+FOLD = 32
+"""How many adjacent segments move from a list's head record into one index chunk when the head has too many."""
+ENDS = 8
+"""How many segments at each end of a list never move into an index chunk, because they will be needed soon."""
+
+
+class Segment(msgspec.Struct, array_like=True):
+    """A portion of a long list: `count` consecutive elements from position `start`. They are stored inline in
+    `members`, or in the separate chunk record that `id` names.
+
+    Positions in a chunk start at 0. Inline elements have their own numbering, which `id` identifies.
+    """
+
+    count: int
+    level: int = MEMBERS
+    id: bytes = b""
+    start: int = 0
+    members: list[bytes] = []
+
+    def named(self) -> Segment:
+        """Returns the segment without its inline elements, which is enough to identify it."""
+        return Segment(self.count, self.level, self.id, self.start)
+
+
+_encode = msgspec.msgpack.Encoder().encode
+members_of = msgspec.msgpack.Decoder(list[bytes]).decode
+"""Decodes a stored chunk of a list into its elements."""
+decode_index = msgspec.msgpack.Decoder(list[Segment]).decode
+"""Decodes a stored index chunk into its segments, each of which references another chunk of the list."""
+
+
+def encode_chunk(members: list[bytes]) -> bytes:
+    """Encodes elements as a chunk."""
+    return _encode(members)
+
+
+def count_of(runs: Iterable[Segment]) -> int:
+    """Returns the total number of elements in these segments."""
+    return sum(run.count for run in runs)
+
+
+def append(runs: list[Segment], members: list[bytes], new_id: bytes) -> None:
+    """Appends elements to a list, inline in its last segment. If that segment is stored in a chunk or there is none,
+    starts a new one with the id `new_id`."""
+    if not runs or runs[-1].level != MEMBERS:
+        runs.append(Segment(0, MEMBERS, new_id))
+    last = runs[-1]
+    last.members = last.members + members
+    last.count += len(members)
+
+
+def take_first(runs: list[Segment]) -> Segment | None:
+    """Removes the list's first element and returns it as a one-element segment. Returns None if the list is empty, or
+    starts with an index chunk that the caller must load first."""
+    if not runs or runs[0].level > PIECE:
+        return None
+    run = runs[0]
+    one = Segment(1, run.level, run.id, run.start, run.members[:1])
+    run.start += 1
+    run.count -= 1
+    run.members = run.members[1:]
+    if not run.count:
+        del runs[0]
+    return one
+
+
+def put_in_place(runs: list[Segment], old: list[Segment], new: Segment) -> bool:
+    """Replaces the `old` segments with the segment of the chunk that now stores them. Returns whether they were still
+    in the list.
+
+    Other clients may have removed elements from either end of the old segment, or added some. The chunk replaces
+    exactly those of its elements that remain (Q6).
+    """
+    if len(old) > 1 or old[0].level != MEMBERS:
+        names = [run.named() for run in old]
+        for place in range(len(runs) - len(names) + 1):
+            if runs[place].id == names[0].id and [run.named() for run in runs[place : place + len(names)]] == names:
+                runs[place : place + len(names)] = [new]
+                return True
+        return False
+    was = old[0]
+    for place, run in enumerate(runs):
+        low, high = max(run.start, was.start), min(run.start + run.count, was.start + was.count)
+        if run.level != MEMBERS or run.id != was.id or low >= high:
+            continue
+        first, begin, count = low - run.start, low - was.start, high - low
+        before = Segment(first, MEMBERS, run.id, run.start, run.members[:first])
+        after = Segment(run.count - first - count, MEMBERS, run.id, high, run.members[first + count :])
+        parts = [before, Segment(count, PIECE, new.id, begin), after]
+        runs[place : place + 1] = [part for part in parts if part.count]
+        return True
+    return False
+
+
+def open_index(runs: list[Segment], index: bytes, held: list[Segment]) -> bool:
+    """Replaces an index chunk's segment with the segments that it contains. Returns whether it was still in the
+    list."""
+    for place, run in enumerate(runs):
+        if run.id == index and run.level > PIECE:
+            runs[place : place + 1] = held
+            return True
+    return False
+
+
+def excess(runs: list[Segment]) -> list[Segment]:
+    """Returns the segments that should move out of the list's head record to keep it small: one inline segment, or
+    adjacent segments for an index chunk. Empty if the head is small enough."""
+    if len(runs) >= 2 * ENDS + FOLD and (many := _neighbours(runs)):
+        return many
+    inline = [run for run in runs if run.level == MEMBERS]
+    sizes = [sum(map(len, run.members)) for run in inline]
+    if sum(sizes) > INLINE_BYTES or count_of(inline) >= INLINE_MEMBERS:
+        return [inline[sizes.index(max(sizes))]]
+    return []
+
+
+def _neighbours(runs: list[Segment]) -> list[Segment]:
+    """Returns FOLD adjacent segments of one level. Inline segments count as level PIECE, because they become chunks.
+
+    Segments near the ends are excluded, because clients that took elements from them may still need their chunks (Q5).
+    """
+    same: list[Segment] = []
+    for run in runs[ENDS:-ENDS]:
+        if same and max(PIECE, same[-1].level) != max(PIECE, run.level):
+            same = []
+        same.append(run)
+        if len(same) == FOLD:
+            return same
+    return []
+
+
+def packed(old: list[Segment], new_id: Callable[[], bytes]) -> tuple[dict[bytes, bytes], Segment]:
+    """Encodes the segments `old`, which are moving out of a list's head record, as chunks. Returns the chunks to store
+    by id, and the single segment that references them from the head."""
+    pieces: dict[bytes, bytes] = {}
+    held = []
+    for run in old:
+        if run.level == MEMBERS:
+            pieces[piece := new_id()] = encode_chunk(run.members)
+            held.append(Segment(run.count, PIECE, piece))
+        else:
+            held.append(run)
+    if len(held) == 1:
+        return pieces, held[0]
+    pieces[index := new_id()] = _encode(held)
+    return pieces, Segment(count_of(held), held[0].level + 1, index)

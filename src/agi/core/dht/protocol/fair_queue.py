@@ -1,0 +1,111 @@
+"""Fair (FIFO) queueing for clients that update a contended key.
+
+An update is a write that is conditional on the version that its client read. When several clients keep updating one
+key, each round refuses all but one of them, and a slow client would starve. The coordinator therefore runs such writes
+one at a time, in arrival order. An outdated write is refused with the current value, and its client gets the next turn:
+the other clients wait while it retries.
+
+The queue exists only for fairness. No consensus rule depends on it, and other operations bypass it.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Generic, TypeVar
+
+T = TypeVar("T")
+
+BACK_S, BACK_MAX_S = 0.05, 0.5
+"""How long the next turn is reserved for a client's retry. A slow client gets twice as long as its last retry took, up
+to BACK_MAX_S."""
+HELD_S = 0.15
+"""The longest that a write waits for its turn, so that its client does not consider the node dead. The write is then
+refused, but the client keeps its position."""
+CLIENTS_MAX = 4096
+
+
+class ReturnTimes:
+    """Tracks how long each client takes to retry, so that distant clients get longer reservations."""
+
+    def __init__(self) -> None:
+        self._known: OrderedDict[bytes, tuple[float, float]] = OrderedDict()
+        """For each client: when it was last given a turn, and how long its previous retry took."""
+
+    def invited(self, client: bytes, now: float) -> float:
+        """Records that a client has the next turn, and returns when that reservation expires."""
+        _, took_s = self._known.pop(client, (now, 0.0))
+        self._known[client] = now, took_s
+        if len(self._known) > CLIENTS_MAX:
+            self._known.popitem(last=False)
+        return now + max(BACK_S, min(2 * took_s, BACK_MAX_S))
+
+    def came(self, client: bytes, now: float) -> None:
+        since, _ = self._known.get(client, (-BACK_MAX_S, 0.0))
+        if now < since + BACK_MAX_S:  # A later write is unrelated, not a retry.
+            self._known[client] = since, now - since
+
+
+class _QueueSlot(Generic[T]):
+    """A client's position in a key's wait queue: its waiting write, or None while its retry is expected, and when that
+    wait times out."""
+
+    __slots__ = ("until", "write")
+
+    def __init__(self, write: T | None, until: float) -> None:
+        self.write = write
+        self.until = until
+
+
+class WaitQueue(Generic[T]):
+    """The FIFO wait queue of the clients that update one key."""
+
+    __slots__ = ("_places", "_times")
+
+    def __init__(self, times: ReturnTimes) -> None:
+        self._places: OrderedDict[bytes, _QueueSlot[T]] = OrderedDict()
+        self._times = times
+
+    def __len__(self) -> int:
+        return len(self._places)
+
+    def join(self, client: bytes, write: T, now: float) -> T | None:
+        """Enqueues a write. Returns the same client's earlier write if this one replaces it."""
+        self._times.came(client, now)
+        place = self._places.get(client)
+        if place is None:
+            self._places[client] = _QueueSlot(write, now + HELD_S)
+            return None
+        replaced, place.write, place.until = place.write, write, now + HELD_S
+        return replaced
+
+    def take(self, now: float) -> T | None:
+        """Dequeues the next write. Returns None if there is none, or while the turn is reserved for a client's
+        retry."""
+        while self._places:
+            client, place = next(iter(self._places.items()))
+            if place.write is None and now < place.until:
+                return None
+            del self._places[client]
+            if place.write is not None:
+                return place.write
+        return None
+
+    def come_back(self, client: bytes, now: float) -> None:
+        """Gives the next turn to a client whose write was refused."""
+        self._places[client] = _QueueSlot(None, self._times.invited(client, now))
+        self._places.move_to_end(client, last=False)
+
+    def held_too_long(self, now: float) -> list[T]:
+        """Removes and returns the writes that have waited too long. Their clients keep their positions."""
+        writes = []
+        for client, place in self._places.items():
+            if place.write is not None and now >= place.until:
+                writes.append(place.write)
+                place.write, place.until = None, self._times.invited(client, now)
+        return writes
+
+    def due(self) -> float:
+        """Returns the next deadline of the queue, which must not be empty. Only the first client's reservation counts;
+        the others are checked when they reach the front."""
+        first = next(iter(self._places.values()))
+        return min(place.until for place in self._places.values() if place is first or place.write is not None)

@@ -1,0 +1,409 @@
+"""A job queue's head record, and the commands that change it (Q1 to Q9 in docs/protocol.md).
+
+The head record is a register. It contains the segments of waiting jobs (protocol/chunked_list.py), the running jobs
+with their workers, and the idle workers. The key's coordinator applies each command within a consensus round. While the
+cluster still has older nodes, the client applies it with `update` instead. Both paths call `changed`.
+
+Commands may be delivered twice. A duplicate finds the effect of the original and gets the same reply (Q2).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple, TypeAlias
+
+import msgspec
+
+from agi.core.dht.errors import UNREADABLE, InvalidRequest
+from agi.core.dht.protocol.chunked_list import (
+    INLINE_MEMBERS,
+    MEMBERS,
+    PIECE,
+    Segment,
+    append,
+    count_of,
+    excess,
+    open_index,
+    put_in_place,
+    take_first,
+)
+
+MOVE_MS, SWEEP_MS = 2000, 5000
+"""A client that is spilling jobs to a chunk, or sweeping for delayed jobs, is presumed dead after this time."""
+ADDED = 64
+"""How many recent additions are remembered for deduplication."""
+IN_FLIGHT_MAX = 4096
+"""Maximum number of running jobs, each of which makes every write of the head record larger."""
+
+
+class StoredJob(msgspec.Struct, array_like=True, gc=False):
+    """A job as it is encoded in chunks and in the head record.
+
+    Attributes:
+        key: its idempotency key, usually empty.
+        tries: the number of failed attempts before it was stored.
+        added_ms: when it was enqueued, by the producer's clock.
+    """
+
+    id: bytes
+    body: bytes
+    key: str = ""
+    tries: int = 0
+    added_ms: int = 0
+
+
+class JobClaim(NamedTuple):
+    """Identifies one attempt of a job, by the worker's sequence number and the job's location.
+
+    The number alone is not enough: a late duplicate of the command that took a job may take another job under the same
+    number after the first has completed (Q2).
+    """
+
+    number: int
+    piece: bytes
+    start: int
+
+
+class InFlightJob(msgspec.Struct, array_like=True):
+    """A running job in the head record: its worker, the worker's sequence number for it, and a segment with just this
+    job. `tries` counts its failed attempts since it was stored."""
+
+    worker: str
+    number: int
+    run: Segment
+    tries: int = 0
+    since_ms: int = 0
+
+    @property
+    def claim(self) -> JobClaim:
+        return JobClaim(self.number, self.run.id, self.run.start)
+
+
+class RequeuedJob(NamedTuple):
+    """A job that was returned to the front of the queue."""
+
+    run: Segment
+    tries: int
+
+
+class QueueHead(msgspec.Struct, array_like=True):
+    """The head record of a job queue.
+
+    Attributes:
+        again: requeued jobs, which are delivered before those in `runs`.
+        waiting: idle workers, longest waiting first.
+        added: the ids of the most recent additions.
+        due_ms: no delayed job is due before this time. 0 if unknown, which makes the next client that delays a job set
+            it (Q8).
+        looking_until_ms: until this time, one client has the exclusive right to sweep for due jobs.
+        look: the id of that sweep, so that a slow client cannot complete a later client's sweep (Q8).
+        moves, moves_until_ms: the id of the spill to a chunk that is in progress, and until when it is exclusive.
+        moves_jobs: the number of inline jobs when it started. At four times as many, another client takes over.
+        done: how many jobs have completed.
+    """
+
+    runs: list[Segment] = []
+    again: list[RequeuedJob] = []
+    taken: list[InFlightJob] = []
+    waiting: list[str] = []
+    added: list[bytes] = []
+    due_ms: int = 0
+    looking_until_ms: int = 0
+    moves: bytes = b""
+    moves_until_ms: int = 0
+    moves_jobs: int = 0
+    done: int = 0
+    look: int = 0
+
+    @property
+    def ready(self) -> int:
+        """The number of waiting jobs."""
+        return len(self.again) + count_of(self.runs)
+
+    def look_ms(self, now_ms: int) -> int:
+        """Returns the time of the next sweep for delayed jobs, or 0 if none is known. Allows for the current sweeper
+        crashing."""
+        looking_until_ms = self.looking_until_ms
+        if looking_until_ms > now_ms + SWEEP_MS:  # It was set by a clock that was ahead.
+            looking_until_ms = now_ms
+        return min((ms for ms in (self.due_ms, looking_until_ms) if ms), default=0)
+
+
+class AddJobs(msgspec.Struct, array_like=True, tag="add"):
+    """Appends jobs: `jobs` inline, and `runs` in chunks that are already stored. For delayed jobs, `look` is the id of
+    the sweep that found them, whose deadline is then extended."""
+
+    name: bytes
+    jobs: list[bytes] = []
+    runs: list[Segment] = []
+    look: int = 0
+
+
+class NextJobs(msgspec.Struct, array_like=True, tag="next"):
+    """Completes a worker's jobs and takes new ones, in one write.
+
+    Attributes:
+        take: the worker's sequence numbers for the new jobs.
+        ends: jobs that completed.
+        failed: jobs that failed, to requeue at the front.
+        aside: jobs to remove without counting them as done, because they were stored elsewhere or another worker
+            completed them.
+        back: sequence numbers of jobs to requeue at the front without counting an attempt.
+        waits: whether to wake the worker later if there are not enough jobs.
+    """
+
+    worker: str
+    take: list[int] = []
+    ends: list[JobClaim] = []
+    failed: list[JobClaim] = []
+    aside: list[JobClaim] = []
+    back: list[int] = []
+    waits: bool = False
+
+
+class WorkersLeft(msgspec.Struct, array_like=True, tag="left"):
+    """Requeues the jobs of departed workers. If they crashed, that counts as an attempt, since the job may be the
+    cause."""
+
+    workers: list[str]
+    died: bool = True
+
+
+class JobsDue(msgspec.Struct, array_like=True, tag="due"):
+    """Sets the time at which the next delayed job is due. `look` is the id of a sweep that has enqueued all due
+    jobs."""
+
+    ms: int
+    look: int = 0
+
+
+class PieceStored(msgspec.Struct, array_like=True, tag="stored"):
+    """Replaces segments with the new chunk that stores them. `name` is the spill id from the reply that requested
+    it."""
+
+    name: bytes
+    old: list[Segment]
+    new: Segment
+
+
+class IndexRead(msgspec.Struct, array_like=True, tag="read"):
+    """Replaces an index chunk with the segments that it contains."""
+
+    index: bytes
+    runs: list[Segment]
+
+
+QueueCommand: TypeAlias = AddJobs | NextJobs | WorkersLeft | JobsDue | PieceStored | IndexRead
+
+
+class QueueAnswer(msgspec.Struct, array_like=True):
+    """A command's result, and the follow-up work for the caller.
+
+    Attributes:
+        taken: the jobs assigned to the requested sequence numbers.
+        lost: sequence numbers of finished jobs that were no longer assigned to this worker.
+        wake: workers to wake.
+        gone: unreferenced chunks to delete.
+        open: an index chunk that must be read before another job can be taken.
+        look: the id of a sweep for delayed jobs that the caller must run, or 0.
+        look_ms: the time of the next sweep, or 0 if no delayed jobs are known.
+        now_ms: the time at which the command was applied, by the applying process's clock.
+        ready: the number of waiting jobs.
+        move: segments that the caller must spill to a chunk, under the id `moves`.
+    """
+
+    taken: list[InFlightJob] = []
+    lost: list[int] = []
+    wake: list[str] = []
+    gone: list[bytes] = []
+    open: bytes = b""
+    look: int = 0
+    look_ms: int = 0
+    ready: int = 0
+    move: list[Segment] = []
+    moves: bytes = b""
+    now_ms: int = 0
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_head = msgspec.msgpack.Decoder(QueueHead).decode
+_command = msgspec.msgpack.Decoder(QueueCommand).decode
+_answer = msgspec.msgpack.Decoder(QueueAnswer).decode
+job_of = msgspec.msgpack.Decoder(StoredJob).decode
+
+
+def pack(part: StoredJob | QueueCommand) -> bytes:
+    return _encode(part)
+
+
+def answer_of(packed: bytes) -> QueueAnswer:
+    return _answer(packed)
+
+
+def head_of(value: bytes | None) -> QueueHead:
+    """Decodes a head record. Raises InvalidRequest if the value is not one."""
+    if value is None:
+        return QueueHead()
+    try:
+        return _head(value)
+    except UNREADABLE:
+        raise InvalidRequest("the queue's head key contains a value that is not a queue: use another name") from None
+
+
+def apply_encoded(value: bytes | None, command: bytes, now_ms: int) -> tuple[bytes, bytes]:
+    """Applies an encoded command. Returns the new value and the encoded reply. Raises InvalidRequest."""
+    try:
+        asked = _command(command)
+    except UNREADABLE as error:
+        raise InvalidRequest(f"queue command is malformed or not supported by this version: {error}") from None
+    after, answer = changed(value, asked, now_ms)
+    return after, _encode(answer)
+
+
+def changed(value: bytes | None, command: QueueCommand, now_ms: int) -> tuple[bytes, QueueAnswer]:
+    """Applies a command to the head record, at a cost independent of the queue's length. Raises InvalidRequest."""
+    head, answer = head_of(value), QueueAnswer()
+    _CHANGES[type(command)](head, command, now_ms, answer)
+    answer.ready, answer.look_ms, answer.now_ms = head.ready, head.look_ms(now_ms), now_ms
+    return _encode(head), answer
+
+
+# --- additions
+
+
+def _add(head: QueueHead, command: AddJobs, now_ms: int, answer: QueueAnswer) -> None:
+    if command.name in head.added:
+        return
+    head.added = [*head.added[1 - ADDED :], command.name]
+    if command.look and command.look == head.look:
+        head.looking_until_ms = now_ms + SWEEP_MS
+    if command.jobs:
+        # A duplicate too old to be recognised must get a different segment id, or chunks would confuse the two.
+        new_id = (int.from_bytes(command.name) + now_ms) % (1 << 64)
+        append(head.runs, command.jobs, new_id.to_bytes(8))
+    head.runs += command.runs
+    _wake(head, len(command.jobs) + count_of(command.runs), answer)
+    _plan_move(head, command.name, now_ms, answer)
+
+
+def _wake(head: QueueHead, jobs: int, answer: QueueAnswer) -> None:
+    """Wakes a worker for each job (Q9)."""
+    answer.wake += head.waiting[:jobs]
+    head.waiting = head.waiting[jobs:]
+
+
+def _plan_move(head: QueueHead, name: bytes, now_ms: int, answer: QueueAnswer) -> None:
+    """Assigns a spill to this caller, if one is needed and no other client is doing it."""
+    inline = sum(run.count for run in head.runs if run.level == MEMBERS)
+    if head.moves and head.moves_until_ms > now_ms and inline < 4 * head.moves_jobs:
+        return
+    if move := excess(head.runs):
+        head.moves, head.moves_until_ms, head.moves_jobs = name, now_ms + MOVE_MS, max(inline, INLINE_MEMBERS)
+        answer.move, answer.moves = move, name
+
+
+def _piece_stored(head: QueueHead, command: PieceStored, now_ms: int, answer: QueueAnswer) -> None:
+    if head.moves != command.name:
+        return  # A duplicate, or another client took over. The chunk may be in use, so keep it.
+    head.moves, head.moves_until_ms = b"", 0
+    if not put_in_place(head.runs, command.old, command.new):
+        answer.gone.append(command.new.id)
+
+
+def _index_read(head: QueueHead, command: IndexRead, now_ms: int, answer: QueueAnswer) -> None:
+    if open_index(head.runs, command.index, command.runs):
+        answer.gone.append(command.index)
+
+
+# --- workers
+
+
+def _next(head: QueueHead, command: NextJobs, now_ms: int, answer: QueueAnswer) -> None:
+    mine = {taken.number: taken for taken in head.taken if taken.worker == command.worker}
+    pieces: set[bytes] = set()
+    for claim in (*command.ends, *command.aside, *command.failed):
+        taken = mine.get(claim.number)
+        if taken is None or taken.claim != claim:
+            answer.lost.append(claim.number)
+            continue
+        head.taken.remove(mine.pop(claim.number))
+        if claim in command.failed:
+            head.again.insert(0, RequeuedJob(taken.run, taken.tries + 1))
+            continue
+        head.done += claim in command.ends
+        if taken.run.level == PIECE:
+            pieces.add(taken.run.id)
+    for number in command.back:
+        if number in mine:
+            head.taken.remove(taken := mine.pop(number))
+            head.again.insert(0, RequeuedJob(taken.run, taken.tries))
+    if command.worker in head.waiting:
+        head.waiting.remove(command.worker)
+    for number in command.take:
+        taken = mine.get(number) or _take(head, command.worker, number, now_ms, answer)
+        if taken is None:
+            break
+        answer.taken.append(taken)
+    if command.waits and len(answer.taken) < len(command.take) and not answer.open:
+        head.waiting.append(command.worker)
+    elif head.ready and head.waiting and not answer.open:
+        _wake(head, 1, answer)  # The worker that was woken for them may be dead (Q9).
+    if command.take and 0 < head.look_ms(now_ms) <= now_ms:
+        head.due_ms, head.looking_until_ms = 0, now_ms + SWEEP_MS
+        answer.look = head.look = head.look + 1
+    answer.gone += _unnamed(head, pieces)
+
+
+def _take(head: QueueHead, worker: str, number: int, now_ms: int, answer: QueueAnswer) -> InFlightJob | None:
+    """Takes the first waiting job, and records its worker in the same write (Q1)."""
+    if len(head.taken) >= IN_FLIGHT_MAX:
+        return None
+    if head.again:
+        run, tries = head.again.pop(0)
+        taken = InFlightJob(worker, number, run, tries, now_ms)
+    elif (first := take_first(head.runs)) is not None:
+        taken = InFlightJob(worker, number, first, 0, now_ms)
+    else:
+        answer.open = head.runs[0].id if head.runs else b""
+        return None
+    head.taken.append(taken)
+    return taken
+
+
+def _unnamed(head: QueueHead, pieces: set[bytes]) -> list[bytes]:
+    """Returns those of the chunks that are no longer referenced. A running job keeps its chunk alive (Q4)."""
+    if not pieces:
+        return []
+    named = {run.id for run in head.runs}
+    named |= {taken.run.id for taken in head.taken} | {again.run.id for again in head.again}
+    return sorted(pieces - named)
+
+
+def _left(head: QueueHead, command: WorkersLeft, now_ms: int, answer: QueueAnswer) -> None:
+    gone = set(command.workers)
+    back = [RequeuedJob(taken.run, taken.tries + command.died) for taken in head.taken if taken.worker in gone]
+    head.taken = [taken for taken in head.taken if taken.worker not in gone]
+    head.waiting = [worker for worker in head.waiting if worker not in gone]
+    head.again[:0] = back
+    _wake(head, head.ready, answer)
+
+
+# --- delayed jobs
+
+
+def _due(head: QueueHead, command: JobsDue, now_ms: int, answer: QueueAnswer) -> None:
+    if command.look and command.look == head.look:
+        head.looking_until_ms = 0
+    if command.ms and (not head.due_ms or command.ms < head.due_ms):
+        head.due_ms = command.ms
+        _wake(head, 1, answer)  # An idle worker must set its timer to the new due time.
+
+
+_CHANGES: dict[type[Any], Callable[[QueueHead, Any, int, QueueAnswer], None]] = {
+    AddJobs: _add,
+    NextJobs: _next,
+    WorkersLeft: _left,
+    JobsDue: _due,
+    PieceStored: _piece_stored,
+    IndexRead: _index_read,
+}

@@ -1,0 +1,96 @@
+"""The requests with which a client takes, fetches and restores a snapshot (B1 to B7).
+
+Each is the argument of a `Query`, and needs the permission to administer the cluster. A node before 0.8.0 refuses the
+unknown query, and so counts as absent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Annotated, Literal, TypeVar
+
+import msgspec
+
+from agi.core.dht.errors import UNREADABLE, InvalidRequest
+from agi.core.dht.ring.topology import Topology
+from agi.core.dht.ring.transition import has_quorum
+
+T = TypeVar("T")
+
+SNAPSHOT, SNAPSHOT_READ, RESTORE, RESTORE_RECORDS = "snapshot", "snapshot_read", "restore", "restore_records"
+"""The queries that carry a `SnapshotOrder`, a `SnapshotRead`, a `RestoreOrder` and `RestoredRecords`."""
+PAUSE_MS_MAX = 5000
+NAME_PATTERN = r"\A\d{8}T\d{6}Z-[0-9a-f]{8}\Z"
+"""A snapshot's name is its time in UTC and a random suffix. It is also a file name, as is the name of each file."""
+SnapshotName = Annotated[str, msgspec.Meta(pattern=NAME_PATTERN)]
+FileName = Annotated[str, msgspec.Meta(pattern=r"\A\w[\w.-]{0,63}\Z")]
+SnapshotStep = Literal["prepare", "pause", "cut", "export", "keep", "confirm", "delete", "scrub"]
+
+
+class SnapshotInfo(msgspec.Struct, frozen=True):
+    """Describes a snapshot. `topology` is the encoded topology, and `nodes` are the members that took part."""
+
+    name: SnapshotName
+    taken_ms: int
+    topology: bytes
+    nodes: list[str]
+
+
+class SnapshotOrder(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One step of a snapshot at one node (node/snapshots.py).
+
+    Attributes:
+        digest, pause_ms: for "prepare", the expected topology and the longest pause.
+        info: for "keep" and "confirm".
+    """
+
+    step: SnapshotStep
+    name: SnapshotName
+    digest: str = ""
+    pause_ms: Annotated[int, msgspec.Meta(ge=1, le=PAUSE_MS_MAX)] = 1000
+    info: SnapshotInfo | None = None
+
+
+class SnapshotRead(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Requests the part of a checkpoint's file that starts at `offset`, or the file's checksum if that is None."""
+
+    name: SnapshotName
+    file: FileName
+    offset: Annotated[int, msgspec.Meta(ge=0)] | None = None
+
+
+class RestoreOrder(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One step of a restore at one node (node/restore_target.py). `roles` is the encoded role table, for "finish"."""
+
+    step: Literal["check", "begin", "finish"]
+    name: SnapshotName
+    digest: str
+    roles: bytes = b""
+
+
+class RestoredRecords(msgspec.Struct, frozen=True):
+    """Records of the snapshot `name`, for a replica in the topology with this digest."""
+
+    name: SnapshotName
+    digest: str
+    keys: list[bytes]
+    records: list[bytes]
+
+
+def decode_request(packed: bytes, kind: type[T]) -> T:
+    """Raises InvalidRequest."""
+    try:
+        return msgspec.msgpack.decode(packed, type=kind)
+    except UNREADABLE as error:
+        raise InvalidRequest(f"malformed {kind.__name__}: {error}") from None
+
+
+class ReplicaSets:
+    """The distinct replica sets of a topology."""
+
+    def __init__(self, topology: Topology) -> None:
+        self._sets = {part.replicas for part in topology.ring().partitions()}
+
+    def have_quorum(self, nodes: Collection[str]) -> bool:
+        """Whether these nodes include a majority of every replica set (B2)."""
+        return all(has_quorum(replicas, nodes) for replicas in self._sets)

@@ -1,0 +1,160 @@
+"""Watermarks for tombstone garbage collection: the versions up to which each step has completed in a token range (G1).
+
+A collection round raises three watermarks of a token range on each of its replicas:
+
+    sealed      no new write can start at or below it: a put is answered `superseded`, a hint is dropped, and a ballot
+                is refused as if a higher one had been promised
+    closed      after all replicas had sealed, this one fetched every record up to this version from the others. A
+                repair at or below it for a key that this replica lacks is dropped, because that key was reclaimed
+    reclaimed   all replicas have closed, and tombstones and expired records up to this version are removed
+
+A register is compared with the watermarks by the milliseconds of its ballot.
+
+A watermark never decreases while the node replicates the range, and reclaimed <= closed <= sealed.
+
+>>> marks = Watermarks().raised([(0, 99)], Watermark(30, 20, 10)).raised([(50, 149)], Watermark(40, 5, 0))
+>>> [(first, last, *watermark) for first, last, watermark in marks.spans]
+[(0, 49, 30, 20, 10), (50, 99, 40, 20, 10), (100, 149, 40, 5, 0)]
+>>> marks.at(75).sealed, marks.at(500).sealed
+(40, 0)
+
+Rule numbers such as G1 refer to docs/protocol.md.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
+from itertools import pairwise
+from typing import NamedTuple, TypeAlias
+
+from agi.core.dht.errors import StorageCorrupt
+from agi.core.dht.protocol.hlc import physical_ms
+from agi.core.dht.protocol.record import EXPIRES, FLAGS, LATER, REGISTERED, TOMBSTONE, expires_ms_of
+
+Span: TypeAlias = tuple[int, int]
+
+_ROW = struct.Struct(">QQQQQ")
+_MAX_PROPOSER = b"\xff" * 8
+
+
+class Watermark(NamedTuple):
+    sealed: int = 0
+    closed: int = 0
+    reclaimed: int = 0
+
+    def over(self, other: Watermark) -> Watermark:
+        return Watermark(*map(max, self, other))
+
+
+NONE = Watermark()
+
+
+def promise_of(sealed: int) -> bytes:
+    """Returns a Paxos promise that refuses every ballot up to and including the millisecond of `sealed`, the version up
+    to which garbage collection has blocked new writes."""
+    return (REGISTERED | sealed & ~LATER).to_bytes(8, "big") + _MAX_PROPOSER
+
+
+class Watermarks:
+    """An immutable map from token ranges to the versions up to which tombstone garbage collection has advanced in them.
+    A version is sealed once no new write may start at or below it.
+
+    Attributes:
+        mark: bytes that sort above every record with a version up to the highest sealed one, and below all others. One
+            comparison thus shows that a whole batch of writes is allowed.
+        promise: the Paxos promise that the highest sealed version implies. A ballot from a later millisecond is allowed
+            in every range.
+    """
+
+    def __init__(self, spans: Sequence[tuple[int, int, Watermark]] = ()) -> None:
+        self.spans = tuple(spans)
+        self._lasts = [last for _, last, _ in self.spans]
+        highest = max((watermark.sealed for _, _, watermark in self.spans), default=-1)
+        self.mark = (highest + 1).to_bytes(9, "big")[1:]
+        self.promise = promise_of(max(highest, 0))
+
+    def at(self, token: int) -> Watermark:
+        index = bisect_left(self._lasts, token)
+        if index < len(self.spans) and self.spans[index][0] <= token:
+            return self.spans[index][2]
+        return NONE
+
+    def covers(self, token: int) -> bool:
+        """Whether the token is in any range that has watermarks."""
+        index = bisect_left(self._lasts, token)
+        return index < len(self.spans) and self.spans[index][0] <= token
+
+    def within(self, spans: Iterable[Span]) -> Watermarks:
+        """Returns a copy restricted to these token ranges, which must be disjoint and sorted."""
+        found = []
+        for first, last in spans:
+            index = bisect_left(self._lasts, first)
+            while index < len(self.spans) and self.spans[index][0] <= last:
+                low, high, watermark = self.spans[index]
+                found.append((max(low, first), min(high, last), watermark))
+                index += 1
+        return Watermarks(found)
+
+    def raised(self, spans: Iterable[Span], to: Watermark) -> Watermarks:
+        """Returns a copy in which the watermarks of these token ranges are at least `to`."""
+        return self._merged([(first, last, to) for first, last in spans])
+
+    def over(self, other: Watermarks) -> Watermarks:
+        """Returns the maximum of these watermarks and another set, token by token."""
+        return self._merged(other.spans)
+
+    def without(self, spans: Iterable[Span]) -> Watermarks:
+        """Returns a copy without the watermarks of these token ranges."""
+        return self._merged([(first, last, None) for first, last in spans])
+
+    def _merged(self, changes: Iterable[tuple[int, int, Watermark | None]]) -> Watermarks:
+        changes = sorted(changes, key=lambda change: change[:2])
+        cuts = sorted(
+            {first for first, _, _ in (*self.spans, *changes)} | {last + 1 for _, last, _ in (*self.spans, *changes)}
+        )
+        merged: list[tuple[int, int, Watermark]] = []
+        at = 0
+        for first, end in pairwise(cuts):
+            watermark = self.at(first)
+            while at < len(changes) and changes[at][1] < first:
+                at += 1
+            if at < len(changes) and changes[at][0] <= first:
+                change = changes[at][2]
+                watermark = NONE if change is None else watermark.over(change)
+            if watermark == NONE:
+                continue
+            if merged and merged[-1][1] == first - 1 and merged[-1][2] == watermark:
+                merged[-1] = (merged[-1][0], end - 1, watermark)
+            else:
+                merged.append((first, end - 1, watermark))
+        return Watermarks(merged)
+
+    @property
+    def packed(self) -> bytes:
+        return b"".join(_ROW.pack(first, last, *watermark) for first, last, watermark in self.spans)
+
+
+def unpack(data: bytes) -> Watermarks:
+    """Decodes `Watermarks.packed`. Raises StorageCorrupt."""
+    if len(data) % _ROW.size:
+        raise StorageCorrupt(f"encoded watermarks must be a multiple of {_ROW.size} bytes; got {len(data)}")
+    spans = [(first, last, Watermark(*fields)) for first, last, *fields in _ROW.iter_unpack(data)]
+    before = -1
+    for first, last, watermark in spans:
+        if not before < first <= last or not watermark.reclaimed <= watermark.closed <= watermark.sealed:
+            raise StorageCorrupt(
+                "the encoded tombstone garbage collection watermarks are corrupt: they are out of order"
+            )
+        before = last
+    return Watermarks(spans)
+
+
+def is_dead_at(record: bytes, watermark: int) -> bool:
+    """Whether tombstone garbage collection up to the version `watermark` removes this record, as deleted or expired.
+    The result does not depend on any clock, so all replicas agree."""
+    if record[:8] > watermark.to_bytes(8, "big"):
+        return False
+    flags = record[FLAGS]
+    return bool(flags & TOMBSTONE or (flags & EXPIRES and expires_ms_of(record) <= physical_ms(watermark)))

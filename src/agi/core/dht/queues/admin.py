@@ -1,0 +1,229 @@
+"""Operator tools for a job queue: status, the dead-letter queue, and repair."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Collection
+from dataclasses import dataclass
+
+import msgspec
+import xxhash
+
+from agi.core.dht.protocol.chunked_list import MEMBERS, PIECE, Segment, decode_index, members_of
+from agi.core.dht.protocol.queues import AddJobs, QueueHead, StoredJob, job_of, pack
+from agi.core.dht.queues.operations import ID_SIZE, MISSING, QueueSteps, dead_record_of, enqueued_at, lease_of
+
+COUNT_MAX = 10_000
+"""Counts of delayed and dead-lettered jobs are capped at this number."""
+READ_JOBS = 500
+RETRY_HORIZON_MS = 3_660_000
+"""A retry that is due later than the longest backoff counts as a scheduled job."""
+OLD_S = 86400.0
+"""An unreferenced chunk counts as orphaned after this time. Before that, its writer may merely be stalled."""
+
+
+@dataclass(frozen=True, slots=True)
+class RunningJob:
+    """A running job. `worker` is the worker's host and process, or its id if it has died."""
+
+    worker: str
+    seconds: float
+    tries: int
+
+
+@dataclass(frozen=True, slots=True)
+class QueueStatus:
+    """A snapshot of a job queue's state.
+
+    Attributes:
+        waiting: jobs that are ready to run.
+        delayed: jobs that are not due yet, counted up to 10,000.
+        dead: jobs in the dead-letter queue, counted up to 10,000.
+        done: the total number of completed jobs.
+        oldest_s: how long the next job has been waiting, or 0 if there is none.
+        idle: workers that are waiting for a job.
+        running: the jobs that are running.
+    """
+
+    waiting: int
+    delayed: int
+    dead: int
+    done: int
+    oldest_s: float
+    idle: int
+    running: tuple[RunningJob, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class DeadJob:
+    """A job in the dead-letter queue.
+
+    Attributes:
+        error: the error of its last attempt.
+        died_at: when that attempt failed, in milliseconds since the Unix epoch.
+    """
+
+    id: str
+    body: bytes
+    key: str
+    tries: int
+    error: str
+    died_at: int
+
+
+async def status(steps: QueueSteps) -> QueueStatus:
+    """Returns a queue's status. Raises InvalidRequest if its head key does not contain a queue."""
+    keys, store = steps.keys, steps.store
+    head = await steps.head()
+    leases = {keys.worker(taken.worker) for taken in head.taken}
+    found = await store.get(sorted(leases)) if leases else {}
+    now_ms = store.wall_ms()
+
+    def place(worker: str) -> str:
+        lease = found[keys.worker(worker)]
+        return f"{worker} (dead)" if lease is None else lease_of(lease).place
+
+    return QueueStatus(
+        waiting=head.ready,
+        delayed=await store.count(keys.later, f"{keys.later}~", COUNT_MAX),
+        dead=await store.count(keys.dead, f"{keys.dead}~", COUNT_MAX),
+        done=head.done,
+        oldest_s=await oldest_s(steps, head),
+        idle=len(head.waiting),
+        running=tuple(
+            RunningJob(place(taken.worker), max(0, now_ms - taken.since_ms) / 1000, taken.tries) for taken in head.taken
+        ),
+    )
+
+
+async def is_drained(steps: QueueSteps, now_ms: int, ignored: Collection[tuple[str, int]] = ()) -> bool:
+    """Returns whether no job is waiting, running, due or awaiting a retry (Q14).
+
+    Args:
+        ignored: running jobs that do not count, by worker and sequence number.
+    """
+    keys, store = steps.keys, steps.store
+
+    def is_busy(head: QueueHead) -> bool:
+        return head.ready > 0 or any((taken.worker, taken.number) not in ignored for taken in head.taken)
+
+    before = await steps.head()
+    if (
+        is_busy(before)
+        or await store.count(keys.outbox, f"{keys.outbox}~", 1)
+        or await store.count(f"{keys.retry}{now_ms + 1:013d}", f"{keys.retry}{now_ms + RETRY_HORIZON_MS:013d}", 1)
+        or await store.count(keys.later, f"{keys.later}{now_ms + 1:013d}", 1)
+    ):
+        return False
+    after = await steps.head()  # A job may have moved into the head record before the scans reached it.
+    return not is_busy(after) and after.added == before.added
+
+
+async def oldest_s(steps: QueueSteps, head: QueueHead) -> float:
+    """Returns how long the next job has waited. Delayed ones count from when they were due."""
+    run = head.again[0].run if head.again else head.runs[0] if head.runs else None
+    while run is not None and run.level != MEMBERS:
+        key = steps.keys.piece(run.id)
+        value = (await steps.store.get([key]))[key]
+        if value is None:  # The job has completed in the meantime.
+            return 0.0
+        if run.level == PIECE:
+            run = Segment(1, MEMBERS, members=[members_of(value)[run.start]])
+        else:
+            run = decode_index(value)[0]
+    return 0.0 if run is None else max(0, steps.store.wall_ms() - job_of(run.members[0]).added_ms) / 1000
+
+
+async def dead_jobs(steps: QueueSteps) -> AsyncIterator[tuple[str, StoredJob, DeadJob]]:
+    """Yields each dead-lettered job as (its key, the stored job, its description)."""
+    start = steps.keys.dead
+    while found := await steps.store.scan(start, f"{steps.keys.dead}~", READ_JOBS):
+        for key, value in found:
+            packed, error, died_at = dead_record_of(value)
+            job = job_of(packed)
+            yield key, job, DeadJob(job.id.hex(), job.body, job.key, job.tries, error, died_at)
+        start = found[-1][0] + "\0"
+
+
+async def retry_dead(steps: QueueSteps) -> int:
+    """Moves all dead-lettered jobs back into the queue, and returns how many there were."""
+    count, retried = 0, ""
+    async for key, job, dead in dead_jobs(steps):
+        if key == retried:  # It has already failed again.
+            continue
+        name = xxhash.xxh3_64_digest(f"{key} {dead.died_at}".encode())
+        if key.endswith(MISSING):
+            count += await _retry_missing(steps, key, job, name)
+            continue
+        current = steps.keys.dead_job(job)
+        if key != current:  # A worker up to 0.7.1 wrote this key, and would write it again.
+            await steps.store.put({current: msgspec.msgpack.encode([pack(job), dead.error, dead.died_at])})
+            await steps.store.delete([key])
+        again = enqueued_at(msgspec.structs.replace(job, tries=0), steps.store.wall_ms())
+        await steps.mark_retry(again)
+        await steps.append([pack(again)], name)
+        await steps.store.delete([current])
+        count, retried = count + 1, steps.keys.dead_job(again)
+    return count
+
+
+async def _retry_missing(steps: QueueSteps, key: str, reference: StoredJob, name: bytes) -> bool:
+    """Requeues the jobs of a chunk that was missing. Returns False, and keeps their record, if it still is."""
+    chunk = steps.keys.piece(reference.id[:ID_SIZE])
+    start, level = int.from_bytes(reference.id[ID_SIZE:-1]), reference.id[-1]
+    value = (await steps.store.get([chunk]))[chunk]
+    if value is None:
+        return False
+    if level == PIECE:
+        await steps.append([members_of(value)[start]], name)
+    else:
+        await steps.change(AddJobs(name, runs=decode_index(value)))
+    await steps.store.delete([key])
+    return True
+
+
+async def drop_dead(steps: QueueSteps) -> int:
+    """Deletes all dead-lettered jobs, and returns how many there were."""
+    count = 0
+    async for key, _, _ in dead_jobs(steps):
+        await steps.store.delete([key])
+        count += 1
+    return count
+
+
+async def repair(steps: QueueSteps, older_than_s: float = OLD_S) -> tuple[int, int]:
+    """Requeues the jobs of dead workers, sweeps for due jobs, and deletes chunks that crashed writers left orphaned.
+
+    Returns the number of dead workers and of deleted chunks. Reads the entire queue if it finds any old chunks.
+    """
+    dead = await steps.free_dead(await steps.head())
+    await steps.relay_abandoned(0)
+    now_ms = await steps.now_ms()  # The clock of this machine may be wrong.
+    await steps.look(now_ms)
+    pieces = f"{steps.keys.prefix}piece:"
+    old = set(await steps.store.older(pieces, f"{pieces}~", now_ms - 1000 * older_than_s))
+    left = old - await _named(steps) if old else set()
+    if left:
+        await steps.store.delete(sorted(left))
+    return len(dead), len(left)
+
+
+async def _named(steps: QueueSteps) -> set[str]:
+    """Returns the keys of all chunks that the queue references."""
+    missing = ""
+    while True:
+        head = await steps.head()
+        runs = [*head.runs, *(taken.run for taken in head.taken), *(again.run for again in head.again)]
+        named = set()
+        while runs:
+            run = runs.pop()
+            if run.level == MEMBERS:
+                continue
+            named.add(key := steps.keys.piece(run.id))
+            if run.level > PIECE:
+                value = (await steps.store.get([key]))[key]
+                if value is None and key != missing:
+                    missing = key
+                    break  # The index was expanded into the head record meanwhile, so read that again.
+                runs += [] if value is None else decode_index(value)
+        else:
+            return named

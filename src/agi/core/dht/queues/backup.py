@@ -1,0 +1,268 @@
+"""Dumps a job queue that is in use, and merges a dump into one (Q17).
+
+Jobs move between the head record and other keys while they are read, so one pass can miss them. A dump therefore reads
+the queue in rounds. The first round yields the keys as they are, and later rounds add the jobs that it has missed.
+
+A round misses a job only if the job enters the head record during it. To be missed by two consecutive rounds, it must
+enter twice, so it was retried during them, and that leaves a mark. The dump is complete once it has each job that was
+marked in every such pair of rounds.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import deque
+from collections.abc import AsyncIterator, Collection
+from dataclasses import replace
+from typing import Protocol
+
+import msgspec
+
+from agi.core.dht.errors import UNREADABLE, InvalidRequest
+from agi.core.dht.protocol.chunked_list import MEMBERS, PIECE, Segment, decode_index, members_of
+from agi.core.dht.protocol.queues import ADDED, QueueHead, RequeuedJob, head_of, job_of
+from agi.core.dht.queues.operations import KEYS, RETRY_MARK_S, QueueKeys, dead_record_of, outbox_entry_of
+from agi.core.dht.types import Entry
+
+ROUNDS = 16
+"""The most rounds. After them, the dump reports that it is incomplete."""
+AT_ONCE = 16
+"""How many chunks are read at a time, and about how many keys are yielded together."""
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class EntryStore(Protocol):
+    """The reads that a dump needs. They see every acknowledged write."""
+
+    def boottime(self) -> float: ...
+
+    async def get_entries(self, keys: Collection[str]) -> dict[str, Entry | None]: ...
+
+    def iterate_entries(self, prefix: str) -> AsyncIterator[Entry]: ...
+
+
+def queue_of(key: str, value: bytes, within: str = "") -> QueueKeys | None:
+    """Returns the queue of a head record, a delayed job or an outbox entry, if all its keys start with `within`."""
+    keys = QueueKeys.of(key)[0] if key.startswith(KEYS) else None
+    if keys is None or not keys.prefix.startswith(within):
+        return None
+    if key != keys.head:
+        return keys if key.startswith((keys.later, keys.outbox)) else None
+    try:
+        head_of(value)
+    except InvalidRequest:
+        return None
+    return keys
+
+
+class QueueDump:
+    """Reads all unfinished jobs of a queue, without writing to it. It keeps the id of each job in memory.
+
+    The queue's idempotency keys must be read first, so that the dump has the job of each key that it has.
+    """
+
+    def __init__(self, store: EntryStore, keys: QueueKeys) -> None:
+        self._store = store
+        self._keys = keys
+        self._jobs: set[bytes] = set()
+        self._chunks: set[bytes] = set()
+        """The chunks that have been read."""
+        self._missing: set[bytes] = set()
+        self._indexes: dict[bytes, list[Segment]] = {}
+        self._dumped: set[str] = set()
+        """The keys of the delayed jobs, dead-lettered jobs and outbox entries in the dump."""
+
+    @staticmethod
+    def covers(keys: QueueKeys, key: str) -> bool:
+        """Returns whether a scan must leave this key to the dump, which yields it if the copy needs it."""
+        moving = (keys.later, keys.dead, keys.outbox, keys.piece(b""), keys.worker(""), keys.bell(""))
+        return key == keys.head or key.startswith(moving)
+
+    async def entries(self) -> AsyncIterator[list[tuple[Entry, str]]]:
+        """Yields batches of keys, each with a description of what it lacks. The head record comes last."""
+        stored, first = await self._head()
+        batch: list[tuple[Entry, str]] = []
+        async for entry in self._first_round(first):
+            batch.append((entry, ""))
+            if len(batch) >= AT_ONCE:
+                yield batch
+                batch = []
+        before, lacks = first, ""
+        marks = deque([await self._marks()], maxlen=3)
+        elusive: set[bytes] | None = None  # The jobs that every round may have missed, once that is known.
+        for _ in range(1, ROUNDS):
+            latest, head = await self._head()
+            stored = stored or latest
+            if head.added == before.added:  # Nothing has entered the head record, so the last round missed nothing.
+                break
+            # A slow reader of the dump must not prolong the round, so nothing is yielded during it.
+            batch += [(entry, "") async for entry in self._later_round(head)]
+            before = head
+            marks.append(await self._marks())
+            (since, old), (_, new) = marks[0], marks[-1]
+            if len(marks) == marks.maxlen and self._store.boottime() - since < RETRY_MARK_S / 2:  # None has expired.
+                retried = {job for _, job in new - old if job not in self._jobs}
+                elusive = retried if elusive is None else elusive & retried
+                if not elusive:
+                    break
+        else:
+            lacks = f"jobs may be missing, because they kept moving during {ROUNDS} reads of the queue: dump it again"
+        if stored is not None:
+            entry, missing = await self._final_head(stored, first)
+            batch.append((entry, missing or lacks))
+        yield batch
+
+    async def _marks(self) -> tuple[float, set[tuple[str, bytes]]]:
+        """Returns the time, and the key and job id of each retry mark."""
+        began, found = self._store.boottime(), set()
+        async for entry in self._store.iterate_entries(self._keys.retry):
+            with contextlib.suppress(IndexError, ValueError):  # Foreign data.
+                found.add((entry.key, bytes.fromhex(entry.key.removeprefix(self._keys.retry).split(":")[1])))
+        return began, found
+
+    async def _head(self) -> tuple[Entry | None, QueueHead]:
+        entry = (await self._store.get_entries([self._keys.head]))[self._keys.head]
+        try:
+            return entry, head_of(None if entry is None else entry.value)
+        except InvalidRequest:  # Foreign data, which the scan has yielded.
+            return None, QueueHead()
+
+    async def _first_round(self, head: QueueHead) -> AsyncIterator[Entry]:
+        async for chunk, jobs in self._read(_segments(head)):
+            self._jobs.update(job_of(job).id for job in jobs)
+            if chunk is not None:
+                yield replace(chunk, expires_at=None)  # An index chunk gets a TTL once it is expanded.
+        async for entry in self._outside():
+            yield entry
+
+    async def _later_round(self, head: QueueHead) -> AsyncIterator[Entry]:
+        """Yields the jobs that are new to the dump. Those in the head record become delayed jobs that are due."""
+        async for _, jobs in self._read(_segments(head)):
+            for packed in jobs:
+                if (job := job_of(packed)).id not in self._jobs:
+                    self._jobs.add(job.id)
+                    self._dumped.add(key := f"{self._keys.later}{1:013d}:{len(self._jobs):012x}{job.id.hex()}")
+                    yield Entry(key, packed, 0, None, job.added_ms, job.added_ms)
+        async for entry in self._outside():
+            yield entry
+
+    async def _read(self, runs: list[Segment]) -> AsyncIterator[tuple[Entry | None, list[bytes]]]:
+        """Yields each chunk that has not been read yet, with the jobs that these segments reference in it."""
+        while runs:
+            wanted: dict[bytes, list[Segment]] = {}
+            for run in runs:
+                if run.level == MEMBERS:
+                    yield None, run.members
+                elif run.id not in self._chunks:
+                    wanted.setdefault(run.id, []).append(run)
+            runs, ids = [], list(wanted)
+            self._chunks.update(ids)
+            for start in range(0, len(ids), AT_ONCE):
+                names = {self._keys.piece(chunk): chunk for chunk in ids[start : start + AT_ONCE]}
+                found = await self._store.get_entries(list(names))
+                for key, chunk in names.items():
+                    if (entry := found[key]) is None:
+                        self._missing.add(chunk)
+                    elif wanted[chunk][0].level == PIECE:
+                        jobs = members_of(entry.value)
+                        yield entry, [job for run in wanted[chunk] for job in jobs[run.start : run.start + run.count]]
+                    else:
+                        self._indexes[chunk] = decode_index(entry.value)
+                        runs += self._indexes[chunk]
+                        yield entry, []
+
+    async def _outside(self) -> AsyncIterator[Entry]:
+        """Yields the keys outside the head record that have a job which is new to the dump."""
+        for prefix in (self._keys.outbox, self._keys.later, self._keys.dead):
+            async for entry in self._store.iterate_entries(prefix):
+                ids = self._ids(prefix, entry.value)
+                if entry.key not in self._dumped and not (ids and self._jobs.issuperset(ids)):
+                    self._jobs.update(ids)
+                    self._dumped.add(entry.key)
+                    yield entry
+
+    def _ids(self, prefix: str, value: bytes) -> list[bytes]:
+        try:
+            if prefix == self._keys.outbox:
+                return [job.id for job in outbox_entry_of(value).jobs]
+            return [job_of(dead_record_of(value)[0] if prefix == self._keys.dead else value).id]
+        except UNREADABLE:  # Foreign data, which is dumped as it is.
+            return []
+
+    async def _final_head(self, stored: Entry, head: QueueHead) -> tuple[Entry, str]:
+        """Returns the first round's head record without its workers, and without chunks that were deleted since."""
+        lost: set[bytes] = set()
+        if self._missing:  # A chunk is deleted only after the queue has stopped referencing it.
+            lost = self._missing & self._reachable(_segments((await self._head())[1]))
+            self._missing -= lost
+        _remove_workers(head)
+        head.runs = self._pruned(head.runs)
+        head.again = [again for again in head.again if self._pruned([again.run])]
+        if any(key.startswith(self._keys.later) for key in self._dumped):
+            head.due_ms = 1  # The copy starts with a sweep, which finds the real time.
+        lacks = f"{len(lost)} of its chunks are missing, such as {self._keys.piece(min(lost))!r}" if lost else ""
+        return replace(stored, value=_encode(head)), lacks
+
+    def _reachable(self, runs: list[Segment]) -> set[bytes]:
+        chunks = {run.id for run in runs if run.level != MEMBERS}
+        return chunks.union(*(self._reachable(self._indexes.get(chunk, [])) for chunk in chunks))
+
+    def _pruned(self, runs: list[Segment]) -> list[Segment]:
+        """Removes the segments of deleted chunks, expanding the index chunks that reference any."""
+        kept: list[Segment] = []
+        for run in runs:
+            if run.level == MEMBERS or self._missing.isdisjoint(self._reachable([run])):
+                kept.append(run)
+            else:
+                kept += self._pruned(self._indexes.get(run.id, []))
+        return kept
+
+
+def _segments(head: QueueHead) -> list[Segment]:
+    return [*(taken.run for taken in head.taken), *(again.run for again in head.again), *head.runs]
+
+
+def _remove_workers(head: QueueHead) -> None:
+    """Requeues the running jobs without counting an attempt, since their workers do not serve the copy."""
+    head.again[:0] = [RequeuedJob(taken.run, taken.tries) for taken in head.taken]
+    head.due_ms = 1 if head.looking_until_ms else head.due_ms
+    head.taken, head.waiting, head.looking_until_ms, head.moves, head.moves_until_ms = [], [], 0, b"", 0
+
+
+def merged(value: bytes | None, dumped: bytes, name: bytes) -> bytes:
+    """Returns a head record with the jobs of a dumped one in front of its own, except for those that both have.
+
+    `name` is a random id that makes the merge idempotent. Raises InvalidRequest if a value is not a head record.
+    """
+    head, other = head_of(value), head_of(dumped)
+    if value is not None and name in head.added:
+        return value
+    _remove_workers(other)
+    own = _segments(head)
+    inline = {job for run in own for job in run.members}
+    stored = {(run.id, run.start + offset) for run in own if run.level == PIECE for offset in range(run.count)}
+    indexes = {run.id for run in own if run.level > PIECE}
+    new_ids = (((int.from_bytes(name) + number) % (1 << 64)).to_bytes(8) for number in range(1 << 32))
+
+    def missing(run: Segment) -> list[Segment]:
+        if run.level > PIECE:
+            return [] if run.id in indexes else [run]
+        if run.level == MEMBERS:  # The queue may have continued this segment with other jobs, so it needs a new id.
+            jobs = [job for job in run.members if job not in inline]
+            return [Segment(len(jobs), MEMBERS, next(new_ids), 0, jobs)] if jobs else []
+        found: list[Segment] = []
+        for place in range(run.start, run.start + run.count):
+            if (run.id, place) in stored:
+                continue
+            if not found or found[-1].start + found[-1].count != place:
+                found.append(Segment(0, PIECE, run.id, place))
+            found[-1].count += 1
+        return found
+
+    head.again[:0] = [RequeuedJob(run, again.tries) for again in other.again for run in missing(again.run)]
+    head.runs[:0] = [part for run in other.runs for part in missing(run)]
+    head.added = [*other.added, *head.added, name][-ADDED:]
+    head.done = max(head.done, other.done)
+    head.due_ms = 1 if other.due_ms else head.due_ms
+    return _encode(head)

@@ -1,0 +1,644 @@
+"""The operations of a job queue's producers and workers. They run in the client, or in a node for gRPC callers.
+
+A queue uses these keys, where NAME is its escaped name:
+
+    queue:NAME:head                  the head record, which is the source of truth (protocol/queues.py)
+    queue:NAME:job-dead:JOB:TIME     a dead-lettered job, with its last error
+    queue:NAME:job-key:KEY           the state of the addition with this idempotency key
+    queue:NAME:job-later:TIME:JOB:ID a delayed job
+    queue:NAME:job-outbox:TIME:ID    jobs that a transaction has committed, on their way into the queue
+    queue:NAME:job-retry:TIME:JOB:ID shows that a job is retried at this time, or 0 for `retry_dead` (Q14, Q17)
+    queue:NAME:job-spared:PLACE:N    shows that a job was one of several in its Nth worker crash
+    queue:NAME:piece:ID              a chunk of jobs, or an index chunk (protocol/chunked_list.py)
+    queue:NAME:worker:ID             a worker's lease
+    queue:NAME:worker-bell:ID        a worker's wake-up key
+
+A job that moves is stored in its new place before it is deleted from the old one (Q3), and never returns to a key that
+it has left (Q10).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter, OrderedDict
+from collections.abc import Collection, Coroutine, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import Any, Protocol
+from urllib.parse import quote, unquote
+
+import msgspec
+import xxhash
+
+from agi.core.dht.errors import UNREADABLE, InvalidKey, InvalidRequest, InvalidValue
+from agi.core.dht.protocol.chunked_list import (
+    INLINE_BYTES,
+    INLINE_MEMBERS,
+    MEMBERS,
+    PIECE,
+    Segment,
+    decode_index,
+    encode_chunk,
+    members_of,
+    packed,
+)
+from agi.core.dht.protocol.queues import (
+    AddJobs,
+    IndexRead,
+    InFlightJob,
+    JobClaim,
+    JobsDue,
+    NextJobs,
+    PieceStored,
+    QueueAnswer,
+    QueueCommand,
+    QueueHead,
+    StoredJob,
+    WorkersLeft,
+    head_of,
+    job_of,
+    pack,
+)
+from agi.core.dht.types import VALUE_BYTES_MAX, encode_key
+
+_log = logging.getLogger("agi.core.dht.queues")
+
+KEYS = "queue:"
+"""The keys of all queues begin with this."""
+
+BODY_BYTES_MAX = VALUE_BYTES_MAX - 4096
+"""Leaves room in the value for the idempotency key and the attempt count."""
+ERROR_BYTES = 1000
+"""A dead-lettered job's error is truncated to this size."""
+INLINE_JOB_BYTES = 512
+"""Larger jobs go straight into chunks, because many of them running would make the head record large."""
+PIECE_JOBS, PIECE_BYTES = 512, 256 * 1024
+ADD_JOBS, ADD_BYTES = 4096, 4 * 1024 * 1024
+"""Larger additions are split into several commands."""
+KEY_S = 86400.0
+"""How long an idempotency key is remembered."""
+DONE, ADDED, NEW = b"done", b"added", b"new"
+"""The states of an idempotency key, each followed by a job's id. Clients up to 0.7.1 omit it after ADDED and DONE."""
+ID_SIZE = 8
+"""The length of a job's id. A producer that takes over an addition appends as many bytes again for its own copy."""
+TAKEOVER_S = 5.0
+"""How long a producer waits for another one that is adding the same idempotency key."""
+SPARED_CRASHES = 3
+"""Only a job's first crashes can be excused, because workers that call `take` do not isolate suspects."""
+SPARED_S = 30 * 86400.0
+RETRY_MARK_S = 600.0
+"""How long the mark of a retry outlives its due time. Two rounds of a dump must fit into it."""
+RELAY_AFTER_MS = 5000
+"""An outbox entry is left to the client that committed it for this long."""
+MISSING = ":missing"
+"""The key suffix of a dead-letter record that stands for jobs whose chunk is missing."""
+WAKE_UP_S = 60.0
+INDEX_STAYS_S = 3600.0
+"""How long an index chunk is kept after it was expanded, because a dump in progress may have read an older head
+record."""
+SWEEP_JOBS = 500
+KNOWN_PIECES = 8
+
+
+class QueueStore(Protocol):
+    """The storage interface of a queue. Each call retries until its outcome is known, and reads see every acknowledged
+    write."""
+
+    def wall_ms(self) -> int: ...
+
+    def boottime(self) -> float: ...
+
+    def new_id(self) -> bytes:
+        """Returns 8 random bytes."""
+
+    async def change(self, head: str, command: QueueCommand) -> QueueAnswer: ...
+
+    async def get(self, keys: Collection[str]) -> dict[str, bytes | None]: ...
+
+    async def put(self, items: Mapping[str, bytes], ttl_s: float | None = None) -> None: ...
+
+    async def delete(self, keys: Collection[str]) -> None: ...
+
+    async def scan(self, start: str, end: str, limit: int) -> list[tuple[str, bytes]]: ...
+
+    async def count(self, start: str, end: str, most: int) -> int:
+        """Counts the keys of a range, up to `most`."""
+
+    async def older(self, start: str, end: str, before_ms: float) -> list[str]:
+        """Returns the keys of a range that were created before this time."""
+
+    async def replace(self, key: str, expected: bytes | None, value: bytes, ttl_s: float | None) -> bytes | None:
+        """Compare-and-swap: stores `value` if the key contains `expected` (None for absent), and returns the key's
+        resulting value. Without `ttl_s`, the key keeps its expiry time."""
+
+    async def remove(self, key: str, expected: bytes) -> None:
+        """Compare-and-delete: deletes the key if it contains `expected`."""
+
+    def later(self, steps: Coroutine[Any, Any, None]) -> None:
+        """Runs follow-up work in the background. If it fails, other clients complete it."""
+
+
+class WorkerLease(msgspec.Struct, array_like=True, frozen=True):
+    """A worker's lease. The worker counts as alive while this record changes at least once per `lease_s`, measured by
+    the observer's clock.
+
+    The record also has a TTL, whose expiry shows immediately that the worker is dead. That alone is not enough, because
+    nodes whose clocks disagree may keep it for hours (Q7).
+
+    Attributes:
+        place: where the worker runs, for operators.
+        beat: a number that changes with each renewal.
+    """
+
+    place: str
+    lease_s: float
+    beat: int
+
+
+def new_lease(place: str, lease_s: float, random: bytes) -> bytes:
+    """Encodes a renewal of a worker's lease."""
+    return msgspec.msgpack.encode(WorkerLease(place, lease_s, int.from_bytes(random)))
+
+
+def lease_of(value: bytes) -> WorkerLease:
+    """Decodes a worker's lease. Raises InvalidRequest if the value is not one."""
+    try:
+        return _lease(value)
+    except UNREADABLE:
+        raise InvalidRequest("a worker's lease key contains a value that is not a lease") from None
+
+
+_lease = msgspec.msgpack.Decoder(WorkerLease).decode
+dead_record_of = msgspec.msgpack.Decoder(tuple[bytes, str, int]).decode
+"""Decodes a dead-letter record into the encoded job, its error and the time of that error."""
+
+
+class OutboxEntry(msgspec.Struct, array_like=True):
+    """The jobs of one `add` or `add_many` call in a transaction."""
+
+    jobs: list[StoredJob]
+    delay_s: float
+
+
+outbox_entry_of = msgspec.msgpack.Decoder(OutboxEntry).decode
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedJob:
+    """A job that a worker has taken, with its content. `tries` counts its earlier failed attempts, and
+    `suspect` is whether it may have crashed a worker."""
+
+    worker: str
+    claim: JobClaim
+    stored: StoredJob
+    tries: int
+    suspect: bool = False
+
+    @property
+    def id(self) -> str:
+        return self.stored.id.hex()
+
+
+class QueueKeys:
+    """Builds the keys of one queue. Raises InvalidKey for an invalid queue name."""
+
+    def __init__(self, name: str) -> None:
+        if not isinstance(name, str) or not name:
+            raise InvalidKey(f"queue name must be a non-empty str; got {name!r:.40}")
+        try:
+            self.prefix = f"{KEYS}{quote(name, safe=' /@+=,')}:"
+        except UnicodeEncodeError as error:
+            raise InvalidKey(f"queue name must be valid Unicode: {error.reason}") from None
+        encode_key(self.piece(bytes(8)))
+        self.name = name
+        self.head = f"{self.prefix}head"
+        self.dead = f"{self.prefix}job-dead:"
+        self.later = f"{self.prefix}job-later:"
+        self.outbox = f"{self.prefix}job-outbox:"
+        self.retry = f"{self.prefix}job-retry:"
+
+    @classmethod
+    def of(cls, key: str) -> tuple[QueueKeys | None, str]:
+        """Returns the queue that a key belongs to, if any, and the key at which to continue a scan for the next
+        queue."""
+        prefix = key[: key.find(":", len(KEYS)) + 1]
+        name = unquote(prefix.removeprefix(KEYS).removesuffix(":"))
+        if not name:
+            return None, key + "\0"
+        try:
+            keys = cls(name)
+        except InvalidKey:  # An unrelated key that happens to have this prefix.
+            return None, key + "\0"
+        return keys if keys.prefix == prefix else None, prefix[:-1] + ";"  # ";" follows ":".
+
+    def piece(self, piece: bytes) -> str:
+        return f"{self.prefix}piece:{piece.hex()}"
+
+    def worker(self, worker: str) -> str:
+        return f"{self.prefix}worker:{worker}"
+
+    def bell(self, worker: str) -> str:
+        return f"{self.prefix}worker-bell:{worker}"
+
+    def key(self, key: str) -> str:
+        return f"{self.prefix}job-key:{key}"
+
+    def dead_job(self, job: StoredJob) -> str:
+        """Returns a job's dead-letter key. It differs after `retry_dead`, which increases `added_ms` (Q10)."""
+        return f"{self.dead}{job.id.hex()}:{job.added_ms:013d}"
+
+    def spared(self, run: Segment, crash: int) -> str:
+        return f"{self.prefix}job-spared:{run.id.hex()}.{run.start}:{crash}"
+
+
+class QueueSteps:
+    """The producer and worker operations of one queue.
+
+    Args:
+        tries: a job is dead-lettered after this many failed attempts.
+    """
+
+    def __init__(self, store: QueueStore, keys: QueueKeys, tries: int) -> None:
+        self.store = store
+        self.keys = keys
+        self._tries = tries
+        self._pieces: OrderedDict[bytes, asyncio.Future[list[bytes] | None]] = OrderedDict()
+        self._beats: dict[str, tuple[int, float]] = {}
+        """For each other worker, its last heartbeat and when this process first saw it."""
+        self._outbox_seen: dict[str, float] = {}
+        """When this process first saw each outbox entry."""
+
+    # --- producers
+
+    async def add(self, bodies: Iterable[bytes], delay_s: float) -> None:
+        """Appends jobs to the queue. Raises InvalidValue if a body is too large."""
+        store, now_ms = self.store, self.store.wall_ms()
+        jobs = [StoredJob(store.new_id(), checked_body(body), added_ms=now_ms) for body in bodies]
+        for part in _parts(jobs, ADD_JOBS, ADD_BYTES):
+            await self._add(part, delay_s, store.new_id())
+
+    async def add_once(self, body: bytes, delay_s: float, key: str, takeover_s: float = TAKEOVER_S) -> None:
+        """Adds a job unless one was already added with this idempotency key (Q11).
+
+        The producer that creates the key's record adds the job, and the others wait for it. After `takeover_s` one of
+        them adds a copy, because that producer may have crashed. The record then decides which copy runs.
+        """
+        store, record, body = self.store, self.keys.key(key), checked_body(body)
+        encode_key(record)
+        name = store.new_id()
+        known = await store.replace(record, None, NEW + name, KEY_S + delay_s)
+        while known != NEW + name:
+            if known is None:  # The record has expired.
+                name = store.new_id()
+                known = await store.replace(record, None, NEW + name, KEY_S + delay_s)
+            elif not known.startswith(NEW):
+                return
+            elif (latest := await self._await_change(record, known, takeover_s)) != known:
+                known = latest
+            elif (other := known.removeprefix(NEW)) in (await self.head()).added:
+                known = await store.replace(record, known, ADDED + other, None)
+            else:
+                name = other[:ID_SIZE] + store.new_id()
+                known = await store.replace(record, known, NEW + name, None)
+        await self._add([StoredJob(name, body, key, added_ms=store.wall_ms())], delay_s, name)
+        await self._elect(record, known, name)
+
+    async def _await_change(self, key: str, value: bytes, seconds: float) -> bytes | None:
+        """Polls a key until it no longer has this value, for up to `seconds`. Returns its last value."""
+        until, pause_s = self.store.boottime() + seconds, 0.01
+        while True:
+            await asyncio.sleep(max(0.0, min(pause_s, until - self.store.boottime())))
+            found = (await self.store.get([key]))[key]
+            if found != value or self.store.boottime() >= until:
+                return found
+            pause_s = min(2 * pause_s, 1.0)
+
+    async def _elect(self, record: str, known: bytes | None, job_id: bytes) -> bytes | None:
+        """Makes an enqueued copy of a job the one that runs, unless another already is. Returns the key's record."""
+        while known is not None and known.startswith(NEW + job_id[:ID_SIZE]):
+            known = await self.store.replace(record, known, ADDED + job_id, None)
+        return known
+
+    async def _add(self, jobs: list[StoredJob], delay_s: float, name: bytes) -> None:
+        if delay_s <= 0:
+            await self.append(list(map(pack, jobs)), name)
+            return
+        # Take the start of the delay from the node that will decide its end, so that clock skew cannot stretch it.
+        due_ms = await self.now_ms() + int(delay_s * 1000)
+        if jobs[0].tries:
+            await self.mark_retry(jobs[0], due_ms, delay_s)
+        prefix, unique = f"{self.keys.later}{due_ms:013d}:", name[-4:].hex()  # The key is never reused (Q10).
+        await self.store.put({f"{prefix}{job.id.hex()}:{unique}": pack(enqueued_at(job, due_ms)) for job in jobs})
+        # Read the head only after storing the jobs, because a sweeper clears the due time before it scans (Q8).
+        head = await self.head()
+        if not 0 < head.due_ms <= due_ms:
+            await self.change(JobsDue(due_ms))
+
+    async def mark_retry(self, job: StoredJob, due_ms: int = 0, delay_s: float = 0.0) -> None:
+        """Records that a failed job will enter the head record again. Each retry has a mark of its own."""
+        key = f"{self.keys.retry}{due_ms:013d}:{job.id.hex()}:{self.store.new_id()[:4].hex()}"
+        await self.store.put({key: b""}, delay_s + RETRY_MARK_S)
+
+    async def append(self, jobs: list[bytes], name: bytes, look: int = 0) -> None:
+        """Appends encoded jobs, deduplicated by the id `name`. For delayed jobs, `look` is the id of the sweep that
+        found them."""
+        size = sum(map(len, jobs))
+        if 2 * len(jobs) <= INLINE_MEMBERS and 2 * size <= INLINE_BYTES and max(map(len, jobs)) <= INLINE_JOB_BYTES:
+            await self.change(AddJobs(name, jobs, look=look))
+            return
+        pieces = {self.store.new_id(): part for part in _parts(jobs, PIECE_JOBS, PIECE_BYTES)}
+        await self.store.put({self.keys.piece(piece): encode_chunk(part) for piece, part in pieces.items()})
+        runs = [Segment(len(part), PIECE, piece) for piece, part in pieces.items()]
+        await self.change(AddJobs(name, runs=runs, look=look))
+
+    # --- the transactional outbox (Q12)
+
+    def outbox_entry(self, bodies: Iterable[bytes], delay_s: float, key: str) -> tuple[str, bytes]:
+        """Returns the key and value that a transaction writes to add jobs. Raises InvalidKey, InvalidValue."""
+        if key:
+            encode_key(self.keys.key(key))
+        store, now_ms = self.store, self.store.wall_ms()
+        jobs = [StoredJob(store.new_id(), checked_body(body), key, added_ms=now_ms) for body in bodies]
+        value = msgspec.msgpack.encode(OutboxEntry(jobs, delay_s))
+        return f"{self.keys.outbox}{now_ms:013d}:{store.new_id().hex()}", value
+
+    async def relay(self, key: str, value: bytes) -> None:
+        """Moves the jobs of a committed outbox entry into the queue."""
+        entry = outbox_entry_of(value)
+        for part in _parts(entry.jobs, ADD_JOBS, ADD_BYTES):
+            if part[0].key:
+                await self.add_once(part[0].body, entry.delay_s, part[0].key)
+            else:
+                await self._add(part, entry.delay_s, part[0].id)
+        await self.store.remove(key, value)  # Unlike a plain delete, this is ordered after the transaction's intent.
+
+    async def relay_abandoned(self, after_ms: int = RELAY_AFTER_MS) -> None:
+        """Relays the outbox entries whose clients have crashed after the commit."""
+        outbox, seen, self._outbox_seen = self.keys.outbox, self._outbox_seen, {}
+        start = outbox
+        while found := await self.store.scan(start, f"{outbox}~", SWEEP_JOBS):
+            for key, value in found:
+                since = seen.get(key, self.store.boottime())  # The producer's clock may be ahead.
+                age_ms = max(self.store.wall_ms() - time_of(key, outbox), 1000 * (self.store.boottime() - since))
+                if age_ms < after_ms:
+                    self._outbox_seen[key] = since
+                elif (await self.store.get([key]))[key] is not None:
+                    await self.relay(key, value)
+            start = found[-1][0] + "\0"
+
+    # --- workers
+
+    async def take(
+        self, worker: str, number: int, ends: Collection[JobClaim] = (), *, waits: bool = False
+    ) -> tuple[LoadedJob | None, QueueAnswer]:
+        """Takes the next job under this sequence number, and completes the jobs in `ends` in the same write.
+
+        Returns the job, or None if none is waiting, and the last command's reply, with `lost` taken from the first.
+        """
+        lost: list[int] | None = None
+        while True:
+            answer = await self.change(NextJobs(worker, [number], list(ends), waits=waits))
+            answer.lost = lost = answer.lost if lost is None else lost
+            ends = ()
+            if answer.look:
+                self.store.later(self.look(answer.now_ms, answer.look))
+            if answer.open:
+                await self._open(answer.open)
+            elif not answer.taken:
+                return None, answer
+            elif (job := await self._load(answer.taken[0])) is not None:
+                return job, answer
+
+    async def _remove_job(self, worker: str, claim: JobClaim) -> bool:
+        """Removes a running job without counting it as done. Returns whether it was still assigned to the worker."""
+        return not (await self.change(NextJobs(worker, aside=[claim]))).lost
+
+    async def load_job(self, taken: InFlightJob) -> LoadedJob | None:
+        """Loads the content of a taken job. Returns None if its chunk is missing."""
+        if (found := await self._packed(taken)) is None:
+            return None
+        job, tries = job_of(found), taken.tries
+        if tries:
+            crashes = [self.keys.spared(taken.run, crash + 1) for crash in range(min(tries, SPARED_CRASHES))]
+            tries -= sum(mark is not None for mark in (await self.store.get(crashes)).values())
+        return LoadedJob(taken.worker, taken.claim, job, job.tries + tries, taken.tries > 0)
+
+    async def mark_done(self, job: StoredJob) -> None:
+        """Marks a job as done under its idempotency key, so that a duplicate of the job is skipped."""
+        record, name = self.keys.key(job.key), job.id[:ID_SIZE]
+        known = (await self.store.get([record]))[record]
+        if known is not None and (known == ADDED or known.startswith((NEW + name, ADDED + name))):
+            await self.store.replace(record, known, DONE + name, None)
+
+    async def fail(self, job: LoadedJob, error: str, delay_s: float) -> bool:
+        """Schedules a failed job's retry, or dead-letters it after its last attempt. Returns whether it was still
+        assigned to the worker. The next attempt is stored before this one is removed (Q3)."""
+        again = msgspec.structs.replace(job.stored, tries=job.tries + 1)
+        if again.tries >= self._tries:
+            await self._dead_letter(self.keys.dead_job(again), again, error)
+        elif delay_s > 0:
+            await self._add([again], delay_s, self.store.new_id())
+        else:
+            return not (await self.change(NextJobs(job.worker, failed=[job.claim]))).lost
+        return await self._remove_job(job.worker, job.claim)
+
+    async def _dead_letter(self, key: str, job: StoredJob, error: str) -> None:
+        error = error.encode(errors="replace")[:ERROR_BYTES].decode(errors="ignore")
+        await self.store.put({key: msgspec.msgpack.encode([pack(job), error, self.store.wall_ms()])})
+
+    async def _report_missing(self, run: Segment) -> None:
+        """Dead-letters a reference to jobs whose chunk is missing, so that they can be retried once it is restored."""
+        jobs = "1 job" if run.count == 1 else f"{run.count} jobs"
+        error = f"the queue is corrupt: the chunk {self.keys.piece(run.id)} with {jobs} is missing"
+        _log.error("%s", error)
+        job = StoredJob(run.id + run.start.to_bytes(4) + run.level.to_bytes(1), b"")
+        await self._dead_letter(f"{self.keys.dead}{job.id.hex()}{MISSING}", job, error)
+
+    async def _load(self, taken: InFlightJob) -> LoadedJob | None:
+        """Loads a taken job. Returns None if it should not run: it is a duplicate, or has no attempts left."""
+        job = await self.load_job(taken)
+        if job is None:
+            # If this worker stalled and lost the job, another one may have completed it and deleted the chunk.
+            if any((each.worker, each.claim) == (taken.worker, taken.claim) for each in (await self.head()).taken):
+                await self._report_missing(taken.run)
+                # This skips the follow-up work, which would delete the chunk if it has just been restored.
+                await self.store.change(self.keys.head, NextJobs(taken.worker, aside=[taken.claim]))
+            return None
+        if job.stored.key and await self._is_duplicate(job.stored):
+            await self._remove_job(taken.worker, taken.claim)
+            return None
+        if job.tries >= self._tries:
+            await self.fail(replace(job, tries=job.tries - 1), "its workers died", 0)
+            return None
+        return job
+
+    async def _is_duplicate(self, job: StoredJob) -> bool:
+        """Returns whether a job with an idempotency key is done, or another copy of it was chosen to run (Q11)."""
+        record, name = self.keys.key(job.key), job.id[:ID_SIZE]
+        known = await self._elect(record, (await self.store.get([record]))[record], job.id) or b""
+        return known in (DONE, DONE + name) or (known.startswith(ADDED + name) and known != ADDED + job.id)
+
+    async def _packed(self, taken: InFlightJob) -> bytes | None:
+        """Returns the encoded job, or None if its chunk no longer exists."""
+        if taken.run.level == MEMBERS:
+            return taken.run.members[0]
+        members = await self._members(taken.run.id)
+        return None if members is None else members[taken.run.start]
+
+    async def _members(self, piece: bytes) -> list[bytes] | None:
+        """Returns a chunk's jobs, cached so that the process reads each chunk only once."""
+        read = self._pieces.get(piece)
+        if read is None or (read.done() and (read.cancelled() or read.exception() or read.result() is None)):
+            read = self._pieces[piece] = asyncio.ensure_future(self._read(piece))
+            read.add_done_callback(lambda done: done.cancelled() or done.exception())  # Its readers may be gone.
+            while len(self._pieces) > KNOWN_PIECES:
+                self._pieces.popitem(last=False)
+        if not read.done():
+            await asyncio.wait([read])  # From Python 3.14, `shield` logs an error that a cancelled reader has missed.
+        return read.result()
+
+    async def _read(self, piece: bytes) -> list[bytes] | None:
+        key = self.keys.piece(piece)
+        value = (await self.store.get([key]))[key]
+        return None if value is None else members_of(value)
+
+    # --- leases
+
+    async def renew(self, worker: str, place: str, lease_s: float) -> None:
+        """Renews a worker's lease (Q7). `place` shows operators where the worker runs."""
+        await self.store.put({self.keys.worker(worker): new_lease(place, lease_s, self.store.new_id())}, lease_s)
+
+    async def free_dead(self, head: QueueHead) -> list[str]:
+        """Requeues the jobs of workers whose leases have expired, and returns those workers' ids."""
+        workers = dict.fromkeys([*(taken.worker for taken in head.taken), *head.waiting])
+        asked = self.store.boottime()  # This process may stall while the reply is on its way.
+        leases = await self.store.get([self.keys.worker(worker) for worker in workers]) if workers else {}
+        dead, known, now = [], self._beats, self.store.boottime()
+        self._beats = {}
+        for worker in workers:
+            value = leases[self.keys.worker(worker)]
+            lease = None if value is None else lease_of(value)
+            if lease is not None:
+                beat, since = known.get(worker, (-1, 0.0))
+                self._beats[worker] = beat, since = (beat, since) if beat == lease.beat else (lease.beat, now)
+            if lease is None or asked >= since + lease.lease_s:
+                dead.append(worker)
+        if dead:
+            await self._spare([taken for taken in head.taken if taken.worker in dead])
+            await self.change(WorkersLeft(dead))
+        return dead
+
+    async def _spare(self, jobs: list[InFlightJob]) -> None:
+        """Excuses the crash for jobs that shared their worker, since any of them may have caused it (Q13)."""
+        counts = Counter(job.worker for job in jobs)
+        shared = [job for job in jobs if counts[job.worker] > 1 and job.tries < SPARED_CRASHES]
+        if shared:
+            await self.store.put({self.keys.spared(job.run, job.tries + 1): b"" for job in shared}, SPARED_S)
+
+    async def leave(self, worker: str) -> None:
+        """Requeues all jobs of a worker that is shutting down, and deletes its lease."""
+        await self.change(WorkersLeft([worker], died=False))
+        await self.store.delete([self.keys.worker(worker), self.keys.bell(worker)])
+
+    async def now_ms(self) -> int:
+        """Returns the current time on the clock that decides when delayed jobs are due."""
+        return (await self.change(JobsDue(0))).now_ms
+
+    async def head(self) -> QueueHead:
+        """Reads the head record. Raises InvalidRequest if its key contains something else."""
+        return head_of((await self.store.get([self.keys.head]))[self.keys.head])
+
+    # --- commands and their follow-up work
+
+    async def change(self, command: QueueCommand) -> QueueAnswer:
+        """Applies a command to the head record, and schedules the follow-up work that its reply asks for."""
+        answer = await self.store.change(self.keys.head, command)
+        if answer.wake:
+            self.store.later(self._wake(answer.wake))
+        if answer.gone and not isinstance(command, IndexRead | PieceStored):
+            self.store.later(self.store.delete([self.keys.piece(piece) for piece in answer.gone]))
+        if answer.move:
+            self.store.later(self._move(answer))
+        return answer
+
+    async def _wake(self, workers: list[str]) -> None:
+        await self.store.put({self.keys.bell(worker): self.store.new_id() for worker in workers}, WAKE_UP_S)
+
+    async def _move(self, answer: QueueAnswer) -> None:
+        """Spills inline jobs or segments from the head record to a chunk."""
+        pieces, new = packed(answer.move, self.store.new_id)
+        await self.store.put({self.keys.piece(piece): value for piece, value in pieces.items()})
+        done = await self.change(PieceStored(answer.moves, [run.named() for run in answer.move], new))
+        if done.gone:  # Workers have taken all of these jobs in the meantime.
+            await self.store.delete([self.keys.piece(piece) for piece in pieces])
+
+    async def _open(self, index: bytes) -> None:
+        """Expands an index chunk into the head record."""
+        key = self.keys.piece(index)
+        value = (await self.store.get([key]))[key]
+        if value is None:
+            head = await self.head()
+            if head.runs and head.runs[0].id == index:
+                await self._report_missing(head.runs[0])
+                await self.change(IndexRead(index, []))
+            return
+        if (await self.change(IndexRead(index, decode_index(value)))).gone:
+            self.store.later(self.store.put({key: value}, INDEX_STAYS_S))
+
+    async def look(self, now_ms: int, name: int = 0) -> None:
+        """Sweeps for delayed jobs and enqueues those that are due. `name` is the sweep's id, if the head record
+        assigned it."""
+        later = self.keys.later
+        while found := await self.store.scan(later, f"{later}{now_ms + 1:013d}", SWEEP_JOBS):
+            addition = xxhash.xxh3_64_digest(" ".join(key for key, _ in found).encode())  # The same in another sweep.
+            await self.append([value for _, value in found], addition, name)
+            await self.store.delete([key for key, _ in found])
+        await self.change(JobsDue(await self._next_due_ms(), name))
+
+    async def schedule_sweep(self) -> None:
+        """Sets the due time in the head record, for a producer that crashed after storing a delayed job."""
+        if due_ms := await self._next_due_ms():
+            await self.change(JobsDue(due_ms))
+
+    async def _next_due_ms(self) -> int:
+        following = await self.store.scan(self.keys.later, f"{self.keys.later}~", 1)
+        return time_of(following[0][0], self.keys.later) if following else 0
+
+
+def time_of(key: str, prefix: str) -> int:
+    """Returns the time that follows `prefix` in a key."""
+    return int(key.removeprefix(prefix)[:13])
+
+
+def enqueued_at(job: StoredJob, ms: int) -> StoredJob:
+    """Returns the job with a new time of enqueuing, which always increases (Q10)."""
+    return msgspec.structs.replace(job, added_ms=max(ms, job.added_ms + 1))
+
+
+def checked_body(body: object) -> bytes:
+    """Validates a job's body and returns it as bytes. Raises InvalidValue."""
+    if not isinstance(body, bytes | bytearray | memoryview):
+        raise InvalidValue(
+            f"job body must be bytes; got {type(body).__name__}: encode it, for example with json.dumps(job).encode()"
+        )
+    if len(body) > BODY_BYTES_MAX:
+        raise InvalidValue(
+            f"job body must be at most {BODY_BYTES_MAX} bytes; got {len(body)}: store it with put_large, and "
+            "add a job with its key"
+        )
+    return bytes(body)
+
+
+def _parts(jobs: list[Any], most: int, most_bytes: int) -> Iterator[list[Any]]:
+    """Splits jobs, encoded or not, into batches within both limits. An oversized job gets a batch of its own."""
+    part: list[Any] = []
+    size = 0
+    for job in jobs:
+        length = len(job.body if isinstance(job, StoredJob) else job)
+        if part and (len(part) >= most or size + length > most_bytes):
+            yield part
+            part, size = [], 0
+        part.append(job)
+        size += length
+    if part:
+        yield part

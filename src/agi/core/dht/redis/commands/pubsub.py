@@ -1,0 +1,114 @@
+"""Pub/sub commands. Messages reach the subscribers on all nodes, with at-most-once delivery as in Redis."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from typing import Any
+
+import structlog
+
+from agi.core.dht.errors import AccessDenied, DHTError, IdentityRefused
+from agi.core.dht.redis.engine.command_table import call
+from agi.core.dht.redis.engine.pubsub import PREFIXES, packed
+from agi.core.dht.redis.engine.session import Port, Session, need
+from agi.core.dht.redis.model.glob import glob, literal
+from agi.core.dht.redis.model.values import name_of
+from agi.core.dht.redis.resp.replies import Push, Replies, unknown_subcommand
+
+_log = structlog.get_logger("agi.core.dht.redis.commands.pubsub")
+
+RECHECK_S = 10.0
+"""How often the permissions of subscribers are rechecked."""
+
+
+def _register_publish(name: str, kind: str) -> None:
+    async def run(session: Session, channel: bytes, message: bytes) -> Any:
+        encoded = packed(kind, channel, message)
+        await (await session.store()).forward(session.port.node_id, encoded)
+        return session.port.channels.deliver(kind, channel, message)
+
+    call(3, *((1, 1, 1) if kind == "s" else ()), names=name)(run)
+
+
+_register_publish("PUBLISH", "")
+_register_publish("SPUBLISH", "s")
+
+
+async def _authorize(session: Session, kind: str, words: tuple[bytes, ...]) -> None:
+    """Checks that the user may subscribe. Raises AccessDenied, or RedisError if a channel name is too long."""
+    if kind != "p":
+        names = [name_of(word, PREFIXES[kind]) for word in words]
+        if session.who is not None:
+            await (await session.store()).client.get_many(names)
+    elif session.who is not None:
+        client = (await session.store()).client
+        for word in words:
+            begins = name_of(literal(word), PREFIXES[""]) if literal(word) else PREFIXES[""]
+            async for _ in client.iterate(begins):
+                break
+
+
+def _register_subscribe(name: str, kind: str) -> None:
+    title = name.lower().encode()
+
+    async def run(session: Session, *words: bytes) -> Any:
+        await _authorize(session, kind, words)
+        replies = []
+        for word in words:
+            session.port.channels.add(session, kind, word)
+            replies.append(Push([title, word, session.subscriptions(kind)]))
+        await session.port.notices.begin()
+        return Replies(replies)
+
+    async def end(session: Session, *words: bytes) -> Any:
+        replies = []
+        for word in words or tuple(session.subscribed[kind]) or (None,):
+            if word is not None:
+                session.port.channels.remove(session, kind, word)
+            replies.append(Push([title.replace(b"sub", b"unsub"), word, session.subscriptions(kind)]))
+        return Replies(replies)
+
+    places = (1, -1, 1) if kind == "s" else ()
+    call(-2, *places, names=name)(run)
+    call(-1, *places, names=name.replace("SUB", "UNSUB"))(end)
+
+
+_register_subscribe("SUBSCRIBE", "")
+_register_subscribe("PSUBSCRIBE", "p")
+_register_subscribe("SSUBSCRIBE", "s")
+
+
+@call(-2)
+async def pubsub(session: Session, what: bytes, *words: bytes) -> Any:
+    """Handles PUBSUB. It reports only this node's subscribers, as a Redis Cluster node does."""
+    title = what.upper()
+    subscribers = session.port.channels.subscribers
+    kind = "s" if title.startswith(b"SHARD") else ""
+    match title.removeprefix(b"SHARD"):
+        case b"CHANNELS" if len(words) < 2:
+            test = glob(words[0] if words else b"*")
+            return [channel for channel in subscribers[kind] if test.match(channel)]
+        case b"NUMSUB":
+            counts = ((word, len(subscribers[kind].get(word, ()))) for word in words)
+            return list(itertools.chain.from_iterable(counts))
+        case b"NUMPAT" if not kind:
+            need(words, 0, "pubsub|numpat")
+            return len(subscribers["p"])
+    raise unknown_subcommand("PUBSUB", what)
+
+
+async def recheck_subscribers(port: Port) -> None:
+    """Periodically disconnects subscribers that have lost permission for a subscription. Runs forever."""
+    while True:
+        await asyncio.sleep(RECHECK_S)
+        for session in list(port.sessions.values()):
+            try:
+                for kind, words in session.subscribed.items():
+                    if words:
+                        await _authorize(session, kind, tuple(words))
+            except (AccessDenied, IdentityRefused) as error:
+                _log.info("subscriber_shut_out", user=str(session.who), reason=error.message)
+                session.shut()
+            except DHTError as error:  # The permissions are unknown, so keep the connection.
+                _log.debug("subscriber_not_judged", reason=error.message)

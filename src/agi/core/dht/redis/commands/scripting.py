@@ -1,0 +1,133 @@
+"""EVAL, EVALSHA and SCRIPT. Each Lua script runs atomically."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import Any
+
+from agi.core.dht.redis.commands.keyspace import listed
+from agi.core.dht.redis.engine.atomic import Run, names_in, run_atomically
+from agi.core.dht.redis.engine.command_table import call
+from agi.core.dht.redis.engine.session import Session, need
+from agi.core.dht.redis.lua.runner import SCRIPT_S, has_lua
+from agi.core.dht.redis.lua.worker import KeyCopy, ScriptRequest
+from agi.core.dht.redis.model.item import integer
+from agi.core.dht.redis.model.keyset import LoadedKeys
+from agi.core.dht.redis.resp.replies import OK, EncodedReply, RedisError, error_of, format_argument, unknown_subcommand
+
+_NO_SCRIPT = error_of("NOSCRIPT No matching script. Please use EVAL.")
+
+
+_FLAGS = {b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"}
+
+
+def _parsed(text: bytes) -> tuple[bytes, bool]:
+    """Strips a shebang such as `#!lua flags=no-writes`. Returns (script, is read-only). Raises RedisError."""
+    if not text.startswith(b"#!"):
+        return text, False
+    head, end, rest = text.partition(b"\n")
+    engine, *options = head.split() or [b""]
+    if not end or engine != b"#!lua":
+        raise RedisError(f"ERR Unexpected engine in script shebang: {format_argument(engine)}")
+    flags: set[bytes] = set()
+    for option in options:
+        if not option.startswith(b"flags="):
+            raise RedisError(f"ERR Unknown lua shebang option: {format_argument(option)}")
+        flags.update(option.removeprefix(b"flags=").split(b","))
+    if unknown := flags - _FLAGS:
+        raise RedisError(f"ERR Unexpected flag in script shebang: {format_argument(min(unknown))}")
+    return b"\n" + rest, b"no-writes" in flags
+
+
+_COMPILE = b"""
+local run, wrong = loadstring(ARGV[1], '@user_script')
+return run and 1 or {err = 'ERR Error compiling script (new function): ' .. wrong}
+"""
+
+
+def _caller(session: Session, request: list[bytes]) -> Hashable:
+    """Identifies the calls that probably use the same undeclared keys: those with the same script and first key."""
+    return session.user, session.prefix, hash(request[1]), None if request[2] == b"0" else hash(tuple(request[3:4]))
+
+
+def script_of(session: Session, title: str, request: list[bytes]) -> Run:
+    """Returns the function that runs the script of an EVAL or EVALSHA request. Raises RedisError."""
+    known = session.port.scripts
+    text = known.get(request[1] if "SHA" in title else known.add(request[1]))
+    if text is None:
+        raise _NO_SCRIPT
+    number, words = integer(request[2]), request[3:]
+    if number < 0:
+        raise RedisError("ERR Number of keys can't be negative")
+    if number > len(words):
+        raise RedisError("ERR Number of keys can't be greater than number of args")
+    body, must_not_write = _parsed(text)
+    keys, only_reads = words[:number], must_not_write or title.endswith("_RO")
+    discovered: set[str] = set()  # After a conflict, the script probably needs the same keys again.
+
+    async def run(held: LoadedKeys) -> EncodedReply:
+        held.has_script = True
+        declared, caller = set(session.names_of(keys)), _caller(session, request)
+        names = {*declared, *known.usual_keys.predict(caller), *discovered}
+        await held.need(declared, names - declared)
+        lists: dict[bytes, list[bytes]] = {}
+        while True:
+            copies = {name: KeyCopy.of(held.items[name]) for name in names if name in held.items}
+            work = ScriptRequest(
+                body, keys, words[number:], copies, held.prefix, held.now, session.version, only_reads, lists
+            )
+            result = await known.run(work, held.need_chunks)
+            if not (result.missing or result.missing_lists):
+                break
+            for pattern in result.missing_lists:
+                lists[pattern] = list((await listed(session, pattern))[0].values())
+            names.update(result.missing)
+            discovered.update(result.missing)
+            await held.need(result.missing[: result.certain], result.missing[result.certain :])
+        held.used |= result.used
+        known.usual_keys.record(caller, result.used - declared)
+        for name, copy in result.changed.items():
+            new = copy.item()
+            held.items[name].put(new.value, new.expires)
+        held.publishes += result.publishes
+        return EncodedReply(result.reply)
+
+    return run
+
+
+def _register_eval(title: str) -> None:
+    async def run(session: Session, *words: bytes) -> Any:
+        request = [title.encode(), *words]
+        script, usual = script_of(session, title, request), session.port.scripts.usual_keys
+        guessed = usual.predict(_caller(session, request))
+        return await run_atomically(session, names_in(session, title, request), script, guessed=guessed)
+
+    call(-3, names=title)(run)
+
+
+SCRIPTS = ("EVAL", "EVALSHA", "EVAL_RO", "EVALSHA_RO")
+for _title in SCRIPTS:
+    _register_eval(_title)
+
+
+@call(-2)
+async def script(session: Session, what: bytes, *words: bytes) -> Any:
+    known = session.port.scripts
+    match what.upper():
+        case b"LOAD":
+            need(words, 1, "script|load")
+            if has_lua():
+                work = ScriptRequest(_COMPILE, [], [_parsed(words[0])[0]], {}, "", 0, session.version, True)
+                if (reply := (await known.run(work)).reply).startswith(b"-"):
+                    return EncodedReply(reply)
+            return known.add(words[0])
+        case b"EXISTS" if words:
+            return [int(known.get(word) is not None) for word in words]
+        case b"FLUSH":
+            if len(words) > 1 or any(word.upper() not in (b"SYNC", b"ASYNC") for word in words):
+                raise RedisError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
+            known.forget()
+            return OK
+        case b"KILL":
+            raise RedisError(f"ERR SCRIPT KILL is not supported: scripts are killed automatically after {SCRIPT_S:g} s")
+    raise unknown_subcommand("SCRIPT", what)

@@ -1,0 +1,1 @@
+"""Redis commands as pure functions of values: strings, hashes, lists, sets, sorted sets and streams."""

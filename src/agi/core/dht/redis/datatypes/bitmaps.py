@@ -1,0 +1,167 @@
+"""Bitmap commands, which operate on the bits of a string."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from agi.core.dht.redis.datatypes.strings import part_of
+from agi.core.dht.redis.model.item import Item, command, integer
+from agi.core.dht.redis.resp.replies import SYNTAX, RedisError, error_of
+from agi.core.dht.types import VALUE_BYTES_MAX
+
+_OFFSET = error_of("ERR bit offset is not an integer or out of range")
+_BIT = error_of("ERR bit is not an integer or out of range")
+_KIND = error_of("ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.")
+
+
+def _place(at: bytes) -> int:
+    place = integer(at, _OFFSET)
+    if not 0 <= place < 8 * VALUE_BYTES_MAX:
+        raise _OFFSET
+    return place
+
+
+def _bits(value: bytes, place: int, count: int) -> int:
+    """Returns `count` bits at offset `place` as an integer. Bits past the end of the string are 0."""
+    end = (place + count + 7) // 8
+    whole = int.from_bytes(value[place // 8 : end].ljust(end - place // 8, b"\0"))
+    return whole >> 8 * end - place - count & (1 << count) - 1
+
+
+def _with_bits(value: bytes, place: int, count: int, number: int) -> bytes:
+    """Returns the string with the `count` bits at offset `place` set to `number`."""
+    begin, end = place // 8, (place + count + 7) // 8
+    shift = 8 * end - place - count
+    whole = int.from_bytes(value[begin:end]) & ~((1 << count) - 1 << shift) | number << shift
+    return value[:begin] + whole.to_bytes(end - begin) + value[end:]
+
+
+@command(4, writes=True)
+def setbit(item: Item, now: int, at: bytes, bit: bytes) -> Any:
+    place = _place(at)
+    if bit not in (b"0", b"1"):
+        raise _BIT
+    value = item.get(bytes).ljust(place // 8 + 1, b"\0")
+    item.put(_with_bits(value, place, 1, int(bit)))
+    return _bits(value, place, 1)
+
+
+@command(3)
+def getbit(item: Item, now: int, at: bytes) -> Any:
+    place = _place(at)
+    return _bits(item.get(bytes), place, 1)
+
+
+@command(-2)
+def bitcount(item: Item, now: int, *words: bytes) -> Any:
+    if len(words) not in (0, 2, 3):
+        raise SYNTAX
+    value = item.get(bytes)
+    first, end = _range(value, words)
+    return _bits(value, first, max(0, end - first)).bit_count()
+
+
+def _range(value: bytes, words: tuple[bytes, ...], *, searches: bool = False) -> tuple[int, int]:
+    """Converts the arguments `START END UNIT` to a half-open range of bit offsets."""
+    first, last, unit = words + (b"0", b"-1", b"BYTE")[len(words) :]
+    if unit.upper() not in (b"BIT", b"BYTE"):
+        raise SYNTAX
+    size = 1 if unit.upper() == b"BIT" else 8
+    length, begin = 8 * len(value) // size, integer(first)
+    if searches and begin < 0:  # Unlike BITCOUNT, BITPOS clamps negative offsets before it compares them.
+        begin = max(0, begin + length)
+    part = part_of(length, begin, integer(last))
+    return size * part.start, size * part.stop
+
+
+@command(-3)
+def bitpos(item: Item, now: int, bit: bytes, *words: bytes) -> Any:
+    if bit not in (b"0", b"1"):
+        integer(bit)
+        raise RedisError("ERR The bit argument must be 1 or 0.")
+    if len(words) > 3:
+        raise SYNTAX
+    value = item.get(bytes)
+    if item.value is None:
+        return -1 if bit == b"1" else 0
+    first, end = _range(value, words, searches=True)
+    count = max(0, end - first)
+    found = _bits(value, first, count)
+    wanted = found if bit == b"1" else found ^ (1 << count) - 1
+    if wanted:
+        return end - wanted.bit_length()
+    return end if bit == b"0" and len(words) < 2 and count else -1
+
+
+class _Field(NamedTuple):
+    """One BITFIELD operation. `number` is the value for SET, or the increment for INCRBY."""
+
+    title: bytes
+    signed: bool
+    bits: int
+    place: int
+    number: int
+    overflow: bytes
+
+
+def _fields(words: tuple[bytes, ...]) -> list[_Field]:
+    fields: list[_Field] = []
+    overflow, rest = b"WRAP", list(words)
+    while rest:
+        title = rest.pop(0).upper()
+        if title == b"OVERFLOW" and rest:
+            overflow = rest.pop(0).upper()
+            if overflow not in (b"WRAP", b"SAT", b"FAIL"):
+                raise RedisError("ERR Invalid OVERFLOW type specified")
+            continue
+        count = {b"GET": 2, b"SET": 3, b"INCRBY": 3}.get(title, 0)
+        if not count or len(rest) < count:
+            raise SYNTAX
+        kind, at, *number = rest[:count]
+        del rest[:count]
+        signed = kind[:1] == b"i"
+        bits = integer(kind[1:], _KIND)
+        if kind[:1] not in (b"i", b"u") or not 1 <= bits <= 63 + signed:
+            raise _KIND
+        place = integer(at.removeprefix(b"#"), _OFFSET) * (bits if at[:1] == b"#" else 1)
+        if place < 0 or place + bits > 8 * VALUE_BYTES_MAX:
+            raise _OFFSET
+        fields.append(_Field(title, signed, bits, place, integer(number[0]) if number else 0, overflow))
+    return fields
+
+
+def _bitfield(name: str, *, writes: bool) -> None:
+    def run(item: Item, now: int, *words: bytes) -> Any:
+        fields = _fields(words)
+        changing = [field for field in fields if field.title != b"GET"]
+        if changing and not writes:
+            raise RedisError("ERR BITFIELD_RO only supports the GET subcommand")
+        value = item.get(bytes)
+        replies: list[int | None] = []
+        if changing:
+            value = value.ljust(max((field.place + field.bits + 7) // 8 for field in changing), b"\0")
+        for title, signed, bits, place, number, overflow in fields:
+            old = _bits(value, place, bits)
+            old -= (old >> bits - 1) << bits if signed else 0
+            if title == b"GET":
+                replies.append(old)
+                continue
+            new = number + old if title == b"INCRBY" else number
+            least, most = (-(1 << bits - 1), (1 << bits - 1) - 1) if signed else (0, (1 << bits) - 1)
+            if not least <= new <= most:
+                if overflow == b"FAIL":
+                    replies.append(None)
+                    continue
+                new = max(least, min(most, new)) if overflow == b"SAT" else new
+            new &= (1 << bits) - 1
+            value = _with_bits(value, place, bits, new)
+            replies.append(old if title == b"SET" else new - ((new >> bits - 1) << bits if signed else 0))
+        if changing:
+            item.put(value)
+        return replies
+
+    command(-2, writes=writes, name=name)(run)
+
+
+_bitfield("BITFIELD", writes=True)
+_bitfield("BITFIELD_RO", writes=False)

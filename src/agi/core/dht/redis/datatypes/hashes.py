@@ -1,0 +1,129 @@
+"""Hash commands, and random sampling of members."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+from agi.core.dht.redis.datatypes.strings import summed
+from agi.core.dht.redis.model.item import (
+    INT_MAX,
+    INT_MIN,
+    Item,
+    Run,
+    command,
+    floating,
+    integer,
+    options,
+    register_query,
+)
+from agi.core.dht.redis.model.large_collections import LargeCollection, preload
+from agi.core.dht.redis.resp.replies import OK, OVERFLOW, Pairs, RedisError, number_text, wrong_arity
+
+RANDOM = random.SystemRandom()
+PICKED_MAX = 1_000_000
+"""The maximum number of members that HRANDFIELD, SRANDMEMBER or ZRANDMEMBER returns for a negative count, which allows
+repeats."""
+
+
+@command(-4, writes=True)
+def hset(item: Item, now: int, *words: bytes) -> Any:
+    if len(words) % 2:
+        raise wrong_arity("hset")
+    fields = item.get(dict)
+    before = len(fields)
+    fields.update(zip(words[::2], words[1::2], strict=True))
+    item.put(fields)
+    return len(fields) - before
+
+
+@command(-4, writes=True)
+def hmset(item: Item, now: int, *words: bytes) -> Any:
+    if len(words) % 2:
+        raise wrong_arity("hmset")
+    hset(item, now, *words)
+    return OK
+
+
+@command(4, writes=True)
+def hsetnx(item: Item, now: int, field: bytes, value: bytes) -> Any:
+    return 0 if field in item.get(dict) else hset(item, now, field, value)
+
+
+def of_mapping(kind: type[dict[bytes, Any]], one: str, many: str, length: str, some: str, remove: str) -> Run:
+    """Registers five commands that work alike for hashes and sorted sets, such as HGET, HMGET, HLEN, HRANDFIELD and
+    HDEL. Returns the handler of the last, which removes members."""
+
+    def pick(item: Item, now: int, *words: bytes) -> Any:
+        count = integer(words[0]) if words else 1
+        with_values = options(words[1:], "WITHVALUES" if kind is dict else "WITHSCORES")
+        held = item.get(kind)
+        found = picked(held, count)
+        if not words:
+            return found[0] if found else None
+        return Pairs((member, held[member]) for member in found) if with_values else found
+
+    def run(item: Item, now: int, *members: bytes) -> Any:
+        held = preload(item.get(kind), members)
+        gone = sum(held.pop(member, None) is not None for member in members)
+        if gone:
+            item.put(held)
+        return gone
+
+    register_query(one, 3, kind, lambda held, member: held.get(member))
+    register_query(many, -3, kind, lambda held, *members: list(map(preload(held, members).get, members)))
+    register_query(length, 2, kind, len)
+    command(-2, name=some)(pick)
+    return command(-3, writes=True, name=remove)(run)
+
+
+of_mapping(dict, "HGET", "HMGET", "HLEN", "HRANDFIELD", "HDEL")
+
+
+# Copy, because later commands in a transaction may modify the hash.
+register_query("HGETALL", 2, dict, lambda held: dict(held.items()))
+register_query("HKEYS", 2, dict, list)
+register_query("HVALS", 2, dict, lambda held: list(held.values()))
+register_query("HEXISTS", 3, dict, lambda held, field: int(field in held))
+register_query("HSTRLEN", 3, dict, lambda held, field: len(held.get(field, b"")))
+
+
+@command(4, writes=True)
+def hincrby(item: Item, now: int, field: bytes, by: bytes) -> Any:
+    delta = integer(by)
+    number = integer(item.get(dict).get(field, b"0"), RedisError("ERR hash value is not an integer")) + delta
+    if not INT_MIN <= number <= INT_MAX:
+        raise OVERFLOW
+    hset(item, now, field, b"%d" % number)
+    return number
+
+
+@command(4, writes=True)
+def hincrbyfloat(item: Item, now: int, field: bytes, by: bytes) -> Any:
+    delta = floating(by)
+    if abs(delta) == float("inf"):
+        raise RedisError("ERR value is NaN or Infinity")
+    held = item.get(dict).get(field, b"0")
+    floating(held, RedisError("ERR hash value is not a float"))
+    text = summed(held, number_text(delta))
+    hset(item, now, field, text)
+    return text
+
+
+def picked(held: Any, count: int) -> list[bytes]:
+    """Samples random members of a collection: distinct ones, or with replacement if `count` is negative."""
+    if not INT_MIN // 2 <= count <= INT_MAX // 2:
+        raise RedisError("ERR value is out of range")
+    if not held:
+        return []
+    if -count > PICKED_MAX:
+        raise RedisError(f"ERR value is out of range: a negative count must be at least -{PICKED_MAX}")
+
+    def draw(rng: random.Random) -> list[int]:
+        ranks = range(len(held))
+        return rng.sample(ranks, min(count, len(held))) if count >= 0 else rng.choices(ranks, k=-count)
+
+    if isinstance(held, LargeCollection):
+        return held.sample(draw)
+    members = list(held)
+    return [members[rank] for rank in draw(RANDOM)]

@@ -1,0 +1,147 @@
+"""List commands. A long list is chunked, so they access it only through slices (redis/model/chunked_list.py)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from agi.core.dht.redis.model.item import Item, command, integer, options, part, register_query
+from agi.core.dht.redis.resp.replies import NO_KEY, NO_LIST, NOT_POSITIVE, OK, SYNTAX, RedisError, wrong_arity
+
+
+def _register_push(name: str) -> None:
+    left, only_if_there = name[0] == "L", name[-1] == "X"
+
+    def run(item: Item, now: int, *words: bytes) -> Any:
+        held = item.get(list)
+        if only_if_there and not held:
+            return 0
+        held[0 if left else len(held) : 0 if left else len(held)] = reversed(words) if left else words
+        item.put(held)
+        return len(held)
+
+    command(-3, writes=True, name=name)(run)
+
+
+for _name in ("LPUSH", "RPUSH", "LPUSHX", "RPUSHX"):
+    _register_push(_name)
+
+
+def _register_pop(name: str) -> None:
+    left = name[0] == "L"
+
+    def run(item: Item, now: int, *words: bytes) -> Any:
+        if len(words) > 1:
+            raise wrong_arity(name)
+        count = integer(words[0], NOT_POSITIVE) if words else 1
+        if count < 0:
+            raise NOT_POSITIVE
+        held = item.get(list)
+        if not held:
+            return NO_LIST if words else None
+        places = slice(0, count) if left else slice(max(0, len(held) - count), len(held))
+        taken: list[bytes] = held[places]
+        if taken:
+            held[places] = ()
+            item.put(held)
+        if not left:
+            taken.reverse()
+        return taken if words else taken[0]
+
+    command(-2, writes=True, name=name)(run)
+
+
+_register_pop("LPOP")
+_register_pop("RPOP")
+
+
+register_query("LLEN", 2, list, len)
+
+
+@command(4)
+def lrange(item: Item, now: int, first: bytes, last: bytes) -> Any:
+    begin, end = integer(first), integer(last)
+    held = item.get(list)
+    return held[part(len(held), begin, end)]
+
+
+@command(3)
+def lindex(item: Item, now: int, at: bytes) -> Any:
+    held = item.get(list)
+    if not held:
+        return None
+    place = integer(at)
+    return held[place : place + 1 or None][0] if -len(held) <= place < len(held) else None
+
+
+@command(4, writes=True)
+def lset(item: Item, now: int, at: bytes, value: bytes) -> Any:
+    held = item.get(list)
+    if not held:
+        raise NO_KEY
+    place = integer(at)
+    if not -len(held) <= place < len(held):
+        raise RedisError("ERR index out of range")
+    held[place : place + 1 or None] = [value]
+    item.put(held)
+    return OK
+
+
+@command(5, writes=True)
+def linsert(item: Item, now: int, where: bytes, pivot: bytes, value: bytes) -> Any:
+    if where.upper() not in (b"BEFORE", b"AFTER"):
+        raise SYNTAX
+    held = item.get(list)
+    members = held[:]
+    if pivot not in members:
+        return -1 if members else 0
+    place = members.index(pivot) + (where.upper() == b"AFTER")
+    held[place:place] = [value]
+    item.put(held)
+    return len(held)
+
+
+@command(4, writes=True)
+def lrem(item: Item, now: int, count: bytes, value: bytes) -> Any:
+    most = integer(count)
+    held = item.get(list)
+    places = [place for place, other in enumerate(held[:]) if other == value]
+    gone = places[:most] if most > 0 else places[most:] if most else places
+    if gone:
+        for place in reversed(gone):
+            held[place : place + 1] = ()
+        item.put(held)
+    return len(gone)
+
+
+@command(4, writes=True)
+def ltrim(item: Item, now: int, first: bytes, last: bytes) -> Any:
+    begin, end = integer(first), integer(last)
+    held = item.get(list)
+    left = part(len(held), begin, end)
+    if left.stop - left.start < len(held):
+        held[left.stop :] = ()
+        held[: left.start] = ()
+        item.put(held)
+    return OK
+
+
+@command(-3)
+def lpos(item: Item, now: int, value: bytes, *words: bytes) -> Any:
+    found = options(words, "", "RANK COUNT MAXLEN")
+    rank, count, most = (integer(found.get(name, b"%d" % usual)) for name, usual in _LPOS)
+    if rank == 0:
+        raise RedisError(
+            "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative to "
+            "start from the end of the list"
+        )
+    if count < 0 or most < 0:
+        raise RedisError(f"ERR {'COUNT' if count < 0 else 'MAXLEN'} can't be negative")
+    held = item.get(list)[:]
+    order = range(len(held)) if rank > 0 else range(len(held) - 1, -1, -1)
+    places = [place for place in (order[:most] if most else order) if held[place] == value][abs(rank) - 1 :]
+    if "COUNT" in found:
+        return places[:count] if count else places
+    return places[0] if places else None
+
+
+_LPOS = (("RANK", 1), ("COUNT", 1), ("MAXLEN", 0))

@@ -1,0 +1,212 @@
+"""Reads, writes and deletes the chunks of long lists and streams (redis/model/chunked_list.py)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, TypeVar
+
+import structlog
+
+from agi.core.dht.client import DHTClient
+from agi.core.dht.client.api.base import core_of
+from agi.core.dht.client.batching.state_machine import BatchKind
+from agi.core.dht.errors import DHTError
+from agi.core.dht.parts.redis_lists import has_room, pieces_under
+from agi.core.dht.parts.redis_trees import NODE_ID_BYTES, nodes_under
+from agi.core.dht.protocol.chunked_list import INLINE_BYTES, INLINE_MEMBERS, PIECE, Segment
+from agi.core.dht.protocol.record import HEADER
+from agi.core.dht.redis.engine.endpoints import all_ports_support_chunks
+from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, ChunksMissing, NewChunks, Sequence, too_large
+from agi.core.dht.redis.model.values import Stream, dump, load, sequences_in
+from agi.core.dht.redis.resp.replies import error_of
+from agi.core.dht.types import Consistency
+
+_log = structlog.get_logger("agi.core.dht.redis.engine.chunks")
+
+T = TypeVar("T")
+TRIES_MAX = 50
+PENDING_MEMBERS, PENDING_LEAST = 512, 16
+"""How many unacknowledged entries a stream keeps in its main record before they move to separate chunks: about
+PENDING_MEMBERS across all consumers, but at least PENDING_LEAST for each."""
+LARGE_BYTES = 256 * 1024
+PAUSE_S = 0.05
+"""The maximum random delay before members of a long list or stream are moved to a separate chunk. The move may become
+unnecessary meanwhile, because another node does it or clients pop the members."""
+LOST = error_of("ERR part of this collection is missing from the store (see `agi-dht docs redis`)")
+"""The error for a collection whose main record still references a missing chunk after repeated reads."""
+
+
+class ChunkGone(Exception):  # control flow, not an error
+    """A chunk or tree node no longer exists, because the value has changed since its main record was read."""
+
+
+class _NothingToSpill(Exception):  # control flow, not an error
+    """Aborts a background update of a list or stream when it turns out to have nothing to write."""
+
+
+def chunks_of(value: Any) -> frozenset[bytes]:
+    """Returns the ids of the separately stored chunks that hold members of a long list or stream. Other values have
+    none."""
+    return frozenset(run.id for runs in sequences_in(value) for run in runs if run.level == PIECE)
+
+
+def _excess(value: Any) -> list[list[Segment]]:
+    """Returns the groups of segments of a long list or stream that should move into new chunks, to keep its main record
+    small."""
+    entries, *pending = sequences_in(value) or [[]]
+    pending = list(filter(None, pending))
+    most = max(PENDING_LEAST, min(INLINE_MEMBERS, PENDING_MEMBERS // max(1, len(pending))))
+    return list(filter(None, (too_large(entries), *(too_large(runs, most) for runs in pending))))
+
+
+def new_chunks(value: Any) -> list[NewChunks]:
+    """Builds new chunks for the members that no longer fit in a list's or stream's main record (its manifest). They
+    must be stored before the manifest. Raises ChunksMissing."""
+    bound_bytes = 16 if type(value) is Stream else 0
+    return [NewChunks(runs, bound_bytes) for runs in _excess(value)]
+
+
+async def put_parts(client: DHTClient, parts: dict[str, bytes]) -> None:
+    """Stores chunks or tree nodes at QUORUM or above, like the manifest that will reference them."""
+    await client.put_many(parts, consistency=max(Consistency.QUORUM, core_of(client).level(BatchKind.PUT, None)))
+
+
+class ChunkStore:
+    """Manages the chunks, stored under separate keys, that hold most members of long lists and streams. It loads them
+    for one user's commands, and creates and deletes them in the background.
+
+    Args:
+        client: reads and writes the main record of a list or stream, with the user's permissions.
+        own: returns the Redis server's internal client, which reads and writes the chunks.
+    """
+
+    def __init__(self, client: DHTClient, own: Callable[[], Awaitable[DHTClient]]) -> None:
+        self._client, self._own = client, own
+        self._rng = random.Random()
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+
+    async def read(self, name: str, ids: list[bytes]) -> None:
+        """Loads chunks or tree nodes that are stored under a key's name into the cache. Raises ChunkGone, DHTError."""
+        prefix = nodes_under(name) if len(ids[0]) == NODE_ID_BYTES else pieces_under(name)
+        keys = {prefix + each.hex(): each for each in CHUNK_CACHE.lacking(ids)}
+        client, found = await self._own(), dict.fromkeys(keys)
+        for level in (Consistency.ONE, Consistency.QUORUM):  # Parts are immutable, so any replica that has one will do.
+            match [key for key, packed in found.items() if packed is None]:
+                case [key] if (alone := core_of(client).read_alone(key.encode(), level)) is not None:
+                    found[key] = None if (record := await alone) is None else record[HEADER:]
+                case [key]:
+                    found[key] = await client.get(key, level)
+                case [_, *_] as absent:
+                    found |= await client.get_many(absent, consistency=level)
+        CHUNK_CACHE.add({keys[key]: packed for key, packed in found.items() if packed is not None}, ids)
+        if None in found.values():
+            raise ChunkGone
+
+    async def run(self, name: str, call: Callable[[], T]) -> T:
+        """Runs a command on a collection, and re-runs it whenever it needs chunks that first have to be loaded.
+        Raises ChunkGone, DHTError and the command's own errors."""
+        while True:
+            try:
+                return call()
+            except ChunksMissing as missing:
+                await self.read(missing.home or name, missing.ids)
+
+    def changed(self, name: str, before: frozenset[bytes], value: Any) -> None:
+        """Schedules background cleanup after a write to a list or stream. Chunks that it no longer references are
+        deleted, and if its main record has grown too large, members move to new chunks."""
+        if gone := before - chunks_of(value):
+            self.later(min(gone).hex(), self._drop(name, gone))
+        if self._is_too_large(value) and has_room(name) and name not in self._tasks:
+            self.later(name, self._move(name))
+
+    @staticmethod
+    def must_shrink(name: str, value: Any) -> bool:
+        """Returns whether the main record of a list or stream is too large to write, as after a rename."""
+        inline = sum(sum(map(len, run.members)) for runs in sequences_in(value) for run in runs)
+        return inline > LARGE_BYTES and has_room(name)
+
+    async def shrink(self, name: str, value: Any) -> None:
+        """Moves members of a list or stream into separate chunks. Raises ChunkGone, DHTError."""
+        for new in await self._store_chunks(name, value):
+            new.put_in(sequences_in(value))
+
+    @staticmethod
+    def _is_too_large(value: Any) -> bool:
+        if type(value) is list:
+            return len(value) > INLINE_MEMBERS or sum(map(len, value)) > INLINE_BYTES
+        return bool(_excess(value))
+
+    def later(self, name: str, steps: Awaitable[None]) -> None:
+        """Runs cleanup in the background, under a name that no other running task has."""
+        task = self._tasks[name] = asyncio.get_running_loop().create_task(self._log_failure(steps), name="pieces")
+        task.add_done_callback(lambda _: self._tasks.pop(name, None))
+
+    @staticmethod
+    async def _log_failure(steps: Awaitable[None]) -> None:
+        try:
+            await steps
+        except DHTError as error:  # The next write retries, and the nodes collect orphaned chunks.
+            _log.info("pieces_not_moved", reason=error.message)
+
+    async def _drop(self, name: str, ids: frozenset[bytes]) -> None:
+        await (await self._own()).delete_many([pieces_under(name) + each.hex() for each in ids])
+
+    async def _move(self, name: str) -> None:
+        """Moves members of a list or stream out of its main record into separate chunks, until the record is small."""
+        await asyncio.sleep(self._rng.uniform(0, PAUSE_S))
+        for _ in range(TRIES_MAX):
+            entry = await self._client.get_entry(name)
+            value = None if entry is None else load(entry.value)
+            if not self._is_too_large(value):
+                return
+            if type(value) is list:
+                if not await all_ports_support_chunks(await self._own()):
+                    return
+                await self._update(name, lambda value: Sequence.of(value) if type(value) is list else None)
+                continue
+            try:
+                new = await self._store_chunks(name, value)
+            except ChunkGone:
+                continue
+
+            def put(value: Any, new: list[NewChunks] = new) -> Any:
+                placed = [each.put_in(sequences_in(value)) for each in new]
+                return value if any(placed) else None
+
+            left = chunks_of(await self._update(name, put))
+            if gone := chunks_of(value).union(*(each.packed for each in new)) - left:
+                await self._drop(name, gone)
+
+    async def _store_chunks(self, name: str, value: Any) -> list[NewChunks]:
+        new = await self.run(name, partial(new_chunks, value))
+        packed = {key: each for made in new for key, each in made.packed.items()}
+        await put_parts(await self._own(), {pieces_under(name) + key.hex(): each for key, each in packed.items()})
+        CHUNK_CACHE.add(packed)
+        return new
+
+    async def _update(self, name: str, change: Callable[[Any], Any]) -> Any:
+        """Replaces the value with `change(value)`, unless that is None. Returns the key's resulting value."""
+        held: Any = None
+
+        def run(stored: bytes | None) -> bytes:
+            nonlocal held
+            held = load(stored)
+            changed = change(held)
+            if changed is None:
+                raise _NothingToSpill
+            held = changed
+            return dump(changed)
+
+        with contextlib.suppress(_NothingToSpill):
+            await self._client.update(name, run, keep_ttl=True)
+        return held
+
+    async def close(self) -> None:
+        """Cancels the background tasks."""
+        for task in list(self._tasks.values()):
+            task.cancel()
+        await asyncio.gather(*self._tasks.values(), return_exceptions=True)

@@ -1,0 +1,119 @@
+"""Discovery of a cluster's Redis ports. Each port keeps its address in the store, under a key with a TTL."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple
+
+import msgspec
+import structlog
+
+from agi.core.dht import system
+from agi.core.dht.client import DHTClient
+from agi.core.dht.errors import DHTError
+
+_log = structlog.get_logger("agi.core.dht.redis.engine.endpoints")
+
+PREFIX = "resp:port:"
+KNOWS_PREFIX = "resp:port-knows-pieces:"
+"""The prefix of the keys by which each node's Redis server announces that it can read lists stored in chunks
+(redis/engine/chunks.py). Earlier versions write no such key. Its value lists the later formats that the server can
+read."""
+TREES = b"trees"
+ADVERTISE_S, ADDRESS_TTL_S = 5.0, 20.0
+"""How often each node's Redis server rewrites the key that announces its address, and the TTL of that key."""
+REACH_S = 0.2
+FRESH_S = 0.5
+LOOPBACK = "127.0.0.1"
+
+
+class PortAddress(NamedTuple):
+    """The address of one node's Redis server. If it is reachable only from the same machine, `machine` is that
+    machine's boot id."""
+
+    host: str
+    port: int
+    machine: str = ""
+
+
+_decode = msgspec.json.Decoder(PortAddress).decode
+
+
+def place_of(host: str, port: int, *, secured: bool) -> PortAddress:
+    """Returns the address that this node's Redis server announces to clients. Without TLS it is a loopback address,
+    because the server then listens only there."""
+    if secured:
+        return PortAddress(host, port)
+    return PortAddress(LOOPBACK, port, system.boot_id())
+
+
+async def all_ports_support_chunks(client: DHTClient) -> bool:
+    """Returns whether the Redis servers of all nodes can read lists that are stored in chunks. During an upgrade, older
+    ones may not."""
+    names = [name async for name in client.iterate_keys(PREFIX)]
+    known = {name async for name in client.iterate_keys(KNOWS_PREFIX)}
+    return all(formats_key(name) in known for name in names)
+
+
+def formats_key(address_key: str) -> str:
+    """Returns the key that lists the formats that a Redis server can read, given the key of its address."""
+    return address_key.replace(PREFIX, KNOWS_PREFIX, 1)
+
+
+def supports_trees(formats: bytes | None) -> bool:
+    return TREES in (formats or b"").split()
+
+
+async def all_ports_support_trees(client: DHTClient) -> bool:
+    """Returns whether the Redis servers of all nodes can read large hashes, sets and sorted sets."""
+    names = [name async for name in client.iterate_keys(PREFIX)]
+    return all(map(supports_trees, (await client.get_many(map(formats_key, names))).values()))
+
+
+class PortDirectory:
+    def __init__(self, name: str, own: PortAddress, client: Callable[[], Awaitable[DHTClient]]) -> None:
+        self.name, self.own = name, own
+        self._key = f"{PREFIX}{name}"
+        self._client = client
+        self._alive: list[PortAddress] = [own]
+        self._seen_at = float("-inf")
+
+    async def advertise(self) -> None:
+        """Periodically writes this Redis server's address to a key with a TTL, so that the other nodes can list it.
+        Runs forever."""
+        while True:
+            try:
+                encoded = msgspec.json.encode(self.own)
+                knows = f"{KNOWS_PREFIX}{self.name}"
+                await (await self._client()).put_many({knows: TREES, self._key: encoded}, ttl_seconds=ADDRESS_TTL_S)
+            except DHTError as error:
+                _log.info("place_not_told", reason=error.message)
+            await asyncio.sleep(ADVERTISE_S)
+
+    async def alive(self) -> list[PortAddress]:
+        """Returns the addresses of the cluster's Redis servers that currently accept connections, sorted so that every
+        node reports the same order."""
+        loop = asyncio.get_running_loop()
+        if loop.time() - self._seen_at > FRESH_S:
+            found = {self.own}
+            client = await self._client()
+            async for entry in client.iterate(PREFIX):
+                with contextlib.suppress(msgspec.MsgspecError):  # A later version may use a different format.
+                    found.add(_decode(entry.value))
+            near = [place for place in found if place.machine in ("", self.own.machine)]
+            reached = await asyncio.gather(*(_answers(place) for place in near))
+            self._alive = sorted(place for place, answers in zip(near, reached, strict=True) if answers)
+            self._seen_at = loop.time()
+        return self._alive or [self.own]
+
+
+async def _answers(place: PortAddress) -> bool:
+    try:
+        async with asyncio.timeout(REACH_S):
+            _, writer = await asyncio.open_connection(place.host, place.port)
+    except OSError:  # Includes TimeoutError.
+        return False
+    writer.close()
+    return True

@@ -1,0 +1,77 @@
+"""The port's watches. With certificates, the port can reach only its local node, which watches on its behalf."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections import deque
+from typing import Any, Protocol, Self
+
+from agi.core.dht.client import DHTClient
+from agi.core.dht.client.api.base import core_of
+from agi.core.dht.errors import TimedOut
+from agi.core.dht.protocol.access import CHANGES
+from agi.core.dht.runtime.tasks import cancel_all
+from agi.core.dht.watch.inbox import WatchEvent
+
+ANSWER_S = 30.0
+"""The timeout of one request to the node for the next watch events. The node replies sooner, even if nothing has
+changed."""
+
+
+class WatchSource(Protocol):
+    """A stream of changes to a key or prefix: the part of the client's `Watch` interface that the Redis server uses."""
+
+    async def __aenter__(self) -> Self: ...
+
+    async def __aexit__(self, *_: object) -> None: ...
+
+    async def next(self, timeout: float | None = None) -> WatchEvent:
+        """Returns the next event. Raises TimedOut, DHTError."""
+
+
+class ProxiedWatch:
+    """A watch that long-polls a node. Its events carry only the first bytes of each value.
+
+    The node drops the watch when polling stops.
+    """
+
+    def __init__(self, client: DHTClient, node_id: str, what: bytes) -> None:
+        self._client, self._node_id = client, node_id
+        self._request = secrets.token_bytes(8) + what
+        self._events: deque[WatchEvent] = deque()
+        self._poll: asyncio.Task[Any] | None = None
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        if self._poll is not None:
+            await cancel_all([self._poll])
+
+    async def next(self, timeout: float | None = None) -> WatchEvent:
+        """Returns the next event. Raises TimedOut after `timeout` seconds, DHTError."""
+        try:
+            async with asyncio.timeout(timeout):
+                while not self._events:
+                    await self._receive()
+        except TimeoutError:
+            raise TimedOut("timed out waiting for a change to the watched keys") from None
+        return self._events.popleft()
+
+    async def _receive(self) -> None:
+        """Asks the node for the watch's next events and buffers them. If the caller times out, the request keeps
+        running for the next call, because the node sends each event only once."""
+        if self._poll is None:
+            query = core_of(self._client).live().query(self._node_id, CHANGES, self._request, ANSWER_S)
+            self._poll = asyncio.create_task(query, name="poll changes")
+        await asyncio.wait([self._poll])
+        poll, self._poll = self._poll, None
+        self._events.extend(WatchEvent(*event) for event in poll.result())
+
+
+def watching(client: DHTClient, proxy: str, *, key: str | None = None, prefix: str = "") -> WatchSource:
+    """Watches a key or a prefix: through the node `proxy`, or directly if `proxy` is empty."""
+    if not proxy:
+        return client.watch(key) if key is not None else client.watch(prefix=prefix)
+    return ProxiedWatch(client, proxy, b"*" + prefix.encode() if key is None else b"=" + key.encode())

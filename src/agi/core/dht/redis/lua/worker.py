@@ -1,0 +1,537 @@
+"""The sandboxed process that runs Lua scripts. The port starts it (redis/lua/runner.py).
+
+A script works on copies of its keys, which the port writes back only if the keys have not changed meanwhile. If the
+script accesses a further key, it continues as if that key were absent, only to find out which others it needs. It is
+then re-run with all of them. Chunks and tree nodes are immutable, so it simply waits while the port loads those.
+
+Each run gets a new interpreter, so scripts cannot affect each other. The process cannot open files or sockets, and the
+port kills it when a script times out.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import os
+import signal
+import sys
+from collections.abc import Callable, Sequence
+from functools import cache, lru_cache, partial
+from typing import Any, TypeAlias
+
+import msgspec
+
+from agi.core.dht import system
+from agi.core.dht.redis.datatypes.multi_key_table import MULTI_KEY
+from agi.core.dht.redis.datatypes.single_key_table import ONE_KEY
+from agi.core.dht.redis.lua.cjson_cmsgpack import NULL, Cjson, Unpacker, is_table, pack
+from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, ChunksMissing
+from agi.core.dht.redis.model.glob import glob
+from agi.core.dht.redis.model.item import Item, Until, options
+from agi.core.dht.redis.model.keyset import KeysMissing, LoadedKeys, perform
+from agi.core.dht.redis.model.values import dump, key_of, load
+from agi.core.dht.redis.resp.replies import (
+    NO_LIST,
+    PONG,
+    VERSION,
+    Pairs,
+    RedisError,
+    Status,
+    encode,
+    format_argument,
+    number_text,
+)
+
+STEPS_MAX = 20_000_000
+LUA_BYTES_MAX = 64 * 1024 * 1024
+PROCESS_BYTES_MAX = 512 * 1024 * 1024
+RUNS_MAX = 100_000
+"""The worker process is replaced after this many script runs, because each run's Lua interpreter leaks a few bytes."""
+ALARM_S = 10
+"""SIGALRM ends the process when a script runs this long, in case the port has died and cannot kill it."""
+TRIAL_CALLS = 20_000
+"""How many more commands a script may call after it has accessed a key that is not loaded."""
+COMPILED_SCRIPTS, COMPILED_BYTES_MAX = 128, 128 * 1024
+"""How many scripts stay compiled, and the size of the largest."""
+_NO_MEMORY = "not enough memory"
+_RERUN = "ERR the script will be re-run with the data that it needs"
+
+_MANY = 4000
+"""The most arguments that `redis.call` passes from Lua to Python individually. Longer commands are passed as one table,
+because Lua limits calls to a few thousand arguments."""
+_PREPARE = b"""
+local call, call_many, many, sha1hex, json, null, pack, unpack_, bits, steps, version, text, code, keys, argv = ...
+local fail, catch, compile = error, pcall, loadstring
+local function ask(...)
+  if select('#', ...) > many then return call_many({...}, select('#', ...)) end
+  return call(...)
+end
+local function checked(reply)
+  if type(reply) == 'table' and reply.err then fail(reply, 0) end
+  return reply
+end
+local function caught(ok, ...)
+  local why = ...
+  if not ok and type(why) == 'table' and type(why.err) == 'string' then return false, why.err end
+  return ok, ...
+end
+local world = {
+  KEYS = keys, ARGV = argv, bit = {}, os = {clock = os.clock}, cjson = {null = null}, _VERSION = _VERSION,
+  pcall = function(...) return caught(catch(...)) end,
+  cmsgpack = {
+    pack = function(...) return pack(...) end,
+    unpack = function(text) return unpack_(text) end,
+    unpack_one = function(text, at) return unpack_(text, 1, at or 0) end,
+    unpack_limit = function(text, most, at) return unpack_(text, most, at or 0) end,
+  },
+  redis = {
+    call = function(...) return checked(ask(...)) end,
+    pcall = function(...) return ask(...) end,
+    sha1hex = function(...)
+      if select('#', ...) ~= 1 then fail('wrong number of arguments', 0) end
+      return sha1hex(tostring(...))
+    end,
+    status_reply = function(text) return {ok = text} end,
+    error_reply = function(text) return {err = text == '' and 'ERR' or string.gsub(text, '^-', '')} end,
+    setresp = function(version) if version ~= 2 then fail('scripts support only RESP2 replies', 2) end end,
+    log = function() end, replicate_commands = function() return true end, set_repl = function() end,
+    breakpoint = function() return false end, debug = function() end,
+    LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
+    REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
+    REDIS_VERSION = version, REDIS_VERSION_NUM = 0,
+  },
+}
+for part in string.gmatch(version, '%d+') do
+  world.redis.REDIS_VERSION_NUM = world.redis.REDIS_VERSION_NUM * 256 + part
+end
+for name, run in pairs(json) do
+  world.cjson[name] = function(...) return run(...) end
+end
+for name in string.gmatch('band bor bxor bnot lshift rshift arshift rol ror bswap tobit tohex', '%a+') do
+  world.bit[name] = function(...) return bits(name, ...) end
+end
+for name in string.gmatch([[assert error getmetatable ipairs next pairs rawequal rawget rawset select setmetatable
+    tonumber tostring type unpack xpcall string table math coroutine collectgarbage gcinfo]], '%a+') do
+  world[name] = _G[name]
+end
+string.dump = nil
+local shown = {__metatable = false}
+function shown.__newindex() fail('Attempt to modify a readonly table', 2) end
+function shown.__index(_, name)
+  if world[name] == nil then
+    fail("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
+  end
+  return world[name]
+end
+for name, part in pairs(world) do
+  if type(part) == 'table' and part ~= keys and part ~= argv then
+    world[name] = setmetatable({}, {__index = part, __newindex = shown.__newindex, __metatable = false})
+  end
+end
+world._G = setmetatable({}, shown)
+function world.loadstring(text, name)
+  if string.byte(text) == 27 then return nil, 'binary chunks are not allowed' end
+  local run, wrong = compile(text, name)
+  return run and setfenv(run, world._G), wrong
+end
+function world.load(read, name)
+  local parts, part = {}, read()
+  while part and part ~= '' do
+    parts[#parts + 1], part = part, read()
+  end
+  return world.loadstring(table.concat(parts), name or '=(load)')
+end
+local run, wrong = code and setfenv(compile(code), world._G)
+if not run then run, wrong = world.loadstring(text, '@user_script') end
+if not run then return false, 'ERR Error compiling script (new function): ' .. wrong end
+debug.sethook(function() fail('the script exceeded its instruction limit', 0) end, '', steps)
+local ok, reply = catch(run)
+debug.sethook()
+return ok, reply
+"""
+
+
+class KeyCopy(msgspec.Struct, array_like=True):
+    """A key's encoded value and expiry, as exchanged between the Redis server and the process that runs Lua scripts.
+
+    Attributes:
+        until: whether the client gave the expiry as an absolute time, as with EXPIREAT.
+    """
+
+    stored: bytes | None = None
+    expires: int = 0
+    until: bool = False
+
+    @classmethod
+    def of(cls, item: Item) -> KeyCopy:
+        stored = None if item.value is None else dump(item.value)
+        return cls(stored, int(item.expires), type(item.expires) is Until)
+
+    def item(self) -> Item:
+        return Item(load(self.stored), Until(self.expires) if self.until else self.expires)
+
+
+class ScriptRequest(msgspec.Struct, array_like=True):
+    """A request for the worker process to run a Lua script, with the data that the script is known to need.
+
+    Attributes:
+        copies: the value and expiry of each key, by its name in the cluster.
+        prefix: the key prefix of the selected Redis database.
+        now: the current time in milliseconds.
+        version: the RESP version for the reply.
+        listed: the matching keys for each KEYS pattern that the script has requested.
+    """
+
+    text: bytes
+    keys: list[bytes]
+    argv: list[bytes]
+    copies: dict[str, KeyCopy]
+    prefix: str
+    now: int
+    version: int
+    only_reads: bool
+    listed: dict[bytes, list[bytes]] = {}
+
+
+class ScriptResult(msgspec.Struct, array_like=True):
+    """The outcome of one run of a script.
+
+    Attributes:
+        reply: the RESP-encoded reply.
+        missing, missing_lists: the keys and KEYS patterns to load before the script is re-run.
+        certain: how many of the first keys in `missing` it certainly needs. The others are guesses.
+        missing_pieces: if set, the script is only paused. It waits for these chunks, encoded as a map by id.
+        used: the keys that it accessed.
+        changed: the modified keys.
+        publishes: the PUBLISH commands to run after the commit.
+        spent: whether the process must be replaced. Lua is unreliable after it runs out of memory.
+    """
+
+    reply: bytes
+    missing: list[str] = []
+    changed: dict[str, KeyCopy] = {}
+    spent: bool = False
+    missing_pieces: list[bytes] = []
+    missing_lists: list[bytes] = []
+    publishes: list[list[bytes]] = []
+    certain: int = 0
+    used: set[str] = set()
+
+
+FetchChunks: TypeAlias = Callable[[list[bytes]], dict[bytes, bytes]]
+"""A function that gets chunks from the port. It returns none of them if it fails."""
+
+
+@cache
+def _compiler() -> Any:
+    from lupa import lua51  # type: ignore[import-untyped]  # an optional dependency
+
+    return lua51.LuaRuntime(encoding=None).eval(b"""
+        function(text, name)
+          local run = string.byte(text) ~= 27 and loadstring(text, name)
+          return run and string.dump(run) or nil
+        end
+    """)
+
+
+@lru_cache(COMPILED_SCRIPTS)
+def _bytecode(text: bytes, name: bytes) -> bytes | None:
+    """Compiles Lua source, which takes longer than most scripts run. Returns None if it is invalid or binary."""
+    code: bytes | None = _compiler()(text, name)
+    return code
+
+
+class _Script:
+    """One run of a script."""
+
+    def __init__(self, work: ScriptRequest, fetch: FetchChunks) -> None:
+        from lupa import lua51
+
+        self.work = work
+        self.held = LoadedKeys(work.now, work.prefix, {name: copy.item() for name, copy in work.copies.items()})
+        self.missing: list[str] = []
+        self.missing_lists: list[bytes] = []
+        self.certain = self._trial_calls = 0
+        self._fetch = fetch
+        self.wrong: RedisError | None = None
+        """A fatal error, which aborts the script even if the script catches it."""
+        self.spent = False
+        self.bytes = 0
+        self.lua = lua51.LuaRuntime(
+            encoding=None, register_eval=False, register_builtins=False, unpack_returned_tuples=True,
+            attribute_filter=_refuse, max_memory=LUA_BYTES_MAX,
+        )  # fmt: skip
+
+    def run(self) -> Any:
+        """Runs the script and returns its reply. Raises RedisError."""
+        work, table = self.work, self.lua.table_from
+        prepare = self.lua.eval(b"function(text, ...) return loadstring(text)(...) end")
+        code = _bytecode(work.text, b"@user_script") if len(work.text) <= COMPILED_BYTES_MAX else None
+        try:
+            ok, reply = prepare(
+                _bytecode(_PREPARE, b"=redis"), self._call, self._call_many, _MANY, _sha1, self._json(), NULL, _packed,
+                self._unpacked, _bits, STEPS_MAX, VERSION.encode(), work.text, code, table(work.keys), table(work.argv),
+            )  # fmt: skip
+        except MemoryError:
+            ok, reply = False, _NO_MEMORY
+        if self.wrong is not None:
+            raise self.wrong
+        if ok:
+            return self._reply(reply)
+        if is_table(reply):
+            raise RedisError(_text(reply[b"err"]))
+        message = _text(reply)
+        if _NO_MEMORY in message:
+            self.spent = True
+            message = f"{_NO_MEMORY}: a script may use at most {LUA_BYTES_MAX >> 20} MiB"
+        raise RedisError(message if message.startswith("ERR ") else f"ERR {message}")
+
+    # --- commands
+
+    def _call(self, *words: Any) -> Any:
+        try:
+            return self._to_lua(self._command(*words))
+        except RedisError as error:
+            return self.lua.table_from({b"err": str(error).encode("utf-8", "surrogateescape")})
+
+    def _call_many(self, words: Any, count: int) -> Any:
+        return self._call(*(words[at] for at in range(1, count + 1)))
+
+    def _command(self, *words: Any) -> Any:
+        if self.wrong is not None:
+            raise self.wrong
+        if not words:
+            raise RedisError("ERR Please specify at least one argument for this redis.call() call")
+        if not all(isinstance(word, bytes | int | float) and not isinstance(word, bool) for word in words):
+            raise RedisError("ERR Lua redis lib command arguments must be strings or integers")
+        name, *args = (word if isinstance(word, bytes) else number_text(float(word)) for word in words)
+        self.bytes += sum(map(len, args))
+        if self.bytes > LUA_BYTES_MAX:
+            self.wrong = RedisError(f"ERR a script may pass at most {LUA_BYTES_MAX >> 20} MiB to commands")
+            raise self.wrong
+        title = name.upper().decode("latin-1")
+        quick = _OTHERS.get(title)
+        if quick is not None:
+            return quick(self, args)
+        if title in ("PUBLISH", "SPUBLISH") and len(args) == 2:
+            self.held.publishes.append([title.encode(), *args])
+            return 0
+        command = ONE_KEY.get(title) or MULTI_KEY.get(title)
+        if command is None:
+            raise RedisError(f"ERR '{format_argument(name)}' cannot run in a script here (agi-dht docs redis)")
+        arity = command.arity
+        if len(words) != arity if arity > 0 else len(words) < -arity:
+            raise RedisError("ERR Wrong number of args calling Redis command from script")
+        if command.writes and self.work.only_reads:
+            raise RedisError("ERR Write commands are not allowed from read-only scripts.")
+        return self._perform(title, [name, *args])
+
+    def _perform(self, title: str, request: list[bytes]) -> Any:
+        self._trial_calls += bool(self.missing)
+        while self._trial_calls <= TRIAL_CALLS:
+            try:
+                return perform(self.held, title, request)
+            except KeysMissing as missing:
+                self.missing += missing.names
+                self.certain = self.certain or len(self.missing)
+                self.held.items.update((name, Item()) for name in missing.names)
+            except ChunksMissing as missing:
+                if not (found := self._fetch(CHUNK_CACHE.lacking(missing.ids))):
+                    break
+                CHUNK_CACHE.add(found, missing.ids)
+        self.wrong = RedisError(_RERUN)
+        raise self.wrong
+
+    def listed(self, pattern: bytes) -> list[bytes]:
+        """Returns the keys that match a pattern, taking the script's own writes into account."""
+        if pattern not in self.work.listed:
+            self.missing_lists = [pattern]
+            self.wrong = RedisError(_RERUN)
+            raise self.wrong
+        test, prefix = glob(pattern), self.work.prefix
+        held = {key_of(name, prefix): item for name, item in self.held.items.items()}
+        self.held.used.update(name for name in self.held.items if test.match(key_of(name, prefix)))
+        found = [key for key in self.work.listed[pattern] if key not in held]
+        return found + [key for key, item in held.items() if item.value is not None and test.match(key)]
+
+    # --- values
+
+    def _to_lua(self, reply: Any) -> Any:
+        if reply is None or reply is NO_LIST:
+            return False
+        if isinstance(reply, Status):
+            return self.lua.table_from({b"ok": reply.encode()})
+        if isinstance(reply, float):
+            return number_text(reply)
+        if type(reply) is dict or type(reply) is Pairs:
+            reply = [word for pair in (reply.items() if type(reply) is dict else reply) for word in pair]
+        if isinstance(reply, list | tuple | set):
+            return self.lua.table_from([self._to_lua(each) for each in reply])
+        return reply
+
+    def _reply(self, value: Any, depth: int = 0) -> Any:
+        if depth > 100:
+            raise RedisError("ERR reached lua stack limit")
+        if value is None or value is False:
+            return None
+        if value is True:
+            return 1
+        if isinstance(value, int | float):
+            return _integer(value)
+        if not is_table(value):
+            return value if isinstance(value, bytes) else None
+        pairs = dict(value.items())  # Replies ignore metatables.
+        if isinstance(error := pairs.get(b"err"), bytes):
+            return RedisError(_text(error))
+        if isinstance(status := pairs.get(b"ok"), bytes):
+            return Status(_text(status))
+        ends = next(at for at in itertools.count(1) if at not in pairs)
+        return [self._reply(pairs[at], depth + 1) for at in range(1, ends)]
+
+    def _json(self) -> Any:
+        """Returns the functions of `cjson`."""
+        made = Cjson(self.lua.table_from)
+        settings = {name.encode(): partial(made.configure, name) for name in made.settings}
+        return self.lua.table_from({b"encode": made.encode, b"decode": made.decode, **settings})
+
+    def _unpacked(self, packed: bytes, most: int = 0, at: int = 0) -> Any:
+        """Implements cmsgpack's unpack functions.
+
+        Returns all values or, with a limit or offset, the next offset (-1 at the end) followed by the values.
+        """
+        if most < 0 or not 0 <= at <= len(packed):
+            raise RedisError(f"ERR Invalid request to unpack {most} values from {at}")
+        unpacker = Unpacker(packed, at, self.lua.table_from)
+        found: list[Any] = []
+        while unpacker.at < len(packed) and (not (most or at) or len(found) < most):
+            found.append(unpacker.next())
+        if not (most or at):
+            return tuple(found)
+        return (unpacker.at if unpacker.at < len(packed) else -1, *found)
+
+
+def _packed(*values: Any) -> bytes:
+    return b"".join(map(pack, values))
+
+
+def _time(script: _Script, _: Sequence[bytes]) -> list[bytes]:
+    return [b"%d" % (script.work.now // 1000), b"%d" % (script.work.now % 1000 * 1000)]
+
+
+_OTHERS: dict[str, Callable[[_Script, Sequence[bytes]], Any]] = {
+    "TIME": _time,
+    "KEYS": lambda script, words: script.listed(words[0] if words else b""),
+    "SCAN": lambda script, words: [
+        b"0",
+        script.listed(options(tuple(words[1:]), "", "MATCH COUNT").get("MATCH", b"*")),
+    ],
+    "DBSIZE": lambda script, words: len(script.listed(b"*")),
+    "PING": lambda script, words: words[0] if words else PONG,
+    "ECHO": lambda script, words: words[0] if words else b"",
+}
+
+
+def _refuse(*_: object) -> Any:
+    raise AttributeError("scripts cannot access Python objects")
+
+
+def _text(value: Any) -> str:
+    return value.decode("utf-8", "surrogateescape") if isinstance(value, bytes) else str(value)
+
+
+def _integer(number: float) -> int:
+    return int(number) if abs(number) < 1 << 63 else -(1 << 63)
+
+
+def _sha1(text: bytes) -> bytes:
+    return hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()
+
+
+def _bits(name: bytes, first: float, *others: float) -> int | bytes:
+    """Implements the `bit` library, on signed 32-bit integers."""
+    number, *more = (int(each) & 0xFFFFFFFF for each in (first, *others))
+    by = more[0] & 31 if more else 0
+    for other in more if name in (b"band", b"bor", b"bxor") else ():
+        number = number & other if name == b"band" else number | other if name == b"bor" else number ^ other
+    if name == b"tohex":
+        digits = int(others[0]) if others else 8
+        shown = b"%08x" % number if digits > 0 else b"%08X" % number
+        return shown[-min(8, abs(digits)) :]
+    if name == b"bnot":
+        number ^= 0xFFFFFFFF
+    elif name == b"lshift":
+        number = number << by & 0xFFFFFFFF
+    elif name == b"rshift":
+        number >>= by
+    elif name in (b"rol", b"ror"):
+        by = by if name == b"rol" else 32 - by
+        number = (number << by | number >> 32 - by) & 0xFFFFFFFF
+    elif name == b"bswap":
+        number = int.from_bytes(number.to_bytes(4), "little")
+    elif name == b"arshift":
+        number = _signed(number) >> by & 0xFFFFFFFF
+    return _signed(number)
+
+
+def _signed(number: int) -> int:
+    return number - (1 << 32) if number >> 31 else number
+
+
+def run(work: ScriptRequest, fetch: FetchChunks = lambda _: {}) -> ScriptResult:
+    script, result = _Script(work, fetch), ScriptResult(b"")
+    try:
+        reply = script.run()
+        if not script.missing:
+            result.changed = {name: KeyCopy.of(item) for name, item in script.held.changed.items()}
+            result.publishes = script.held.publishes
+    except RedisError as error:
+        reply = error
+    except Exception as error:  # noqa: BLE001  # Any access to a Lua table may raise.
+        reply, script.spent = RedisError(f"ERR {error}"), True
+    result.reply, result.spent, result.used = encode(reply, work.version), script.spent, script.held.used
+    result.missing, result.certain, result.missing_lists = script.missing, script.certain, script.missing_lists
+    return result
+
+
+def _send(result: ScriptResult) -> None:
+    packed = msgspec.msgpack.encode(result)
+    sys.stdout.buffer.write(len(packed).to_bytes(4, "little") + packed)
+    sys.stdout.buffer.flush()
+
+
+def _receive() -> bytes:
+    """Returns the port's next message. Exits if the port has."""
+    if not (size := sys.stdin.buffer.read(4)):
+        os._exit(0)  # Lua would catch an exception.
+    return sys.stdin.buffer.read(int.from_bytes(size, "little"))
+
+
+def _fetch(ids: list[bytes]) -> dict[bytes, bytes]:
+    left_s = system.set_alarm(0)
+    _send(ScriptResult(b"", missing_pieces=ids))
+    found = msgspec.msgpack.decode(_receive(), type=dict[bytes, bytes])
+    system.set_alarm(left_s)
+    return found
+
+
+def main() -> None:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The port ignores it too.
+    os.closerange(3, 1 << 20)  # Close the sockets inherited from the port.
+    decode = msgspec.msgpack.Decoder(ScriptRequest).decode
+    run(
+        ScriptRequest(b"return redis.call('get', 'k')", [], [], {"k": KeyCopy()}, "", 0, 2, False)
+    )  # Triggers all lazy imports.
+    system.confine(PROCESS_BYTES_MAX)
+    sys.stdout.buffer.write(b"!")
+    sys.stdout.buffer.flush()
+    for runs in itertools.count(1):
+        work = decode(_receive())
+        system.set_alarm(ALARM_S)
+        result = run(work, _fetch)
+        system.set_alarm(0)
+        result.spent |= runs == RUNS_MAX
+        _send(result)
+
+
+if __name__ == "__main__":
+    main()

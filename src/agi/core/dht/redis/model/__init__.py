@@ -1,0 +1,1 @@
+"""How Redis keys and values are represented in the store."""

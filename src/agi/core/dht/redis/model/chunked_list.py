@@ -1,0 +1,251 @@
+"""Lists and streams of unbounded length. protocol/chunked_list.py defines their format.
+
+The newest members are inline in the manifest. The rest are in immutable chunks, which each process caches. A command
+that needs an uncached chunk raises `ChunksMissing` before it modifies anything, and is re-run once the chunk is loaded.
+"""
+
+from __future__ import annotations
+
+import bisect
+import os
+from collections import OrderedDict
+from collections.abc import Collection, Iterable, Iterator
+from itertools import accumulate
+
+from agi.core.dht.parts.redis_lists import LEGACY_BYTES, bytes_of
+from agi.core.dht.protocol.chunked_list import (
+    INLINE_BYTES,
+    INLINE_MEMBERS,
+    MEMBERS,
+    PIECE,
+    Segment,
+    count_of,
+    encode_chunk,
+    members_of,
+    put_in_place,
+)
+
+CHUNKS_BYTES_MAX = 64 * 1024 * 1024
+CHUNK_BYTES = 2 * 1024 * 1024
+RUNS = 64
+"""How many small chunks a long list or stream may consist of before adjacent ones are merged."""
+JOINED = 8
+"""How many adjacent small chunks of a list or stream are merged into one at a time."""
+REMOVED = 128
+"""How far ahead to search for each member when a list is matched against a newly stored chunk of its members. The
+search skips members that other clients removed while the chunk was being stored."""
+_ID_BYTES = 8
+_OBJECT_BYTES = 40
+"""The memory that Python needs for a decoded member, in addition to its bytes."""
+
+
+class ChunksMissing(Exception):  # control flow, not an error
+    """Raised when a command needs chunks of a long list or stream, or nodes of a tree, that are not cached. The caller
+    ensures that all those in `ids` are cached, and re-runs the command. `home` is the key under which they are stored,
+    if that is not the command's key."""
+
+    def __init__(self, ids: list[bytes], home: str = "") -> None:
+        super().__init__()
+        self.ids, self.home = ids, home
+
+
+class _ChunkCache:
+    """This process's LRU cache of the chunks of long lists and streams, and of the nodes of trees, by id."""
+
+    def __init__(self) -> None:
+        self._pieces: OrderedDict[bytes, tuple[int, list[bytes]]] = OrderedDict()
+        self._bytes = 0
+
+    def add(self, found: dict[bytes, bytes], needed: Collection[bytes] = ()) -> None:
+        """Caches encoded chunks. It evicts neither these nor the `needed` ones, even if they exceed its capacity."""
+        kept = sum(self.get(name) is not None for name in needed)
+        while len(self._pieces) > kept and self._bytes > CHUNKS_BYTES_MAX:
+            self._bytes -= self._pieces.popitem(last=False)[1][0]
+        for name, packed in found.items():
+            if name not in self._pieces:
+                members = members_of(packed)
+                size = len(packed) + _OBJECT_BYTES * len(members)
+                self._pieces[name] = size, members
+                self._bytes += size
+
+    def get(self, name: bytes) -> list[bytes] | None:
+        if name not in self._pieces:
+            return None
+        self._pieces.move_to_end(name)
+        return self._pieces[name][1]
+
+    def lacking(self, ids: Iterable[bytes]) -> list[bytes]:
+        return [each for each in ids if each not in self._pieces]
+
+    def packed(self, ids: Iterable[bytes]) -> dict[bytes, bytes]:
+        return {each: encode_chunk(self._pieces[each][1]) for each in ids if each in self._pieces}
+
+    def of(self, runs: Iterable[Segment]) -> list[tuple[list[bytes], int]]:
+        """Finds the members of each given segment (a consecutive part of a long list), either in the segment itself or
+        in a cached chunk.
+
+        Returns, per segment, a list that contains its members and the index at which they start. Raises ChunksMissing.
+        """
+        runs = list(runs)
+        needed = [run.id for run in runs if run.level == PIECE]
+        if self.lacking(needed):
+            raise ChunksMissing(list(dict.fromkeys(needed)))
+        return [(run.members, 0) if run.level == MEMBERS else (self._pieces[run.id][1], run.start) for run in runs]
+
+
+CHUNK_CACHE = _ChunkCache()
+
+
+class Sequence:
+    """A long list whose members are partly stored in separate chunks. It supports `len`, iteration and slices like a
+    `list[bytes]`."""
+
+    def __init__(self, runs: list[Segment]) -> None:
+        self.runs = runs
+
+    @classmethod
+    def of(cls, members: list[bytes]) -> Sequence:
+        return cls([_new_run(members)] if members else [])
+
+    def __len__(self) -> int:
+        return count_of(self.runs)
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self[:])
+
+    def __getitem__(self, places: slice) -> list[bytes]:
+        """Returns a slice of the members. Raises ChunksMissing."""
+        begin, end, _ = places.indices(len(self))
+        before, parts = 0, []
+        for run in self.runs:
+            low, high = max(0, begin - before), min(run.count, end - before)
+            if low < high:
+                parts.append((run, low, high))
+            before += run.count
+        found = CHUNK_CACHE.of(run for run, _, _ in parts)
+        return [
+            member
+            for (_, low, high), (members, first) in zip(parts, found, strict=True)
+            for member in members[first + low : first + high]
+        ]
+
+    def __setitem__(self, places: slice, members: Iterable[bytes]) -> None:
+        begin, end, _ = places.indices(len(self))
+        end, before, new = max(begin, end), 0, list(members)
+        for number, run in enumerate(self.runs):
+            if run.level == MEMBERS and before <= begin and end <= before + run.count:
+                low, high = begin - before, end - before
+                run.members = run.members[:low] + new + run.members[high:]
+                run.count = len(run.members)
+                if not run.count:
+                    del self.runs[number]
+                return
+            before += run.count
+        first, last = self._split(begin), self._split(end)
+        self.runs[first:last] = [_new_run(new)] if new else []
+
+    def _split(self, at: int) -> int:
+        """Makes list index `at` the start of a segment (a consecutive part of the list), splitting one in two if
+        necessary. Returns that segment's position among the segments."""
+        for number, run in enumerate(self.runs):
+            if at <= 0:
+                return number
+            if at < run.count:
+                rest = Segment(run.count - at, run.level, run.id, run.start + at, run.members[at:])
+                run.count, run.members = at, run.members[:at]
+                self.runs.insert(number + 1, rest)
+                return number + 1
+            at -= run.count
+        return len(self.runs)
+
+
+def _new_run(members: list[bytes]) -> Segment:
+    return Segment(len(members), MEMBERS, os.urandom(_ID_BYTES), 0, members)
+
+
+# --- chunks
+
+
+def too_large(runs: list[Segment], most: int = INLINE_MEMBERS) -> list[Segment]:
+    """Returns the segments of a list that should move into a separate chunk, to keep the list's main record (its
+    manifest) small.
+
+    Returns none while the manifest is small, which includes having at most `most` inline members.
+    """
+    inline = [run for run in runs if run.level == MEMBERS]
+    sizes = [sum(map(len, run.members)) for run in inline]
+    if sum(sizes) > INLINE_BYTES or count_of(inline) > most:
+        return [inline[sizes.index(max(sizes))]]
+    if len(runs) <= RUNS:
+        return []
+    sizes = [bytes_of(run) if run.level == PIECE else CHUNK_BYTES for run in runs]
+    if sum(JOINED * size <= CHUNK_BYTES for size in sizes) <= RUNS:
+        return []
+    cost, first = min((sum(sizes[at : at + JOINED]), at) for at in range(1, len(runs) - JOINED))
+    return runs[first : first + JOINED] if cost <= CHUNK_BYTES else []
+
+
+class NewChunks:
+    """Newly built chunks for members of a long list or stream. Once they are stored, `put_in` makes the list reference
+    them."""
+
+    def __init__(self, old: list[Segment], bound_bytes: int) -> None:
+        """Packs the members of `old`, a consecutive part of a list or stream, into chunks.
+
+        Each chunk's id ends with the first `bound_bytes` of its last member. For a stream that is the entry id, so a
+        search can skip the chunk without loading it.
+        """
+        self.packed: dict[bytes, bytes] = {}
+        self._parts: list[tuple[list[Segment], Segment]] = []
+        members = Sequence(old)[:]
+        ends = [0, *accumulate(map(len, members))]
+        begin = 0
+        while begin < len(members):
+            most = ends[-1] if len(old) > 1 else ends[begin] + CHUNK_BYTES
+            end = max(begin + 1, bisect.bisect_right(ends, most) - 1)
+            total = ends[end] - ends[begin]
+            size = len(LEGACY_BYTES) + (total // (end - begin)).bit_length()
+            name = bytes((size,)) + os.urandom(_ID_BYTES) + members[end - 1][:bound_bytes]
+            self.packed[name] = encode_chunk(members[begin:end])
+            part = Segment(end - begin, MEMBERS, old[0].id, 0, members[begin:end])
+            self._parts.append(([part] if len(old) == 1 else old, Segment(end - begin, PIECE, name)))
+            begin = end
+
+    def put_in(self, sequences: list[list[Segment]]) -> bool:
+        """Updates these lists to reference the new chunks in place of the members that the chunks were built from.
+        Returns False if none of those members is left to replace."""
+        placed = [
+            put_in_place(runs, old, new) if len(old) > 1 else _put_members(runs, old[0], new.id)
+            for runs in sequences
+            for old, new in self._parts
+        ]
+        return any(placed)
+
+
+def _put_members(runs: list[Segment], old: Segment, piece: bytes) -> bool:
+    """Replaces members that are kept in a list's main record with references to the new chunk `piece`, which holds
+    copies of them.
+
+    Other writers may have added or removed members since the chunk was built. Returns whether any member was replaced.
+    """
+    for number, run in enumerate(runs):
+        if run.level != MEMBERS or run.id != old.id:
+            continue
+        parts: list[Segment] = []
+        at = 0
+        for member in run.members:
+            try:
+                found = old.members.index(member, at, at + REMOVED)
+            except ValueError:
+                if not parts or parts[-1].level == PIECE:
+                    parts.append(Segment(0, MEMBERS, run.id, 0, []))
+                parts[-1].members.append(member)
+            else:
+                if not parts or parts[-1].level == MEMBERS or found > at:
+                    parts.append(Segment(0, PIECE, piece, found))
+                at = found + 1
+            parts[-1].count += 1
+        if at:
+            runs[number : number + 1] = parts
+            return True
+    return False

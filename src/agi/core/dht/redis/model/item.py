@@ -1,0 +1,140 @@
+"""A key's value and expiry as commands see them, and the registry of single-key commands.
+
+A command is a function of the key's `Item`, the time in milliseconds, and the arguments after the key. It modifies the
+item and returns the reply. It uses no store or clock, so it can be tested in isolation. It validates its arguments
+before it modifies anything, because an error must leave the value unchanged.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Any, NamedTuple, TypeAlias
+
+from agi.core.dht.redis.model.chunked_list import Sequence
+from agi.core.dht.redis.model.values import LARGE_FORMS, Value
+from agi.core.dht.redis.resp.replies import NO_FLOAT, NO_INTEGER, SYNTAX, WRONG_TYPE, AnyError
+
+INT_MIN, INT_MAX = -(1 << 63), (1 << 63) - 1
+
+
+class Until(int):
+    """An expiry time that the client gave as an absolute Unix time, as with EXPIREAT. It is stored as given, whereas a
+    plain `int` expiry came from a TTL and is stored as the remaining duration."""
+
+
+class Item:
+    """A key's value and expiry. `expires` is in milliseconds since the Unix epoch, or 0 for no expiry."""
+
+    __slots__ = ("changed", "expires", "value")
+
+    def __init__(self, value: Value = None, expires: int = 0) -> None:
+        self.value, self.expires, self.changed = value, expires, False
+
+    def put(self, value: Any, expires: int | None = None) -> None:
+        """Sets the value. `expires=None` keeps the expiry. An empty collection deletes the key."""
+        self.value = value if type(value) is bytes or value else None
+        self.expires = 0 if self.value is None else self.expires if expires is None else expires
+        self.changed = True
+
+    def get(self, kind: type) -> Any:
+        """Returns the value, or an empty value of this type if the key is absent. Raises WRONG_TYPE."""
+        if self.value is None:
+            return kind()
+        if type(self.value) not in (kind, Sequence if kind is list else LARGE_FORMS.get(kind)):
+            raise WRONG_TYPE
+        return self.value
+
+
+Run: TypeAlias = Callable[..., Any]
+
+
+class Command(NamedTuple):
+    """A single-key command.
+
+    Attributes:
+        arity: the number of arguments including the command name. A negative number is a minimum.
+        writes: whether it may modify the key.
+        uses_ttl: whether it reads or sets the key's expiry. Other commands preserve the expiry.
+    """
+
+    name: str
+    arity: int
+    writes: bool
+    uses_ttl: bool
+    run: Run
+
+
+ONE_KEY: dict[str, Command] = {}
+"""All single-key commands by name. The modules in redis/datatypes/ register them."""
+
+
+def command(arity: int, *, writes: bool = False, uses_ttl: bool = False, name: str = "") -> Callable[[Run], Run]:
+    """Registers a single-key command under `name`, or by default under the function's name."""
+
+    def add(run: Run) -> Run:
+        title = name or run.__name__.rstrip("_").upper()
+        ONE_KEY[title] = Command(title, arity, writes, uses_ttl, run)
+        return run
+
+    return add
+
+
+def register_query(name: str, arity: int, kind: type, find: Callable[..., Any]) -> None:
+    """Registers a read-only command that applies `find` to a value of type `kind`."""
+    command(arity, name=name)(lambda item, now, *words: find(item.get(kind), *words))
+
+
+# --- argument parsing
+
+
+def integer(word: bytes, error: AnyError = NO_INTEGER) -> int:
+    """Parses an integer as strictly as Redis: no plus sign, leading zeros or spaces. Raises `error`."""
+    digits = word.removeprefix(b"-")
+    if not digits.isdigit() or (digits[:1] == b"0" and word != b"0") or len(digits) > 19:
+        raise error
+    number = int(word)
+    if not INT_MIN <= number <= INT_MAX:
+        raise error
+    return number
+
+
+def floating(word: bytes, error: AnyError = NO_FLOAT) -> float:
+    """Parses a 64-bit float. Raises `error` if it is invalid, overflows or underflows."""
+    try:
+        number = float(word)
+    except ValueError:
+        raise error from None
+    if number != number or word != word.strip() or b"_" in word:
+        raise error
+    if (number == 0 and _NOT_ZERO.match(word)) or (abs(number) == float("inf") and b"n" not in word.lower()):
+        raise error
+    return number
+
+
+_NOT_ZERO = re.compile(rb"[^eE]*[1-9]")
+
+
+def options(words: tuple[bytes, ...], flags: str = "", values: str = "") -> dict[str, bytes]:
+    """Parses a command's options into {name: argument}. `flags` lists the space-separated names that take no argument,
+    such as NX, and `values` those that take one, such as EX. Raises Redis's syntax error."""
+    found: dict[str, bytes] = {}
+    at = 0
+    while at < len(words):
+        name = words[at].upper().decode("latin-1")
+        if name in flags.split():
+            found[name] = b""
+        elif name in values.split() and at + 1 < len(words):
+            at += 1
+            found[name] = words[at]
+        else:
+            raise SYNTAX
+        at += 1
+    return found
+
+
+def part(length: int, first: int, last: int) -> slice:
+    """Converts an inclusive Redis index range to a slice. Negative indexes count from the end."""
+    first = max(0, first + length) if first < 0 else first
+    last = last + length if last < 0 else last
+    return slice(first, max(first, min(last, length - 1) + 1))

@@ -1,0 +1,152 @@
+"""The keys loaded for one atomic operation, and the registry of multi-key commands.
+
+A single-key command is a function of its item (redis/model/item.py), and a multi-key command is a function of
+`LoadedKeys`. It requests all of its keys before it modifies any. If some are not loaded, it raises `KeysMissing` and is
+re-run once they are.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from typing import Any, NamedTuple, TypeAlias
+
+from agi.core.dht.errors import AccessDenied, StorageCorrupt
+from agi.core.dht.redis.model.chunked_list import ChunksMissing
+from agi.core.dht.redis.model.item import ONE_KEY, Item, Run
+from agi.core.dht.redis.model.large_collections import LargeCollection
+from agi.core.dht.redis.model.values import name_of, sequences_in
+from agi.core.dht.redis.resp.replies import RedisError
+
+Load: TypeAlias = Callable[[list[str]], Awaitable[None]]
+"""A function that reads the named keys from the cluster and adds them to those loaded for an atomic operation."""
+
+ReadChunks: TypeAlias = Callable[[str, list[bytes]], Awaitable[None]]
+"""A function that loads the chunks or tree nodes of a value into the cache, given its key and their ids
+(redis/model/chunked_list.py)."""
+
+
+class KeysMissing(Exception):  # control flow, not an error
+    """Raised when a command needs keys that have not been read yet. The caller loads the keys in `names` and re-runs
+    the command."""
+
+    def __init__(self, names: list[str]) -> None:
+        super().__init__()
+        self.names = names
+
+
+async def _refuse(names: list[str]) -> None:
+    raise KeysMissing(names)
+
+
+class LoadedKeys:
+    """In-memory copies of the keys that a multi-key command, MULTI block or script works on. More can be added only if
+    `load` is given.
+
+    Attributes:
+        now: the current time in milliseconds.
+        prefix: the key prefix of the selected Redis database.
+        items: the value and expiry of each loaded key, by its name in the cluster.
+        publishes: the PUBLISH commands to run after the commit.
+        used: the keys that commands have accessed. The outcome does not depend on the other loaded keys.
+        has_script: whether a script has run, which raises the limits on the operation's size.
+    """
+
+    __slots__ = ("has_script", "items", "load", "now", "prefix", "publishes", "read", "used")
+
+    def __init__(
+        self, now: int, prefix: str, items: dict[str, Item], load: Load = _refuse, read: ReadChunks | None = None
+    ) -> None:
+        self.now, self.prefix, self.items, self.load, self.read = now, prefix, items, load, read
+        self.publishes: list[list[bytes]] = []
+        self.used: set[str] = set()
+        self.has_script = False
+
+    async def need(self, names: Collection[str], guessed: Iterable[str] = ()) -> None:
+        """Ensures that these keys are loaded, and the `guessed` ones too if they can be read. Raises KeysMissing, or
+        the errors of `load`."""
+        if more := [name for name in guessed if name not in self.items]:
+            with contextlib.suppress(AccessDenied, StorageCorrupt, RedisError):
+                await self.need(dict.fromkeys([*names, *more]))
+        if missing := [name for name in names if name not in self.items]:
+            await self.load(missing)
+
+    async def need_chunks(self, ids: list[bytes]) -> None:
+        """Loads the chunks or tree nodes with these ids, which belong to the loaded keys. Raises ChunkGone,
+        DHTError."""
+        assert self.read is not None
+        for name, item in self.items.items():
+            if isinstance(item.value, LargeCollection):
+                head = item.value.tree.head
+                home, own = head.home or name, [each for each in ids if each.startswith(head.id)]
+            elif named := {run.id for runs in sequences_in(item.value) for run in runs}:
+                home, own = name, [each for each in ids if each in named]
+            else:
+                continue
+            if own:
+                await self.read(home, own)
+
+    @property
+    def changed(self) -> dict[str, Item]:
+        return {name: item for name, item in self.items.items() if item.changed}
+
+    def of(self, *keys: bytes, prefix: str | None = None) -> list[Item]:
+        """Returns the loaded value and expiry of each of these Redis keys. Raises KeysMissing if any is not loaded yet,
+        and RedisError."""
+        names = [name_of(key, self.prefix if prefix is None else prefix) for key in keys]
+        if missing := [name for name in names if name not in self.items]:
+            raise KeysMissing(missing)
+        self.used.update(names)
+        return [self.items[name] for name in names]
+
+
+class MultiKeyCommand(NamedTuple):
+    """A multi-key command.
+
+    Attributes:
+        arity: the number of arguments including the command name. A negative number is a minimum.
+        places: the positions of the first and last key in the request, and the step between keys. 0 means no keys, and
+            a negative last position counts from the end.
+    """
+
+    arity: int
+    places: tuple[int, int, int]
+    writes: bool
+    run: Run
+
+
+MULTI_KEY: dict[str, MultiKeyCommand] = {}
+
+
+def multi_key_command(
+    arity: int, first: int = 0, last: int = 0, step: int = 0, *, names: str = "", writes: bool = True
+) -> Callable[[Run], Run]:
+    """Registers a multi-key command under `names`, or by default under the function's name."""
+
+    def add(run: Run) -> Run:
+        for name in names.split() or [run.__name__.rstrip("_").upper()]:
+            MULTI_KEY[name] = MultiKeyCommand(arity, (first, last, step), writes, run)
+        return run
+
+    return add
+
+
+def perform(held: LoadedKeys, title: str, request: list[bytes]) -> Any:
+    """Runs a command on the loaded keys. Raises KeysMissing, RedisError."""
+    command = ONE_KEY.get(title)
+    if command is None:
+        return MULTI_KEY[title].run(held, *request[1:])
+    (item,) = held.of(request[1])
+    return command.run(item, held.now, *request[2:])
+
+
+async def perform_with(held: LoadedKeys, title: str, request: list[bytes]) -> Any:
+    """Runs a multi-key command, loading any missing keys and chunks on demand. Raises RedisError, and the errors of
+    `load`."""
+    while True:
+        try:
+            return perform(held, title, request)
+        except KeysMissing as missing:
+            await held.need(missing.names)
+        except ChunksMissing as pieces:
+            await held.need_chunks(pieces.ids)

@@ -1,0 +1,232 @@
+"""An ordered map of bytes: a copy-on-write B+tree with subtree counts and a write buffer (parts/redis_trees.py).
+
+A write changes only the buffer, which is in the manifest. When the buffer is full, `flush` merges it into new nodes.
+Nodes are immutable and cached like the chunks of a list, and a method that needs an uncached node raises
+`ChunksMissing` before it changes anything.
+"""
+
+from __future__ import annotations
+
+import operator
+import os
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable
+from itertools import accumulate, groupby
+from typing import TypeAlias
+
+from agi.core.dht.parts.redis_trees import COUNT_BYTES, GENERATION, NAME_BYTES, TREE_ID_BYTES, TreeHead
+from agi.core.dht.protocol.chunked_list import encode_chunk
+from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, ChunksMissing
+
+NODE_BYTES = 4 * 1024
+
+Node: TypeAlias = list[bytes]
+"""A node's keys, followed by as many values. Key `i` of an inner node is a lower bound of child `i`, except that the
+first child also takes all smaller keys."""
+Pair: TypeAlias = tuple[bytes, bytes]
+Change: TypeAlias = tuple[bytes, bytes | None]
+Columns: TypeAlias = tuple[list[bytes], list[bytes]]
+
+
+def new_tree_id() -> bytes:
+    return os.urandom(TREE_ID_BYTES)
+
+
+def new_name(level: int, generation: int) -> bytes:
+    """Returns a name for a node or claim. It must be unguessable, because it grants read access to the node."""
+    start = bytes((level,)) + generation.to_bytes(GENERATION.stop - GENERATION.start)
+    return start + os.urandom(NAME_BYTES - len(start))
+
+
+def _count(ref: bytes) -> int:
+    return int.from_bytes(ref[NAME_BYTES:])
+
+
+def _total(refs: list[bytes]) -> int:
+    """Returns the sum of the counts. A count is the low end of its reference, so the names only add to higher bits."""
+    return sum(map(int.from_bytes, refs)) % (1 << 8 * COUNT_BYTES)
+
+
+def _child(node: Node, key: bytes) -> int:
+    return bisect_right(node, key, 1, len(node) // 2) - 1
+
+
+def _columns(node: Node) -> Columns:
+    return node[: len(node) // 2], node[len(node) // 2 :]
+
+
+def _apply(keys: list[bytes], values: list[bytes], changes: Iterable[Change]) -> None:
+    """Applies changes to sorted keys and their values."""
+    for key, value in changes:
+        at = bisect_left(keys, key)
+        end = at + (at < len(keys) and keys[at] == key)
+        keys[at:end], values[at:end] = ((), ()) if value is None else ((key,), (value,))
+
+
+class BTree:
+    """One version of a tree, and the changes that a command makes to it.
+
+    Attributes:
+        added: the encoded nodes that `flush` has built, by id. They must be stored before the manifest.
+        replaced: the names of the nodes that `flush` has made obsolete.
+    """
+
+    __slots__ = ("_absent", "_pinned", "added", "head", "replaced")
+
+    def __init__(self, head: TreeHead | None = None) -> None:
+        self.head = head or TreeHead(new_tree_id())
+        self.added: dict[bytes, bytes] = {}
+        self.replaced: list[bytes] = []
+        self._pinned: dict[bytes, Node] = {}
+        """The nodes used so far, so that the cache cannot evict one level while the next is loaded."""
+        self._absent: set[bytes] = set()
+        """Keys that have left the buffer because the nodes do not contain them either."""
+
+    def _nodes(self, refs: list[bytes]) -> list[Node]:
+        missing = []
+        for ref in dict.fromkeys(refs):
+            if ref not in self._pinned:
+                name = self.head.id + ref[:NAME_BYTES]
+                if (node := CHUNK_CACHE.get(name)) is None:
+                    missing.append(name)
+                else:
+                    self._pinned[ref] = node
+        if missing:
+            raise ChunksMissing(missing, self.head.home)
+        return [self._pinned[ref] for ref in refs]
+
+    def _leaves(self, keys: list[bytes]) -> list[Node]:
+        """Returns the leaf of each key. It requests the missing nodes of a whole level at once."""
+        root = self.head.root
+        if not root:
+            return [[] for _ in keys]
+        nodes = self._nodes([root] * len(keys))
+        for _ in range(root[0]):
+            refs = [node[len(node) // 2 + _child(node, key)] for node, key in zip(nodes, keys, strict=True)]
+            nodes = self._nodes(refs)
+        return nodes
+
+    def get_many(self, keys: list[bytes]) -> list[bytes | None]:
+        """Returns the value of each key. Once this has succeeded for a key, it always will, even after writes."""
+        buffer = self.head.buffer
+        found = {key: buffer[key][0] for key in keys if key in buffer}
+        stored = [key for key in keys if key not in buffer and key not in self._absent]
+        for key, leaf in zip(stored, self._leaves(stored), strict=True):
+            half = len(leaf) // 2
+            at = bisect_left(leaf, key, 0, half)
+            if at < half and leaf[at] == key:
+                found[key] = leaf[half + at]
+        return [found.get(key) for key in keys]
+
+    def put(self, key: bytes, value: bytes | None, *, exists: bool) -> None:
+        """Sets a key, or deletes it if `value` is None. It needs no node, because the caller passes `exists`."""
+        buffer = self.head.buffer
+        in_nodes = buffer[key][1] if key in buffer else exists
+        self.head.count += (value is not None) - exists
+        if value is None and not in_nodes:
+            buffer.pop(key, None)
+            self._absent.add(key)
+        else:
+            buffer[key] = value, in_nodes
+
+    def _growth_below(self, key: bytes) -> int:
+        """Returns the net number of keys below `key` that the buffer adds to those in the nodes."""
+        return sum((value is not None) - stored for each, (value, stored) in self.head.buffer.items() if each < key)
+
+    def rank(self, key: bytes) -> int:
+        """Returns the number of smaller keys."""
+        rank, ref = self._growth_below(key), self.head.root
+        while ref:
+            (node,) = self._nodes([ref])
+            half = len(node) // 2
+            if not ref[0]:
+                return rank + bisect_left(node, key, 0, half)
+            at = half + _child(node, key)
+            rank, ref = rank + _total(node[half:at]), node[at]
+        return rank
+
+    def between(self, begin: int, end: int) -> list[Pair]:
+        """Returns the entries from rank `begin` up to, but excluding, rank `end`."""
+        buffer, root = self.head.buffer, self.head.root
+        end = min(end, self.head.count)
+        if begin >= end:
+            return []
+        # The buffer shifts ranks, so read a wider range of the nodes.
+        low = begin - sum(not stored for _, stored in buffer.values())
+        high = end + sum(value is None for value, _ in buffer.values())
+        keys: list[bytes] = []
+        values, skipped = [root] if root else [], 0
+        for _ in range(root[0] + 1 if root else 0):
+            starts = list(accumulate(map(_count, values), initial=skipped))
+            first = max(0, bisect_right(starts, low) - 1)
+            nodes = self._nodes(values[first : bisect_left(starts, high)])
+            keys, values, skipped = [], [], starts[first]
+            for node in nodes:
+                keys += node[: len(node) // 2]
+                values += node[len(node) // 2 :]
+        least = keys[0] if skipped else b""
+        _apply(keys, values, sorted((key, value) for key, (value, _) in buffer.items() if key >= least))
+        skipped += self._growth_below(least)
+        wanted = slice(begin - skipped, end - skipped)
+        return list(zip(keys[wanted], values[wanted], strict=True))
+
+    def flush(self) -> None:
+        """Merges the buffer into new nodes."""
+        head = self.head
+        changes = sorted((key, value) for key, (value, _) in head.buffer.items())
+        if not changes:
+            return
+        self._leaves([key for key, _ in changes])
+        if head.root:
+            level, (keys, values) = head.root[0], self._merge(head.root, b"", changes)
+        else:
+            level, keys, values = 0, [], []
+            _apply(keys, values, changes)
+        while keys and (not level or len(keys) > 1):
+            level, (keys, values) = level + 1, self._split(keys, values, b"", level)
+        head.root, head.buffer = values[0] if values else b"", {}
+        self._absent.clear()
+
+    def _merge(self, ref: bytes, low: bytes, changes: list[Change]) -> Columns:
+        """Returns a node's entries after these changes. `low` is its lower bound.
+
+        Adjacent children that both change are split again together, which merges sparse nodes.
+        """
+        node = self._pinned[ref]
+        self.replaced.append(ref[:NAME_BYTES])
+        keys, values = _columns(node)
+        if not ref[0]:
+            _apply(keys, values, changes)
+            return keys, values
+        keys[0] = low
+        changed = {at: list(some) for at, some in groupby(changes, lambda change: _child(node, change[0]))}
+        runs = [[at for _, at in run] for _, run in groupby(enumerate(changed), lambda each: each[1] - each[0])]
+        for run in reversed(runs):
+            below: Columns = [], []
+            for at in run:
+                for column, more in zip(below, self._merge(values[at], keys[at], changed[at]), strict=True):
+                    column.extend(more)
+            old = slice(run[0], run[-1] + 1)
+            keys[old], values[old] = self._split(*below, keys[run[0]], ref[0] - 1)
+        return keys, values
+
+    def _split(self, keys: list[bytes], values: list[bytes], low: bytes, level: int) -> Columns:
+        """Builds nodes of about equal size from these entries, and returns their entries for the level above."""
+        ends = list(accumulate(map(operator.add, map(len, keys), map(len, values)), initial=0))
+        goal = ends[-1] // (ends[-1] // NODE_BYTES + 1)
+        bounds, refs, begin = [], [], 0
+        while begin < len(keys):
+            fitting = len(keys) if ends[-1] - ends[begin] <= NODE_BYTES else bisect_right(ends, ends[begin] + goal) - 1
+            end = max(fitting, begin + (2 if level else 1))
+            some = values[begin:end]
+            name = new_name(level, self.head.generation)
+            self.added[self.head.id + name] = encode_chunk(keys[begin:end] + some)
+            refs.append(name + (_total(some) if level else len(some)).to_bytes(COUNT_BYTES))
+            bounds.append(low if not begin else keys[begin] if level else _separator(keys[begin - 1], keys[begin]))
+            begin = end
+        return bounds, refs
+
+
+def _separator(left: bytes, right: bytes) -> bytes:
+    """Returns the shortest prefix of `right` that is greater than `left`, which keeps inner nodes small."""
+    return right[: bisect_left(range(len(right)), True, key=lambda length: right[:length] > left)]

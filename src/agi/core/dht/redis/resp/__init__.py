@@ -1,0 +1,1 @@
+"""RESP, the Redis wire protocol: the request parser and the reply encoder."""

@@ -1,0 +1,93 @@
+"""Serves peers that compare their Merkle trees with this node's (protocol/antientropy.py)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.protocol.antientropy import answer_nodes, answer_records, answer_root, spans_of, tokens_of
+from agi.core.dht.protocol.messages import Message
+from agi.core.dht.protocol.node_messages import (
+    ArcRead,
+    ArcReadReply,
+    TreeFetch,
+    TreeFetchReply,
+    TreeNodes,
+    TreeRecords,
+    TreeRoot,
+)
+from agi.core.dht.repair.merkle_index import MerkleIndex
+from agi.core.dht.repair.streaming import REPAIR_TRACE, StreamTurn
+from agi.core.dht.replica.node_state import NodeBase
+from agi.core.dht.replica.slow_requests import SlowRequestServer
+from agi.core.dht.ring import TOKENS
+from agi.core.dht.transport.base import Link
+from agi.core.dht.transport.sessions import PeerSession
+
+SERVING_MAX = 32
+"""Maximum number of peers' anti-entropy requests that a node serves concurrently. Further requests fail with
+Overloaded."""
+
+
+class MerkleResponder:
+    """The responding side of anti-entropy exchanges.
+
+    Attributes:
+        served: the number of exchanges that peers initiated.
+        begun_by: when each peer last initiated one.
+        settling_by: when each peer last queried ranges that differ.
+        completed_by: when each peer began the last exchange that it reported as complete.
+        stream_turn: whose repair is streaming with this node.
+    """
+
+    def __init__(self, node: NodeBase, keeper: MerkleIndex) -> None:
+        self.served = 0
+        self.begun_by: dict[str, float] = {}
+        self.completed_by: dict[str, float] = {}
+        self.settling_by: dict[str, float] = {}
+        self.stream_turn = StreamTurn(node.clock)
+        self._node = node
+        self._keeper = keeper
+        self.answers = SlowRequestServer(node, "Merkle tree requests", SERVING_MAX, self._answer)
+
+    def request(self, session: PeerSession, link: Link, message: Any) -> None:
+        """Serves a peer's request to compare Merkle trees or fetch records for anti-entropy repair."""
+        begun = self.answers.begin(session, link, message, self._node.stale(session, message.epoch))
+        if begun and not isinstance(message, TreeRoot):
+            self.settling_by[session.name] = self._node.clock.monotonic()
+
+    async def _answer(self, name: str, message: Any) -> Message:
+        keeper = self._keeper
+        if isinstance(message, TreeRoot):
+            await keeper.fold()
+            self._begun(name, message)
+            return answer_root(keeper.trees, keeper.shared(name, (message.first, message.last)), message)
+        if isinstance(message, ArcRead):
+            if not 0 <= message.first <= message.last < TOKENS:
+                raise InvalidRequest(
+                    f"a token range must be ascending and below 2^64; got {message.first}-{message.last}"
+                )
+            occupied = message.trace.startswith(REPAIR_TRACE) and not self.stream_turn.take(name)
+            keys, records, complete = await keeper.records_after((message.first, message.last), message.after)
+            return ArcReadReply(message.id, keys, records, complete, keeper.demand.busy, occupied=occupied)
+        if isinstance(message, TreeFetch):
+            tokens, replica = tokens_of(message), self._node.replica
+            promised = list(replica.promises)  # First, because accepting a record removes its promise.
+            keys, records, taken = await keeper.records_at(tokens)
+            covered = set(tokens[:taken]) if promised else ()
+            promised = [key for key in promised if replica.token_of(key) in covered]
+            return TreeFetchReply(message.id, keys, records, taken, None, promised)
+        await keeper.refresh()
+        shared = keeper.shared(name, (message.first, message.last))
+        if isinstance(message, TreeNodes):
+            return answer_nodes(keeper.trees, shared, message)
+        assert isinstance(message, TreeRecords)
+        spans = spans_of(keeper.trees, shared, message)
+        return answer_records(spans, *await keeper.listing(spans), message)
+
+    def _begun(self, name: str, message: TreeRoot) -> None:
+        self.served += 1
+        if message.completed and name in self.begun_by:
+            self.completed_by[name] = self.begun_by[name]
+        if message.ranges == len(self._keeper.partners.get(name, ())):  # Only if it covers all shared ranges.
+            self.begun_by[name] = self._node.clock.monotonic()

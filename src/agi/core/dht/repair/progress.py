@@ -1,0 +1,51 @@
+"""Estimates how far an anti-entropy exchange has got. Keys are spread evenly over tokens, so tokens measure work."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from agi.core.dht.protocol.antientropy import ExchangeReport
+from agi.core.dht.runtime.clock import Clock
+
+SHOWN_S = 1.0
+"""An exchange that ends sooner than this is never shown."""
+
+
+class RepairProgress:
+    """The progress of one exchange.
+
+    Args:
+        later: the width of the token ranges that are behind too, but are shared only with other peers.
+    """
+
+    def __init__(self, peer: str, later: int, clock: Clock) -> None:
+        self._peer = peer
+        self._later = later
+        self._clock = clock
+        self._began = clock.monotonic()
+        self._total = self._left = 0
+        self._tokens_left: Callable[[], int] = int
+        self._report = ExchangeReport()
+        self._copied_before = 0
+
+    def follow(self, report: ExchangeReport, tokens_left: Callable[[], int]) -> None:
+        """Follows the next pass of the exchange, once it has found the ranges that differ."""
+        self._copied_before += self._report.sent + self._report.received
+        self._report, self._tokens_left = report, tokens_left
+        if not self._total:
+            self._total = self._left = tokens_left()
+
+    def state(self) -> dict[str, object] | None:
+        """Returns the peer, the share of the work that is done, the number of keys copied, and the estimated seconds
+        left, which are None at first. Returns None while there is nothing to show."""
+        elapsed_s = self._clock.monotonic() - self._began
+        if not self._total or elapsed_s < SHOWN_S:
+            return None
+        self._left = min(self._left, self._tokens_left())  # Under load, a second pass starts with every range again.
+        done, left = self._total - self._left, self._left + self._later
+        return {
+            "peer": self._peer,
+            "done": round(done / (done + left), 3),
+            "keys": self._copied_before + self._report.sent + self._report.received,
+            "left_s": round(elapsed_s * left / done, 1) if done else None,
+        }

@@ -1,0 +1,97 @@
+"""The shared entry point of all commands. It ensures that the standard streams are open, and turns an error into one
+line on stderr and an exit code."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import os
+import re
+import stat
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+
+from agi.core.dht import system
+from agi.core.dht.errors import DHTError, OutcomeUnknown, Unavailable, printable
+from agi.core.dht.runtime.stdio import occupy_streams
+
+FILE = click.Path(path_type=Path)
+"""The click type for options that take a file path."""
+INTERRUPTED_EXIT_CODE = 130
+"""128 + SIGINT, as in shells."""
+_EXTRA_ADDRESSES = re.compile(r"Got unexpected extra arguments? \((\S+:\d+,? ?)+\)")
+"""Matches click's error for extra arguments that look like node addresses."""
+
+
+def run(command: click.Command, arguments: Sequence[str] | None = None, *, name: str) -> int:
+    """Runs a command and returns its exit code. errors.py defines a code for each error class; usage errors exit with
+    2.
+
+    Commands pass their identity to clients and subprocesses through environment variables, so the environment is
+    restored afterwards for callers that run several commands.
+    """
+    open_streams()
+    environment = dict(os.environ)
+    help_settings: dict[str, Any] = {"help_option_names": ["-h", "--help"], "show_default": True}
+    try:
+        # On Windows, click would expand `*`, `~` and `%NAME%` even in quoted keys and values.
+        ended = command.main(
+            arguments, prog_name=name, standalone_mode=False, windows_expand_args=False, **help_settings
+        )
+    except SystemExit as end:
+        return end.code if isinstance(end.code, int) else 0
+    except click.Abort:
+        return INTERRUPTED_EXIT_CODE
+    except click.ClickException as error:
+        if isinstance(error, click.UsageError) and _EXTRA_ADDRESSES.match(error.message):
+            advice = "Write several addresses as one word: HOST:PORT,HOST:PORT"
+            error = click.UsageError(f"{error.message}. {advice}", error.ctx)
+        error.show()
+        return error.exit_code
+    except DHTError as error:
+        few = error.answered < error.needed and isinstance(error, Unavailable | OutcomeUnknown)
+        missing = "; `agi-dht status` names the missing nodes" if few else ""
+        sys.stderr.write(f"error: {printable(str(error))}{missing}\n")
+        return error.exit_code
+    finally:
+        for variable in os.environ.keys() - environment.keys():
+            del os.environ[variable]
+        os.environ.update(environment)
+    return ended if isinstance(ended, int) else 0
+
+
+def open_streams() -> None:
+    """Connects closed standard streams to /dev/null, and prepares the terminal.
+
+    Write errors on stderr are ignored, so that the result and exit code do not depend on stderr having a reader.
+    """
+    occupy_streams()
+    system.prepare_terminal()
+    sys.stdin = sys.stdin or os.fdopen(0, "r", closefd=False)
+    sys.stdout = sys.stdout or os.fdopen(1, "w", closefd=False)
+    if sys.stderr is sys.__stderr__:  # The application has not replaced it.
+        sys.stderr = io.TextIOWrapper(
+            _BestEffortFile(2, "w", closefd=False), "utf-8", "backslashreplace", line_buffering=True
+        )
+
+
+class _BestEffortFile(io.FileIO):
+    """A file that ignores write errors."""
+
+    def write(self, data: Any) -> int:
+        left = memoryview(data).cast("B")
+        size = len(left)
+        with contextlib.suppress(OSError):
+            while left:
+                left = left[super().write(left) or size :]  # `None` means that a non-blocking file is full.
+        return size
+
+
+def signals_launcher_exit(stream: int) -> bool:
+    """Returns whether the stream is a pipe, socket or terminal, on which EOF shows that the other process is gone."""
+    mode = os.fstat(stream).st_mode
+    return stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode) or os.isatty(stream)

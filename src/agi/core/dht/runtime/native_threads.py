@@ -1,0 +1,37 @@
+"""Starts operating system threads, even if gevent has replaced threads with greenlets."""
+
+from __future__ import annotations
+
+import _thread
+import sys
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import ParamSpec, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def start_native_thread(run: Callable[[], object]) -> None:
+    """Starts a thread that the interpreter does not wait for on exit. Raises RuntimeError."""
+    monkey = sys.modules.get("gevent.monkey")
+    start = _thread.start_new_thread if monkey is None else monkey.get_original("_thread", "start_new_thread")
+    start(run, ())
+
+
+class NativeExecutor(ThreadPoolExecutor):
+    """Runs each call in a new native thread. An event loop needs it under gevent, because it never switches to the
+    greenlets that the default executor would start in its thread."""
+
+    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        future: Future[T] = Future()
+
+        def run() -> None:
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(function(*args, **kwargs))
+                except BaseException as error:  # noqa: BLE001  # Delivered through the future.
+                    future.set_exception(error)
+
+        start_native_thread(run)
+        return future

@@ -1,0 +1,55 @@
+"""Finds the rows of an index whose keys are in a range.
+
+Each block of rows is sorted by key on its own, so a range costs two binary searches per block however wide it is, and
+no sort blocks the event loop for long. Rows that were written since their block was sorted are compared one by one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left
+
+import numpy as np
+
+from agi.core.dht.search.columns import Array, grown
+
+SORT_KEYS = 2048
+"""The number of rows in a block."""
+STALE_SHARE = 64
+"""A block is sorted again once more than one in this many of its rows were written."""
+
+
+class KeyOrder:
+    """The order of `keys`, a list by row. Its owner must report every row that it writes."""
+
+    def __init__(self, keys: list[bytes]) -> None:
+        self._keys = keys
+        self._blocks: dict[int, tuple[list[bytes], Array]] = {}
+        """By first row: a block's keys in order, and their rows."""
+        self._stale = np.zeros(0, bool)
+
+    def invalidate(self, rows: Array) -> None:
+        if len(self._stale) < len(self._keys):
+            self._stale = grown(self._stale, 2 * len(self._keys))
+        self._stale[rows] = True
+
+    async def sort(self) -> None:
+        """Makes `between` cheap. It is correct either way."""
+        keys = self._keys
+        for first in range(0, len(keys), SORT_KEYS):
+            stale = self._stale[first : first + SORT_KEYS]
+            if np.count_nonzero(stale) * STALE_SHARE > SORT_KEYS:
+                rows = sorted(range(first, min(first + SORT_KEYS, len(keys))), key=keys.__getitem__)
+                self._blocks[first] = [keys[row] for row in rows], np.array(rows)
+                stale[:] = False
+                if len(keys) > SORT_KEYS:
+                    await asyncio.sleep(0)
+
+    def between(self, start: bytes, end: bytes) -> Array:
+        """Returns a mask of the rows with start <= key < end. An empty `end` means no upper bound."""
+        mask = np.zeros(len(self._keys), bool)
+        for keys, rows in self._blocks.values():
+            mask[rows[bisect_left(keys, start) : bisect_left(keys, end) if end else None]] = True
+        stale = np.flatnonzero(self._stale).tolist()
+        mask[stale] = [start <= key and (not end or key < end) for key in map(self._keys.__getitem__, stale)]
+        return mask

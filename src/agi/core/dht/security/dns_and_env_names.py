@@ -1,0 +1,29 @@
+"""Names and environment variables used with certificates.
+
+All node certificates in a cluster share one DNS name. Clients verify that name instead of an address, so nodes can
+move.
+
+>>> server_name("dht"), server_name("My_Cluster")
+('node.dht.agi-dht', 'node.x-c49d15d92c203b3d.agi-dht')
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+
+NATIVE_WIRE = "agi-dht"
+"""The ALPN id of the native protocol."""
+IDENTITY_VARIABLE = "AGI_DHT_IDENTITY"
+"""The environment variable with the path of a client's identity file, which holds its TLS key and certificate."""
+OUTSIDE_VARIABLE = "AGI_DHT_IDENTITY_OUTSIDE"
+"""The environment variable that keeps the path of the user's own identity file during a batch job, in which
+AGI_DHT_IDENTITY points to the job's. Clients use it for clusters other than the job's."""
+
+
+def server_name(cluster: str) -> str:
+    """Returns the DNS name that every node certificate of a cluster contains, and that clients verify. A cluster name
+    that is not a lower-case DNS label is hashed."""
+    if not re.fullmatch(r"(?!x-)[a-z0-9]([a-z0-9-]{0,50}[a-z0-9])?", cluster):
+        cluster = "x-" + hashlib.sha256(cluster.encode()).hexdigest()[:16]
+    return f"node.{cluster}.agi-dht"

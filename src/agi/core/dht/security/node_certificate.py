@@ -1,0 +1,98 @@
+"""A node's certificate: self-issued if the node can read the CA key, otherwise loaded from a pre-issued file."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from agi.core.dht.errors import ConfigError
+from agi.core.dht.protocol.access import NODE, Principal
+from agi.core.dht.security.authority import (
+    CA_CERTIFICATES,
+    CA_KEY,
+    EARLY,
+    NODE_DAYS,
+    file_name,
+    has_authority,
+    open_authority,
+    read_authority,
+)
+from agi.core.dht.security.certificates import authorities_in, split_identity
+from agi.core.dht.security.files import read_secret
+from agi.core.dht.security.identity import Identity
+from agi.core.dht.security.pem import certificates_in, certificates_to_pem, key_to_pem, keys_in, may_sign
+
+RENEW_AFTER_S = NODE_DAYS * 86400 / 3
+ANY_NODE = "node.pem"
+"""The file from which a node loads its key and certificate if the directory has none named after the node's id."""
+
+
+def node_identity(folder: Path, cluster: str, node_id: str, hosts: Sequence[str], *, plain: bool) -> Identity:
+    """Returns a node's identity, which renews automatically. Raises ConfigError, IdentityRefused.
+
+    Args:
+        hosts: the host names and addresses at which the node is reachable.
+        plain: whether to accept plaintext connections too, and to fall back to plaintext if TLS fails.
+    """
+    principal = Principal(cluster, NODE, node_id)
+    if has_authority(folder) or not (folder / CA_CERTIFICATES).exists():
+        open_authority(folder, cluster)
+    return Identity(_reader(folder, principal, hosts), str(folder), names=principal, plain=plain)
+
+
+def _reader(folder: Path, principal: Principal, hosts: Sequence[str]) -> Callable[[], bytes | None]:
+    """Returns a function that loads or issues the node's certificate, and returns None if it is unchanged. The files
+    may change at any time, because the directory may be mounted late."""
+    own, other, trusted = folder / f"{file_name(principal.name)}.pem", folder / ANY_NODE, folder / CA_CERTIFICATES
+    seen: object = None
+    made_at: float | None = None
+
+    def read() -> bytes | None:
+        nonlocal seen, made_at
+        now = _state(folder / CA_KEY, trusted, own, other)
+        # A certificate issued while the clock was ahead is not valid once the clock has been corrected.
+        is_fresh = made_at is None or made_at - EARLY.total_seconds() / 2 < time.time() < made_at + RENEW_AFTER_S
+        if now == seen and is_fresh:
+            return None
+        if has_authority(folder):
+            packed = read_authority(folder).issue(principal, hosts, NODE_DAYS)
+            made_at = time.time()
+        else:
+            packed = _given(own if own.exists() else other, trusted, principal)
+            made_at = None
+        seen = now
+        return packed
+
+    return read
+
+
+def _given(path: Path, trusted: Path, principal: Principal) -> bytes:
+    """Returns the key and certificate that were issued for this node in advance, as a PEM bundle. The trusted CAs come
+    from the directory's `ca.crt`, because those in the node's own file may be outdated."""
+    try:
+        packed, known = read_secret(path), trusted.read_bytes()
+    except FileNotFoundError:
+        raise ConfigError(
+            f"{trusted.parent} has no certificate for {principal}: run `agi-dht certs node {principal.name}` where "
+            f"{CA_KEY} is kept, and copy {file_name(principal.name)}.pem here"
+        ) from None
+    except OSError as error:
+        raise ConfigError(f"{error.filename}: {error.strerror or error}") from None
+    keys = b"".join(key_to_pem(key) for key in keys_in(packed, str(path)))
+    leaves = [each for each in certificates_in(packed, str(path)) if not may_sign(each)]
+    trusts = authorities_in(known, str(trusted))
+    return b"".join(split_identity(keys + certificates_to_pem([*leaves, *trusts]), str(path))[0])
+
+
+def _state(*paths: Path) -> list[tuple[int, int, int]]:
+    """Returns a fingerprint that changes whenever one of the files does."""
+    found = []
+    for path in paths:
+        try:
+            state = path.stat()
+        except OSError:
+            found.append((0, 0, 0))
+        else:
+            found.append((state.st_mtime_ns, state.st_size, state.st_ino))
+    return found

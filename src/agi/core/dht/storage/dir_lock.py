@@ -1,0 +1,28 @@
+"""Checks whether another process has locked a data directory, without needing RocksDB to be installed."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from agi.core.dht import system
+
+
+def in_use(folder: Path) -> bool:
+    """Whether another process, on this host or another, has the store open."""
+    try:
+        return system.is_locked(folder / "LOCK")
+    except OSError:  # Either there is no store yet, or opening it will report the error.
+        return False
+
+
+def is_replaced(folder: Path, lock_file: os.stat_result) -> bool:
+    """Whether the directory no longer contains this lock file, because it was emptied, moved or replaced."""
+    try:
+        if not system.DELETES_OPEN_FILES:  # Emptying the directory then leaves the lock file behind.
+            (folder / "CURRENT").stat()
+        return not os.path.samestat((folder / "LOCK").stat(), lock_file)
+    except (FileNotFoundError, NotADirectoryError):
+        return True
+    except OSError:  # A network file system may be temporarily unavailable.
+        return False

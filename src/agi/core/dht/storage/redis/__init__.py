@@ -1,0 +1,1 @@
+"""The storage backend that keeps records in a Redis server."""

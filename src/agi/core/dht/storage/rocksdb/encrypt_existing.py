@@ -1,0 +1,174 @@
+"""Encrypts the existing plaintext in a RocksDB store, incrementally and in the background.
+
+Each slice reads records and writes them back encrypted within one event loop iteration, so it cannot overwrite a newer
+write. The value file collector does the same for large records, one file at a time, so little extra space is needed.
+The plaintext versions then remain in RocksDB's files until a full compaction removes them, range by range.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import pairwise
+
+import structlog
+
+from agi.core.dht.errors import StorageCorrupt, StorageError, StorageFull
+from agi.core.dht.protocol.hints import pack_hint, unpack_hint
+from agi.core.dht.runtime.tasks import in_thread
+from agi.core.dht.storage.base import RecordStore
+from agi.core.dht.storage.encryption import RecordCipher
+from agi.core.dht.storage.rocksdb.damaged_tables import RocksDBTables
+from agi.core.dht.storage.rocksdb.engine import MIB, NO_FILL_CACHE, Engine, as_storage_error
+from agi.core.dht.storage.rocksdb.library import BottommostLevelCompaction, CompactOptions, Rdict, WriteBatch
+from agi.core.dht.storage.rocksdb.scan import walk
+from agi.core.dht.storage.rocksdb.value_files import LOST
+from agi.core.dht.storage.rocksdb.value_files import MARK as REFERENCE
+from agi.core.dht.storage.rocksdb.value_gc import ValueFileCollector
+
+_log = structlog.get_logger("agi.core.dht.storage.rocksdb.encrypt_existing")
+
+SLICE_ITEMS_MAX, SLICE_BYTES_MAX = 64, 128 * 1024
+"""A slice ends after this many records or bytes (about 0.4 ms)."""
+FULL_PAUSE_S = 15.0
+"""The backoff before retrying when the disk is full."""
+DAMAGE_PAUSE_S, DAMAGE_PAUSE_MAX_S = 1.0, 600.0
+"""The initial and maximum backoff before retrying after a damaged record."""
+COMPACTED_BYTES = 64 * MIB
+"""The approximate size of the range compacted at a time, during which the store cannot close."""
+
+
+def _compact_options() -> CompactOptions:
+    """Returns options that drop every old version. By default RocksDB may move files down without rewriting them."""
+    options = CompactOptions()
+    options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
+    return options
+
+
+_COMPACT_OPTIONS = _compact_options()
+
+
+class EncryptionPass:
+    """The background encryption pass over one open store.
+
+    Args:
+        collector: encrypts a value file's records as it copies them, then deletes the file.
+        engine: returns the open database if it is writable. Raises StorageError.
+        write: writes a batch, and reports failures to the store.
+        held: a lock that keeps the store from closing or reopening its database.
+    """
+
+    def __init__(
+        self,
+        store: RecordStore,
+        tables: RocksDBTables,
+        cipher: RecordCipher,
+        collector: ValueFileCollector,
+        engine: Callable[[], Engine],
+        write: Callable[[Engine, WriteBatch], None],
+        held: asyncio.Lock,
+    ) -> None:
+        self._store = store
+        self._tables = tables
+        self._cipher = cipher
+        self._collector = collector
+        self._engine = engine
+        self._write = write
+        self._held = held
+
+    async def run(self) -> None:
+        """Runs until no plaintext remains. It waits for damage to heal. If the store fails, the pass continues at the
+        next start."""
+        try:
+            await self._run()
+        except StorageError as error:
+            _log.warning("data_left_in_clear", error=str(error))
+        except Exception:  # noqa: BLE001  # nothing awaits this task, and the store works without it
+            _log.exception("data_left_in_clear")
+
+    async def _run(self) -> None:
+        first, pause_s = self._collector.large.files.finish(), DAMAGE_PAUSE_S
+        while self._cipher.has_work:
+            try:
+                for encrypt in (self._encrypt_records, self._encrypt_hints):
+                    position: bytes | None = b""
+                    while position is not None:
+                        began = time.perf_counter()
+                        position = encrypt(position)
+                        await asyncio.sleep(time.perf_counter() - began)  # Leave at least half of the time to requests.
+                await self._collector.sweep(first)
+                await self._compact()
+                await self._cipher.finish_pass(self._store)
+            except StorageFull:
+                await asyncio.sleep(FULL_PAUSE_S)
+            except StorageCorrupt as error:
+                _log.warning("encryption_waits_for_repair", error=error.message)
+                self._tables.note(error)
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, DAMAGE_PAUSE_MAX_S)
+            while self._tables.damaged:  # noqa: ASYNC110  # repairs are rare
+                await asyncio.sleep(DAMAGE_PAUSE_S)
+
+    def _slice(self, family: Rdict, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+        size = 0
+        for at, (name, stored) in enumerate(walk(family, start, NO_FILL_CACHE)):
+            yield name, stored
+            size += len(stored)
+            if at + 1 >= SLICE_ITEMS_MAX or size >= SLICE_BYTES_MAX:
+                return
+
+    def _encrypt_records(self, start: bytes) -> bytes | None:
+        """Encrypts one slice of the small records. Returns the start of the next slice, or None after the last."""
+        engine, cipher, writes, last = self._engine(), self._cipher, WriteBatch(raw_mode=True), None
+        for last, stored in self._slice(engine.db, start):
+            if stored.startswith(LOST):  # It may be followed by an older record, which only its repair removes.
+                raise StorageCorrupt(f"the record of key {last[8:72]!r} was in a damaged table")
+            if stored[0] != REFERENCE and cipher.wants(stored):
+                writes.put(last, cipher.encrypt(last[8:], cipher.decrypt(last[8:], stored)))
+        return self._end_slice(engine, writes, last)
+
+    def _encrypt_hints(self, start: bytes) -> bytes | None:
+        """Encrypts one slice of the hints. A corrupt hint is skipped; the node drops it when it reads it."""
+        engine, cipher, writes, last = self._engine(), self._cipher, WriteBatch(raw_mode=True), None
+        for last, packed in self._slice(engine.hints, start):
+            try:
+                hint = unpack_hint(last, packed)
+                if cipher.wants(hint.record):
+                    writes.put(last, pack_hint(cipher.encrypt_hint(cipher.decrypt_hint(hint))), engine.hints_handle)
+            except StorageCorrupt:
+                continue
+        return self._end_slice(engine, writes, last)
+
+    def _end_slice(self, engine: Engine, writes: WriteBatch, last: bytes | None) -> bytes | None:
+        if len(writes):
+            self._write(engine, writes)
+        return None if last is None else last + b"\0"
+
+    async def _compact(self) -> None:
+        """Removes the old versions from RocksDB's WAL and tables."""
+        await self._hold(Engine.flush)
+        parts = 1 + self._engine().numbers()["live_bytes"] // COMPACTED_BYTES
+        bounds = [None, *((at << 64) // parts for at in range(1, parts)), None]
+        for first, last in pairwise(bounds):
+            await self._hold(partial(_compact, first=first, last=last))
+        await self._hold(lambda engine: engine.hints.compact_range(None, None, _COMPACT_OPTIONS))
+        if self._engine().values is not None:
+            await self._hold(lambda engine: engine.with_values().compact_range(None, None, _COMPACT_OPTIONS))
+
+    async def _hold(self, work: Callable[[Engine], None]) -> None:
+        """Runs `work` on the database in a thread, while holding the lock that keeps it open."""
+        async with self._held:
+            if self._tables.damaged:  # Compactions must stay paused.
+                raise StorageCorrupt(next(iter(self._tables.damaged.values())))
+            try:
+                await in_thread(partial(work, self._engine()))
+            except Exception as error:
+                raise as_storage_error(error, "cannot compact the store") from error
+
+
+def _compact(engine: Engine, first: int | None, last: int | None) -> None:
+    """Compacts the records between two tokens."""
+    start, end = (None if token is None else token.to_bytes(8, "big") for token in (first, last))
+    engine.db.compact_range(start, end, _COMPACT_OPTIONS)

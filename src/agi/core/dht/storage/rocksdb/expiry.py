@@ -1,0 +1,94 @@
+"""The expiry index of a RocksDB store, which finds expired records in order of expiry.
+
+The `expiry` column family has an entry for each record with a TTL. Entries of overwritten records are dropped lazily,
+when a scan encounters them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+from agi.core.dht.errors import StorageError
+from agi.core.dht.protocol.record import FLAGS, HEADER, SHRUNK
+from agi.core.dht.storage.rocksdb.engine import MIB, Engine
+from agi.core.dht.storage.rocksdb.library import WriteBatch
+from agi.core.dht.storage.rocksdb.scan import CHUNK_ITEMS_MAX, walk
+
+STALE_MAX = 1024
+"""One `expired` call checks and drops at most this many stale entries beyond its limit."""
+TURN_BYTES, BYTES_MAX = 4 * MIB, 256 * MIB
+"""How many bytes of records `expired` reads per event loop iteration, and per call. The next call resumes there."""
+
+
+class Expiry:
+    """The expiry index of one open store.
+
+    Args:
+        readable: returns the open database. Raises StorageError.
+        writable: like `readable`, but also raises if the store rejects writes.
+        headers: returns at least the headers of the given keys' records.
+        write: writes a batch, and reports failures to the store.
+
+    Attributes:
+        floor: a lower bound on all entries, where scans start.
+    """
+
+    def __init__(
+        self,
+        readable: Callable[[], Engine],
+        writable: Callable[[], Engine],
+        headers: Callable[[Sequence[bytes]], list[bytes | None]],
+        write: Callable[[Engine, WriteBatch], None],
+    ) -> None:
+        self._readable = readable
+        self._writable = writable
+        self._headers = headers
+        self._write = write
+        self.floor = b""
+
+    async def expired(self, before_ms: int, limit: int) -> list[tuple[bytes, bytes]]:
+        """Implements `RecordStore.expired`."""
+        found: list[tuple[bytes, bytes]] = []
+        bound = before_ms.to_bytes(8, "big")
+        start = self.floor
+        left, room = limit + STALE_MAX, BYTES_MAX
+        while left > 0 and room > 0:
+            stale: list[bytes] = []
+            after = None
+            met = size = 0
+            for met, (entry, _value) in enumerate(walk(self._readable().expiry, start)):
+                if met >= CHUNK_ITEMS_MAX or size >= TURN_BYTES or entry[:8] >= bound or len(found) >= limit:
+                    after = entry
+                    break
+                key = entry[8:]
+                record = self._headers((key,))[0]
+                size += len(record or b"")
+                if record is not None and record[32:40] == entry[:8] and not record[FLAGS] & SHRUNK:
+                    found.append((key, record[:HEADER]))
+                else:
+                    stale.append(entry)
+            if not found and stale and self.floor == start:
+                # The next call then starts after the entries deleted here.
+                self.floor = stale[-1] + b"\0" if after is None else after
+            self._drop(stale)
+            if after is None or after[:8] >= bound or len(found) >= limit:
+                break
+            start = after
+            left -= met
+            room -= size
+            await asyncio.sleep(0)
+        return found
+
+    def _drop(self, entries: list[bytes]) -> None:
+        """Deletes stale entries, unless the store is rejecting writes."""
+        if not entries:
+            return
+        try:
+            engine = self._writable()
+        except StorageError:
+            return
+        writes = WriteBatch(raw_mode=True)
+        for entry in entries:
+            writes.delete(entry, engine.expiry_handle)
+        self._write(engine, writes)

@@ -1,0 +1,50 @@
+"""Node metadata, such as the node's identity, in a RocksDB store. It can be read without opening the store."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import xxhash
+
+from agi.core.dht.errors import StorageCorrupt
+from agi.core.dht.storage.rocksdb.engine import META, as_storage_error
+from agi.core.dht.storage.rocksdb.library import AccessType, Options, Rdict
+
+
+def stored_name(name: str) -> bytes:
+    return b"named:" + name.encode()
+
+
+def pack_meta(value: bytes) -> bytes:
+    return xxhash.xxh3_64_digest(value) + value
+
+
+def unpack_meta(name: str, stored: bytes | None) -> bytes | None:
+    """Decodes the result of `pack_meta`, passing None through. Raises StorageCorrupt."""
+    if stored is None:
+        return None
+    value = bytes(stored[8:])
+    if pack_meta(value) != stored:
+        raise StorageCorrupt(f"the node's metadata item {name!r} fails its checksum")
+    return value
+
+
+def read_meta(folder: Path, names: Sequence[str]) -> list[bytes | None]:
+    """Reads metadata from a data directory without locking it. Raises StorageError.
+
+    A node may have the directory open at the same time, on this host or another.
+    """
+    try:
+        options = Options(raw_mode=True)
+        access = AccessType.read_only(False)
+        database = Rdict(str(folder), options, column_families={META: options}, access_type=access)
+        try:
+            meta = database.get_column_family(META)
+            stored = [meta.get(stored_name(name)) for name in names]
+            meta.close()
+        finally:
+            database.close()
+    except Exception as error:
+        raise as_storage_error(error, f"cannot read {folder}", opening=True) from error
+    return [unpack_meta(name, value) for name, value in zip(names, stored, strict=True)]

@@ -1,0 +1,139 @@
+"""A store that reads a data directory as it was when it was opened, and changes no file.
+
+A node writes even when it only serves reads: it counts its starts, and a read may run a consensus round to expire a
+value or resolve a write intent. Those writes go to an in-memory overlay, so the usual read rules apply unchanged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import threading
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from agi.core.dht.errors import FolderUnusable, StorageClosed, StorageError
+from agi.core.dht.storage import data_keys
+from agi.core.dht.storage.base import Page, RecordBatch, WalSync
+from agi.core.dht.storage.rocksdb.engine import Engine, as_storage_error
+from agi.core.dht.storage.rocksdb.large_records import LargeRecords
+from agi.core.dht.storage.rocksdb.manifest import manifest_of
+from agi.core.dht.storage.rocksdb.store import RocksStore
+from agi.core.dht.storage.rocksdb.unreplicated import open_complete
+from agi.core.dht.storage.rocksdb.value_files import MARK
+
+OPEN_ATTEMPTS = 10
+
+
+class SnapshotStore(RocksStore):
+    """A read-only view of a data directory. It takes no lock, so any number of processes and hosts can have one."""
+
+    def __init__(self, path: Path, token_of: Callable[[bytes], bytes], cache_size_mb: int) -> None:
+        super().__init__(path, token_of, wal_sync=WalSync.NONE, cache_size_mb=cache_size_mb)
+        self.checkpoints = self.tables = None
+        self._records: dict[bytes, bytes] = {}
+        self._meta: dict[str, bytes] = {}
+        self._files_lock = threading.Lock()
+
+    async def open(self) -> None:
+        if self._engine is not None:
+            return
+        engine, self._large = self._open_consistently()
+        self._engine = engine
+        self._loop, self._refusal = asyncio.get_running_loop(), StorageError("the store is open read-only")
+        try:
+            self._count.estimate(engine)
+            await data_keys.refuse_encrypted(self)
+        except BaseException:
+            self._engine = None
+            engine.close_failed()
+            raise
+
+    def _open_consistently(self) -> tuple[Engine, LargeRecords]:
+        """Retries if a writer flushed meanwhile, because it may have deleted a log before the log was replayed.
+
+        A writer also deletes value files, which the MANIFEST does not show, so only a repeated error is raised.
+        """
+        failure = ""
+        for _ in range(OPEN_ATTEMPTS):
+            before = self._manifest_position()
+            try:
+                engine, large = self._open_files()
+            except StorageError as error:
+                if self._manifest_position() == before and error.message == failure:
+                    raise
+                failure = error.message
+                continue
+            if self._manifest_position() == before:
+                return engine, large
+            engine.close_failed()
+        raise FolderUnusable(f"{self._folder} changes too quickly to be opened read-only; open it without read_only")
+
+    def _open_files(self) -> tuple[Engine, LargeRecords]:
+        return open_complete(self._folder, self._block_cache_bytes, read_only=True)
+
+    def _manifest_position(self) -> tuple[Path, int] | None:
+        try:
+            manifest = manifest_of(self._folder)
+            return manifest, manifest.stat().st_size
+        except OSError:  # Opening the database reports it.
+            return None
+
+    async def close(self) -> None:
+        engine, self._engine = self._engine, None
+        if engine is not None:
+            self._refusal = StorageClosed("the store is closed")
+            with self._files_lock:
+                self._large.files.close()
+            engine.close_failed()
+            self._cache.clear()
+
+    def stored(self, key: bytes) -> bytes | None:
+        """Returns a key's verified record from the directory, ignoring the overlay. May be called from any thread."""
+        try:
+            record = self._open_engine().get(self._token_of(key) + key)
+        except Exception as error:
+            raise as_storage_error(error, "a read failed") from error
+        if record is None:
+            return None
+        return self._verify(key, self._read_large(key, record) if record[0] == MARK else record)
+
+    def _read_large(self, key: bytes, reference: bytes, length: int | None = None) -> bytes:
+        with self._files_lock:  # Opening one value file may close another.
+            self._open_engine()
+            return super()._read_large(key, reference, length)
+
+    # --- the overlay
+
+    def write(self, batch: RecordBatch) -> None:
+        self._records.update(batch.records)  # The acceptor keeps its promises in memory anyway.
+
+    def _overlaid(self, keys: Sequence[bytes], found: list[bytes | None]) -> list[bytes | None]:
+        if not self._records:
+            return found
+        return [self._records.get(key, record) for key, record in zip(keys, found, strict=False)]
+
+    def read(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        return self._overlaid(keys, super().read(keys))
+
+    def headers(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        return self._overlaid(keys, super().headers(keys))
+
+    def read_within(self, keys: Sequence[bytes], bytes_max: int) -> list[bytes | None]:
+        return self._overlaid(keys, super().read_within(keys, bytes_max))
+
+    async def scan(self, start: bytes, end: bytes | None, limit: int, bytes_max: int, *, reverse: bool = False) -> Page:
+        page = await super().scan(start, end, limit, bytes_max, reverse=reverse)
+        if not self._records:
+            return page
+        return dataclasses.replace(page, items=[(key, self._records.get(key, record)) for key, record in page.items])
+
+    async def get_meta(self, name: str) -> bytes | None:
+        return self._meta[name] if name in self._meta else await super().get_meta(name)
+
+    async def put_meta(self, name: str, value: bytes) -> None:
+        self._meta[name] = value
+
+    @property
+    def can_sync(self) -> bool:
+        return False

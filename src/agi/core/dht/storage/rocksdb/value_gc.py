@@ -1,0 +1,292 @@
+"""Garbage collection of value files: frees the space of large records that were overwritten, deleted or expired.
+
+Garbage is not tracked exactly, because every small write would then have to look up the value that it replaces. Instead
+the collector inspects the files in rotation, and checks whether RocksDB still references each record. If at most half
+of a file is live, the collector copies the live records to the active file, re-encrypting them if necessary, and
+deletes the old file. An idle store also collects files that are mostly live, and a full one shortens a file while it
+copies from its end, so that it needs little free space.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+import structlog
+
+from agi.core.dht.errors import StorageError, StorageFull
+from agi.core.dht.runtime.tasks import in_thread
+from agi.core.dht.storage.rocksdb.engine import Engine, as_storage_error, get
+from agi.core.dht.storage.rocksdb.large_records import LargeRecords, parts
+from agi.core.dht.storage.rocksdb.library import WriteBatch
+from agi.core.dht.storage.rocksdb.scan import walk
+from agi.core.dht.storage.rocksdb.value_files import REFERENCE_BYTES, START, length_of, number_of
+
+if TYPE_CHECKING:
+    from agi.core.dht.storage.encryption import RecordCipher
+
+_log = structlog.get_logger("agi.core.dht.storage.rocksdb.value_gc")
+
+CHECK_S = 60.0
+"""The interval between collection rounds while no new value file is started."""
+INSPECTED_MAX = 4
+"""The maximum number of files inspected per round. With fewer, the store could grow faster than garbage is found."""
+FREED_MAX = 2
+"""How many files a round frees per new file. Each was at most half live, so this offsets the new file's size."""
+LOOKUP_ITEMS, COPY_BYTES = 64, 256 * 1024
+"""The collector yields to the event loop after this many lookups, or bytes copied."""
+IDLE_SHARE, SHORT_SHARE = 5, 8
+"""An idle store collects a file if that frees its size divided by IDLE_SHARE, and a full store by SHORT_SHARE."""
+CUT_SHARE = 32
+"""A full store shortens a file each time it has copied the target file size divided by this."""
+
+
+class ValueFileCollector:
+    """Garbage-collects the value files of one open store.
+
+    Args:
+        readable: returns the open database. Raises StorageError.
+        writable: like `readable`, but also raises if the store rejects writes.
+        write: writes a batch, and reports failures to the store.
+        synced: syncs all earlier writes to disk.
+        held: a lock that keeps the store from being closed or checkpointed.
+        cipher: encrypts the store's records.
+        short: returns whether the store is rejecting values for lack of space.
+    """
+
+    def __init__(
+        self,
+        large: LargeRecords,
+        readable: Callable[[], Engine],
+        writable: Callable[[], Engine],
+        write: Callable[[Engine, WriteBatch], None],
+        synced: Callable[[], Awaitable[None]],
+        held: asyncio.Lock,
+        cipher: RecordCipher | None,
+        short: Callable[[], bool],
+    ) -> None:
+        self.large = large
+        self._files = large.files
+        self._readable = readable
+        self._writable = writable
+        self._write = write
+        self._synced = synced
+        self._held = held
+        self._cipher = cipher
+        self._short = short
+        self._owed = asyncio.Semaphore(0)
+        self._idle = False
+        self._seen: dict[int, tuple[int, ...]] = {}
+        """The result of `_state` when each file was last inspected."""
+
+    def wake(self) -> None:
+        """Schedules one more round, because a new file was started or the disk is full.
+
+        Requests accumulate: a busy node may start several files before a round runs, and if they shared one round, the
+        disk would fill up.
+        """
+        self._owed.release()
+
+    def hurry(self) -> None:
+        """Schedules a round, unless one is already pending."""
+        if self._owed.locked():
+            self._owed.release()
+
+    async def run(self) -> None:
+        """Runs collection rounds until cancelled."""
+        while True:
+            try:
+                await asyncio.wait_for(self._owed.acquire(), CHECK_S)
+                self._idle = False
+            except TimeoutError:
+                self._idle = True
+            try:
+                await self._run_round(sys.maxsize if self._idle else FREED_MAX)
+                if self._idle or self._short():
+                    await self._collect_active_file()
+            except (StorageError, OSError) as error:
+                _log.debug("cannot_collect", error=str(error))
+
+    async def _run_round(self, enough: int) -> None:
+        inspected: set[int] = set()
+        freed = 0
+        while (freed < enough and len(inspected) < INSPECTED_MAX) or self._is_full():
+            if (number := self._next(inspected)) is None:
+                return
+            inspected.add(number)
+            try:
+                if await self.collect(number, self._used_max(number)):
+                    inspected.discard(number)
+                    freed += 1
+            except StorageFull as error:  # Another file may be all garbage, which needs no space to collect.
+                _log.debug("no_room_to_collect", file=number, error=str(error))
+            except StorageError as error:
+                _log.warning("space_not_freed", file=number, error=str(error))
+                self._files.live[number] = self._files.file_bytes  # Stop choosing this file first.
+
+    async def _collect_active_file(self) -> None:
+        """Closes and collects the active file if it holds half a full file's worth of garbage, or less on a full disk.
+
+        Otherwise an emptied store would keep that file until more large records are written.
+        """
+        number, size = self._files.newest, self._files.written
+        state = self._state()
+        least = max(size // SHORT_SHARE, self._cut_bytes) if self._short() else self._files.file_bytes // 2
+        if size < least or number not in self._files.live or self._seen.get(number) == state:
+            return
+        used = sum(length_of(reference) for _, reference in await self._used(number))
+        self._seen[number] = state
+        if size - used >= least and number == self._files.newest:
+            self._files.finish()
+            await self.collect(number, sys.maxsize)
+
+    def _state(self) -> tuple[int, ...]:
+        """Everything that decides whether a file is worth collecting, with the database's sequence number first."""
+        return self._readable().db.latest_sequence_number(), self._idle, self._short()
+
+    @property
+    def _cut_bytes(self) -> int:
+        return self._files.file_bytes // CUT_SHARE
+
+    def _used_max(self, number: int) -> int:
+        """The maximum number of live bytes at which a file is worth collecting. Small files are merged unless the disk
+        is full. Copying from a file that a snapshot shares frees nothing."""
+        size, half = self._files.size_of(number), self._files.file_bytes // 2
+        if self._short():
+            return 0 if self._files.is_shared(number) else size - size // SHORT_SHARE
+        return max(half, size - size // IDLE_SHARE) if self._idle and not self._files.is_shared(number) else half
+
+    def _is_full(self) -> bool:
+        if self._short():
+            return True
+        try:
+            self._writable()
+        except StorageError as error:
+            return isinstance(error, StorageFull)
+        return False
+
+    def _next(self, inspected: set[int]) -> int | None:
+        """Picks the file with the least live data if it is worth collecting, or else the least recently inspected.
+
+        A file is skipped if nothing has changed since it was last inspected.
+        """
+        live, seen, state = self._files.live, self._seen, self._state()
+        others = [number for number in live if number != self._files.newest and number not in inspected]
+        others = [number for number in others if seen.get(number) != state]
+        if not others:
+            return None
+        emptiest = min(others, key=live.__getitem__)
+        if live[emptiest] <= self._used_max(emptiest):
+            return emptiest
+        return min(others, key=lambda number: seen.get(number, ()))
+
+    async def collect(self, number: int, used_max: int) -> bool:
+        """Collects a file if it has at most `used_max` live bytes. Returns whether it did. Raises StorageError."""
+        try:
+            return await self._collect(number, used_max)
+        except Exception as error:
+            raise as_storage_error(error, "cannot free the space of a value file") from error
+
+    async def _collect(self, number: int, used_max: int) -> bool:
+        state = self._state()
+        used = await self._used(number)
+        size = sum(length_of(reference) for _, reference in used)
+        if number not in self._files.live:
+            return True
+        self._files.live[number], self._seen[number] = size, state
+        if size > used_max:
+            return False
+        copies = bool(used)
+        while used:
+            await self._copy(used, self._cut_bytes if self._short() else sys.maxsize)
+            if used:
+                await self._synced()
+                async with self._held:
+                    self._writable()  # As below.
+                    self._files.cut_after(used[-1][1])
+        await self._synced()  # No reference to the old file may survive a power failure.
+        if copies:
+            self._writable()  # Raises after a failed write, since the WAL may then lack the copies.
+        async with self._held:
+            self._files.forget_file(number)
+            self._files.live[number] = 0  # Keep the file scheduled until its entries in `values` are deleted.
+            await in_thread(partial(self._files.delete, number))
+            writes = WriteBatch(raw_mode=True)
+            engine = self._writable()
+            writes.delete_range(number.to_bytes(4, "big"), (number + 1).to_bytes(4, "big"), engine.values_handle)
+            self._write(engine, writes)
+            self._files.live.pop(number, None)
+            self._seen.pop(number, None)
+        return True
+
+    async def sweep(self, first: int) -> None:
+        """Collects every file numbered below `first`, and drops the undo data (previous records) from `values`."""
+        end = self._files.end
+        await self._synced()
+        following: bytes | None = START if self._readable().values is not None else None
+        while following is not None:
+            engine, writes = self._writable(), WriteBatch(raw_mode=True)
+            start, following, size = following, None, 0
+            for at, (position, entry) in enumerate(walk(engine.with_values(), start)):
+                if position >= end:
+                    break
+                if at == LOOKUP_ITEMS or size >= COPY_BYTES:
+                    following = position
+                    break
+                size += len(entry)
+                self.large.drop_undo_data(engine, writes, position, entry)
+            if len(writes):
+                self._write(engine, writes)
+            await asyncio.sleep(0)
+        for number in [number for number in self._files.live if number < first]:
+            await self.collect(number, sys.maxsize)
+
+    async def _used(self, number: int) -> list[tuple[bytes, bytes]]:
+        """Returns (RocksDB key, reference) for each live record in a file.
+
+        Also drops bulky undo data from `values`, which exists because earlier versions stored large records inline.
+        """
+        used: list[tuple[bytes, bytes]] = []
+        synced = self._files.synced
+        following: bytes | None = number.to_bytes(4, "big")
+        while following is not None:
+            engine, writes = self._readable(), WriteBatch(raw_mode=True)
+            start, following, size = following, None, 0
+            # Do not keep the iterator in a variable: it would hold the directory lock while other tasks run.
+            for at, (position, entry) in enumerate(walk(engine.with_values(), start)):
+                if number_of(position) != number:
+                    break
+                if at == LOOKUP_ITEMS or size >= COPY_BYTES:
+                    following = position
+                    break
+                size += len(entry)
+                (place, _, before), reference = parts(entry), entry[:REFERENCE_BYTES]
+                if get(engine.db, place) == reference:
+                    used.append((place, reference))
+                if len(before) > REFERENCE_BYTES and position < synced:
+                    self.large.drop_undo_data(engine, writes, position, entry)
+            if len(writes) and not self._is_full():
+                self._write(self._writable(), writes)
+            await asyncio.sleep(0)
+        return used
+
+    async def _copy(self, used: list[tuple[bytes, bytes]], bytes_max: int) -> None:
+        """Copies about `bytes_max` of records from the end of `used`, and removes them from it."""
+        while used and bytes_max > 0:
+            began, size = time.perf_counter(), 0
+            engine, writes = self._writable(), WriteBatch(raw_mode=True)
+            while used and size < min(COPY_BYTES, bytes_max):
+                place, reference = used.pop()
+                if engine.db.get(place) == reference:  # It has not been overwritten meanwhile.
+                    key, stored = place[8:], self._files.read(reference)
+                    if self._cipher is not None and self._cipher.wants(stored):
+                        stored = self._cipher.encrypt(key, self._cipher.decrypt(key, stored))
+                    self.large.put(engine, writes, place, stored)
+                    size += length_of(reference)
+            self._write(engine, writes)
+            bytes_max -= size
+            await asyncio.sleep(time.perf_counter() - began)  # Leave at least half of the time to requests.

@@ -1,0 +1,97 @@
+"""The services that macOS and Windows provide in the same way. system/linux.py documents them."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+from collections.abc import Callable, Collection, Iterator, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import asyncio
+
+LINUX_ONLY: Mapping[str, str] = dict.fromkeys(
+    ("agi-dht launch", "dht.node.numa", "dht.shared.prefixes", "the UCX transport"), "Linux"
+)
+_LOOPBACK = "127.0.0.1"
+
+
+def boot_id() -> str:
+    return socket.gethostname()
+
+
+def allowed_cpus() -> set[int]:
+    return set(range(os.cpu_count() or 1))
+
+
+def set_cpus(cpus: Collection[int]) -> None:
+    """Threads are not pinned here."""
+
+
+def tune_malloc(options: Mapping[int, int]) -> None:
+    """There is no glibc here."""
+
+
+def allocate(file: int, offset: int, length: int) -> None:
+    os.ftruncate(file, offset + length)
+
+
+def scratch_parent() -> str | None:
+    return None
+
+
+@contextlib.contextmanager
+def secret_as_file(content: bytes) -> Iterator[str]:
+    """The file is on disk for a moment, in a private directory."""
+    import tempfile
+
+    with tempfile.TemporaryDirectory(prefix="agi-dht-") as folder:
+        path = Path(folder, "key")
+        path.write_bytes(content)
+        yield str(path)
+
+
+def interface_addresses() -> list[tuple[str, str]]:
+    """Only `agi-dht launch` needs them."""
+    return []
+
+
+def reserve_port() -> tuple[int, socket.socket]:
+    held = _loopback_socket()
+    return held.getsockname()[1], held
+
+
+def hand_over_port(held: socket.socket) -> None:
+    """Ends the reservation, because a second socket on the port could get the node's connections."""
+    held.close()
+
+
+def moved_bytes(sock: socket.socket | None) -> int:
+    return 0
+
+
+def add_inner_port(add_port: Callable[[str], int]) -> str:
+    return str(add_port(f"{_LOOPBACK}:0"))
+
+
+def inner_socket() -> tuple[socket.socket, str]:
+    sock = _loopback_socket()
+    return sock, f"{_LOOPBACK}:{sock.getsockname()[1]}"
+
+
+async def connect_inner(
+    loop: asyncio.AbstractEventLoop, protocol: Callable[[], asyncio.Protocol], sock: socket.socket, address: str
+) -> None:
+    await loop.sock_connect(sock, (_LOOPBACK, int(address)))
+    await loop.create_connection(protocol, sock=sock)
+
+
+def _loopback_socket() -> socket.socket:
+    with contextlib.ExitStack() as on_error:
+        sock = on_error.enter_context(socket.socket(proto=socket.IPPROTO_TCP))  # asyncio then sets TCP_NODELAY.
+        sock.setblocking(False)
+        sock.bind((_LOOPBACK, 0))
+        on_error.pop_all()
+    return sock

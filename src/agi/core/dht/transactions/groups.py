@@ -1,0 +1,217 @@
+"""Group commit: one client's transactions on the same keys share an attempt, instead of conflicting with each other.
+
+A transaction that needs a key which its own client is writing waits in a queue. Once their keys are free, queued
+transactions with overlapping keys form a group. Their functions run in order, each in its caller's task or thread, and
+each sees the writes of those before it. One attempt then commits them all, so the nodes see a single transaction.
+
+No member returns or raises before that attempt has succeeded (X10).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Collection
+from typing import TypeAlias
+
+from agi.core.dht.errors import ClockSkew, DHTError, OutcomeUnknown
+from agi.core.dht.transactions.attempt import KEYS_MAX, Attempt, Conflict, NewValue, StepRunner
+
+Writes: TypeAlias = dict[bytes, NewValue]
+
+GROUP_KEYS_MAX = KEYS_MAX * 3 // 4
+"""The most keys with which a group starts. It leaves room for those that its functions have not named yet."""
+GROUP_CALLS_MAX = 256
+FUNCTION_S = 0.05
+"""How long a function may take in a group, not counting its reads. Once the first function has returned, the others
+must start within this time."""
+TURN_MAX_S = 2.0
+"""How long a function may take in a group, including its reads."""
+SCRIPTS_S = 0.5
+"""How much later a group's functions may start because earlier ones have waited for Redis scripts."""
+
+
+class RunAlone(Exception):
+    """None of the member's writes were committed, and it must run again outside any group."""
+
+
+class GroupMember:
+    """One run of a transaction that waits for a group or belongs to one.
+
+    Attributes:
+        losses: how many conflicts it has lost. After one, its group locks the keys.
+        least: the lowest `since` for the attempt.
+        called: set when its function may run, or when the group has failed before that.
+        attempt, earlier: once its function may run, the group's attempt and the writes of the earlier members.
+        writes: receives its function's writes.
+        ended, failure: the group's outcome. `failure` is None if it succeeded.
+        detached: whether it was first and too slow, and now owns the attempt.
+        reads, read_s: how many of its reads are in flight, and how long the finished ones took.
+        script_s: the part of `read_s` that the Redis port spent on running commands and scripts.
+    """
+
+    __slots__ = (
+        "attempt", "called", "detached", "earlier", "ended", "failure", "keys", "least", "losses", "read_s", "reads",
+        "script_s", "until", "writes",
+    )  # fmt: skip
+
+    def __init__(self, keys: Collection[bytes], until: float, least: int, losses: int) -> None:
+        self.keys, self.until, self.least, self.losses = [*keys], until, least, losses
+        self.called, self.ended = asyncio.Event(), asyncio.Event()
+        self.attempt: Attempt | None = None
+        self.earlier: Writes = {}
+        self.writes: asyncio.Future[Writes] = asyncio.get_running_loop().create_future()
+        self.failure: Exception | None = None
+        self.detached = False
+        self.reads, self.read_s, self.script_s = 0, 0.0, 0.0
+
+    def leave(self) -> None:
+        """Withdraws, unless the group already has the member's writes."""
+        if not self.writes.done():
+            self.writes.set_result({})
+
+    def end(self, failure: Exception | None) -> None:
+        self.failure = failure
+        self.called.set()
+        self.ended.set()
+
+
+class GroupQueue:
+    """Tracks the keys that one client's transactions are writing, and forms groups of those that wait for them.
+
+    Args:
+        new_attempt: returns an attempt with this lowest `since` and this deadline.
+
+    Attributes:
+        combined: the number of transactions that needed no attempt of their own.
+        locks_at_once: whether a group, like a single transaction, requests all locks at once after its first conflict.
+    """
+
+    def __init__(self, steps: StepRunner, new_attempt: Callable[[int, float], Attempt]) -> None:
+        self._steps = steps
+        self._new_attempt = new_attempt
+        self._waiting: list[GroupMember] = []
+        self._wanted: set[bytes] = set()
+        self._in_use: dict[bytes, int] = {}
+        """How many attempts use each key. An attempt counts until its intents are resolved."""
+        self._forming = False
+        self.combined = 0
+        self.locks_at_once = False
+
+    def is_busy(self, keys: Collection[bytes]) -> bool:
+        return not (self._in_use.keys().isdisjoint(keys) and self._wanted.isdisjoint(keys))
+
+    def join(self, member: GroupMember) -> None:
+        self._waiting.append(member)
+        self._wanted.update(member.keys)
+        self._form_soon()
+
+    def use(self, keys: Collection[bytes]) -> None:
+        for key in keys:
+            self._in_use[key] = self._in_use.get(key, 0) + 1
+
+    def free(self, keys: Collection[bytes], settling: asyncio.Future[None] | None) -> None:
+        """Undoes `use`, as soon as `settling` has resolved the intents."""
+        if settling is not None and not settling.done():
+            settling.add_done_callback(lambda _: self.free(keys, None))
+            return
+        for key in keys:
+            if users := self._in_use.pop(key) - 1:
+                self._in_use[key] = users
+        self._form_soon()
+
+    def _form_soon(self) -> None:
+        if self._waiting and not self._forming:
+            self._forming = True
+            asyncio.get_running_loop().call_soon(self._form)
+
+    def _form(self) -> None:
+        """Starts a group for each set of overlapping members whose keys are free. Each key is served in FIFO order."""
+        self._forming = False
+        waiting, self._waiting, self._wanted = self._waiting, [], set()
+        groups: list[tuple[set[bytes], list[GroupMember]]] = []
+        for member in waiting:
+            if member.writes.done():
+                continue
+            busy = self.is_busy(member.keys)
+            overlapping = [group for group in groups if not busy and not group[0].isdisjoint(member.keys)]
+            keys = set(member.keys).union(*(keys for keys, _ in overlapping))
+            members = [*(each for _, members in overlapping for each in members), member]
+            if busy or (overlapping and (len(keys) > GROUP_KEYS_MAX or len(members) > GROUP_CALLS_MAX)):
+                self._waiting.append(member)
+                self._wanted.update(member.keys)
+            else:
+                groups = [*(group for group in groups if group[0].isdisjoint(keys)), (keys, members)]
+        for keys, members in groups:
+            self.use(keys)
+            self._steps.later(self._run(sorted(keys), members))
+
+    async def _run(self, keys: list[bytes], members: list[GroupMember]) -> None:
+        failure: Exception | None = OutcomeUnknown("the transaction may or may not have committed: the client closed")
+        attempt, first = None, members[0]
+        try:
+            attempt = self._new_attempt(max(each.least for each in members), max(each.until for each in members))
+            if locks := any(each.losses for each in members):
+                first_retry = max(each.losses for each in members) == 1 and (self.locks_at_once or len(members) == 1)
+                await attempt.take(keys, first_retry=first_retry)
+            await attempt.prefetch(keys)
+            # A slow function must not take over the locks on other members' keys.
+            may_detach = not locks or set(first.keys).issuperset(keys)
+            written = await self._run_functions(attempt, members, may_detach=may_detach)
+            if first.detached:
+                attempt.until, attempt = first.until, None
+                return
+            more = [*written.keys() - keys]
+            self.use(more)
+            keys += more
+            await attempt.finish(written)
+            failure = None
+            self.combined += max(0, len(members) - 1)
+        except (Conflict, ClockSkew, OutcomeUnknown) as error:
+            failure = error
+        except DHTError:  # A limit or a permission may concern only one member. Each finds out by itself.
+            failure = RunAlone()
+        finally:
+            if attempt is not None:
+                attempt.release()
+            self.free(keys, None if attempt is None else attempt.settling)
+            for member in members:
+                member.end(failure)
+
+    async def _run_functions(self, attempt: Attempt, members: list[GroupMember], *, may_detach: bool) -> Writes:
+        """Lets each function run, and returns their combined writes. Removes those from `members` that had no time."""
+        written: Writes = {}
+        index, last_start, scripts_s = 0, math.inf, 0.0
+        while index < len(members) and self._steps.monotonic() < last_start + min(scripts_s, SCRIPTS_S):
+            member = members[index]
+            if not member.writes.done():
+                member.attempt, member.earlier = attempt, written
+                await self._give_turn(member)
+                last_start = min(last_start, self._steps.monotonic() + FUNCTION_S)
+                scripts_s += member.script_s
+            if not member.writes.done():
+                del members[index]
+                if may_detach and not index:
+                    member.detached = True
+                else:
+                    member.end(RunAlone())
+                break
+            for key, new in member.writes.result().items():
+                written[key] = new.after(written.get(key))
+            index += 1
+            if len(written.keys() | attempt.used) > GROUP_KEYS_MAX:  # Each may add keys, such as outbox entries.
+                break
+        self._waiting[:0] = members[index:]
+        self._wanted.update(key for member in members[index:] for key in member.keys)
+        del members[index:]
+        return written
+
+    async def _give_turn(self, member: GroupMember) -> None:
+        """Waits until a member's function has returned, or has turned out to be slow. On a slow network its reads alone
+        take longer than FUNCTION_S, and that is where a shared commit saves the most."""
+        began, left_s = self._steps.monotonic(), FUNCTION_S
+        member.called.set()
+        while left_s > 0.001 and not member.writes.done():  # Timers are no finer than that.
+            await asyncio.wait((member.writes,), timeout=left_s)
+            taken_s = self._steps.monotonic() - began
+            left_s = min(TURN_MAX_S - taken_s, FUNCTION_S if member.reads else FUNCTION_S + member.read_s - taken_s)

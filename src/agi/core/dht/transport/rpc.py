@@ -1,0 +1,53 @@
+"""Awaitable requests to individual peers, for infrequent work: scans, their read repairs, and `locate`.
+
+Unlike on the hot path (coordinator/requests.py), each request has a future. The request ids have their own range, so a
+reply can be routed by its id. Callers must set their own timeout.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from agi.core.dht.errors import DHTError, Unavailable, from_wire
+from agi.core.dht.protocol.messages import Reply, Request, WireError
+from agi.core.dht.transport.codec import encode
+from agi.core.dht.transport.peers import Peer, Peers
+
+ID_BASE = 1 << 62
+
+
+class Calls:
+    def __init__(self, peers: Peers) -> None:
+        self._peers = peers
+        self._waiting: dict[int, tuple[str, asyncio.Future[Reply]]] = {}
+        self._ids = ID_BASE
+
+    async def call(self, name: str, request: Request) -> Reply:
+        """Sends a request, setting `request.id`, and returns the peer's reply. Raises Unavailable if the peer is not
+        connected or disconnects, or the error in its reply."""
+        peer = self._peers.usable.get(name)
+        if peer is None:
+            raise Unavailable(f"{name} is not connected")
+        self._ids += 1
+        request.id = number = self._ids
+        future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+        self._waiting[number] = (name, future)
+        try:
+            peer.send(encode(request))
+            reply = await future
+        finally:
+            del self._waiting[number]
+        error: WireError | None = reply.error  # type: ignore[attr-defined]  # each reply class declares this field
+        if error is not None:
+            raise from_wire(*error)
+        return reply
+
+    def reply(self, peer: Peer, message: Reply) -> None:
+        name, future = self._waiting.get(message.id, ("", None))
+        if future is not None and name == peer.node_id and not future.done():
+            future.set_result(message)
+
+    def peer_lost(self, node_id: str, error: DHTError) -> None:
+        for name, future in list(self._waiting.values()):
+            if name == node_id and not future.done():
+                future.set_exception(Unavailable(f"lost the connection to {node_id}: {error.message}"))

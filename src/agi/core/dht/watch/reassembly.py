@@ -1,0 +1,130 @@
+"""Replaces the manifest of a Redis collection in a watch's events with the collection (parts/redis_values.py)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+
+from agi.core.dht.errors import DHTError, StorageCorrupt
+from agi.core.dht.parts.redis_values import MANIFESTS, ReadRecords, reassemble
+from agi.core.dht.protocol.record import hlc_of
+from agi.core.dht.watch.inbox import Events, Inbox, WatchEvent
+from agi.core.dht.watch.subscriptions import WatchManager
+
+RETRY_S = 0.2
+
+
+class Reassembler:
+    """Listens to a subscription on behalf of an inbox. Changes pass straight through until one has a manifest. Later
+    ones then queue behind it while its parts are read, so that their order is kept.
+
+    Args:
+        read: reads the parts. Without it, manifests pass through too.
+    """
+
+    def __init__(self, manager: WatchManager, inbox: Inbox, read: ReadRecords | None) -> None:
+        self._manager, self._inbox, self._read = manager, inbox, read
+        self._queue = Events()
+        self._queue.most = inbox.most = manager.intervals.ready_max
+        self._task: asyncio.Task[None] | None = None
+        self._is_queueing = False
+        self._taken = 0
+        self._catch_ups: deque[tuple[int, float]] = deque(maxlen=inbox.most)
+        """The calls of `caught_up` that wait for queued events, each with the value that `_taken` must reach."""
+        self._ahead: dict[str, int] = {}
+        """The versions that were delivered before the subscription reported them."""
+
+    @property
+    def full(self) -> bool:
+        return self._inbox.full or self._queue.full
+
+    def on_change(self, key: bytes, version: int, value: bytes | None) -> None:
+        if self._is_queueing or (value is not None and value.startswith(MANIFESTS) and self._read is not None):
+            self._queue.on_change(key, version, value)
+            self._start()
+        else:
+            self._inbox.on_change(key, version, value)
+
+    def complete(self) -> None:
+        if self._is_queueing:
+            self._queue.complete()
+            self._start()
+        else:
+            self._inbox.complete()
+
+    def caught_up(self, since: float) -> None:
+        if self._task is None and not self._queue:
+            self._inbox.caught_up(since)
+        else:
+            self._catch_ups.append((self._taken + len(self._queue), since))
+
+    def failed(self, error: DHTError) -> None:
+        self.close()
+        self._inbox.failed(error)
+
+    def catch_up(self) -> float:
+        """Returns the current time, and calls the inbox's `caught_up` once all earlier writes are delivered."""
+        return self._manager.catch_up(self)
+
+    def resume(self) -> None:
+        """Continues the delivery once the inbox is no longer full."""
+        if self._is_queueing:
+            self._start()
+        self._manager.has_room(self)
+
+    def close(self) -> None:
+        self._manager.close(self)
+        self._queue = Events()
+        if self._task is not None:
+            self._task.cancel()
+
+    def _start(self) -> None:
+        self._is_queueing = True
+        if self._task is None:
+            self._task = asyncio.get_running_loop().create_task(self._forward(), name="reassemble")
+
+    async def _forward(self) -> None:
+        try:
+            while self._queue and not self._inbox.full:
+                self._taken += 1
+                await self._deliver(self._queue.take())
+                while self._catch_ups and self._catch_ups[0][0] <= self._taken:
+                    self._inbox.caught_up(self._catch_ups.popleft()[1])
+                if self._queue.has_room():
+                    self._manager.has_room(self)
+        except DHTError as error:
+            self.failed(error)
+        finally:
+            self._task, self._is_queueing = None, bool(self._queue or self._ahead)
+
+    async def _deliver(self, event: WatchEvent) -> None:
+        key, value, version, is_complete = event
+        if is_complete:
+            self._inbox.complete()
+            return
+        ahead = self._ahead.get(key, 0)
+        if version < ahead:
+            return
+        self._ahead.pop(key, None)
+        if value is not None:
+            if version == ahead:
+                return
+            header, value = await self._reassemble(key, value)
+            if value is None:  # Its deletion is about to be reported.
+                return
+            if header:
+                version = self._ahead[key] = hlc_of(header)
+        self._inbox.on_change(key.encode(), version, value)
+
+    async def _reassemble(self, key: str, manifest: bytes) -> tuple[bytes, bytes | None]:
+        """Retries until the watch is closed, because a watch survives node failures."""
+        assert self._read is not None
+        while True:
+            try:
+                return await reassemble(self._read, key, manifest)
+            except StorageCorrupt:
+                return b"", manifest
+            except DHTError as error:
+                if not error.retryable:
+                    raise
+            await asyncio.sleep(RETRY_S)

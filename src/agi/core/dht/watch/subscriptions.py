@@ -1,0 +1,698 @@
+"""The watcher side of watches: subscribes to key ranges at the nodes, for one client or one node's gRPC callers.
+
+The client subscribes to each node directly, just as it reads and writes directly. Each node tracks what it has yet to
+report (watch/feeds.py), so a feed that the node has kept has no gaps. If the node had to create a new feed, it lists
+its keys, unless the feeds of all other nodes were gap-free in the meantime (W9).
+
+Watches of the same range share their feeds once they have delivered the same state. A watch that falls behind gets its
+own feeds again, so that it does not delay the others. Rules such as (W9) are in docs/protocol.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from math import inf
+from typing import Protocol
+
+from agi.core.dht.errors import (
+    DHTError,
+    NotReady,
+    Overloaded,
+    ProtocolMismatch,
+    TransportError,
+    Truncated,
+    Unavailable,
+    from_wire,
+)
+from agi.core.dht.protocol.messages import (
+    BATCH_LEAST,
+    Changes,
+    Follow,
+    Followed,
+    Get,
+    GetReply,
+    Message,
+    Took,
+    Unfollow,
+)
+from agi.core.dht.ring.transition import majority
+from agi.core.dht.runtime.clock import Clock
+from agi.core.dht.transport.base import Link
+from agi.core.dht.types import Consistency
+from agi.core.dht.watch.ranges import of_key
+from agi.core.dht.watch.reconcile import Reconciler, Sets
+
+WATCHES_MAX = 1024
+ASK_AGAIN_S = 0.3
+REFUSED_AGAIN_S = 2.0
+"""Backoff before retrying a node that refused a watch. Its copy of the access permissions may have been out of date."""
+TOOK_EACH = 1024
+"""A watching client acknowledges a node's changes after this many keys, half of what may be unacknowledged."""
+READ_TIMEOUT_S = 1.0
+DOUBTS_MAX = 4096
+"""Maximum number of keys whose reported changes await confirmation by a majority of replicas."""
+GONE_MAX = 4096
+"""A watch that remembers this many deleted keys checks the nodes' progress more often, so it can forget them sooner."""
+PATIENCE_S = 1.0
+"""After a node has lost its state for a watch, how long the client waits for the other nodes to confirm that no change
+was missed. After that, the node must resend all watched keys."""
+
+
+@dataclass(frozen=True, slots=True)
+class WatchIntervals:
+    """Timing and buffer settings for watches.
+
+    Attributes:
+        check_s: how often the client checks that each node is still serving the watch.
+        took_s: the maximum delay before the client acknowledges a batch of changes.
+        spares: whether a node that lost its state for a watch may skip resending all keys if the other nodes missed
+            nothing.
+        ready_max: the events buffered for a slow application. The rest wait at the nodes, which store only keys.
+    """
+
+    check_s: float = 15.0
+    took_s: float = 2.0
+    spares: bool = True
+    ready_max: int = 1024
+
+
+class FollowedNode(Protocol):
+    """A node that a watcher can subscribe to.
+
+    Attributes:
+        links: the open links to it, if any.
+        feeds: whether it supports watches.
+    """
+
+    node_id: str
+    links: list[Link]
+
+    @property
+    def feeds(self) -> bool: ...
+
+
+class View(Protocol):
+    """What a watch needs from its client or node: the cluster's members, each key's replicas, and a way to read
+    keys."""
+
+    @property
+    def nodes(self) -> Mapping[str, FollowedNode]: ...
+
+    @property
+    def factor(self) -> int: ...
+
+    @property
+    def replica_count(self) -> int:
+        """How many replicas every key is known to have, which may be just one. Joining nodes do not count."""
+
+    def need(self, name: str) -> None:
+        """Requests a connection to a node that has no links."""
+
+    def is_at(self, epoch: int) -> bool:
+        """Whether a node at this topology epoch assigns keys to the same replicas as this watcher does."""
+
+    def now_ms(self, now: float) -> int:
+        """Returns the time by the nodes' clocks."""
+
+    def replicas(self, key: bytes) -> Sets | None:
+        """Returns a key's replica sets (two while its ownership is moving), or None if they are unknown."""
+
+    def read(self, request: Get) -> bool:
+        """Sends a read to a coordinator, or returns False. The reply goes to `WatchManager.take_read`."""
+
+
+class RangeListener(Protocol):
+    """The callbacks through which a watch delivers the changes in its key range."""
+
+    @property
+    def full(self) -> bool:
+        """Whether the listener's buffer is full, so that delivery must pause."""
+
+    def on_change(self, key: bytes, version: int, value: bytes | None) -> None: ...
+
+    def complete(self) -> None:
+        """Called once the initial snapshot of the watched range has been delivered."""
+
+    def caught_up(self, since: float) -> None:
+        """Called once every write acknowledged before `since`, by this client's clock, has been delivered."""
+
+    def failed(self, error: DHTError) -> None:
+        """The watch failed; no further events follow."""
+
+
+class Feed:
+    """The client's state for one watch at one node, whose stream of changes is called a feed. A probe asks the node to
+    reply once it has sent all earlier changes. Times are by the client's clock.
+
+    Attributes:
+        link: the connection on which the node has replied.
+        name: the node's id for the feed. A new id means that the previous feed was lost.
+        whole_since, proven: every change that the node stored between these times has been received.
+        renewed_at: when the node created the current feed.
+        epoch: the node's topology epoch in its last reply.
+        proven_epoch: the epoch of the reply that set `proven`.
+        synced: any changes from before the feed was created are accounted for.
+        listing: the node has been asked to resend all watched keys.
+        probe, probe_at: the id of the outstanding probe, and when it was first sent.
+        answer: the number of the batch that must be processed before the probe counts as answered.
+        taken: the number of the last processed batch of changes.
+        early: batches that arrived out of order.
+        refused: the error with which the node refused the watch.
+    """
+
+    __slots__ = (
+        "answer", "asked_at", "due_at", "early", "epoch", "link", "listing", "name", "probe", "probe_at", "proven",
+        "proven_epoch", "refused", "renewed_at", "synced", "taken", "unconfirmed", "whole_since",
+    )  # fmt: skip
+
+    def __init__(self) -> None:
+        self.link: Link | None = None
+        self.refused: DHTError | None = None
+        self.asked_at = self.probe_at = self.proven = self.renewed_at = -inf
+        self.whole_since = inf
+        self.synced = self.listing = False
+        self.answer: int | None = None
+        self.name = self.epoch = self.proven_epoch = self.probe = self.taken = self.unconfirmed = 0
+        self.early: dict[int, Changes] = {}
+        self.due_at = inf
+
+    def renew(self, name: int, now: float) -> None:
+        """Starts over with a new stream of changes, identified by `name`, because the node has lost its state for the
+        watch."""
+        self.name, self.renewed_at = name, now
+        self.synced = self.listing = False
+        self.probe = self.taken = 0
+        self.answer = None
+        self.early.clear()
+
+
+class Subscription:
+    """Receives the changes of one key range from every node that stores it, and delivers them to one or more watches
+    (listeners).
+
+    Attributes:
+        id: identifies the subscription in messages to and from the nodes.
+        begun: the listeners have the initial snapshot.
+        delivered_until: every write acknowledged before this time has been delivered.
+        wanted: the value of `delivered_until` that a listener is waiting for.
+        next_at: when `tick` must next be called.
+        reading: the keys with a quorum read in flight.
+    """
+
+    def __init__(self, owner: WatchManager, number: int, start: bytes, end: bytes, timeout_s: float) -> None:
+        self.id = number
+        self.start, self.end = start, end
+        self.listeners: dict[RangeListener, None] = {}
+        self.reconciler = Reconciler(owner.view.replicas, self._deliver)
+        self.feeds: dict[str, Feed] = {}
+        self.begun = False
+        self.delivered_until = self.wanted = self.next_at = -inf
+        self.reading: set[bytes] = set()
+        self._owner = owner
+        self._timeout_s = timeout_s
+        self._progress_at = owner.clock.monotonic()
+        self._open: set[bytes] | None = None
+        """Keys whose reported changes must be confirmed before all writes up to `_until` count as delivered."""
+        self._open_at = self._until = 0.0
+        self._stopped = False
+
+    @property
+    def full(self) -> bool:
+        for listener in self.listeners:
+            if listener.full:
+                return True
+        return len(self.reconciler.heard) >= DOUBTS_MAX
+
+    def _all_listeners_full(self) -> bool:
+        return bool(self.listeners) and all(listener.full for listener in self.listeners)
+
+    def _deliver(self, key: bytes, version: int, value: bytes | None) -> None:
+        for listener in list(self.listeners):
+            listener.on_change(key, version, value)
+
+    def resume(self) -> None:
+        """Asks the nodes to resume sending changes, if a full buffer paused the watch and now has room."""
+        if self._stopped and not self.full:
+            self._stopped = False
+            now = self._owner.clock.monotonic()
+            for name, feed in self.feeds.items():
+                if feed.link is not None:
+                    self._probe(name, feed, now)
+            self._owner.wake(self)
+
+    @property
+    def alike(self) -> object:
+        """A value that is equal for subscriptions that may be merged into one. By default it is the watched key
+        range."""
+        return self.start, self.end
+
+    def check_s(self, now: float) -> float:
+        """Returns how many seconds may pass before each node is asked again to confirm that it has sent all changes."""
+        return self._owner.intervals.check_s if self.reconciler.gone < GONE_MAX else ASK_AGAIN_S
+
+    # --- the feeds
+
+    def _nodes(self) -> Mapping[str, FollowedNode]:
+        """Returns the nodes to subscribe to: the replicas of a single key, or all nodes for a prefix."""
+        nodes = self._owner.view.nodes
+        if self.end != of_key(self.start)[1] or (sets := self._owner.view.replicas(self.start)) is None:
+            return nodes
+        return {name: nodes[name] for names in sets for name in names if name in nodes}
+
+    def tick(self, now: float) -> None:
+        """Subscribes at nodes, checks their progress and starts due reads. Raises the error that ends the watch."""
+        nodes = self._nodes()
+        self.resume()
+        for name in [name for name in self.feeds if name not in nodes]:
+            del self.feeds[name]  # Its keys have moved, and their new replicas report them.
+            self._owner.send(name, Unfollow(self.id))
+        check_s = self.check_s(now)
+        needed_since = max((feed.renewed_at for feed in self.feeds.values() if not feed.synced), default=-inf)
+        if self.wanted > self.delivered_until:
+            needed_since = max(needed_since, self.wanted)
+        self.next_at = inf
+        for name, node in nodes.items():
+            feed = self.feeds.get(name)
+            if feed is None:
+                feed = self.feeds[name] = Feed()
+            self._check_feed(name, node, feed, now, check_s, needed_since)
+        refused = [feed.refused for feed in self.feeds.values() if feed.refused is not None]
+        # A joining node counts here, because it may refuse only until it has received the roles.
+        if len(refused) >= majority(min(self._owner.view.factor, len(nodes))):
+            raise refused[0]
+        self._advance(now)
+        if not self.begun:
+            self._check_progress(self._owner.spare(len(nodes)), now)
+        self._settle(now)
+
+    def _check_feed(
+        self, name: str, node: FollowedNode, feed: Feed, now: float, check_s: float, needed_since: float
+    ) -> None:
+        if not node.links:
+            feed.link = None
+            self._owner.view.need(name)
+        elif not node.feeds:
+            feed.refused = ProtocolMismatch(
+                f"{name} runs an earlier version, which does not support watches: upgrade it"
+            )
+        elif feed.link is not node.links[0]:
+            if now >= feed.asked_at + (ASK_AGAIN_S if feed.refused is None else REFUSED_AGAIN_S):
+                feed.asked_at = now
+                self._owner.send(name, Follow(self.id, self.start, self.end))
+            self.next_at = min(self.next_at, feed.asked_at + ASK_AGAIN_S)
+        elif not self._stopped:
+            outdated = (not self.begun or self.wanted > self.delivered_until) and not self._counts(feed)
+            if not feed.synced or feed.probe or now >= feed.proven + check_s or feed.proven < needed_since or outdated:
+                if now >= feed.asked_at + min(ASK_AGAIN_S, check_s):
+                    if feed.synced:
+                        self._probe(name, feed, now)
+                    else:
+                        self._catch_up(name, feed, now)
+                self.next_at = min(self.next_at, now)
+            self.next_at = min(self.next_at, feed.proven + check_s)
+        if now >= feed.due_at:
+            self._confirm(name, feed)
+        self.next_at = min(self.next_at, feed.due_at)
+
+    def _counts(self, feed: Feed) -> bool:
+        """Whether a node counts toward the replicas that a watch must hear from to see every write (W2). It does not if
+        it last replied under another topology: it may have been joining and empty. Nodes before 0.6 send no epoch."""
+        return feed.synced and (not feed.proven_epoch or self._owner.view.is_at(feed.proven_epoch))
+
+    def _probe(self, name: str, feed: Feed, now: float) -> None:
+        """Sends or resends a probe, which the node answers once it has sent all earlier changes."""
+        feed.asked_at = now
+        if not feed.probe:
+            feed.probe, feed.probe_at = self._owner.number(), now
+        self._owner.send(name, Follow(self.id, self.start, self.end, feed.listing, feed.probe))
+
+    def _catch_up(self, name: str, feed: Feed, now: float) -> None:
+        """Recovers the changes that a watch may have missed before a node started, or restarted, sending them (W9).
+
+        Every acknowledged write is on a majority, so if all other nodes were reporting throughout that time, nothing
+        was missed. Otherwise the node resends all watched keys, as a sole replica always does.
+        """
+        if not feed.listing and self._owner.intervals.spares and self._owner.spare(len(self.feeds)):
+            others = [other for each, other in self.feeds.items() if each != name]
+            if others and all(other.synced and other.whole_since <= feed.proven for other in others):
+                if all(other.proven >= feed.renewed_at and self._counts(other) for other in others):
+                    feed.proven_epoch = max(other.proven_epoch for other in others)
+                    feed.synced, feed.whole_since, feed.proven = True, feed.renewed_at, feed.renewed_at
+                    self._owner.spared += 1
+                    return
+                if now < feed.renewed_at + PATIENCE_S:
+                    return
+        if not feed.listing:
+            feed.listing, feed.probe = True, 0
+            self._owner.listings += 1
+        self._probe(name, feed, now)
+
+    def _confirm(self, name: str, feed: Feed) -> None:
+        feed.due_at, feed.unconfirmed = inf, 0
+        self._owner.send(name, Took(self.id, feed.name, feed.taken))
+
+    # --- delivery progress
+
+    def catch_up(self, since: float) -> None:
+        """Asks all nodes now to confirm that they have sent every change made before the time `since`."""
+        self.wanted = max(self.wanted, since)
+        self.continue_catch_up(since)
+
+    def continue_catch_up(self, now: float) -> None:
+        if self.delivered_until >= self.wanted:
+            return
+        self._advance(now)
+        for name, feed in self.feeds.items():
+            if feed.link is not None and feed.synced and not feed.probe and feed.proven < self.wanted:
+                self._probe(name, feed, now)
+
+    def _advance(self, now: float) -> None:
+        """Advances `delivered_until`, the time before which every acknowledged write has been delivered to the watch.
+        That requires enough nodes to have sent all earlier changes (W2), and each to be confirmed or ruled out."""
+        if self.begun and self.delivered_until >= self.wanted:
+            return
+        if self._open is None and self.feeds:
+            proven = sorted(feed.proven if self._counts(feed) else -inf for feed in self.feeds.values())
+            until = proven[min(self._owner.spare(len(proven)), len(proven) - 1)]
+            if until > self.delivered_until and (until >= self.wanted or not self.begun):
+                self.reconciler.recheck(now)
+                self._open, self._open_at, self._until = {*self.reconciler.heard, *self.reconciler.due}, now, until
+        if self._open is None:
+            return
+        self._open = {key for key in self._open if self.reconciler.is_open(key, self._open_at)}
+        if self._open:
+            return
+        self._open, self.delivered_until = None, self._until
+        begins, self.begun = not self.begun, True
+        for listener in list(self.listeners):
+            if begins:
+                listener.complete()
+            listener.caught_up(self.delivered_until)
+
+    def _check_progress(self, spare: int, now: float) -> None:
+        """Raises Unavailable if the initial snapshot has made no progress within the timeout."""
+        missing = [name for name, feed in self.feeds.items() if not self._counts(feed)]
+        if self._stopped or len(missing) <= spare:
+            self._progress_at = now
+        elif now > self._progress_at + self._timeout_s:
+            raise Unavailable(f"too few nodes responded to the watch; missing: {', '.join(missing)}")
+        self.next_at = min(self.next_at, now)
+
+    # --- messages
+
+    def take_followed(self, node: FollowedNode, link: Link, message: Followed) -> None:
+        feed = self.feeds.get(node.node_id)
+        if feed is None or link not in node.links:
+            return
+        if message.error is not None:
+            error = from_wire(*message.error)
+            feed.link = None
+            feed.refused = None if isinstance(error, NotReady) else error
+            return
+        now = self._owner.clock.monotonic()
+        feed.refused = None
+        if message.feed != feed.name:
+            feed.renew(message.feed, now)
+        if feed.link is not link:
+            feed.answer = None  # A reply may have been lost on the previous link. The node will resend it.
+        feed.link = link
+        if message.probe and message.probe == feed.probe:
+            feed.answer, feed.epoch = message.batch, message.epoch
+            self._check_answer(feed)
+        elif not feed.synced and not feed.probe:
+            self._catch_up(node.node_id, feed, now)
+
+    def _check_answer(self, feed: Feed) -> None:
+        if feed.answer is None or feed.taken < feed.answer:
+            return
+        feed.answer, feed.probe, feed.proven, feed.proven_epoch = None, 0, feed.probe_at, feed.epoch
+        if not feed.synced:
+            feed.synced, feed.listing = True, False
+            feed.whole_since = -inf  # The listing covers everything that the node ever merged.
+            self._progress_at = self._owner.clock.monotonic()
+
+    def take_changes(self, node: FollowedNode, message: Changes) -> None:
+        feed = self.feeds.get(node.node_id)
+        if feed is None or feed.name != message.feed:
+            return
+        if self.full:
+            self._owner.part(self)
+        if self.full:  # The node sends it again.
+            self._stopped = True
+            self._owner.send(node.node_id, Took(self.id, feed.name, feed.taken, True))
+            return
+        now = self._owner.clock.monotonic()
+        self._progress_at = now
+        if message.first - 1 > feed.taken:
+            feed.taken, feed.answer = message.first - 1, None
+        feed.early[message.batch] = message
+        while (batch := feed.early.pop(feed.taken + 1, None)) is not None:  # In order (W10).
+            feed.taken += 1
+            self._take_batch(node.node_id, batch, now)
+        self._check_answer(feed)
+        if feed.early:
+            feed.early = {number: batch for number, batch in feed.early.items() if number > feed.taken}
+        feed.unconfirmed += max(len(message.keys), BATCH_LEAST)
+        if feed.unconfirmed >= TOOK_EACH:
+            self._confirm(node.node_id, feed)
+        else:
+            feed.due_at = min(feed.due_at, now + self._owner.intervals.took_s)
+        self._settle(now)
+
+    def _take_batch(self, name: str, batch: Changes, now: float) -> None:
+        reconciler, sure = self.reconciler, self._owner.view.is_at(batch.epoch)
+        for key, record in zip(batch.keys, batch.records, strict=True):
+            reconciler.report(name, key, record, now, sure=sure)
+        if batch.span is not None:
+            reconciler.passed(name, batch.span, batch.keys, now)
+
+    # --- quorum reads and timers
+
+    def _settle(self, now: float) -> None:
+        """Starts the quorum reads that are due for unconfirmed or expired keys, and forgets old deletions."""
+        reconciler, owner = self.reconciler, self._owner
+        if reconciler.next_expiry_ms < inf:
+            now_ms = owner.view.now_ms(now)
+            reconciler.expired(now_ms, now)
+            self.next_at = min(self.next_at, now + max(0.0, reconciler.next_expiry_ms - now_ms) / 1000)
+        if (reconciler.due or reconciler.overruled) and not self._all_listeners_full():
+            self.next_at = min(self.next_at, now)
+            keys = [key for key in reconciler.to_read(now) if key not in self.reading]
+            if keys:
+                owner.read(self, keys, now)
+        if reconciler.gone:
+            proven = sorted(feed.proven for feed in self.feeds.values())
+            # A minority of replicas cannot cause an older state to be delivered.
+            reconciler.forget(proven[min(owner.spare(len(proven)), len(proven) - 1)], self.reading)
+
+
+class WatchManager:
+    """Manages all watches of one client, and their subscriptions at the nodes.
+
+    Args:
+        number: generates message ids.
+
+    Attributes:
+        reads: the number of quorum reads needed because the nodes' notifications did not establish a key's state.
+        listings, spared: how often a node had to send all keys of a watched range, and how often that was avoided.
+        shared, parted: how many watches joined another's subscription, and how many slow ones were split off again.
+    """
+
+    def __init__(self, view: View, clock: Clock, number: Callable[[], int]) -> None:
+        self.view = view
+        self.clock = clock
+        self.number = number
+        self.intervals = WatchIntervals()
+        self.reads = self.listings = self.spared = self.shared = self.parted = 0
+        self._ranges: dict[int, Subscription] = {}
+        self._alike: dict[object, dict[Subscription, None]] = {}
+        self._of: dict[RangeListener, Subscription] = {}
+        self._reading: dict[int, tuple[Subscription, list[bytes], float]] = {}
+        self._next_at = inf
+
+    def __len__(self) -> int:
+        return len(self._ranges)
+
+    # --- listeners
+
+    def open(self, start: bytes, end: bytes, listener: RangeListener, timeout_s: float) -> None:
+        """Subscribes a listener to a range. Raises Overloaded."""
+        self.begin(Subscription(self, self.number(), start, end, timeout_s), listener)
+
+    def begin(self, subscription: Subscription, listener: RangeListener) -> None:
+        """Starts a prepared subscription for this listener. Raises Overloaded."""
+        if len(self._of) >= WATCHES_MAX:
+            raise Overloaded(f"this client has {WATCHES_MAX} watches already: close some, or watch a common prefix")
+        self._add(subscription, [listener])
+
+    def _add(self, subscription: Subscription, listeners: list[RangeListener]) -> None:
+        self._ranges[subscription.id] = subscription
+        self._alike.setdefault(subscription.alike, {})[subscription] = None
+        for listener in listeners:
+            subscription.listeners[listener] = None
+            self._of[listener] = subscription
+        self.wake(subscription)
+
+    def close(self, listener: RangeListener) -> None:
+        subscription = self._of.pop(listener, None)
+        if subscription is not None:
+            del subscription.listeners[listener]
+            if not subscription.listeners:
+                self._drop(subscription)
+
+    def has_room(self, listener: RangeListener) -> None:
+        """Resumes delivery to a listener that is no longer full."""
+        if (subscription := self._of.get(listener)) is not None:
+            subscription.resume()
+            self.wake(subscription)
+
+    def catch_up(self, listener: RangeListener) -> float:
+        """Returns the current time, and calls the listener's `caught_up` once all earlier writes are delivered."""
+        now = self.clock.monotonic()
+        if (subscription := self._of.get(listener)) is not None:
+            subscription.catch_up(now)
+            self.wake(subscription)
+        return now
+
+    def _drop(self, subscription: Subscription) -> None:
+        del self._ranges[subscription.id]
+        alike = self._alike[subscription.alike]
+        del alike[subscription]
+        if not alike:
+            del self._alike[subscription.alike]
+        for name in subscription.feeds:
+            self.send(name, Unfollow(subscription.id))
+
+    def _fail(self, subscription: Subscription, error: DHTError) -> None:
+        listeners = list(subscription.listeners)
+        for listener in listeners:
+            self.close(listener)
+            listener.failed(error)
+
+    def part(self, subscription: Subscription) -> None:
+        """Moves the watches with full buffers to a subscription of their own, so that they do not delay others."""
+        slow = [listener for listener in subscription.listeners if listener.full]
+        if not 0 < len(slow) < len(subscription.listeners):
+            return
+        for listener in slow:
+            del subscription.listeners[listener]
+        own = Subscription(self, self.number(), subscription.start, subscription.end, inf)
+        own.wanted = subscription.wanted
+        self.parted += len(slow)
+        own.reconciler, own.begun = subscription.reconciler.copy(own._deliver), True
+        self._add(own, slow)
+
+    def _join(self, subscription: Subscription) -> None:
+        """Merges this subscription into another for the same range, if both have delivered the same state."""
+        for other in self._alike[subscription.alike]:
+            if other is subscription or not other.begun or other.full or subscription.full:
+                continue
+            if other.reconciler.agrees(subscription.reconciler):
+                other.reconciler.learn(subscription.reconciler)
+                self.shared += len(subscription.listeners)
+                other.wanted = max(other.wanted, subscription.wanted)
+                for listener in subscription.listeners:
+                    other.listeners[listener] = None
+                    self._of[listener] = other
+                self._drop(subscription)
+                return
+
+    # --- time
+
+    def tick(self, now: float) -> None:
+        if now < self._next_at:
+            return
+        for subscription in [each for each in self._ranges.values() if each.next_at <= now]:
+            try:
+                subscription.tick(now)
+            except DHTError as error:
+                self._fail(subscription, error)
+            if subscription.begun and subscription.next_at > now and subscription.id in self._ranges:
+                self._join(subscription)
+        for number, (_, _, until) in list(self._reading.items()):
+            if now > until:
+                self._give_up(number, now)
+        self._next_at = min((each.next_at for each in self._ranges.values()), default=inf)
+
+    def wake(self, subscription: Subscription) -> None:
+        subscription.next_at = self._next_at = -inf
+
+    def wake_all(self) -> None:
+        """Rechecks all subscriptions because the members or their links have changed."""
+        for subscription in self._ranges.values():
+            self.wake(subscription)
+
+    def end(self, error: DHTError) -> None:
+        """Fails all watches with this error."""
+        for subscription in list(self._ranges.values()):
+            self._fail(subscription, error)
+
+    # --- the cluster
+
+    def spare(self, nodes: int) -> int:
+        """Returns how many replicas of a key a watch can do without and still see every write: a quorum minus one
+        (W2)."""
+        return majority(min(self.view.replica_count, nodes)) - 1
+
+    def send(self, name: str, message: Message) -> bool:
+        """Sends a watch message, unless the node is disconnected or does not support watches (W14)."""
+        node = self.view.nodes.get(name)
+        if node is None or not node.links or not node.feeds:
+            return False
+        try:
+            node.links[0].send(message)
+        except (TransportError, Overloaded):
+            return False
+        return True
+
+    # --- messages
+
+    def take(self, node: FollowedNode, link: Link, message: Changes | Followed) -> None:
+        subscription = self._ranges.get(message.id)
+        if subscription is None:
+            if not isinstance(message, Followed) or message.error is None:
+                self.send(node.node_id, Unfollow(message.id))  # The earlier Unfollow was lost.
+            return
+        self.wake(subscription)
+        if isinstance(message, Changes):
+            subscription.take_changes(node, message)
+        else:
+            subscription.take_followed(node, link, message)
+        subscription.continue_catch_up(self.clock.monotonic())
+
+    def read(self, subscription: Subscription, keys: list[bytes], now: float) -> None:
+        """Reads these keys at QUORUM, including their tombstones."""
+        number = self.number()
+        request = Get(number, Consistency.QUORUM, int(READ_TIMEOUT_S * 1000), keys, dead=True)
+        if self.view.read(request):
+            self.reads += 1
+            subscription.reading.update(keys)
+            self._reading[number] = subscription, keys, now + READ_TIMEOUT_S + 0.1
+
+    def take_read(self, reply: GetReply) -> bool:
+        """Passes a read's reply to the watch that issued the read. Returns False if no watch is waiting for it."""
+        if reply.id not in self._reading:
+            return False
+        now = self.clock.monotonic()
+        if reply.error is not None or len(reply.records) != len(self._reading[reply.id][1]):
+            self._give_up(reply.id, now)
+            return True
+        subscription, keys, until = self._reading.pop(reply.id)
+        began = until - READ_TIMEOUT_S - 0.1
+        subscription.reading.difference_update(keys)
+        failed = dict(reply.errors or ())
+        for place, (key, record) in enumerate(zip(keys, reply.records, strict=True)):
+            if place not in failed:
+                subscription.reconciler.settled(key, record, began)
+            elif failed[place][0] != Truncated.code:  # The others stay due.
+                subscription.reconciler.failed(key, now)
+        self.wake(subscription)
+        subscription.continue_catch_up(now)
+        return True
+
+    def _give_up(self, number: int, now: float) -> None:
+        subscription, keys, _ = self._reading.pop(number)
+        subscription.reading.difference_update(keys)
+        for key in keys:
+            subscription.reconciler.failed(key, now)

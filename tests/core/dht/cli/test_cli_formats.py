@@ -1,0 +1,239 @@
+"""`load` parses the same keys from a file whichever program wrote it, or gives one clear error."""
+
+from __future__ import annotations
+
+import gzip
+import io
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from agi.core.dht.cli.commands import load
+from agi.core.dht.cli.transfer import formats
+from agi.core.dht.cli.transfer.json_stream import READ_SIZE, Broken
+from agi.core.dht.cli.transfer.rows import Columns
+from agi.core.dht.errors import InvalidRequest
+
+NOW = 1_800_000_000.0
+CLEAN = [("a:1", b"idle", None), ("caf\xe9", b'x, "y"\nz', 60.0), ("bin", b"\0\xff", None)]
+
+
+def read(
+    data: bytes, *, key: str = "key", value: str = "value", encoding: str | None = None, told: list[str] | None = None
+) -> list[tuple[str, bytes, float | None]]:
+    """Returns each row's key, value and TTL. An invalid row has its error in place of the key."""
+    columns = Columns(key, value, "", (told if told is not None else []).append, lambda: NOW)
+    items = load._from_file(io.BytesIO(data), "f", columns, encoding)
+    return [(item.error or item.skipped or item.key, item.value, item.ttl_seconds) for item in items]
+
+
+LINES = """{"key": "a:1", "value": "idle"}
+{"key": "caf\xe9", "value": "x, \\"y\\"\\nz", "ttl_seconds": 60}
+{"key": "bin", "value_base64": "AP8="}
+"""
+TABLE = """key,value,value_base64,ttl_seconds
+a:1,idle,,
+caf\xe9,"x, ""y""
+z",,60
+bin,,AP8=,
+"""
+ARRAY = "[" + ",".join(LINES.splitlines()) + "]"
+WRITTEN = {
+    "as dump writes it": LINES,
+    "Windows line ends": LINES.replace("\n", "\r\n"),
+    "old Mac line ends": LINES.replace("\n", "\r"),
+    "empty lines": "\n \n" + LINES.replace("\n", "\n\n"),
+    "capitals": LINES.replace("key", "Key").replace("value", "VALUE").replace("ttl", "TTL"),
+    "names of another program": LINES.replace("ttl_seconds", "ttlSeconds").replace("value_base64", "valueBase64"),
+    "nulls": LINES.replace('"idle"', '"idle", "value_base64": null, "ttl_seconds": null'),
+    "what scan tells besides": LINES.replace('"idle"', '"idle", "version": 1, "version_text": "1", "bytes": 4'),
+    "an end of life": LINES.replace('"ttl_seconds": 60', f'"expires_at": {int(NOW + 60) * 1000}'),
+    "numbers as text": LINES.replace("60", '"60.0"'),
+    "an array": ARRAY,
+    "an array over lines": ARRAY.replace("{", "\n{\n").replace("},", "}\n,"),
+    "objects over lines": LINES.replace("{", "{\n  ").replace("}", "\n}"),
+    "objects without anything between them": LINES.replace("\n", ""),
+    "a comma behind the last": ARRAY.replace("}]", "},\n]\n"),
+    "two arrays": ARRAY.replace('"},{"key": "caf', '"}]\n[{"key": "caf'),
+    "two files with byte order marks": LINES.replace('{"key": "bin"', '\ufeff{"key": "bin"'),
+    "a table": TABLE,
+    "typed by hand": TABLE.replace("key,value,value_base64,ttl_seconds", "Key , Value,Value Base64,TTL (s)"),
+    "a short name": TABLE.replace("ttl_seconds", "TTL"),
+    "semicolons": TABLE.replace(",", ";").replace("x;", "x,"),
+    "tabs": TABLE.replace(",", "\t").replace("x\t", "x,"),
+    "another order, and a column without a name": "".join(
+        f"{i},{row}\n" if i else f",{row}\n"
+        for i, row in enumerate(
+            ["value,KEY ,ttl_seconds,value_base64", "idle,a:1,,", '"x, ""y""\nz",caf\xe9,60,', ",bin,,AP8="]
+        )
+    ),
+    "empty rows and columns of a spreadsheet": TABLE.replace(",\n", ",,,\n").replace("seconds\n", "seconds,,\n")
+    + ",,,,,\n\n",
+}
+
+
+@pytest.mark.parametrize("text", WRITTEN.values(), ids=WRITTEN.keys())
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-32", "gzip"])
+def test_a_clean_file_and_each_of_its_variants_give_the_same(text: str, encoding: str) -> None:
+    data = gzip.compress(text.encode()) if encoding == "gzip" else text.encode(encoding)
+    assert read(data) == CLEAN
+
+
+def test_an_object_may_have_keys_for_names() -> None:
+    told: list[str] = []
+    assert read(b'{"a": "x",\n "b": {"c": [1.10, null]}, "d": 7}', told=told) == [
+        ("a", b"x", None), ("b", b'{"c":[1.10,null]}', None), ("d", b"7", None)
+    ]  # fmt: skip
+    assert told == ["the input is a single object, so each of its names becomes a key"]
+    many = b"{" + b",".join(b'"k%06d": "%s"' % (i, b"v" * 20) for i in range(40_000)) + b"}"
+    found = read(many)
+    assert len(found) == 40_000 and found[-1] == ("k039999", b"v" * 20, None)
+
+
+def test_non_string_values_are_stored_as_json() -> None:
+    values = b'12345678901234567890123, 1.10, true, {"a": ["\xc3\xa9"]}, [], -0.5'
+    rows = b"\n".join(b'{"key": %d, "value": %s}' % (i, value) for i, value in enumerate(values.split(b", ")))
+    compact = values.replace(b'": [', b'":[').split(b", ")
+    assert read(rows) == read(b"[" + rows.replace(b"\n", b",") + b"]") == [
+        (str(i), value, None) for i, value in enumerate(compact)
+    ]  # fmt: skip
+
+
+def test_fields_of_other_names() -> None:
+    table = b"ID,name,note\n7,Ann,x\n"
+    assert read(table, key="id", value="name") == [("7", b"Ann", None)]
+    assert read(b'{"id": 7, "key": "no", "value": "v"}', key="id") == [("7", b"v", None)]
+    assert read(b"key,text,value\nk,t,v\n", value="text") == [("k", b"t", None)]
+
+
+def test_an_ignored_field_is_reported_once() -> None:
+    told: list[str] = []
+    assert read(b"Contacts\n\nkey,value,note\na,x,n\n b,y,n\n", told=told) == [("a", b"x", None), (" b", b"y", None)]
+    assert told == [
+        "the header is in line 3; the lines above it are ignored",
+        "the field 'note' is ignored",
+        "line 5: the key ' b' is stored with its surrounding whitespace",
+    ]
+    told.clear()
+    assert read(b" \n", told=told) == [] and told == ["the input is empty"]
+
+
+@pytest.mark.parametrize(
+    ("data", "said"),
+    [
+        (b'{"id": "a", "value": "x"}\n{"id": "b", "value": "x"}', "f:1: there is no field 'key', only 'id', 'value': "),
+        (b"id,text\n1,x\n", "select one, as in --key-field id --value-field text"),
+        (b"key,value\na,caf\xe9\n", "line 2 is not UTF-8 (byte 0xe9)"),
+        (b"PK\x03\x04" + bytes(30), "save the sheet as CSV"),
+        (b"\x28\xb5\x2f\xfd" + bytes(30), "zstd -dc FILE | agi-dht load -"),
+        (gzip.compress(LINES.encode() * 99, mtime=0)[:60], "is an incomplete or broken gzip file"),
+        (b"\x1f\x8bnothing of gzip", "is an incomplete or broken gzip file"),
+        (b"```json\n" + LINES.encode(), "precedes the JSON in line 2: remove it"),
+        (b"hello\n", "is neither JSON nor a table"),
+        (b"['a', 'b']", "line 1: invalid JSON"),
+        (b"{'key': 'a'}", "line 1: invalid JSON"),
+        (b'["a", "b"]', "expected an object with a key and a value"),
+        (b"key,value,ttl ms\na,b,1\n", "unknown field 'ttl ms': use ttl_seconds"),
+        (b"key,value,expires\na,b,1\n", "unknown field 'expires': use ttl_seconds"),
+        (b"key,value,TTL,Ttl Seconds\na,b,1,2\n", "two fields are called 'Ttl Seconds'"),
+        (b"key,Key,value\na,b,1\n", "two fields are called 'Key'"),
+        (b'{"key": {"0": "a"}, "value": {"0": "x"}}', "to_json(orient='records', lines=True)"),
+        (b'{"key": "a", "bytes": 4}\n', "`agi-dht scan --json` writes it with --values"),
+        (b'{"count": 1, "rows": [{"key": "a", "value": "x"}]}', """jq '.["rows"]' FILE | agi-dht load -"""),
+        (b'{"0": {"key": "a", "value": "x"}, "1": {"key": "b", "value": "x"}}', "jq '.[]' FILE | agi-dht load -"),
+        (b'{"columns": ["key", "value"], "index": [0], "data": [["a", "x"]]}', "to_json(orient='records', lines=True)"),
+        (b"[" * 100_000, "nothing was loaded"),
+    ],
+    ids=lambda given: "" if isinstance(given, bytes) else given,
+)
+def test_what_cannot_be_understood_is_one_message(data: bytes, said: str) -> None:
+    with pytest.raises(InvalidRequest) as caught:
+        read(data)
+    assert said in str(caught.value) and str(caught.value).startswith("f:") and "\n" not in str(caught.value)
+
+
+def test_a_dot_may_be_a_thousands_separator_in_a_semicolon_table() -> None:
+    table = b"key,value,ttl_seconds\na,b,3.600\n"
+    assert read(table) == [("a", b"b", 3.6)]
+    with pytest.raises(InvalidRequest, match=r"ttl_seconds 3\.600 may mean 3600 or 3\.6: write one of them"):
+        read(table.replace(b",", b";"))
+
+
+def test_an_old_code_page_is_named_and_never_guessed() -> None:
+    data = TABLE.encode("cp1252")
+    with pytest.raises(InvalidRequest, match="--encoding cp1252"):
+        read(data)
+    assert read(data, encoding="cp1252") == CLEAN
+    assert read(TABLE.encode("utf-8-sig"), encoding="utf8") == CLEAN
+    with pytest.raises(InvalidRequest, match="unknown encoding 'base64'"):
+        read(data, encoding="base64")
+    with pytest.raises(InvalidRequest, match="nothing was loaded"):
+        read(b"\x81" * 9, encoding="cp1252")
+
+
+def test_one_bad_row_does_not_stop_the_others() -> None:
+    rows = "key,value,ttl_seconds\n\xe9,1,\n,2,\nc,3,soon\nd,4,,5\ne,5,\n".encode() + b"\xff,6,\ng,7,"
+    found = read(rows)
+    assert [key for key, value, _ in found if value] == ["\xe9", "e", "g"] and len(found) == 7
+    errors = [key for key, value, _ in found if not value]
+    assert errors[0] == "key must not be empty" and errors[1] == "ttl_seconds must be a number; got 'soon'"
+    assert errors[2] == "4 cells under a header of 3" and "--encoding" in errors[3]
+    over = f'{{"key": "old", "value": "v", "expires_at": {int(NOW - 1) * 1000}}}'
+    assert read(over.encode()) == [("'old' has expired", b"v", None)]
+
+
+def test_rows_without_a_key_do_not_share_the_prefix_as_one() -> None:
+    columns = Columns("key", "value", "p:", print, float)
+    found = load._from_file(io.BytesIO(b"key,value\na,1\n,2\n,3\n"), "f", columns, None)
+    assert [(item.key, item.error) for item in found] == [("p:a", ""), *[("", "key must not be empty")] * 2]
+
+
+def test_a_quote_that_is_not_closed_ends_it() -> None:
+    items = load._from_file(
+        io.BytesIO(b'key,value\na,x\nb,"y\nc,z\n'), "f", Columns("key", "value", "", print, float), None
+    )
+    assert next(items).key == "a"
+    with pytest.raises(Broken, match="f: line 3: a quoted cell must end with a quote"):
+        next(items)
+
+
+def test_values_may_span_buffer_boundaries() -> None:
+    for size in range(READ_SIZE - 60, READ_SIZE + 20):
+        text = '[{"key": "' + "a" * (1 + size % 7) + '", "value": 1.5e+3}, {"key": "b", "value": true}]'
+        padded = text.replace("[", "[\n" + " " * (size - 40))
+        assert [value for _, value, _ in read(padded.encode())] == [b"1.5E+3", b"true"]
+
+
+class Endless(io.RawIOBase):
+    """Yields rows forever, and counts how much was read."""
+
+    def __init__(self, begin: bytes, rows: Iterator[bytes]) -> None:
+        self._left, self._rows, self.given = begin, rows, 0
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        while len(self._left) < len(buffer):
+            self._left += next(self._rows)
+        buffer[:] = self._left[: len(buffer)]
+        self._left = self._left[len(buffer) :]
+        self.given += len(buffer)
+        return len(buffer)
+
+
+@pytest.mark.parametrize(
+    ("begin", "row"),
+    [
+        (b"", b'{"key": "%d", "value": "v"}\n'),
+        (b"[\n", b'{"key": "%d", "value": "v"},\n'),
+        (b"{", b'"%d": "v",\n'),
+        (b"key,value\n", b"%d,v\n"),
+    ],
+)
+def test_read_ahead_is_bounded(begin: bytes, row: bytes) -> None:
+    stream = Endless(begin, (row % i for i in range(10**9)))
+    items = load._from_file(io.BufferedReader(stream), "f", Columns("key", "value", "", len, float), None)
+    assert [next(items).key for _ in range(60_000)][-1] == "59999"
+    assert stream.given < 60_000 * len(row % 59_999) + 4 * formats.OBJECT_MAX

@@ -1,0 +1,79 @@
+"""`agi-dht queue`: waiting, running and dead-lettered jobs."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from agi.core.dht import SyncDHTClient
+
+
+def test_an_empty_list_prints_a_notice_on_a_terminal(dht: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    dht("search", "none:", "--dims", 2)
+    empty = {("queue", "none", "--dead"): "no dead jobs\n", ("search", "none:", "--vector", "-"): "no items\n"}
+    for command in empty:
+        assert dht(*command, stdin=b"[1, 0]") == (0, b"", "")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    for command, told in empty.items():
+        assert dht(*command, stdin=b"[1, 0]") == (0, b"", told)
+        assert dht(*command, "--json", stdin=b"[1, 0]") == (0, b"", "")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
+def test_jobs_are_read_from_any_text_file(dht: Any, cluster: Any, encoding: str) -> None:
+    text, name = "\u00e4.png\r\nb.png\rc.png\n".encode(encoding), f"in {encoding}"
+    added = dht("queue", name, "--add", "-", stdin=text)
+    if encoding == "cp1252":
+        assert added.code and dht("queue", name, "--add", "-", "--encoding", encoding, stdin=text).code == 0
+    found: list[bytes] = []
+    with SyncDHTClient.open(cluster.connect) as client:
+        client.queue(name).work(found.append, idle=0)
+    assert found == ["\u00e4.png".encode(), b"b.png", b"c.png"]
+    assert dht("queue", name, "--wait").text == "0 jobs waiting; 0 delayed, 0 dead, 3 done\n"
+
+
+def test_load_adds_to_a_queue_and_wait_reports_dead_jobs(dht: Any, cluster: Any, tmp_path: Path) -> None:
+    with SyncDHTClient.open(cluster.connect) as client:
+        queue = client.queue("loaded", tries=1)
+        queue.add_many([b"dumped"] * 100)
+        dht("dump", "queue:loaded:", "--to", dump := str(tmp_path / "dump.jsonl"))
+        client.delete_prefix("queue:loaded:")
+        queue.add(b"new")
+        for options in ((), (), ("--atomic",)):
+            assert dht("load", dump, *options).code == 0
+            assert queue.status().waiting == 101
+        assert queue.work(lambda body: 1 / (body != b"new"), concurrency=8, idle=0) == 100
+    assert dht("queue", "loaded", "--wait").code == 26
+
+
+def test_a_queue_is_shown_filled_and_repaired(dht: Any, cluster: Any, tmp_path: Path) -> None:
+    names = tmp_path / "names"
+    names.write_bytes(b"a.png\nb.png\n\n")
+    assert dht("queue", "cli", "--add", names).text == "2 jobs added\n"
+    with SyncDHTClient.open(cluster.connect) as client:
+        queue = client.queue("cli", tries=1)
+        failed, running = queue.take(), queue.take()
+        assert failed is not None and running is not None
+        failed.fail("no such file")
+        queue.add_many([b"c.png"])
+        lines = dht("queue", "cli").text.splitlines()
+        assert lines[0].startswith("1 job waiting, the next one for ") and "0 delayed, 1 dead, 0 done" in lines[0]
+        assert "has been running a job for 0 s" in lines[1]
+        shown = msgspec.json.decode(dht("queue", "cli", "--json").text)
+        assert shown["waiting"] == shown["dead"] == len(shown["running"]) == 1
+        running.done()
+    listed = dht("queue", "cli", "--dead").text
+    assert listed.split("\t")[1:] == ["a.png", "after 1 attempt: no such file\n"]
+    assert msgspec.json.decode(dht("queue", "cli", "--dead", "--json").text)["value"] == "a.png"
+    assert dht("queue", "cli", "--retry-dead").text == "1 job requeued\n"
+    assert dht("queue", "cli", "--drop-dead").text == "0 jobs deleted\n"
+    assert dht("queue", "cli").text.startswith("2 jobs waiting")
+    assert (
+        dht("queue", "cli", "--repair").text == "requeued the jobs of 0 dead workers, and deleted 0 orphaned chunks\n"
+    )
+    assert dht("queue", "cli", "--add", names, "--dead").code == 2
+    assert "cli" in dht("queue").text.splitlines() and '{"name":"cli"}' in dht("queue", "--json").text.replace(" ", "")

@@ -1,0 +1,511 @@
+"""Snapshots, backups and restores of RocksDB nodes that run in the test's process."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import itertools
+import os
+import shutil
+from unittest import mock
+
+import msgspec
+import pytest
+import structlog.testing
+from certificates import Certificates
+from cluster import Cluster, until
+from redis_callers import Caller, quiet
+
+from agi.core.dht import SyncDHTClient, errors, system
+from agi.core.dht.backup import merge
+from agi.core.dht.backup.directory import BackupDirectory
+from agi.core.dht.backup.reader import open_snapshot
+from agi.core.dht.client.api import restore
+from agi.core.dht.node.handlers.queries import Queries
+from agi.core.dht.node.http.prometheus import NodeSamples
+from agi.core.dht.parts.redis_trees import NODE_PREFIX
+from agi.core.dht.protocol.catalog import ACCESS, ROW_OF, WRITES
+from agi.core.dht.protocol.messages import Query
+from agi.core.dht.protocol.roles import Role, RoleOrder, pack, unpack_table
+from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE
+from agi.core.dht.ring import token_bytes
+from agi.core.dht.storage.base import WalSync
+from agi.core.dht.storage.encryption import RecordCipher
+from agi.core.dht.storage.key_file import new_key, write_keys
+from agi.core.dht.storage.rocksdb.meta import read_meta
+from agi.core.dht.storage.rocksdb.store import RocksStore
+
+DATA = {f"key:{number}": os.urandom(20_000 if number % 50 == 0 else 100) for number in range(300)}
+ACCOUNTS = [f"account:{number}" for number in range(6)]
+
+
+@pytest.fixture
+def nodes_on_disk(tmp_path, monkeypatch):
+    # By default a snapshot leaves out a node that pauses 50 ms after the majority, as one may on a busy machine.
+    monkeypatch.setattr("agi.core.dht.client.api.snapshots.PAUSE_GRACE_S", 2.0)
+    numbers = itertools.count()
+
+    def make(count, key_files=(), wal_sync=WalSync.NONE, **options):
+        def store(i):
+            cipher = RecordCipher(key_files[i]) if key_files else None
+            return RocksStore(tmp_path / f"node{next(numbers)}", token_bytes("xxh3"), wal_sync=wal_sync, cipher=cipher)
+
+        return Cluster(count, store=store, **{"loopback": True} | options)
+
+    return make
+
+
+@pytest.fixture
+def command(run_cli):
+    """Runs a command beside the nodes' event loop."""
+
+    async def run(*arguments, on=None):
+        connect = () if on is None else ("--connect", ",".join(on.addresses))
+        with structlog.testing.capture_logs():  # The nodes would log to the command's stdout.
+            return await asyncio.to_thread(run_cli, *map(str, arguments), *connect)
+
+    return run
+
+
+@pytest.fixture
+async def backup(tmp_path, nodes_on_disk):
+    """A backup with two snapshots of one node. The second also has the key "later"."""
+    async with nodes_on_disk(1) as cluster:
+        client = await cluster.client()
+        await client.put_many(DATA)
+        await client.snapshot(tmp_path / "backup")
+        await client.put("later", b"1")
+        await client.snapshot(tmp_path / "backup")
+    return tmp_path / "backup"
+
+
+def contents(folder):
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def refused(run, error, text):
+    assert (run.code, run.err.count("error:")) == (error.exit_code, 1) and text in run.err, run.err
+
+
+async def transfer(client, committed):
+    for source, target in itertools.cycle(itertools.permutations(ACCOUNTS, 2)):
+
+        async def move(tx, source=source, target=target):
+            tx.put(source, b"%d" % (int(await tx.get(source) or 0) - 7))
+            tx.put(target, b"%d" % (int(await tx.get(target) or 0) + 7))
+
+        await client.transact(move, timeout=30)
+        committed.set()
+
+
+async def test_everything_comes_back_in_a_directory_and_in_clusters_of_other_sizes(
+    tmp_path, nodes_on_disk, command, monkeypatch
+):
+    monkeypatch.setattr(merge, "PAGE", 16)
+    async with nodes_on_disk(4) as source:
+        client = await source.client(timeout=30)
+        await client.put_many(DATA | {"deleted": b"1"})
+        await client.put("expiring", b"1", 3600)
+        await client.put_large("large", b"x" * 100_000)
+        await client.queue("jobs").add_many([b"%d" % number for number in range(200)])
+        await (await client.collection("items", dims=2)).put("near", [1, 0], b"item")
+        async with client.lock("lock") as stale:
+            stale_fence = stale.fence
+        async with client.lock("lock") as lock:
+            await client.put("fenced", b"1", fence=lock)
+            await client.delete("fenced", fence=lock)
+        await source.down(3)
+        await client.delete("deleted")
+        await source.up(3)
+        await source.down(0)
+        expiring = await client.get_entry("expiring")
+        committed = asyncio.Event()
+        transferring = asyncio.create_task(transfer(client, committed))
+        await until(committed.is_set)
+        run = await command("snapshot", "--to", tmp_path / "backup", "--max-pause", 5, "--json", on=source)
+        transferring.cancel()
+        assert (run.json["nodes"], list(run.json["absent"])) == (["n1", "n2", "n3"], ["n0"]), run.err
+        assert not list(tmp_path.glob("node*/snapshots/*"))
+        samples = {each.name: each.samples[0].value for each in NodeSamples(source.node(1), None)._snapshots()}
+        assert 0 < samples["dht_snapshot_pause_seconds"] < 5 and 0 <= samples["dht_snapshot_age_seconds"] < 60
+
+    async def check(client):
+        assert await client.get_many([*DATA, "deleted"]) == DATA | {"deleted": None}
+        assert [key async for key in client.iterate_keys("key:")] == sorted(DATA)
+        assert await client.get_entry("expiring") == expiring
+        assert await client.get_large("large") == b"x" * 100_000
+        balances = await client.get_many(ACCOUNTS)
+        assert any(balances.values()) and sum(int(value or 0) for value in balances.values()) == 0
+        assert (await client.queue("jobs").status()).waiting == 200
+        assert [hit.value for hit in await (await client.collection("items")).search([1, 0], 1)] == [b"item"]
+        with pytest.raises(errors.FenceRejected):
+            await client.put("fenced", b"2", fence=stale_fence)
+        async with client.lock("lock") as again:
+            assert again.token > lock.token
+
+    before = contents(tmp_path / "backup")
+    verified = await command("verify-backup", tmp_path / "backup", "--json")
+    restored = await command("restore", tmp_path / "backup", "--into", tmp_path / "state", "--json")
+    assert restored.json["records"] == verified.json["records"] > 300
+    async with Cluster(1, store=lambda _: RocksStore(tmp_path / "state", token_bytes("xxh3"))) as alone:
+        await check(await alone.client(timeout=30))
+    async with Cluster(5, loopback=True) as target:
+        await (await target.client()).put_many({"resp:port:n0": b"address", "resp:port-knows-pieces:n0": b"trees"})
+        assert (await command("restore", tmp_path / "backup", on=target)).code == 0
+        await check(await target.client(timeout=30))
+        refused(await command("restore", tmp_path / "backup", on=target), errors.FolderUnusable, "needs a new cluster")
+    assert contents(tmp_path / "backup") == before
+
+
+def test_local_mode(tmp_path, run_cli):
+    state, backup, restored = (str(tmp_path / name) for name in ("state", "backup", "restored"))
+    with SyncDHTClient.open(state) as client:
+        client.put_many(DATA)
+        first = client.snapshot(backup, max_pause=5)
+        client.put("later", b"1")
+        second = client.snapshot(backup, keep=1, max_pause=5)
+    assert first["transferred"] == first["bytes"] > 150_000 and second["transferred"] < second["bytes"] - 150_000
+    assert second["deleted"] == [first["name"]]
+    [manifest] = BackupDirectory(backup).survey()[0]
+    assert {path.name for path in tmp_path.glob("backup/files/*")} == {
+        file.checksum for file in manifest.files[second["nodes"][0]].values()
+    }
+    with SyncDHTClient.open(state, read_only=True) as client, pytest.raises(errors.ReadOnly):
+        client.snapshot()
+    (tmp_path / "restored").mkdir()
+    assert run_cli("restore", backup, "--into", restored).code == 0
+    for read_only in (True, False):
+        with SyncDHTClient.open(restored, read_only=read_only) as client:
+            assert client.get_many([*DATA, "later"]) == DATA | {"later": b"1"}
+
+
+@pytest.mark.long
+async def test_redis_values_come_back_and_the_restored_stores_rebalance(tmp_path, nodes_on_disk, command):
+    members = [f"member-{number:040}" for number in range(3000)]
+    pairs = " ".join(f"{number} {member}" for number, member in enumerate(members))
+    writes = f"HSET g {pairs}", f"ZADD z {pairs}", f"SADD s {' '.join(members)}", f"RPUSH l {' '.join(members)}"
+    reads = "HGETALL h", "ZRANGE z 0 -1 WITHSCORES", "SMEMBERS s", "LRANGE l 0 -1", "XRANGE x - +", "EXPIRETIME h"
+    async with nodes_on_disk(3, loopback=False) as source:  # Nodes can join only on the in-memory network.
+        redis = Caller(await source.client(timeout=30))
+        await redis.client.put_many(DATA)
+        for each in (*writes, "RENAME g h", "XADD x 1-1 a b", "EXPIRE h 3600", "HDEL h 7", "ZPOPMIN z", "LPOP l"):
+            await redis(each)
+            await quiet(redis)
+        assert len([key async for key in redis.client.iterate_keys(NODE_PREFIX)]) > 3
+        expected = [await redis(each) for each in reads]
+        await source.add()  # The others drop the handed-over records meanwhile.
+        await redis.client.snapshot(tmp_path / "backup", max_pause=5)
+
+    async def check(cluster):
+        for _ in range(2):
+            await cluster.add()
+        CHUNK_CACHE.__init__()
+        redis = Caller(await cluster.client(timeout=30))
+        assert [await redis(each) for each in reads] == expected
+        assert await redis("HSET h new 1") == 1
+        assert all(cluster.held(key)[i] for key in DATA for i in cluster.holders(key))
+        assert await redis.client.get_many(DATA, consistency="ALL") == DATA
+
+    assert (await command("restore", tmp_path / "backup", "--into", tmp_path / "state")).code == 0
+    async with Cluster(1, store=lambda i: RocksStore(tmp_path / f"state{i or ''}", token_bytes("xxh3"))) as alone:
+        await check(alone)
+    async with nodes_on_disk(3, loopback=False) as target:
+        with contextlib.closing(BackupDirectory(tmp_path / "backup").open()) as backup:
+            with open_snapshot(backup, backup.choose(None)) as opened:
+                restoring = restore.ClusterRestore((await target.client())._core, opened.manifest.info.name)
+                await restoring.begin()
+                for batch in restore.batches(opened.merge.records()):
+                    await restoring.send(batch)
+            await restoring.finish(b"")
+        await check(target)
+
+
+def flip_a_byte(folder, pattern):
+    path = max(folder.glob(pattern), key=lambda path: path.stat().st_size)
+    with path.open("r+b") as file:
+        file.seek(path.stat().st_size // 2)
+        [byte] = file.read(1)
+        file.seek(-1, os.SEEK_CUR)
+        file.write(bytes([byte ^ 1]))
+
+
+@pytest.mark.parametrize("pattern", ["*.sst", "values-*.dat"])
+async def test_a_replica_that_was_damaged_before_the_backup_is_left_out(tmp_path, nodes_on_disk, command, pattern):
+    data = DATA | {f"more:{number}": os.urandom(500) for number in range(300)}
+    async with nodes_on_disk(3) as source:
+        client = await source.client(timeout=30)
+        await client.put_many(data, consistency="ALL")
+        await client.put("extra", os.urandom(9000), consistency="ALL")
+        name = (await client.snapshot(max_pause=5))["name"]
+        copy = "snapshot", "--copy", name, "--to"
+        flip_a_byte(tmp_path / "node0" / "snapshots" / name, pattern)
+        with mock.patch("agi.core.dht.backup.reader.check_checkpoint"):  # As where RocksDB is not installed.
+            assert (await command(*copy, tmp_path / "one", on=source)).code == 0
+            flip_a_byte(tmp_path / "node1" / "snapshots" / name, pattern)
+            assert (await command(*copy, tmp_path / "two", on=source)).code == 0
+    run = await command("verify-backup", tmp_path / "one")
+    refused(run, errors.StorageCorrupt, "can still be restored")
+    assert "n0" in run.err
+    assert (await command("restore", tmp_path / "one", "--into", tmp_path / "state")).code == 0
+    async with Cluster(1, store=lambda _: RocksStore(tmp_path / "state", token_bytes("xxh3"))) as alone:
+        assert await (await alone.client()).get_many(data) == data
+    async with Cluster(1, loopback=True) as target:
+        refused(await command("restore", tmp_path / "two", on=target), errors.StorageCorrupt, "cannot be restored")
+        assert not target.node(0).restoring
+        run = await command("restore", tmp_path / "one", on=target)
+        assert run.code == 0 and "without n0" in run.err
+        assert await (await target.client()).get_many(data) == data
+
+
+async def test_a_snapshot_notices_damage_and_has_it_repaired(tmp_path, nodes_on_disk, command):
+    backup, data = tmp_path / "backup", {f"k{number}": os.urandom(9000) for number in range(5)}
+    async with nodes_on_disk(3) as source:
+        client = await source.client(timeout=30)
+        await client.put_many(data, consistency="ALL")
+        flip_a_byte(tmp_path / "node0", "values-*.dat")
+        taken = await client.snapshot(backup, max_pause=5)
+        assert taken["nodes"] == ["n1", "n2"] and "its data is damaged" in taken["absent"]["n0"]
+        await until(lambda: source.node(0).antientropy.scrubber.restored)
+        await client.put("later", os.urandom(9000), consistency="ALL")
+        for node in ("node1", "node2"):
+            flip_a_byte(tmp_path / node, "values-*2.dat")
+        run = await command("snapshot", "--to", backup, "--keep", 1, "--max-pause", 5, on=source)
+    refused(run, errors.StorageCorrupt, "its data is damaged")
+    assert BackupDirectory(backup).names() == [taken["name"]]
+    assert (await command("verify-backup", backup)).code == 0
+
+
+async def test_a_damaged_manifest_affects_only_its_own_snapshot(tmp_path, nodes_on_disk, command):
+    backup = tmp_path / "backup"
+    async with nodes_on_disk(1) as cluster:
+        client = await cluster.client()
+        damaged = (await client.snapshot(backup, max_pause=5))["name"]
+        manifest, before = backup / "snapshots" / f"{damaged}.json", contents(backup / "files")
+        manifest.write_bytes(manifest.read_bytes()[:-5])
+        (backup / "snapshots" / f"._{damaged}.json").write_bytes(b"left by a copy on macOS")
+        (backup / "files" / "@eaDir").mkdir()
+        cluster.pass_time(2000)
+        await client.put("later", b"1")
+        older = (await client.snapshot(backup, max_pause=5))["name"]
+        run = await command("snapshot", "--to", backup, "--keep", 1, "--max-pause", 5, "--json", on=cluster)
+    assert (run.code, run.json["deleted"], list(run.json["damaged"])) == (0, [older], [damaged])
+    assert damaged in run.err and before.items() <= contents(backup).items()
+    listed = await command("snapshot", "--list", "--to", backup)
+    refused(listed, errors.StorageCorrupt, damaged)
+    assert run.json["name"] in listed.text
+    assert (await command("restore", backup, "--into", tmp_path / "state", "--json")).json["name"] == run.json["name"]
+    assert (await command("snapshot", "--delete", damaged, "--to", backup)).code == 0
+    assert (await command("verify-backup", backup)).code == 0
+
+
+async def test_copying_an_old_snapshot_rotates_no_newer_one_out(tmp_path, nodes_on_disk, command):
+    async with nodes_on_disk(1) as cluster:
+        client = await cluster.client()
+        old = (await client.snapshot(max_pause=5))["name"]
+        cluster.pass_time(10)
+        new = (await client.snapshot(tmp_path / "b", max_pause=5))["name"]
+        assert (await command("snapshot", "--copy", old, "--to", tmp_path / "b", "--keep", 1, on=cluster)).code == 0
+    assert BackupDirectory(tmp_path / "b").names() == sorted([old, new])
+
+
+@pytest.mark.parametrize("exists", [False, True])
+async def test_a_killed_restore_into_a_directory_can_be_repeated(tmp_path, backup, command, exists):
+    state = tmp_path / "state"
+    if exists:
+        state.mkdir()
+    with mock.patch("shutil.rmtree"), mock.patch.object(RocksStore, "open", side_effect=errors.StorageError("killed")):
+        refused(await command("restore", backup, "--into", state), errors.StorageError, "killed")
+    assert list(tmp_path.rglob("*.restoring*"))
+    assert (await command("restore", backup, "--into", state)).code == 0
+    assert not list(tmp_path.rglob("*.restoring*"))
+
+
+async def test_snapshots_on_the_nodes_are_listed_rotated_copied_and_deleted(tmp_path, nodes_on_disk, command):
+    async with nodes_on_disk(2, wal_sync=WalSync.GROUP) as cluster:
+        client = await cluster.client()
+        await client.put_many(DATA)
+        names = [(await client.snapshot(max_pause=5))["name"] for _ in range(2)]
+        run = await command("snapshot", "--keep", 2, "--max-pause", 5, on=cluster)
+        assert f"deleted {names[0]}" in run.text and str(tmp_path / "node1/snapshots") in run.text
+        listed = (await command("snapshot", "--list", "--json", on=cluster)).json["snapshots"]
+        assert [(each["name"] == names[1], each["complete"]) for each in listed] == [(True, True), (False, True)]
+        assert (await command("snapshot", "--copy", names[1], "--to", tmp_path / "b", on=cluster)).code == 0
+        assert names[1] in (await command("snapshot", "--list", "--to", tmp_path / "b")).text
+        shutil.copytree(tmp_path / "node0/snapshots" / names[1], tmp_path / "copy")
+        assert (await command("restore-folder", tmp_path / "copy")).code == 0
+        assert (await command("snapshot", "--delete", names[1], on=cluster)).code == 0
+        refused(await command("snapshot", "--delete", names[1], on=cluster), errors.InvalidRequest, "has a snapshot")
+        await cluster.down(1)
+        run = await command("snapshot", "--list", on=cluster)
+        assert run.code == errors.BatchError.exit_code and "on n1 are not listed" in run.err
+        with pytest.raises(errors.Unavailable, match="majority of every replica set: n1"):
+            await client.snapshot()
+    assert (await command("verify-backup", tmp_path / "b", "--json")).json == {"snapshots": names[1:], "records": 300}
+    assert (await command("snapshot", "--delete", names[1], "--to", tmp_path / "b")).code == 0
+    refused(await command("verify-backup", tmp_path / "b"), errors.InvalidRequest, "no complete snapshot")
+
+
+async def test_encrypted_data_needs_its_keys_and_stays_encrypted(tmp_path, nodes_on_disk, command):
+    *keys, wrong = [tmp_path / f"{number}.key" for number in range(3)]
+    for path in (*keys, wrong):
+        write_keys(path, [new_key()])
+    data, backup = DATA | {"secret": b"the plaintext" * 1000}, tmp_path / "backup"
+    async with nodes_on_disk(2, keys) as source:
+        client = await source.client()
+        await client.put_many(data)
+        await client.snapshot(backup, max_pause=5)
+    assert (await command("verify-backup", backup, "--json")).json["records"] is None
+    for given in ((), ("--key-file", wrong), ("--key-file", keys[0])):
+        run = await command("restore", backup, "--into", tmp_path / "never", *given)
+        refused(run, errors.KeyFileUnusable, "is encrypted with key")
+    assert not list(tmp_path.glob("never*"))
+    both = "--key-file", keys[0], "--key-file", keys[1]
+    async with Cluster(1, loopback=True) as plain:
+        refused(await command("restore", backup, *both, on=plain), errors.KeyFileUnusable, "as plaintext")
+    for first in (keys[1], wrong):
+        state = tmp_path / f"state{first.stem}"
+        assert (await command("restore", backup, "--into", state, "--key-file", first, *both)).code == 0
+        assert not any(b"the plaintext" in each for each in (contents(state) | contents(backup)).values())
+        store = RocksStore(state, token_bytes("xxh3"), cipher=RecordCipher(first))
+        async with Cluster(1, store=lambda _, store=store: store) as restored:
+            assert await (await restored.client()).get_many(data) == data
+
+
+async def test_only_admins_take_snapshots_and_roles_come_back(tmp_path, nodes_on_disk, command, monkeypatch):
+    (tmp_path / "certs").mkdir()
+    certificates = Certificates(tmp_path / "certs")
+    monkeypatch.setenv("AGI_DHT_IDENTITY", str(certificates.make("root", "admin")))
+    certificates.make("writer", "writer")
+    certificates.make("agent", "agents")
+    async with nodes_on_disk(1, certificates=certificates) as source:
+        admin, writer = await source.client(host="root"), await source.client(host="writer")
+        await admin._core.live().query("n0", "access", pack(RoleOrder("set", "agents", Role(read=("key:",)))))
+        await admin.put_many(DATA)
+        with pytest.raises(errors.AccessDenied):
+            await writer.snapshot()
+        for what in ("snapshot_read", "restore", "restore_records"):
+            with pytest.raises(errors.AccessDenied):
+                await writer._core.live().query("n0", what)
+        await admin.snapshot(tmp_path / "backup", max_pause=5)
+    assert (await command("restore", tmp_path / "backup", "--into", tmp_path / "state")).code == 0
+    assert list(unpack_table(read_meta(tmp_path / "state", ["roles"])[0]).roles) == ["agents"]
+    async with Cluster(2, certificates=certificates) as target:
+        assert (await command("restore", tmp_path / "backup", on=target)).code == 0
+        assert await (await target.client(host="agent")).get("key:1") == DATA["key:1"]
+
+
+def test_orders_are_audited_without_their_data():
+    _, describe = ROW_OF[Query].audit
+    order = msgspec.msgpack.encode({"step": "export", "name": "N", "roles": b"x" * 1000})
+    assert describe(Query(1, "snapshot", 0, order))[:3] == (ACCESS, "snapshot", (b"export N",))
+    assert describe(Query(1, "restore", 0, order))[0] == ACCESS
+    assert describe(Query(1, "restore_records", 0, b"values"))[:3] == (WRITES, "restore_records", ())
+
+
+async def test_an_interrupted_restore_serves_nothing_until_it_is_repeated(backup, command, monkeypatch):
+    monkeypatch.setattr(restore, "BATCH_RECORDS", 50)
+    older = BackupDirectory(backup).survey()[0][0].info.name
+    async with Cluster(3, loopback=True) as target:
+        failures = [None, None, errors.StorageFull("the disk is full")]
+        with mock.patch.object(target.node(1)._restore, "store_records", mock.AsyncMock(side_effect=failures)):
+            refused(await command("restore", backup, on=target), errors.Unavailable, "the restore is unfinished")
+        await target.down(2)
+        refused(await command("restore", backup, on=target), errors.Unavailable, "n2")
+        await target.up(2)
+        client = await target.client(timeout=30)
+        assert all("restore of snapshot" in node.waiting_for for node in target.living())
+        # Give up once every node has refused. A retry just before the deadline would end in OutcomeUnknown.
+        with mock.patch.multiple("agi.core.dht.client.batching.state_machine", PAUSE_FIRST_S=100, PAUSE_MAX_S=100):
+            for call in (client.get("key:1"), client.put("key:1", b"new")):
+                with pytest.raises(errors.NotReady):
+                    await call
+        refused(await command("restore", backup, "--snapshot", older, on=target), errors.FolderUnusable, "unfinished")
+        assert (await command("restore", backup, on=target)).code == 0
+        assert await (await target.client()).get_many(DATA, consistency="ALL") == DATA
+        assert [(await store.count()).records for store in target.stores] == [301] * 3
+
+
+async def test_damage_is_reported_and_nothing_is_restored(tmp_path, backup, command):
+    directory = BackupDirectory(backup)
+    older, latest = directory.survey()[0]
+    [only_latest, *_] = {*latest.files["n0"].values()} - {*older.files["n0"].values()}
+    [only_older, *_] = {*older.files["n0"].values()} - {*latest.files["n0"].values()}
+    file, manifest = directory.path_of(only_latest), backup / "snapshots" / f"{latest.info.name}.json"
+    for path, damaged, text in (
+        (file, None, "is missing"),
+        (file, file.read_bytes()[:-1], "fails its checksum"),
+        (file, directory.path_of(only_older).read_bytes(), "fails its checksum"),
+        (manifest, manifest.read_bytes()[:100], "is damaged"),
+        (manifest, manifest.read_bytes().replace(b"CURRENT", b"CURRANT"), "fails its checksum"),
+        (manifest, manifest.with_stem(older.info.name).read_bytes(), "belongs to snapshot"),
+    ):
+        intact = path.read_bytes()
+        path.unlink() if damaged is None else path.write_bytes(damaged)
+        refused(await command("verify-backup", backup), errors.StorageCorrupt, text)
+        refused(await command("restore", backup, "--into", tmp_path / "state"), errors.StorageCorrupt, text)
+        assert (await command("verify-backup", backup, "--snapshot", older.info.name)).code == 0
+        path.write_bytes(intact)
+    with mock.patch("shutil.copyfile", side_effect=OSError(errno.ENOSPC, "No space left on device")):
+        refused(await command("restore", backup, "--into", tmp_path / "state"), errors.StorageFull, "No space")
+    assert not list(tmp_path.glob("state*"))
+    refused(await command("restore", backup, "--into", tmp_path / "node0"), errors.FolderUnusable, "has files")
+    refused(await command("restore", tmp_path, "--into", tmp_path / "state"), errors.FolderUnusable, "not a backup")
+    refused(await command("verify-backup", backup, "--snapshot", "x"), errors.InvalidRequest, "no snapshot 'x'")
+    assert (await command("restore", backup, "--into", tmp_path / "state", "--connect", "./other")).code == 2
+
+
+async def test_a_failed_transfer_harms_no_older_backup(tmp_path, backup, nodes_on_disk, command):
+    before, names = contents(backup), BackupDirectory(backup).names()
+    async with nodes_on_disk(1) as cluster:
+        client = await cluster.client()
+        await client.put_many(DATA)
+        with mock.patch("agi.core.dht.backup.directory.system", wraps=system, O_PLAIN=system.O_PLAIN) as of_backups:
+            of_backups.sync_path.side_effect = OSError(errno.ENOSPC, "No space")
+            refused(await command("snapshot", "--to", backup, "--keep", 1, on=cluster), errors.StorageFull, "No space")
+        assert contents(backup) == before
+        with pytest.raises(ZeroDivisionError):
+            await client.snapshot(backup, keep=1, on_progress=lambda done, total: 1 / (done < total))
+        assert BackupDirectory(backup).names() == names and before.items() <= contents(backup).items()
+        with pytest.raises(errors.FolderUnusable, match="cannot write the backup"):
+            await client.snapshot(tmp_path / "gone", on_progress=lambda *_: shutil.rmtree(tmp_path / "gone", True))
+        for target, text in ((tmp_path, "has other files"), (tmp_path / "unmounted/backup", "No such file")):
+            refused(await command("snapshot", "--to", target, on=cluster), errors.FolderUnusable, text)
+        with contextlib.closing(BackupDirectory(backup).open()):
+            refused(await command("snapshot", "--to", backup, on=cluster), errors.FolderUnusable, "another process")
+        assert not cluster.node(0).snapshots.confirmed_ms
+        # A new cluster neither rotates the snapshots of the old one out, nor is restored in their place.
+        assert (await client.snapshot(backup, keep=1))["deleted"] == []
+        refused(await command("restore", backup, "--into", tmp_path / "state"), errors.InvalidRequest, "several")
+        assert not list(tmp_path.glob("node*/snapshots/*"))
+    assert len((await command("verify-backup", backup, "--json")).json["snapshots"]) == 3
+
+
+async def test_bad_arguments_and_unsuitable_nodes(nodes_on_disk, command):
+    async with Cluster(1) as in_memory:
+        client = await in_memory.client()
+        with pytest.raises(errors.InvalidRequest, match="need the rocksdb store; got memory"):
+            await client.snapshot()
+        for arguments in ({"keep": 0}, {"keep": True}, {"max_pause": 6}, {"max_pause": "1"}, {"to": ""}, {"to": 1}):
+            with pytest.raises(errors.InvalidRequest, match=f"{next(iter(arguments))} must be"):
+                await client.snapshot(**arguments)
+    for arguments in (("--to", ""), ("--list", "--keep", 1), ("--list", "--delete", "x"), ("--copy", "x")):
+        assert (await command("snapshot", *arguments)).code == 2
+    answer, older = Queries.answer, {"n0"}
+
+    async def as_released(self, what, key):
+        if what == "snapshot" and self._node.node_id in older:
+            raise errors.InvalidRequest(f"unknown question {what!r}")
+        return await answer(self, what, key)
+
+    async with nodes_on_disk(3) as cluster:
+        client = await cluster.client()
+        with mock.patch.object(Queries, "answer", as_released):
+            name = (taken := await client.snapshot(max_pause=5))["name"]
+            assert taken["nodes"] == ["n1", "n2"]
+            older.add("n1")
+            with pytest.raises(errors.OlderNode, match=r"n0, n1 must run version 0\.8\.0"):
+                await client.snapshot()
+        for request in ({"name": name, "file": "../../CURRENT"}, {"name": "..", "file": "CURRENT"}):
+            with pytest.raises(errors.InvalidRequest, match="malformed"):
+                await client._core.live().query("n2", "snapshot_read", msgspec.msgpack.encode(request))

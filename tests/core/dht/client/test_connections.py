@@ -1,0 +1,108 @@
+"""A client connects to the nodes that its calls use, and to a few others for failover."""
+
+from __future__ import annotations
+
+import pytest
+from cluster import LOST, Cluster, until
+
+from agi.core.dht import DHTClient
+from agi.core.dht.client.cluster import connections
+from agi.core.dht.client.cluster.view import KEPT, by_key
+from agi.core.dht.transport.sockets import own_hosts
+
+NODES = 8
+
+
+def linked(client: DHTClient) -> set[str]:
+    return {node.node_id for node in client._core.live().cluster.up}
+
+
+def replicas(client: DHTClient, key: str) -> set[str]:
+    return {node.node_id for node in client.ring.get_nodes(key)}
+
+
+def far_key(client: DHTClient) -> str:
+    """Returns a key of whose replicas this client knows none."""
+    return next(key for key in map("k{}".format, range(1000)) if not replicas(client, key) & linked(client))
+
+
+async def test_a_client_links_to_the_replicas_of_its_keys_and_to_a_few_more() -> None:
+    async with Cluster(NODES) as cluster:
+        client = await cluster.client(fresh=True)
+        first = linked(client)
+        assert len(first) == KEPT
+        key = far_key(client)
+        await client.put(key, b"1")
+        assert linked(client) == first, "the first call does not wait for links"
+        await until(lambda: linked(client) == first | replicas(client, key))
+        for _ in range(20):
+            await client.put(key, b"2")
+            assert await client.get(key) == b"2"
+        assert linked(client) == first | replicas(client, key)
+
+
+async def test_short_commands_need_one_node() -> None:
+    async with Cluster(NODES) as cluster:
+        client = await cluster.client(fresh=True, connection_pool_size=1)
+        assert await client.get("a") is None
+        assert len(linked(client)) == 1
+        await until(lambda: len(linked(client)) >= KEPT)
+
+
+async def test_nodes_on_this_machine_come_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert "127.0.0.1" in own_hosts("127.0.0.1:7000") and "localhost" in own_hosts("n1:7000")
+    monkeypatch.setattr(connections, "own_hosts", lambda address: ("n5", "n6", "n7"))
+    async with Cluster(NODES) as cluster:
+        assert linked(await cluster.client(fresh=True)) == {"n5", "n6", "n7"}
+
+
+async def test_when_nodes_die_others_get_links() -> None:
+    async with Cluster(NODES) as cluster:
+        client = await cluster.client(fresh=True)
+        first = linked(client)
+        key = next(key for key in map("k{}".format, range(1000)) if len(replicas(client, key) & first) == 1)
+        await client.put(key, b"1")
+        for name in first - replicas(client, key):
+            await cluster.down(int(name[1:]))
+        assert await client.get(key) == b"1"
+        await until(lambda: len(linked(client)) >= KEPT)
+
+
+async def test_unresponsive_nodes_cause_connections_to_others() -> None:
+    async with Cluster(NODES) as cluster:
+        client = await cluster.client(fresh=True, timeout=5)
+        first = linked(client)
+        cluster.rule(lambda src, dst, message: LOST if {src, dst} & first and "client" in (src, dst) else None)
+        assert await client.get("a") is None
+        assert linked(client) - first
+
+
+async def test_idle_links_are_closed_and_reopened_on_demand(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(NODES) as cluster:
+        client = await cluster.client()
+        assert len(linked(client)) == NODES, "querying all nodes needs links to all"
+        monkeypatch.setattr(connections, "UNUSED_S", 0.3)
+        await until(lambda: len(linked(client)) == KEPT)
+        key = far_key(client)
+        await client.put(key, b"1")
+        await until(lambda: replicas(client, key) <= linked(client))
+        assert set(await client.status()) == set(cluster.names)
+        assert not [state for state in (await client.status()).values() if "error" in state]
+
+
+async def test_a_watch_of_a_prefix_links_to_all_nodes() -> None:
+    async with Cluster(NODES) as cluster:
+        client = await cluster.client(fresh=True)
+        async with client.watch(prefix="plan:") as watch:
+            assert (await anext(watch)).complete
+            await until(lambda: len(linked(client)) == NODES)
+
+
+def test_all_clients_choose_the_same_coordinator_for_a_register() -> None:
+    members = ["a", "b", "c", "d", "e"]
+    keys = [b"%d" % number for number in range(50)]
+    chosen = by_key(keys, members, None, members)
+    assert chosen.keys() == set(members)
+    for name, places in chosen.items():
+        for place in places:
+            assert by_key([keys[place]], [name, *members[:2]], None, members) == {name: [0]}

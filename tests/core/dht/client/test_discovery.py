@@ -1,0 +1,176 @@
+"""Cluster discovery from any live address, including while nodes change address, and its error messages."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+from cluster import CLOCK, Cluster
+
+from agi.core.dht import ConnectFailed, DHTClient, InvalidAddress, InvalidRequest, Overloaded
+from agi.core.dht.client.cluster.diagnose import diagnose_address
+from agi.core.dht.client.core.session import ClientSession
+from agi.core.dht.transport.base import CONNECT_TIMEOUT_S, Link, LinkHandler, Listener, Transport
+from agi.core.dht.transport.native import NativeTransport
+
+
+@asynccontextmanager
+async def service(answer: bytes, *, first: bool = False) -> AsyncIterator[str]:
+    """Yields the address of a server that sends these bytes, `first` or as a reply, and then disconnects."""
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if not first:
+            await reader.read(1)
+        writer.write(answer)
+        writer.close()
+
+    server = await asyncio.start_server(serve, "127.0.0.1", 0)
+    async with server:
+        host, port = server.sockets[0].getsockname()
+        yield f"{host}:{port}"
+
+
+async def test_the_member_list_is_refetched_while_addresses_change(monkeypatch: pytest.MonkeyPatch) -> None:
+    adopt, answers = ClientSession.adopt, []
+
+    def at_old_addresses_first(session: ClientSession, topology: dict[str, Any]) -> None:
+        answers.append(topology)
+        if len(answers) < 3:
+            members = [
+                {**member, "node_id": f"old-{member['node_id']}", "address": f"old-{member['address']}"}
+                for member in topology["members"]
+            ]
+            topology = {**topology, "members": members}
+        adopt(session, topology)
+
+    monkeypatch.setattr(ClientSession, "adopt", at_old_addresses_first)
+    async with Cluster(3) as cluster:
+        transport = cluster._transport("x")
+        async with DHTClient(seed_transport=transport, data_transport=transport) as client:
+            began = CLOCK.monotonic()
+            await client.connect(cluster.addresses, timeout=60)
+            assert CLOCK.monotonic() - began < 5 and len(answers) >= 3
+            assert await client.get("k") is None
+
+
+async def test_addresses_may_be_one_comma_separated_string() -> None:
+    async with Cluster(3) as cluster:
+        for given in ("n0:7000", "nobody:1, n1:7000,", ("n2:7000",), iter(["n2:7000"])):
+            transport = cluster._transport("x")
+            async with DHTClient(seed_transport=transport, data_transport=transport) as client:
+                await client.connect(given)  # type: ignore[arg-type]
+                assert await client.get("k") is None
+
+
+class Forwarded(Transport):
+    """A transport that reaches only the mapped addresses, like port forwarding."""
+
+    def __init__(self, inner: Transport, ways: dict[str, str]) -> None:
+        self._inner = inner
+        self.ways = ways
+
+    async def listen(self, address: str, handler: LinkHandler) -> Listener:
+        raise AssertionError
+
+    async def connect(self, address: str, handler: LinkHandler, timeout_s: float = CONNECT_TIMEOUT_S) -> Link:
+        if address not in self.ways:
+            raise ConnectFailed(f"{address} is unknown here")
+        link = await self._inner.connect(self.ways[address], handler, timeout_s)
+        link.peer = address
+        return link
+
+
+@pytest.mark.parametrize("forwarded", [1, 3])
+async def test_forwarded_ports_work_when_advertised_addresses_are_unreachable(forwarded: int) -> None:
+    async with Cluster(3) as cluster:
+        doors = {f"localhost:{number + 1}": cluster.addresses[number] for number in range(forwarded)}
+        async with DHTClient(data_transport=Forwarded(cluster._transport("x"), doors), unix=False) as client:
+            await client.connect(list(doors), timeout=60)
+            assert client._core.session is not None
+            assert [node.node_id for node in client._core.session.cluster.up] == [
+                f"n{number}" for number in range(forwarded)
+            ]
+            await client.put("k", b"v")
+            assert await client.get("k") == b"v"
+
+
+async def test_one_wrong_address_does_not_prevent_connecting() -> None:
+    async with Cluster(1, factor=1, loopback=True) as cluster, service(b"HTTP/1.1 404 Not Found\r\n\r\n") as other:
+        transport = NativeTransport()
+        async with DHTClient(seed_transport=transport, data_transport=transport) as client:
+            await client.connect([other, cluster.addresses[0]], timeout=60)
+            assert await client.get("k") is None
+
+
+@pytest.mark.parametrize(
+    ("answer", "first", "message"),
+    [
+        (
+            b'HTTP/1.1 503 Service Unavailable\r\n\r\n{"ready": false, "node_id": "n7"}',
+            False,
+            "HTTP for node n7 but no clients",
+        ),
+        (b"HTTP/1.1 200 OK\r\n\r\n<html>", False, "another service"),
+        (b"-ERR unknown command 'GET'\r\n", False, "another service"),
+        (b"SSH-2.0-OpenSSH_9.2\r\n", True, "another service"),
+    ],
+)
+async def test_other_services_are_identified_by_their_replies(answer: bytes, first: bool, message: str) -> None:
+    kind = ConnectFailed if b"node_id" in answer else InvalidAddress
+    async with service(answer, first=first) as address:
+        client = DHTClient()
+        with pytest.raises(kind, match=f"{address} .*{message}"):
+            await client.connect(address, timeout=2)
+
+
+async def test_connect_keeps_trying_an_address_where_a_node_may_start() -> None:
+    for answer in (b"", b"\0\0\0\x04\0\0\0\0\0"):  # The first is a proxy with no backend; the second is HTTP/2.
+        async with service(answer) as address:
+            assert await diagnose_address(address) is None
+    error = await diagnose_address(address)
+    assert isinstance(error, ConnectFailed) and f"nothing is listening at {address}" in str(error)
+    client = DHTClient()
+    with pytest.raises(ConnectFailed, match="nothing is listening"):
+        await client.connect(address, timeout=0.5)
+
+
+async def test_an_unresolvable_host_and_a_closed_port_give_different_errors(monkeypatch: pytest.MonkeyPatch) -> None:
+    error = await diagnose_address("dth..1:7000")  # Not a valid host name.
+    assert isinstance(error, ConnectFailed) and "dth..1 has no address" in str(error)
+
+    async def look_up(*_: object) -> None:
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    monkeypatch.setattr(asyncio, "open_connection", look_up)
+    error = await diagnose_address("dth-1:7000")
+    assert isinstance(error, ConnectFailed) and error.message == "dth-1 has no address: Name or service not known"
+
+
+async def test_a_list_is_not_taken_for_a_key_nor_a_key_for_a_list() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client()
+        await client.put_many({"p": b"1", "a": b"2"})
+        for call in (client.delete_many, client.get_many):
+            for wrong in ("pa", b"pa"):
+                with pytest.raises(InvalidRequest, match=r"must be a list.* pass \[b?'pa'\]"):
+                    await call(wrong)  # type: ignore[arg-type]
+            with pytest.raises(InvalidRequest, match="must be a list"):
+                await call(None)  # type: ignore[arg-type]
+        for items in ("pa", ["p"], [b"1"], 7, [("p", b"1", b"2")]):
+            with pytest.raises(InvalidRequest):
+                await client.put_many(items)  # type: ignore[arg-type]
+        assert await client.get_many(["p", "a"]) == {"p": b"1", "a": b"2"}
+        await client.put_many([("p", b"3")])  # type: ignore[arg-type]  # pairs, as `dict` takes them
+        assert await client.get("p") == b"3"
+
+
+async def test_connect_reports_nodes_at_their_connection_limit() -> None:
+    async with Cluster(3) as cluster:
+        for node in cluster.living():
+            node._links_max = node._links + 1  # Enough to fetch the member list.
+        with pytest.raises(Overloaded, match=r"reached its limit of \d+ links"):
+            await cluster.client(timeout=1)

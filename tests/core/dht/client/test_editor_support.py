@@ -1,0 +1,89 @@
+"""What users see in an editor and in `help`: docstrings, signatures, and the ways to call `open`."""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import importlib
+import inspect
+import pydoc
+import re
+import runpy
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import agi.core.dht
+from agi.core.dht import ClientClosed, DHTClient, SyncDHTClient
+from agi.core.dht.client.async_client import ClientSettings
+
+SCRIPT = runpy.run_path(str(Path(__file__).parents[4] / "scripts/sync_docstrings.py"))
+blocking_modules = pytest.mark.parametrize(
+    "module", [*map(importlib.import_module, SCRIPT["MODULES"])], ids=SCRIPT["MODULES"]
+)
+
+
+@blocking_modules
+def test_blocking_methods_have_current_docstrings_in_their_source(module: Any) -> None:
+    assert SCRIPT["updated"](module) == inspect.getsource(module), "run scripts/sync_docstrings.py"
+    texts = {f"{kind.__name__}.{each.name}": ast.get_docstring(each) for kind, each in SCRIPT["methods"](module)}
+    assert len(texts) > 10
+    assert [name for name, text in texts.items() if not text or re.search(r"Works as|\bawait\b|async with", text)] == []
+
+
+@blocking_modules
+def test_blocking_methods_accept_and_forward_every_argument(module: Any) -> None:
+    for kind, method in SCRIPT["methods"](module):
+        name, original = f"{kind.__name__}.{method.name}", getattr(SCRIPT["wrapped_class"](kind), method.name, None)
+        if not callable(original):
+            continue
+        ours, theirs = (
+            [(each.name, each.kind, each.default) for each in inspect.signature(function).parameters.values()]
+            for function in (getattr(kind, method.name), original)
+        )
+        assert ours == theirs, name
+        used = {node.id for line in method.body for node in ast.walk(line) if isinstance(node, ast.Name)}
+        assert {each[0] for each in ours} <= used, name
+
+
+def test_the_settings_of_open_are_the_arguments_of_the_constructor() -> None:
+    arguments = {name: kind for name, kind in DHTClient.__init__.__annotations__.items() if name != "return"}
+    assert {name: kind.__forward_arg__ for name, kind in ClientSettings.__annotations__.items()} == arguments
+    assert not ClientSettings.__required_keys__
+    for client in (DHTClient, SyncDHTClient):
+        assert inspect.signature(client.open).parameters["settings"].annotation == "Unpack[ClientSettings]"
+
+
+def test_the_help_of_the_package_starts_with_open() -> None:
+    assert 'open("./state")' in "\n".join(pydoc.getdoc(agi.core.dht).splitlines()[:5])
+
+
+def test_open_can_be_entered_awaited_or_run_as_a_task(nodes: Any) -> None:
+    place = ",".join(nodes.cluster.addresses)
+
+    async def use(client: DHTClient) -> None:
+        async with client:
+            assert await client.get("absent") is None
+
+    async def main() -> None:
+        with pytest.raises(KeyError):
+            async with DHTClient.open(place, timeout=7) as client:
+                assert await client.get("absent") is None
+                raise KeyError
+        with pytest.raises(ClientClosed):
+            await client.get("absent")
+        await use(await DHTClient.open(place))
+        await use(await asyncio.create_task(DHTClient.open(place)))
+        await use(await asyncio.wait_for(DHTClient.open(place), 30))
+        await use(*await asyncio.gather(DHTClient.open(place)))
+        cancelled = asyncio.create_task(DHTClient.open(place))
+        await asyncio.sleep(0)
+        assert cancelled.get_stack() and cancelled.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await cancelled
+
+    asyncio.run(main())
+    with asyncio.Runner() as runner:  # What `asyncio.run` does, but the loop stays open for the client.
+        runner.run(use(runner.run(DHTClient.open(place))))
+    assert inspect.iscoroutinefunction(DHTClient.open)

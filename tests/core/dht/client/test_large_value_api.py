@@ -1,0 +1,203 @@
+"""Large values: readers see a complete value or none, and no chunks are leaked."""
+
+from __future__ import annotations
+
+import asyncio
+import mmap
+import random
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from cluster import WAIT_S, Cluster
+
+from agi.core.dht import DHTClient, InvalidKey, InvalidTTL, InvalidValue, StorageCorrupt, Unavailable
+from agi.core.dht.client.api import large_values
+from agi.core.dht.client.api.large_values import LargeValues
+from agi.core.dht.parts.large import WORK_PREFIX
+from agi.core.dht.protocol.messages import Message, Put, ReplicaPut
+from agi.core.dht.types import VALUE_BYTES_MAX
+
+
+@pytest.fixture(autouse=True)
+def _small_pieces(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr(large_values, "CHUNK_BYTES", 1000)
+    monkeypatch.setattr(large_values, "GROUP", 4)
+    yield
+
+
+def some(size: int, seed: int = 0) -> bytes:
+    return random.Random(seed).randbytes(size)
+
+
+async def keys(client: DHTClient) -> list[str]:
+    return [key async for key in client.iterate_keys()]
+
+
+@pytest.mark.parametrize("size", [0, 1, 1000, 1001, 10_000, 10_999])
+async def test_a_large_value_round_trips_and_leaks_no_chunks(size: int) -> None:
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        assert await client.get_large("k") is None and await client.delete_large("k") is False
+        for seed in range(2):
+            await client.put_large("k", some(size, seed))
+            assert await client.get_large("k") == some(size, seed)
+            assert len(await keys(client)) == 1 + (-(-size // 1000) if size > 1000 else 0)
+        assert await client.delete_large("k") is True
+        assert await client.get_large("k") is None and await keys(client) == []
+
+
+async def test_a_value_over_the_limit_of_put(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.undo()
+    value = some(VALUE_BYTES_MAX + 12_345)
+    (tmp_path / "file").write_bytes(value)
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        with (tmp_path / "file").open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as mapped:
+            await client.put_large("k", mapped)  # type: ignore[arg-type]  # a buffer will do
+        assert await client.get_large("k") == value
+
+
+async def test_plain_and_large_values_replace_each_other() -> None:
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        await client.put("k", b"plain")
+        assert await client.get_large("k") == b"plain"
+        for value in (some(5000), b"small", some(3000), b""):
+            await client.put_large("k", value)
+            assert await client.get_large("k") == value
+        assert await keys(client) == ["k"]
+        for undone in (client.put("k", b"plain"), client.delete("k")):
+            await client.put_large("k", some(3000))
+            await undone
+            assert len(await keys(client)) >= 3
+            await client.delete_large("k")
+            assert await keys(client) == []
+
+
+async def test_chunks_expire_with_their_manifest(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(large_values, "OUTLIVE_S", 0.2)
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        await client.put_large("k", some(5000), ttl_seconds=0.6)
+        assert await client.get_large("k") == some(5000) and len(await keys(client)) == 6
+        await asyncio.sleep(0.65)
+        assert await client.get_large("k") is None
+        await asyncio.sleep(0.3)
+        assert await keys(client) == []
+        cluster.rule(lambda src, dst, message: (0.05,) if isinstance(message, ReplicaPut) else None)
+        with pytest.raises(Unavailable, match="TTL expired"):
+            await client.put_large("k", some(5000), ttl_seconds=0.1)
+        assert await keys(client) == []
+
+
+async def test_readers_and_writers_that_race_see_whole_values() -> None:
+    async with Cluster(3) as cluster:
+        clients = [await cluster.client(), await cluster.client(host="other")]
+        values = {some(2000 + 500 * seed, seed) for seed in range(10)}
+        await clients[0].put_large("k", some(2000))
+        reading = True
+
+        async def read(client: DHTClient) -> int:
+            count = 0
+            while reading:
+                assert await client.get_large("k") in values
+                count += 1
+            return count
+
+        readers = [asyncio.create_task(read(client)) for client in clients]
+        for _ in range(3):
+            await asyncio.gather(*(clients[i % 2].put_large("k", value) for i, value in enumerate(values)))
+        reading = False
+        assert min(await asyncio.gather(*readers)) > 0
+        kept = await clients[0].get_large("k")
+        assert kept in values and len(await keys(clients[0])) == 1 + -(-len(kept) // 1000)
+        assert await clients[1].delete_large("k") and await keys(clients[0]) == []
+
+
+async def test_a_large_put_survives_a_node_crash() -> None:
+    async with Cluster(3, hasty=True) as cluster:
+        client = await cluster.client()
+        await client.put_large("k", some(50_000, 1))
+        stored = asyncio.create_task(client.put_large("k", some(80_000, 2)))
+        await asyncio.sleep(0.005)
+        await cluster.down(1)
+        await stored
+        assert await client.get_large("k") == some(80_000, 2)
+        assert len(await keys(client)) == 81
+
+
+async def test_a_call_that_fails_keeps_the_old_value_and_cleans_up() -> None:
+    async with Cluster(3) as cluster:
+        client = await cluster.client(retry_count=0)
+        await client.put_large("k", some(3000, 1))
+        before = await keys(client)
+        sent = 0
+
+        def rule(src: str, dst: str, message: Message) -> tuple[float, ...] | None:
+            nonlocal sent
+            if isinstance(message, Put | ReplicaPut) and message.keys[0].startswith(b"large:piece"):
+                sent += 1
+                # The first group of chunks reaches all three nodes; the others reach none.
+                return None if sent <= 3 else ()
+            return None
+
+        heal = cluster.rule(rule)
+        with pytest.raises(Unavailable, match="the old value is unchanged"):
+            await client.put_large("k", some(9000, 2), timeout=0.3)
+        heal()
+        assert await client.get_large("k") == some(3000, 1)
+        assert await keys(client) == before
+
+
+@pytest.mark.parametrize("broken", ["first put", "replacement", "deletion"])
+async def test_a_later_call_deletes_the_chunks_of_a_killed_caller(broken: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(3) as cluster:
+        client, other = await cluster.client(), await cluster.client(host="other")
+        if broken != "first put":
+            await client.put_large("k", some(5000, 1))
+
+        reached = asyncio.Event()
+
+        async def killed(*_: object) -> None:
+            reached.set()
+            await asyncio.sleep(3600)
+
+        with monkeypatch.context() as patched:
+            patched.setattr(LargeValues, "_replace" if broken == "first put" else "_remove", killed)
+            work = client.delete_large("k") if broken == "deletion" else client.put_large("k", some(4000, 2))
+            call = asyncio.create_task(work)
+            await asyncio.wait_for(reached.wait(), WAIT_S)
+            call.cancel()
+        left = await keys(other)
+        assert any(key.startswith(WORK_PREFIX) for key in left)
+        await other.put_large("other", some(2000))
+        assert set(left) < set(await keys(other)), "a recent work record may belong to a running call"
+        await asyncio.sleep(0.02)
+        monkeypatch.setattr(large_values, "ABANDONED_MS", 10)
+        await other.put_large("other", some(2000))
+        value = await other.get_large("k")
+        assert value == {"first put": None, "replacement": some(4000, 2), "deletion": None}[broken]
+        assert len(await keys(other)) == 3 + (5 if value else 0)
+
+
+async def test_missing_chunks_are_an_error_and_not_a_shorter_value() -> None:
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        await client.put_large("k", some(5000))
+        await client.delete((await keys(client))[-1])
+        with pytest.raises(StorageCorrupt, match="are missing"):
+            await client.get_large("k")
+
+
+async def test_bad_arguments_change_nothing() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client()
+        with pytest.raises(InvalidKey):
+            await client.put_large("", b"1")
+        with pytest.raises(InvalidTTL):
+            await client.put_large("k", b"1", ttl_seconds=-1)
+        for value in ("text", None, [1], memoryview(bytes(10))[::2]):
+            with pytest.raises(InvalidValue):
+                await client.put_large("k", value)  # type: ignore[arg-type]
+        assert await keys(client) == []

@@ -1,0 +1,113 @@
+"""The services' protobuf messages: their encoding, and conversion from and to dicts."""
+
+from __future__ import annotations
+
+import pytest
+
+from agi.core.dht import InvalidRequest, InvalidValue, SyncDHTClient
+from agi.core.dht.cognitive import (
+    AgentState,
+    AgentStates,
+    MemoryIndex,
+    MemoryRef,
+    PlanCache,
+    PlanGraph,
+    Proto,
+    ServiceDirectory,
+    Sessions,
+    SkillDefinition,
+    SkillRegistry,
+    as_dict,
+)
+
+
+def text(number: int, value: str | bytes) -> bytes:
+    """Encodes a length-delimited protobuf field."""
+    raw = value.encode() if isinstance(value, str) else value
+    return bytes([number << 3 | 2, len(raw)]) + raw
+
+
+def number(number: int, value: int) -> bytes:
+    return bytes([number << 3, value])
+
+
+def test_plans_have_the_bytes_of_agi_hpc() -> None:
+    step = b"".join(
+        [
+            text(1, "s1"), number(2, 4), number(3, 2), text(4, "act"), text(5, "wipe"), text(6, "s0"), number(7, 1),
+            text(8, "wet"), text(8, "slow"), text(9, "cloth"), text(10, text(1, "side") + text(2, "left")),
+        ]
+    )  # fmt: skip
+    data = text(1, "p1") + text(2, "tidy") + text(3, step) + text(4, text(1, "k") + text(2, "v")) + number(5, 3)
+    plan = Proto(PlanGraph).decode(data)
+    assert as_dict(plan) == {
+        "plan_id": "p1",
+        "goal_text": "tidy",
+        "steps": [
+            {
+                "step_id": "s1",
+                "index": 4,
+                "level": 2,
+                "kind": "act",
+                "description": "wipe",
+                "parent_id": "s0",
+                "requires_simulation": True,
+                "safety_tags": ["wet", "slow"],
+                "tool_id": "cloth",
+                "params": {"side": "left"},
+            }
+        ],
+        "metadata": {"k": "v"},
+        "schema_version": 3,
+    }
+    assert Proto(PlanGraph).encode(as_dict(plan)) == data
+
+
+def test_skills_have_the_bytes_of_agi_hpc() -> None:
+    parameter = text(1, "cup") + text(2, "str") + text(3, "which") + number(4, 1) + text(5, "red")
+    action = number(1, 1) + text(2, "move") + text(3, "to it") + text(4, "arm") + text(5, text(1, "v") + text(2, "1"))
+    data = b"".join([text(i, f"f{i}") for i in range(1, 7)]) + text(7, parameter) + text(8, action)
+    skill = Proto(SkillDefinition).decode(data)
+    assert [skill.skill_id, skill.name, skill.description, skill.category] == ["f1", "f2", "f3", "f4"]
+    assert (list(skill.preconditions), list(skill.postconditions)) == (["f5"], ["f6"])
+    assert as_dict(skill)["parameters"][0] == {
+        "name": "cup", "param_type": "str", "description": "which", "required": True, "default_value": "red"
+    }  # fmt: skip
+    assert as_dict(skill)["actions"][0] == {
+        "sequence": 1, "action_type": "move", "description": "to it", "tool_id": "arm", "parameters": {"v": "1"}
+    }  # fmt: skip
+    assert Proto(SkillDefinition).encode(skill) == data
+
+
+def test_struct_data_round_trips() -> None:
+    data = {"n": 3, "f": 0.5, "none": None, "yes": True, "list": [1, {"deep": "x"}, []], "dict": {}}
+    state = Proto(AgentState).message({"agent_id": "a", "data": data})
+    assert as_dict(state) == {"agent_id": "a", "data": data, "metadata": {}, "updated_ms": 0}
+    assert as_dict(AgentState())["data"] is None and as_dict(MemoryRef())["success"] is None
+
+
+def test_errors_name_the_field() -> None:
+    for wrong, message in (
+        ({"steps": [{"step": 1}]}, 'no field named "step"'),
+        ({"schema_version": "x"}, "schema_version"),
+        (3, "expected a PlanGraph or a dict of its fields; got int"),
+    ):
+        with pytest.raises(InvalidValue, match=message):
+            Proto(PlanGraph).encode(wrong)  # type: ignore[arg-type]
+
+
+def test_services_say_which_client_they_take(sync_client: SyncDHTClient) -> None:
+    for service in (AgentStates, MemoryIndex, PlanCache, ServiceDirectory, Sessions, SkillRegistry):
+        name = service.__name__
+        for wrong in (sync_client, "localhost:7000", None):
+            with pytest.raises(
+                InvalidRequest, match=f"{name} requires a DHTClient; got .* For sync code, use Sync{name}"
+            ):
+                service(wrong)  # type: ignore[arg-type]
+
+
+def test_it_is_a_codec_of_the_client(sync_client: SyncDHTClient) -> None:
+    view = sync_client.map("plan:", codec=Proto(PlanGraph))
+    view["p1"] = PlanGraph(plan_id="p1")
+    assert view["p1"].plan_id == "p1"
+    del view["p1"]

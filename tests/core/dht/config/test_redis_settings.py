@@ -1,0 +1,53 @@
+"""The effects of the Redis port's settings."""
+
+from __future__ import annotations
+
+import socket
+from pathlib import Path
+
+import pytest
+import redis
+from effects import effect_of
+from integration.process_harness import node
+
+
+def _client(port: int) -> redis.Redis:
+    return redis.Redis(port=port, socket_timeout=20)
+
+
+@effect_of("redis.port")
+async def test_the_port_speaks_redis_only_if_it_is_named(tmp_path: Path) -> None:
+    async with node(tmp_path, name="without") as without:
+        assert without.announced["redis_port"] is None
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        wanted = free.getsockname()[1]
+    async with node(tmp_path, "--set", f"redis.port={wanted}", name="with") as running:
+        assert running.announced["redis_port"] == wanted and _client(wanted).ping()
+
+
+async def test_with_certificates_the_port_has_a_socket_to_its_node(tmp_path: Path) -> None:
+    """The Redis port needs the socket to act for individual users, even if it is disabled for other clients."""
+    settings = ("--set", "redis.port=0", "--set", "network.unix_socket=", "--certs", tmp_path / "certs")
+    async with node(tmp_path, *settings) as running:
+        identity = str(tmp_path / "certs/admin.pem")
+        client = redis.Redis(
+            port=running.announced["redis_port"], socket_timeout=20, ssl=True, ssl_certfile=identity,
+            ssl_keyfile=identity, ssl_ca_certs=str(tmp_path / "certs/ca.crt"), ssl_check_hostname=False,
+        )  # fmt: skip
+        assert client.set("k", "v") and client.get("k") == b"v"
+
+
+@effect_of("redis.flush")
+async def test_a_flush_has_to_be_allowed(tmp_path: Path) -> None:
+    for allowed in (False, True):
+        settings = ("--set", "redis.port=0", "--set", f"redis.flush={str(allowed).lower()}")
+        async with node(tmp_path, *settings, name=str(allowed)) as running:
+            client = _client(running.announced["redis_port"])
+            client.set("k", "v")
+            if allowed:
+                assert client.flushdb() and client.get("k") is None
+                continue
+            with pytest.raises(redis.ResponseError, match=r"redis\.flush"):
+                client.flushdb()
+            assert client.get("k") == b"v"

@@ -1,0 +1,235 @@
+"""The effects of the settings of hints, repair, reclaim and expiry."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import pairwise
+from typing import Any
+
+import pytest
+from cluster import CLOCK, WAIT_S, Cluster, until
+from effects import KEYS, ONE, effect_of, failure, put
+
+from agi.core.dht import DHTClient
+from agi.core.dht.agi_hpc.embedded import DHTServer, DHTServerConfig
+from agi.core.dht.protocol.messages import Message, ReplicaWrite
+from agi.core.dht.protocol.record import EXPIRES, FLAGS, SHRUNK, TOMBSTONE
+from agi.core.dht.replica.sweeper import Sweeper
+
+# --- hints
+
+
+async def hinted(cluster: Cluster, count: int, size: int) -> None:
+    """Makes n1 miss `count` records that n0 coordinates."""
+    wire = await cluster.wire(0)
+    await cluster.down(1)
+    for number in range(1, count + 1):
+        assert failure(await wire.ask(put(number, f"k{number}", b"v" * size, ONE))) is None
+
+
+@effect_of("hints.bytes_max_mb")
+async def test_hints_for_a_down_node_are_limited_in_size() -> None:
+    for limit_mb, kept in ((0, 0), (1, 2), (2, 5)):
+        async with Cluster(2, factor=2, settings={"dht.hints.bytes_max_mb": limit_mb}) as cluster:
+            await hinted(cluster, 8, 400_000)
+            assert len(cluster.node(0).handoff.hints) == kept
+
+
+@effect_of("hints.age_max_s")
+async def test_hints_are_kept_for_so_long() -> None:
+    for age_s, kept in ((10, 1), (60, 4)):
+        async with Cluster(2, factor=2, settings={"dht.hints.age_max_s": age_s}) as cluster:
+            await hinted(cluster, 3, 1)
+            cluster.pass_time(30_000)
+            assert failure(await (await cluster.wire(0, "d")).ask(put(9, "new", b"v", ONE))) is None
+            assert len(cluster.node(0).handoff.hints) == kept
+
+
+@effect_of("hints.replay_bytes_per_s")
+async def test_hints_are_replayed_at_that_rate() -> None:
+    for rate, batches in ((4096, [3, 3]), (1 << 30, [6])):
+        async with Cluster(2, factor=2, settings={"dht.hints.replay_bytes_per_s": rate}) as cluster:
+            await hinted(cluster, 6, 1000)
+            sent: list[tuple[float, list[bytes]]] = []
+
+            def watch(src: str, dst: str, message: Message, sent: Any = sent) -> None:
+                if isinstance(message, ReplicaWrite) and message.trace == "hints:n0":
+                    sent.append((CLOCK.monotonic(), message.records))
+
+            cluster.rule(watch)
+            await cluster.up(1)
+            await until(lambda: not cluster.node(0).handoff.hints)
+            assert [len(records) for _, records in sent] == batches
+            for (before, records), (after, _) in pairwise(sent):
+                assert after - before >= sum(map(len, records)) / rate
+
+
+# --- repair
+
+
+def missed(cluster: Cluster, count: int, size: int) -> list[str]:
+    """Writes old records directly into n0's store, and returns their keys."""
+    keys = KEYS[:count]
+    for key in keys:
+        cluster.plant(0, key, bytes(size), at_ms=cluster.clocks[0].wall_ms() - 60_000)
+    for living in cluster.living():
+        living.antientropy.keeper.forget()
+    return keys
+
+
+def has_all(cluster: Cluster, keys: list[str]) -> bool:
+    return all(cluster.held(key)[1] is not None for key in keys)
+
+
+async def knows_its_trees(cluster: Cluster) -> None:
+    await until(lambda: not any(living.antientropy.keeper.unknown for living in cluster.living()))
+
+
+@effect_of("repair.interval_ms")
+async def test_repair_runs_at_that_interval_or_only_on_request() -> None:
+    async with Cluster(2, factor=2, settings={"dht.repair.interval_ms": 30}) as cluster:
+        began = CLOCK.monotonic()
+        keys = missed(cluster, 20, 10)
+        await until(lambda: has_all(cluster, keys))
+        exchanges = sum(living.antientropy.totals.exchanges for living in cluster.living())
+        await until(lambda: sum(living.antientropy.totals.exchanges for living in cluster.living()) > exchanges + 10)
+        assert CLOCK.monotonic() - began > 0.2  # about 30 ms for each
+    async with Cluster(2, factor=2, settings={"dht.repair.interval_ms": 0}) as cluster:
+        keys = missed(cluster, 20, 10)
+        await knows_its_trees(cluster)
+        await asyncio.sleep(0.1)
+        assert [living.antientropy.totals.exchanges for living in cluster.living()] == [0, 0]
+        await (await cluster.client()).repair()
+        assert has_all(cluster, keys)
+
+
+@effect_of("repair.bytes_per_s")
+async def test_repair_takes_so_many_bytes_a_second() -> None:
+    seconds = []
+    for rate in (100_000, 1 << 30):
+        async with Cluster(2, factor=2, settings={"dht.repair.bytes_per_s": rate}) as cluster:
+            keys = missed(cluster, 100, 1000)
+            await knows_its_trees(cluster)
+            began = CLOCK.monotonic()
+            with cluster.busy():
+                await cluster.node(0).antientropy.exchange("n1")
+            seconds.append(CLOCK.monotonic() - began)
+            assert has_all(cluster, keys)
+    assert max(0.75, seconds[1]) < seconds[0]  # 100 records of 1 kB, less the burst that may run ahead
+
+
+@effect_of("repair.build_keys_per_s")
+async def test_trees_are_built_at_that_pace_after_a_start() -> None:
+    seconds = []
+    for rate in (100, 10_000_000):
+        async with Cluster(1, factor=1, settings={"dht.repair.build_keys_per_s": rate}) as cluster:
+            for key in KEYS[:100]:
+                cluster.plant(0, key, b"v", at_ms=1)
+            await cluster.down(0)
+            began = CLOCK.monotonic()
+            with cluster.busy():
+                await cluster.up(0)
+                await knows_its_trees(cluster)
+            seconds.append(CLOCK.monotonic() - began)
+    assert max(0.7, seconds[1]) < seconds[0]  # 100 keys, less the burst that may run ahead
+
+
+@effect_of("repair.scrub_bytes_per_s")
+async def test_the_scrub_reads_at_that_pace(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agi.core.dht.repair.scrub.FIRST_S", 0.1)
+    for rate, least, most in ((0, 0, 0), (20_000, 15_000, 35_000), (1 << 30, 100_000, 110_000)):
+        async with Cluster(1, factor=1, settings={"dht.repair.scrub_bytes_per_s": rate}) as cluster:
+            missed(cluster, 100, 1000)
+            await asyncio.sleep(1.1)
+            assert least <= cluster.node(0).antientropy.scrubber.scrubbed_bytes <= most
+
+
+# --- reclaim
+
+
+async def reclaims(settings: dict[str, object], deleted_ms: int) -> bool:
+    """Whether a tombstone of this age is reclaimed within a moment."""
+    async with Cluster(1, factor=1, settings=settings) as cluster:
+        at_ms = cluster.clocks[0].wall_ms() - deleted_ms
+        cluster.plant(0, "k", b"", at_ms=at_ms, flags=TOMBSTONE)
+        await knows_its_trees(cluster)
+        try:
+            async with asyncio.timeout(0.5):
+                while cluster.held("k")[0] is not None:  # noqa: ASYNC110  # the end of a round sends no signal
+                    await asyncio.sleep(0.01)
+        except TimeoutError:
+            return False
+        return True
+
+
+@effect_of("reclaim.interval_ms")
+async def test_rounds_come_at_that_interval_or_not_at_all() -> None:
+    lag = {"dht.reclaim.lag_ms": 0}
+    assert await reclaims({**lag, "dht.reclaim.interval_ms": 20}, 1000)
+    assert not await reclaims({**lag, "dht.reclaim.interval_ms": 0}, 1000)
+    assert not await reclaims({**lag, "dht.reclaim.interval_ms": 3_600_000}, 1000)
+
+
+@effect_of("reclaim.lag_ms")
+async def test_only_tombstones_older_than_the_lag_are_reclaimed() -> None:
+    settings: dict[str, object] = {"dht.reclaim.interval_ms": 20, "dht.reclaim.lag_ms": 60_000}
+    assert await reclaims(settings, 61_000)
+    assert not await reclaims(settings, 30_000)
+
+
+# --- expiry
+
+
+@effect_of("expiry.sweep_interval_ms")
+async def test_expired_records_are_swept_at_that_interval() -> None:
+    intervals = {0: {"dht.expiry.sweep_interval_ms": 10}, 1: {"dht.expiry.sweep_interval_ms": 3_600_000}}
+    settings = {"dht.versions.max_clock_skew_ms": 1}
+    async with Cluster(2, factor=2, settings=settings, per_node=intervals) as cluster:
+        now_ms = cluster.clocks[0].wall_ms()
+        for i in range(2):
+            cluster.plant(i, "k", b"v", at_ms=now_ms - 1000, flags=EXPIRES, expires_ms=now_ms - 500)
+
+        def flags() -> list[int]:
+            return [record[FLAGS] for record in cluster.held("k") if record is not None]
+
+        await until(lambda: flags()[0] & SHRUNK)
+        assert flags()[1] == EXPIRES
+        assert [living.metrics.expired_shrunk for living in cluster.living()] == [1, 0]
+
+
+@effect_of("expiry.parts_interval_ms")
+async def test_orphaned_parts_are_collected_at_that_interval() -> None:
+    part = "session-part:gone:0123456789abcdef:0000000000-0000000040"
+    given = {"storage.backend": "memory", "network.data_port": 0, "network.http_port": 0, "network.unix_socket": ""}
+    given["expiry.parts_interval_ms"] = 1000
+    server = DHTServer(DHTServerConfig("n0", "127.0.0.1", 0, settings=given))
+    await server.start()
+    try:
+        async with DHTClient() as client, asyncio.timeout(WAIT_S):
+            await client.connect(server.address)
+            began = CLOCK.monotonic()
+            await client.put(part, b"turns")
+            while await client.exists(part):  # noqa: ASYNC110  # there is no event to wait for
+                await asyncio.sleep(0.05)
+            assert CLOCK.monotonic() - began > 1, "two looks have to find it"
+    finally:
+        await server.stop()
+
+
+@effect_of("expiry.sweep_step")
+async def test_one_sweep_shrinks_so_many_records(monkeypatch: pytest.MonkeyPatch) -> None:
+    shrunk: list[int] = []
+    sweep = Sweeper.sweep
+
+    async def counted(self: Sweeper, step: int) -> int:
+        shrunk.append(await sweep(self, step))
+        return shrunk[-1]
+
+    monkeypatch.setattr(Sweeper, "sweep", counted)
+    settings = {"dht.expiry.sweep_interval_ms": 10, "dht.expiry.sweep_step": 3, "dht.versions.max_clock_skew_ms": 1}
+    async with Cluster(1, factor=1, settings=settings) as cluster:
+        now_ms = cluster.clocks[0].wall_ms()
+        for key in KEYS[:10]:
+            cluster.plant(0, key, b"v", at_ms=now_ms - 1000, flags=EXPIRES, expires_ms=now_ms - 500)
+        await until(lambda: sum(shrunk) == 10)
+        assert [count for count in shrunk if count] == [3, 3, 3, 1]

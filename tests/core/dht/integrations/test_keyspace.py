@@ -1,0 +1,144 @@
+"""Integrations with different prefixes are isolated, and can read the data of released versions."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+from typing import Any
+
+import pytest
+from cluster import Cluster
+
+from agi.core.dht import AccessDenied, BatchError, DHTClient, InvalidRequest
+from agi.core.dht.integrations.base import Integration
+from agi.core.dht.integrations.keyspace import NOTES, OwnKeys, is_word, owner, tagged
+
+PREFIXES = ["prod", "prod-docs", "prod-docs:", "prod:", "user1", "user10", "user:", "user:1", "user:1:", "user:1:2:"]
+NAMES = ["a", "1:a", "0", "1:2:a", "-docs:a", "notes:a", "~", ":"]
+
+
+async def held(keys: OwnKeys) -> dict[str, bytes]:
+    """Returns an integration's contents, as seen through each read method."""
+    listed = {name async for name in keys.iterate_keys()}
+    entries = {entry.key: entry.value async for entry in keys.iterate_entries()}
+    found = {name: value for name, value in (await keys.get_many(NAMES)).items() if value is not None}
+    assert listed == entries.keys() and entries == found
+    return entries
+
+
+@pytest.mark.parametrize("seed", range(4))
+async def test_overlapping_prefixes_are_isolated(seed: int) -> None:
+    """Regardless of their key names, and of which prefix is used first."""
+    rng = random.Random(seed)
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        integrations = {prefix: OwnKeys(lambda: client, prefix) for prefix in rng.sample(PREFIXES, len(PREFIXES))}
+        model: dict[str, dict[str, bytes]] = {prefix: {} for prefix in integrations}
+        for turn in range(120):
+            prefix = rng.choice(PREFIXES[: 3 + turn // 8])
+            keys, mine, name = integrations[prefix], model[prefix], rng.choice(NAMES)
+            match rng.randrange(8):
+                case 0:
+                    assert await keys.delete_many([name]) == {name: mine.pop(name, None) is not None}
+                case 1:
+                    gone = [each for each in mine if each.startswith(name)]
+                    assert await keys.delete_prefix(name) == len(gone)
+                    for each in gone:
+                        del mine[each]
+                case 2 if turn % 3 == 0:
+                    assert await keys.delete_prefix() == len(mine)
+                    mine.clear()
+                case _:
+                    mine[name] = f"{prefix} {name} {turn}".encode()
+                    await keys.put_many({name: mine[name]})
+        for prefix, mine in model.items():
+            assert await held(integrations[prefix]) == mine
+
+
+@pytest.mark.parametrize("prefix", [*PREFIXES, ""])
+async def test_legacy_keys_stay_readable(prefix: str) -> None:
+    """Released versions use the untagged prefix, and keep doing so while both versions are running."""
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        await client.put_many({f"{prefix}{name}": name.encode() for name in NAMES[:4]})
+        keys = OwnKeys(lambda: client, prefix)
+        assert await held(keys) == {name: name.encode() for name in NAMES[:4]}
+        await keys.put_many({NAMES[5]: b"new"})
+        assert await client.get(f"{prefix}{NAMES[5]}") == b"new"  # The released version finds it.
+        assert await keys.delete_prefix() == 5
+        await client.put(f"{prefix}{NAMES[0]}", b"again")
+        assert await held(OwnKeys(lambda: client, prefix)) == {NAMES[0]: b"again"}
+
+
+async def test_new_prefixes_that_overlap_legacy_keys() -> None:
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        await client.put_many({"user10notes:a": b"old", "user:1:a": b"old"})
+        old = [OwnKeys(lambda: client, prefix) for prefix in ("user10", "user:1:")]
+        assert [await held(keys) for keys in old] == [{"notes:a": b"old"}, {"a": b"old"}]
+        for prefix in ("user1", "user:1", "user:1:2:"):
+            keys = OwnKeys(lambda: client, prefix)
+            await keys.put_many({"a": b"new"})
+            assert await held(keys) == {"a": b"new"}
+        assert [await held(keys) for keys in old] == [{"notes:a": b"old"}, {"a": b"old"}]
+
+
+async def test_two_processes_use_a_prefix_first() -> None:
+    async with Cluster(3) as cluster:
+        keys = []
+        for _ in range(6):
+            client = await cluster.client()
+            keys.append(OwnKeys(lambda client=client: client, "prod"))
+        await asyncio.gather(*(each.put_many({str(n): b""}) for n, each in enumerate(keys)))
+        assert {await each.start() for each in keys} == {tagged("prod")}
+
+
+def test_a_key_identifies_its_owner() -> None:
+    assert owner("user:notes:a") is None and owner(f"user~{'0' * 12}:a") is None
+    for one, other in itertools.permutations(PREFIXES, 2):
+        assert owner(tagged(one) + tagged(other)) == tagged(one)
+        if not is_word(one) and not is_word(other):
+            assert not tagged(one).startswith(tagged(other))
+    with pytest.raises(InvalidRequest, match="inside the reserved prefix"):
+        type("Notes", (Integration,), {"default_prefix": "notes:"})(None, prefix=f"{tagged('user1')}a:")
+
+
+class Restricted:
+    """A client whose user has no permission for the prefix markers."""
+
+    def __init__(self, client: DHTClient) -> None:
+        self._client = client
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._client, name)
+
+    async def get(self, key: str, **named: Any) -> bytes | None:
+        if key.startswith(NOTES):
+            raise AccessDenied("the roles of this user do not allow it")
+        return await self._client.get(key, **named)
+
+    async def get_many(self, names: Any, **named: Any) -> dict[str, bytes | None]:
+        if refused := {name: AccessDenied("no") for name in names if name.startswith(NOTES)}:
+            raise BatchError(refused)
+        return await self._client.get_many(names, **named)
+
+    async def put(self, key: str, value: bytes, **named: Any) -> int:
+        assert key.startswith(NOTES)
+        raise AccessDenied("the roles of this user do not allow it")
+
+
+@pytest.mark.parametrize("prefix", ["user1", "agent:ann:", "team-a:"])
+async def test_a_user_without_permission_for_the_markers(prefix: str) -> None:
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        for number in range(2):  # Each process has to scan, and reaches the same result.
+            restricted = Restricted(client)
+            own = OwnKeys(lambda restricted=restricted: restricted, prefix)
+            await own.put_many({str(number): b"new"})
+            assert await own.start() == (prefix if is_word(prefix) else tagged(prefix))
+        assert (await held_by(OwnKeys(lambda: client, prefix), "01")) == ["0", "1"]
+
+
+async def held_by(own: OwnKeys, names: str) -> list[str]:
+    return [name for name, value in (await own.get_many(names)).items() if value is not None]

@@ -1,0 +1,326 @@
+"""A local-mode directory can be treated like a database file: closed and copied, read in place, shared with forks."""
+
+from __future__ import annotations
+
+import errno
+import os
+import pickle
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from agi.core.dht import ConnectFailed, DHTClient, FolderUnusable, InvalidRequest, ReadOnly, SyncDHTClient
+from agi.core.dht.errors import StorageCorrupt
+from agi.core.dht.local_mode import autostart, lock_files
+from agi.core.dht.local_mode.lock_files import listener, other_file
+from agi.core.dht.local_mode.sharing import node_umask
+from agi.core.dht.node.lifecycle import local_mode
+from agi.core.dht.storage.rocksdb import engine
+
+LARGE = bytes(range(256)) * 100
+
+
+def files(directory: Path) -> dict[str, tuple[int, int]]:
+    return {path.name: (path.stat().st_size, path.stat().st_mtime_ns) for path in [directory, *directory.iterdir()]}
+
+
+def run(code: str, *arguments: object) -> str:
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", code, *map(str, arguments)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stderr) == (0, "")
+    return done.stdout.strip()
+
+
+@pytest.fixture(scope="module")
+def closed(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A closed store with every kind of record."""
+    directory = tmp_path_factory.mktemp("closed")
+    with SyncDHTClient.open(directory, timeout=30) as client:
+        client.put_many({"k:plain": b"1", "k:large": LARGE, "k:deleted": b"1"})
+        client.delete("k:deleted")
+        client.incr("k:counter", 7)
+        client.put("k:later", b"2", ttl_seconds=3600)
+        client.transact(lambda tx: (tx.put("k:x", b"3"), tx.put("k:y", b"4")))
+        notes = client.collection("notes:", dims=2)
+        notes.put("east", [1.0, 0.0], b"e")
+        notes.put("north", [0.0, 1.0], b"n")
+        client.put("k:expired", b"1", ttl_seconds=0.001)
+        client.put("k:expired register", b"1", ttl_seconds=0.001, if_absent=True)
+    return directory
+
+
+EXPECTED = {"k:counter": b"7", "k:large": LARGE, "k:later": b"2", "k:plain": b"1", "k:x": b"3", "k:y": b"4"}
+ABSENT = dict.fromkeys(["k:deleted", "k:expired", "k:expired register", "k:never"])
+
+
+@pytest.fixture
+def store(closed: Path, tmp_path: Path) -> Iterator[Path]:
+    copy = shutil.copytree(closed, tmp_path / "state", ignore=shutil.ignore_patterns("*.log"))
+    yield copy
+    assert listener(str(copy)) is None
+
+
+def test_the_last_close_leaves_a_small_directory_that_nothing_uses(tmp_path: Path) -> None:
+    with SyncDHTClient.open(tmp_path, timeout=30) as first:
+        with SyncDHTClient.open(tmp_path):
+            node = listener(str(tmp_path))
+        assert listener(str(tmp_path)) == node
+        for _ in range(100):  # The fast path opens a socket of its own.
+            first.put("a", b"1")
+    assert not {"dht.sock", "dht.open", "dht.unflushed"} & files(tmp_path).keys()
+    assert not any(path.stat().st_size for path in tmp_path.glob("*.log"))
+    assert sum(size for size, _ in files(tmp_path).values()) < 300 * 1024
+    opened = subprocess.run(["ls", "-l", f"/proc/{node}/fd"], capture_output=True, text=True).stdout
+    assert str(tmp_path) not in opened
+
+
+def test_reopening_reuses_the_process_but_none_of_its_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    patient = tmp_path / "python"
+    patient.write_text(
+        f"#!{sys.executable}\nimport runpy, sys\nfrom agi.core.dht.local_mode import standby\n"
+        "standby.STANDBY_S = 60\nsys.argv = sys.argv[3:]\nrunpy.run_module(sys.argv[0], run_name='__main__')\n"
+    )
+    patient.chmod(0o700)
+    monkeypatch.setattr(autostart, "_python", lambda: str(patient))
+    directory, nodes = tmp_path / "state", set()
+    try:
+        for _ in range(3):
+            with SyncDHTClient.open(directory, timeout=30) as client:
+                nodes.add(listener(str(directory)))
+                assert client.incr("runs") == 1
+            shutil.rmtree(directory)
+    finally:
+        for node in filter(None, nodes):
+            os.kill(node, signal.SIGKILL)
+    assert len(nodes) == 1
+
+
+def test_read_only_answers_like_a_node_and_changes_no_file(store: Path) -> None:
+    before = files(store)
+    for read_only in (True, False):
+        with SyncDHTClient.open(store, read_only=read_only, timeout=30) as client:
+            wanted = EXPECTED | ABSENT
+            assert dict(client.iterate("k:")) == EXPECTED
+            assert {key: client.get(key) for key in wanted} == client.get_many(wanted) == wanted
+            assert {key: client.get(key, "LINEARIZABLE") for key in wanted} == wanted
+            assert dict(client.iterate("k:", reverse=True)) == EXPECTED
+            assert client.transact(lambda tx: (tx.get("k:x"), tx.get("k:y"))) == (b"3", b"4")
+            (hit,) = client.collection("notes:").search([0.1, 0.9], k=1)
+            assert hit.key == "north" and pickle.loads(pickle.dumps(hit)) == hit
+            assert (listener(str(store)) is None) == read_only
+        assert (files(store) == before) == read_only
+
+
+def test_read_only_refuses_every_write(store: Path) -> None:
+    with SyncDHTClient.open(store, read_only=True) as client:
+        for write in (
+            lambda: client.put("a", b"1"),
+            lambda: client.put("a", b"1", ttl_seconds=1, consistency="LINEARIZABLE"),
+            lambda: client.put_many({"a": b"1"}),
+            lambda: client.put_large("a", bytes(9 << 20)),
+            lambda: client.delete("k:plain"),
+            lambda: client.delete_prefix("k:"),
+            lambda: client.incr("a"),
+            lambda: client.touch("k:plain", 1),
+            lambda: client.update("a", lambda _: b"1"),
+            lambda: client.transact(lambda tx: (tx.put("a", b"1"), tx.put("b", b"1"))),
+            lambda: client.try_lock("a"),
+            lambda: client.queue("a").add(b"1"),
+            lambda: client.collection("new:", dims=2),
+            lambda: client.set_weight(next(iter(client.status())), 2, timeout=5),
+        ):
+            with pytest.raises(ReadOnly):
+                write()
+    with pytest.raises(FolderUnusable, match="contains no store"):
+        SyncDHTClient.open(store / "missing", read_only=True)
+    with pytest.raises(InvalidRequest, match="requires a local-mode directory"):
+        SyncDHTClient.open("localhost:1", read_only=True)
+
+
+@pytest.mark.parametrize("read_only", [False, True])
+@pytest.mark.parametrize("damage", ["missing", "truncated"])
+def test_a_copy_with_an_incomplete_value_file_does_not_open(store: Path, damage: str, read_only: bool) -> None:
+    [values] = store.glob("values-*.dat")
+    whole = values.read_bytes()
+    values.unlink()
+    if damage == "truncated":
+        values.write_bytes(whole[:-1])
+    with pytest.raises(StorageCorrupt, match=f"{values.name} is {damage}"):
+        SyncDHTClient.open(store, read_only=read_only)
+    values.write_bytes(whole)
+    with SyncDHTClient.open(store, read_only=True) as client:
+        assert client.get("k:large") == LARGE
+
+
+def test_only_value_files_with_current_records_are_needed(store: Path) -> None:
+    with SyncDHTClient.open(store, timeout=30) as client:
+        client.put("k:large", b"small")
+    for values in store.glob("values-*.dat"):
+        values.unlink()
+    with SyncDHTClient.open(store, read_only=True) as client:
+        assert client.get("k:large") == b"small"
+
+
+def test_a_reader_names_the_missing_table(store: Path) -> None:
+    (table := min(store.glob("*.sst"))).unlink()
+    with pytest.raises(StorageCorrupt, match=re.escape(str(table))):
+        SyncDHTClient.open(store, read_only=True)
+
+
+@pytest.mark.parametrize("protected", ["directory", "files", "directory in use"])
+def test_a_store_without_write_permission_opens_read_only(
+    store: Path, monkeypatch: pytest.MonkeyPatch, protected: str
+) -> None:
+    def access(path: str | Path, mode: int, real: Callable[..., bool] = os.access) -> bool:  # Root ignores chmod.
+        denied = Path(path).parent == store if protected == "files" else Path(path) == store
+        return real(path, mode) and not (denied and mode & os.W_OK)
+
+    monkeypatch.setattr(os, "access", access)
+    monkeypatch.setattr(lock_files, "in_use", lambda _: protected == "directory in use")
+    with SyncDHTClient.open(store) as client:
+        assert client.get("k:plain") == b"1"
+        with pytest.raises(ReadOnly, match="may not write"):
+            client.put("k:plain", b"2")
+
+
+def test_a_broken_link_is_reported(tmp_path: Path) -> None:
+    (tmp_path / "state").symlink_to("purged")
+    with pytest.raises(FolderUnusable, match="broken symbolic link"):
+        SyncDHTClient.open(tmp_path / "state")
+
+
+def test_opening_for_each_write_does_not_leave_a_table_for_each_key(tmp_path: Path) -> None:
+    keys = [b"%03d" % number for number in range(2 * engine.SMALL_TABLES_MAX)]
+    for key in keys:
+        database = engine.Engine(tmp_path, engine.MIB)
+        database.db.put(key, key)
+        database.expiry.put(key, b"")
+        database.close()
+    assert len(list(tmp_path.glob("*.sst"))) <= 2 * engine.SMALL_TABLES_MAX
+    database = engine.Engine(tmp_path, engine.MIB, read_only=True)
+    assert list(database.db.values()) == list(database.expiry.keys()) == keys
+    database.close()
+
+
+def test_the_node_finds_the_modules_that_the_client_finds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", ["", ".", tmp_path / "ignored", "vendor", "/opt/python3-packages"])
+    monkeypatch.setenv("PYTHONPYCACHEPREFIX", "/var/cache/python")
+    monkeypatch.setenv("PYTHONINSPECT", "1")
+    environment = autostart._environment()
+    assert environment["PYTHONPATH"].split(os.pathsep)[3:] == [str(tmp_path / "vendor"), "/opt/python3-packages"]
+    assert environment["PYTHONPYCACHEPREFIX"] == "/var/cache/python"
+    assert "PYTHONINSPECT" not in environment
+
+
+async def test_a_reader_keeps_its_snapshot_beside_a_writer(store: Path) -> None:
+    async with DHTClient.open(store, timeout=30) as writer:
+        await writer.put("k:plain", b"unflushed")
+        reader = await DHTClient.open(store, read_only=True)
+        await writer.put("k:plain", b"later")
+    async with reader:
+        assert await reader.get("k:plain") == b"unflushed"
+
+
+FORKS = """
+import os, pickle, sys
+from agi.core.dht import ClientClosed, SyncDHTClient
+read_only = sys.argv[2] == "True"
+with SyncDHTClient.open(sys.argv[1], read_only=read_only, timeout=30) as client:
+    lock = None if read_only else client.try_lock("mine", ttl=60)
+    view = client.map("k:")
+    if not (child := os.fork()):
+        assert len(list(client.iterate("k:"))) == 6 and view["plain"] == b"1"
+        if lock is not None:
+            assert client.try_lock("mine") is None
+            try:
+                lock.release()
+            except ClientClosed:
+                print("stays", end=" ")
+        sys.exit()
+    assert os.waitpid(child, 0)[1] == 0
+    assert lock is None or (lock.held and client.try_lock("mine") is None)
+    if lock is not None:
+        lock.release()
+    with pickle.loads(pickle.dumps(client)) as copy:
+        print(copy.get("k:x"), client.get("k:y"))
+"""
+
+
+@pytest.mark.parametrize("read_only", [False, True])
+def test_forked_and_pickled_clients_reconnect(store: Path, read_only: bool) -> None:
+    assert run(FORKS, store, read_only) == ("b'3' b'4'" if read_only else "stays b'3' b'4'")
+
+
+def test_the_node_inherits_neither_backports_nor_limits(tmp_path: Path) -> None:
+    (tmp_path / "packages").mkdir()
+    (tmp_path / "packages" / "secrets.py").write_text("raise SystemExit('a backport')")
+    (shared := tmp_path / "state").mkdir()
+    shared.chmod(0o2770)
+    code = """
+import os, resource, sys
+sys.path.append(sys.argv[2])
+os.umask(0o077)
+resource.setrlimit(resource.RLIMIT_NOFILE, (128, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+from agi.core.dht import SyncDHTClient
+from agi.core.dht.local_mode.lock_files import listener
+source, sink = os.pipe()
+os.set_inheritable(sink, True)
+with SyncDHTClient.open(sys.argv[1]):
+    node = listener(sys.argv[1])
+    os.close(sink)
+    assert os.read(source, 1) == b"" and os.getsid(node) != os.getsid(0)
+    if hasattr(resource, "prlimit"):  # Only Linux shows these.
+        assert os.readlink(f"/proc/{node}/cwd") == "/" and resource.prlimit(node, resource.RLIMIT_NOFILE)[0] > 128
+    print("done")
+"""
+    assert run(code, shared, tmp_path / "packages") == "done"
+    assert [path.name for path in shared.iterdir() if path.stat().st_mode & 0o067 != 0o060] == []
+
+
+@pytest.mark.parametrize(("mode", "umask"), [(0o700, 0o077), (0o755, 0o077), (0o770, 0o007), (0o1777, 0o077)])
+def test_only_a_group_that_may_write_relaxes_the_umask(tmp_path: Path, mode: int, umask: int) -> None:
+    tmp_path.chmod(mode)
+    assert node_umask(str(tmp_path), 0o077) == umask
+
+
+def test_an_interrupted_first_start_is_completed(tmp_path: Path) -> None:
+    for name in (
+        ".gitkeep",
+        "dht.unflushed",
+        "LOG",
+        "LOCK",
+        "MANIFEST-000001",
+        "000001.dbtmp",
+        "rocksdict-config.json",
+    ):
+        (tmp_path / name).touch()
+    with SyncDHTClient.open(tmp_path, timeout=30) as client:
+        assert client.incr("a") == 1
+    assert other_file(["LOG"]) == "LOG"
+
+
+def test_open_gives_up_on_a_node_that_does_not_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    silent, other_end = os.pipe()
+    monkeypatch.setattr(autostart, "_spawn", lambda *_: silent)
+    began = time.monotonic()
+    with pytest.raises(ConnectFailed, match="in time"):
+        SyncDHTClient.open(tmp_path, connect_timeout=0.2)
+    os.close(other_end)
+    assert time.monotonic() - began < autostart.START_S
+
+
+def test_a_file_system_without_sockets_gets_a_way_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(path: Path) -> None:
+        raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
+
+    monkeypatch.setattr(local_mode.system, "bind_local", refuse)
+    with pytest.raises(FolderUnusable, match=r"has no sockets.*agi-dht serve --path"):
+        local_mode._bind(str(tmp_path))

@@ -1,0 +1,111 @@
+"""Address detection, in the cases that need no second host."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+
+import pytest
+from structlog.testing import capture_logs
+
+from agi.core.dht.config import Config, load_config
+from agi.core.dht.errors import ConnectFailed
+from agi.core.dht.node.lifecycle import addresses as whereabouts
+
+Book = dict[str, list[str]]
+
+
+def config(**settings: str) -> Config:
+    return load_config(None, {}, {name.replace("__", "."): value for name, value in settings.items()})
+
+
+@pytest.fixture
+def book(monkeypatch: pytest.MonkeyPatch) -> Book:
+    """A fake resolver's table of names, so that no DNS server is queried."""
+    names: Book = {}
+
+    def look_up(host: str, port: int, **_: object) -> list[tuple[object, ...]]:
+        if host not in names:
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return [(0, 0, 0, "", (address, port)) for address in names[host]]
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    monkeypatch.setattr(socket, "gethostname", lambda: "here")
+    return names
+
+
+@pytest.fixture
+def routes(monkeypatch: pytest.MonkeyPatch) -> Callable[[dict[str, str]], None]:
+    """Fakes the source address that this machine uses for each destination."""
+
+    def say(sources: dict[str, str]) -> None:
+        class Probe(socket.socket):
+            def connect(self, address: tuple[str, int]) -> None:  # type: ignore[override]
+                if address[0] not in sources:
+                    raise OSError(101, "Network is unreachable")
+                self.source = sources[address[0]]
+
+            def getsockname(self) -> tuple[str, int]:
+                return self.source, 1
+
+        monkeypatch.setattr(whereabouts.socket, "socket", Probe)
+
+    return say
+
+
+async def test_peers_that_are_this_machine_by_another_name(book: Book) -> None:
+    """Debian's hosts file maps the host's own name to 127.0.1.1, so peers on this machine use that address."""
+    book["here"] = ["127.0.1.1"]
+    assert await whereabouts.own_addresses(config(cluster__bootstrap_nodes="here:7001")) == ["127.0.1.1"]
+
+
+async def test_advertises_the_route_to_the_first_peer_and_listens_on_all(book: Book, routes) -> None:
+    book |= {"here": ["127.0.1.1"], "a": ["fd00::a", "10.0.0.2"], "b": ["10.9.0.2"], "c": ["10.0.0.3"]}
+    routes({"10.0.0.2": "10.0.0.1", "10.0.0.3": "10.0.0.1", "10.9.0.2": "10.9.0.1", "fd00::a": "fd00::1"})
+    found = await whereabouts.own_addresses(config(cluster__bootstrap_nodes="here:1,a:1,b:1,c:1,missing:1"))
+    assert found == ["10.0.0.1", "10.9.0.1", "127.0.1.1"]
+
+
+async def test_falls_back_to_its_own_address_if_no_peer_resolves(
+    book: Book, routes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(whereabouts, "PATIENCE_S", 0.05)
+    monkeypatch.setattr(whereabouts, "RETRY_S", 0.02)
+    book |= {"here": ["10.0.0.1"], "a": ["10.0.0.2"]}
+    routes({})
+    with capture_logs() as said:
+        assert await whereabouts.own_addresses(config(cluster__bootstrap_nodes="a:1,b:1")) == ["10.0.0.1"]
+    # Each is logged once, not each time.
+    assert [line["event"] for line in said] == ["waiting_for_address", "address_guessed"]
+    assert said[0]["reason"] == "a: Network is unreachable; b has no address: Name or service not known"
+
+
+async def test_the_host_name_is_used_only_if_it_resolves_to_the_address(book: Book) -> None:
+    assert await whereabouts.name_of("10.0.0.1") == "10.0.0.1"
+    book["here"] = ["127.0.1.1"]
+    assert await whereabouts.name_of("10.0.0.1") == "10.0.0.1"
+    book["here"] = ["10.0.0.1"]
+    assert await whereabouts.name_of("10.0.0.1") == "here"
+
+
+async def test_an_unresolvable_listen_host(book: Book) -> None:
+    book["two"] = ["::1", "127.0.0.1"]
+    assert await whereabouts.listen_hosts(config(network__host="two")) == ["127.0.0.1", "::1"]
+    with pytest.raises(ConnectFailed, match="cannot listen: nosuch has no address: Name or service not known; set dht"):
+        await whereabouts.listen_hosts(config(network__host="nosuch"))
+
+
+async def test_only_an_address_of_this_machine_alone_is_here(book: Book, monkeypatch: pytest.MonkeyPatch) -> None:
+    own = {"10.0.0.1", "fd00::1"}
+
+    class Probe(socket.socket):
+        def bind(self, address: tuple[str, int]) -> None:  # type: ignore[override]
+            if address[0] not in own:
+                raise OSError(99, "Cannot assign requested address")
+
+    monkeypatch.setattr(whereabouts.socket, "socket", Probe)
+    book |= {"me": ["10.0.0.1", "fd00::1"], "both": ["10.0.0.1", "10.0.0.2"], "local": ["127.0.0.1"]}
+    hosts = ("10.0.0.1", "fd00::1", "me", "10.0.0.2", "both", "local", "127.0.0.1", "nobody")
+    assert [host for host in hosts if await whereabouts.is_here(host)] == ["10.0.0.1", "fd00::1", "me"]
+    own.add("192.0.2.1")  # Simulates a machine that allows non-local binds.
+    assert not await whereabouts.is_here("10.0.0.1")

@@ -1,0 +1,111 @@
+"""Authorization of every gRPC method for every role."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import grpc
+import pytest
+from certificates import Certificates
+from cluster import Cluster
+from grpc import aio
+from served import Served, failure, serving
+
+from agi.core.dht.errors import AccessDenied
+from agi.core.dht.proto import dht_pb2 as pb
+
+ENTRY = pb.BatchPutRequest.Entry(key="k", value=b"v")
+ITEM = pb.PutItemsRequest.Item(key="k", vector=[1, 0])
+CALLS: dict[str, tuple[str, Callable[[Any], Awaitable[Any]]]] = {
+    "Get": ("read", lambda stub: stub.Get(pb.GetRequest(key="k"))),
+    "Put": ("write", lambda stub: stub.Put(pb.PutRequest(key="k", value=b"v"))),
+    "Delete": ("write", lambda stub: stub.Delete(pb.DeleteRequest(key="k"))),
+    "CompareAndSet": ("write", lambda stub: stub.CompareAndSet(pb.CompareAndSetRequest(key="c", value=b"v"))),
+    "Increment": ("write", lambda stub: stub.Increment(pb.IncrementRequest(key="n", delta=1))),
+    "Transact": ("write", lambda stub: stub.Transact(pb.TransactRequest(writes=[{"key": "t", "value": b"v"}]))),
+    "AddJobs": ("write", lambda stub: stub.AddJobs(pb.AddJobsRequest(queue="q", bodies=[b"job"]))),
+    "NextJob": ("write", lambda stub: stub.NextJob(pb.NextJobRequest(queue="q", worker="w", number=1))),
+    "Collection": ("write", lambda stub: stub.Collection(pb.CollectionRequest(collection="c", dims=2))),
+    "PutItems": ("write", lambda stub: stub.PutItems(pb.PutItemsRequest(collection="c", items=[ITEM]))),
+    "Search": ("read", lambda stub: stub.Search(pb.SearchRequest(collection="c", vector=[1, 0]))),
+    "ListItems": ("read", lambda stub: stub.ListItems(pb.ListItemsRequest(collection="c"))),
+    "CountItems": ("read", lambda stub: stub.CountItems(pb.CountItemsRequest(collection="c"))),
+    "DeleteItems": ("write", lambda stub: stub.DeleteItems(pb.DeleteItemsRequest(collection="c", under="k"))),
+    "Touch": ("write", lambda stub: stub.Touch(pb.TouchRequest(key="k", ttl_ms=60_000))),
+    "Scan": ("read", lambda stub: stub.Scan(pb.ScanRequest())),
+    "Watch": ("read", lambda stub: stub.Watch(pb.WatchRequest()).read()),
+    "BatchGet": ("read", lambda stub: stub.BatchGet(pb.BatchGetRequest(keys=["k"]))),
+    "BatchPut": ("write", lambda stub: stub.BatchPut(pb.BatchPutRequest(entries=[ENTRY]))),
+    "BatchDelete": ("write", lambda stub: stub.BatchDelete(pb.BatchDeleteRequest(keys=["k"]))),
+    "GetTopology": ("", lambda stub: stub.GetTopology(pb.GetTopologyRequest())),
+    "Locate": ("read", lambda stub: stub.Locate(pb.LocateRequest(key="k"))),
+    "Status": ("", lambda stub: stub.Status(pb.StatusRequest())),
+}
+MAY = {"admin": {"", "read", "write"}, "writer": {"", "read", "write"}, "reader": {"", "read"}, "unheard-of": {""}}
+
+
+def test_every_method_is_in_the_table() -> None:
+    offered = {method.name for method in pb.DESCRIPTOR.services_by_name["DHT"].methods}
+    assert offered - {"Exchange"} == CALLS.keys(), "Exchange carries messages, which are judged one by one"
+
+
+@pytest.mark.parametrize("role", MAY)
+async def test_each_role_may_call_what_it_may_do(role: str, tmp_path: Path) -> None:
+    certificates = Certificates(tmp_path)
+    certificates.make("ann", role)
+    async with (
+        Cluster(1, certificates=certificates) as cluster,
+        serving(cluster.node(0), caller=certificates.user("ann")) as served,
+    ):
+        cluster.plant(0, "vectors:c", b'{"dims":2}', at_ms=1000)
+        for name, (right, call) in CALLS.items():
+            if right in MAY[role]:
+                await call(served.stub)
+            else:
+                status, detail = await failure(call(served.stub))
+                assert (status, detail.code) == (grpc.StatusCode.PERMISSION_DENIED, AccessDenied.code), name
+
+
+async def test_a_denied_call_is_logged_with_the_address_of_the_caller(tmp_path: Path) -> None:
+    certificates = Certificates(tmp_path)
+    certificates.make("ann", "reader")
+    async with (
+        Cluster(1, certificates=certificates) as cluster,
+        serving(cluster.node(0), caller=certificates.user("ann")) as served,
+    ):
+        with patch.object(cluster.node(0), "auditor") as auditor:
+            auditor.level = 0
+            await failure(served.stub.Put(pb.PutRequest(key="k", value=b"v")))
+        who, address, _ = auditor.denied.call_args.args
+        assert (who, address.rpartition(":")[0]) == ("ann", "ipv4:127.0.0.1")
+
+
+async def test_idempotency_keys_are_scoped_per_user(tmp_path: Path) -> None:
+    """Idempotency keys are scoped per user, so one user cannot get another's response or suppress another's write."""
+    certificates = Certificates(tmp_path)
+    certificates.make("ann", "writer")
+    async with Cluster(1, certificates=certificates) as cluster:
+
+        async def put(served: Served, value: bytes) -> int:
+            return await served.put("k", value, client_id="same", sequence=1)
+
+        async with serving(cluster.node(0), caller=certificates.user("client")) as served:
+            first = await put(served, b"1")
+            assert await put(served, b"1") == first
+        async with serving(cluster.node(0), caller=certificates.user("ann")) as served:
+            assert await put(served, b"2") > first
+
+
+async def test_calls_without_a_certificate_are_refused(tmp_path: Path) -> None:
+    certificates, foreign = Certificates(tmp_path / "own"), Certificates(tmp_path / "foreign")
+    other = certificates.make("ann", "admin", cluster="other")
+    assert other.exists()
+    async with Cluster(1, certificates=certificates) as cluster:
+        for caller in (None, foreign.user("client")):
+            async with serving(cluster.node(0), caller=caller) as served:
+                with pytest.raises(aio.AioRpcError) as caught:
+                    await served.get("k", timeout=3)
+                assert caught.value.code() == grpc.StatusCode.UNAVAILABLE

@@ -1,0 +1,48 @@
+"""Job queues over gRPC: delivery, completion, failure and redelivery, alongside native workers."""
+
+from __future__ import annotations
+
+import asyncio
+
+from cluster import WAIT_S, Cluster
+from served import failure, serving
+
+from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.proto import dht_pb2 as pb
+
+
+async def test_callers_of_grpc_share_a_queue_with_clients() -> None:
+    async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
+        client = await cluster.client()
+        queue = client.queue("jobs")
+        add, following = served.stub.AddJobs, served.stub.NextJob
+        await add(pb.AddJobsRequest(queue="jobs", bodies=[b"1", b"2"]))
+        for _ in range(2):
+            await add(pb.AddJobsRequest(queue="jobs", bodies=[b"3"], key="once"))
+        first = await following(pb.NextJobRequest(queue="jobs", worker="w", number=1))
+        again = await following(pb.NextJobRequest(queue="jobs", worker="w", number=1))
+        assert first == again and (first.found, first.body) == (True, b"1"), "it renews its lease"
+        second = await following(pb.NextJobRequest(queue="jobs", worker="w", number=2, done=first.id))
+        failed = pb.NextJobRequest.Failure(id=second.id, error="no", delay_ms=10)
+        third = await following(pb.NextJobRequest(queue="jobs", worker="w", number=3, failed=failed))
+        assert (second.body, third.body, third.key) == (b"2", b"3", "once")
+        wait = pb.NextJobRequest(queue="jobs", worker="w", number=4, done=third.id, wait_ms=5000)
+        again = await following(wait, timeout=8)
+        assert (again.body, again.tries) == (b"2", 1)
+        wait = pb.NextJobRequest(queue="jobs", worker="w", number=5, done=again.id, wait_ms=5000)
+        waiting = asyncio.ensure_future(following(wait, timeout=8))
+        await asyncio.sleep(0.1)
+        await queue.add(b"4")
+        async with asyncio.timeout(WAIT_S):
+            assert (await waiting).body == b"4"
+        status = await queue.status()
+        assert (status.waiting, status.done, [job.worker for job in status.running]) == (0, 3, ["w"])
+        assert not (await following(pb.NextJobRequest(queue="jobs", worker="w"))).found
+        job = await queue.take()
+        assert job is not None and (job.body, job.tries) == (b"4", 0), "the worker gave it back"
+        check = pb.NextJobRequest(queue="jobs", worker="w", check_drained=True)
+        assert not (await following(check)).drained
+        await job.done()
+        assert (await following(check)).drained
+        _, detail = await failure(following(pb.NextJobRequest(queue="jobs", worker="no name", number=1)))
+        assert detail.code == InvalidRequest.code and "letters" in detail.message

@@ -1,0 +1,109 @@
+"""Vector search over gRPC, alongside native clients."""
+
+from __future__ import annotations
+
+import json
+from datetime import date
+
+import pytest
+from cluster import Cluster
+from served import failure, serving
+from wine import large_grpc_messages
+
+from agi.core.dht import NewItem
+from agi.core.dht.errors import InvalidRequest, NotFound
+from agi.core.dht.proto import dht_pb2 as pb
+
+Item = pb.PutItemsRequest.Item
+
+
+async def test_callers_of_grpc_share_a_collection_with_clients() -> None:
+    async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
+        stub, client = served.stub, await cluster.client()
+        told = await stub.Collection(pb.CollectionRequest(collection="notes:", dims=2, model="m"))
+        assert told == pb.CollectionResponse(dims=2, metric="cosine", model="m")
+        assert await stub.Collection(pb.CollectionRequest(collection="notes:")) == told
+        items = [
+            Item(key="ada:1", vector=[1, 0], value=b"tea", fields=json.dumps({"year": 2026})),
+            Item(key="ada:2", vector=[0, 1, 1, 1], value=b"London"),
+            Item(key="bob:1", vector=[1, 0], value=b"coffee"),
+        ]
+        put = await stub.PutItems(pb.PutItemsRequest(collection="notes:", items=items, client_id="c", sequence=1))
+        assert all(result.version for result in put.results)
+        notes = await client.collection("notes:", dims=2)
+        await notes.put("ada:3", [1, 0.1], b"cake", fields={"year": 2024})
+        asked = pb.SearchRequest(collection="notes:", vector=[1, 0], under="ada:")
+        found = (await stub.Search(asked)).hits
+        assert [hit.key for hit in found] == ["ada:1", "ada:3", "ada:2"] and found[0].score == pytest.approx(1)
+        assert (found[0].record.value, json.loads(found[0].fields)) == (b"tea", {"year": 2026})
+        assert [hit.key for hit in await notes.search([1, 0], 2, under="ada:")] == ["ada:1", "ada:3"]
+        asked.where, asked.limit = json.dumps({"year": {"$lt": 2025}}), 1
+        assert [hit.key for hit in (await stub.Search(asked)).hits] == ["ada:3"]
+        fields = {"by": {"on": {"$date": "2026-03-01"}, "tags": ["a", None]}, "id": 2**64 - 1}
+        items = [Item(key="ada:4", vector=[0, 1], fields=json.dumps(fields))]
+        await stub.PutItems(pb.PutItemsRequest(collection="notes:", items=items))
+        asked.where = json.dumps({"$or": [{"by.on": {"$gt": {"$date": "2026-02-28"}}}, {"id": 0}]})
+        assert [json.loads(hit.fields) for hit in (await stub.Search(asked)).hits] == [fields]
+        assert await notes.count(where={"by.on": date(2026, 3, 1)}) == 1
+
+
+async def test_items_are_listed_counted_and_deleted_by_filter() -> None:
+    """The matching items fill several pages."""
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        stub, notes = served.stub, await (await cluster.client()).collection("n:", dims=1)
+        await notes.put_many({f"{n:04}": NewItem([1], b"%d" % n, {"n": n}) for n in range(1300)})
+        where, keys = json.dumps({"$not": {"n": {"$lt": 200}}}), [f"{n:04}" for n in range(200, 1300)]
+        assert (await stub.CountItems(pb.CountItemsRequest(collection="n:", where=where))).count == 1100
+        assert (await stub.CountItems(pb.CountItemsRequest(collection="n:", under="01"))).count == 100
+        first = await stub.ListItems(pb.ListItemsRequest(collection="n:", where=where))
+        assert [item.key for item in first.items] == keys[:100] and first.more
+        assert (first.items[0].record.value, json.loads(first.items[0].fields)) == (b"200", {"n": 200})
+        last = await stub.ListItems(pb.ListItemsRequest(collection="n:", where=where, after="1289"))
+        assert [item.key for item in last.items] == keys[-10:] and not last.more
+        asked = pb.SearchRequest(collection="n:", vector=[1], where=where)
+        asked.after.CopyFrom((await stub.Search(asked)).hits[-1])
+        assert [hit.key for hit in (await stub.Search(asked)).hits] == keys[10:20]
+        assert (await stub.DeleteItems(pb.DeleteItemsRequest(collection="n:", where=where))).deleted == 1100
+        assert (await stub.DeleteItems(pb.DeleteItemsRequest(collection="n:", under="01"))).deleted == 100
+        assert [item.fields["n"] for item in await notes.list_items(1000)] == [*range(100)]
+
+
+@large_grpc_messages
+async def test_a_page_of_large_items_fits_in_a_response() -> None:
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        client = await cluster.client()
+        notes = await client.collection("n:", dims=1)
+        await notes.put_many({key: NewItem([1], bytes(2 << 20)) for key in "ab"})
+        await client.put_large("n:c", notes.packed([1], bytes(5 << 20), {"n": 1}))
+        first = await served.stub.ListItems(pb.ListItemsRequest(collection="n:"))
+        assert ([item.key for item in first.items], first.more) == (["a"], True)
+        rest = (await served.stub.ListItems(pb.ListItemsRequest(collection="n:", after="a"))).items
+        assert [(item.key, len(item.record.value), item.large) for item in rest] == [
+            ("b", 2 << 20, False),
+            ("c", 0, True),
+        ]
+        _, detail = await failure(served.stub.Search(pb.SearchRequest(collection="n:", vector=[1])))
+        assert detail.code == InvalidRequest.code
+
+
+async def test_bad_requests_are_refused_before_anything_is_written() -> None:
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        stub = served.stub
+        good = Item(key="good", vector=[1, 0])
+        assert (await failure(stub.Search(pb.SearchRequest(collection="c:", vector=[1]))))[1].code == NotFound.code
+        await stub.Collection(pb.CollectionRequest(collection="c:", dims=2))
+        for call in (
+            stub.Collection(pb.CollectionRequest(collection="c:", dims=3)),
+            stub.PutItems(pb.PutItemsRequest(collection="c:", items=[good, Item(key="a", vector=[1, 2, 3])])),
+            stub.PutItems(pb.PutItemsRequest(collection="c:", items=[good, Item(key="a", vector=[float("nan"), 1])])),
+            stub.PutItems(pb.PutItemsRequest(collection="c:", items=[good, Item(key="a", vector=[1, 0], fields="[")])),
+            stub.Search(pb.SearchRequest(collection="c:", vector=[1])),
+            stub.Search(pb.SearchRequest(collection="c:", vector=[1, 0], where='{"a": {"$like": 1}}')),
+            stub.Search(pb.SearchRequest(collection="c:", vector=[1, 0], limit=1001)),
+            stub.ListItems(pb.ListItemsRequest(collection="c:", limit=1001)),
+            stub.CountItems(pb.CountItemsRequest(collection="c:", where="[")),
+            stub.DeleteItems(pb.DeleteItemsRequest(collection="c:")),
+            stub.DeleteItems(pb.DeleteItemsRequest(collection="c:", where="{}")),
+        ):
+            assert (await failure(call))[1].code == InvalidRequest.code
+        assert not (await served.get("c:good")).found

@@ -1,0 +1,134 @@
+"""The background writer. Blocked or failing output never affects the caller."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from agi.core.dht.observability import background_writer as module
+from agi.core.dht.observability import log_rotation
+from agi.core.dht.observability.background_writer import TEXTS_MAX, TextStream, Writer
+
+WAIT_S = 20.0
+
+
+@pytest.fixture
+def pipe(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[int, int]]:
+    monkeypatch.setattr(module, "RETRY_S", 0.01)
+    ends = os.pipe()
+    yield ends
+    for end in ends:
+        os.close(end)
+
+
+def _read(end: int, until: bytes) -> bytes:
+    said = b""
+    while until not in said:
+        said += os.read(end, 1 << 16)
+    return said
+
+
+def test_texts_arrive_in_order(pipe: tuple[int, int]) -> None:
+    writer = Writer(pipe[1])
+    for i in range(1000):
+        writer.put(b"%d\n" % i)
+    assert writer.flush(WAIT_S)
+    assert os.read(pipe[0], 1 << 16).split() == [b"%d" % i for i in range(1000)]
+
+
+@pytest.mark.parametrize("waits", [True, False], ids=["blocking", "non-blocking"])
+def test_writes_dropped_for_a_stalled_reader_are_counted(pipe: tuple[int, int], waits: bool) -> None:
+    os.set_blocking(pipe[1], waits)
+    writer = Writer(pipe[1], lambda count: b"%d dropped\n" % count)
+    text = b"x" * 1023 + b"\n"
+    for _ in range(2 * TEXTS_MAX):  # The pipe and the queue do not hold this many.
+        writer.put(text)
+    assert 0 < writer.dropped <= TEXTS_MAX
+    assert not writer.flush(0.01)
+    said = _read(pipe[0], b" dropped\n")
+    assert said == text * (2 * TEXTS_MAX - writer.dropped) + b"%d dropped\n" % writer.dropped
+
+
+@pytest.mark.linux
+def test_no_room_and_no_reader_raise_nothing(pipe: tuple[int, int]) -> None:
+    full = os.open("/dev/full", os.O_WRONLY)
+    nobody, deserted = os.pipe()
+    os.close(nobody)
+    for descriptor in (full, deserted):
+        writer = Writer(descriptor)
+        os.close(descriptor)
+        writer.put(b"lost\n")
+        assert not writer.flush(0.1)
+
+
+def test_reusing_the_descriptor_number_does_not_redirect_output(pipe: tuple[int, int]) -> None:
+    reader, other = os.pipe()
+    writer = Writer(other)
+    os.dup2(pipe[1], other)
+    writer.put(b"to the first\n")
+    assert _read(reader, b"\n") == b"to the first\n"
+    os.close(reader)
+    os.close(other)
+
+
+def test_it_is_a_stream_for_all_that_python_prints(pipe: tuple[int, int]) -> None:
+    writer = Writer(pipe[1])
+    print("häßlich", "\udcff", file=TextStream(writer, pipe[1]))
+    assert writer.flush(WAIT_S)
+    assert os.read(pipe[0], 100) == "häßlich \\udcff\n".encode()
+
+
+def _logs_to(path: Path) -> Writer:
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT)
+    try:
+        return Writer(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _say(writer: Writer, text: bytes) -> None:
+    writer.put(text)
+    assert writer.flush(WAIT_S)
+
+
+@pytest.mark.parametrize("way", ["made by logrotate", "made after a while", "made after a signal"])
+def test_text_goes_into_the_new_file_once_the_old_one_was_moved(
+    way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(log_rotation, "LOOK_S", 0.0)
+    log, moved = tmp_path / "node.log", tmp_path / "node.log.1"
+    writer = _logs_to(log)
+    _say(writer, b"1")
+    log.rename(moved)
+    if way == "made by logrotate":
+        log.touch()
+    elif way == "made after a while":
+        _say(writer, b"2")  # The new file does not exist yet, so the old one is still used.
+        assert not log.exists()
+    else:
+        writer.file.check_now = True
+    _say(writer, b"3")
+    assert log.read_bytes() == b"3" and moved.read_bytes() == (b"12" if way == "made after a while" else b"1")
+
+
+def test_copytruncate_leaves_no_hole(tmp_path: Path) -> None:
+    log = tmp_path / "node.log"
+    writer = _logs_to(log)
+    _say(writer, b"1" * 100)
+    os.truncate(log, 0)
+    _say(writer, b"2")
+    assert log.read_bytes() == b"2"
+
+
+def test_the_old_file_is_used_if_its_directory_is_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_rotation, "LOOK_S", 0.0)
+    folder, moved = tmp_path / "logs", tmp_path / "moved"
+    folder.mkdir()
+    writer = _logs_to(folder / "node.log")
+    folder.rename(moved)
+    for _ in range(3):
+        _say(writer, b"1")
+    assert (moved / "node.log").read_bytes() == b"111" and not folder.exists()

@@ -1,0 +1,110 @@
+"""Fair queueing of the clients that update one key."""
+
+from __future__ import annotations
+
+import pytest
+
+from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.protocol.consensus import (
+    IF_ABSENT,
+    IF_EQUALS,
+    IF_VERSION,
+    PUT,
+    overtaken,
+    register_of,
+    state_of,
+    validate,
+)
+from agi.core.dht.protocol.fair_queue import BACK_S, HELD_S, ReturnTimes, WaitQueue
+from agi.core.dht.protocol.messages import Op
+from agi.core.dht.protocol.operations import apply
+from agi.core.dht.protocol.record import HEADER, hlc_of, pack
+
+
+def test_writes_are_taken_in_arrival_order() -> None:
+    line: WaitQueue[str] = WaitQueue(ReturnTimes())
+    assert not line and line.take(0.0) is None
+    for client in (b"a", b"b", b"c"):
+        assert line.join(client, f"write of {client!r}", 0.0) is None
+    assert line.join(b"b", "newer", 0.0) == "write of b'b'"
+    assert [line.take(0.0) for _ in range(4)] == ["write of b'a'", "newer", "write of b'c'", None]
+    assert not line
+
+
+def test_a_refused_client_has_the_next_turn_for_a_while() -> None:
+    line: WaitQueue[int] = WaitQueue(ReturnTimes())
+    line.join(b"a", 1, 0.0)
+    line.join(b"b", 2, 0.0)
+    assert line.take(0.0) == 1
+    line.come_back(b"a", 0.0)
+    assert line.take(BACK_S / 2) is None and line.due() == BACK_S
+    line.join(b"a", 3, BACK_S / 2)
+    assert [line.take(BACK_S / 2) for _ in range(2)] == [3, 2]
+    line.come_back(b"a", 0.0)
+    line.join(b"b", 4, 0.0)
+    assert line.take(BACK_S) == 4, "it did not come back"
+    assert not line
+
+
+def test_a_client_far_away_has_its_turn_for_longer() -> None:
+    times = ReturnTimes()
+    for turn, (until, took_s) in enumerate([(BACK_S, 0.2), (0.4, 0.01), (BACK_S, 9.0), (BACK_S, 0.4), (0.5, 0.4)]):
+        line: WaitQueue[int] = WaitQueue(times)
+        line.come_back(b"a", 10.0 * turn)
+        assert line.due() == pytest.approx(10.0 * turn + until)
+        line.join(b"a", 1, 10.0 * turn + took_s)
+
+
+def test_a_write_is_not_held_for_long_and_its_client_keeps_its_place() -> None:
+    line: WaitQueue[int] = WaitQueue(ReturnTimes())
+    for at, client in enumerate((b"a", b"b", b"c")):
+        line.join(client, at, 0.1 * at)
+    assert line.due() == HELD_S and line.held_too_long(HELD_S - 0.01) == []
+    assert line.held_too_long(0.1 + HELD_S) == [0, 1]
+    line.join(b"b", 11, 0.3)
+    line.join(b"a", 10, 0.3)
+    assert [line.take(0.3) for _ in range(3)] == [10, 11, 2]
+
+
+def test_only_the_first_client_s_reservation_sets_the_deadline() -> None:
+    line: WaitQueue[int] = WaitQueue(ReturnTimes())
+    line.join(b"a", 1, 0.0)
+    line.join(b"b", 2, 0.0)
+    assert line.held_too_long(HELD_S) == [1, 2]
+    line.join(b"a", 3, HELD_S + 0.04)
+    late = HELD_S + BACK_S + 0.01
+    assert line.due() > late, "b is late, but a is the first"
+    assert line.take(late) == 3 and line.take(late) is None and not line
+
+
+def test_an_overtaken_update_is_refused_with_the_present_value_and_no_other() -> None:
+    state = state_of(pack(b"k", b"present", 500, 1, 3))
+    record = register_of(b"k", bytes([0x80]) + bytes(15), state)
+
+    def ended(version: int, *, retry: bool = False, now_ms: int = 0, found: bytes | None = record) -> tuple[int, bytes]:
+        op = Op(bytes(16), b"k", PUT, IF_VERSION, b"new", version, retry=retry, turn=b"me")
+        result = overtaken(op, found, now_ms)
+        if result is None:
+            return 0, b""
+        assert result.error is not None and result.record is not None and hlc_of(result.record) == result.version
+        assert apply(op, b"k", state, now_ms, lambda above: above + 1)[1] == result, "a round says the same"
+        return result.version, result.record[HEADER:]
+
+    assert ended(499) == (500, b"present")
+    assert ended(500) == ended(501) == ended(499, found=None) == (0, b"")
+    assert ended(499, retry=True) == (0, b""), "it may have taken effect already"
+    expiring = register_of(b"k", bytes([0x80]) + bytes(15), state._replace(expires_ms=1000))
+    assert ended(499, found=expiring, now_ms=1000) == (0, b"")
+
+
+def test_only_a_version_never_comes_back() -> None:
+    """Another coordinator may have deleted the key, or stored the old value again."""
+    record = register_of(b"k", bytes([0x80]) + bytes(15), state_of(pack(b"k", b"present", 500, 1, 3)))
+    for condition in (IF_ABSENT, IF_EQUALS):
+        assert overtaken(Op(bytes(16), b"k", PUT, condition, b"new", turn=b"me"), record, 0) is None
+
+
+@pytest.mark.parametrize("version", [0, -1, 1 << 63])
+def test_no_version_stands_for_an_absent_key(version: int) -> None:
+    with pytest.raises(InvalidRequest, match="version must be positive"):
+        validate(Op(bytes(16), b"k", PUT, IF_VERSION, b"new", version))

@@ -1,0 +1,139 @@
+"""Chunked lists and streams keep their members under concurrent writes, and their manifests stay small."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+
+from cluster import Cluster
+from redis_callers import Caller, quiet
+
+from agi.core.dht.node.orphan_gc import OrphanCollector
+from agi.core.dht.parts import parts_of
+from agi.core.dht.parts.redis_lists import CHUNK_PREFIX
+from agi.core.dht.protocol.chunked_list import MEMBERS
+from agi.core.dht.redis.commands.dispatch import run
+from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, NewChunks, Sequence, too_large
+from agi.core.dht.redis.resp.replies import NO_LIST
+
+
+async def test_a_long_list_works_as_a_short_one() -> None:
+    rng = random.Random(5)
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        ports = [Caller(client), Caller(await cluster.client(host="other"))]
+        model = [b"%d" % i for i in range(1000)]
+        await ports[0]("RPUSH l " + " ".join(map(str, range(1000))))
+        await ports[0]("EXPIRE l 1000")
+        for turn in range(250):
+            ask, at, word = rng.choice(ports), rng.randrange(len(model)), b"x%d" % turn
+            match rng.randrange(9):
+                case 0 | 1:
+                    words = [b"y%d" % i for i in range(rng.choice((1, 100)))]
+                    model[:0] = words[::-1]
+                    await run(ask.session, "LPUSH", [b"LPUSH", b"l", *words])
+                case 2:
+                    model.append(word)
+                    await ask(f"RPUSH l x{turn}")
+                case 3 | 4:
+                    assert await ask("RPOP l 7") == [model.pop() for _ in range(7)]
+                case 5:
+                    assert await ask("LPOP l") == model.pop(0)
+                case 6:
+                    model[at] = word
+                    await ask(f"LSET l {at} x{turn}")
+                case 7:
+                    gone = model[at]
+                    assert await ask(f"LREM l 1 {gone.decode()}") == 1
+                    model.remove(gone)
+                case 8:
+                    assert await ask(f"LRANGE l {at} {at + 5}") == model[at : at + 6]
+                    assert await ask(f"LINDEX l {at}") == model[at]
+            assert await ask("LLEN l") == len(model)
+        await quiet(*ports)
+        CHUNK_CACHE.__init__()  # type: ignore[misc]  # Empty the cache, like a new process.
+        assert await ports[1]("LRANGE l 0 -1") == model
+        assert await ports[0]("TTL l") > 900
+        stored = await (await ports[0].session.store()).client.get("l")
+        named = parts_of("l", stored or b"")
+        assert len(stored or b"") < 20_000 and named
+        assert sorted(named) == [name async for name in client.iterate_keys(CHUNK_PREFIX)], "no chunk is orphaned"
+        assert await ports[0]("RENAME l m") and await ports[1]("LRANGE m 0 -1") == model
+        await ports[0]("LTRIM m 0 0")
+        assert await ports[1]("LPOP m 5") == model[:1] and await ports[1]("EXISTS m") == 0
+        await quiet(*ports)
+        assert [name async for name in client.iterate_keys(CHUNK_PREFIX)] == []
+
+
+async def test_consumers_of_a_long_stream_share_it_while_others_add() -> None:
+    async with Cluster(3) as cluster:
+        ports = [Caller(await cluster.client(host=f"host{i}")) for i in range(3)]
+        await ports[0]("XGROUP CREATE s g 0 MKSTREAM")
+        taken: list[bytes] = []
+
+        async def add(ask: Caller) -> None:
+            for number in range(150):
+                await ask(f"XADD s * n {number} filled {'x' * 200}")
+
+        async def work(ask: Caller, name: str) -> None:
+            while len(taken) < 300:
+                found = await ask(f"XREADGROUP GROUP g {name} COUNT 10 BLOCK 200 STREAMS s >")
+                for entry, _ in [] if found is NO_LIST else found[0][1]:
+                    taken.append(entry)
+                    assert await ask(f"XACK s g {entry.decode()}") == 1
+
+        await asyncio.gather(add(ports[0]), add(ports[1]), work(ports[1], "a"), work(ports[2], "b"))
+        await quiet(*ports)
+        CHUNK_CACHE.__init__()  # type: ignore[misc]
+        entries = await ports[2]("XRANGE s - +")
+        assert [entry for entry, _ in entries] == sorted(taken, key=lambda word: [*map(int, word.split(b"-"))])
+        assert len(taken) == 300 and await ports[0]("XPENDING s g") == [0, None, None, NO_LIST]
+        assert len(await ports[0].client.get("s") or b"") < 20_000
+        middle = entries[150][0].decode()
+        assert await ports[0](f"XRANGE s {middle} + COUNT 2") == entries[150:152]
+        assert await ports[0](f"XDEL s {middle}") == 1 and await ports[0](f"XREVRANGE s {middle} - COUNT 1") == [
+            entries[149]
+        ]
+        assert await ports[0]("XTRIM s MAXLEN 5") == 294 and await ports[1]("XRANGE s - +") == entries[-5:]
+
+
+def test_manifest_of_a_long_sequence_stays_small() -> None:
+    held = Sequence([])
+    for number in range(30_000):
+        end = len(held)
+        held[end:end] = [b"%d" % number + b"x" * 100]
+        while old := too_large(held.runs):
+            new = NewChunks(old, 0)
+            CHUNK_CACHE.add(new.packed)
+            assert new.put_in([held.runs])
+    assert len(held.runs) < 70 and held[29_999:] == [b"29999" + b"x" * 100] and len(held[:]) == 30_000
+
+
+def test_chunk_replaces_its_members_despite_concurrent_writes() -> None:
+    rng = random.Random(2)
+    for kinds in [3, 10_000] * 100:
+        held = Sequence.of([b"%d" % rng.randrange(kinds) for _ in range(200)])
+        new = NewChunks(too_large(held.runs), 0)
+        CHUNK_CACHE.add(new.packed)
+        for _ in range(rng.randrange(12)):
+            at = rng.randrange(len(held))
+            held[at : at + rng.choice((0, 1, 5))] = [b"%d" % rng.randrange(kinds) for _ in range(rng.choice((0, 1, 3)))]
+        expected = held[:]
+        assert new.put_in([held.runs]) and held[:] == expected
+        assert sum(run.count for run in held.runs if run.level == MEMBERS) < 100 or kinds == 3
+
+
+async def test_deleting_a_list_removes_only_its_own_chunks() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        await ask("SELECT 3")
+        words = " ".join(map(str, range(500)))
+        for key in ("jobs:1%", "gone"):
+            await ask(f"RPUSH {key} {words}")
+        await quiet(ask)
+        assert await ask("DEL gone") == 1
+        collector = OrphanCollector(cluster.node(0), random.Random(1), 0)
+        for _ in range(2):
+            await collector.sweep()
+        CHUNK_CACHE.__init__()  # type: ignore[misc]
+        assert collector.deleted == 1 and await ask("LRANGE jobs:1% 0 -1") == words.encode().split()

@@ -1,0 +1,97 @@
+"""Connections whose clients send long pipelines and read the replies late."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+
+import pytest
+from cluster import Cluster
+from redis_callers import Caller
+
+from agi.core.dht.redis import connection
+from agi.core.dht.redis.connection import Connection
+from agi.core.dht.redis.resp.replies import RedisError
+
+VALUE, COUNT = b"x" * 10_000, 500
+PAIR = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$%d\r\n%b\r\n*2\r\n$3\r\nGET\r\n$1\r\nk\r\n" % (len(VALUE), VALUE)
+REPLY = b"+OK\r\n$%d\r\n%b\r\n" % (len(VALUE), VALUE)
+
+
+async def replies_to(caller: Caller, requests: bytes) -> bytes:
+    """Sends all requests before it reads the first reply, as redis-py does with a pipeline."""
+    loop = asyncio.get_running_loop()
+    with socket.socket() as listening, socket.socket() as client:
+        for each in (listening, client):  # The OS would otherwise buffer several MB.
+            each.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65536)
+            each.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65536)
+        listening.bind(("127.0.0.1", 0))
+        client.setblocking(False)
+        server = await loop.create_server(lambda: Connection(caller.session.port), sock=listening)
+        await loop.sock_connect(client, listening.getsockname())
+        async with asyncio.timeout(20):
+            await loop.sock_sendall(client, requests)
+            heard = b""
+            while part := await loop.sock_recv(client, 1 << 20):
+                heard += part
+        server.close()
+    return heard
+
+
+@pytest.fixture(autouse=True)
+def small_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "WAITING_BYTES_MAX", 500_000)
+
+
+async def test_replies_are_buffered_until_the_whole_pipeline_is_sent() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        assert await replies_to(ask, PAIR * COUNT + b"QUIT\r\n") == REPLY * COUNT + b"+OK\r\n"
+        assert not Connection.unread
+
+
+async def test_replies_past_the_limit_end_the_connection_with_a_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "REPLIES_BYTES_MAX", 1_000_000)
+    monkeypatch.setattr(connection, "STALLED_S", 0.2)
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        replies, error, rest = (await replies_to(ask, PAIR * COUNT)).partition(b"-ERR too many unread replies")
+        assert error and rest.endswith(b"\r\n")
+        assert len(replies) > 1_000_000 and (REPLY * COUNT).startswith(replies)
+        assert await ask("PING") == "PONG" and not Connection.unread
+
+
+async def test_invalid_command_aborts_multi_even_if_it_is_never_queued() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        replies = await replies_to(ask, b"MULTI\r\nWATCH\r\nSET k 1\r\nEXEC\r\nGET k\r\nQUIT\r\n")
+        assert replies.endswith(
+            b"+QUEUED\r\n-EXECABORT Transaction discarded because of previous errors.\r\n$-1\r\n+OK\r\n"
+        )
+
+
+async def test_client_reply_suppresses_replies() -> None:
+    requests = b"CLIENT REPLY SKIP\r\nSET k 1\r\nGET k\r\nCLIENT REPLY OFF\r\nINCR k\r\nINCR k\r\nCLIENT REPLY SKIP\r\n"
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        assert await replies_to(ask, requests + b"CLIENT REPLY ON\r\nGET k\r\nQUIT\r\n") == (
+            b"$1\r\n1\r\n+OK\r\n$1\r\n3\r\n+OK\r\n"
+        )
+
+
+async def test_client_kill_with_an_invalid_filter_closes_nothing() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        number = await ask("CLIENT ID")
+        ask.session.port.sessions[number] = ask.session  # Normally registered by the connection.
+        for filters, error in (
+            ("ID 0 SKIPME no", "greater than 0"),
+            ("ID -1 SKIPME no", "greater than 0"),
+            (f"ID {number} SKIPME maybe", "syntax error"),
+        ):
+            with pytest.raises(RedisError, match=error):
+                await ask(f"CLIENT KILL {filters}")
+        assert not ask.session.ends
+        assert await ask(f"CLIENT KILL ID {number + 1} SKIPME no") == 0
+        assert await ask(f"CLIENT KILL ID {number} SKIPME no") == 1
+        assert ask.session.ends

@@ -1,0 +1,214 @@
+"""Pub/sub: every subscriber on every node receives each message once, and memory stays bounded."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from cluster import Cluster, until
+from redis_callers import Caller
+
+from agi.core.dht.errors import AccessDenied
+from agi.core.dht.protocol.access import USER, Principal
+from agi.core.dht.redis.commands import pubsub
+from agi.core.dht.redis.commands.dispatch import run
+from agi.core.dht.redis.connection import UNREAD_BYTES_MAX, Connection
+from agi.core.dht.redis.engine import keyspace_events
+from agi.core.dht.redis.engine.executor import Executor
+from agi.core.dht.redis.engine.pubsub import MESSAGE_BYTES_MAX, SUBSCRIPTIONS_MAX, unpacked
+from agi.core.dht.redis.resp.replies import OK, RedisError, encode
+from agi.core.dht.transport.peers import Peer
+
+
+async def ports_of(cluster: Cluster) -> list[Caller]:
+    """Returns a client at the port of each node."""
+    callers = [Caller(await cluster.client(host=f"host{i}"), f"n{i}") for i in range(len(cluster.nodes))]
+    for i, caller in enumerate(callers):
+
+        def hear(told: bytes, caller: Caller = caller) -> None:
+            message = unpacked(told)
+            assert message is not None
+            caller.session.port.channels.deliver(*message)
+
+        cluster.node(i).on_pubsub = hear
+    return callers
+
+
+def messages_of(caller: Caller) -> list[bytes]:
+    return [told.split(b"\r\n")[-2] for told in caller.heard]
+
+
+async def test_every_subscriber_receives_each_message_once_and_in_order() -> None:
+    async with Cluster(3) as cluster:
+        callers = await ports_of(cluster)
+        for caller in callers:
+            assert encode(await caller("SUBSCRIBE c")) == b"*3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n"
+        await callers[2]("PSUBSCRIBE [c-d]*")
+        sent = [b"%d" % number * (200_000 if number % 7 == 3 else 1) for number in range(40)]
+        for message in sent:  # Small messages must not overtake large ones.
+            assert await run(callers[0].session, "PUBLISH", [b"PUBLISH", b"c", message]) == 1
+        assert await callers[1]("PUBLISH dx last") == 0 == await callers[1]("SPUBLISH c shard")
+        await until(lambda: len(callers[2].heard) == 81 and len(callers[1].heard) == 40)
+        assert [messages_of(caller) for caller in callers[:2]] == [sent, sent]
+        assert messages_of(callers[2]) == [message for message in sent for _ in range(2)] + [b"last"]
+
+
+async def test_a_dead_node_and_one_without_a_port_stop_no_message() -> None:
+    async with Cluster(3) as cluster:
+        callers = await ports_of(cluster)
+        await callers[0]("SSUBSCRIBE c")
+        cluster.node(1).on_pubsub = None
+        await cluster.down(2)
+        assert await callers[1]("SPUBLISH c m") == 0
+        await until(lambda: callers[0].heard)
+        assert callers[0].heard == [b"*3\r\n$8\r\nsmessage\r\n$1\r\nc\r\n$1\r\nm\r\n"]
+
+
+async def test_requests_over_the_pubsub_limits_are_rejected() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        with pytest.raises(RedisError, match="at most 8 MiB"):
+            await run(ask.session, "PUBLISH", [b"PUBLISH", b"c", b"x" * (MESSAGE_BYTES_MAX + 1)])
+        with pytest.raises(RedisError, match="too long"):
+            await ask(f"SUBSCRIBE {'c' * 2000}")
+        ask.session.subscribed[""] = dict.fromkeys(range(SUBSCRIPTIONS_MAX))
+        with pytest.raises(RedisError, match="at most 100000 subscriptions"):
+            await ask("SUBSCRIBE c")
+        ask.session.subscribed[""] = {}
+        await ask("SUBSCRIBE c")
+        ask.session.port.channels.leave(ask.session)
+        assert not ask.session.port.channels.subscribers[""]
+
+
+class _Link:
+    def __init__(self) -> None:
+        self.frames: list[bytes] = []
+        self.send_frame = self.frames.append
+
+
+def test_large_and_small_messages_use_the_same_link() -> None:
+    peer = Peer.__new__(Peer)
+    peer.links = [_Link(), _Link(), _Link()]
+    frames = [b"x", b"x" * 1_000_000, b"y", b"y" * 1_000_000]
+    for frame in frames:
+        peer.send_in_order(frame)
+    assert frames in [link.frames for link in peer.links]
+
+
+class _Unread:
+    """The transport of a client that reads nothing."""
+
+    def __init__(self) -> None:
+        self.size, self.ended = 0, False
+
+    def get_write_buffer_size(self) -> int:
+        return self.size
+
+    def write(self, data: bytes) -> None:
+        self.size += len(data)
+
+    def abort(self) -> None:
+        self.ended = True
+
+
+def test_a_subscriber_that_reads_nothing_loses_its_connection() -> None:
+    connection = Connection.__new__(Connection)
+    connection._transport = transport = _Unread()
+    for _ in range(40):
+        connection._push(b"x" * (1 << 20))
+    assert transport.ended and transport.size <= UNREAD_BYTES_MAX + (1 << 20)
+
+
+async def test_subscriber_that_loses_permission_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        session, shut = ask.session, asyncio.Event()
+        session.who, session.shut = Principal("dht", USER, "ann"), shut.set
+        session.port.sessions[session.id] = session
+        monkeypatch.setattr(pubsub, "RECHECK_S", 0.001)
+        judging = asyncio.create_task(pubsub.recheck_subscribers(session.port))
+        await ask("PSUBSCRIBE news.*")
+        await asyncio.sleep(0.02)
+        assert not shut.is_set()
+
+        def refuse(prefix: str) -> None:
+            assert prefix == "resp:channel:news."
+            raise AccessDenied("ann may not do this")
+
+        monkeypatch.setattr(ask.client, "iterate", refuse)
+        await shut.wait()
+        judging.cancel()
+
+
+@pytest.mark.parametrize("secured", [False, True])
+async def test_subscribers_receive_keyspace_notifications(secured: bool) -> None:
+    """With certificates, the node watches on behalf of its port."""
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        ask, subscribed = Caller(client), Caller(await cluster.client(host="other"), secured=secured)
+        await client.put("early", b"v", 0.3)
+        await subscribed("PSUBSCRIBE __keyevent@0__:*")
+        await subscribed("SUBSCRIBE __keyspace@0__:h")
+        subscribed.heard.clear()
+        for command in ("HSET h f v", "SET s v PX 100"):
+            await ask(command)
+        await until(lambda: len(subscribed.heard) > 5)
+        await client.delete("h")
+        await until(lambda: len(subscribed.heard) > 7)
+        told = [message.split(b"\r\n")[-4::2] for message in subscribed.heard]
+        events = [b":".join(words).rpartition(b"__:")[2] for words in told]
+        assert sorted(events) == sorted(
+            [b"hset:h", b"h:hset", b"set:s", b"expire:s", b"expired:s", b"expired:early", b"del:h", b"h:del"]
+        )
+        for flags, reply in (("Ex", OK), ("", OK)):
+            assert await subscribed(f"CONFIG SET notify-keyspace-events {flags}") is reply
+        with pytest.raises(RedisError, match="notify-keyspace-events"):
+            await subscribed("CONFIG SET notify-keyspace-events ?")
+        await ask("SET s w")
+        await subscribed.session.port.notices.close()
+        assert len(subscribed.heard) == 8
+
+
+async def test_a_restarted_watch_does_not_announce_existing_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keyspace_events, "BACKOFF_S", 0.01)
+    async with Cluster(1, factor=1) as cluster:
+        subscriber = Caller(client := await cluster.client())
+        await client.put("old", b"v")
+        iterate, snapshots = client.iterate, []
+
+        def fail_once(prefix: str) -> object:
+            snapshots.append(prefix)
+            if len(snapshots) == 1:
+                raise AccessDenied("the roles are changing")
+            return iterate(prefix)
+
+        monkeypatch.setattr(client, "iterate", fail_once)
+        await subscriber("PSUBSCRIBE __keyevent@0__:*")
+        await until(lambda: len(snapshots) == 2)
+        await client.put("new", b"v")
+        await until(lambda: b"new" in messages_of(subscriber))
+        assert messages_of(subscriber) == [b"new"]
+        await subscriber.session.port.notices.close()
+
+
+async def test_users_are_notified_only_of_keys_that_they_may_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ann = Caller(await cluster.client(), secured=True)
+        bob = Caller.beside(ann)
+        bob.client = await cluster.client()
+        for caller, name in ((ann, "ann"), (bob, "bob")):
+            caller.session.who = Principal("dht", USER, name)
+            caller.session.keys = Executor(caller.client, ann.session.port.logins.own)
+            await caller("PSUBSCRIBE __keyevent@0__:*")
+
+        async def refuse(name: str) -> None:
+            raise AccessDenied("bob may not do this")
+
+        monkeypatch.setattr(bob.client, "get_entry", refuse)
+        await ann.client.put("secret", b"v")
+        await until(lambda: ann.heard)
+        assert messages_of(ann) == [b"secret"] and not bob.heard
+        await bob("CONFIG SET notify-keyspace-events Kx")
+        await ann.client.put("other", b"v")
+        await until(lambda: len(ann.heard) == 2)  # The flags are per user.
+        await ann.session.port.notices.close()

@@ -1,0 +1,271 @@
+"""Lua scripts are atomic and sandboxed."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cluster import Cluster
+from redis_callers import Caller
+
+from agi.core.dht.client.api.transactions import Transaction, read_ahead
+from agi.core.dht.errors import AccessDenied
+from agi.core.dht.redis.commands.dispatch import run
+from agi.core.dht.redis.engine import atomic, executor
+from agi.core.dht.redis.lua import runner
+from agi.core.dht.redis.lua.worker import KeyCopy, ScriptRequest
+from agi.core.dht.redis.lua.worker import run as run_here
+from agi.core.dht.redis.resp.replies import RedisError
+from agi.core.dht.transactions.attempt import Attempt
+from agi.core.dht.transactions.groups import FUNCTION_S
+
+ADD = "redis.call('set', KEYS[1], (redis.call('get', KEYS[1]) or 0) + ARGV[1]) return redis.call('get', KEYS[1])"
+ENDLESS = "while true do pcall(function() while true do end end) end"
+
+
+def said(text: str, *argv: bytes, stored: bytes | None = None) -> bytes:
+    """Runs a script on the key `k` in this process, and returns its reply."""
+    return run_here(
+        ScriptRequest(text.encode(), [b"k"], list(argv), {"k": KeyCopy(stored)}, "", 1_000, 2, False, {b"k*": []})
+    ).reply
+
+
+@pytest.mark.parametrize(
+    ("text", "reply"),
+    [
+        ("return {1.9, 'x', true, false, {}, nil, 3}", b"*5\r\n:1\r\n$1\r\nx\r\n:1\r\n$-1\r\n*0\r\n"),
+        ("return redis.call('hget', KEYS[1], 'f')", b"-WRONGTYPE "),
+        ("return type(redis.pcall('hget', KEYS[1], 'f').err)", b"$6\r\nstring"),
+        ("return cjson.encode(cjson.decode(ARGV[1]))", b'$24\r\n{"a":[1,null,{"b":1.5}]}'),
+        ("return cmsgpack.unpack(cmsgpack.pack({KEYS[1], 2}))", b"*2\r\n$1\r\nk\r\n:2"),
+        ("return {cmsgpack.unpack_one(cmsgpack.pack(1, 'b'), 1)}", b"*2\r\n:-1\r\n$1\r\nb\r\n"),
+        ("return cjson.encode({1/3, nil, 'a/b'})", b'$30\r\n[0.33333333333333,null,"a\\/b"]'),
+        ("return cjson.encode(cjson.decode('[\"' .. string.char(255) .. '\"]'))", b'$5\r\n["\xff"]'),
+        ("local _, why = pcall(redis.call, 'hget', KEYS[1], 'f') return why", b"$65\r\nWRONGTYPE "),
+        ("return loadstring('return KEYS[1]')()", b"$1\r\nk\r\n"),
+        ("return redis.REDIS_VERSION_NUM >= 0x070000 and redis.REDIS_VERSION", b"$5\r\n7."),
+        ("local a = {} for i = 1, 7998 do a[i] = 'k' end return redis.call('exists', unpack(a))", b":7998\r\n"),
+        ("return setmetatable({5}, {__index = error})", b"*1\r\n:5\r\n"),
+        ("return _G", b"*0\r\n"),
+        ("return {bit.band(12, 10), bit.tohex(-1), bit.arshift(-8, 1)}", b"*3\r\n:8\r\n$8\r\nffffffff\r\n:-4"),
+        ("return type(os.clock())", b"$6\r\nnumber"),
+        ("return redis.error_reply('')", b"-ERR\r\n"),
+        ("return redis.sha1hex()", b"-ERR wrong number of arguments"),
+        ("x = 1", b"-ERR user_script:1: Attempt to modify a readonly table"),
+        ("redis.call = nil", b"-ERR user_script:1: Attempt to modify a readonly table"),
+        ("return redis.call('scan', 0, 'match', 'k*', 'count', 5)", b"*2\r\n$1\r\n0\r\n*1\r\n$1\r\nk\r\n"),
+        ("return io.open('/etc/passwd')", b"-ERR user_script:1: Script attempted to access nonexistent global"),
+        ("return redis.call.__globals__", b"-ERR user_script:1: attempt to index"),
+        ("return cjson.null.__class__", b"-ERR "),
+        ("while true do end", b"-ERR the script exceeded its instruction limit"),
+        ("return string.rep('x', 1e8)", b"-ERR not enough memory: a script may use at most 64 MiB"),
+        ("\x1bLua", b"-ERR Error compiling script"),
+        ("return redis.call('swapdb', 0, 1)", b"-ERR 'swapdb' cannot run in a script here"),
+        ("local t = {} t[1] = t return t", b"-ERR reached lua stack limit"),
+    ],
+)
+def test_scripts_reply_as_in_redis_and_are_sandboxed(text: str, reply: bytes) -> None:
+    assert said(text, b'{"a":[1,null,{"b":1.5}]}', stored=b"text").startswith(reply)
+
+
+def test_scripts_share_no_state() -> None:
+    said("getmetatable('').__index = nil")
+    assert said("return redis.call('get', KEYS[1]) .. ('y'):rep(2)", stored=b"x") == b"$3\r\nxyy\r\n"
+
+
+async def scripted(caller: Caller, *words: str) -> Any:
+    return await run(caller.session, words[0], [word.encode() for word in words])
+
+
+async def test_script_is_atomic_across_ports(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(executor, "STEP_S", 60.0)
+    async with Cluster(3) as cluster:
+        callers = [Caller(await cluster.client(host=f"host{i}")) for i in range(2)]
+        await callers[0]("SET n 0 PX 100000")
+        await asyncio.gather(*(scripted(caller, "EVAL", ADD, "1", "n", "2") for caller in callers for _ in range(10)))
+        assert await callers[0]("GET n") == b"40" and await callers[0]("TTL n") == -1
+        assert await scripted(callers[0], "EVAL", "return redis.call('get', 'n')", "0") == b"$2\r\n40\r\n"
+        lists = "redis.call('set', 'new', 1) redis.call('del', 'n') return redis.call('keys', 'n*')"
+        assert await scripted(callers[0], "EVAL", lists, "1", "new") == b"*1\r\n$3\r\nnew\r\n"
+        await callers[0]("SET n 40")
+        failed = await scripted(callers[0], "EVAL", "redis.call('del', KEYS[1]) error('no')", "1", "n")
+        assert failed.startswith(b"-ERR") and await callers[0]("GET n") == b"40"
+        await callers[0]("SUBSCRIBE news")
+        for last in ("error('no')", "return redis.call('get', 'n')"):  # The second script is re-run to load its key.
+            await scripted(callers[0], "EVAL", f"redis.call('publish', 'news', ARGV[1]) {last}", "0", last)
+        assert [heard.split(b"\r\n")[-2] for heard in callers[0].heard] == [last.encode()]
+        for caller in callers:
+            await caller.session.port.scripts.close()
+
+
+PROMOTE = """
+local due = redis.call('zrangebyscore', KEYS[1], 0, 1000)
+for _, job in ipairs(due) do redis.call('hincrby', 'job:' .. job, 'runs', 1) redis.call('lpush', KEYS[2], job) end
+redis.call('zrem', KEYS[1], unpack(due))
+return redis.call('incr', 'undeclared') and #due
+"""
+
+
+def count_runs(monkeypatch: pytest.MonkeyPatch, caller: Caller) -> list[ScriptRequest]:
+    scripts, runs = caller.session.port.scripts, []
+    run_script = scripts.run
+    monkeypatch.setattr(scripts, "run", lambda work, *more: runs.append(work) or run_script(work, *more))
+    return runs
+
+
+async def test_script_discovers_its_keys_in_one_trial_run_and_remembers_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        runs, counts = count_runs(monkeypatch, ask), []
+        for _ in range(5):
+            runs.clear()
+            await scripted(ask, "EVAL", "for i = 1, 20 do redis.call('incr', KEYS[1] .. i) end", "1", "k")
+            counts.append(len(runs))
+        assert counts == [2, 2, 2, 1, 1] and await ask("MGET k1 k20") == [b"5", b"5"]
+        await ask.session.port.scripts.close()
+
+
+async def test_a_key_that_only_the_trial_run_uses_need_not_be_readable(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def guarded(tx: Transaction, keys: list[str]) -> Any:
+        if "secret" in keys:
+            raise AccessDenied("this user may not read the key")
+        return await read_ahead(tx, keys)
+
+    monkeypatch.setattr(atomic, "read_ahead", guarded)
+    async with Cluster(1, factor=1) as cluster:
+        ask, text = Caller(await cluster.client()), "return redis.call('get', 'k') or redis.call('get', 'secret')"
+        with pytest.raises(AccessDenied):
+            await scripted(ask, "EVAL", text, "0")
+        await ask("SET k v")
+        assert await scripted(ask, "EVAL", text, "0") == b"$1\r\nv\r\n"
+        await ask.session.port.scripts.close()
+
+
+async def test_script_with_many_keys_commits_beside_a_busy_producer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(executor, "STEP_S", 60.0)
+    async with Cluster(3) as cluster:
+        ask, producer = Caller(await cluster.client()), Caller(await cluster.client(host="other"))
+        jobs = [f"{number}{'x' * 60}" for number in range(300)]
+        await ask("ZADD delayed " + " ".join(f"1 {job}" for job in jobs))
+        runs, added = count_runs(monkeypatch, ask), 0
+        promoting = asyncio.create_task(scripted(ask, "EVAL", PROMOTE, "2", "delayed", "wait"))
+        while not promoting.done():
+            await producer("LPUSH wait new")
+            await producer("INCR undeclared")
+            added += 1
+        assert await promoting == b":300\r\n" and len(runs) < 20
+        assert await ask("LLEN wait") == 300 + added and await ask("GET undeclared") == b"%d" % (added + 1)
+        assert {await ask(f"HGET job:{job} runs") for job in jobs} == {b"1"} and await ask("EXISTS delayed") == 0
+        monkeypatch.setattr(atomic, "BULK_KEYS_MAX", 150)
+        with pytest.raises(RedisError, match=r"at most 150 keys .* nothing was written"):
+            await scripted(ask, "EVAL", "for i = 1, 151 do redis.call('set', i, i) end", "0")
+        await ask.session.port.scripts.close()
+
+
+@pytest.mark.parametrize("declared", [["0"], ["1", "k1"]])
+async def test_readers_do_not_abort_a_script_that_commits_slowly(
+    monkeypatch: pytest.MonkeyPatch, declared: list[str]
+) -> None:
+    """Its heartbeats are as late as on a busy machine, and its commit takes longer than the gap between them."""
+    beat, write_intents, commits = Attempt._beat, Attempt._write_intents, []
+
+    async def late_beat(attempt: Attempt) -> None:
+        await beat(attempt)
+        beaten.set()
+        await asyncio.sleep(0.7)
+
+    async def slow_intents(attempt: Attempt, keys: list[bytes], written: Any) -> None:
+        await write_intents(attempt, keys, written)
+        if b"k2" in keys:
+            commits.append(attempt)
+            await asyncio.wait_for(beaten.wait(), 30)
+            reading.set()
+            await asyncio.sleep(1.3)
+
+    beaten, reading = asyncio.Event(), asyncio.Event()
+    monkeypatch.setattr(Attempt, "_beat", late_beat)
+    monkeypatch.setattr(Attempt, "_write_intents", slow_intents)
+    async with Cluster(1, factor=1) as cluster:
+        ask, reader = Caller(await cluster.client()), await cluster.client(host="other")
+        script = "for i = 1, 140 do redis.call('incr', 'k' .. i) end"
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(scripted(ask, "EVAL", script, *declared))
+            await reading.wait()
+            assert await reader.get("k2", timeout=60) == b"1"
+        assert len(commits) == 1 and await ask("MGET k1 k140") == [b"1", b"1"]
+        await ask.session.port.scripts.close()
+
+
+async def test_scripts_share_commits_although_the_worker_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def slow(*args: Any) -> Any:
+        await asyncio.sleep(1.2 * FUNCTION_S)
+        return await run_script(*args)
+
+    run_script, text = runner.Scripts.run, "redis.call('incr', KEYS[1]) return redis.call('incr', KEYS[2])"
+    monkeypatch.setattr(runner.Scripts, "run", slow)
+    monkeypatch.setattr(atomic, "STEP_S", 60.0)
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        replies = await asyncio.gather(*(scripted(ask, "EVAL", text, "2", "a", "b") for _ in range(8)))
+        await ask.session.port.scripts.close()
+        assert sorted(replies) == [b":%d\r\n" % number for number in range(1, 9)]
+        assert ask.client._steps.groups.combined
+
+
+async def test_script_load_reports_compile_errors() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        wrong = await scripted(ask, "SCRIPT", "LOAD", "return (")
+        assert wrong.startswith(b"-ERR Error compiling script")
+        assert await scripted(ask, "SCRIPT", "EXISTS", "x" * 40) == [0]
+        sha = await scripted(ask, "SCRIPT", "LOAD", "#!lua flags=no-writes\nreturn redis.call(ARGV[1], KEYS[1])")
+        assert await scripted(ask, "EVALSHA", sha.decode(), "1", "k", "get") == b"$-1\r\n"
+        refused = await scripted(ask, "EVALSHA", sha.decode(), "1", "k", "incr")
+        assert refused.startswith(b"-ERR Write commands are not allowed")
+        for head in ("#!python", "#!lua flags=fast", "#!lua x=y"):
+            with pytest.raises(RedisError, match="shebang"):
+                await scripted(ask, "EVAL", f"{head}\nreturn 1", "0")
+        await ask.session.port.scripts.close()
+
+
+@pytest.mark.linux
+async def test_endless_script_is_killed_and_others_still_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        scripts = ask.session.port.scripts
+        sha = (await scripted(ask, "SCRIPT", "LOAD", ADD)).decode()
+        assert await scripted(ask, "EVALSHA", sha, "1", "n", "1") == b"$1\r\n1\r\n"
+        process = scripts._process
+        assert process is not None
+        place = Path(f"/proc/{process.pid}")
+        assert {each.name for each in (place / "fd").iterdir()} == {"0", "1", "2"}
+        assert any(
+            line.split()[:5] == ["Max", "open", "files", "0", "0"]
+            for line in (place / "limits").read_text().splitlines()
+        )
+        with monkeypatch.context() as hurried:
+            hurried.setattr(runner, "SCRIPT_S", 0.5)
+            with pytest.raises(RedisError, match="nothing was written"):
+                await scripted(ask, "EVAL", f"redis.call('del', KEYS[1]) {ENDLESS}", "1", "n")
+        assert process.returncode is not None
+        assert await scripted(ask, "EVALSHA", sha, "1", "n", "1") == b"$1\r\n2\r\n"
+        with monkeypatch.context() as broken:
+            broken.setattr(runner, "MODULE", "agi.core.dht.redis.none")
+            await scripts.close()
+            with pytest.raises(RedisError, match="did not start"):
+                await scripted(ask, "EVALSHA", sha, "1", "n", "1")
+        await scripted(ask, "SCRIPT", "FLUSH")
+        with pytest.raises(RedisError, match="NOSCRIPT"):
+            await scripted(ask, "EVALSHA", sha, "1", "n", "1")
+        await scripts.close()
+
+
+def test_script_cache_evicts_the_least_recently_used(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runner, "TEXTS_BYTES_MAX", 25)
+    scripts = runner.Scripts()
+    first, second = scripts.add(b"1" * 10), scripts.add(b"2" * 10)
+    assert scripts.get(first) is not None
+    third = scripts.add(b"3" * 10)
+    assert [scripts.get(name) is None for name in (first, second, third)] == [False, True, False]

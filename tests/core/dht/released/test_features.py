@@ -1,0 +1,126 @@
+"""Today's code reads the transactions, queues, collections, Redis streams and pickles that 0.7.1 wrote."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import redis
+from released.unpacked import features, package
+from released.write_features import LARGE_JOB, MEMBERS, SETTINGS
+
+from agi.core.dht import CollectionItem, Hit, InvalidRequest, NewItem, SyncDHTClient
+from agi.core.dht.local import LocalCluster
+from agi.core.dht.redis import Scores
+
+pytestmark = pytest.mark.heavy
+RELEASED_WORKER = """
+import pathlib, sys
+import agi.core.dht
+version = pathlib.Path(agi.core.dht.__file__).parents[3].name.encode()
+with agi.core.dht.SyncDHTClient.open(sys.argv[1]) as client:
+    job = client.queue("jobs").take(timeout=30)
+    client.transact(lambda tx: [tx.put("job", job.body), tx.put("package", version)])
+    job.done()
+"""
+
+
+@pytest.fixture(scope="module")
+def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return features("0.7.1", tmp_path_factory.mktemp("features"))
+
+
+@pytest.fixture(scope="module")
+def cluster(directory: Path) -> Iterator[LocalCluster]:
+    with LocalCluster(1, directory, settings=SETTINGS) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module", params=["node", "local mode"])
+def client(request: pytest.FixtureRequest, directory: Path) -> Iterator[SyncDHTClient]:
+    place = request.getfixturevalue("cluster").addresses[0] if request.param == "node" else directory / "state"
+    with SyncDHTClient.open(place, timeout=30) as client:
+        yield client
+
+
+@pytest.mark.parametrize(
+    ("prefix", "values"),
+    [("done", [b"new", b"new", None]), ("committed", [b"new"] * 3), ("aborted", [b"old"] * 3)],
+)
+def test_transactions_are_atomic_even_if_their_intents_were_never_resolved(
+    client: SyncDHTClient, prefix: str, values: list[bytes | None]
+) -> None:
+    keys = [f"{prefix}:{name}" for name in "abc"]
+    assert client.transact(lambda tx: [tx.get(key) for key in keys]) == values
+    client.transact(lambda tx: [tx.put(key, b"today") for key in keys])
+    assert client.get_many(keys) == dict.fromkeys(keys, b"today")
+
+
+def test_waiting_and_dead_lettered_jobs_are_delivered_in_order(client: SyncDHTClient) -> None:
+    jobs = client.queue("jobs")
+    status = jobs.status()
+    assert (status.waiting, status.dead) == (MEMBERS + 2, 1)
+    assert [(job.body, job.error) for job in jobs.dead()] == [(b"poison", "cannot parse")]
+    assert jobs.retry_dead() == 1
+    bodies: list[bytes] = []
+    jobs.work(bodies.append, idle=0)
+    assert bodies == [*(b"%d" % i for i in range(MEMBERS)), LARGE_JOB, b"keyed", b"poison"]
+
+
+@pytest.mark.parametrize(("name", "body"), [("delayed", b"due in a day"), ("abandoned", b"in flight")])
+def test_delayed_jobs_and_jobs_of_crashed_workers_are_delivered(client: SyncDHTClient, name: str, body: bytes) -> None:
+    queue = client.queue(name)
+    queue.repair()  # Otherwise the next periodic sweep finds the crashed worker, seconds later.
+    job = queue.take(timeout=30)
+    assert job is not None and job.body == body
+    job.done()
+
+
+def test_a_collection_keeps_its_definition_vectors_and_metadata(client: SyncDHTClient) -> None:
+    with pytest.raises(InvalidRequest):
+        client.collection("notes:", dims=3, metric="dot", model="another")
+    notes = client.collection("notes:")
+    assert [(hit.key, hit.score) for hit in notes.search([2.0, 0.5, 0.0], 10)] == [
+        ("tea", 2.0),
+        ("two", 1.0),
+        ("city", 0.5),
+    ]
+    (hit,) = notes.search([2.0, 0.5, 0.0], 10, where={"year": {"$lt": 2025}})
+    assert (hit.value, hit.fields) == (b"London", {"kind": "place", "year": 2024})
+
+
+def test_chunked_redis_lists_and_streams_keep_their_members_and_groups(cluster: LocalCluster) -> None:
+    numbers = [b"%d" % i for i in range(MEMBERS)]
+    with redis.Redis(port=cluster._cluster.node(0).announced["redis_port"]) as client:
+        assert client.lrange("list", 0, -1) == numbers
+        assert [fields[b"n"] for _, fields in client.xrange("stream")] == numbers[:-1]
+        pending = client.xpending("stream", "group")
+        assert (pending["pending"], pending["min"], pending["max"]) == (299, b"2-0", b"300-0")
+        client.xreadgroup("group", "bob", {"stream": ">"}, count=1)
+        (entry,) = client.xpending_range("stream", "group", "-", "+", 10, consumername="bob")
+        assert entry["message_id"] == b"301-0"
+
+
+def test_pickled_results_still_load(directory: Path) -> None:
+    """A pickle contains the module path of its class, so these paths have to stay importable."""
+    results = pickle.loads((directory / "results.pickle").read_bytes())
+    hit, item, scores = results["Hit"], results["CollectionItem"], results["Scores"]
+    assert type(hit) is Hit and (hit.key, hit.score, hit.entry.key) == ("tea", 1.0, "notes:tea")
+    assert type(item) is CollectionItem and (item.value, list(item.vectors[0])) == (b"London", [0.0, 1.0, 0.0])
+    assert results["NewItem"] == NewItem([0.0, 1.0, 0.0], b"London", {"kind": "place", "year": 2024})
+    assert type(scores) is Scores and scores == {b"low": 1.0, b"high": 2.5}
+    assert (results["QueueStatus"].waiting, results["DeadJob"].body) == (MEMBERS + 2, b"poison")
+
+
+def test_a_released_client_shares_a_local_mode_directory_with_todays(tmp_path: Path) -> None:
+    with SyncDHTClient.open(tmp_path / "state") as client:
+        client.queue("jobs").add(b"from today")
+        environment = {**os.environ, "PYTHONPATH": str(package("0.7.1", tmp_path))}
+        command = [sys.executable, "-c", RELEASED_WORKER, tmp_path / "state"]
+        subprocess.run(command, env=environment, check=True, timeout=60)
+        assert client.get_many(["job", "package"]) == {"job": b"from today", "package": b"0.7.1"}

@@ -1,0 +1,69 @@
+"""Large Redis collections are safe in a cluster that still has a node of version 0.7.1."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import pytest
+import redis
+from redis.backoff import ConstantBackoff
+from redis.retry import Retry
+from released.test_upgrade import Mixed
+from released.unpacked import package
+
+from agi.core.dht import DHTClient
+from agi.core.dht.parts.redis_lists import pieces_under
+from agi.core.dht.parts.redis_trees import NODE_PREFIX
+from agi.core.dht.redis import read
+from agi.core.dht.redis.engine.endpoints import PREFIX
+
+pytestmark = [pytest.mark.heavy, pytest.mark.long]
+FIELDS = {b"%d" % number: b"%0100d" % number for number in range(2000)}
+
+
+async def eventually(is_done: Callable[[], Awaitable[bool]]) -> None:
+    async with asyncio.timeout(120):
+        while not await is_done():  # noqa: ASYNC110  # Other processes do the work.
+            await asyncio.sleep(0.2)
+
+
+async def test_a_released_node_neither_meets_a_tree_at_its_port_nor_collects_its_nodes(tmp_path: Path) -> None:
+    async def ask(node: int, *words: object) -> object:
+        port = cluster.node(node).announced["redis_port"]
+        with redis.Redis(port=port, socket_timeout=60, retry=Retry(ConstantBackoff(0.1), 100)) as caller:
+            return await asyncio.to_thread(caller.execute_command, *words)
+
+    async def keys(prefix: str) -> list[str]:
+        return [key async for key in client.iterate_keys(prefix)]
+
+    async def has_two_ports() -> bool:
+        return len(await keys(PREFIX)) == 2
+
+    async def becomes_a_tree() -> bool:
+        await ask(1, "HSET", "h", b"0", FIELDS[b"0"])
+        return bool(await keys(NODE_PREFIX))
+
+    async def has_no_orphans() -> bool:
+        return not await keys(pieces_under("gone"))
+
+    cluster = Mixed(tmp_path, old := package("0.7.1", tmp_path), None)
+    cluster._settings |= {"replication.factor": "2", "expiry.parts_interval_ms": "1000"}
+    cluster._per_node = per_node = {node: {"redis.port": "0"} for node in range(2)}
+    async with cluster, DHTClient(timeout=60) as client:
+        await client.connect(cluster.addresses)
+        await eventually(has_two_ports)
+        await ask(1, "HSET", "h", *(word for pair in FIELDS.items() for word in pair))
+        assert await ask(0, "HLEN", "h") == len(FIELDS) and not await keys(NODE_PREFIX)
+
+        del per_node[0]
+        await cluster.change(0, old)
+        await client.wait_healthy(60)
+        await client.delete(f"{PREFIX}n0")  # Saves waiting for the stopped port's address to expire.
+        await eventually(becomes_a_tree)
+        await ask(1, "RENAME", "h", "renamed")
+        for _ in range(2):  # Each node collects its share of these, so both have swept since the tree was written.
+            await client.put_many({f"{pieces_under('gone')}{number:02x}": b"" for number in range(64)})
+            await eventually(has_no_orphans)
+        assert read(await client.get("renamed")) == FIELDS

@@ -1,0 +1,40 @@
+"""Filters stay exact when clients and nodes of version 0.7.1 run beside current ones."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import pytest
+from filter_model import holds, random_fields, random_filter
+from released.test_matched_text import run_released
+from released.test_upgrade import Mixed
+from released.unpacked import package
+
+from agi.core.dht import DHTClient, Hit, NewItem
+
+pytestmark = [pytest.mark.heavy, pytest.mark.long]
+RELEASED_CLIENT = """
+import json, sys
+from agi.core.dht import SyncDHTClient
+with SyncDHTClient.open(sys.argv[1], timeout=30) as client:
+    items = client.collection("c:", dims=2)
+    print(json.dumps(sorted(hit.key for hit in items.search([1, 0], 100, where={"x": {"$ne": "a"}}))))
+"""
+
+
+async def test_filters_and_pages_are_exact_with_two_older_nodes(tmp_path: Path) -> None:
+    old, rng = package("0.7.1", tmp_path), random.Random(5)
+    model = {f"{n:02}": random_fields(rng) for n in range(60)}
+    async with Mixed(tmp_path, None, old, old) as cluster, DHTClient(timeout=30) as client:
+        await client.connect(cluster.addresses)
+        items = await client.collection("c:", dims=2)
+        await items.put_many({key: NewItem([1, int(key) // 20], b"", fields) for key, fields in model.items()})
+        for where in [{"in.x": {"$ne": None}}, *(random_filter(rng) for _ in range(25))]:
+            hits: list[Hit] = []
+            while page := await items.search([1, 0], 13, where=where, after=hits[-1] if hits else None):
+                hits += page
+            assert [hit.key for hit in hits] == [key for key in model if holds(where, model[key])], where
+        for address in cluster.addresses[:2]:
+            found = await run_released(tmp_path, RELEASED_CLIENT, address)
+            assert found == [key for key in model if model[key].get("x") != "a"]

@@ -1,0 +1,135 @@
+"""The swarm's mutants. Those in MUTANTS restore bugs of released versions, which only a mix of features exposes."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from unittest import mock
+
+from agi.core.dht.errors import AccessDenied
+from agi.core.dht.node.auth.role_table import RoleTable
+from agi.core.dht.queues import backup
+from agi.core.dht.repair.merkle_index import MerkleIndex
+from agi.core.dht.repair.restore import Restorer
+from agi.core.dht.replica import live_scan
+from agi.core.dht.replica.committer import Committer
+from agi.core.dht.transactions.attempt import Attempt
+from agi.core.dht.watch import reassembly
+from lab.swarm import features, incidents, keys
+from lab.swarm.incidents import IncidentPlan
+from lab.swarm.queue_backups import dump_queue
+from lab.swarm.run import run_swarm
+
+SEEDS_MAX = 400
+
+
+def parked_while_idle():
+    """A reply waits for the next sync although none is pending, and all later writes queue behind it."""
+    park = Committer.park
+
+    def always_park(self, reply):
+        if self.idle and self.error is None:
+            self._open.replies.append(reply)
+        else:
+            park(self, reply)
+
+    return mock.patch.object(Committer, "park", always_park)
+
+
+def intents_skipped_by_scans():
+    """X2: a scan skips a tombstone although it carries a write intent."""
+    return mock.patch.object(live_scan, "HELD", 0)
+
+
+def denied_lock_counts():
+    """X7: a key counts as locked although the lock was denied, so its reads are never validated."""
+    take = Attempt._take
+
+    async def count_anyway(self, key):
+        try:
+            return await take(self, key)
+        except AccessDenied:
+            self._held[key] = None
+            raise
+
+    return mock.patch.object(Attempt, "_take", count_anyway)
+
+
+def roles_assumed_current():
+    """A node that has just joined denies users whose roles it has not fetched yet."""
+    return mock.patch.object(RoleTable, "_is_current", lambda self: True)
+
+
+MUTANTS = {
+    parked_while_idle: (keys.scan, keys.delete, keys.put),
+    intents_skipped_by_scans: (keys.scan, keys.transact),
+    denied_lock_counts: (features.transfer,),
+    roles_assumed_current: (keys.reconnect, keys.get),
+}
+"""Each mutant, with the calls that expose it. The test suite mixes only those, which takes far fewer seeds."""
+
+
+def unfolded_trees_saved():
+    """H3: a clean stop saves Merkle trees that lack the latest writes."""
+    freeze = MerkleIndex.freeze
+
+    async def forgetful(self):
+        self.trees.pending.clear()
+        return await freeze(self)
+
+    return mock.patch.object(MerkleIndex, "freeze", forgetful)
+
+
+@contextlib.contextmanager
+def nothing_restored():
+    """H4: damaged records are never replaced. The check gives up early, because retries are costly."""
+    with (
+        mock.patch.object(Restorer, "_still_damaged", lambda self, records: {}),
+        mock.patch.object(incidents, "HEAL_S", 15),
+    ):
+        yield
+
+
+def running_jobs_not_dumped():
+    """Q17: a dump omits the jobs that workers have taken."""
+    return mock.patch.object(backup, "_remove_workers", lambda head: head.taken.clear() or head.again.clear())
+
+
+def manifests_delivered():
+    """A watch delivers the manifest of a Redis collection instead of the collection."""
+    return mock.patch.object(reassembly, "MANIFESTS", ())
+
+
+CHECKED = {
+    unfolded_trees_saved: ("trees", (keys.put,), IncidentPlan(restarts=True)),
+    nothing_restored: ("damage", (keys.put, keys.get), IncidentPlan(damage=True)),
+    running_jobs_not_dumped: ("model", (features.add_jobs, features.take_jobs, dump_queue), IncidentPlan()),
+    manifests_delivered: ("model", (keys.put_redis_list, keys.watch), IncidentPlan()),
+}
+"""Mutants that show that a check works: each with that check, and the calls and incidents that it needs."""
+
+
+def hunt(mutant, seeds=range(1, SEEDS_MAX + 1), **chosen):
+    """Returns the report of the first seed that fails with the mutant and passes without it, or None. `chosen` are
+    arguments of `run_swarm`."""
+    for seed in seeds:
+        with mutant():
+            report = run_swarm(seed, **chosen)
+        if report.findings:
+            assert not run_swarm(seed, **chosen).findings, f"seed {seed} fails without the mutant too"
+            return report
+    return None
+
+
+def main():
+    """Prints how many seeds of the whole mix each mutant takes."""
+    reports = []
+    for mutant in MUTANTS:
+        reports.append(report := hunt(mutant))
+        caught = "MISSED" if report is None else f"seed {report.seed}: {str(report.findings[0])[:150]}"
+        print(f"{mutant.__name__:26} {caught}", flush=True)
+    return int(None in reports)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

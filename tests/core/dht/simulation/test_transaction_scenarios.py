@@ -1,0 +1,294 @@
+"""Interleavings for the transaction rules, built by hand. Every scenario passes, and catches its mutant."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, suppress
+from typing import Any
+
+import mutants_transactions as mutants
+import pytest
+from cluster import Cluster
+
+from agi.core.dht.client import DHTClient, Transaction
+from agi.core.dht.errors import DHTError, OutcomeUnknown, TimedOut
+from agi.core.dht.protocol.consensus import COMMIT, COMMIT_ALL, RESOLVE, WINDOW
+from agi.core.dht.protocol.messages import Op, OpResult
+
+
+async def add(tx: Transaction) -> int:
+    found = await tx.get_many(["a", "b"])
+    for key, value in found.items():
+        tx.put(key, b"%d" % (int(value or 0) + 1))
+    return int(found["a"] or 0) + 1
+
+
+def before_step(client: DHTClient, kind: int, action: Callable[[Op], Awaitable[object]]) -> None:
+    operate = client._steps.operate
+
+    async def delayed(op: Op, seconds: float) -> OpResult:
+        if op.kind == kind:
+            await action(op)
+        return await operate(op, seconds)
+
+    client._steps.operate = delayed
+
+
+async def a_commit_arrives_after_the_transaction_was_aborted() -> None:
+    async with Cluster(3) as cluster:
+        client, other = await cluster.client(), await cluster.client()
+        reads = []
+
+        async def abort_it(op: Op) -> None:
+            if not reads:
+                reads.append(await other.get("b"))
+
+        before_step(client, COMMIT, abort_it)
+        await client.transact(add)
+        assert await other.get_many(["a", "b"]) == {"a": b"1", "b": b"1"}, "wrong result"
+
+
+async def the_nodes_clean_up_before_the_client_learns_of_its_commit() -> None:
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        operate, first = client._steps.operate, True
+
+        async def lose_the_reply(op: Op, seconds: float) -> OpResult:
+            nonlocal first
+            result = await operate(op, seconds)
+            if op.kind == COMMIT and first:
+                first = False
+                await asyncio.sleep(8)
+                raise OutcomeUnknown("the reply was lost")
+            return result
+
+        client._steps.operate = lose_the_reply
+        with suppress(OutcomeUnknown):
+            await client.transact(add, timeout=20)
+        assert await client.get_many(["a", "b"]) == {"a": b"1", "b": b"1"}, "wrong result"
+
+
+async def two_transactions_lock_the_same_keys() -> None:
+    async with Cluster(3) as cluster:
+        steps = (await cluster.client())._steps
+
+        async def lock() -> None:
+            attempt = steps.new_attempt(0, steps.monotonic() + 1)
+            await attempt.take([b"a", b"b"])
+            attempt.release()
+
+        began = steps.monotonic()
+        results = await asyncio.gather(lock(), lock(), return_exceptions=True)
+        assert results == [None, None] and steps.monotonic() < began + 0.5, "wrong result"
+
+
+async def a_heartbeat_arrives_after_the_transaction_was_aborted() -> None:
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        version = await client.put("a", b"1")
+        attempt = client._steps.new_attempt(0, client._steps.monotonic() + 10)
+        await attempt.take([b"a", b"b"])
+        attempt._stop_beats()
+        await client.incr("b")
+        assert (await client.get_entry("a")).version == version, "wrong result"
+        assert not await attempt._has_locks(), "wrong result"
+
+
+async def a_key_reaches_its_expiry_time_under_an_intent() -> None:
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        await client.put("b", b"0", ttl_seconds=100)
+
+        async def pass_time(op: Op) -> None:
+            cluster.pass_time(200_000)
+
+        before_step(client, COMMIT, pass_time)
+        await client.transact(add)
+        assert await client.get("b") == b"1", "wrong result"
+
+
+async def a_copy_catches_up_before_an_intent_is_resolved() -> None:
+    async with Cluster(3) as cluster:
+        client, watcher = await cluster.client(), await cluster.client()
+        async with watcher.copy("") as copy:
+            before_step(client, RESOLVE, lambda op: asyncio.sleep(1))
+            await client.transact(add)
+            await copy.catch_up(2.0)
+            assert dict(copy) == {"a": b"1", "b": b"1"}, "wrong result"
+
+
+async def a_group_loses_after_a_member_has_raised() -> None:
+    async with Cluster(3) as cluster:
+        client, other = await cluster.client(), await cluster.client()
+        await other.put_many({"a": b"0", "b": b"0"})
+        commits = 0
+
+        async def overtake_the_group(op: Op) -> None:
+            nonlocal commits
+            commits += 1
+            if commits == 2:
+                await other.put("a", b"100")
+
+        async def report(tx: Transaction) -> None:
+            raise LookupError(await tx.get("a"))
+
+        async def start_a_group(op: Op) -> None:
+            if not group:
+                group.extend(asyncio.ensure_future(client.transact(each)) for each in (add, report))
+
+        group: list[asyncio.Future[Any]] = []
+        before_step(client, COMMIT, overtake_the_group)
+        before_step(client, COMMIT, start_a_group)
+        await client.transact(add)
+        added, error = await asyncio.gather(*group, return_exceptions=True)
+        assert added == 101 and error.args[0] in (b"100", b"101"), "wrong result"
+
+
+async def a_one_phase_commit_is_retried_after_its_name_was_displaced() -> None:
+    async with Cluster(1) as cluster:
+        client, other = await cluster.client(), await cluster.client()
+        operate, first = client._steps.operate, True
+
+        async def lose_the_reply(op: Op, seconds: float) -> OpResult:
+            nonlocal first
+            if op.kind == COMMIT_ALL and first:
+                first = False
+                await operate(op, seconds)
+                for _ in range(WINDOW):
+                    await other.incr("a")
+                op.retry = True
+                return await cluster.node(0).ready_coordinator().registers.operate(op, seconds)
+            return await operate(op, seconds)
+
+        client._steps.operate = lose_the_reply
+        with suppress(OutcomeUnknown):
+            await client.transact(add)
+        assert await other.get("b") == b"1", "wrong result"
+
+
+async def a_client_asks_for_one_phase_although_there_are_three_replicas() -> None:
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        client._steps.offers_one_phase = lambda: True
+        await client.transact(add)
+        assert sum(record is not None for record in cluster.held("a")) >= 2, "wrong result"
+
+
+async def a_locked_anchor_is_read_between_validation_and_commit() -> None:
+    """Write skew: each transaction sets its own key only while the other's is clear."""
+    async with Cluster(3) as cluster:
+        client, other = await cluster.client(), await cluster.client()
+        await other.put_many({"a": b"0", "b": b"0"})
+        runs = 0
+        rival: list[asyncio.Future[None]] = []
+
+        async def set_a(tx: Transaction) -> None:
+            nonlocal runs
+            runs += 1
+            await tx.get("a")
+            if runs == 1:  # After this conflict, the retry locks only "a".
+                await other.put("a", b"0")
+            if runs == 1 or await tx.get("b") == b"0":
+                tx.put("a", b"1")
+
+        async def set_b(tx: Transaction) -> None:
+            if await tx.get("a") == b"0":
+                tx.put("b", b"1")
+
+        async def interleave(op: Op) -> None:
+            if runs == 2:
+                rival.append(asyncio.ensure_future(other.transact(set_b)))
+                await asyncio.wait(rival, timeout=0.05)
+
+        before_step(client, COMMIT, interleave)
+        await client.transact(set_a)
+        await rival[0]
+        assert await other.get_many(["a", "b"]) == {"a": b"1", "b": b"0"}, "wrong result"
+
+
+async def slow_functions_commit_in_turn_and_read_their_own_keys() -> None:
+    async with Cluster(3) as cluster:
+        clients = [await cluster.client() for _ in range(2)]
+        runs = 0
+
+        async def commit_slowly(client: DHTClient) -> int:
+            async def change(tx: Transaction) -> int:
+                nonlocal runs
+                runs += 1
+                count = await add(tx)
+                await asyncio.sleep(3)
+                await client.get_many(["a", "b"], timeout=0.3)
+                return count
+
+            return await client.transact(change, timeout=20)
+
+        counts = await asyncio.gather(*map(commit_slowly, clients * 2), return_exceptions=True)
+        assert set(counts) == {1, 2, 3, 4} and runs == 7, "wrong result"
+
+
+async def a_client_stops_in_a_slow_function() -> None:
+    async with Cluster(3) as cluster:
+        frozen, other = await cluster.client(), await cluster.client()
+        attempt = frozen._steps.new_attempt(0, frozen._steps.monotonic() + 60)
+        await attempt.take([b"a", b"b"])
+        await asyncio.sleep(1.01)
+        attempt._stop_beats()
+        with suppress(DHTError):
+            await other.incr("b", timeout=0.7)
+        assert await other.get("b") == b"1", "wrong result"
+
+
+async def keys_change_between_two_reads() -> None:
+    async with Cluster(3) as cluster:
+        client, other = await cluster.client(), await cluster.client()
+        await other.transact(add)
+        read, write = asyncio.Event(), asyncio.Event()
+        seen = []
+
+        async def compare(tx: Transaction) -> None:
+            first = await tx.get("a")
+            read.set()
+            await write.wait()
+            seen.append((first, await tx.get("b")))
+
+        comparing = asyncio.ensure_future(client.transact(compare))
+        await read.wait()
+        await other.transact(add)
+        write.set()
+        with suppress(TimedOut):
+            await comparing
+        assert seen == [(b"2", b"2")], "wrong result"
+
+
+Scenario = Callable[[], Awaitable[None]]
+MUTANTS: list[tuple[Scenario, Callable[[], AbstractContextManager[Any]]]] = [
+    (a_copy_catches_up_before_an_intent_is_resolved, mutants.holds_unheard),
+    (a_commit_arrives_after_the_transaction_was_aborted, mutants.end_bars_nothing),
+    (a_commit_arrives_after_the_transaction_was_aborted, mutants.any_absence_fits),
+    (the_nodes_clean_up_before_the_client_learns_of_its_commit, mutants.past_means_undone),
+    (the_nodes_clean_up_before_the_client_learns_of_its_commit, mutants.released_unsure),
+    (two_transactions_lock_the_same_keys, mutants.taken_crosswise),
+    (a_heartbeat_arrives_after_the_transaction_was_aborted, mutants.taken_back),
+    (a_heartbeat_arrives_after_the_transaction_was_aborted, mutants.ended_by_a_version),
+    (a_key_reaches_its_expiry_time_under_an_intent, mutants.ended_while_held),
+    (a_group_loses_after_a_member_has_raised, mutants.member_raises_early),
+    (a_one_phase_commit_is_retried_after_its_name_was_displaced, mutants.retry_conflict_trusted),
+    (a_client_asks_for_one_phase_although_there_are_three_replicas, mutants.one_phase_anywhere),
+    (a_locked_anchor_is_read_between_validation_and_commit, mutants.anchor_only_locked),
+    (slow_functions_commit_in_turn_and_read_their_own_keys, mutants.locks_block_reads),
+    (slow_functions_commit_in_turn_and_read_their_own_keys, mutants.heartbeats_ignored),
+    (a_client_stops_in_a_slow_function, mutants.old_heartbeat_counts),
+    (keys_change_between_two_reads, mutants.reads_not_rechecked),
+]
+
+
+@pytest.mark.parametrize("scenario", dict(MUTANTS))
+async def test_the_scenario_passes(scenario: Scenario) -> None:
+    await scenario()
+
+
+@pytest.mark.parametrize(("scenario", "mutant"), MUTANTS)
+async def test_the_scenario_catches_its_mutant(scenario: Scenario, mutant: Any) -> None:
+    with mutant(), pytest.raises(AssertionError, match="wrong result"):
+        await scenario()

@@ -1,0 +1,245 @@
+"""What a watch delivers: the newest state on a majority, in order, regardless of the order of reports."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from agi.core.dht.protocol.consensus import Intent, State, ballot, register_of, unvoted
+from agi.core.dht.protocol.record import CUT, FLAGS, HEADER, TOMBSTONE, pack, shrink
+from agi.core.dht.watch.reconcile import EXPIRED_AGAIN_MS, SETTLE_S, Reconciler
+
+KEY = b"k"
+NODES = ("a", "b", "c")
+
+
+class Told:
+    """A reconciler over three replicas, and the events that it delivered."""
+
+    def __init__(self) -> None:
+        self.events: list[tuple[int, bytes | None]] = []
+        self.sets: tuple[tuple[str, ...], ...] | None = (NODES,)
+        self.reconciler = Reconciler(
+            lambda key: self.sets, lambda key, version, value: self.events.append((version, value))
+        )
+
+    def report(self, nodes: str, record: bytes | None, now: float = 0.0, **more: bool) -> None:
+        for node in nodes:
+            self.reconciler.report(node, KEY, record, now, **more)
+
+
+@pytest.fixture
+def told() -> Told:
+    return Told()
+
+
+def _put(version: int, writer: int = 7, **more: int) -> bytes:
+    return pack(KEY, b"%d" % version, version, writer, **more)
+
+
+def _gone(version: int) -> bytes:
+    return pack(KEY, b"", version, 7, flags=TOMBSTONE)
+
+
+def test_one_report_is_not_enough_and_a_third_adds_nothing(told: Told) -> None:
+    told.report("a", _put(1))
+    assert told.events == [] and told.reconciler.to_read(SETTLE_S) == [KEY]
+    told.report("bc", _put(1))
+    assert told.events == [(1, b"1")] and told.reconciler.to_read(9) == []
+    told.report("ab", _gone(2))
+    assert told.events == [(1, b"1"), (2, None)]
+
+
+def test_value_whose_successor_was_reported_is_not_delivered(told: Told) -> None:
+    """The application may have read the successor already (W3)."""
+    told.report("a", _put(2))
+    told.report("bc", _put(1))
+    assert told.events == []
+    told.report("b", _put(2))
+    assert told.events == [(2, b"2")]
+
+
+def test_key_is_reread_if_another_transaction_has_written_an_intent_since(told: Told) -> None:
+    """The next transaction may write its intent in the round that resolves the last one, so no record shows the state
+    in between."""
+
+    def held(name: bytes, number: int) -> bytes:
+        return register_of(KEY, ballot(number, 1), State(5, b"old", hold=Intent(name, b"anchor", 0, 0, b"new")))
+
+    told.report("abc", held(b"first", 1), 1.0)
+    assert told.reconciler.to_read(1.0 + SETTLE_S) == [KEY]
+    told.report("abc", held(b"second", 2), 2.0)
+    told.reconciler.settled(KEY, pack(KEY, b"old", 5, 0), 1.5)
+    assert told.reconciler.to_read(2.0 + SETTLE_S) == [KEY]
+    told.reconciler.settled(KEY, pack(KEY, b"old", 5, 0), 3.0)
+    assert told.reconciler.to_read(9.0) == []
+
+
+def test_a_moving_key_needs_both_replica_sets_and_one_epoch(told: Told) -> None:
+    told.sets = (NODES, ("b", "c", "d"))
+    told.report("ab", _put(1))
+    assert told.events == []
+    told.report("d", _put(1))
+    assert told.events == [(1, b"1")]
+    told.sets = (NODES,)
+    told.report("abc", _put(2), sure=False)
+    assert told.events == [(1, b"1")] and told.reconciler.to_read(0) == [KEY]
+
+
+def test_read_settles_earlier_reports_but_not_later_ones(told: Told) -> None:
+    told.report("a", _put(1), 1.0)
+    told.report("b", _put(3), 3.0)
+    told.reconciler.settled(KEY, None, began=2.0)
+    assert told.reconciler.to_read(9), "the later report is still to be decided"
+    told.report("c", _put(3), 3.1)
+    assert told.events == [(3, b"3")]
+
+
+def test_read_that_found_nothing_does_not_undo_a_later_delivery(told: Told) -> None:
+    told.report("ab", _put(1), 2.0)
+    told.reconciler.settled(KEY, None, began=1.0)
+    assert told.events == [(1, b"1")] and told.reconciler.to_read(9) == [KEY]
+    told.reconciler.settled(KEY, None, began=3.0)
+    assert told.events[-1][1] is None, "its tombstone was reclaimed"
+    told.report("abc", _put(1), 4.0)
+    assert len(told.events) == 2, "a late report brings nothing back"
+
+
+def test_a_key_that_a_page_lacks_is_read(told: Told) -> None:
+    told.report("ab", _put(1))
+    told.reconciler.passed("d", (b"", b"z"), [], 1.0)
+    told.reconciler.passed("a", (b"l", b"z"), [], 1.0)
+    told.reconciler.passed("a", (b"", b"z"), [KEY], 1.0)
+    assert told.reconciler.to_read(9) == []
+    told.reconciler.passed("a", (b"", b"z"), [], 1.0)
+    assert told.reconciler.to_read(9) == [KEY]
+
+
+def test_register_is_delivered_by_its_votes(told: Told) -> None:
+    def vote(number: int, version: int, value: bytes | None) -> bytes:
+        return register_of(KEY, ballot(number, 1), State(version, value))
+
+    told.report("a", _put(1))
+    told.report("b", _put(1))
+    told.report("ab", vote(5, 1, b"1"))
+    assert told.events == [(1, b"1")], "the same write under consensus is no change"
+    told.report("a", vote(6, 2, b"2"))
+    told.report("b", unvoted(vote(6, 2, b"2")))
+    assert len(told.events) == 1 and told.reconciler.to_read(9) == [KEY]
+    told.report("c", vote(6, 2, b"2"))
+    assert told.events[1:] == [(2, b"2")]
+    told.report("ab", vote(7, 3, None))
+    assert told.events[2:] == [(3, None)]
+
+
+def test_a_large_value_is_read(told: Told) -> None:
+    record = _put(1)
+    header = record[:FLAGS] + bytes((CUT,)) + record[FLAGS + 1 : HEADER]
+    told.report("abc", header)
+    assert told.events == [] and told.reconciler.to_read(0) == [KEY]
+    told.reconciler.settled(KEY, record, 1.0)
+    told.report("c", header)
+    assert told.events == [(1, b"1")] and told.reconciler.to_read(9) == []
+
+
+def test_expired_key_is_reread_until_gone_and_costs_no_memory(told: Told) -> None:
+    for version in range(1, 1000):
+        told.report("ab", _put(version, expires_ms=10_000 + version))
+    assert len(told.reconciler._expiring) < 100
+    told.reconciler.expired(10_998, 0.0)
+    assert told.reconciler.to_read(9) == []
+    told.reconciler.expired(10_999, 0.0)
+    assert told.reconciler.to_read(9) == [KEY]
+    told.reconciler.settled(KEY, _put(999, expires_ms=10_999), 1.0)
+    told.reconciler.expired(10_999 + EXPIRED_AGAIN_MS, 2.0)
+    assert told.reconciler.to_read(9) == [KEY], "the node's clock was behind"
+    told.reconciler.settled(KEY, shrink(KEY, _put(999, expires_ms=10_999)), 3.0)
+    assert told.events[-1] == (999, None) and not told.reconciler._expires
+
+
+def test_expiry_reads_are_rescheduled_after_a_fast_clock_is_corrected(told: Told) -> None:
+    record = _put(1, expires_ms=10_000)
+    told.report("ab", record)
+    told.reconciler.expired(3_600_000, 0.0)
+    told.reconciler.settled(KEY, record, 0.1)
+    told.reconciler.expired(9_000, 1.0)
+    assert told.reconciler.to_read(9) == [], "it has not expired yet"
+    told.reconciler.expired(10_000, 2.0)
+    assert told.reconciler.to_read(9) == [KEY]
+
+
+def test_deleted_keys_are_forgotten(told: Told) -> None:
+    told.report("ab", _put(1), 1.0)
+    told.report("ab", _gone(2), 2.0)
+    told.reconciler.forget(2.0)
+    assert told.reconciler.gone == 1
+    told.reconciler.forget(2.1)
+    assert told.reconciler.gone == 0 and not told.reconciler.known
+
+
+def test_read_from_before_a_deletion_delivers_nothing_older(told: Told) -> None:
+    told.report("ab", _put(1), 1.0)
+    told.report("ab", _gone(2), 2.0)
+    told.reconciler.forget(9.0, {KEY})
+    told.reconciler.settled(KEY, _put(1), 0.5)
+    assert told.events[-1] == (2, None)
+
+
+@given(st.randoms(use_true_random=False), st.integers(1, 12))
+def test_any_order_of_reports_converges_on_the_newest_state(rng: random.Random, count: int) -> None:
+    """Each node reports its own states in order, some of them twice, and leaves some out."""
+    told = Told()
+    writes = [_gone(v) if rng.random() < 0.3 else _put(v, writer=rng.randint(1, 3)) for v in range(1, count + 1)]
+    feeds = {
+        node: [write for write in writes[:-1] if rng.random() < 0.7 for _ in range(rng.randint(1, 2))] + writes[-1:]
+        for node in NODES
+    }
+    while any(feeds.values()):
+        node = rng.choice([node for node, left in feeds.items() if left])
+        told.report(node, feeds[node].pop(0))
+    versions = [version for version, _ in told.events]
+    assert versions == sorted(set(versions))
+    value = None if writes[-1][FLAGS] else b"%d" % count
+    assert (told.events[-1][1] if told.events else None) == value
+    assert not told.reconciler.heard and not told.reconciler.due
+
+
+def test_overruled_report_is_tracked_until_something_as_new_is_delivered(told: Told) -> None:
+    told.report("a", _put(5))
+    told.reconciler.settled(KEY, _put(4), 1.0)
+    assert told.events == [(4, b"4")] and list(told.reconciler.overruled) == [KEY]
+    twin = told.reconciler.copy(lambda *event: None)
+    assert told.reconciler.to_read(2.9) == [] and told.reconciler.to_read(3.1) == [KEY]
+    told.reconciler.settled(KEY, _put(4), 3.1)
+    assert told.reconciler.to_read(5.0) == [] and told.reconciler.to_read(5.2) == [KEY]
+    told.report("ab", _put(5))
+    assert told.events[-1] == (5, b"5") and not told.reconciler.overruled
+    assert twin.overruled
+    other = Told().reconciler
+    other.learn(twin)
+    assert other.overruled == twin.overruled
+
+
+def test_reconcilers_that_delivered_the_same_state_can_merge(told: Told) -> None:
+    other = Told()
+    told.report("ab", _put(5))
+    other.report("ab", _put(4))
+    assert not told.reconciler.agrees(other.reconciler)
+    other.report("bc", _put(5))
+    assert told.reconciler.agrees(other.reconciler)
+    told.report("ab", _gone(6))
+    assert not told.reconciler.agrees(other.reconciler)
+    other.report("ab", _gone(9))
+    assert told.reconciler.agrees(other.reconciler)
+    told.reconciler.learn(other.reconciler)
+    told.report("abc", _put(8))
+    assert told.events[-1] == (6, None), "the other watch has delivered a later deletion"
+    events: list[tuple[bytes, int, bytes | None]] = []
+    twin = told.reconciler.copy(lambda *event: events.append(event))
+    for node in "ab":
+        twin.report(node, KEY, _put(8), 0.0)
+        twin.report(node, KEY, _put(10), 0.0)
+    assert events == [(KEY, 10, b"10")] and told.events[-1] == (6, None)

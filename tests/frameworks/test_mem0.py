@@ -1,0 +1,73 @@
+"""The real mem0 keeps its memories in DHTVectorStore."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from langchain_core.embeddings import DeterministicFakeEmbedding
+from langchain_core.language_models import FakeListChatModel
+
+from agi.core.dht.integrations.langchain import DHTVectorStore
+
+
+@pytest.fixture
+def memory(client: Any, prefix: str, tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    monkeypatch.setenv("MEM0_TELEMETRY", "False")
+    monkeypatch.setenv("MEM0_DIR", str(tmp_path))
+    from mem0 import Memory  # It reads the environment when it is imported.
+
+    embeddings = DeterministicFakeEmbedding(size=32)
+    model = FakeListChatModel(responses=[json.dumps({"memory": [{"text": "Drinks tea"}]})])
+    store = DHTVectorStore(client, embedding=embeddings, prefix=prefix)
+    config = {
+        "vector_store": {"provider": "langchain", "config": {"client": store}},
+        "embedder": {"provider": "langchain", "config": {"model": embeddings}},
+        "llm": {"provider": "langchain", "config": {"model": model}},
+        "history_db_path": ":memory:",
+    }
+    memory = Memory.from_config(config)
+    yield memory
+    memory.close()
+
+
+def listed(memory: Any, user: str, **more: Any) -> list[str]:
+    return [each["memory"] for each in memory.get_all(filters={"user_id": user, **more}, top_k=2000)["results"]]
+
+
+def test_memories_are_added_filtered_changed_and_deleted(memory: Any) -> None:
+    def found(text: str, **filters: Any) -> list[str]:
+        results = memory.search(text, filters={"user_id": "ada", **filters}, threshold=0.9)["results"]
+        return [each["memory"] for each in results]
+
+    assert listed(memory, "ada") == []
+    (tea,) = memory.add("hello", user_id="ada", metadata={"year": 2026, "place": "London"})["results"]
+    memory.add("hello", user_id="bob")
+    for matching, other in (
+        ({"year": 2026}, {"year": 2025}),
+        ({"year": {"gte": 2025, "lt": 2027}}, {"year": {"gt": 2026}}),
+        ({"year": {"in": [2026]}}, {"year": {"nin": [2026]}}),
+        ({"year": [2026, 1]}, {"year": [1]}),
+        ({"year": "*"}, {"month": "*"}),
+        ({"place": {"icontains": "LON"}}, {"place": {"contains": "LON"}}),
+        ({"OR": [{"year": 2026}, {"year": 1}]}, {"NOT": [{"year": 2026}, {"year": 1}]}),
+        ({"AND": [{"year": 2026}, {"place": {"ne": "Paris"}}]}, {"AND": [{"year": 2026}, {"place": "Paris"}]}),
+    ):
+        assert found("Drinks tea", **matching) == listed(memory, "ada", **matching) == ["Drinks tea"], matching
+        assert found("Drinks tea", **other) == listed(memory, "ada", **other) == [], other
+    memory.update(tea["id"], "Has a dog")
+    assert found("Has a dog") == ["Has a dog"] == [memory.get(tea["id"])["memory"]] and not found("Drinks tea")
+    memory.delete(tea["id"])
+    assert listed(memory, "ada") == [] and listed(memory, "bob") == ["Drinks tea"]
+    memory.reset()
+    assert listed(memory, "bob") == [] and memory.add("hello", user_id="bob")["results"]
+
+
+def test_a_user_with_more_than_a_page_of_memories_is_listed_and_forgotten(memory: Any) -> None:
+    payloads = [{"data": f"fact {n}", "user_id": "ada" if n % 100 else "bob"} for n in range(1100)]
+    memory.vector_store.insert([[1.0] * 32] * 1100, payloads, [str(n) for n in range(1100)])
+    assert len({*listed(memory, "ada")}) == 1089
+    memory.delete_all(user_id="ada")
+    assert listed(memory, "ada") == [] and len(listed(memory, "bob")) == 11
