@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 from process_harness import environment
 
+from agi.core.dht.local_mode.standby import STANDBY_S
 from agi.core.dht.testing.history import Function, OperationHistory
 from agi.core.dht.testing.linearizability import Verdict, check
 from lab.chaos import network, run
@@ -74,6 +75,15 @@ def left(folder: Path) -> list[str]:
     return found
 
 
+async def left_after_standby(folder: Path) -> list[str]:
+    """Like `left`, once the local node of the restored snapshot has had time to end its standby."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(STANDBY_S + 20):
+            while any(".local_mode " in each for each in left(folder)):  # noqa: ASYNC110  # the kernel sends no signal
+                await asyncio.sleep(0.05)
+    return left(folder)
+
+
 @pytest.mark.long
 async def test_nothing_is_lost_under_faults(tmp_path: Path, form: list[str]) -> None:
     reports = tmp_path / "reports"
@@ -103,7 +113,7 @@ async def test_nothing_is_lost_under_faults(tmp_path: Path, form: list[str]) -> 
         done[operation.f] += operation.outcome == "ok"
     wanted = {Function.READ, Function.WRITE, Function.CAS, Function.INCR, Function.LOCK, Function.FENCED_WRITE}
     assert all(done.get(function, 0) > 0 for function in wanted), done
-    assert left(tmp_path) == []
+    assert await left_after_standby(tmp_path) == []
 
 
 @pytest.mark.long
@@ -122,7 +132,7 @@ async def test_each_fault_happens_and_is_survived(tmp_path: Path, form: list[str
     ends = {line["kind"]: line["outcome"] for line in lines if line["line"] == "fault"}
     wanted = dict.fromkeys((fault.value for fault in set(ChaosFault) - HAD - lacking), "undone")
     assert ends == wanted | {ChaosFault.JOIN: "joined", ChaosFault.LEAVE: "left"}, said.decode()
-    assert left(tmp_path) == []
+    assert await left_after_standby(tmp_path) == []
 
 
 def test_each_fault_is_in_the_plan_once() -> None:
