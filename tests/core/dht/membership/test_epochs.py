@@ -18,6 +18,7 @@ from agi.core.dht.errors import (
     from_wire,
 )
 from agi.core.dht.membership import agreement, epochs
+from agi.core.dht.membership.changes import MemberOrder
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.protocol.messages import FRESH, Message, ReplicaRead, ReplicaWrite, ReplicaWriteReply
 from agi.core.dht.protocol.node_messages import EpochAccept, EpochPrepare, EpochReply, TopologyDigest, TopologyNews
@@ -319,3 +320,18 @@ async def test_an_answer_that_could_not_be_stored_is_not_given(monkeypatch: pyte
                     await agreed.vote(request)
         reply = await agreed.vote(EpochPrepare(3, 2, (6, 1), base.packed))
         assert reply.granted and reply.accepted == (0, 0) and reply.value == b""
+
+
+async def test_a_node_that_missed_the_end_of_a_change_accepts_the_next_one() -> None:
+    async with Cluster(5) as cluster:
+        lagging = cluster.node(3)
+
+        def unheard(src: str, dst: str, message: Message) -> tuple[float, ...] | None:
+            news = isinstance(message, TopologyNews | TopologyDigest) and "n3" in (src, dst)
+            return LOST if news and lagging.known_topology.in_transition else None
+
+        cluster.rule(unheard)
+        await lagging.changes.order(MemberOrder("leave", "n4"))
+        await until(lambda: "n4" not in cluster.node(0).known_topology.by_id)
+        assert lagging.known_topology.in_transition
+        assert (await lagging.changes.order(MemberOrder("leave", "n2")))["note"] == "n2 leaves"
