@@ -15,7 +15,8 @@ from agi.core.dht.local import LocalCluster
 def nodes(tmp_path_factory):
     """The address of a running cluster."""
     runner = asyncio.Runner()
-    cluster = LocalCluster(3, tmp_path_factory.mktemp("nodes"), storage="memory")
+    settings = {"network.timeout_ms": "20000"}  # Importing a framework or collecting its garbage can take seconds.
+    cluster = LocalCluster(3, tmp_path_factory.mktemp("nodes"), storage="memory", settings=settings)
     runner.run(cluster.__aenter__())
     yield cluster.addresses[0]
     runner.run(cluster.stop())
