@@ -129,6 +129,36 @@ def test_commands_read_only_a_few_nodes() -> None:
 
 
 @pytest.mark.usefixtures("tiny")
+def test_commands_between_flushes_reply_like_small_ones() -> None:
+    """A script or transaction runs all its commands on one tree, whose buffer keeps growing."""
+    nodes = Nodes()
+    small, large = (LoadedKeys(0, "", {name: Item() for name in "hstzl"}) for _ in range(2))
+    for turn, request in enumerate(itertools.islice(commands(random.Random(2)), 3000)):
+        for item in large.items.values():
+            if item.value is not None and turn % 400 == 399:
+                item.value = nodes.flushed(item.value)
+        assert nodes.run(perform, large, request[0].decode(), request) == perform(small, request[0].decode(), request)
+
+
+def test_a_pop_does_not_revisit_what_its_transaction_has_changed() -> None:
+    class Counted(dict[bytes, Any]):
+        visited = 0
+
+        def items(self) -> Any:
+            self.visited += len(self)
+            return super().items()
+
+    nodes = Nodes()
+    large = nodes.flushed(Scores({b"%05d" % number: number for number in range(3000)}))
+    large.tree.head.buffer = buffer = Counted()
+    held = LoadedKeys(0, "", {"z": Item(large)})
+    for number in range(1000):
+        nodes.run(perform, held, "ZADD", [b"ZADD", b"z", b"5000", b"new%d" % number])
+        assert nodes.run(perform, held, "ZPOPMIN", [b"ZPOPMIN", b"z"]) == [b"%05d" % number, number]
+    assert buffer.visited < len(buffer)
+
+
+@pytest.mark.usefixtures("tiny")
 async def test_writers_at_several_ports_lose_no_member_and_leak_no_node() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()

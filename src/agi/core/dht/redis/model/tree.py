@@ -12,7 +12,7 @@ import os
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from itertools import accumulate, groupby
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from agi.core.dht.parts.redis_trees import COUNT_BYTES, GENERATION, NAME_BYTES, TREE_ID_BYTES, TreeHead
 from agi.core.dht.protocol.chunked_list import encode_chunk
@@ -25,6 +25,7 @@ Node: TypeAlias = list[bytes]
 first child also takes all smaller keys."""
 Pair: TypeAlias = tuple[bytes, bytes]
 Change: TypeAlias = tuple[bytes, bytes | None]
+Buffer: TypeAlias = dict[bytes, tuple[bytes | None, bool]]
 Columns: TypeAlias = tuple[list[bytes], list[bytes]]
 
 
@@ -63,6 +64,61 @@ def _apply(keys: list[bytes], values: list[bytes], changes: Iterable[Change]) ->
         keys[at:end], values[at:end] = ((), ()) if value is None else ((key,), (value,))
 
 
+class _Span(NamedTuple):
+    """A node, its range of keys (unbounded if `high` is None), and the number of stored entries before it."""
+
+    ref: bytes
+    low: bytes
+    high: bytes | None
+    before: int
+
+
+def _below(keys: list[bytes], bound: bytes | None) -> int:
+    return len(keys) if bound is None else bisect_left(keys, bound)
+
+
+class _BufferIndex:
+    """The keys that a buffer inserts and deletes, in order. A script or transaction fills the buffer without limit, so
+    a command must not read all of it.
+
+    Attributes:
+        stale: the keys that have changed in the buffer since the last `update`.
+    """
+
+    __slots__ = ("deleted", "inserted", "stale")
+
+    def __init__(self, buffer: Buffer) -> None:
+        self.inserted = sorted(key for key, (_, stored) in buffer.items() if not stored)
+        self.deleted = sorted(key for key, (value, _) in buffer.items() if value is None)
+        self.stale: list[bytes] = []
+
+    def update(self, buffer: Buffer) -> None:
+        for key in self.stale:
+            value, stored = buffer.get(key, (b"", True))
+            for keys, belongs in ((self.inserted, not stored), (self.deleted, value is None)):
+                at = bisect_left(keys, key)
+                keys[at : at + (keys[at : at + 1] == [key])] = [key] * belongs
+        self.stale.clear()
+
+    def growth_below(self, bound: bytes | None) -> int:
+        """Returns the net number of keys below `bound` that the buffer adds to those in the nodes."""
+        return _below(self.inserted, bound) - _below(self.deleted, bound)
+
+    def children(self, span: _Span, node: Node, begin: int, end: int) -> list[_Span]:
+        """Returns the children of an inner node that have entries from rank `begin` up to rank `end`."""
+        keys, refs = _columns(node)
+        lows = [span.low, *keys[1:]]
+        bounds = [*lows, span.high]
+        before = list(accumulate(map(_count, refs), initial=span.before))
+
+        def rank(at: int) -> int:
+            return before[at] + self.growth_below(bounds[at])
+
+        places = range(len(refs))
+        wanted = places[max(0, bisect_right(places, begin, key=rank) - 1) : bisect_left(places, end, key=rank)]
+        return [_Span(refs[at], lows[at], bounds[at + 1], before[at]) for at in wanted if rank(at) < rank(at + 1)]
+
+
 class BTree:
     """One version of a tree, and the changes that a command makes to it.
 
@@ -71,7 +127,7 @@ class BTree:
         replaced: the names of the nodes that `flush` has made obsolete.
     """
 
-    __slots__ = ("_absent", "_pinned", "added", "head", "replaced")
+    __slots__ = ("_absent", "_index", "_pinned", "added", "head", "replaced")
 
     def __init__(self, head: TreeHead | None = None) -> None:
         self.head = head or TreeHead(new_tree_id())
@@ -81,6 +137,7 @@ class BTree:
         """The nodes used so far, so that the cache cannot evict one level while the next is loaded."""
         self._absent: set[bytes] = set()
         """Keys that have left the buffer because the nodes do not contain them either."""
+        self._index: _BufferIndex | None = None
 
     def _nodes(self, refs: list[bytes]) -> list[Node]:
         missing = []
@@ -128,14 +185,19 @@ class BTree:
             self._absent.add(key)
         else:
             buffer[key] = value, in_nodes
+        if self._index is not None:
+            self._index.stale.append(key)
 
-    def _growth_below(self, key: bytes) -> int:
-        """Returns the net number of keys below `key` that the buffer adds to those in the nodes."""
-        return sum((value is not None) - stored for each, (value, stored) in self.head.buffer.items() if each < key)
+    def _indexed(self) -> _BufferIndex:
+        buffer = self.head.buffer
+        if self._index is None or 8 * len(self._index.stale) > len(buffer):  # Sorting again is cheaper then.
+            self._index = _BufferIndex(buffer)
+        self._index.update(buffer)
+        return self._index
 
     def rank(self, key: bytes) -> int:
         """Returns the number of smaller keys."""
-        rank, ref = self._growth_below(key), self.head.root
+        rank, ref = self._indexed().growth_below(key), self.head.root
         while ref:
             (node,) = self._nodes([ref])
             half = len(node) // 2
@@ -147,28 +209,31 @@ class BTree:
 
     def between(self, begin: int, end: int) -> list[Pair]:
         """Returns the entries from rank `begin` up to, but excluding, rank `end`."""
-        buffer, root = self.head.buffer, self.head.root
-        end = min(end, self.head.count)
+        root, end = self.head.root, min(end, self.head.count)
         if begin >= end:
             return []
-        # The buffer shifts ranks, so read a wider range of the nodes.
-        low = begin - sum(not stored for _, stored in buffer.values())
-        high = end + sum(value is None for value, _ in buffer.values())
-        keys: list[bytes] = []
-        values, skipped = [root] if root else [], 0
-        for _ in range(root[0] + 1 if root else 0):
-            starts = list(accumulate(map(_count, values), initial=skipped))
-            first = max(0, bisect_right(starts, low) - 1)
-            nodes = self._nodes(values[first : bisect_left(starts, high)])
-            keys, values, skipped = [], [], starts[first]
-            for node in nodes:
-                keys += node[: len(node) // 2]
-                values += node[len(node) // 2 :]
-        least = keys[0] if skipped else b""
-        _apply(keys, values, sorted((key, value) for key, (value, _) in buffer.items() if key >= least))
-        skipped += self._growth_below(least)
-        wanted = slice(begin - skipped, end - skipped)
-        return list(zip(keys[wanted], values[wanted], strict=True))
+        index, spans = self._indexed(), [_Span(root, b"", None, 0)]
+        nodes = self._nodes([root]) if root else [[]]
+        for _ in range(root[0] if root else 0):
+            spans = [child for each in zip(spans, nodes, strict=True) for child in index.children(*each, begin, end)]
+            nodes = self._nodes([span.ref for span in spans])
+        found: list[Pair] = []
+        for span, leaf in zip(spans, nodes, strict=True):
+            first = span.before + index.growth_below(span.low)
+            found += self._of_leaf(index.inserted, span, leaf, max(0, begin - first), end - first)
+        return found
+
+    def _of_leaf(self, inserted: list[bytes], span: _Span, leaf: Node, begin: int, end: int) -> list[Pair]:
+        """Returns a leaf's entries from position `begin` up to `end`, with the buffer applied."""
+        buffer, (keys, values) = self.head.buffer, _columns(leaf)
+        _apply(keys, values, [(key, buffer[key][0]) for key in buffer.keys() & keys])
+        # Of the first `begin` entries, at most `len(keys)` are stored, so the others are inserted ones.
+        first, skipped = _below(inserted, span.low), max(0, begin - len(keys))
+        new = inserted[first + skipped : min(first + end, _below(inserted, span.high))]
+        entries = list(zip(keys, values, strict=True))
+        if new:
+            entries = sorted(entries + [(key, buffer[key][0] or b"") for key in new])
+        return entries[begin - skipped : end - skipped]
 
     def flush(self) -> None:
         """Merges the buffer into new nodes."""
@@ -186,6 +251,7 @@ class BTree:
             level, (keys, values) = level + 1, self._split(keys, values, b"", level)
         head.root, head.buffer = values[0] if values else b"", {}
         self._absent.clear()
+        self._index = None
 
     def _merge(self, ref: bytes, low: bytes, changes: list[Change]) -> Columns:
         """Returns a node's entries after these changes. `low` is its lower bound.
