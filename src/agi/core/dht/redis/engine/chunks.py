@@ -106,12 +106,12 @@ class ChunkStore:
         if None in found.values():
             raise ChunkGone
 
-    async def run(self, name: str, call: Callable[[], T]) -> T:
+    async def run(self, name: str, call: Callable[[], T], *, in_thread: bool = False) -> T:
         """Runs a command on a collection, and re-runs it whenever it needs chunks that first have to be loaded.
         Raises ChunkGone, DHTError and the command's own errors."""
         while True:
             try:
-                return call()
+                return await asyncio.to_thread(call) if in_thread else call()
             except ChunksMissing as missing:
                 await self.read(missing.home or name, missing.ids)
 

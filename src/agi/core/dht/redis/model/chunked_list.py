@@ -50,7 +50,10 @@ class ChunksMissing(Exception):  # control flow, not an error
 
 
 class _ChunkCache:
-    """This process's LRU cache of the chunks of long lists and streams, and of the nodes of trees, by id."""
+    """This process's LRU cache of the chunks of long lists and streams, and of the nodes of trees, by id.
+
+    Other threads may call `get` and `of`, so these must tolerate an eviction at any moment.
+    """
 
     def __init__(self) -> None:
         self._pieces: OrderedDict[bytes, tuple[int, list[bytes]]] = OrderedDict()
@@ -69,10 +72,11 @@ class _ChunkCache:
                 self._bytes += size
 
     def get(self, name: bytes) -> list[bytes] | None:
-        if name not in self._pieces:
+        try:
+            self._pieces.move_to_end(name)
+            return self._pieces[name][1]
+        except KeyError:
             return None
-        self._pieces.move_to_end(name)
-        return self._pieces[name][1]
 
     def lacking(self, ids: Iterable[bytes]) -> list[bytes]:
         return [each for each in ids if each not in self._pieces]
@@ -87,10 +91,10 @@ class _ChunkCache:
         Returns, per segment, a list that contains its members and the index at which they start. Raises ChunksMissing.
         """
         runs = list(runs)
-        needed = [run.id for run in runs if run.level == PIECE]
-        if self.lacking(needed):
-            raise ChunksMissing(list(dict.fromkeys(needed)))
-        return [(run.members, 0) if run.level == MEMBERS else (self._pieces[run.id][1], run.start) for run in runs]
+        try:
+            return [(run.members, 0) if run.level == MEMBERS else (self._pieces[run.id][1], run.start) for run in runs]
+        except KeyError:
+            raise ChunksMissing(list(dict.fromkeys(run.id for run in runs if run.level == PIECE))) from None
 
 
 CHUNK_CACHE = _ChunkCache()

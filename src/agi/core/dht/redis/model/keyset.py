@@ -7,6 +7,7 @@ re-run once they are.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from typing import Any, NamedTuple, TypeAlias
@@ -50,9 +51,10 @@ class LoadedKeys:
         publishes: the PUBLISH commands to run after the commit.
         used: the keys that commands have accessed. The outcome does not depend on the other loaded keys.
         has_script: whether a script has run, which raises the limits on the operation's size.
+        in_thread: whether commands run in a thread, so that a long one does not stop its transaction's heartbeats.
     """
 
-    __slots__ = ("has_script", "items", "load", "now", "prefix", "publishes", "read", "used")
+    __slots__ = ("has_script", "in_thread", "items", "load", "now", "prefix", "publishes", "read", "used")
 
     def __init__(
         self, now: int, prefix: str, items: dict[str, Item], load: Load = _refuse, read: ReadChunks | None = None
@@ -60,7 +62,7 @@ class LoadedKeys:
         self.now, self.prefix, self.items, self.load, self.read = now, prefix, items, load, read
         self.publishes: list[list[bytes]] = []
         self.used: set[str] = set()
-        self.has_script = False
+        self.has_script = self.in_thread = False
 
     async def need(self, names: Collection[str], guessed: Iterable[str] = ()) -> None:
         """Ensures that these keys are loaded, and the `guessed` ones too if they can be read. Raises KeysMissing, or
@@ -145,6 +147,8 @@ async def perform_with(held: LoadedKeys, title: str, request: list[bytes]) -> An
     `load`."""
     while True:
         try:
+            if held.in_thread:
+                return await asyncio.to_thread(perform, held, title, request)
             return perform(held, title, request)
         except KeysMissing as missing:
             await held.need(missing.names)

@@ -125,14 +125,16 @@ class BTree:
     Attributes:
         added: the encoded nodes that `flush` has built, by id. They must be stored before the manifest.
         replaced: the names of the nodes that `flush` has made obsolete.
+        entries_read: how many entries commands have asked for, including those whose nodes had to be loaded first.
     """
 
-    __slots__ = ("_absent", "_index", "_pinned", "added", "head", "replaced")
+    __slots__ = ("_absent", "_index", "_pinned", "added", "entries_read", "head", "replaced")
 
     def __init__(self, head: TreeHead | None = None) -> None:
         self.head = head or TreeHead(new_tree_id())
         self.added: dict[bytes, bytes] = {}
         self.replaced: list[bytes] = []
+        self.entries_read = 0
         self._pinned: dict[bytes, Node] = {}
         """The nodes used so far, so that the cache cannot evict one level while the next is loaded."""
         self._absent: set[bytes] = set()
@@ -166,6 +168,7 @@ class BTree:
     def get_many(self, keys: list[bytes]) -> list[bytes | None]:
         """Returns the value of each key. Once this has succeeded for a key, it always will, even after writes."""
         buffer = self.head.buffer
+        self.entries_read += len(keys)
         found = {key: buffer[key][0] for key in keys if key in buffer}
         stored = [key for key in keys if key not in buffer and key not in self._absent]
         for key, leaf in zip(stored, self._leaves(stored), strict=True):
@@ -212,6 +215,7 @@ class BTree:
         root, end = self.head.root, min(end, self.head.count)
         if begin >= end:
             return []
+        self.entries_read += end - begin
         index, spans = self._indexed(), [_Span(root, b"", None, 0)]
         nodes = self._nodes([root]) if root else [[]]
         for _ in range(root[0] if root else 0):

@@ -1,0 +1,119 @@
+"""Commands that read or write many members finish, however long they take and whoever else writes their keys."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from typing import Any
+
+import pytest
+from cluster import Cluster
+from redis_callers import Caller, empty_cache, pairs
+
+from agi.core.dht import TimedOut
+from agi.core.dht.client.api.base import core_of
+from agi.core.dht.client.api.transactions import Transaction, begin_bulk
+from agi.core.dht.redis.engine import atomic, executor, trees
+from agi.core.dht.redis.engine.chunks import ChunkStore
+from agi.core.dht.redis.model import keyset, tree
+
+
+@pytest.fixture(autouse=True)
+def small(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes a command on a hundred members heavy, and keeps a busy machine from timing out."""
+    monkeypatch.setattr(tree, "NODE_BYTES", 200)
+    monkeypatch.setattr(trees, "BUFFER_BYTES", 200)
+    monkeypatch.setattr(trees, "HEAVY_ENTRIES", 50)
+    for module in (executor, atomic):
+        monkeypatch.setattr(module, "STEP_S", 60.0)
+
+
+@pytest.mark.parametrize(
+    ("commands", "slow", "count"),
+    [
+        (["ZUNIONSTORE out 1 z"], "write", 100),
+        (["MULTI", f"ZADD out {pairs(range(70))}", "INCR n", "EXEC"], "write", 70),
+        (["ZDIFFSTORE out 2 z most"], "read", 1),
+    ],
+)
+async def test_a_heavy_operation_gets_more_time(
+    monkeypatch: pytest.MonkeyPatch, commands: list[str], slow: str, count: int
+) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client(timeout=60))
+        await ask(f"ZADD z {pairs(range(100))}")
+        await ask(f"ZADD most {pairs(range(99))}")
+        owner, name = (ChunkStore, "read") if slow == "read" else (trees.TreeStore, "_store")
+        usual, calls = getattr(owner, name), []
+
+        async def late_once(*args: Any) -> None:
+            calls.append(args)
+            if len(calls) == 1:
+                raise TimedOut("the transaction's function timed out")
+            await usual(*args)
+
+        empty_cache()
+        monkeypatch.setattr(owner, name, late_once)
+        for command in commands:
+            await ask(command)
+        assert len(await ask("ZRANGE out 0 -1")) == count
+
+
+async def test_a_light_operation_gets_no_more_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def late_once(*_: object, usual: Any = ChunkStore.read) -> None:
+        monkeypatch.setattr(ChunkStore, "read", usual)
+        raise TimedOut("the transaction's function timed out")
+
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client(timeout=60))
+        await ask(f"ZADD z {pairs(range(100))}")
+        empty_cache()
+        monkeypatch.setattr(ChunkStore, "read", late_once)
+        with pytest.raises(TimedOut):
+            await ask("ZRANGESTORE out z 0 1")
+
+
+@pytest.mark.parametrize(("command", "count"), [("ZUNIONSTORE out 1 z", 101), ("ZREMRANGEBYSCORE z 0 79", 80)])
+async def test_a_heavy_command_locks_its_keys_after_one_conflict(
+    monkeypatch: pytest.MonkeyPatch, command: str, count: int
+) -> None:
+    """It then computes in threads, because the other writers would abort it if its heartbeats stopped."""
+    async with Cluster(1, factor=1) as cluster:
+        ask, other = Caller(await cluster.client(timeout=60)), Caller(await cluster.client(timeout=60))
+        await ask(f"ZADD z {pairs(range(100))}")
+        store, steps = (await ask.session.store()).trees, []
+
+        def record(owner: Any, name: str) -> None:
+            usual = getattr(owner, name)
+
+            def recorded(*args: Any) -> Any:
+                steps.append((name, threading.current_thread() is threading.main_thread()))
+                return usual(*args)
+
+            monkeypatch.setattr(owner, name, recorded)
+
+        async def overtaken(nodes: dict[str, bytes], usual: Any = store._store) -> None:
+            monkeypatch.setattr(store, "_store", usual)
+            await other("ZADD z 500 new")
+            for owner, name in ((atomic, "begin_bulk"), (keyset, "perform"), (tree.BTree, "flush")):
+                record(owner, name)
+            await usual(nodes)
+
+        monkeypatch.setattr(store, "_store", overtaken)
+        assert await ask(command) == count
+        assert list(dict.fromkeys(steps)) == [("begin_bulk", True), ("perform", False), ("flush", False)]
+
+
+async def test_a_writer_waits_for_a_lock_beyond_the_clients_timeout() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        holder, ask = await cluster.client(timeout=60), Caller(await cluster.client(timeout=60))
+        await ask("HSET h a 1")
+        core_of(ask.client).timeout_s, writes = 0.05, []
+
+        async def hold(tx: Transaction) -> None:
+            await begin_bulk(tx, ["h"])
+            writes.append(asyncio.create_task(ask("HINCRBY h a 1")))
+            await asyncio.wait(writes, timeout=0.2)
+
+        await holder.transact(hold)
+        assert await writes[0] == 2
