@@ -71,6 +71,7 @@ FORMS = """
     ZINCRBY z n m | ZREM z m m m | ZRANK z m | ZREVRANK z m | ZRANGE z n n WITHSCORES | ZREVRANGE z n n | ZCOUNT z n (n
     ZRANGEBYSCORE z (n n LIMIT n n | ZREVRANGEBYSCORE z n -inf LIMIT 1 3 | ZPOPMIN z | ZPOPMAX z 2 | ZADD l 0 m 0 m 0 m
     ZREMRANGEBYRANK z n 3 | ZREM l m m | ZRANGEBYLEX l [m (m | ZREVRANGEBYLEX l [m - LIMIT 0 4 | ZLEXCOUNT l (m +
+    SINTERCARD 2 s t LIMIT m | ZINTERCARD 3 z s t LIMIT 3
 """
 
 
@@ -119,7 +120,7 @@ def test_commands_read_only_a_few_nodes() -> None:
         "HSET h a b", "HDEL h 00007", "HRANDFIELD h 2 WITHVALUES", "HSCAN h 12345678", "SPOP s", "SRANDMEMBER s -2",
         "SMOVE s few 00009", "SINTER s few", "SDIFF few s", "ZINTER 2 z few", "ZADD z 5 a", "ZRANK z 10000",
         "ZCOUNT z -inf +inf", "ZRANGEBYSCORE z 0 0 LIMIT 15000 2", "ZLEXCOUNT z [1 +", "ZRANGEBYLEX z [1 + LIMIT 9 2",
-        "ZREMRANGEBYRANK z 500 501", "ZPOPMAX z",
+        "ZREMRANGEBYRANK z 500 501", "ZPOPMAX z", "SINTERCARD 1 s LIMIT 5", "ZINTERCARD 2 z s LIMIT 2",
     ):  # fmt: skip
         empty_cache()
         nodes.reads, request = 0, text.encode().split()

@@ -278,6 +278,19 @@ def _most(words: tuple[bytes, ...]) -> int:
     return limit or INT_MAX
 
 
+def _count_common(values: list[Any], most: int) -> int:
+    """Returns the size of an intersection, up to `most`. It reads growing pages of a large collection, so that it can
+    stop early."""
+    leader = min(values, key=len)
+    count, cursor, size = 0, 0, most
+    while True:
+        cursor, members = leader.page(cursor, size) if isinstance(leader, LargeCollection) else (0, leader)
+        count += len(set(members).intersection(*(small_form(each, members) for each in values if each is not leader)))
+        if not cursor or count >= most:
+            return min(count, most)
+        size *= 2
+
+
 @multi_key_command(-3, writes=False)
 def sintercard(held: LoadedKeys, count: bytes, *words: bytes) -> int:
     number = integer(count, _NO_KEYS)
@@ -286,7 +299,7 @@ def sintercard(held: LoadedKeys, count: bytes, *words: bytes) -> int:
     if number > len(words):
         raise RedisError("ERR Number of keys can't be greater than number of args")
     most = _most(words[number:])
-    return min(most, len(set.intersection(*_operands(held, "SINTER", words[:number], set))))
+    return _count_common(_collections(held, words[:number], set), most)
 
 
 # --- sorted sets
@@ -367,8 +380,7 @@ _register_zset_operation("ZDIFF")
 def zintercard(held: LoadedKeys, count: bytes, *words: bytes) -> int:
     keys, rest = _split_keys("ZINTERCARD", count, words)
     most = _most(rest)
-    first, *others = _operands(held, "ZINTER", keys, Scores, set)
-    return min(most, len(set(first).intersection(*others)))
+    return _count_common(_collections(held, keys, Scores, set), most)
 
 
 @multi_key_command(-5, 1, 2, 1)
