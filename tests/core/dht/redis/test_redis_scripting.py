@@ -12,6 +12,7 @@ from redis_callers import Caller
 
 from agi.core.dht.client.api.transactions import Transaction, read_ahead
 from agi.core.dht.errors import AccessDenied
+from agi.core.dht.redis.commands import scripting
 from agi.core.dht.redis.commands.dispatch import run
 from agi.core.dht.redis.engine import atomic, executor
 from agi.core.dht.redis.lua import runner
@@ -124,6 +125,29 @@ async def test_script_discovers_its_keys_in_one_trial_run_and_remembers_them(mon
             await scripted(ask, "EVAL", "for i = 1, 20 do redis.call('incr', KEYS[1] .. i) end", "1", "k")
             counts.append(len(runs))
         assert counts == [2, 2, 2, 1, 1] and await ask("MGET k1 k20") == [b"5", b"5"]
+        await ask.session.port.scripts.close()
+
+
+async def test_a_script_that_fails_on_absent_keys_is_not_rerun_for_each(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def guarded(tx: Transaction, keys: list[str]) -> Any:
+        if "k301" in keys:
+            raise AccessDenied("this user may not read the key")
+        return await read_ahead(tx, keys)
+
+    monkeypatch.setattr(atomic, "read_ahead", guarded)
+    monkeypatch.setattr(atomic, "STEP_S", 60.0)
+    for module in (atomic, scripting):
+        monkeypatch.setattr(module, "KEYS_MAX", 4)
+    text = "for i = 1, ARGV[1] do redis.call('set', 'sum', redis.call('get', 'sum') + redis.call('get', 'k' .. i)) end"
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        await ask("MSET sum 0 " + " ".join(f"k{number} {number}" for number in range(1, 301)))
+        runs = count_runs(monkeypatch, ask)
+        await scripted(ask, "EVAL", text, "0", "300")
+        assert len(runs) < 12 and await ask("GET sum") == b"45150"
+        with pytest.raises(AccessDenied):
+            await scripted(ask, "EVAL", text, "0", "301")
+        assert await scripted(ask, "EVAL", "return redis.call('get', 'sum')", "0") == b"$5\r\n45150\r\n"
         await ask.session.port.scripts.close()
 
 

@@ -14,7 +14,11 @@ from agi.core.dht.redis.lua.worker import KeyCopy, ScriptRequest
 from agi.core.dht.redis.model.item import integer
 from agi.core.dht.redis.model.keyset import LoadedKeys
 from agi.core.dht.redis.resp.replies import OK, EncodedReply, RedisError, error_of, format_argument, unknown_subcommand
+from agi.core.dht.transactions.attempt import KEYS_MAX
 
+FEW_KEYS, KEY_WAITS = 16, 256
+"""A trial run finds only one key if the script fails on an absent key, or follows a chain. After one that has found
+FEW_KEYS or fewer, the next run may wait for keys KEY_WAITS times. Other scripts cannot run meanwhile."""
 _NO_SCRIPT = error_of("NOSCRIPT No matching script. Please use EVAL.")
 
 
@@ -71,12 +75,20 @@ def script_of(session: Session, title: str, request: list[bytes]) -> Run:
         names = {*declared, *known.usual_keys.predict(caller), *discovered}
         await held.need(declared, names - declared)
         lists: dict[bytes, list[bytes]] = {}
+        key_waits = 0
+
+        async def load_keys(awaited: list[str]) -> dict[str, KeyCopy]:
+            names.update(awaited)
+            discovered.update(awaited)
+            await held.need(awaited)
+            return {name: KeyCopy.of(held.items[name]) for name in awaited}
+
         while True:
             copies = {name: KeyCopy.of(held.items[name]) for name in names if name in held.items}
             work = ScriptRequest(
-                body, keys, words[number:], copies, held.prefix, held.now, session.version, only_reads, lists
+                body, keys, words[number:], copies, held.prefix, held.now, session.version, only_reads, lists, key_waits
             )
-            result = await known.run(work, held.need_chunks)
+            result = await known.run(work, held.need_chunks, load_keys)
             if not (result.missing or result.missing_lists):
                 break
             for pattern in result.missing_lists:
@@ -84,6 +96,8 @@ def script_of(session: Session, title: str, request: list[bytes]) -> Run:
             names.update(result.missing)
             discovered.update(result.missing)
             await held.need(result.missing[: result.certain], result.missing[result.certain :])
+            # Only in a bulk transaction: any other might wait for its group, whose members need the worker.
+            key_waits = KEY_WAITS if len(held.items) > KEYS_MAX and len(result.missing) <= FEW_KEYS else 0
         held.used |= result.used
         known.usual_keys.record(caller, result.used - declared)
         for name, copy in result.changed.items():

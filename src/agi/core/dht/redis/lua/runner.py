@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Hashable
 import msgspec
 import structlog
 
-from agi.core.dht.redis.lua.worker import ScriptRequest, ScriptResult
+from agi.core.dht.redis.lua.worker import KeyCopy, ScriptRequest, ScriptResult
 from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE
 from agi.core.dht.redis.resp.replies import error_of
 
@@ -98,9 +98,12 @@ class Scripts:
         self._size = 0
 
     async def run(
-        self, work: ScriptRequest, load_chunks: Callable[[list[bytes]], Awaitable[None]] | None = None
+        self,
+        work: ScriptRequest,
+        load_chunks: Callable[[list[bytes]], Awaitable[None]] | None = None,
+        load_keys: Callable[[list[str]], Awaitable[dict[str, KeyCopy]]] | None = None,
     ) -> ScriptResult:
-        """Runs a script in the worker, on copies of its keys. Raises RedisError, and the errors of `load_chunks`."""
+        """Runs a script in the worker, on copies of its keys. Raises RedisError, and the errors of the loaders."""
         failure: Exception | None = None
         try:
             async with asyncio.timeout(LOCK_WAIT_S):
@@ -111,15 +114,21 @@ class Scripts:
             process = self._process or await self._start()
             until = time.monotonic() + SCRIPT_S
             result = await self._ask(process, _encode(work), until)
-            while ids := result.missing_pieces:
-                assert load_chunks is not None
+            while result.missing_pieces or result.awaited_keys:
                 began = time.monotonic()
+                found: dict[bytes, bytes] | dict[str, KeyCopy] = {}
                 try:
-                    await load_chunks(ids)
+                    if ids := result.missing_pieces:
+                        assert load_chunks is not None
+                        await load_chunks(ids)
+                        found = CHUNK_CACHE.packed(ids)
+                    else:
+                        assert load_keys is not None
+                        found = await load_keys(result.awaited_keys)
                 except Exception as error:  # noqa: BLE001  # Raised below, when the worker has ended the script.
                     failure = error
                 until += time.monotonic() - began
-                result = await self._ask(process, _encode({} if failure else CHUNK_CACHE.packed(ids)), until)
+                result = await self._ask(process, _encode(found), until)
             if result.spent:
                 await self.close()
         except BaseException:

@@ -2,7 +2,8 @@
 
 A script works on copies of its keys, which the port writes back only if the keys have not changed meanwhile. If the
 script accesses a further key, it continues as if that key were absent, only to find out which others it needs. It is
-then re-run with all of them. Chunks and tree nodes are immutable, so it simply waits while the port loads those.
+then re-run with all of them. Chunks and tree nodes are immutable, so it simply waits while the port loads those. If
+trial runs make little progress, the port lets it wait for keys too.
 
 Each run gets a new interpreter, so scripts cannot affect each other. The process cannot open files or sockets, and the
 port kills it when a script times out.
@@ -180,6 +181,7 @@ class ScriptRequest(msgspec.Struct, array_like=True):
         now: the current time in milliseconds.
         version: the RESP version for the reply.
         listed: the matching keys for each KEYS pattern that the script has requested.
+        key_waits: how many commands may wait for their keys to be loaded, before the run becomes a trial.
     """
 
     text: bytes
@@ -191,6 +193,7 @@ class ScriptRequest(msgspec.Struct, array_like=True):
     version: int
     only_reads: bool
     listed: dict[bytes, list[bytes]] = {}
+    key_waits: int = 0
 
 
 class ScriptResult(msgspec.Struct, array_like=True):
@@ -201,6 +204,7 @@ class ScriptResult(msgspec.Struct, array_like=True):
         missing, missing_lists: the keys and KEYS patterns to load before the script is re-run.
         certain: how many of the first keys in `missing` it certainly needs. The others are guesses.
         missing_pieces: if set, the script is only paused. It waits for these chunks, encoded as a map by id.
+        awaited_keys: if set, the script is only paused. It waits for copies of these keys, as a map by name.
         used: the keys that it accessed.
         changed: the modified keys.
         publishes: the PUBLISH commands to run after the commit.
@@ -216,10 +220,15 @@ class ScriptResult(msgspec.Struct, array_like=True):
     publishes: list[list[bytes]] = []
     certain: int = 0
     used: set[str] = set()
+    awaited_keys: list[str] = []
 
 
 FetchChunks: TypeAlias = Callable[[list[bytes]], dict[bytes, bytes]]
 """A function that gets chunks from the port. It returns none of them if it fails."""
+FetchKeys: TypeAlias = Callable[[list[str]], dict[str, KeyCopy]]
+"""The same for keys."""
+_decode_chunks = msgspec.msgpack.Decoder(dict[bytes, bytes]).decode
+_decode_copies = msgspec.msgpack.Decoder(dict[str, KeyCopy]).decode
 
 
 @cache
@@ -244,7 +253,7 @@ def _bytecode(text: bytes, name: bytes) -> bytes | None:
 class _Script:
     """One run of a script."""
 
-    def __init__(self, work: ScriptRequest, fetch: FetchChunks) -> None:
+    def __init__(self, work: ScriptRequest, fetch: FetchChunks, fetch_keys: FetchKeys) -> None:
         from lupa import lua51
 
         self.work = work
@@ -252,7 +261,7 @@ class _Script:
         self.missing: list[str] = []
         self.missing_lists: list[bytes] = []
         self.certain = self._trial_calls = 0
-        self._fetch = fetch
+        self._fetch, self._fetch_keys, self._key_waits = fetch, fetch_keys, work.key_waits
         self.wrong: RedisError | None = None
         """A fatal error, which aborts the script even if the script catches it."""
         self.spent = False
@@ -332,15 +341,24 @@ class _Script:
             try:
                 return perform(self.held, title, request)
             except KeysMissing as missing:
-                self.missing += missing.names
-                self.certain = self.certain or len(self.missing)
-                self.held.items.update((name, Item()) for name in missing.names)
+                if not (copies := self._copies_of(missing.names)):
+                    break
+                self.held.items.update((name, copy.item()) for name, copy in copies.items())
             except ChunksMissing as missing:
                 if not (found := self._fetch(CHUNK_CACHE.lacking(missing.ids))):
                     break
                 CHUNK_CACHE.add(found, missing.ids)
         self.wrong = RedisError(_RERUN)
         raise self.wrong
+
+    def _copies_of(self, names: list[str]) -> dict[str, KeyCopy]:
+        """Waits for these keys if it may. Otherwise takes them for absent, which makes this a trial run."""
+        if self._key_waits:
+            self._key_waits -= 1
+            return self._fetch_keys(names)
+        self.missing += names
+        self.certain = self.certain or len(self.missing)
+        return dict.fromkeys(names, KeyCopy())
 
     def listed(self, pattern: bytes) -> list[bytes]:
         """Returns the keys that match a pattern, taking the script's own writes into account."""
@@ -477,8 +495,8 @@ def _signed(number: int) -> int:
     return number - (1 << 32) if number >> 31 else number
 
 
-def run(work: ScriptRequest, fetch: FetchChunks = lambda _: {}) -> ScriptResult:
-    script, result = _Script(work, fetch), ScriptResult(b"")
+def run(work: ScriptRequest, fetch: FetchChunks = lambda _: {}, fetch_keys: FetchKeys = lambda _: {}) -> ScriptResult:
+    script, result = _Script(work, fetch, fetch_keys), ScriptResult(b"")
     try:
         reply = script.run()
         if not script.missing:
@@ -506,12 +524,20 @@ def _receive() -> bytes:
     return sys.stdin.buffer.read(int.from_bytes(size, "little"))
 
 
-def _fetch(ids: list[bytes]) -> dict[bytes, bytes]:
+def _pause(request: ScriptResult) -> bytes:
     left_s = system.set_alarm(0)
-    _send(ScriptResult(b"", missing_pieces=ids))
-    found = msgspec.msgpack.decode(_receive(), type=dict[bytes, bytes])
+    _send(request)
+    reply = _receive()
     system.set_alarm(left_s)
-    return found
+    return reply
+
+
+def _fetch(ids: list[bytes]) -> dict[bytes, bytes]:
+    return _decode_chunks(_pause(ScriptResult(b"", missing_pieces=ids)))
+
+
+def _fetch_keys(names: list[str]) -> dict[str, KeyCopy]:
+    return _decode_copies(_pause(ScriptResult(b"", awaited_keys=names)))
 
 
 def main() -> None:
@@ -527,7 +553,7 @@ def main() -> None:
     for runs in itertools.count(1):
         work = decode(_receive())
         system.set_alarm(ALARM_S)
-        result = run(work, _fetch)
+        result = run(work, _fetch, _fetch_keys)
         system.set_alarm(0)
         result.spent |= runs == RUNS_MAX
         _send(result)
