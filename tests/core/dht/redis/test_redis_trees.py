@@ -224,6 +224,7 @@ async def test_edge_cases_of_ranges_duplicates_and_recreated_keys() -> None:
             ("ZRANGEBYSCORE z (5 +inf", [b"high"]), ("ZREM z m001 m001", 1), ("ZCARD z", 302), ("DEL z", 1),
             (f"ZADD z {pairs(range(100))}", 100), ("ZRANK z m000", None), ("PEXPIREAT z 1", 1), ("ZRANGE z 0 -1", []),
             (f"SADD s {pairs(range(100))}", 100), ("SREM s 1 1", 1), ("SCARD s", 99),
+            ("ZADD z 1 a 2 b", 2), ("ZRANGE z 0 0 LIMIT 1 -1", [b"a"]),
         ):  # fmt: skip
             empty_cache()
             assert await ask(command) == expected, command[:50]

@@ -174,7 +174,9 @@ def select_range(item: Item, first: bytes, last: bytes, words: tuple[bytes, ...]
     if by_score and by_name:
         raise SYNTAX
     if limit and not (by_score or by_name):
-        raise RedisError("ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX")
+        if limit[1] != -1:
+            raise RedisError("ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX")
+        limit = None  # Redis takes a count of -1 for no LIMIT, and ignores the offset.
     if by_name and "WITHSCORES" in found:
         raise RedisError("ERR syntax error, WITHSCORES not supported in combination with BYLEX")
     low, high = (last, first) if backwards else (first, last)
