@@ -59,6 +59,28 @@ async def test_a_heavy_operation_gets_more_time(
         assert len(await ask("ZRANGE out 0 -1")) == count
 
 
+async def test_a_heavy_transaction_runs_its_commands_in_order_and_in_few_threads(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client(timeout=60))
+        await ask(f"ZADD z {pairs(range(100))}")
+        store, to_thread, calls = (await ask.session.store()).trees, asyncio.to_thread, []
+
+        async def late_once(_: object, usual: Any = store._store) -> None:
+            monkeypatch.setattr(store, "_store", usual)
+            empty_cache()
+            raise TimedOut("the transaction's function timed out")
+
+        monkeypatch.setattr(store, "_store", late_once)
+        monkeypatch.setattr(asyncio, "to_thread", lambda *args: calls.append(args) or to_thread(*args))
+        for command in ("MULTI", *["INCR n"] * 100, "HLEN n", "ZREMRANGEBYRANK z 0 79", "MOVE n 1", "ZCARD z"):
+            await ask(command)
+        *counts, error, removed, moved, left = await ask("EXEC")
+        assert (counts, str(error).split()[0], removed, moved, left) == ([*range(1, 101)], "WRONGTYPE", 80, 1, 20)
+        assert 0 < len(calls) < 50
+
+
 async def test_a_light_operation_gets_no_more_time(monkeypatch: pytest.MonkeyPatch) -> None:
     async def late_once(*_: object, usual: Any = ChunkStore.read) -> None:
         monkeypatch.setattr(ChunkStore, "read", usual)
