@@ -16,6 +16,7 @@ from agi.core.dht.client.api.transactions import Transaction, begin_bulk
 from agi.core.dht.redis.engine import atomic, executor, trees
 from agi.core.dht.redis.engine.chunks import ChunkStore
 from agi.core.dht.redis.model import keyset, tree
+from agi.core.dht.redis.resp.replies import RedisError
 
 
 @pytest.fixture(autouse=True)
@@ -124,6 +125,25 @@ async def test_a_heavy_command_locks_its_keys_after_one_conflict(
         monkeypatch.setattr(store, "_store", overtaken)
         assert await ask(command) == count
         assert list(dict.fromkeys(steps)) == [("begin_bulk", True), ("perform", False), ("flush", False)]
+
+
+async def test_a_heavy_command_gives_up_if_it_cannot_lock_a_busy_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A user who may only read a key cannot lock it."""
+    async with Cluster(1, factor=1) as cluster:
+        ask, other = Caller(await cluster.client(timeout=60)), Caller(await cluster.client(timeout=60))
+        await ask(f"ZADD z {pairs(range(100))}")
+        store, runs = (await ask.session.store()).trees, []
+
+        async def overtaken(nodes: dict[str, bytes], usual: Any = store._store) -> None:
+            runs.append(await other("ZINCRBY z 1 0"))
+            assert len(runs) < 10, "the command keeps running"
+            await usual(nodes)
+
+        monkeypatch.setattr(store, "_store", overtaken)
+        monkeypatch.setattr(atomic, "begin_bulk", lambda tx, _: begin_bulk(tx, ["out"]))
+        with pytest.raises(RedisError, match=r"^LOADING"):
+            await ask("ZUNIONSTORE out 1 z")
+        assert await ask("EXISTS out") == 0
 
 
 async def test_a_writer_waits_for_a_lock_beyond_the_clients_timeout() -> None:
