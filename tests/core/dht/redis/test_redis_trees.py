@@ -20,6 +20,7 @@ from agi.core.dht.parts.redis_trees import HEADS, nodes_under
 from agi.core.dht.protocol.access import Permissions
 from agi.core.dht.redis import read
 from agi.core.dht.redis.commands.dispatch import run
+from agi.core.dht.redis.datatypes import sorted_sets
 from agi.core.dht.redis.engine import atomic, executor, trees
 from agi.core.dht.redis.engine.endpoints import KNOWS_PREFIX, PREFIX, TREES
 from agi.core.dht.redis.engine.executor import Executor
@@ -157,6 +158,20 @@ def test_a_pop_does_not_revisit_what_its_transaction_has_changed() -> None:
         nodes.run(perform, held, "ZADD", [b"ZADD", b"z", b"5000", b"new%d" % number])
         assert nodes.run(perform, held, "ZPOPMIN", [b"ZPOPMIN", b"z"]) == [b"%05d" % number, number]
     assert buffer.visited < len(buffer)
+
+
+def test_a_transaction_sorts_a_small_sorted_set_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A set that a script or transaction creates keeps its small form until the commit, however much it grows."""
+    ranked, sorts = sorted_sets.ranked, []
+    monkeypatch.setattr(sorted_sets, "ranked", lambda held: sorts.append(len(held)) or ranked(held))
+    held = LoadedKeys(0, "", {"z": Item()})
+    for turn in range(100):
+        for text, expected in (
+            (f"ZADD z 0 low 1 gone 2 gone {turn} m{turn}", 3), ("ZREM z gone gone absent", 1),
+            (f"ZINCRBY z 1 m{turn}", turn + 1), ("ZPOPMIN z", [b"low", 0]), (f"ZRANK z m{turn}", turn),
+        ):  # fmt: skip
+            assert perform(held, text.split()[0], text.encode().split()) == expected
+    assert sorts == [2]
 
 
 @pytest.mark.usefixtures("tiny")

@@ -50,9 +50,9 @@ def hsetnx(item: Item, now: int, field: bytes, value: bytes) -> Any:
     return 0 if field in item.get(dict) else hset(item, now, field, value)
 
 
-def of_mapping(kind: type[dict[bytes, Any]], one: str, many: str, length: str, some: str, remove: str) -> Run:
-    """Registers five commands that work alike for hashes and sorted sets, such as HGET, HMGET, HLEN, HRANDFIELD and
-    HDEL. Returns the handler of the last, which removes members."""
+def of_mapping(kind: type[dict[bytes, Any]], one: str, many: str, length: str, some: str) -> Run:
+    """Registers four commands that work alike for hashes and sorted sets, such as HGET, HMGET, HLEN and HRANDFIELD.
+    Returns the handler of a fifth, which removes members."""
 
     def pick(item: Item, now: int, *words: bytes) -> Any:
         count = integer(words[0]) if words else 1
@@ -74,10 +74,10 @@ def of_mapping(kind: type[dict[bytes, Any]], one: str, many: str, length: str, s
     register_query(many, -3, kind, lambda held, *members: list(map(preload(held, members).get, members)))
     register_query(length, 2, kind, len)
     command(-2, name=some)(pick)
-    return command(-3, writes=True, name=remove)(run)
+    return run
 
 
-of_mapping(dict, "HGET", "HMGET", "HLEN", "HRANDFIELD", "HDEL")
+command(-3, writes=True, name="HDEL")(of_mapping(dict, "HGET", "HMGET", "HLEN", "HRANDFIELD"))
 
 
 # Copy, because later commands in a transaction may modify the hash.

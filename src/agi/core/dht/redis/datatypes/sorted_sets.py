@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
-from collections.abc import Callable
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Callable, Collection
 from operator import itemgetter
 from typing import Any, TypeAlias
 
@@ -14,6 +14,8 @@ from agi.core.dht.redis.model.values import Scores
 from agi.core.dht.redis.resp.replies import NO_LIST, NOT_POSITIVE, SYNTAX, Pairs, RedisError
 
 Entry: TypeAlias = tuple[float, bytes]
+RERANKED_MAX = 64
+"""A write of at most this many members updates the cached order of a small sorted set. A larger one discards it."""
 
 
 def ranked(held: dict[bytes, float]) -> list[Entry]:
@@ -43,7 +45,25 @@ Order: TypeAlias = _SortedList | LargeScores
 
 def _order(item: Item) -> Order:
     held = item.get(Scores)
-    return held if isinstance(held, LargeScores) else _SortedList(ranked(held))
+    if isinstance(held, LargeScores):
+        return held
+    if item.ranked is None:
+        item.ranked = ranked(held)
+    return _SortedList(item.ranked)
+
+
+def _keeping_order(item: Item, members: Collection[bytes], write: Callable[[], Any]) -> Any:
+    """Runs a write that changes only these members, and updates the cached order instead of sorting again."""
+    order, item.ranked = item.ranked, None
+    if order is None or len(members) > RERANKED_MAX or type(held := item.value) is not Scores:
+        return write()
+    for member in held.keys() & members:
+        del order[bisect_left(order, (held[member], member))]
+    reply = write()
+    for member in held.keys() & members:
+        insort(order, (held[member], member))
+    item.ranked = order
+    return reply
 
 
 def _entries(order: Order, ranks: range) -> list[Entry]:
@@ -73,7 +93,11 @@ def zadd(item: Item, now: int, *words: bytes) -> Any:
     if b"INCR" in found and len(pairs) > 2:
         raise RedisError("ERR INCR option supports a single increment-element pair")
     given = [(floating(score), member) for score, member in zip(pairs[::2], pairs[1::2], strict=True)]
-    held: Scores = preload(item.get(Scores), pairs[1::2])
+    return _keeping_order(item, pairs[1::2], lambda: _add(item, given, found))
+
+
+def _add(item: Item, given: list[Entry], found: set[bytes]) -> Any:
+    held: Scores = preload(item.get(Scores), (member for _, member in given))
     added, changed, result = 0, 0, None
     for score, member in given:
         old = held.get(member)
@@ -96,7 +120,12 @@ def zincrby(item: Item, now: int, by: bytes, member: bytes) -> Any:
     return zadd(item, now, b"INCR", by, member)
 
 
-zrem = of_mapping(Scores, "ZSCORE", "ZMSCORE", "ZCARD", "ZRANDMEMBER", "ZREM")
+_remove = of_mapping(Scores, "ZSCORE", "ZMSCORE", "ZCARD", "ZRANDMEMBER")
+
+
+@command(-3, writes=True)
+def zrem(item: Item, now: int, *members: bytes) -> Any:
+    return _keeping_order(item, members, lambda: _remove(item, now, *members))
 
 
 def _register_rank(name: str, last_first: bool) -> None:

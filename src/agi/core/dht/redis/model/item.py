@@ -24,18 +24,20 @@ class Until(int):
 
 
 class Item:
-    """A key's value and expiry. `expires` is in milliseconds since the Unix epoch, or 0 for no expiry."""
+    """A key's value and expiry. `expires` is in milliseconds since the Unix epoch, or 0 for no expiry. `ranked` caches
+    the order of a small sorted set, for the later commands of a script or transaction."""
 
-    __slots__ = ("changed", "expires", "value")
+    __slots__ = ("changed", "expires", "ranked", "value")
 
     def __init__(self, value: Value = None, expires: int = 0) -> None:
         self.value, self.expires, self.changed = value, expires, False
+        self.ranked: list[tuple[float, bytes]] | None = None
 
     def put(self, value: Any, expires: int | None = None) -> None:
         """Sets the value. `expires=None` keeps the expiry. An empty collection deletes the key."""
         self.value = value if type(value) is bytes or value else None
         self.expires = 0 if self.value is None else self.expires if expires is None else expires
-        self.changed = True
+        self.changed, self.ranked = True, None
 
     def get(self, kind: type) -> Any:
         """Returns the value, or an empty value of this type if the key is absent. Raises WRONG_TYPE."""
