@@ -146,7 +146,7 @@ MUTANTS = (
         seed=59,
     ),
     Mutant(
-        "hint-of-failure", "D3: a failed write leaves no hint", bugs.hint_of_a_failed_write, Profile.NETWORK, seed=50
+        "hint-of-failure", "D3: a failed write leaves no hint", bugs.hint_of_a_failed_write, Profile.NETWORK, seed=8
     ),
     Mutant(
         "ttl-dropped", "a record is repaired whole, with its TTL", bugs.ttl_dropped_in_repair, Profile.CHAOS, seed=3
