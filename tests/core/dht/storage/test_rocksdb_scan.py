@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import random
-from itertools import accumulate, cycle, islice
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from itertools import accumulate, cycle, islice, product
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -13,6 +15,7 @@ from agi.core.dht.protocol.record import HEADER, pack
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.storage.rocksdb import scan
+from agi.core.dht.storage.rocksdb.engine import KEYS
 from agi.core.dht.storage.rocksdb.library import Rdict, ReadOptions
 from agi.core.dht.storage.rocksdb.scan import walk
 from agi.core.dht.storage.rocksdb.store import RocksStore
@@ -132,3 +135,51 @@ async def test_a_scan_does_not_skip_the_purged_keys_beyond_its_range(
         assert await store.list_keys(key, end, 9) == [key]
     finally:
         await store.close()
+
+
+@asynccontextmanager
+async def _purged(folder: Path, count: int, kept: list[bytes]) -> AsyncIterator[RocksStore]:
+    """A store that had `count` two-byte keys, of which only `kept` remain."""
+    store = RocksStore(folder, token_bytes("xxh3"))
+    await store.open()
+    try:
+        records = {key: pack(key, b"", 1 << 40, 1) for key in (number.to_bytes(2) for number in range(count))}
+        store.write(RecordBatch(records, list(records)))
+        store.write(RecordBatch(purges=[key for key in records if key not in kept]))
+        yield store
+    finally:
+        await store.close()
+
+
+@pytest.mark.parametrize("live", [(), (2000,), (2000, 2001, 2002)])
+async def test_a_reverse_scan_does_not_skip_the_purged_keys_below_its_range(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, live: tuple[int, ...]
+) -> None:
+    def limited(options: ReadOptions | None) -> ReadOptions:
+        options = options or ReadOptions()
+        options.set_max_skippable_internal_keys(50)  # The scan fails if it insists on skipping more.
+        return options
+
+    keys = [number.to_bytes(2) for number in live]
+    async with _purged(tmp_path, 2010, keys) as store:
+        engine = store._open_engine()
+        family = Mock()
+        family.items = lambda read_opt=None, **where: engine.db.get_column_family(KEYS).items(
+            read_opt=limited(read_opt), **where
+        )
+        family.iter = lambda options=None: engine.db.get_column_family(KEYS).iter(limited(options))
+        with monkeypatch.context() as patch:
+            patch.setattr(engine, "keys", family)
+            page = await store.scan((1995).to_bytes(2), (2005).to_bytes(2), 9, 999, reverse=True)
+        assert ([key for key, _ in page.items], page.complete) == (keys[::-1], True)
+
+
+async def test_a_reverse_scan_crosses_the_purged_keys_within_its_range(tmp_path: Path) -> None:
+    run = 2 * scan.SKIPPED_MAX
+    keys = [number.to_bytes(2) for number in (0, run, run + 1, 2 * run, 3 * run)]
+    async with _purged(tmp_path, 4 * run, keys) as store:
+        bounds = [b"", *keys, *(key + b"\0" for key in keys)]
+        for start, end in product(bounds, [*bounds[1:], None]):
+            page = await store.scan(start, end, 9, 999, reverse=True)
+            wanted = [key for key in reversed(keys) if start <= key and (end is None or key < end)]
+            assert ([key for key, _ in page.items], page.complete) == (wanted, True)
