@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import heapq
 import random
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -10,7 +12,7 @@ from hypothesis import strategies as st
 
 from agi.core.dht.protocol.consensus import Intent, State, ballot, register_of, unvoted
 from agi.core.dht.protocol.record import CUT, FLAGS, HEADER, TOMBSTONE, pack, shrink
-from agi.core.dht.watch.reconcile import EXPIRED_AGAIN_MS, SETTLE_S, Reconciler
+from agi.core.dht.watch.reconcile import EXPIRED_AGAIN_MS, READ_KEYS, SETTLE_S, Reconciler
 
 KEY = b"k"
 NODES = ("a", "b", "c")
@@ -169,6 +171,36 @@ def test_expiry_reads_are_rescheduled_after_a_fast_clock_is_corrected(told: Told
     assert told.reconciler.to_read(9) == [], "it has not expired yet"
     told.reconciler.expired(10_000, 2.0)
     assert told.reconciler.to_read(9) == [KEY]
+
+
+def test_expired_key_that_awaits_its_read_is_rescheduled_ever_less_often(
+    told: Told, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    record = _put(1, expires_ms=10_000)
+    told.report("ab", record)
+    monkeypatch.setattr(heapq, "heappush", pushes := Mock(wraps=heapq.heappush))
+    for turn in range(100):
+        told.reconciler.expired(10_000 + turn * EXPIRED_AGAIN_MS, 0.0)
+    assert pushes.call_count == 8 and told.reconciler.to_read(0) == [KEY]
+    told.reconciler.settled(KEY, record, 1.0)
+    told.reconciler.expired(10_000 + 200 * EXPIRED_AGAIN_MS, 2.0)
+    assert told.reconciler.to_read(2) == [KEY], "it was still live"
+
+
+def test_a_backlog_of_reads_is_not_checked_whole_after_each_of_them(
+    told: Told, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reconciler, count = told.reconciler, 20 * READ_KEYS
+    for key in map(b"%d".__mod__, range(count)):
+        reconciler.report("a", key, pack(key, b"", 1, 7), 0.0)
+    pending = reconciler.pending()
+    monkeypatch.setattr(reconciler, "is_open", checks := Mock(wraps=reconciler.is_open))
+    while keys := reconciler.to_read(1.0):
+        assert reconciler.any_open(pending, 0.5)
+        for key in keys:
+            reconciler.settled(key, pack(key, b"", 1, 7), 1.0)
+    assert not reconciler.any_open(pending, 0.5) and len(told.events) == count
+    assert checks.call_count <= 2 * count
 
 
 def test_deleted_keys_are_forgotten(told: Told) -> None:

@@ -32,6 +32,7 @@ from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.watch import subscriptions as following
 from agi.core.dht.watch.feeds import FeedPace
 from agi.core.dht.watch.reader import Watch
+from agi.core.dht.watch.reconcile import READ_KEYS
 from agi.core.dht.watch.subscriptions import WatchIntervals
 
 
@@ -102,6 +103,24 @@ async def test_expired_value_is_reported_as_deleted(cluster: Cluster) -> None:
         await _beginning(watch)
         await client.put("service:a", b"here", ttl_seconds=0.3)
         assert [(await watch.next(10)).value for _ in range(2)] == [b"here", None]
+
+
+async def test_a_backlog_of_reads_does_not_wait_for_the_timer(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = await cluster.client()
+    keys = [f"k{number}" for number in range(4 * READ_KEYS)]
+    await client.put_many(dict.fromkeys(keys, b""), consistency="ALL")
+    async with client.copy("k") as copy:
+        (subscription,) = client._core.live().watch_manager._ranges.values()
+        monkeypatch.setattr(subscription, "tick", lambda now: None)
+        monkeypatch.setattr(subscription, "take_changes", lambda node, message: None)
+        monkeypatch.setattr(following, "READ_TIMEOUT_S", 30.0)
+        await until(lambda: not subscription.reading)
+        await client.delete_many(keys)
+        subscription.reconciler.due.update(dict.fromkeys(map(str.encode, keys), 0.0))  # As when they expire.
+        subscription.settle(subscription._owner.clock.monotonic())
+        await until(lambda: not copy)
 
 
 async def test_copy_stays_up_to_date(cluster: Cluster) -> None:

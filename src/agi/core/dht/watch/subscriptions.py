@@ -41,7 +41,7 @@ from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.transport.base import Link
 from agi.core.dht.types import Consistency
 from agi.core.dht.watch.ranges import of_key
-from agi.core.dht.watch.reconcile import Reconciler, Sets
+from agi.core.dht.watch.reconcile import READ_KEYS, Reconciler, Sets
 
 WATCHES_MAX = 1024
 ASK_AGAIN_S = 0.3
@@ -212,7 +212,7 @@ class Subscription:
         self._owner = owner
         self._timeout_s = timeout_s
         self._progress_at = owner.clock.monotonic()
-        self._open: set[bytes] | None = None
+        self._open: list[bytes] | None = None
         """Keys whose reported changes must be confirmed before all writes up to `_until` count as delivered."""
         self._open_at = self._until = 0.0
         self._stopped = False
@@ -284,7 +284,7 @@ class Subscription:
         self._advance(now)
         if not self.begun:
             self._check_progress(self._owner.spare(len(nodes)), now)
-        self._settle(now)
+        self.settle(now)
 
     def _check_feed(
         self, name: str, node: FollowedNode, feed: Feed, now: float, check_s: float, needed_since: float
@@ -377,11 +377,8 @@ class Subscription:
             until = proven[min(self._owner.spare(len(proven)), len(proven) - 1)]
             if until > self.delivered_until and (until >= self.wanted or not self.begun):
                 self.reconciler.recheck(now)
-                self._open, self._open_at, self._until = {*self.reconciler.heard, *self.reconciler.due}, now, until
-        if self._open is None:
-            return
-        self._open = {key for key in self._open if self.reconciler.is_open(key, self._open_at)}
-        if self._open:
+                self._open, self._open_at, self._until = self.reconciler.pending(), now, until
+        if self._open is None or self.reconciler.any_open(self._open, self._open_at):
             return
         self._open, self.delivered_until = None, self._until
         begins, self.begun = not self.begun, True
@@ -458,7 +455,7 @@ class Subscription:
             self._confirm(node.node_id, feed)
         else:
             feed.due_at = min(feed.due_at, now + self._owner.intervals.took_s)
-        self._settle(now)
+        self.settle(now)
 
     def _take_batch(self, name: str, batch: Changes, now: float) -> None:
         reconciler, sure = self.reconciler, self._owner.view.is_at(batch.epoch)
@@ -469,7 +466,7 @@ class Subscription:
 
     # --- quorum reads and timers
 
-    def _settle(self, now: float) -> None:
+    def settle(self, now: float) -> None:
         """Starts the quorum reads that are due for unconfirmed or expired keys, and forgets old deletions."""
         reconciler, owner = self.reconciler, self._owner
         if reconciler.next_expiry_ms < inf:
@@ -689,6 +686,8 @@ class WatchManager:
                 subscription.reconciler.failed(key, now)
         self.wake(subscription)
         subscription.continue_catch_up(now)
+        if len(keys) + len(subscription.reconciler.due) > READ_KEYS and subscription.id in self._ranges:
+            subscription.settle(now)  # One read per tick would work off a backlog at only 5,000 keys per second.
         return True
 
     def _give_up(self, number: int, now: float) -> None:
