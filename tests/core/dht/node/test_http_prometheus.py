@@ -310,7 +310,8 @@ async def test_an_unresponsive_store_is_reported() -> None:
 async def test_membership_change_metrics() -> None:
     async with Cluster(3) as cluster:
         for i in range(20):
-            cluster.plant(0, f"k{i}", b"v", at_ms=1)
+            for at in (0, 1):  # The joiner reads from any two of the three.
+                cluster.plant(at, f"k{i}", b"v", at_ms=1)
         before = await _scrape(cluster.node(0))
         end = cluster.rule(
             lambda src, dst, m: LOST if isinstance(m, ArcListReply | ArcSumsReply) and dst != "n3" else None
