@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
+from unittest import mock
 
 import grpc
 import pytest
@@ -13,6 +14,7 @@ from cluster import LOST, Cluster
 from grpc import aio
 
 from agi.core.dht.errors import DHTError
+from agi.core.dht.node.grpc.messages import ServiceCall
 from agi.core.dht.node.grpc.service import Service
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.proto import dht_pb2 as pb
@@ -117,6 +119,17 @@ async def failure(call: Awaitable[Any]) -> tuple[grpc.StatusCode, pb.ErrorDetail
     detail = pb.ErrorDetail.FromString(details[0])
     assert detail.message and detail.message in str(caught.value.details())
     return caught.value.code(), detail
+
+
+async def timed_out(call: Awaitable[Any]) -> tuple[grpc.StatusCode, pb.ErrorDetail]:
+    """Like `failure`, for a call that runs into its deadline. Only the service sees a short one, so that its reply does
+    not race the caller's timer on a busy machine."""
+
+    def hurried(request: Any, number: int, _left_ms: float, *more: Any) -> ServiceCall:
+        return ServiceCall(request, number, 600, *more)
+
+    with mock.patch("agi.core.dht.node.grpc.service.ServiceCall", hurried):
+        return await failure(call)
 
 
 def lose(*kinds: type[Message]) -> Callable[[str, str, Message], Any]:

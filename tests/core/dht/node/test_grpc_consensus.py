@@ -8,7 +8,20 @@ from typing import Any
 import grpc
 import pytest
 from cluster import LOST, Cluster, until
-from served import FAILED, INVALID, PATIENT_S, UNAVAILABLE, UNKNOWN, Served, entry_of, failure, lose, serving, stored
+from served import (
+    FAILED,
+    INVALID,
+    PATIENT_S,
+    UNAVAILABLE,
+    UNKNOWN,
+    Served,
+    entry_of,
+    failure,
+    lose,
+    serving,
+    stored,
+    timed_out,
+)
 
 from agi.core.dht.errors import FenceRejected, OlderNode, VersionConflict
 from agi.core.dht.proto import dht_pb2 as pb
@@ -112,7 +125,7 @@ async def test_a_write_with_unknown_outcome_does_not_run_again_on_retry() -> Non
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
         heal = cluster.rule(lose(ReplicaWrite))
         pair: dict[str, Any] = {"client_id": "alice", "sequence": 1}
-        assert (await failure(served.put("k", timeout=0.5, **pair)))[1].code == 40
+        assert (await timed_out(served.put("k", **pair)))[1].code == 40
         heal()
         version = await served.put("k", b"newer")
         status, detail = await failure(served.put("k", **pair))
@@ -334,14 +347,14 @@ async def test_a_retry_resolves_an_unknown_outcome() -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
         pair: dict[str, Any] = {"client_id": "alice", "sequence": 1}
         heal = cluster.rule(lose(RegisterAccept))
-        status, detail = await failure(served.add("n", timeout=0.6, **pair))
+        status, detail = await timed_out(served.add("n", **pair))
         assert (status, detail.code) == (UNKNOWN, 40)
         heal()
         assert await served.add("n", **pair) == 1
         assert (await served.get("n")).record.value == b"1"
         heal = cluster.rule(lose(RegisterAccept))
         pair["sequence"] = 2
-        assert (await failure(served.add("n", timeout=0.6, **pair)))[1].code == 40
+        assert (await timed_out(served.add("n", **pair)))[1].code == 40
         heal()
         await asyncio.gather(*(served.add("n") for _ in range(WINDOW)))
         # It took effect, but the value no longer shows that.
@@ -354,7 +367,7 @@ async def test_an_operation_proven_ineffective_is_no_longer_a_retry() -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served, serving(cluster.node(1)) as other:
         pair: dict[str, Any] = {"client_id": "alice", "sequence": 1}
         heal = cluster.rule(lose(RegisterAccept))
-        assert (await failure(served.swap("k", None, b"1", timeout=0.6, **pair)))[1].code == 40
+        assert (await timed_out(served.swap("k", None, b"1", **pair)))[1].code == 40
         heal()
         heal = cluster.rule(lambda src, dst, m: LOST if isinstance(m, RegisterPrepare) and dst == "n0" else None)
         version = await other.swap("k", None, b"2")  # The deciding nodes never saw the first attempt.
@@ -370,7 +383,7 @@ async def test_an_operation_proven_ineffective_is_no_longer_a_retry() -> None:
 async def test_without_a_quorum_an_operation_fails_in_time_and_changes_nothing() -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
         heal = cluster.rule(lose(RegisterPromises))
-        status, detail = await failure(served.add("n", timeout=0.6))
+        status, detail = await timed_out(served.add("n"))
         assert (status, detail.code, detail.needed, detail.answered) == (UNAVAILABLE, 30, 2, 1) and detail.retryable
         heal()
         assert not (await served.get("n")).found
@@ -509,7 +522,7 @@ async def test_a_rejected_fence_proves_that_no_earlier_attempt_took_effect(
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served, serving(cluster.node(1)) as other:
         late: dict[str, Any] = {"client_id": "alice", "sequence": 1, "fence": fence(5, lock)}
         heal = cluster.rule(lose(RegisterAccept))
-        assert (await failure(served.put("k", b"1", timeout=0.6, **late)))[1].code == 40
+        assert (await timed_out(served.put("k", b"1", **late)))[1].code == 40
         heal()
         heal = cluster.rule(lambda src, dst, m: LOST if isinstance(m, RegisterPrepare) and dst == "n0" else None)
         await other.put("k", b"2", fence=fence(9))  # The deciding nodes never saw the first attempt.
@@ -536,11 +549,11 @@ async def test_a_get_with_a_fence_that_fails_may_be_repeated(
         assert (status, detail.code, detail.retryable) == (UNAVAILABLE, 31, True)
         node.stopping = False
         heal = cluster.rule(lose(lost))
-        status, detail = await failure(served.get("k", timeout=0.6, fence=fence(1)))
+        status, detail = await timed_out(served.get("k", fence=fence(1)))
         assert (status, detail.code, detail.retryable) == ending
         with monkeypatch.context() as patch:
             patch.setattr(node.coordinator, "advance", lambda now: None)
-            status, detail = await failure(served.get("k", timeout=0.6, fence=fence(1)))
+            status, detail = await timed_out(served.get("k", fence=fence(1)))
             assert (status, detail.code, detail.message) == (
                 UNKNOWN,
                 40,

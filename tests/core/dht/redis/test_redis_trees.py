@@ -24,6 +24,7 @@ from agi.core.dht.redis.datatypes import sorted_sets
 from agi.core.dht.redis.engine import atomic, executor, trees
 from agi.core.dht.redis.engine.endpoints import KNOWS_PREFIX, PREFIX, TREES
 from agi.core.dht.redis.engine.executor import Executor
+from agi.core.dht.redis.lua import runner
 from agi.core.dht.redis.model import tree
 from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, ChunksMissing
 from agi.core.dht.redis.model.item import Item
@@ -245,7 +246,9 @@ async def test_edge_cases_of_ranges_duplicates_and_recreated_keys() -> None:
             assert await ask(command) == expected, command[:50]
 
 
-async def test_a_script_moves_as_many_members_as_lua_can_unpack() -> None:
+async def test_a_script_moves_as_many_members_as_lua_can_unpack(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module, name in ((executor, "STEP_S"), (atomic, "STEP_S"), (runner, "SCRIPT_S")):
+        monkeypatch.setattr(module, name, 60.0)  # The Lua worker runs in real time.
     script = b"""
         local ids = redis.call('hkeys', ARGV[1])
         redis.call('sadd', ARGV[2], unpack(ids))
