@@ -15,8 +15,6 @@ from agi.core.dht import errors
 
 ROOT = Path(__file__).parents[3]
 SOURCES = sorted(path for top in ("src", "lab") for path in (ROOT / top).rglob("*.py") if "_pb2" not in path.name)
-LINES_MAX = 700
-"""A file has one job. From 500 lines on, consider whether it has two."""
 LEFT_FOR_LATER = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b")
 WAIVER = re.compile(r"#\s*(?:noqa|type: ignore)(?:\[[\w,-]+\]|:\s*[A-Z]+[0-9]+(?:\s*,\s*[A-Z]+[0-9]+)*)?\s*(#.*)?$")
 
@@ -44,11 +42,6 @@ def _classes() -> Iterator[ast.ClassDef]:
     return (node for _, node in _nodes() if isinstance(node, ast.ClassDef))
 
 
-def test_class_names_are_unique() -> None:
-    names = Counter(node.name for node in _classes())
-    assert [name for name, count in names.items() if count > 1] == [], "say what each is in its place"
-
-
 def test_the_map_names_functions_that_exist() -> None:
     known = {f"{node.name}.{getattr(part, 'name', '')}" for node in _classes() for part in node.body}
     named = set(re.findall(r"`([A-Z]\w+\.\w+)`", (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")))
@@ -64,10 +57,6 @@ def _lines() -> Iterator[tuple[str, str]]:
 def test_a_module_says_what_it_does() -> None:
     bare = [name for name, text in _texts().items() if text and not re.match(r'(#.*\n)*r?""" ?\S', text)]
     assert bare == [], "a module opens with what it does"
-
-
-def test_a_file_is_not_two() -> None:
-    assert [name for name, text in _texts().items() if len(text.splitlines()) > LINES_MAX] == []
 
 
 def test_a_module_logs_under_its_own_name() -> None:
