@@ -26,6 +26,7 @@ from agi.core.dht.errors import (
     OutcomeUnknown,
     Overloaded,
     StaleEpoch,
+    StorageCorrupt,
     StorageFull,
     Unavailable,
 )
@@ -33,6 +34,19 @@ from agi.core.dht.protocol.consensus import is_register
 
 NOT_STORED = frozenset(kind.code for kind in (AccessDenied, ClockSkew, NotReady, Overloaded, StaleEpoch, StorageFull))
 """Error codes which prove that the replica did not store the write (D3)."""
+SPLIT_BYTES = 16 * 1024
+"""A replica that has no room for less than this is full, whichever keys it is asked to store."""
+
+
+def may_blame_one_key(error: DHTError | None, size: int = 0) -> bool:
+    """Whether a replica may have failed a whole request, with `size` bytes of records, because one key is damaged or
+    too large. The coordinator then retries each half separately, until only such keys fail."""
+    return isinstance(error, StorageCorrupt) or (isinstance(error, StorageFull) and size >= SPLIT_BYTES)
+
+
+def halves(count: int) -> list[slice]:
+    """Splits a batch of `count` keys in two. A single key stays whole."""
+    return [slice(0, count // 2), slice(count // 2, count)] if count > 1 else [slice(0, 1)]
 
 
 class Written(NamedTuple):
