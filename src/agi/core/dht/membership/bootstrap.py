@@ -42,24 +42,29 @@ POD_ADVICE = (
 )
 
 
-def create_bootstrap(node: NodeBase, vote: Topology | None, restored: Topology | None) -> Bootstrap:
-    """Builds the state machine with which this node forms or joins a cluster, from the node's configuration.
-
-    `vote` is the first topology that the node voted for before a restart, if any. `restored` is the original cluster's
-    topology, if the node's data was restored from a backup.
-    """
+async def create_bootstrap(node: NodeBase, vote: Topology | None) -> Bootstrap:
+    """Builds the state machine with which this node forms or joins a cluster, from its configuration and its data
+    directory. `vote` is the first topology that the node voted for before a restart, if any."""
     config, cluster = node.config, node.config.cluster
     if cluster.force_start_without:
         _log.critical("forced_start", without=cluster.force_start_without)
+    me = Member(
+        node.node_id, node.identity.disk_id, node.address, config.node.weight, config.node.rack, config.node.zone
+    )
+
+    def first(members: list[Member]) -> Topology:
+        ring = config.ring
+        return Topology.first(cluster.name, config.replication.factor, ring.virtual_nodes, ring.hash_algorithm, members)
+
+    restored = await node.ledger.restored.load()
+    if await node.ledger.whole_snapshot():
+        # It is the copy of a cluster of one. Version 0.8.0 may have let it vote for a larger cluster.
+        restored, vote = first([me]), None
     return Bootstrap(
-        Member(
-            node.node_id, node.identity.disk_id, node.address, config.node.weight, config.node.rack, config.node.zone
-        ),
+        me,
         cluster.bootstrap_nodes,
         cluster.force_start_without,
-        lambda members: Topology.first(
-            cluster.name, config.replication.factor, config.ring.virtual_nodes, config.ring.hash_algorithm, members
-        ),
+        first,
         vote,
         cluster.replaces,
         cluster.expected_nodes,
@@ -94,6 +99,8 @@ class Bootstrapper:
         self._loop = asyncio.get_running_loop()
         self._began = self._loop.time()
         self._admitted: Topology | None = None
+        self._restoring = ""
+        """The unfinished restore of the member whose topology this node adopts, if any."""
         self._polling: asyncio.Timeout | None = None
         self._found: Topology | None = None
         """The newest topology of the running cluster that this node is joining."""
@@ -108,7 +115,7 @@ class Bootstrapper:
         topology = unpack(hello.topology)
         mine = topology.by_id.get(self._node.node_id)
         if mine is not None and mine.disk_id == self._node.identity.disk_id:
-            self._admitted = topology
+            self._admitted, self._restoring = topology, hello.restoring
             if self._polling is not None:
                 self._polling.reschedule(self._loop.time())
 
@@ -132,6 +139,7 @@ class Bootstrapper:
             try:
                 topology = self._admitted or await self._unless_admitted(self._round()) or self._admitted
                 if topology is not None:
+                    await self._inherit_restore()
                     addresses = [*self.core.addresses, *(member.address for member in topology.members)]
                     await self._node.ledger.store_topology(topology, sorted(set(addresses)))
                     return topology
@@ -139,6 +147,16 @@ class Bootstrapper:
                 self._say(named(error))
             await self._unless_admitted(asyncio.sleep(interval_s * (0.5 + self._node.rng.random())))
             interval_s = min(ASK_INTERVAL_MAX_S, interval_s * 1.2)
+
+    async def _inherit_restore(self) -> None:
+        """Stores whether the cluster is in the middle of a restore, so that this node does not serve half of it (B7).
+        It comes before the topology, which makes the node a member after a crash."""
+        state = self._node.ledger.restore_state
+        _, finished = await state.load() or ("", True)
+        if self._restoring:
+            await state.store((self._restoring, False))
+        elif not finished and await self._node.ledger.restored.load() is None:  # It is left from an aborted join.
+            await state.forget()
 
     async def _round(self) -> Topology | None:
         await asyncio.gather(*(self._look_up(entry) for entry in self.core.addresses))
@@ -158,6 +176,7 @@ class Bootstrapper:
                             self._found = found
                     continue
                 if adopted is not None:
+                    self._restoring = answer.restoring
                     return adopted.topology
             else:
                 silent = isinstance(answer, ConnectFailed | LinkClosed)

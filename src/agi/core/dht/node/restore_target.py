@@ -70,7 +70,8 @@ class RestoreTarget:
 
     def _check_topology(self, digest: str) -> None:
         topology = self._node.known_topology
-        if topology.digest != digest or topology.in_transition:
+        # A joiner learns of the restore from a Hello, which may already carry the next topology.
+        if topology.digest != digest or topology.in_transition or self._node.adopting is not None:
             raise Unavailable("the membership is changing")
 
     def _check_begun(self, name: str) -> None:

@@ -243,6 +243,11 @@ class Bootstrap:
                 f"{self._me.address}, which this node advertises, reaches {_listed(sorted(others))} too: give each "
                 "node an address of its own with --advertise"
             )
+        if self._hellos and self._restored is not None and len(self._restored.members) == 1:
+            return _refused(
+                "this node was restored with all data of a cluster, so it must first start alone: run "
+                "`agi-dht serve` without --peers, and the other nodes then join it"
+            )
         if strangers := [hello.name for hello in self._hellos.values() if hello.restored != self.restored]:
             empty = strangers[0] if self.restored else self._me.node_id
             return _refused(
@@ -386,7 +391,7 @@ class Bootstrap:
         if self._restored is not None and (mine is None or mine.disk_id != self._me.disk_id):
             raise ClusterError(
                 f"cannot restore the backup: {address} belongs to a running cluster, so remove it from the restored "
-                "nodes' peer lists"
+                "nodes' peer lists. To add a node to that cluster, run `agi-dht serve` on an empty directory"
             )
         if mine is None or (mine.disk_id != self._me.disk_id and self._replaces == mine.node_id):
             self._found[address] = topology.origin

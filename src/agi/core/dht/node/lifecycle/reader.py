@@ -69,8 +69,8 @@ class DirectoryReader:
             cleanup.push_async_callback(store.close)
             ledger = Ledger(store)
             topology = await ledger.topology.load()
-            if topology is None and not await ledger.owner() and await ledger.restore_state.load():
-                return self._node(defaults, "restored", "127.0.0.1:1")  # It forms its cluster in memory.
+            if await ledger.whole_snapshot():  # It forms its cluster in memory.
+                return self._node(defaults, await ledger.owner() or "restored", "127.0.0.1:1")
             if topology is None:
                 raise FolderUnusable(f"{folder} is not initialized yet: open it once without read_only")
             if topology.hash_algorithm == algorithm:
