@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from agi.core.dht.observability import background_writer as module
-from agi.core.dht.observability import log_rotation
+from agi.core.dht.observability import log_rotation, logs
 from agi.core.dht.observability.background_writer import TEXTS_MAX, TextStream, Writer
 
 WAIT_S = 20.0
@@ -132,3 +132,21 @@ def test_the_old_file_is_used_if_its_directory_is_gone(tmp_path: Path, monkeypat
     for _ in range(3):
         _say(writer, b"1")
     assert (moved / "node.log").read_bytes() == b"111" and not folder.exists()
+
+
+def test_the_nodes_own_log_keeps_its_newest_lines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    log = tmp_path / "dht.log"
+    writer = _logs_to(tmp_path / "before.log")
+    monkeypatch.setattr(logs, "_writer", writer)
+    monkeypatch.setattr(logs, "LOG_BYTES_MAX", 1000)
+    stderr = os.dup(2)
+    try:
+        logs.log_to(log)
+    finally:
+        os.dup2(stderr, 2)
+        os.close(stderr)
+    lines = [b"line %d\n" % number for number in range(600)]
+    for end in range(50, len(lines) + 1, 50):
+        _say(writer, b"".join(lines[end - 50 : end]))
+        kept = log.read_bytes().splitlines(keepends=True)
+        assert kept == lines[end - len(kept) : end] and len(kept) >= 50 and log.stat().st_size <= 1000

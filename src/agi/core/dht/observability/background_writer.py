@@ -71,11 +71,12 @@ class Writer:
         self._texts.put(written)
         return written.wait(timeout_s)
 
-    def redirect(self, descriptor: int) -> None:
-        """Flushes the queued output, and sends later output to another file."""
+    def redirect(self, descriptor: int, bytes_max: int = 0) -> None:
+        """Flushes the queued output, and sends later output to another file, of at most `bytes_max` unless that is
+        0."""
         self.flush()
         os.dup2(descriptor, self._descriptor, inheritable=False)
-        self.file = MovedFile(self._descriptor)
+        self.file = MovedFile(self._descriptor, bytes_max)
 
     def _start(self) -> None:
         if not self._starting.acquire(blocking=False):
@@ -112,6 +113,7 @@ class Writer:
                 left = left[os.write(self._descriptor, left) :]
             except OSError:  # The disk is full, or the reader is gone or slow. This may be temporary.
                 _sleep(RETRY_S)
+        self.file.trim()
 
 
 def _sleep(seconds: float) -> None:

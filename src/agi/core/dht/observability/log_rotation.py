@@ -1,4 +1,4 @@
-"""Reopens the log file after it has been rotated.
+"""Reopens the log file after it has been rotated, and trims a log file that the node opened itself.
 
 Tools such as logrotate rename the file to which a shell or supervisor redirected stderr. Only this process can reopen
 it, because only it knows that it writes there.
@@ -17,18 +17,24 @@ from agi.core.dht import system
 LOOK_S = 1.0
 """How often to check whether the log file has been rotated. A missing file is created only on the second check, because
 logrotate may be about to create it."""
+LOG_BYTES_MAX = 1 << 20
+"""The size limit of a log file that no operator rotates, such as that of local mode."""
 
 
 class MovedFile:
     """Keeps a file descriptor writing to the same path when the log file there is renamed or deleted. It does nothing
     for pipes and terminals.
 
+    Args:
+        bytes_max: if not 0, the size above which `trim` drops the older lines.
+
     Attributes:
         check_now: set it to check for a rotation on the next write, and to create a missing file immediately.
     """
 
-    def __init__(self, descriptor: int) -> None:
+    def __init__(self, descriptor: int, bytes_max: int = 0) -> None:
         self._descriptor = descriptor
+        self._bytes_max = bytes_max
         self._path: Path | None = None
         self._check_at = 0.0
         self._missing = self.check_now = False
@@ -38,6 +44,23 @@ class MovedFile:
                 self._path = path
                 # Without O_APPEND, writing after a copytruncate rotation would leave a hole in the file.
                 system.set_append(descriptor)
+
+    def trim(self) -> None:
+        """Cuts a file that exceeds its limit to the newest lines that fill half of it. This is done in place, which
+        needs no free space, keeps the file's owner, and works on Windows while the file is open."""
+        if self._path is None or not self._bytes_max:
+            return
+        with contextlib.suppress(OSError):  # The next write retries.
+            written = os.fstat(self._descriptor)
+            if written.st_size <= self._bytes_max:
+                return
+            with self._path.open("r+b") as file:
+                if os.path.samestat(os.fstat(file.fileno()), written):
+                    file.seek(-(self._bytes_max // 2), os.SEEK_END)
+                    newest = file.read().partition(b"\n")[2]
+                    file.seek(0)
+                    file.write(newest)
+                    file.truncate()
 
     def follow(self) -> None:
         """Reopens the log file if it has been rotated. The descriptor then refers to the new file, and so do stdout and

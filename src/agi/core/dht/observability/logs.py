@@ -16,6 +16,7 @@ from pathlib import Path
 import structlog
 
 from agi.core.dht.observability.background_writer import TextStream, Writer
+from agi.core.dht.observability.log_rotation import LOG_BYTES_MAX
 from agi.core.dht.observability.rendering import Event, Renderer, render_console, render_json
 
 ANNOUNCE_AFTER_S = 0.2
@@ -99,10 +100,11 @@ def follow_moved_file() -> None:
 
 
 def log_to(path: str | Path) -> None:
-    """Appends stderr and all later log lines to another file, and closes the current one. Raises OSError."""
+    """Appends stderr and all later log lines to another file, and closes the current one. Beyond LOG_BYTES_MAX,
+    the file loses its oldest lines. Raises OSError."""
     with Path(path).open("ab") as file:
         if _writer is not None:
-            _writer.redirect(file.fileno())
+            _writer.redirect(file.fileno(), LOG_BYTES_MAX)
         os.dup2(file.fileno(), 2)
 
 
