@@ -120,6 +120,22 @@ def test_a_key_that_a_page_lacks_is_read(told: Told) -> None:
     assert told.reconciler.to_read(9) == [KEY]
 
 
+@pytest.mark.parametrize("confirmed_by", ["a read", "a second report", "a transaction's report"])
+def test_a_value_confirmed_after_its_deletion_was_omitted_is_read_again(told: Told, confirmed_by: str) -> None:
+    told.report("a", _put(1), 1.0)
+    told.reconciler.passed("b", (b"", b"z"), [], 3.0)
+    if confirmed_by == "a read":
+        told.reconciler.settled(KEY, _put(1), began=2.0)
+    else:
+        if confirmed_by == "a transaction's report":
+            intent = Intent(bytes(16), b"anchor", 0, 0, b"1")
+            told.report("c", register_of(KEY, ballot(1, 1), State(hold=intent)), 3.0)
+        told.report("c", _put(1), 4.0)
+    assert told.events == [(1, b"1")] and told.reconciler.to_read(9) == [KEY]
+    told.reconciler.settled(KEY, _gone(2), began=5.0)
+    assert told.events[-1] == (2, None) and told.reconciler.to_read(9) == []
+
+
 def test_register_is_delivered_by_its_votes(told: Told) -> None:
     def vote(number: int, version: int, value: bytes | None) -> bytes:
         return register_of(KEY, ballot(number, 1), State(version, value))

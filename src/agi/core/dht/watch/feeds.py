@@ -6,7 +6,8 @@ are sent. A key that changed a thousand times in the meantime is therefore sent 
 
 When the set overflows, the feed discards it and scans its range once instead. A feed that must send the initial state
 does the same. `ahead` lists the spans still to be scanned; changes there need no tracking, because the scan will reach
-them. Together, the set and these spans miss nothing and use bounded memory, however slow the client is.
+them. Together, the set and these spans miss nothing and use bounded memory, however slow the client is. The scan for
+the initial state skips deleted and expired records, so that its cost depends on the number of live keys.
 
 A feed outlives its link by `keep_s`, so a client that reconnects in time misses nothing.
 """
@@ -81,10 +82,19 @@ class WatchedReplica(Protocol):
     def unsettled(self) -> Collection[bytes]:
         """Returns the keys with writes that are accepted but not yet synced, so a scan may miss them."""
 
+    def shrunk_ms(self) -> int:
+        """Returns the time before which an expiry is final, whatever the reader's clock says (V4)."""
+
     async def scan(
         self, start: bytes, end: bytes, limit: int, bytes_max: int, done: Callable[[Page, WireError | None], None]
     ) -> None:
         """Reads a page of records in key order, tombstones included."""
+
+
+class LivePage(Protocol):
+    """A scan of one page that omits deleted and expired records (replica/live_scan.py)."""
+
+    async def scan(self, done: Callable[[Page, WireError | None], None]) -> None: ...
 
 
 class ClientFeed:
@@ -98,6 +108,7 @@ class ClientFeed:
         unacked_keys: the number of keys in those batches.
         number: the sequence number of the last batch.
         ahead: the key ranges still to be scanned, for the initial snapshot or because `dirty` overflowed.
+        living: that scan may omit deleted and expired records.
         reading: a page of that scan is being read, so the scan's position is unknown.
         lost: `dirty` overflowed during that read, so the scan restarts after the page.
         full: the client cannot accept more changes for now.
@@ -106,8 +117,8 @@ class ClientFeed:
     """
 
     __slots__ = (
-        "ahead", "dirty", "full", "key", "left_at", "link", "listing", "lost", "name", "number", "probes", "range",
-        "reading", "sent_at", "session", "turn", "unacked", "unacked_keys", "waits",
+        "ahead", "dirty", "full", "key", "left_at", "link", "listing", "living", "lost", "name", "number", "probes",
+        "range", "reading", "sent_at", "session", "turn", "unacked", "unacked_keys", "waits",
     )  # fmt: skip
 
     def __init__(self, key: tuple[Any, int], name: int, span: Range) -> None:
@@ -121,7 +132,7 @@ class ClientFeed:
         self.unacked: dict[int, tuple[list[bytes], Span | None]] = {}
         self.number = self.listing = self.unacked_keys = 0
         self.ahead: list[Span] = []
-        self.full = self.reading = self.lost = self.turn = self.waits = False
+        self.full = self.living = self.reading = self.lost = self.turn = self.waits = False
         self.probes: dict[int, int | None] = {}
 
     def will_pass(self, key: bytes) -> bool:
@@ -154,6 +165,7 @@ class Feeds:
     Args:
         epoch: returns the node's current topology epoch.
         is_prompt: returns whether this node reports changes of a key at once, rather than delaying them to batch them.
+        live_page: takes the start, the end, the limits in keys and bytes, and the time.
 
     Attributes:
         rounds: how often a watch fell so far behind that its key range had to be rescanned.
@@ -169,6 +181,7 @@ class Feeds:
         *,
         epoch: Callable[[], int],
         is_prompt: Callable[[bytes], bool],
+        live_page: Callable[[bytes, bytes, int, int, int], LivePage] | None = None,
     ) -> None:
         self.pace = FeedPace()
         self.rounds = 0
@@ -179,6 +192,7 @@ class Feeds:
         self._own = own
         self._epoch = epoch
         self._is_prompt = is_prompt
+        self._live_page = live_page
         self._ranges = Ranges()
         self._by_span: dict[Span, Range] = {}
         self._feeds: dict[tuple[Any, int], ClientFeed] = {}
@@ -315,8 +329,11 @@ class Feeds:
         start, end = feed.ahead[0]
         # These are merged, but a scan does not see them yet.
         feed.dirty.update(dict.fromkeys(key for key in self._replica.unsettled() if start <= key < end))
-        pace = self.pace
-        await self._replica.scan(start, end, pace.batch_keys, BATCH_BYTES, partial(self._send_page, feed, start, end))
+        limit, done = self.pace.batch_keys, partial(self._send_page, feed, start, end)
+        if feed.living and self._live_page is not None:
+            await self._live_page(start, end, limit, BATCH_BYTES, self._replica.shrunk_ms()).scan(done)
+        else:
+            await self._replica.scan(start, end, limit, BATCH_BYTES, done)
 
     def _send_page(self, feed: ClientFeed, start: bytes, end: bytes, page: Page, error: WireError | None) -> None:
         feed.reading = False
@@ -326,10 +343,11 @@ class Feeds:
             asyncio.get_running_loop().call_later(RETRY_S, self._wake, feed)
         else:
             keys = [key for key, _ in page.items]
-            reached = end if page.complete or not keys else keys[-1] + b"\0"
+            reached = end if page.complete or not (keys or page.next) else page.next or keys[-1] + b"\0"
             feed.ahead[0] = (reached, end)
             if reached >= end:
                 del feed.ahead[0]
+                feed.living &= bool(feed.ahead) or feed.lost
         if feed.lost:
             feed.lost = False
             feed.rescan()
@@ -372,7 +390,7 @@ class Feeds:
             feed.requeue_unacked()
         feed.full = False
         if request.lists and request.probe != feed.listing:  # The request may be a duplicate.
-            feed.listing = request.probe
+            feed.listing, feed.living = request.probe, request.living
             if feed.reading:  # The page being read belongs to an earlier scan.
                 feed.lost = True
                 feed.dirty.clear()

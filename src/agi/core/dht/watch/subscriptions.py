@@ -325,7 +325,7 @@ class Subscription:
         feed.asked_at = now
         if not feed.probe:
             feed.probe, feed.probe_at = self._owner.number(), now
-        self._owner.send(name, Follow(self.id, self.start, self.end, feed.listing, feed.probe))
+        self._owner.send(name, Follow(self.id, self.start, self.end, feed.listing, feed.probe, not self.begun))
 
     def _catch_up(self, name: str, feed: Feed, now: float) -> None:
         """Recovers the changes that a watch may have missed before a node started, or restarted, sending them (W9).
