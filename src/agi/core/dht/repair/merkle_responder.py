@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.protocol.antientropy import answer_nodes, answer_records, answer_root, spans_of, tokens_of
 from agi.core.dht.protocol.messages import Message
 from agi.core.dht.protocol.node_messages import (
     ArcRead,
-    ArcReadReply,
     TreeFetch,
     TreeFetchReply,
     TreeNodes,
@@ -17,10 +15,9 @@ from agi.core.dht.protocol.node_messages import (
     TreeRoot,
 )
 from agi.core.dht.repair.merkle_index import MerkleIndex
-from agi.core.dht.repair.streaming import REPAIR_TRACE, StreamTurn
+from agi.core.dht.repair.streaming import REPAIR_TRACE, StreamTurn, read_page
 from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.replica.slow_requests import SlowRequestServer
-from agi.core.dht.ring import TOKENS
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.sessions import PeerSession
 
@@ -63,13 +60,10 @@ class MerkleResponder:
             self._begun(name, message)
             return answer_root(keeper.trees, keeper.shared(name, (message.first, message.last)), message)
         if isinstance(message, ArcRead):
-            if not 0 <= message.first <= message.last < TOKENS:
-                raise InvalidRequest(
-                    f"a token range must be ascending and below 2^64; got {message.first}-{message.last}"
-                )
             occupied = message.trace.startswith(REPAIR_TRACE) and not self.stream_turn.take(name)
-            keys, records, complete = await keeper.records_after((message.first, message.last), message.after)
-            return ArcReadReply(message.id, keys, records, complete, keeper.demand.busy, occupied=occupied)
+            page = await read_page(keeper, message)
+            page.occupied = occupied
+            return page
         if isinstance(message, TreeFetch):
             tokens, replica = tokens_of(message), self._node.replica
             promised = list(replica.promises)  # First, because accepting a record removes its promise.
