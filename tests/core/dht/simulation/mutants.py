@@ -304,6 +304,9 @@ MUTANTS = (
         "ballot-reused", "R3: the boot counter is part of a ballot", bugs.ballots_reused, Profile.CONSENSUS, seed=103
     ),
     Mutant(
+        "ballot-shared", "R3: each round of a key has its own ballot", bugs.ballot_shared_by_rounds, Profile.CONSENSUS
+    ),
+    Mutant(
         "plain-past-register",
         "R1: plain puts take the path of the register",
         bugs.plain_put_past_a_register,

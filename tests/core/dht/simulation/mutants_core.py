@@ -28,6 +28,7 @@ from agi.core.dht.membership.hello import KnownBoots, check_hello
 from agi.core.dht.membership.migration import Migration
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.protocol import consensus, operations
+from agi.core.dht.protocol.ballots import Ballots
 from agi.core.dht.protocol.bootstrap import Bootstrap, StoreTopology, StoreVote
 from agi.core.dht.protocol.cleanup import CleanupIndex
 from agi.core.dht.protocol.consensus import Round, round_of, state_of
@@ -546,11 +547,11 @@ def ballots_reused() -> AbstractContextManager[object]:
     def unaware(self: Any, requests: Any, node: Any, proposer: int) -> None:
         with mock.patch.object(node, "clock", _Stopped(node.clock.own)):
             init(self, requests, node, proposer >> 32 << 32)
-        self._ms = last.get(proposer >> 32, EPOCH_MS) - 1
+        self._ballots.ms = last.get(proposer >> 32, EPOCH_MS) - 1
 
     def begun(self: Any, key: Any) -> None:
         begin(self, key)
-        last[self._proposer >> 32] = self._ms
+        last[self._ballots._proposer >> 32] = self._ballots.ms
 
     def granted(wanted: bytes, promise: bytes, record: bytes | None) -> bytes | None:
         accepted = round_of(record) if record is not None and record[0] & 0x80 else b""
@@ -560,6 +561,19 @@ def ballots_reused() -> AbstractContextManager[object]:
     stack.enter_context(mock.patch.multiple(Registers, __init__=unaware, _begin=begun))
     stack.enter_context(mock.patch.object(acceptor, "prepare_refusal", granted))
     return stack
+
+
+def ballot_shared_by_rounds() -> AbstractContextManager[object]:
+    """A key's next round may begin with the ballot of its previous one.
+
+    Ballots ignore the clock, as they do while a peer's are ahead of it. Otherwise they would rarely be equal.
+    """
+    begin = Ballots.begin
+
+    def begun(self: Ballots, key: bytes, wall_ms: int, now: float) -> bytes:
+        return begin(self, key, EPOCH_MS, now)
+
+    return mock.patch.multiple(Ballots, begin=begun, _is_spent=lambda self, key: self._keys is None)
 
 
 def plain_put_past_a_register() -> AbstractContextManager[object]:

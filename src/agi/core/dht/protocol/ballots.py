@@ -1,0 +1,70 @@
+"""Chooses a proposer's Paxos ballots, so that they are unique for each key and do not outrun the clock (R3).
+
+A ballot's milliseconds are also read as a time: a register is garbage-collected only after they have passed, and a
+coordinator that is not a replica of the key takes versions from them. Different keys therefore share a millisecond.
+Only a second round of the same key needs the next one, and that is rate-limited to the speed of the clock.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from agi.core.dht.protocol.consensus import BALLOT_BYTES, ballot, is_register, ms_of, next_ballot, round_of
+
+SHARED_KEYS_MAX = 4096
+"""Maximum number of keys whose rounds begin with the same ballot."""
+LEAD_S = 0.016
+"""How far a proposer may take its ballots ahead of the clock, or ahead of a competing ballot that was."""
+
+
+class Ballots:
+    """Issues the ballots of one proposer. `wall_ms` arguments are wall-clock time, and `now` is monotonic.
+
+    Args:
+        proposer: identifies this process by node and boot counter.
+    """
+
+    def __init__(self, proposer: int) -> None:
+        self.ms = 0
+        self._proposer = proposer
+        self._keys: set[bytes] | None = None
+        """The keys that have had a ballot in the millisecond `ms`, or None if no further key may use it."""
+        self._paid_at = -inf
+        """When the clock will have made up for the milliseconds that were taken early."""
+
+    def exceed(self, other: bytes) -> None:
+        """Makes all later rounds begin above this ballot."""
+        if ms_of(other) >= self.ms:
+            self.ms, self._keys = ms_of(other), None
+
+    def pause_s(self, key: bytes, wall_ms: int, now: float) -> float:
+        """Returns how long a new round of this key must wait so that ballots do not outrun the clock."""
+        return self._paid_at - now if self._paid_at > now and wall_ms <= self.ms and self._is_spent(key) else 0.0
+
+    def begin(self, key: bytes, wall_ms: int, now: float) -> bytes:
+        """Returns the first ballot of a new round, which is above all that this proposer has used for the key."""
+        if wall_ms > self.ms:
+            self.ms, self._keys = wall_ms, set()
+        elif self._is_spent(key):
+            self.ms, self._keys = self.ms + 1, set()
+            self._paid_at = max(self._paid_at, now - LEAD_S) + 0.001
+        assert self._keys is not None
+        self._keys.add(key)
+        return ballot(self.ms, self._proposer)
+
+    def overwrite(self, key: bytes, held: bytes | None, promise: bytes, wall_ms: int, now: float) -> bytes:
+        """Returns the ballot with which the sole acceptor of a key replaces its record `held`, given its highest
+        promise (X12). If the record's round is this proposer's and still the highest, that round continues."""
+        if is_register(held):
+            round_ = round_of(held)
+            is_mine = int.from_bytes(round_[8:], "big") == self._proposer
+            if is_mine and round_ >= promise and (following := next_ballot(held[:BALLOT_BYTES])):
+                return following
+            promise = max(promise, round_)
+        self.exceed(promise)
+        following = next_ballot(self.begin(key, wall_ms, now))
+        assert following is not None, "a round begins with room in its sequence"
+        return following
+
+    def _is_spent(self, key: bytes) -> bool:
+        return self._keys is None or key in self._keys or len(self._keys) >= SHARED_KEYS_MAX
