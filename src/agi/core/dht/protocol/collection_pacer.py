@@ -1,0 +1,95 @@
+"""Keeps garbage collection ahead of the writers, in the manner of the pacer of Go's garbage collector.
+
+A cycle is a round and the scan that follows it. The pacer compares the store's growth since the last cycle began with
+its size at that time, and responds in three stages:
+
+1. Between cycles, growth by a quarter starts the next one early.
+2. During a cycle, growth by a quarter makes collection take priority over requests.
+3. During a cycle, growth by half delays the replies to conditional writes, until collection has made up for it.
+
+Each cycle thus leaves less than a fixed share of the store as new garbage, so the store levels off at any load. Growth
+counts only records that can become garbage, so overwrites and plain inserts are never delayed.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from agi.core.dht.protocol.consensus import ADD, COMMIT, COMMIT_ALL, IF_VERSION, PUT
+from agi.core.dht.protocol.messages import Op
+from agi.core.dht.types import LOCK_PREFIX
+
+GROWTH_LEAST = 100_000
+"""Growth by fewer records than this is left to the periodic rounds."""
+REMOVALS_PER_WRITE = 4
+"""During a cycle, writers may add one further record for this many that were removed."""
+SLOWED_KEYS_PER_S = 500
+"""The rate of writes that one coordinator acknowledges while collection is behind."""
+
+
+def slowed_keys(ops: list[Op]) -> int:
+    """Returns how many keys a batch may add to the store, or 0 if it must not be delayed. A lock's holder must hear of
+    its renewal in time, and a write that is conditional on a version adds no key."""
+    if any(op.key.startswith(LOCK_PREFIX) for op in ops):
+        return 0
+    adding = (op for op in ops if op.kind in (PUT, ADD, COMMIT, COMMIT_ALL) and op.condition != IF_VERSION)
+    return sum(1 if op.tx is None else max(1, len(op.tx.keys)) for op in adding)
+
+
+class CollectionPacer:
+    """The pacer of one node. Times are monotonic.
+
+    Attributes:
+        active: whether a cycle is in progress. The caller sets it.
+        began: when the last cycle began.
+        delayed: the number of writes whose replies were delayed.
+    """
+
+    def __init__(self) -> None:
+        self.active = False
+        self.began = -inf
+        self.delayed = 0
+        self._first: tuple[int, int, int] | None = None
+        self._latest = 0, 0, 0
+        self._free_at = -inf
+
+    def observe(self, records: int, removed: int, flagged: int) -> None:
+        """Takes the number of stored records, and the running totals of records that collection has removed and of
+        writes whose records have an expiry, a tombstone or consensus state."""
+        self._latest = records, removed, flagged
+        self._first = self._first or self._latest
+
+    def begin(self, now: float) -> None:
+        """Notes that a cycle begins."""
+        self._first, self.began = self._latest, now
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the store has grown enough for an early cycle."""
+        return self._has_grown(0.25, 0)
+
+    @property
+    def hurries(self) -> bool:
+        """Whether collection takes priority over requests."""
+        return self.active and self.is_due
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether writers are being slowed down."""
+        return self.active and self._has_grown(0.5, 1 / REMOVALS_PER_WRITE)
+
+    def delay_s(self, keys: int, now: float, longest_s: float) -> float:
+        """Returns by how long to delay the reply to a write of this many keys."""
+        if not self.is_behind:
+            return 0.0
+        self.delayed += keys
+        self._free_at = max(self._free_at, now)
+        delay_s = self._free_at - now + keys / SLOWED_KEYS_PER_S
+        self._free_at = max(self._free_at, now + min(delay_s, longest_s))
+        return min(delay_s, longest_s)
+
+    def _has_grown(self, share: float, credit: float) -> bool:
+        if self._first is None:
+            return False
+        records, removed, flagged = (now - then for now, then in zip(self._latest, self._first, strict=True))
+        return min(records + removed, flagged) > max(GROWTH_LEAST, share * self._first[0]) + credit * removed
