@@ -86,7 +86,7 @@ class LockWaitQueues:
         known: returns a key's last chosen record, if it is cached.
     """
 
-    def __init__(self, clock: Clock, known: Callable[[bytes], bytes | None]) -> None:
+    def __init__(self, clock: Clock, known: Callable[[bytes], bytes | None], *_: object) -> None:
         self._clock = clock
         self._known = known
         self._since: OrderedDict[bytes, _KnownVersion] = OrderedDict()
@@ -134,6 +134,9 @@ class LockWaitQueues:
             return
         timeout_ms = min(max(1, request.timeout_ms), WAIT_MS_MAX)
         place.serial = self._timer(request.key, request.waiter, timeout_ms / 1000)
+
+    def out_of_turn(self, op: object) -> None:
+        """Acquisitions are not ordered here."""
 
     def chose(self, key: bytes, record: bytes) -> None:
         """Updates a lock's wait queue after consensus has committed a new value for its key. Wakes the first waiter if

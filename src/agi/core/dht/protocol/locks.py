@@ -10,9 +10,13 @@ Rule numbers such as L1 refer to docs/protocol.md.
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import msgspec
 
-from agi.core.dht.errors import UNREADABLE, InvalidRequest, InvalidTTL
+from agi.core.dht.errors import UNREADABLE, FenceRejected, InvalidRequest, InvalidTTL
+from agi.core.dht.protocol.fences import is_issued
+from agi.core.dht.protocol.record import HEADER, hlc_of
 from agi.core.dht.types import real_number
 
 LEASE_MS_MIN = 100
@@ -22,6 +26,8 @@ MARGIN = 1 / 8
 RENEW_AFTER = 1 / 3
 """The fraction of the lease after which it is renewed, which leaves time for two failed renewals."""
 HOLDER_BYTES_MAX = 256
+LEAVE = -1
+"""The `timeout_ms` of a LockWait with which a waiter leaves the queue. An older node only reports the lock's age."""
 
 
 class LockRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -32,6 +38,14 @@ class LockRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     holder: str
     lease_ms: int
     token: int = 0
+
+
+class Sighting(NamedTuple):
+    """When a coordinator first knew a version of a lock, by the clock with the id `clock` (L2)."""
+
+    clock: int
+    version: int
+    at_ms: int
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -51,6 +65,31 @@ def unpack_lock(value: bytes) -> LockRecord:
     if not 0 <= record.lease_ms <= LEASE_MS_MAX or not 0 <= record.token < 1 << 63:
         raise InvalidRequest("the lock's key contains a value that is not a lock")
     return record
+
+
+def lock_in(value: bytes | None) -> LockRecord | None:
+    """Decodes a lock record, or returns None if the value is absent or not one."""
+    try:
+        return None if value is None else unpack_lock(value)
+    except InvalidRequest:
+        return None
+
+
+def holder_of(value: bytes | None) -> str:
+    """Returns the holder in a lock's value. It is empty if the lock is free, or the value is not a lock."""
+    return "" if (lock := lock_in(value)) is None else lock.holder
+
+
+def fence_refusal(fence: tuple[bytes, int], record: bytes | None) -> FenceRejected | None:
+    """Returns an error unless a lock's plain record shows that the token's holder has had no successor."""
+    name, token = fence[0].decode(errors="replace"), fence[1]
+    lock = None if record is None else lock_in(record[HEADER:])
+    if record is None or lock is None:
+        if is_issued(token):
+            return FenceRejected(f"{name} was deleted, or released over a day ago, so token {token} is no longer valid")
+        return None
+    latest = lock.token or (hlc_of(record) if lock.holder else 0)
+    return FenceRejected(f"a later holder acquired {name} with token {latest}; got {token}") if latest > token else None
 
 
 def lease_ms_of(ttl: object) -> int:

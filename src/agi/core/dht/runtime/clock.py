@@ -28,6 +28,7 @@ class SystemClock:
     # These run several times per request, so avoid the cost of a Python frame.
     monotonic = staticmethod(time.monotonic)
     boottime = staticmethod(system.boottime)
+    origin = staticmethod(system.boottime_origin)
 
 
 CHECKED_S = 0.01

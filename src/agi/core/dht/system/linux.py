@@ -39,6 +39,15 @@ def boot_id() -> str:
     return Path("/proc/sys/kernel/random/boot_id").read_text("ascii").strip()
 
 
+def boottime_origin() -> str:
+    """Returns a name under which `boottime` never gains on real time from one process to the next, or "" if unknown."""
+    offsets = Path("/proc/self/timens_offsets")  # A container may have its own time namespace.
+    try:
+        return boot_id() + (offsets.read_text("ascii") if offsets.exists() else "")
+    except OSError:
+        return ""
+
+
 # --- processes
 
 

@@ -22,6 +22,10 @@ def boot_id() -> str:
     return socket.gethostname()
 
 
+def boottime_origin() -> str:
+    return socket.gethostname()  # A reboot only sets the clock back.
+
+
 def allowed_cpus() -> set[int]:
     return set(range(os.cpu_count() or 1))
 

@@ -44,6 +44,10 @@ class SimClock:
     def boottime(self) -> float:
         return self.monotonic() + self._slept_s
 
+    def origin(self) -> str:
+        """Names this `boottime`, which all processes of the host share."""
+        return f"{self.offset_s} {self.rate}"
+
     def sleep(self, seconds: float) -> None:
         """Simulates a system suspend of this length: all clocks advance except `monotonic`."""
         self._slept_s += seconds

@@ -1,0 +1,52 @@
+"""How long a lock's record has been unchanged, which lets a process that tries only once replace a dead holder (L2).
+
+A coordinator that proposes the record of a held lock adds a *sighting* to the register: the version, and the time by
+its own `Clock.boottime`. No node knows a version before the holder has begun to count its lease, so the lease has run
+for at least as long as the sighting is old. Only the node that made a sighting evaluates it, and only by the same
+clock, which outlives the process but not a reboot. Wall clocks play no part.
+"""
+
+from __future__ import annotations
+
+import math
+
+import xxhash
+
+from agi.core.dht.protocol.consensus import State
+from agi.core.dht.protocol.locks import Sighting, holder_of
+from agi.core.dht.replica.identity import NodeIdentity
+from agi.core.dht.runtime.clock import Clock
+
+SIGHTINGS_MAX = 4
+"""A register keeps the sightings of this many clocks, so that coordinators which take turns do not reset each other."""
+
+
+def clock_id(clock: Clock, identity: NodeIdentity) -> int:
+    """Identifies a node's `boottime`. A clock that does not name its origin is trusted only within one process."""
+    origin = getattr(clock, "origin", str)() or identity.run_id
+    return xxhash.xxh3_64_intdigest(f"{identity.node_id} {identity.disk_id} {origin}".encode(errors="replace"))
+
+
+class LockAges:
+    """Makes and evaluates the sightings of the clock with the id `name`."""
+
+    def __init__(self, clock: Clock, name: int) -> None:
+        self._clock = clock
+        self._name = name
+
+    def age_ms(self, state: State) -> int | None:
+        """Returns for how long this node has known the state's version, or None if it has no sighting of it."""
+        for each in state.sightings:
+            if each.clock == self._name and each.version == state.version:
+                age_ms = math.ceil(self._clock.boottime() * 1000) - each.at_ms
+                # Some systems cannot tell one boot from the next. The age is then too low, or negative.
+                return max(0, age_ms - 1) if age_ms >= 0 else None
+        return None
+
+    def sighted(self, state: State) -> State:
+        """Returns a lock's state with this node's sighting, if the lock is held."""
+        if self.age_ms(state) is not None or not holder_of(state.value):
+            return state
+        others = [each for each in state.sightings if each.clock != self._name and each.version == state.version]
+        own = Sighting(self._name, state.version, math.ceil(self._clock.boottime() * 1000))
+        return state._replace(sightings=(*others, own)[-SIGHTINGS_MAX:])

@@ -1,0 +1,60 @@
+"""Fencing tokens: how an operation changes a key's fence, and when a key may forget it (L3, L5).
+
+Rule numbers such as L3 refer to docs/protocol.md.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from agi.core.dht.errors import FenceRejected, WrongFence
+from agi.core.dht.protocol.hlc import physical_ms
+
+KEPT_MS = 24 * 3600 * 1000
+"""How long a released lock keeps its record, and how old a token must be before a deleted key may forget it."""
+_ISSUED = range(1 << 56, 1 << 58)
+"""The versions of the years 2004 to 2109."""
+
+
+class ReadFence(NamedTuple):
+    """The fence of a key that transactions have only read. The key does not belong to that lock, so holders of several
+    locks can read it, and another lock's fence replaces this one."""
+
+    lock: bytes
+    token: int
+
+
+def is_issued(token: int) -> bool:
+    """Whether a token may be the version of a lock's record. Applications may also make up tokens, such as those of
+    another lock service. No record vouches for these, so keys keep them permanently."""
+    return token in _ISSUED
+
+
+def kept_until_ms(token: int) -> int | None:
+    """Returns the time that a garbage collection round must have passed to remove a tombstone with this token, or None
+    if it stays."""
+    return physical_ms(token) + KEPT_MS if is_issued(token) else None
+
+
+def may_be_forgotten(token: int, now_ms: int) -> bool:
+    """Whether a key may have forgotten a higher token than this one. Half of KEPT_MS is a margin for the clocks of a
+    restored store, which has no watermarks."""
+    return is_issued(token) and physical_ms(token) + KEPT_MS // 2 <= now_ms
+
+
+def raised(known: tuple[bytes, int] | None, fence: tuple[bytes, int], *, reads: bool) -> tuple[bytes, int]:
+    """Returns a key's fence after a fenced operation. `reads` means that a transaction reads or locks the key. Raises
+    WrongFence, FenceRejected."""
+    lock, token = fence
+    if known is not None and known[0] == lock and token < known[1]:
+        raise FenceRejected(f"a later holder of the lock has used this key with token {known[1]}; got token {token}")
+    if known is None or isinstance(known, ReadFence):
+        return ReadFence(lock, token) if reads else fence
+    if known[0] == lock:
+        return fence
+    if reads:  # No holder of this lock can write the key.
+        return known
+    raise WrongFence(
+        f"the key is fenced by {known[0].decode(errors='replace')}, not by {lock.decode(errors='replace')}: "
+        "use the fencing token of the lock that already protects it"
+    )
