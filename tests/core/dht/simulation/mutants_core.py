@@ -20,7 +20,7 @@ from agi.core.dht.client.core import read_modify_write
 from agi.core.dht.coordinator import consensus as coordinator_consensus
 from agi.core.dht.coordinator import coordinator
 from agi.core.dht.coordinator.consensus import Registers
-from agi.core.dht.coordinator.locks import LockWaitQueues, _KnownVersion
+from agi.core.dht.coordinator.lock_ages import LockAges
 from agi.core.dht.coordinator.writes import WriteGroup
 from agi.core.dht.errors import Unavailable
 from agi.core.dht.membership import epochs, joins, migration
@@ -31,7 +31,7 @@ from agi.core.dht.protocol import consensus, operations
 from agi.core.dht.protocol.ballots import Ballots
 from agi.core.dht.protocol.bootstrap import Bootstrap, StoreTopology, StoreVote
 from agi.core.dht.protocol.cleanup import CleanupIndex
-from agi.core.dht.protocol.consensus import Round, round_of, state_of
+from agi.core.dht.protocol.consensus import Round, State, round_of, state_of
 from agi.core.dht.protocol.dedup import RequestTable
 from agi.core.dht.protocol.epoch_paxos import AcceptorReply, AcceptorState, Proposer
 from agi.core.dht.protocol.group_commit import GroupCommit
@@ -690,19 +690,15 @@ def lease_by_the_wall_clock() -> AbstractContextManager[object]:
 
 
 def age_of_another() -> AbstractContextManager[Any]:
-    real = LockWaitQueues._known_ms
+    sighted = LockAges.sighted
+    first: dict[LockAges, int] = {}
 
-    def told(self: LockWaitQueues, key: bytes, version: int) -> int:
-        since = self._since.get(key)
-        return real(self, key, version if since is None else since.version)
+    def as_old_as_the_first(self: LockAges, state: State) -> State:
+        state = sighted(self, state)
+        own = [each._replace(at_ms=first.setdefault(self, each.at_ms)) for each in state.sightings[-1:]]
+        return state._replace(sightings=tuple(own))
 
-    def remember(self: LockWaitQueues, key: bytes, version: int, *, chosen: bool) -> None:
-        self._since.setdefault(key, _KnownVersion(version, self._clock.boottime(), chosen))
-
-    patches = ExitStack()
-    patches.enter_context(mock.patch.object(LockWaitQueues, "_known_ms", told))
-    patches.enter_context(mock.patch.object(LockWaitQueues, "_remember", remember))
-    return patches
+    return mock.patch.object(LockAges, "sighted", as_old_as_the_first)
 
 
 def released_by_a_stale_holder() -> AbstractContextManager[object]:
