@@ -4,7 +4,7 @@ A cycle is a round and the scan that follows it. The pacer compares the store's 
 its size at that time, and responds in three stages:
 
 1. Between cycles, growth by a quarter starts the next one early.
-2. During a cycle, growth by a quarter makes collection take priority over requests.
+2. During a cycle, growth by a quarter gives collection as much time as requests get.
 3. During a cycle, growth by half delays the replies to conditional writes, until collection has made up for it.
 
 Each cycle thus leaves less than a fixed share of the store as new garbage, so the store levels off at any load. Growth
@@ -70,8 +70,13 @@ class CollectionPacer:
 
     @property
     def hurries(self) -> bool:
-        """Whether collection takes priority over requests."""
+        """Whether collection is as urgent as requests."""
         return self.active and self.is_due
+
+    @property
+    def share(self) -> float:
+        """The time that collection may claim per second of other work."""
+        return 0.0 if not self.active else 1.0 if self.is_due else 0.2
 
     @property
     def is_behind(self) -> bool:
