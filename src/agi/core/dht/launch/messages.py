@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from agi.core.dht.storage.directory_kinds import LAUNCHED
+
 
 class Seat(msgspec.Struct):
     """Where one node of a launched cluster runs.
@@ -51,7 +53,7 @@ class LaunchOrder(msgspec.Struct):
 def node_id(rank: int) -> str:
     """Returns the id of the launched node with this index (rank). The id does not depend on the host, so a later job on
     other hosts finds each node's data."""
-    return f"dht-{rank}"
+    return f"{LAUNCHED}{rank}"
 
 
 class MemberPlace(msgspec.Struct, tag="place"):

@@ -16,6 +16,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import Self
 
@@ -23,13 +24,15 @@ import msgspec
 import xxhash
 
 from agi.core.dht.config import is_loopback
-from agi.core.dht.errors import ConfigError, DHTError, NotReady
+from agi.core.dht.errors import ConfigError, DHTError, NotReady, StorageError
 from agi.core.dht.launch.hosts import LaunchPlan
 from agi.core.dht.launch.messages import LaunchOrder, MemberPlace, Members, NodeFailed, node_id
 from agi.core.dht.local import wait_ready
+from agi.core.dht.replica.identity import cluster_name
 from agi.core.dht.runtime.tasks import first_of
 from agi.core.dht.security.authority import open_authority
 from agi.core.dht.security.job_certificates import ADDRESSES, IDENTITY, JobFolder, forget
+from agi.core.dht.storage.directory_kinds import launched_nodes
 from agi.core.dht.types import parse_address
 
 END_S = 30.0
@@ -56,7 +59,8 @@ class LaunchedNodes:
         # Persistent data and certificates are tied to a cluster name. Otherwise each launch gets a unique name, so that
         # no node joins another launch by mistake.
         kept = order.path or (not order.private and order.certs)
-        self._cluster = f"files-{xxhash.xxh3_64_hexdigest(kept.encode())}" if kept else places.job
+        name = f"files-{xxhash.xxh3_64_hexdigest(kept.encode())}" if kept else places.job
+        self._cluster = _stored_cluster(order.path) or name
         self._identity = f"{order.certs}/{IDENTITY}" if order.certs else None
         self._folder = JobFolder(Path(order.certs)) if order.private else None
         if order.certs and not order.private:
@@ -220,6 +224,17 @@ class LaunchedNodes:
                 f"{alone.host} found only the address {parse_address(alone.address)[0]}, which other hosts cannot reach"
             )
             raise ConfigError(f"{where}: choose an interface or network with --network")
+
+
+def _stored_cluster(path: str) -> str:
+    """Returns the cluster name in the nodes' directories, which may have been moved, or "" if they have none."""
+    for folder in launched_nodes(Path(path)) if path else ():
+        from agi.core.dht.storage.rocksdb.meta import read_meta  # A launch without data needs no RocksDB.
+
+        with contextlib.suppress(StorageError):  # That node will report it.
+            if name := cluster_name(partial(read_meta, folder)):
+                return name
+    return ""
 
 
 def _send(starter: subprocess.Popen[bytes], message: msgspec.Struct) -> None:

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from agi.core.dht import system
-from agi.core.dht.errors import ConnectFailed, FolderUnusable, StorageFull, from_wire
+from agi.core.dht.errors import ConnectFailed, FolderMismatch, FolderUnusable, StorageFull, from_wire
 from agi.core.dht.local_mode import standby
 from agi.core.dht.local_mode.lock_files import (
     HOLDER,
@@ -31,6 +31,7 @@ from agi.core.dht.local_mode.lock_files import (
 )
 from agi.core.dht.local_mode.sharing import share
 from agi.core.dht.runtime.native_threads import start_native_thread
+from agi.core.dht.storage.directory_kinds import check_data_directory
 
 LOG_BYTES_MAX = 1 << 20
 _PYTHON_SETTINGS = ("PYTHONHOME", "PYTHONPYCACHEPREFIX")
@@ -77,10 +78,11 @@ def _untouched_if_refused(folder: str) -> Iterator[None]:
     """Creates the directory, and restores its previous state if it turns out to be unusable."""
     place = Path(folder)
     new = not place.exists()
+    check_data_directory(folder)
     before = _prepare(folder)
     try:
         yield
-    except FolderUnusable:
+    except (FolderUnusable, FolderMismatch):
         with contextlib.suppress(OSError):
             for name in (LOG, HOLDER, LOCK):
                 if name not in before:

@@ -88,10 +88,6 @@ def other_file(names: Collection[str]) -> str:
     return min({*names} - {*ours}, default="")
 
 
-def has_store(folder: str) -> bool:
-    return os.access(Path(folder, "CURRENT"), os.F_OK)
-
-
 def is_read_only(folder: str) -> bool:
     """Whether the directory contains a store that this process may read, but neither write nor reach a node of."""
     database_lock, writable = Path(folder, "LOCK"), system.may_write(folder)

@@ -29,6 +29,8 @@ from agi.core.dht.ring.topology import JOINING, Topology
 from agi.core.dht.ring.transition import has_quorum, least_spare, majority
 from agi.core.dht.transport.base import Traffic, Transport
 
+_ALONE = "start them with `agi-dht serve`, after `agi-dht restore-folder` if the directories are copies"
+
 
 class NodeComponents(NodeBase):
     """The components of a node, which `ClusterNode` creates.
@@ -98,7 +100,8 @@ class NodeComponents(NodeBase):
         missing = sorted(self.peers.all.keys() - self.peers.usable.keys())
         if missing and self.config.replication.factor > 1 and not self._enough_connected(self.topology):
             why = self.peers.all[missing[0]].last_error
-            return f"too few peers are connected for quorums: {', '.join(missing)} missing{why and f' ({why})'}"
+            reason = f"too few peers are connected for quorums: {', '.join(missing)} missing{why and f' ({why})'}"
+            return reason if any(peer.hello for peer in self.peers.all.values()) else f"{reason}; {_ALONE}"
         me = self.topology.by_id.get(self.node_id)
         if me is not None and me.state == JOINING:
             return f"joining: {self.migration.arcs_done} of {self.migration.arcs} token ranges received"

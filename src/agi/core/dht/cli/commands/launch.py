@@ -30,6 +30,7 @@ from agi.core.dht.runtime.memory_limit import JOB_VARIABLES
 from agi.core.dht.runtime.tasks import first_of, until_sigterm
 from agi.core.dht.security import job_certificates
 from agi.core.dht.security.dns_and_env_names import IDENTITY_VARIABLE
+from agi.core.dht.storage.directory_kinds import check_launch_directory
 
 WAIT_S = 120.0
 PER_HOST_MAX = 64
@@ -155,6 +156,8 @@ def launch(
         check_network(network)
     if certs and is_open:
         raise ConfigError("--open cannot be combined with --certs")
+    if path:
+        check_launch_directory(path)
     config = _load_settings(settings, certs)
     private = not (certs or is_open or _chooses_certificates(settings))
     if private and config.network.transport == "ucx":

@@ -11,10 +11,11 @@ import click
 
 from agi.core.dht.cli import output
 from agi.core.dht.cli.connection import json_option
+from agi.core.dht.errors import FolderMismatch
 
 
 @click.command()
-@click.argument("folder", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.argument("folder", type=click.Path(file_okay=False, path_type=Path))
 @json_option
 def restore_folder(folder: Path) -> None:
     """Prepare a copied data directory for a new cluster.
@@ -36,12 +37,21 @@ def restore_folder(folder: Path) -> None:
 
         agi-dht serve --node-id n2 --path /new --peers new0:7000 --replace n2
     """
-    from agi.core.dht.replica.identity import Ledger
+    from agi.core.dht.replica.identity import NO_CLUSTER_DATA, Ledger
     from agi.core.dht.ring import token_bytes
     from agi.core.dht.ring.topology import Topology
+    from agi.core.dht.storage.directory_kinds import check_data_directory, has_store
+    from agi.core.dht.storage.rocksdb.meta import StoredMetadata
     from agi.core.dht.storage.rocksdb.store import RocksStore
 
+    check_data_directory(folder)
+    if not folder.exists():
+        raise click.BadParameter(f"Directory '{folder}' does not exist.", param_hint="'FOLDER'")
+    if not has_store(folder):
+        raise FolderMismatch(NO_CLUSTER_DATA)
+
     async def restore() -> tuple[str, Topology]:
+        await Ledger(StoredMetadata(folder)).restorable()  # Opening the store would change its files.
         # No key is looked up, so any hash will do.
         store = RocksStore(folder, token_bytes("xxh3"), facts_only=True)
         await store.open()

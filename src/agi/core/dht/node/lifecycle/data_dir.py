@@ -1,4 +1,4 @@
-"""Finds a node's data after its host was renamed, and waits for a previous process to release the data directory.
+"""Finds and checks a node's data directory before the node opens it.
 
 A node without an explicit id names its default data directory after its host and port. If that directory is empty, the
 node checks the sibling directories for the same port. It adopts one that was last used under the current host name, or
@@ -26,6 +26,7 @@ from agi.core.dht.node.lifecycle.addresses import is_here
 from agi.core.dht.replica.identity import LastPlace, Ledger, last_place
 from agi.core.dht.storage.base import RecordStore
 from agi.core.dht.storage.dir_lock import in_use
+from agi.core.dht.storage.directory_kinds import check_data_directory, has_store
 from agi.core.dht.storage.redis.namespaces import other_namespaces
 from agi.core.dht.types import parse_address
 
@@ -35,12 +36,19 @@ NODE_ID = "{node_id}"
 LOOK_S = 0.2
 
 
-def has_data(folder: str | Path) -> bool:
-    """Whether the directory has ever held a RocksDB store."""
+async def check_before_start(config: Config, folder: Path, address: str) -> None:
+    """Raises FolderUnusable or FolderMismatch if the node must not start on this directory. Unlike a start, it changes
+    no file, and leaves the directory's local-mode node running."""
+    check_data_directory(folder)
+    if not has_store(folder):
+        return
+    from agi.core.dht.storage.rocksdb.meta import StoredMetadata  # Other backends do not need RocksDB.
+
     try:
-        return (Path(folder) / "CURRENT").exists()
-    except OSError:  # Opening the store reports this error.
-        return False
+        ledger = Ledger(await asyncio.to_thread(StoredMetadata, folder))
+    except StorageError:  # Another process is changing the store, or opening it will report the error.
+        return
+    await ledger.check(config.node.id or await ledger.owner(), config, address)
 
 
 class _Candidate(NamedTuple):
@@ -93,7 +101,7 @@ async def find_data(config: Config, *, warn: bool = True) -> Config:
 
 def _others_in_folders(config: Config) -> list[_Candidate]:
     """Returns the directories of cluster members that used this port, unless this node's own directory has data."""
-    if has_data(config.storage_path()):
+    if has_store(config.storage_path()):
         return []
     from agi.core.dht.storage.rocksdb.meta import read_meta  # Other backends do not need RocksDB.
 
@@ -104,7 +112,7 @@ def _others_in_folders(config: Config) -> list[_Candidate]:
     for path in sorted(glob.glob(pattern)):  # noqa: PTH207  # `before` may end mid-name
         name = path[len(before) :]
         folder = Path(f"{path}{after.replace(NODE_ID, name)}").absolute()
-        if not has_data(folder):
+        if not has_store(folder):
             continue
         try:
             last = last_place(partial(read_meta, folder))

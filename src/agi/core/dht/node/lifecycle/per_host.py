@@ -20,7 +20,7 @@ from agi.core.dht import system
 from agi.core.dht.config import Config
 from agi.core.dht.errors import ConfigError, ConnectFailed, DHTError, FolderMismatch, FolderUnusable, KeyFileUnusable
 from agi.core.dht.node.lifecycle.addresses import own_addresses
-from agi.core.dht.node.lifecycle.data_dir import NODE_ID
+from agi.core.dht.node.lifecycle.data_dir import NODE_ID, check_before_start
 from agi.core.dht.runtime import numa
 from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.types import format_address, parse_address
@@ -29,6 +29,7 @@ _log = structlog.get_logger("agi.core.dht.node.lifecycle.per_host")
 
 PORT_MAX = 65535
 RESTART_S = 2.0
+CHECK_S = 5.0
 SETUP_ERRORS = frozenset(
     error.exit_code for error in (ConfigError, ConnectFailed, FolderMismatch, FolderUnusable, KeyFileUnusable)
 )
@@ -102,6 +103,17 @@ async def config_of(config: Config, index: int) -> Config:
         audit=replace(config.audit, path=own(config.audit.path)),
         redis=replace(config.redis, port=str(port(config.redis.number))) if config.redis.number else config.redis,
     )
+
+
+async def check_directories(config: Config) -> None:
+    """Raises the error with which a node would refuse its directory, before its siblings create theirs."""
+    if config.storage.backend != "rocksdb":
+        return
+    with contextlib.suppress(TimeoutError):  # The host's address is not known yet. Each node then checks for itself.
+        async with asyncio.timeout(CHECK_S):
+            for index in range(config.node.per_host):
+                own = await config_of(config, index)
+                await check_before_start(own, own.storage_path(), own.advertised_address())
 
 
 class Supervisor:

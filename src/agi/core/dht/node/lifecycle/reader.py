@@ -14,7 +14,6 @@ from pathlib import Path
 
 from agi.core.dht.config import Config, load_config
 from agi.core.dht.errors import FolderUnusable
-from agi.core.dht.local_mode.lock_files import has_store
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.observability.logs import library_logging
 from agi.core.dht.replica.identity import Ledger
@@ -22,6 +21,7 @@ from agi.core.dht.ring import token_bytes
 from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.runtime.tasks import cancel_all
 from agi.core.dht.storage.base import STORE_TIMEOUT_S
+from agi.core.dht.storage.directory_kinds import check_data_directory, has_store
 from agi.core.dht.storage.rocksdb.snapshot import SnapshotStore
 from agi.core.dht.transport.memory import MemoryNetwork, MemoryTransport
 
@@ -47,6 +47,7 @@ class DirectoryReader:
 
     async def open(self, folder: str) -> None:
         """Raises FolderUnusable, StorageCorrupt, KeyFileUnusable."""
+        check_data_directory(folder)
         if not has_store(folder):
             raise FolderUnusable(f"{folder} contains no store that this user may read, and read_only=True creates none")
         async with contextlib.AsyncExitStack() as cleanup:
@@ -72,6 +73,7 @@ class DirectoryReader:
             if await ledger.whole_snapshot():  # It forms its cluster in memory.
                 return self._node(defaults, await ledger.owner() or "restored", "127.0.0.1:1")
             if topology is None:
+                await ledger.check_copy(defaults)
                 raise FolderUnusable(f"{folder} is not initialized yet: open it once without read_only")
             if topology.hash_algorithm == algorithm:
                 break
@@ -80,7 +82,7 @@ class DirectoryReader:
         if len(topology.members) > 1:
             raise FolderUnusable(
                 f"{folder} belongs to a cluster of {len(topology.members)} nodes, so it may lack some writes and "
-                "cannot be read alone: connect to the cluster"
+                "cannot be read alone: start its nodes with `agi-dht serve`, and connect to them"
             )
         settings = {
             "cluster.name": topology.cluster,

@@ -7,9 +7,10 @@ from pathlib import Path
 
 import xxhash
 
-from agi.core.dht.errors import StorageCorrupt
+from agi.core.dht.errors import StorageCorrupt, StorageError
 from agi.core.dht.storage.rocksdb.engine import META, as_storage_error
 from agi.core.dht.storage.rocksdb.library import AccessType, Options, Rdict
+from agi.core.dht.storage.rocksdb.scan import walk
 
 
 def stored_name(name: str) -> bytes:
@@ -30,21 +31,38 @@ def unpack_meta(name: str, stored: bytes | None) -> bytes | None:
     return value
 
 
-def read_meta(folder: Path, names: Sequence[str]) -> list[bytes | None]:
-    """Reads metadata from a data directory without locking it. Raises StorageError.
+class StoredMetadata:
+    """A read-only copy of a data directory's metadata, taken without locking the directory or changing a file.
 
-    A node may have the directory open at the same time, on this host or another.
+    A node may have the directory open at the same time, on this host or another. Raises StorageError.
     """
-    try:
-        options = Options(raw_mode=True)
-        access = AccessType.read_only(False)
-        database = Rdict(str(folder), options, column_families={META: options}, access_type=access)
+
+    def __init__(self, folder: Path) -> None:
         try:
-            meta = database.get_column_family(META)
-            stored = [meta.get(stored_name(name)) for name in names]
-            meta.close()
-        finally:
-            database.close()
-    except Exception as error:
-        raise as_storage_error(error, f"cannot read {folder}", opening=True) from error
-    return [unpack_meta(name, value) for name, value in zip(names, stored, strict=True)]
+            options = Options(raw_mode=True)
+            access = AccessType.read_only(False)
+            database = Rdict(str(folder), options, column_families={META: options}, access_type=access)
+            try:
+                meta = database.get_column_family(META)
+                try:
+                    self._stored = dict(walk(meta, stored_name("")))
+                finally:
+                    meta.close()
+            finally:
+                database.close()
+        except Exception as error:
+            raise as_storage_error(error, f"cannot read {folder}", opening=True) from error
+
+    def get(self, name: str) -> bytes | None:
+        return unpack_meta(name, self._stored.get(stored_name(name)))
+
+    async def get_meta(self, name: str) -> bytes | None:
+        return self.get(name)
+
+    async def put_meta(self, name: str, value: bytes) -> None:
+        raise StorageError(f"cannot store {name!r} in a read-only copy of the metadata")
+
+
+def read_meta(folder: Path, names: Sequence[str]) -> list[bytes | None]:
+    """Reads metadata from a data directory without locking it. Raises StorageError."""
+    return [*map(StoredMetadata(folder).get, names)]
