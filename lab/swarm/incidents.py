@@ -1,4 +1,4 @@
-"""What happens to nodes besides the scenario's faults: clean restarts, damage, low disk space, and a restore."""
+"""What happens to nodes besides the scenario's faults: clean restarts, damage, low disk space, and restores."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.protocol.merkle import MASK, contribution
 from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.ring.topology import JOINING
-from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.testing.cluster import SimCluster
 from agi.core.dht.testing.disk import SimDisk
 from agi.core.dht.testing.scenario import address_of
@@ -43,7 +42,7 @@ class IncidentPlan:
     @classmethod
     def draw(cls, seed: int) -> IncidentPlan:
         rng = random.Random(f"{seed}/incidents")
-        return cls(rng.random() < 0.12, rng.random() < 0.15, rng.random() < 0.06, rng.random() < 0.06)
+        return cls(rng.random() < 0.12, rng.random() < 0.15, rng.random() < 0.1, rng.random() < 0.06)
 
     @property
     def disturbs(self) -> bool:
@@ -177,36 +176,6 @@ class Incidents:
         held = {name: (self.cluster.disks[name].durable(key) or b"")[:16] for name in ring.replicas(key)}
         own = held.pop(self.victim, b"")
         return all(own > other for other in held.values())
-
-    # --- backups
-
-    async def restore_all(self) -> None:
-        """Cuts the power of all nodes, and makes a new cluster of copies of their directories."""
-        cluster, names = self.cluster, sorted(self.cluster.running)
-        for name in names:
-            self.sim.hosts[name].kill(power_loss=True)
-        for name in names:
-            backup = SimDisk(f"backup of {name}", self.rng, self.sim.trace)
-            await _copy(cluster.disks[name], backup)
-            store = backup.store()
-            await store.open()
-            for _ in range(self.rng.randint(1, 2)):  # It may be repeated.
-                _, topology = await Ledger(store).restore(self.rng)
-            cluster.wipe(name)
-            await _copy(backup, cluster.disks[name])
-            cluster._configure(name, map(address_of, names), weight=topology.by_id[name].weight)
-        self.counts["restores"] += 1
-
-
-async def _copy(source: SimDisk, target: SimDisk) -> None:
-    image, store = source.contents(), target.store()
-    await store.open()
-    await store.apply(RecordBatch(image.records, list(image.records), promises=image.promises))
-    await store.save_hints(list(image.hints.values()), ())
-    for name, value in image.meta.items():
-        if value:
-            await store.put_meta(name, value)
-    await store.close()
 
 
 def wrong_trees(node: ClusterNode, disk: SimDisk) -> list[tuple[int, int]]:

@@ -38,7 +38,8 @@ async def test_the_node_id_names_the_node_and_belongs_to_its_directory(tmp_path:
     again = await refused(tmp_path, "--port", "0", "--path", tmp_path / "n", "--node-id", "beta", *ANY_PORTS)
     assert (again.code, again.error) == (
         FolderMismatch.exit_code,
-        "the data directory belongs to node alpha, not beta",
+        "the data directory belongs to node alpha, not beta: start it with `agi-dht serve --node-id alpha`, or use an "
+        "empty directory",
     )
     async with node(tmp_path, name="unnamed") as unnamed:
         assert unnamed.announced["node_id"] == unnamed.address
