@@ -110,6 +110,7 @@ SIZES: dict[str, tuple[float, ...]] = {
     "watch.inbox.READY_BYTES_MAX": BYTES,
     "watch.reconcile.READ_KEYS": FEW,
     "watch.subscriptions.GONE_MAX": FEW,
+    "protocol.quorum.SPLIT_BYTES": (1, 200),
 }
 """Batch, page and cache sizes. They may change what a call costs, but not its result."""
 TIMES: dict[str, tuple[float, ...]] = {

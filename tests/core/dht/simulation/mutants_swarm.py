@@ -7,12 +7,14 @@ import sys
 from unittest import mock
 
 from agi.core.dht.errors import AccessDenied
+from agi.core.dht.membership.bootstrap import Bootstrapper
 from agi.core.dht.node.auth.role_table import RoleTable
 from agi.core.dht.queues import backup
 from agi.core.dht.repair.merkle_index import MerkleIndex
 from agi.core.dht.repair.restore import Restorer
 from agi.core.dht.replica import live_scan
 from agi.core.dht.replica.committer import Committer
+from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.transactions.attempt import Attempt
 from agi.core.dht.watch import reassembly
 from lab.swarm import features, incidents, keys
@@ -100,7 +102,19 @@ def manifests_delivered():
     return mock.patch.object(reassembly, "MANIFESTS", ())
 
 
+def restored_taken_for_empty():
+    """I4: a restored directory forms a cluster with empty nodes."""
+    return mock.patch.object(Ledger, "whole_snapshot", mock.AsyncMock(return_value=""))
+
+
+def restore_not_inherited():
+    """B7: a node that joins during a restore does not know of it."""
+    return mock.patch.object(Bootstrapper, "_inherit_restore", mock.AsyncMock())
+
+
 CHECKED = {
+    restored_taken_for_empty: ("restore", (keys.put,), IncidentPlan(restore=True)),
+    restore_not_inherited: ("restore", (keys.put,), IncidentPlan(restore=True)),
     unfolded_trees_saved: ("trees", (keys.put,), IncidentPlan(restarts=True)),
     nothing_restored: ("damage", (keys.put, keys.get), IncidentPlan(damage=True)),
     running_jobs_not_dumped: ("model", (features.add_jobs, features.take_jobs, dump_queue), IncidentPlan()),
