@@ -3,7 +3,7 @@
 Some transactions append to lists, whose history is checked for strict serializability (lab/serializability.py). Others
 transfer money between accounts, whose total must stay constant; an empty account is deleted. Single-key calls use the
 same lists: `get`, `update` and conditional puts. In some runs, transactions also write the same value to a pair of
-keys, sometimes with a short TTL.
+keys, sometimes with a short TTL, or run under a lock's fence (lab/fences.py).
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.process import context_of
 from agi.core.dht.testing.scenario import Profile, Scenario
 from agi.core.dht.testing.simulation import Simulation
+from lab.fences import FencedHolders
 from lab.harness import ProgramsRun
 from lab.report import Report
 from lab.serializability import Txn, check
@@ -73,6 +74,10 @@ class TransactionRun(ProgramsRun):
         self.longest_s = 0.0
         self.callers = sim.stream("callers").choice((2, 2, 6))
         self.pairs = sim.stream("pairs").random() < 0.4
+        self.fenced = sim.stream("fences").random() < 0.3
+        self.holders = FencedHolders(
+            lambda text: report.findings.append(Finding("fence", text)), self.counts, lambda: self.stop
+        )
 
     # --- programs
 
@@ -88,6 +93,9 @@ class TransactionRun(ProgramsRun):
             if self.pairs:
                 pairs = self.sim.stream(f"pairs/{host.name}/{host.incarnation}")
                 group.create_task(self._write_pairs(host, client, pairs))
+            if self.fenced:
+                fences = self.sim.stream(f"fences/{host.name}/{host.incarnation}")
+                group.create_task(self.holders.compete(client, fences))
         await client.close()
 
     def _pause_while_locking(self, host: Host, client: DHTClient, rng: random.Random) -> None:

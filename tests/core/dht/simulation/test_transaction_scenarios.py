@@ -13,7 +13,7 @@ from cluster import Cluster
 
 from agi.core.dht.client import DHTClient, Transaction
 from agi.core.dht.errors import DHTError, OutcomeUnknown, TimedOut
-from agi.core.dht.protocol.consensus import COMMIT, COMMIT_ALL, RESOLVE, WINDOW
+from agi.core.dht.protocol.consensus import COMMIT, COMMIT_ALL, RESOLVE, WINDOW, WRITE_INTENT
 from agi.core.dht.protocol.messages import Op, OpResult
 
 
@@ -239,6 +239,48 @@ async def a_client_stops_in_a_slow_function() -> None:
         assert await other.get("b") == b"1", "wrong result"
 
 
+async def a_function_keeps_its_client_from_sending_heartbeats() -> None:
+    """As one does that holds the GIL. Meanwhile another client keeps incrementing the key."""
+    async with Cluster(3) as cluster:
+        client, other = await cluster.client(), await cluster.client()
+        running, runs = asyncio.Lock(), 0
+
+        async def wait_for_the_gil(op: Op) -> None:
+            async with running:
+                pass
+
+        async def change(tx: Transaction) -> None:
+            nonlocal runs
+            runs += 1
+            await add(tx)
+            async with running:
+                await asyncio.sleep(1)
+
+        before_step(client, WRITE_INTENT, wait_for_the_gil)
+        slow = asyncio.ensure_future(client.transact(change, timeout=6))
+        while not slow.done():
+            await other.incr("a", timeout=10)
+            await asyncio.sleep(0.2)
+        assert slow.exception() is None and runs == 3, "wrong result"
+
+
+async def a_client_stops_after_it_announced_a_long_silence() -> None:
+    """Each waiter times out before that silence has passed."""
+    async with Cluster(3) as cluster:
+        frozen, other = await cluster.client(), await cluster.client()
+        attempt = frozen._steps.new_attempt(0, frozen._steps.monotonic() + 60)
+        await attempt.take([b"a", b"b"])
+        await attempt.announce_silence(8)
+        attempt._stop_beats()
+        began = frozen._steps.monotonic()
+        while not await other.get("b"):
+            with suppress(DHTError):
+                await other.incr("b", timeout=0.7)
+            await asyncio.sleep(0.5)
+            assert frozen._steps.monotonic() < began + 11, "wrong result"
+        assert frozen._steps.monotonic() > began + 8, "wrong result"
+
+
 async def keys_change_between_two_reads() -> None:
     async with Cluster(3) as cluster:
         client, other = await cluster.client(), await cluster.client()
@@ -279,6 +321,8 @@ MUTANTS: list[tuple[Scenario, Callable[[], AbstractContextManager[Any]]]] = [
     (slow_functions_commit_in_turn_and_read_their_own_keys, mutants.locks_block_reads),
     (slow_functions_commit_in_turn_and_read_their_own_keys, mutants.heartbeats_ignored),
     (a_client_stops_in_a_slow_function, mutants.old_heartbeat_counts),
+    (a_function_keeps_its_client_from_sending_heartbeats, mutants.silence_ignored),
+    (a_client_stops_after_it_announced_a_long_silence, mutants.silence_ignored),
     (keys_change_between_two_reads, mutants.reads_not_rechecked),
 ]
 

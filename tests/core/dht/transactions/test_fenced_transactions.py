@@ -1,0 +1,123 @@
+"""A fence protects everything that a transaction reads and writes (X16)."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from cluster import Cluster
+from test_progress import add
+
+from agi.core.dht import DHTClient, Fence, FenceRejected, WrongFence
+from agi.core.dht.client import Transaction
+from agi.core.dht.protocol.consensus import COMMIT_ALL, WRITE_INTENT
+from agi.core.dht.protocol.messages import Op, OpResult
+
+pytestmark = pytest.mark.parametrize("nodes", [1, 3])
+
+
+async def fence_of_a_turn(client: DHTClient, name: str = "l") -> Fence:
+    async with client.lock(name) as lock:
+        return lock.fence
+
+
+async def copy(tx: Transaction) -> None:
+    tx.put("b", await tx.get("a") or b"none")
+
+
+async def blind(tx: Transaction) -> None:
+    tx.put("b", b"blind")
+
+
+async def read(tx: Transaction) -> None:
+    await tx.get("a")
+
+
+@pytest.mark.parametrize("successor", ["holds it", "released it", "left no record"])
+async def test_a_former_holders_transaction_is_refused(nodes: int, successor: str) -> None:
+    async with Cluster(nodes) as cluster:
+        client = await cluster.client()
+        former = await fence_of_a_turn(client)
+        await client.transact(add, fence=former)  # It has no successor yet.
+        lock = await client.try_lock("l")
+        if successor != "holds it":
+            await lock.release()
+        if successor == "left no record":
+            await client.delete("lock:l")
+        for change in (add, copy, blind, read):
+            with pytest.raises(FenceRejected):
+                await client.transact(change, fence=former)
+        assert await client.get_many(["a", "b"]) == {"a": b"1", "b": b"1"}
+
+
+async def test_a_lock_that_changes_hands_during_the_commit_refuses_it(nodes: int) -> None:
+    async with Cluster(nodes) as cluster:
+        client, other = await cluster.client(), await cluster.client()
+        former = await fence_of_a_turn(client)
+
+        operate = client._steps.operate
+
+        async def take_over(op: Op, seconds: float) -> OpResult:
+            if op.kind in (COMMIT_ALL, WRITE_INTENT):
+                await other.try_lock("l")
+            return await operate(op, seconds)
+
+        client._steps.operate = take_over
+        with pytest.raises(FenceRejected):
+            await client.transact(blind, fence=former)
+        assert await client.get("b") is None
+
+
+@pytest.mark.parametrize("change", [read, copy])
+@pytest.mark.parametrize("value", [None, b"1"])
+async def test_no_former_holder_changes_a_key_that_a_transaction_has_read(nodes: int, change, value) -> None:
+    async with Cluster(nodes) as cluster:
+        client = await cluster.client()
+        if value is not None:
+            await client.put("a", value)
+        former = await fence_of_a_turn(client)
+        await client.transact(change, fence=await fence_of_a_turn(client))
+        with pytest.raises(FenceRejected):
+            await client.put("a", b"late", fence=former)
+        assert await client.get("a") == value
+
+
+async def test_a_former_holders_write_just_before_the_fence_causes_a_rerun(nodes: int) -> None:
+    async with Cluster(nodes) as cluster:
+        client, other = await cluster.client(), await cluster.client()
+        former = await fence_of_a_turn(client)
+
+        async def overtaken(tx: Transaction) -> bytes | None:
+            if (value := await tx.get("a")) is None:
+                await other.put("a", b"late", fence=former)
+            return value
+
+        assert await client.transact(overtaken, fence=await fence_of_a_turn(client)) == b"late"
+
+
+async def test_reading_a_key_does_not_make_it_belong_to_the_lock(nodes: int) -> None:
+    async with Cluster(nodes) as cluster:
+        client = await cluster.client()
+        one, two, owner = [await fence_of_a_turn(client, name) for name in ("one", "two", "owner")]
+        for fence in (one, two):
+            await client.transact(read, fence=fence)
+        await client.put("a", b"unfenced")
+        await client.put("a", b"1", fence=owner)
+        await client.transact(copy, fence=one)
+        for key in "ab":
+            with pytest.raises(WrongFence):
+                await client.put(key, b"2", fence=two)
+        assert await client.get_many(["a", "b"]) == {"a": b"1", "b": b"1"}
+
+
+async def test_renewals_do_not_disturb_a_slow_fenced_function(nodes: int) -> None:
+    async with Cluster(nodes) as cluster:
+        client, runs = await cluster.client(), []
+
+        async def slow(tx: Transaction) -> None:
+            runs.append(await add(tx))
+            await asyncio.sleep(1.1)
+
+        async with client.lock("l", ttl=1) as lock:
+            await client.transact(slow, fence=lock)
+        assert runs == [1]
