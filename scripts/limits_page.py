@@ -110,7 +110,6 @@ Values of {size(types.BULK_VALUE_BYTES)} or more use a separate connection (`net
 | Watches | {subscriptions.WATCHES_MAX:,} of one client, or of all gRPC callers of a node; {feeds.FEEDS_MAX:,} in all at a node | `Overloaded` |
 | Changes buffered for a slow watcher | {feeds.FeedPace().keys_max:,} keys at a node; {subscriptions.WatchIntervals().ready_max:,} events or {size(inbox.READY_BYTES_MAX)} at the client | the newest state of each key, without those in between |
 | Processes waiting for locks | {lock_lines.PLACES_MAX:,} | `Overloaded`; the process retries after a quarter of its lease |
-| Locks whose lease start is tracked | {lock_lines.KNOWN_MAX:,} | the oldest are evicted. A process that then finds a crashed holder waits for a full lease. |
 
 ### Connections
 

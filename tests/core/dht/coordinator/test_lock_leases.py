@@ -264,3 +264,12 @@ async def test_holders_lease_starts_before_its_request_is_sent() -> None:
             await until(lambda before=before: lock._deadline != before)
             assert len(sent) == 1 + renewals
         await lock.release()
+
+
+async def test_the_holder_renews_after_a_third_of_the_lease() -> None:
+    async with Cluster(1) as cluster:
+        client, sent = await cluster.client(), list[float]()
+        cluster.rule(lambda src, dst, m: sent.append(CLOCK.monotonic()) if isinstance(m, Update) else None)
+        async with client.lock("l", ttl=3):
+            await asyncio.sleep(3.5)
+            assert [round(at - sent[0], 1) for at in sent] == [0, 1, 2, 3]

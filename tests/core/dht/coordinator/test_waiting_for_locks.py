@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+from unittest import mock
 
 import pytest
 from cluster import CLOCK, Cluster, until
 
-from agi.core.dht import InvalidRequest
-from agi.core.dht.coordinator.locks import PLACES_MAX, _LockWaiter
+from agi.core.dht import DHTClient, InvalidRequest, Lock
+from agi.core.dht.coordinator.locks import PLACES_MAX, LockWaitQueues, _LockWaiter
 from agi.core.dht.errors import from_wire
 from agi.core.dht.protocol.messages import LockWait
+
+
+async def overtake(client: DHTClient) -> Lock | None:
+    """Acquires the lock past its waiters, as through another coordinator."""
+    with mock.patch.object(LockWaitQueues, "out_of_turn", return_value=None):
+        return await client.try_lock("l", ttl=30)
 
 
 async def test_each_release_wakes_one_waiter_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -34,7 +41,7 @@ async def test_each_release_wakes_one_waiter_in_order(monkeypatch: pytest.Monkey
         await lock.release()
         await until(lambda: wire.heard)
         assert [(reply.id, reply.free) for reply in wire.heard] == [(1, True)]
-        lock = await client.try_lock("l", ttl=30)
+        lock = await overtake(client)
         assert lock is not None
         await asyncio.sleep(0.8)
         assert len(wire.heard) == 1  # The lock is taken again, so the next waiter waits for the next release.
@@ -65,7 +72,7 @@ async def test_overtaken_waiter_keeps_its_position() -> None:
         await asyncio.sleep(0.05)
         await lock.release()
         await until(lambda: [reply.id for reply in wire.heard] == [1])
-        barger = await client.try_lock("l", ttl=30)
+        barger = await overtake(client)
         assert barger is not None
         wire.link.send(LockWait(3, 20_000, b"lock:l", barger.token, "w1"))
         await asyncio.sleep(0.05)

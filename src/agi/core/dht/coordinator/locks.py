@@ -1,82 +1,71 @@
-"""FIFO wait queues for locks, kept at the key's coordinator. Each release wakes the first waiter.
+"""FIFO wait queues for locks, kept at the key's coordinator.
 
-Correctness does not depend on the queue: a woken waiter still acquires the lock with a conditional write, and a waiter
-that is never woken polls when its wait times out. The queue works because all clients send a key's operations to the
-same node.
+Mutual exclusion does not depend on the queue: a waiter still acquires the lock with a conditional write, and one that
+is never woken polls when its wait times out. The queue works because all clients send a key's operations to the same
+node.
 
-A waiter keeps its position while it checks the lock, so it is still first if another process got there before it. If a
-woken waiter does nothing, the next waiter is woken.
-
-One field does affect safety: `known_ms`, the time for which this node has known the exact version of the lock record
-that a client saw. Its clock keeps running during suspend. No node knows a version before it is written, the holder
-counts its lease from before that write, and each chosen version identifies one write. The record is therefore at least
-that old, and a waiter may count the lease from then. This lets processes that try only once take over from a dead
-holder.
+When a lock becomes available, the first waiter is *admitted*, and the coordinator refuses all other acquisitions. Every
+WAKE_S it admits one more waiter, and finally everyone. A waiter keeps its position between its requests, until it gets
+the lock or leaves.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable
-from typing import NamedTuple
 
-import structlog
-
+from agi.core.dht.coordinator.lock_ages import LockAges
+from agi.core.dht.coordinator.pending_ops import Answer
 from agi.core.dht.coordinator.requests import ReplyTo
-from agi.core.dht.errors import DHTError, InvalidRequest, Overloaded
-from agi.core.dht.protocol.consensus import state_of
-from agi.core.dht.protocol.locks import HOLDER_BYTES_MAX, unpack_lock
-from agi.core.dht.protocol.messages import LockWait, LockWaitReply
+from agi.core.dht.errors import DHTError, InvalidRequest, Overloaded, VersionConflict
+from agi.core.dht.protocol.consensus import IF_ABSENT, IF_VERSION, LOOK, LOOK_NAME, PUT, State, state_of
+from agi.core.dht.protocol.locks import HOLDER_BYTES_MAX, LEAVE, holder_of, lock_in
+from agi.core.dht.protocol.messages import LockWait, LockWaitReply, Op, OpResult
 from agi.core.dht.protocol.timers import TimerWheel
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.transport.sessions import deliver
 from agi.core.dht.types import KEY_BYTES_MAX, LOCK_PREFIX
 
-_log = structlog.get_logger("agi.core.dht.coordinator.locks")
-
 PLACES_MAX = 16_384
 """Maximum number of waiters across all lock queues of one node."""
 WAIT_MS_MAX = 60_000
 WAKE_S = 0.5
-"""How long a woken waiter has to acquire a free lock before the next waiter is woken too."""
+"""How long an admitted waiter has to acquire the lock before the next waiter is admitted too."""
 PLACE_S = 3.0
 """How long a waiter keeps its position in a lock's queue between two wait requests, while it tries to acquire the
 lock."""
-KNOWN_MAX = 4096
-"""Maximum number of locks for which this node remembers the version and when it first saw it."""
-
-
-class _KnownVersion(NamedTuple):
-    """A lock record's version and when this node first saw it, by `Clock.boottime`. `chosen` is true if this node wrote
-    it through consensus, and false if a client only reported it."""
-
-    version: int
-    since: float
-    chosen: bool
+LOOK_S = 2.0
+"""The time allowed for the round that finds a lock's age."""
 
 
 class _LockWaiter:
     """A client's entry in a lock's wait queue. `reply` answers its current wait request, and is None between requests.
     `serial` identifies its current timer, so that older timers are ignored."""
 
-    __slots__ = ("id", "reply", "serial")
+    __slots__ = ("admitted", "id", "reply", "serial")
 
     def __init__(self) -> None:
+        self.admitted = False
         self.id = 0
         self.reply: ReplyTo | None = None
         self.serial = 0
 
 
 class _LockQueue:
-    """The wait queue of one key. `free_at` is the version at which the lock is free, or 0 if it is held or unknown.
-    `serial` identifies the timer that wakes the next waiter."""
+    """The wait queue of one key.
 
-    __slots__ = ("free_at", "places", "serial")
+    Attributes:
+        version: the lock's latest known version.
+        free: whether the lock has no holder at that version.
+        offered: whether waiters are being admitted, because the lock is free or a client found its lease expired.
+        serial: identifies the timer that admits the next waiter, or is 0 if there is none.
+    """
+
+    __slots__ = ("free", "offered", "places", "serial", "version")
 
     def __init__(self) -> None:
         self.places: dict[str, _LockWaiter] = {}
-        self.free_at = 0
-        self.serial = 0
+        self.version = self.serial = 0
+        self.free = self.offered = False
 
 
 class LockWaitQueues:
@@ -84,12 +73,20 @@ class LockWaitQueues:
 
     Args:
         known: returns a key's last chosen record, if it is cached.
+        run: executes an operation by a deadline (coordinator/consensus.py).
     """
 
-    def __init__(self, clock: Clock, known: Callable[[bytes], bytes | None], *_: object) -> None:
+    def __init__(
+        self,
+        clock: Clock,
+        known: Callable[[bytes], bytes | None],
+        ages: LockAges,
+        run: Callable[[Op, float, Answer], None],
+    ) -> None:
         self._clock = clock
         self._known = known
-        self._since: OrderedDict[bytes, _KnownVersion] = OrderedDict()
+        self._ages = ages
+        self._run = run
         self._lines: dict[bytes, _LockQueue] = {}
         self._places = 0
         self._serial = 0
@@ -117,47 +114,35 @@ class LockWaitQueues:
         if error is not None:
             reply(LockWaitReply(request.id, error=error.to_wire()))
             return
-        known_ms = self._known_ms(request.key, request.version)
-        if only_asks:
-            reply(LockWaitReply(request.id, known_ms=known_ms))
-            return
-        if line is None:
-            line = self._lines[request.key] = _LockQueue()
-        if place is None:
-            place = line.places[request.waiter] = _LockWaiter()
-            self._places += 1
-        place.id, place.reply = request.id, reply
-        version, free = self._state(request.key)
-        first = next(iter(line.places.values())) is place
-        if version > request.version and not (free and not first and line.serial):
-            self._answer(request.key, request.waiter, place, version, free=free)
-            return
-        timeout_ms = min(max(1, request.timeout_ms), WAIT_MS_MAX)
-        place.serial = self._timer(request.key, request.waiter, timeout_ms / 1000)
+        if request.timeout_ms == LEAVE:
+            self._leave(request.key, request.waiter)
+        elif only_asks:
+            self._report_age(request, reply)
+        else:
+            self._join(request, reply)
 
-    def out_of_turn(self, op: object) -> None:
-        """Acquisitions are not ordered here."""
+    def out_of_turn(self, op: Op) -> OpResult | None:
+        """Returns the refusal of an acquisition that would overtake a waiter, or None. The refusal is a conflict at the
+        very version that the operation expects. A retry passes, because its first attempt may have succeeded."""
+        line = self._lines.get(op.key)
+        if line is None or op.kind != PUT or op.retry or op.condition not in (IF_ABSENT, IF_VERSION):
+            return None
+        lock, state = lock_in(op.value), self._state(op.key)
+        if lock is None or not lock.holder or lock.token or lock.holder == holder_of(state.value):
+            return None  # It is a release, a renewal, or another attempt of the holder.
+        if state.value is not None and op.version < state.version:
+            return None  # The round reports the conflict.
+        if not line.offered:
+            self._admit_next(op.key, line)
+        place = line.places.get(lock.holder)
+        if not line.serial or (place is not None and place.admitted):
+            return None
+        return OpResult(op.version, error=VersionConflict("an earlier waiter is next in line for the lock").to_wire())
 
     def chose(self, key: bytes, record: bytes) -> None:
-        """Updates a lock's wait queue after consensus has committed a new value for its key. Wakes the first waiter if
-        the lock is now free."""
-        line = self._lines.get(key)
-        is_lock = key.startswith(LOCK_PREFIX)
-        if line is None and not is_lock:
-            return
-        version, holder = _holder(record)
-        known = self._since.get(key)
-        if is_lock and (known is None or known.version != version or not known.chosen):
-            self._remember(key, version, chosen=True)
-        if line is None:
-            return
-        line.serial = 0
-        if holder:
-            line.free_at = 0
-            self._leave(key, holder)
-        else:
-            line.free_at = version
-            self._wake(key, line)
+        """Updates a lock's wait queue after consensus has chosen a value for its key."""
+        if (line := self._lines.get(key)) is not None:
+            self._update(key, line, _decoded(record))
 
     def advance(self, now: float) -> None:
         """Replies to waiters that have timed out."""
@@ -167,7 +152,7 @@ class LockWaitQueues:
                 continue
             if not waiter:
                 if line.serial == serial:
-                    self._wake(key, line)
+                    self._admit_next(key, line)
                 continue
             place = line.places.get(waiter)
             if place is None or place.serial != serial:
@@ -183,8 +168,8 @@ class LockWaitQueues:
     def dismiss_all(self) -> None:
         """Releases all waiters to poll on their own, because this node is stopping or the keys' coordinator may
         change."""
-        self._since.clear()
         for key, line in list(self._lines.items()):
+            line.offered = False
             for waiter, place in list(line.places.items()):
                 if place.reply is not None:
                     self._answer(key, waiter, place, 0, free=False)
@@ -192,45 +177,69 @@ class LockWaitQueues:
 
     # --- internals
 
-    def _known_ms(self, key: bytes, version: int) -> int:
-        """Returns for how many milliseconds this node has known this version of a lock record, and starts counting if
-        the version is new. A waiter uses that age to tell that a dead holder's lease has expired, even at a node that
-        did not write the version.
+    def _state(self, key: bytes) -> State:
+        """Returns the lock's last state that this node knows, which has version 0 if there is none."""
+        return _decoded(self._known(key))
 
-        The version comes from the client, but the time counts only from now, so its age is never overestimated. A
-        forged version gains nothing: it counts only for clients that see that exact version, and any version written
-        here replaces it. A client that could guess another node's next version could just as well delete the lock.
-        """
-        known = self._since.get(key)
-        if known is not None and known.version == version:
-            self._since.move_to_end(key)
-            return max(0, int((self._clock.boottime() - known.since) * 1000))
-        if key.startswith(LOCK_PREFIX) and version > (0 if known is None else known.version):
-            self._remember(key, version, chosen=False)
-        return 0
+    def _report_age(self, request: LockWait, reply: ReplyTo) -> None:
+        """Replies with how long this node has known the request's version. If that is not cached, a round reads the
+        lock's sightings, and adds this node's."""
 
-    def _remember(self, key: bytes, version: int, *, chosen: bool) -> None:
-        self._since.pop(key, None)
-        self._since[key] = _KnownVersion(version, self._clock.boottime(), chosen)
-        if len(self._since) > KNOWN_MAX:
-            self._since.popitem(last=False)
+        def report(_: OpResult | None = None) -> None:
+            state = self._state(request.key)
+            age_ms = self._ages.age_ms(state) if state.version == request.version else None
+            deliver(reply, LockWaitReply(request.id, known_ms=age_ms or 0))
 
-    def _state(self, key: bytes) -> tuple[int, bool]:
-        """Returns the lock's last version known to this node (0 if none), and whether the lock is free at that
-        version."""
-        record = self._known(key)
-        if record is None:
-            return 0, False
-        version, holder = _holder(record)
-        return version, not holder
+        if request.key.startswith(LOCK_PREFIX) and self._state(request.key).version < request.version:
+            self._run(Op(LOOK_NAME, request.key, LOOK), self._clock.monotonic() + LOOK_S, report)
+        else:
+            report()
 
-    def _wake(self, key: bytes, line: _LockQueue) -> None:
-        """Wakes the first waiter that has an open request and is reachable."""
+    def _join(self, request: LockWait, reply: ReplyTo) -> None:
+        key, waiter = request.key, request.waiter
+        line = self._lines.setdefault(key, _LockQueue())
+        place = line.places.get(waiter)
+        if place is None:
+            place = line.places[waiter] = _LockWaiter()
+            self._places += 1
+        place.id, place.reply = request.id, reply
+        place.serial = self._timer(key, waiter, min(request.timeout_ms, WAIT_MS_MAX) / 1000)
+        if request.version <= (state := self._state(key)).version > 0:
+            self._update(key, line, state)
+        if line.offered and not line.serial and not place.admitted:
+            self._admit_next(key, line)
+        if place.reply is None:
+            return
+        if line.free and line.version >= request.version:
+            if place.admitted:
+                self._answer(key, waiter, place, line.version, free=True)
+        elif line.version > request.version:
+            self._answer(key, waiter, place, line.version, free=False)
+
+    def _update(self, key: bytes, line: _LockQueue, state: State) -> None:
+        """Takes note of a lock's state. A new version ends all admissions, and a free lock begins new ones."""
+        if state.version == line.version:
+            return
+        holder = holder_of(state.value)
+        line.version, line.free, line.offered, line.serial = state.version, not holder, False, 0
+        for place in line.places.values():
+            if not place.admitted:  # Waiters are admitted from the front.
+                break
+            place.admitted = False
+        if holder:
+            self._leave(key, holder)
+        else:
+            self._admit_next(key, line)
+
+    def _admit_next(self, key: bytes, line: _LockQueue) -> None:
+        """Admits the first waiter that is not admitted yet and is reachable, and wakes it if it has an open request."""
+        line.offered, line.serial = True, 0
         for waiter, place in list(line.places.items()):
-            if place.reply is not None and self._answer(key, waiter, place, line.free_at, free=True):
-                line.serial = self._timer(key, "", WAKE_S)
+            if not place.admitted and (
+                place.reply is None or self._answer(key, waiter, place, line.version, free=line.free)
+            ):
+                place.admitted, line.serial = True, self._timer(key, "", WAKE_S)
                 return
-        line.serial = 0
 
     def _answer(self, key: bytes, waiter: str, place: _LockWaiter, version: int, *, free: bool) -> bool:
         """Replies to a waiter and keeps its position for PLACE_S. Returns whether the reply could be sent."""
@@ -244,10 +253,13 @@ class LockWaitQueues:
 
     def _leave(self, key: bytes, waiter: str) -> None:
         line = self._lines.get(key)
-        if line is not None and line.places.pop(waiter, None) is not None:
-            self._places -= 1
-            if not line.places:
-                del self._lines[key]
+        if line is None or (place := line.places.pop(waiter, None)) is None:
+            return
+        self._places -= 1
+        if not line.places:
+            del self._lines[key]
+        elif place.admitted and line.offered:
+            self._admit_next(key, line)
 
     def _timer(self, key: bytes, waiter: str, delay_s: float) -> int:
         self._serial += 1
@@ -255,11 +267,8 @@ class LockWaitQueues:
         return self._serial
 
 
-def _holder(record: bytes) -> tuple[int, str]:
-    """Returns a lock record's version and holder. The holder is empty if the lock is free or the record is not a
-    lock."""
+def _decoded(record: bytes | None) -> State:
     try:
-        state = state_of(record)
-        return state.version, "" if state.value is None else unpack_lock(state.value).holder
+        return state_of(record)
     except DHTError:
-        return 0, ""
+        return State()

@@ -1,0 +1,106 @@
+"""Waiters get a lock strictly in FIFO order, and one that has given up delays no one."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import pytest
+from cluster import CLOCK, Cluster, until
+from test_locks import die
+
+from agi.core.dht import ClientClosed, DHTClient, LockHeld
+from agi.core.dht.client.api.locks import WATCH_S_MAX
+from agi.core.dht.coordinator.locks import WAKE_S
+from agi.core.dht.protocol.messages import LockWait
+
+
+def waiters(cluster: Cluster) -> int:
+    return sum(node.ready_coordinator().registers.lines.places for node in cluster.living())
+
+
+async def queue_up(cluster: Cluster, order: list[int], count: int) -> list[asyncio.Task[None]]:
+    """Starts waiters one after the other. Each appends its number when it gets the lock."""
+
+    async def wait(client: DHTClient, number: int) -> None:
+        async with client.lock("l", ttl=30):
+            order.append(number)
+
+    tasks, before = [], waiters(cluster)
+    for number in range(count):
+        tasks.append(asyncio.create_task(wait(await cluster.client(), number)))
+        await until(lambda number=number: waiters(cluster) == before + number + 1)
+    return tasks
+
+
+@pytest.mark.parametrize("work_s", [0.15, WATCH_S_MAX])
+async def test_clients_that_lock_in_a_loop_take_turns(work_s: float) -> None:
+    async with Cluster(3) as cluster:
+        order: list[int] = []
+
+        async def work(client: DHTClient, number: int) -> None:
+            await asyncio.sleep(0.02 * number)
+            for _ in range(3):
+                async with client.lock("l", ttl=30):
+                    order.append(number)
+                    await asyncio.sleep(work_s)
+
+        await asyncio.gather(*[work(await cluster.client(), number) for number in range(3)])
+        assert order == [0, 1, 2] * 3
+
+
+async def test_a_waiter_between_two_requests_is_still_first_and_a_silent_one_is_passed() -> None:
+    async with Cluster(1) as cluster:
+        client, wire, order = await cluster.client(), await cluster.wire(0), []
+        lock = await client.try_lock("l", ttl=30)
+        await wire.ask(LockWait(0, 10, b"lock:l", lock.token, "first"))
+        tasks = await queue_up(cluster, order, 1)
+        await lock.release()
+        released = CLOCK.monotonic()
+        assert await client.try_lock("l") is None and not order
+        await asyncio.gather(*tasks)
+        assert WAKE_S - 0.1 < CLOCK.monotonic() - released < WAKE_S + 0.2
+        await asyncio.sleep(WAKE_S + 0.1)
+        assert await client.try_lock("l") is not None
+
+
+async def test_waiters_replace_a_dead_holder_in_order() -> None:
+    async with Cluster(3) as cluster:
+        order: list[int] = []
+        die(await (await cluster.client()).try_lock("l", ttl=3))
+        died = CLOCK.monotonic()
+        await asyncio.gather(*await queue_up(cluster, order, 6))
+        assert order == [*range(6)] and 2.9 < CLOCK.monotonic() - died < 3.3
+
+
+@pytest.mark.parametrize("how", ["times out", "is cancelled", "closes its client"])
+async def test_waiters_that_gave_up_delay_no_one(how: str) -> None:
+    async with Cluster(3) as cluster:
+        client, impatient, order = await cluster.client(), await cluster.client(), []
+        lock = await client.try_lock("l", ttl=30)
+        timeout = 0.5 if how == "times out" else None
+        quitters = [asyncio.create_task(impatient.lock("l", timeout=timeout).__aenter__()) for _ in range(4)]
+        await until(lambda: waiters(cluster) == 4)
+        tasks = await queue_up(cluster, order, 1)
+        if how == "closes its client":
+            await impatient.close()
+        for task in quitters if timeout is None else ():
+            task.cancel()
+        for task in quitters:
+            with contextlib.suppress(LockHeld, ClientClosed, asyncio.CancelledError):
+                await task
+        released = CLOCK.monotonic()
+        await lock.release()
+        await asyncio.gather(*tasks)
+        assert CLOCK.monotonic() - released < 0.1 and await client.try_lock("l") is not None
+
+
+@pytest.mark.parametrize(("ttl", "within_s"), [(60, 5), (2, 2)])
+async def test_waiters_check_again_after_the_coordinator_has_changed(ttl: int, within_s: int) -> None:
+    async with Cluster(3) as cluster:
+        lock = await (await cluster.client()).try_lock("l", ttl=ttl)
+        tasks = await queue_up(cluster, [], 1)
+        for node in cluster.living():  # The release is decided where nobody waits.
+            node.ready_coordinator().registers.lines.chose = lambda key, record: None
+        await lock.release()
+        await asyncio.wait_for(asyncio.gather(*tasks), within_s + 0.1)
