@@ -2,8 +2,10 @@
 than their leases.
 
 Jobs are delayed, added in transactions and under contended idempotency keys, dead-lettered and retried. Workers stop
-gracefully, and an operator dumps the queue. Jobs must be conserved: each dump has every acknowledged job that is not
-done, and after a final worker has drained the queue, all of them have run.
+gracefully, some complete their jobs in transactions, and an operator dumps the queue.
+
+Jobs must be conserved: each dump has every acknowledged job that is not done, and after a final worker has drained the
+queue, all of them have run. No job's transaction commits twice.
 """
 
 from __future__ import annotations
@@ -163,15 +165,15 @@ class QueueRun(ProgramsRun):
             if lost := expected - self.done.keys() - dumped_jobs(queue._keys, dump):
                 self.report.findings.append(Finding("dump", f"it lacks {len(lost)} jobs, such as {min(lost)}"))
 
-    async def _work_and_stop(self, _: DHTClient, queue: Queue, rng: random.Random) -> None:
+    async def _work_and_stop(self, client: DHTClient, queue: Queue, rng: random.Random) -> None:
         timer = asyncio.get_running_loop().call_later(rng.uniform(0.5, 8.0), queue.stop)
         try:
-            await self._work(queue, rng)
+            await self._work(client, queue, rng)
         finally:
             timer.cancel()
         self.counts["graceful stops"] += 1
 
-    async def _work(self, queue: Queue, rng: random.Random, idle: float | None = None) -> None:
+    async def _work(self, client: DHTClient, queue: Queue, rng: random.Random, idle: float | None = None) -> None:
         async def function(body: bytes) -> None:
             long = rng.random() < 0.005
             await asyncio.sleep(1.5 * LEASE_S if long else rng.random() * self.work_s)
@@ -182,6 +184,14 @@ class QueueRun(ProgramsRun):
                 self.report.findings.append(Finding("twice", f"two jobs ran under the idempotency key {name}"))
             if name in self.aborted:
                 self.report.findings.append(Finding("aborted", f"job {name} of an aborted transaction ran"))
+            if name.endswith("0"):
+                await client.transact(complete)
+                self.counts["completed in transactions"] += 1
+
+        async def complete(tx: Transaction) -> None:
+            result = f"result:{queue.current_job().id}"
+            tx.put(result, b"x" + (await tx.get(result) or b""))
+            await queue.current_job().done(tx=tx)
 
         await queue.work(function, concurrency=2, idle=idle, grace=0.01)
 
@@ -212,11 +222,13 @@ class QueueRun(ProgramsRun):
         rng = self.sim.stream("judge's work")
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CLOCKS_S):
-                await self._work(queue, rng, idle=LEASE_S)
+                await self._work(client, queue, rng, idle=LEASE_S)
                 while self.added - self.done.keys():  # Some are dead-lettered, or not due yet by a node's clock.
                     await queue.retry_dead()
-                    await self._work(queue, rng, idle=LEASE_S)
+                    await self._work(client, queue, rng, idle=LEASE_S)
         head = head_of(await client.get("queue:jobs:head"))
+        if twice := [each.key async for each in client.iterate("result:") if each.value != b"x"]:
+            self.report.findings.append(Finding("twice", f"{len(twice)} jobs committed twice, such as {twice[0]}"))
         if lost := self.added - self.done.keys():
             where = await describe_missing(queue._adding, lost)
             self.report.findings.append(Finding("lost", f"{len(lost)} of {len(self.added)} jobs: {where}"))

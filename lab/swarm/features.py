@@ -188,6 +188,8 @@ async def take_jobs(caller: Caller) -> None:
 async def work(caller: Caller) -> None:
     async def run(body: bytes) -> None:
         await asyncio.sleep(caller.rng.random() * 0.02)
+        if (job := queue.current_job()).body != body:
+            caller.world.find("model", f"job {label(body)!r} has the current job {label(job.body)!r}")
         if caller.rng.random() < 0.2:
             raise ValueError("this attempt fails on purpose")
         _ran(caller, body)

@@ -77,3 +77,10 @@ def test_a_queue_is_shown_filled_and_repaired(dht: Any, cluster: Any, tmp_path: 
     )
     assert dht("queue", "cli", "--add", names, "--dead").code == 2
     assert "cli" in dht("queue").text.splitlines() and '{"name":"cli"}' in dht("queue", "--json").text.replace(" ", "")
+
+
+def test_a_queue_can_be_deleted(dht: Any) -> None:
+    dht("queue", "old", "--add", "-", stdin=b"1\n2\n")
+    assert dht("queue", "--delete").code == 2 and "old" in dht("queue").text.split("\n")
+    assert msgspec.json.decode(dht("queue", "old", "--delete", "--json").text) == {"deleted": "old"}
+    assert "old" not in dht("queue").text.split("\n")

@@ -1,4 +1,4 @@
-"""Job queue mutants. Each breaks one of the rules Q1 to Q17 (docs/protocol.md), and must be caught.
+"""Job queue mutants. Each breaks one of the rules Q1 to Q19 (docs/protocol.md), and must be caught.
 
 A model (queue_model.py) catches the bugs in the head record. Those in producers and workers need a simulated cluster or
 a small real one.
@@ -14,16 +14,19 @@ from typing import Any
 from unittest import mock
 
 import msgspec
+import queue_crashes as crashes
 import queue_scenarios as scenarios
 from cluster import Cluster
 from queue_model import do_all_jobs
 
 from agi.core.dht.client.api import queues as calls
 from agi.core.dht.client.api.queue_consumer import Consumer
+from agi.core.dht.client.api.queue_isolation import Suspect
 from agi.core.dht.client.api.queue_keeper import KeptLease
 from agi.core.dht.client.api.queue_store import ClientQueueStore
 from agi.core.dht.client.api.queue_work import WorkLoop
 from agi.core.dht.client.api.queue_worker import QueueWorker
+from agi.core.dht.client.api.transactions import Transaction
 from agi.core.dht.protocol import chunked_list
 from agi.core.dht.protocol import queues as queue
 from agi.core.dht.protocol.chunked_list import PIECE, Segment
@@ -319,6 +322,40 @@ def load_overwrites() -> AbstractContextManager[Any]:
     return mock.patch.object(backup, "merged", lambda value, dumped, name: dumped)
 
 
+def other_queues_are_blamed() -> AbstractContextManager[Any]:
+    """Q13: a crash is excused for the jobs of all queues in the process. Here only for those of one worker."""
+
+    def careless(head: QueueHead, command: NextJobs, *rest: Any) -> None:
+        queue._next(head, msgspec.structs.replace(command, shared=False), *rest)
+
+    return mock.patch.dict(queue._CHANGES, {NextJobs: careless})
+
+
+def suspects_never_part() -> AbstractContextManager[Any]:
+    """Q13: jobs without excuses left never run together. Here long ones do."""
+    return mock.patch.object(Suspect, "is_exclusive", False)
+
+
+def head_removed_blindly() -> AbstractContextManager[Any]:
+    """Q18: a finished queue's head record is removed only if it is unchanged. Here it is removed in any case."""
+    return mock.patch.object(ClientQueueStore, "remove", lambda store, key, _: store.delete([key]))
+
+
+def completion_is_forgotten() -> AbstractContextManager[Any]:
+    """Q19: a job that a transaction has completed is not delivered again. Here it is, after a crash."""
+    return mock.patch.object(QueueSteps, "is_committed", mock.AsyncMock(return_value=False))
+
+
+def completion_is_not_read() -> AbstractContextManager[Any]:
+    """Q19: a transaction reads the mark that it writes. Here it overwrites it."""
+    get = Transaction.get
+
+    async def careless(self: Transaction, key: str) -> bytes | None:
+        return None if ":job-done:" in key else await get(self, key)
+
+    return mock.patch.object(Transaction, "get", careless)
+
+
 PLANTED: dict[str, tuple[Plant, Catch]] = {
     "worker-unnamed": (worker_unnamed, do_all_jobs),
     "addition-unknown": (addition_unknown, do_all_jobs),
@@ -346,5 +383,13 @@ PLANTED: dict[str, tuple[Plant, Catch]] = {
     "keeper-is-ignored": (keeper_is_ignored, scenarios.a_job_blocks_the_event_loop),
     "dump-reads-once": (dump_reads_once, scenarios.jobs_move_during_a_dump),
     "load-overwrites": (load_overwrites, scenarios.a_dump_is_loaded_into_a_queue_in_use),
+    "other-queues-are-blamed": (other_queues_are_blamed, crashes.only_the_culprit_is_dead_lettered),
+    "suspects-never-part": (suspects_never_part, crashes.only_the_culprit_is_dead_lettered),
+    "head-removed-blindly": (head_removed_blindly, crashes.a_queue_is_used_while_it_is_retired),
+    "completion-is-forgotten": (
+        completion_is_forgotten,
+        crashes.a_worker_crashes_after_completing_a_job_in_a_transaction,
+    ),
+    "completion-is-not-read": (completion_is_not_read, crashes.two_deliveries_of_a_job_are_completed_in_transactions),
 }
 """Each bug, and what catches it within a few seeds."""

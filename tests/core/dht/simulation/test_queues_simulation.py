@@ -8,7 +8,7 @@ from mutants_queues import PLANTED, simulated
 
 from lab.queues import run_queues
 
-SLOW = ("named-before-stored", "lease-only-expires", "nobody-told-of-delay", "keeper-is-ignored")
+SLOW = ("named-before-stored", "lease-only-expires", "nobody-told-of-delay", "keeper-is-ignored", "suspects-never-part")
 SEEDS_MAX = 20
 """A mutant is caught within this many seeds."""
 

@@ -19,7 +19,7 @@ from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.protocol import messages as m
 from agi.core.dht.protocol.consensus import EDIT, IF_ABSENT, IF_EQUALS, NAME_BYTES, PUT, QUEUE, REMOVE, UNCONDITIONAL
 from agi.core.dht.protocol.queues import QueueAnswer, QueueCommand, answer_of, pack
-from agi.core.dht.protocol.record import HEADER, created_ms_of
+from agi.core.dht.protocol.record import HEADER, created_ms_of, expires_ms_of
 from agi.core.dht.runtime.retry import retry_until_known
 from agi.core.dht.types import Consistency
 
@@ -107,7 +107,17 @@ class NodeQueueStore:
         while low:
             page = await self._page(low, end.encode(), PAGE_KEYS)
             pairs = zip(page.keys, page.records, strict=True)
-            found += [key.decode() for key, record in pairs if created_ms_of(record) < before_ms]
+            found += [
+                key.decode() for key, record in pairs if created_ms_of(record) < before_ms and not expires_ms_of(record)
+            ]
+            low = page.next
+        return found
+
+    async def list_keys(self, prefix: str) -> list[str]:
+        found, low = [], prefix.encode()
+        while low:
+            page = await self._page(low, prefix.encode() + b"\xff", PAGE_KEYS, keys_only=True)
+            found += [key.decode() for key in page.keys]
             low = page.next
         return found
 

@@ -66,13 +66,15 @@ class JobClaim(NamedTuple):
 
 class InFlightJob(msgspec.Struct, array_like=True):
     """A running job in the head record: its worker, the worker's sequence number for it, and a segment with just this
-    job. `tries` counts its failed attempts since it was stored."""
+    job. `tries` counts its failed attempts since it was stored. `shared` is whether its process has other workers,
+    whose jobs may be to blame for a crash (Q13)."""
 
     worker: str
     number: int
     run: Segment
     tries: int = 0
     since_ms: int = 0
+    shared: bool = False
 
     @property
     def claim(self) -> JobClaim:
@@ -100,6 +102,8 @@ class QueueHead(msgspec.Struct, array_like=True):
         moves, moves_until_ms: the id of the spill to a chunk that is in progress, and until when it is exclusive.
         moves_jobs: the number of inline jobs when it started. At four times as many, another client takes over.
         done: how many jobs have completed.
+        finished_ms: when a node found that the queue has no jobs of any kind and no workers, or 0. Every command resets
+            it, and an older node drops it (Q18).
     """
 
     runs: list[Segment] = []
@@ -114,6 +118,12 @@ class QueueHead(msgspec.Struct, array_like=True):
     moves_jobs: int = 0
     done: int = 0
     look: int = 0
+    finished_ms: int = 0
+
+    @property
+    def in_use(self) -> bool:
+        """Whether the queue has waiting or running jobs, or idle workers."""
+        return bool(self.runs or self.again or self.taken or self.waiting)
 
     @property
     def ready(self) -> int:
@@ -150,6 +160,8 @@ class NextJobs(msgspec.Struct, array_like=True, tag="next"):
             completed them.
         back: sequence numbers of jobs to requeue at the front without counting an attempt.
         waits: whether to wake the worker later if there are not enough jobs.
+        shared: marks the worker's jobs as sharing their process with other workers (Q13).
+        skips: leaves requeued jobs with at least this many failed attempts to other workers. 0 skips none.
     """
 
     worker: str
@@ -159,6 +171,8 @@ class NextJobs(msgspec.Struct, array_like=True, tag="next"):
     aside: list[JobClaim] = []
     back: list[int] = []
     waits: bool = False
+    shared: bool = False
+    skips: int = 0
 
 
 class WorkersLeft(msgspec.Struct, array_like=True, tag="left"):
@@ -232,7 +246,7 @@ _answer = msgspec.msgpack.Decoder(QueueAnswer).decode
 job_of = msgspec.msgpack.Decoder(StoredJob).decode
 
 
-def pack(part: StoredJob | QueueCommand) -> bytes:
+def pack(part: StoredJob | QueueHead | QueueCommand) -> bytes:
     return _encode(part)
 
 
@@ -263,6 +277,7 @@ def apply_encoded(value: bytes | None, command: bytes, now_ms: int) -> tuple[byt
 def changed(value: bytes | None, command: QueueCommand, now_ms: int) -> tuple[bytes, QueueAnswer]:
     """Applies a command to the head record, at a cost independent of the queue's length. Raises InvalidRequest."""
     head, answer = head_of(value), QueueAnswer()
+    head.finished_ms = 0
     _CHANGES[type(command)](head, command, now_ms, answer)
     answer.ready, answer.look_ms, answer.now_ms = head.ready, head.look_ms(now_ms), now_ms
     return _encode(head), answer
@@ -333,17 +348,20 @@ def _next(head: QueueHead, command: NextJobs, now_ms: int, answer: QueueAnswer) 
         head.done += claim in command.ends
         if taken.run.level == PIECE:
             pieces.add(taken.run.id)
-    for number in command.back:
-        if number in mine:
-            head.taken.remove(taken := mine.pop(number))
-            head.again.insert(0, RequeuedJob(taken.run, taken.tries))
+    if back := set(command.back):
+        returned = [mine.pop(number) for number in list(mine) if number in back]  # In the order of delivery.
+        head.taken = [taken for taken in head.taken if taken.worker != command.worker or taken.number not in back]
+        head.again[:0] = [RequeuedJob(taken.run, taken.tries) for taken in returned]
     if command.worker in head.waiting:
         head.waiting.remove(command.worker)
     for number in command.take:
-        taken = mine.get(number) or _take(head, command.worker, number, now_ms, answer)
+        taken = mine.get(number) or _take(head, command, number, now_ms, answer)
         if taken is None:
             break
         answer.taken.append(taken)
+    if command.shared:
+        for taken in (*mine.values(), *answer.taken):
+            taken.shared = True
     if command.waits and len(answer.taken) < len(command.take) and not answer.open:
         head.waiting.append(command.worker)
     elif head.ready and head.waiting and not answer.open:
@@ -354,15 +372,16 @@ def _next(head: QueueHead, command: NextJobs, now_ms: int, answer: QueueAnswer) 
     answer.gone += _unnamed(head, pieces)
 
 
-def _take(head: QueueHead, worker: str, number: int, now_ms: int, answer: QueueAnswer) -> InFlightJob | None:
+def _take(head: QueueHead, command: NextJobs, number: int, now_ms: int, answer: QueueAnswer) -> InFlightJob | None:
     """Takes the first waiting job, and records its worker in the same write (Q1)."""
     if len(head.taken) >= IN_FLIGHT_MAX:
         return None
-    if head.again:
-        run, tries = head.again.pop(0)
-        taken = InFlightJob(worker, number, run, tries, now_ms)
+    allowed = (place for place, job in enumerate(head.again) if not 0 < command.skips <= job.tries)
+    if head.again and (place := next(allowed, None)) is not None:
+        run, tries = head.again.pop(place)
+        taken = InFlightJob(command.worker, number, run, tries, now_ms)
     elif (first := take_first(head.runs)) is not None:
-        taken = InFlightJob(worker, number, first, 0, now_ms)
+        taken = InFlightJob(command.worker, number, first, 0, now_ms)
     else:
         answer.open = head.runs[0].id if head.runs else b""
         return None

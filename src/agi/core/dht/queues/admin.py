@@ -1,4 +1,4 @@
-"""Operator tools for a job queue: status, the dead-letter queue, and repair."""
+"""Operator tools for a job queue: status, the dead-letter queue, repair and deletion."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import msgspec
 import xxhash
 
 from agi.core.dht.protocol.chunked_list import MEMBERS, PIECE, Segment, decode_index, members_of
-from agi.core.dht.protocol.queues import AddJobs, QueueHead, StoredJob, job_of, pack
+from agi.core.dht.protocol.queues import AddJobs, QueueHead, StoredJob, head_of, job_of, pack
 from agi.core.dht.queues.operations import ID_SIZE, MISSING, QueueSteps, dead_record_of, enqueued_at, lease_of
 
 COUNT_MAX = 10_000
@@ -19,6 +19,8 @@ RETRY_HORIZON_MS = 3_660_000
 """A retry that is due later than the longest backoff counts as a scheduled job."""
 OLD_S = 86400.0
 """An unreferenced chunk counts as orphaned after this time. Before that, its writer may merely be stalled."""
+FINISHED_S = 86400.0
+"""How long a finished queue keeps its head record, and with it the count of completed jobs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +40,7 @@ class QueueStatus:
         waiting: jobs that are ready to run.
         delayed: jobs that are not due yet, counted up to 10,000.
         dead: jobs in the dead-letter queue, counted up to 10,000.
-        done: the total number of completed jobs.
+        done: the number of completed jobs. It starts again at 0 after the queue has been empty and unused for a day.
         oldest_s: how long the next job has been waiting, or 0 if there is none.
         idle: workers that are waiting for a job.
         running: the jobs that are running.
@@ -193,18 +195,76 @@ async def drop_dead(steps: QueueSteps) -> int:
 async def repair(steps: QueueSteps, older_than_s: float = OLD_S) -> tuple[int, int]:
     """Requeues the jobs of dead workers, sweeps for due jobs, and deletes chunks that crashed writers left orphaned.
 
-    Returns the number of dead workers and of deleted chunks. Reads the entire queue if it finds any old chunks.
+    Returns the number of dead workers and of deleted chunks.
     """
     dead = await steps.free_dead(await steps.head())
     await steps.relay_abandoned(0)
     now_ms = await steps.now_ms()  # The clock of this machine may be wrong.
     await steps.look(now_ms)
-    pieces = f"{steps.keys.prefix}piece:"
-    old = set(await steps.store.older(pieces, f"{pieces}~", now_ms - 1000 * older_than_s))
-    left = old - await _named(steps) if old else set()
-    if left:
-        await steps.store.delete(sorted(left))
-    return len(dead), len(left)
+    return len(dead), await delete_orphans(steps, now_ms - 1000 * older_than_s)
+
+
+async def delete_orphans(steps: QueueSteps, before_ms: float) -> int:
+    """Deletes the unreferenced chunks that were created before this time, and returns their number."""
+    chunks, count = set(await steps.store.list_keys(steps.keys.piece(b""))), 0
+    for key in sorted(chunks - await _named(steps)) if chunks else ():
+        if await steps.store.older(key, f"{key}\0", before_ms):
+            await steps.store.delete([key])
+            count += 1
+    return count
+
+
+def is_finished(head: QueueHead, now_ms: int) -> bool:
+    """Returns whether a queue is known to have no jobs and no workers, and is not yet due for removal."""
+    return bool(head.finished_ms) and not head.in_use and abs(now_ms - head.finished_ms) < 1000 * FINISHED_S
+
+
+async def retire(steps: QueueSteps) -> QueueStatus:
+    """Marks a queue without jobs and workers as finished, or removes it after FINISHED_S. Returns its status (Q18)."""
+    keys, store = steps.keys, steps.store
+    value = (await store.get([keys.head]))[keys.head]  # Read first, so that later commands fail the writes below.
+    head, found, now_ms = head_of(value), await status(steps), store.wall_ms()
+    if value is None or head.in_use or is_finished(head, now_ms):
+        return found
+    if found.delayed or found.dead:
+        if head.finished_ms:
+            await store.replace(keys.head, value, pack(msgspec.structs.replace(head, finished_ms=0)), None)
+        if found.delayed and not head.look_ms(now_ms):
+            await steps.schedule_sweep()
+    elif head.look_ms(now_ms):  # A producer may rely on this time, so clear it before another scan (Q8).
+        await store.replace(keys.head, value, pack(msgspec.structs.replace(head, due_ms=0, looking_until_ms=0)), None)
+        await steps.schedule_sweep()
+    elif not head.finished_ms:
+        await store.replace(keys.head, value, pack(msgspec.structs.replace(head, finished_ms=now_ms)), None)
+    else:
+        await delete_orphans(steps, min(head.finished_ms, now_ms - 1000 * OLD_S) + 1)
+        await store.remove(keys.head, value)
+    return found
+
+
+async def delete(steps: QueueSteps) -> None:
+    """Deletes a queue with all its jobs. Raises InvalidRequest if its head key does not contain a queue.
+
+    Leases stay, because other workers would take their owners for dead. Jobs flow towards the head record, and it
+    references the chunks, so an interrupted call leaves a valid queue.
+    """
+    keys, store = steps.keys, steps.store
+    await steps.head()
+    for prefix in (keys.outbox, keys.later, keys.retry, keys.dead, keys.key("")):
+        await _delete_keys(steps, await store.list_keys(prefix))
+    chunks = await store.list_keys(keys.piece(b""))
+    waiting = (await steps.head()).waiting
+    await store.delete([keys.head])
+    await _delete_keys(steps, sorted(set(chunks) - await _named(steps)))
+    for prefix in (f"{keys.prefix}job-done:", f"{keys.prefix}job-spared:"):
+        await _delete_keys(steps, await store.list_keys(prefix))
+    if waiting:  # They must register again, or no producer would wake them.
+        await steps.wake(waiting)
+
+
+async def _delete_keys(steps: QueueSteps, keys: list[str]) -> None:
+    for start in range(0, len(keys), READ_JOBS):
+        await steps.store.delete(keys[start : start + READ_JOBS])
 
 
 async def _named(steps: QueueSteps) -> set[str]:

@@ -4,6 +4,7 @@ A queue uses these keys, where NAME is its escaped name:
 
     queue:NAME:head                  the head record, which is the source of truth (protocol/queues.py)
     queue:NAME:job-dead:JOB:TIME     a dead-lettered job, with its last error
+    queue:NAME:job-done:JOB          shows that a transaction has completed a job (Q19)
     queue:NAME:job-key:KEY           the state of the addition with this idempotency key
     queue:NAME:job-later:TIME:JOB:ID a delayed job
     queue:NAME:job-outbox:TIME:ID    jobs that a transaction has committed, on their way into the queue
@@ -76,7 +77,7 @@ PIECE_JOBS, PIECE_BYTES = 512, 256 * 1024
 ADD_JOBS, ADD_BYTES = 4096, 4 * 1024 * 1024
 """Larger additions are split into several commands."""
 KEY_S = 86400.0
-"""How long an idempotency key is remembered."""
+"""How long an idempotency key is remembered, and a transaction's completion of a job after its acknowledgement."""
 DONE, ADDED, NEW = b"done", b"added", b"new"
 """The states of an idempotency key, each followed by a job's id. Clients up to 0.7.1 omit it after ADDED and DONE."""
 ID_SIZE = 8
@@ -85,11 +86,12 @@ TAKEOVER_S = 5.0
 """How long a producer waits for another one that is adding the same idempotency key."""
 SPARED_CRASHES = 3
 """Only a job's first crashes can be excused, because workers that call `take` do not isolate suspects."""
-SPARED_S = 30 * 86400.0
+REDELIVERY_S = 30 * 86400.0
+"""How long the marks that a crashed worker's job needs wait for the next worker."""
 RETRY_MARK_S = 600.0
 """How long the mark of a retry outlives its due time. Two rounds of a dump must fit into it."""
 RELAY_AFTER_MS = 5000
-"""An outbox entry is left to the client that committed it for this long."""
+"""An outbox entry is left to its client for this long after the commit."""
 MISSING = ":missing"
 """The key suffix of a dead-letter record that stands for jobs whose chunk is missing."""
 WAKE_UP_S = 60.0
@@ -125,7 +127,10 @@ class QueueStore(Protocol):
         """Counts the keys of a range, up to `most`."""
 
     async def older(self, start: str, end: str, before_ms: float) -> list[str]:
-        """Returns the keys of a range that were created before this time."""
+        """Returns the keys of a range that were created before this time, and have no TTL."""
+
+    async def list_keys(self, prefix: str) -> list[str]:
+        """Returns the keys with a prefix."""
 
     async def replace(self, key: str, expected: bytes | None, value: bytes, ttl_s: float | None) -> bytes | None:
         """Compare-and-swap: stores `value` if the key contains `expected` (None for absent), and returns the key's
@@ -186,13 +191,13 @@ outbox_entry_of = msgspec.msgpack.Decoder(OutboxEntry).decode
 @dataclass(frozen=True, slots=True)
 class LoadedJob:
     """A job that a worker has taken, with its content. `tries` counts its earlier failed attempts, and
-    `suspect` is whether it may have crashed a worker."""
+    `crashes` the worker crashes that it may have caused."""
 
     worker: str
     claim: JobClaim
     stored: StoredJob
     tries: int
-    suspect: bool = False
+    crashes: int = 0
 
     @property
     def id(self) -> str:
@@ -242,6 +247,9 @@ class QueueKeys:
 
     def key(self, key: str) -> str:
         return f"{self.prefix}job-key:{key}"
+
+    def done(self, job: StoredJob) -> str:
+        return f"{self.prefix}job-done:{job.id[:ID_SIZE].hex()}"
 
     def dead_job(self, job: StoredJob) -> str:
         """Returns a job's dead-letter key. It differs after `retry_dead`, which increases `added_ms` (Q10)."""
@@ -377,19 +385,28 @@ class QueueSteps:
         outbox, seen, self._outbox_seen = self.keys.outbox, self._outbox_seen, {}
         start = outbox
         while found := await self.store.scan(start, f"{outbox}~", SWEEP_JOBS):
+            end = found[-1][0] + "\0"
+            # An entry is created by the commit, which may be long after the time in its key.
+            old = set(await self.store.older(start, end, await self.now_ms() - after_ms))
             for key, value in found:
-                since = seen.get(key, self.store.boottime())  # The producer's clock may be ahead.
-                age_ms = max(self.store.wall_ms() - time_of(key, outbox), 1000 * (self.store.boottime() - since))
-                if age_ms < after_ms:
+                since = seen.get(key, self.store.boottime())  # The clock that created it may have been ahead.
+                if key not in old and 1000 * (self.store.boottime() - since) < after_ms:
                     self._outbox_seen[key] = since
                 elif (await self.store.get([key]))[key] is not None:
                     await self.relay(key, value)
-            start = found[-1][0] + "\0"
+            start = end
 
     # --- workers
 
     async def take(
-        self, worker: str, number: int, ends: Collection[JobClaim] = (), *, waits: bool = False
+        self,
+        worker: str,
+        number: int,
+        ends: Collection[JobClaim] = (),
+        *,
+        waits: bool = False,
+        shared: bool = False,
+        skips: int = 0,
     ) -> tuple[LoadedJob | None, QueueAnswer]:
         """Takes the next job under this sequence number, and completes the jobs in `ends` in the same write.
 
@@ -397,7 +414,7 @@ class QueueSteps:
         """
         lost: list[int] | None = None
         while True:
-            answer = await self.change(NextJobs(worker, [number], list(ends), waits=waits))
+            answer = await self.change(NextJobs(worker, [number], list(ends), waits=waits, shared=shared, skips=skips))
             answer.lost = lost = answer.lost if lost is None else lost
             ends = ()
             if answer.look:
@@ -421,7 +438,7 @@ class QueueSteps:
         if tries:
             crashes = [self.keys.spared(taken.run, crash + 1) for crash in range(min(tries, SPARED_CRASHES))]
             tries -= sum(mark is not None for mark in (await self.store.get(crashes)).values())
-        return LoadedJob(taken.worker, taken.claim, job, job.tries + tries, taken.tries > 0)
+        return LoadedJob(taken.worker, taken.claim, job, job.tries + tries, taken.tries)
 
     async def mark_done(self, job: StoredJob) -> None:
         """Marks a job as done under its idempotency key, so that a duplicate of the job is skipped."""
@@ -430,9 +447,24 @@ class QueueSteps:
         if known is not None and (known == ADDED or known.startswith((NEW + name, ADDED + name))):
             await self.store.replace(record, known, DONE + name, None)
 
+    async def is_committed(self, job: StoredJob) -> bool:
+        """Returns whether a transaction has completed this job (Q19)."""
+        return (await self.store.get([mark := self.keys.done(job)]))[mark] is not None
+
+    async def end_committed(self, job: LoadedJob) -> bool:
+        """Acknowledges a job that a transaction has completed. Returns whether it was still assigned to the worker."""
+        if (await self.change(NextJobs(job.worker, ends=[job.claim]))).lost:
+            return False
+        if job.stored.key:
+            await self.mark_done(job.stored)
+        await self.store.replace(self.keys.done(job.stored), DONE, b"", KEY_S)  # It is no longer needed for as long.
+        return True
+
     async def fail(self, job: LoadedJob, error: str, delay_s: float) -> bool:
         """Schedules a failed job's retry, or dead-letters it after its last attempt. Returns whether it was still
         assigned to the worker. The next attempt is stored before this one is removed (Q3)."""
+        if await self.is_committed(job.stored):
+            return await self.end_committed(job)
         again = msgspec.structs.replace(job.stored, tries=job.tries + 1)
         if again.tries >= self._tries:
             await self._dead_letter(self.keys.dead_job(again), again, error)
@@ -455,7 +487,7 @@ class QueueSteps:
         await self._dead_letter(f"{self.keys.dead}{job.id.hex()}{MISSING}", job, error)
 
     async def _load(self, taken: InFlightJob) -> LoadedJob | None:
-        """Loads a taken job. Returns None if it should not run: it is a duplicate, or has no attempts left."""
+        """Loads a taken job. Returns None if it should not run: it is done, a duplicate, or out of attempts."""
         job = await self.load_job(taken)
         if job is None:
             # If this worker stalled and lost the job, another one may have completed it and deleted the chunk.
@@ -466,6 +498,9 @@ class QueueSteps:
             return None
         if job.stored.key and await self._is_duplicate(job.stored):
             await self._remove_job(taken.worker, taken.claim)
+            return None
+        if (job.crashes or job.tries) and await self.is_committed(job.stored):
+            await self.end_committed(job)
             return None
         if job.tries >= self._tries:
             await self.fail(replace(job, tries=job.tries - 1), "its workers died", 0)
@@ -529,11 +564,11 @@ class QueueSteps:
         return dead
 
     async def _spare(self, jobs: list[InFlightJob]) -> None:
-        """Excuses the crash for jobs that shared their worker, since any of them may have caused it (Q13)."""
+        """Excuses the crash for jobs that shared their process, since any of them may have caused it (Q13)."""
         counts = Counter(job.worker for job in jobs)
-        shared = [job for job in jobs if counts[job.worker] > 1 and job.tries < SPARED_CRASHES]
+        shared = [job for job in jobs if (job.shared or counts[job.worker] > 1) and job.tries < SPARED_CRASHES]
         if shared:
-            await self.store.put({self.keys.spared(job.run, job.tries + 1): b"" for job in shared}, SPARED_S)
+            await self.store.put({self.keys.spared(job.run, job.tries + 1): b"" for job in shared}, REDELIVERY_S)
 
     async def leave(self, worker: str) -> None:
         """Requeues all jobs of a worker that is shutting down, and deletes its lease."""
@@ -554,14 +589,14 @@ class QueueSteps:
         """Applies a command to the head record, and schedules the follow-up work that its reply asks for."""
         answer = await self.store.change(self.keys.head, command)
         if answer.wake:
-            self.store.later(self._wake(answer.wake))
+            self.store.later(self.wake(answer.wake))
         if answer.gone and not isinstance(command, IndexRead | PieceStored):
             self.store.later(self.store.delete([self.keys.piece(piece) for piece in answer.gone]))
         if answer.move:
             self.store.later(self._move(answer))
         return answer
 
-    async def _wake(self, workers: list[str]) -> None:
+    async def wake(self, workers: list[str]) -> None:
         await self.store.put({self.keys.bell(worker): self.store.new_id() for worker in workers}, WAKE_UP_S)
 
     async def _move(self, answer: QueueAnswer) -> None:

@@ -35,6 +35,7 @@ SHOWN_BYTES = 60
     flag_value="repair",
     help="Requeue the jobs of crashed workers now, and delete chunks orphaned by producers over a day ago.",
 )
+@click.option("--delete", "what", flag_value="delete", help="Delete the queue with all its jobs.")
 @cluster_options()
 def queue(name: str, add: BinaryIO | None, encoding: str | None, wait: bool, what: str | None) -> None:
     """Inspect a job queue, add jobs, and manage dead-lettered jobs.
@@ -48,7 +49,7 @@ def queue(name: str, add: BinaryIO | None, encoding: str | None, wait: bool, wha
 
     --json prints {"waiting", "delayed", "dead", "done", "oldest_seconds", "idle_workers", "running": [{"worker",
     "seconds", "tries"}]}. Without NAME it prints {"name"} per queue, and with --dead {"id", "value", "key", "tries",
-    "error", "died_at"} per job. Other options print {"jobs"} or {"workers", "pieces"}.
+    "error", "died_at"} per job. Other options print {"jobs"}, {"workers", "pieces"} or {"deleted"}.
 
     Examples:
 
@@ -75,6 +76,9 @@ def queue(name: str, add: BinaryIO | None, encoding: str | None, wait: bool, wha
             _print_count(jobs.retry_dead(), "requeued")
         elif what == "drop-dead":
             _print_count(jobs.drop_dead(), "deleted")
+        elif what == "delete":
+            jobs.delete()
+            output.result({"deleted": name}, f"deleted the queue {name}")
         elif what == "dead":
             _list_dead(jobs)
         elif what == "repair":

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Callable
-from typing import NamedTuple
+from dataclasses import dataclass
 
 from agi.core.dht.client.api.queue_worker import POLL_S, QueueManager, QueueWorker
 from agi.core.dht.errors import ClientClosed, JobLost
@@ -20,11 +20,21 @@ JITTER_S = 0.05
 """Jitter, so that workers do not all poll for a delayed job at the same moment."""
 
 
-class Delivery(NamedTuple):
-    """A job, and the worker whose lease covers it."""
+@dataclass(eq=False)
+class Delivery:
+    """A job, and the worker whose lease covers it.
+
+    Attributes:
+        finishing: the task that acknowledges or fails the job for the application, while a caller may wait for it.
+        done: whether the job has been acknowledged.
+        abandoned: whether `work` has stopped waiting for the job's function, which may still run in its thread.
+    """
 
     worker: QueueWorker
     job: LoadedJob
+    finishing: asyncio.Task[None] | None = None
+    done: bool = False
+    abandoned: bool = False
 
     @property
     def number(self) -> int:
@@ -46,13 +56,18 @@ class Consumer:
         self._worker_lock = asyncio.Lock()
 
     async def take(
-        self, timeout: float | None, ended: Delivery | None = None, halted: Callable[[], bool] = bool
+        self,
+        timeout: float | None,
+        ended: Delivery | None = None,
+        halted: Callable[[], bool] = bool,
+        skips: Callable[[], int] = int,
     ) -> Delivery | None:
         """Acknowledges the job `ended`, if any, and takes the next one in the same write.
 
         Returns None on timeout, or instead of waiting if `halted()` is true. `interrupt` makes it check that.
+        Jobs with `skips()` or more crashes are left to other workers.
         """
-        loop = asyncio.get_running_loop()
+        loop, isolation = asyncio.get_running_loop(), self.manager.isolation
         until = math.inf if timeout is None else loop.time() + timeout
         while True:
             worker = await self._ensure_worker()
@@ -64,10 +79,15 @@ class Consumer:
             number = worker.new_number()
             ends = () if ended is None else (ended.job.claim,)
             try:
-                job, answer = await self.steps.take(worker.name, number, ends, waits=waits)
+                shared = isolation.is_shared(self)
+                job, answer = await self.steps.take(
+                    worker.name, number, ends, waits=waits, shared=shared, skips=skips()
+                )
                 if ended is not None:
                     await self._after_end(ended, answer)
                     ended = None
+                if job is not None and not shared and isolation.is_shared(self):
+                    await self._share(worker)
             except (Exception, asyncio.CancelledError):
                 self.drop(worker, number)
                 if ended is not None:  # That job succeeded, so acknowledge it anyway.
@@ -90,6 +110,22 @@ class Consumer:
             if halted() or (waits and not await self._wait(worker, answer, until, halted)):
                 self.manager.later(worker.pass_on())
                 return None
+
+    async def take_or_recover(self, timeout: float | None) -> Delivery | None:
+        """Like `take`, but does not return None while a dead worker has jobs."""
+        delivery = await self.take(timeout)
+        if delivery is None and self.worker is not None and await self.worker.requeue_dead():
+            return await self.take(0)
+        return delivery
+
+    async def share(self) -> None:
+        """Marks the running jobs as sharing their process with another worker (Q13)."""
+        if self.worker is not None and self.worker.held and not self.manager.closed:
+            await asyncio.wait([self.manager.later(self._share(self.worker))])
+
+    async def _share(self, worker: QueueWorker) -> None:
+        await self.steps.change(NextJobs(worker.name, shared=True))
+        worker.wake()  # The command has removed the worker from the idle ones.
 
     def interrupt(self) -> None:
         """Wakes all waiting `take` calls."""
@@ -152,10 +188,21 @@ class Consumer:
     async def _after_end(self, delivery: Delivery, answer: QueueAnswer) -> None:
         """Cleans up after acknowledging a job. Only this worker can finish its jobs while it has the lease, so if the
         job was already gone, an earlier attempt of this call acknowledged it."""
-        worker, job = delivery
+        worker, job = delivery.worker, delivery.job
         worker.release(delivery.number)
+        delivery.done = True
         if job.stored.key and (not answer.lost or worker.check_lease()):
             await self.steps.mark_done(job.stored)
+
+    async def end_if_committed(self, delivery: Delivery) -> None:
+        """Acknowledges a job if a transaction has completed it (Q19)."""
+        if await self.steps.is_committed(delivery.job.stored):
+            await self.end_committed(delivery)
+
+    async def end_committed(self, delivery: Delivery) -> None:
+        delivery.done = True
+        await self.steps.end_committed(delivery.job)
+        delivery.worker.release(delivery.number)
 
     async def fail(self, delivery: Delivery, error: str, delay_s: float) -> None:
         """Reports a failed attempt. Raises JobLost."""
@@ -164,15 +211,9 @@ class Consumer:
         if not had and not delivery.worker.check_lease():
             raise _lost(delivery)
 
-    async def hand_back(self, worker: QueueWorker, number: int) -> None:
-        """Requeues a job that this worker has or may have been given, without counting an attempt."""
-        worker.release(number)
-        await self.steps.change(NextJobs(worker.name, back=[number]))
-
     def drop(self, worker: QueueWorker, number: int) -> None:
         """Hands a job back in the background."""
-        worker.release(number)
-        self.manager.later(self.hand_back(worker, number))
+        worker.hand_back(number)
 
 
 async def outcome_of(task: asyncio.Task[None]) -> None:

@@ -7,11 +7,13 @@ import asyncio
 import contextlib
 import inspect
 import logging
+import math
 from collections.abc import Awaitable, Callable
 
 from agi.core.dht.client.api.queue_consumer import Consumer, Delivery, outcome_of
+from agi.core.dht.client.api.queue_isolation import Suspect, WorkCall
 from agi.core.dht.errors import InvalidRequest, JobLost
-from agi.core.dht.runtime.tasks import cancel_all, resolve
+from agi.core.dht.runtime.tasks import CANCEL_AGAIN_S, cancel_all, resolve
 
 _log = logging.getLogger("agi.core.dht.client")
 
@@ -21,6 +23,13 @@ CHECK_FIRST_S, CHECK_MAX_S = 0.02, 1.0
 """The backoff between checks of whether a queue is drained."""
 WIND_DOWN_S = 1.0
 """How long the tasks of a drained queue get to finish their requests."""
+ISOLATION_POLL_S = 0.02
+REFUSED_S = 1.0
+"""The pause after a suspect that the process cannot run now. An older node delivers it again."""
+SIGNAL_S, SIGNAL_GAP_S = 0.25, 2.5
+"""A signal to all processes may end a job's child first, so a failure waits this long for a shutdown to begin. Within
+the gap after another failure it waits at most as long as the job ran, or jobs that fail fast would slow the worker."""
+INTERRUPTED = "it failed during a shutdown, which does not count as an attempt (Q15)"
 
 
 class WrongFunctionKind(InvalidRequest):
@@ -48,7 +57,7 @@ class WorkLoop:
     def __init__(
         self,
         consumer: Consumer,
-        function: Callable[[bytes], Awaitable[object]],
+        function: Callable[[Delivery], Awaitable[object]],
         idle_s: float | None,
         time_limit_s: float | None,
         grace_s: float,
@@ -64,10 +73,14 @@ class WorkLoop:
         self._succeeded = 0
         self._active = 0
         """The number of tasks that have a job, or had one within the idle timeout."""
-        self._engaged = 0
-        """The number of tasks that have a job or are asking for one."""
-        self._isolating = False
-        """Whether one task has a suspect, so that the others must not start jobs."""
+        self._isolation = consumer.manager.isolation
+        self._now = consumer.manager.core.clock.monotonic
+        self._work_call = WorkCall(consumer, consumer.interrupt, consumer.share)
+        self._polling = asyncio.Lock()
+        self._failed_at = -math.inf
+        self._tasks_left = 0
+        self._unfinished: list[Delivery] = []
+        """The jobs to hand back when the last task has ended, all at once so that they keep their order."""
         self._changed = asyncio.Event()
 
     def stop(self, grace_s: float | None = None) -> None:
@@ -84,8 +97,19 @@ class WorkLoop:
 
     async def run(self, concurrency: int) -> int:
         """Returns the number of jobs that succeeded."""
-        self._active = concurrency
+        try:
+            await self._isolation.join(self._work_call)
+            await self._run(concurrency)
+        finally:
+            self._isolation.leave(self._work_call)
+        await self._consumer.manager.flush()  # Unfinished jobs are handed back in the background.
+        return self._succeeded
+
+    async def _run(self, concurrency: int) -> None:
+        self._active = self._tasks_left = concurrency
         tasks = [asyncio.create_task(self._work()) for _ in range(concurrency)]
+        for each in tasks:
+            each.add_done_callback(self._task_ended)
         watcher = asyncio.create_task(self._stop_when_drained())
         try:
             pending: set[asyncio.Future[None]] = {*tasks, watcher, self._stopped}
@@ -96,8 +120,16 @@ class WorkLoop:
         finally:
             self.stopping = True
             await cancel_all([*tasks, watcher])
-        await self._consumer.manager.flush()  # Cancelled tasks hand their jobs back in the background.
-        return self._succeeded
+
+    def _task_ended(self, _: object) -> None:
+        self._tasks_left -= 1
+        if not self._tasks_left:
+            self._hand_back()
+
+    def _hand_back(self) -> None:
+        while self._unfinished:
+            delivery = self._unfinished.pop()
+            self._consumer.drop(delivery.worker, delivery.number)
 
     async def _stop_when_drained(self) -> None:
         pause_s = CHECK_FIRST_S
@@ -116,17 +148,22 @@ class WorkLoop:
         self._changed = asyncio.Event()
 
     def _halted(self) -> bool:
-        return self.stopping or self._isolating
+        return self.stopping or self._isolation.halts(self._now())
+
+    async def _take(self, timeout: float | None, ended: Delivery | None = None) -> Delivery | None:
+        return await self._consumer.take(timeout, ended, self._halted, self._isolation.skips)
 
     async def _work(self) -> None:
         """Runs jobs one after another. After the idle timeout the task stands by, since more jobs may still come."""
         active = True
         while not self.stopping:
-            if self._isolating:
-                await self._changed.wait()
+            if self._halted():
+                async with self._polling:  # The suspect may belong to another thread. One task polls for all.
+                    while self._halted() and not self.stopping:  # noqa: ASYNC110  # See above.
+                        await asyncio.sleep(ISOLATION_POLL_S)
                 continue
-            self._engaged += 1
-            delivery = await self._consumer.take(self._idle_s if active else None, None, self._halted)
+            self._work_call.engaged += 1
+            delivery = await self._take(self._idle_s if active else None)
             if delivery is not None:
                 self._active += not active
                 active = True
@@ -134,68 +171,79 @@ class WorkLoop:
             if active and not self._halted() and self._idle_s is not None:
                 self._active -= 1
                 active = False
-            self._engaged -= 1
-            if not self._active or (self._isolating and self._engaged == 1):
+            self._work_call.engaged -= 1
+            if not self._active:
                 self._notify()
 
     async def _run_from(self, delivery: Delivery | None) -> None:
         """Runs this job and the following ones, until the task is idle or halted."""
-        consumer, alone = self._consumer, False
-        while delivery is not None:
-            if delivery.job.suspect and not self._halted():
-                alone = True
-                await self._isolate(delivery)
-            elif alone and not delivery.job.suspect:
-                alone = self._end_isolation()
-            if self.stopping or (self._isolating and not alone):
-                await consumer.hand_back(delivery.worker, delivery.number)
-                return
-            ended = delivery if await self._attempt(delivery) else None
-            if self.stopping or (self._isolating and not alone):
-                if ended is not None:
-                    await self._acknowledge(ended)
-                return
-            # Suspects come in a row, so the isolation lasts until another job arrives, or none.
-            delivery = await consumer.take(0 if alone else self._idle_s, ended, self._halted)
-            if delivery is None and alone:
-                alone = self._end_isolation()
-                delivery = await consumer.take(self._idle_s, None, self._halted)
-
-    async def _isolate(self, delivery: Delivery) -> None:
-        """Waits until this is the only job, so that a crash can be blamed on it (Q13)."""
-        self._isolating = True
-        self._consumer.interrupt()
+        isolation = self._isolation
+        suspect: Suspect | None = None
         try:
-            while self._engaged > 1 and not self.stopping:
-                await self._changed.wait()
-        except asyncio.CancelledError:
-            self._consumer.drop(delivery.worker, delivery.number)
-            raise
+            while delivery is not None:
+                isolation.release(suspect)
+                crashes = delivery.job.crashes
+                suspect = isolation.claim(self._work_call, crashes, self._now()) if crashes else None
+                if suspect is not None:
+                    await self._isolate(delivery, suspect)
+                if (halted := self._halted() if suspect is None else self.stopping) or (crashes and suspect is None):
+                    await outcome_of(delivery.worker.hand_back(delivery.number))
+                    await asyncio.sleep(0 if halted else REFUSED_S)
+                    return
+                ended = delivery if await self._attempt(delivery) else None
+                if self.stopping or (suspect is None and self._halted()):
+                    if ended is not None:
+                        await self._acknowledge(ended)
+                    return
+                if suspect is not None:  # Suspects come in a row, so the isolation lasts until the next job arrives.
+                    suspect.ended = True
+                    if (delivery := await self._take(0, ended)) is not None:
+                        continue
+                    isolation.release(suspect)
+                    ended = None
+                delivery = await self._take(self._idle_s, ended)
+        finally:
+            isolation.release(suspect)
 
-    def _end_isolation(self) -> bool:
-        self._isolating = False
-        self._notify()
-        return False
+    async def _isolate(self, delivery: Delivery, suspect: Suspect) -> None:
+        """Waits for the process's other jobs to end, so that a crash can be blamed on this one (Q13)."""
+        try:
+            while self._isolation.must_wait(suspect, self._now()) and not self.stopping:  # noqa: ASYNC110  # Threads.
+                await asyncio.sleep(ISOLATION_POLL_S)
+        except asyncio.CancelledError:
+            self._unfinished.append(delivery)
+            raise
+        suspect.since = self._now()
 
     async def _acknowledge(self, delivery: Delivery) -> None:
         with contextlib.suppress(JobLost):
             await outcome_of(delivery.worker.finish(self._consumer.end(delivery)))
 
     async def _attempt(self, delivery: Delivery) -> bool:
-        """Runs a job. Returns True if it succeeded, and otherwise schedules its retry."""
+        """Runs a job. Returns True if it succeeded and must be acknowledged, and otherwise disposes of it."""
         worker = delivery.worker
         try:
             failure = await self._call(delivery) if worker.check_lease() else "its worker's lease expired"
         except (Exception, asyncio.CancelledError):
             task = worker.held.get(delivery.number)
             error = task.exception() if task is not None and task.done() and not task.cancelled() else None
+            if delivery.finishing is not None:  # The function has finished the job itself.
+                raise
             if isinstance(error, SystemExit):  # It is ending this process, and would end the next worker too.
                 worker.finish(self._fail(delivery, _describe(error)))
             else:
-                self._consumer.drop(worker, delivery.number)
+                self._unfinished.append(delivery)
             raise
+        if delivery.finishing is not None:
+            await asyncio.wait((delivery.finishing,))
+        if delivery.number not in worker.held:  # The function has finished the job itself.
+            self._succeeded += delivery.done
+            return False
         if failure is None:
             self._succeeded += 1
+        elif failure is INTERRUPTED:
+            self._unfinished.append(delivery)
+            self._loop.call_later(WIND_DOWN_S, self._hand_back)  # Other jobs may have a long grace period.
         elif worker.check_lease():
             await outcome_of(worker.finish(self._fail(delivery, failure)))
         return failure is None
@@ -212,29 +260,37 @@ class WorkLoop:
 
     async def _call(self, delivery: Delivery) -> str | None:
         """Calls the function. Returns a description of the failure, or None on success."""
-        worker, job = delivery
-        task = asyncio.ensure_future(_result(self._function, job.stored.body))
-        worker.held[delivery.number] = task
+        worker, job, name = delivery.worker, delivery.job, self._consumer.steps.keys.name
+        task = worker.held[delivery.number] = asyncio.ensure_future(_result(self._function, delivery))
+        began = self._work_call.started[delivery] = self._now()
         if self._time_limit_s is not None:
             worker.set_time_limit(delivery.number, self._time_limit_s)
         try:
             await asyncio.wait((task,), timeout=self._time_limit_s)
-        finally:
             if timed_out := not task.done():
+                task.cancel()  # Only once for now, because another cancellation would cut its cleanup short.
+                await asyncio.wait((task,), timeout=max(self._grace_s, CANCEL_AGAIN_S))
+        finally:
+            delivery.abandoned = True
+            del self._work_call.started[delivery]
+            if not task.done():
                 await cancel_all((task,))
-        name = self._consumer.steps.keys.name
+        error = None if task.cancelled() else task.exception()
         if timed_out:
             _log.warning("the job %s of %r exceeded its time limit of %g s", job.id, name, self._time_limit_s)
             return f"it exceeded its time limit of {self._time_limit_s:g} s"
         if task.cancelled():
             return "it was cancelled"
-        error = task.exception()
+        if error is None:
+            return None
         if isinstance(error, WrongFunctionKind):
             raise error
-        if error is not None:  # This fails the job, not the worker.
-            _log.warning("the job %s of %r failed: %s", job.id, name, _describe(error), exc_info=error)
-            return _describe(error)
-        return None
+        _log.warning("the job %s of %r failed: %s", job.id, name, _describe(error), exc_info=error)
+        if not self.stopping:
+            pause_s = SIGNAL_S if self._now() - self._failed_at > SIGNAL_GAP_S else min(SIGNAL_S, self._now() - began)
+            await asyncio.sleep(pause_s)
+            self._failed_at = self._now()
+        return INTERRUPTED if self.stopping else _describe(error)
 
 
 def _describe(error: BaseException) -> str:
@@ -244,8 +300,8 @@ def _describe(error: BaseException) -> str:
         return type(error).__name__
 
 
-async def _result(function: Callable[[bytes], Awaitable[object]], body: bytes) -> object:
-    result = function(body)
+async def _result(function: Callable[[Delivery], Awaitable[object]], delivery: Delivery) -> object:
+    result = function(delivery)
     if not inspect.isawaitable(result):
         raise WrongFunctionKind
     return await result

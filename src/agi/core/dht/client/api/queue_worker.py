@@ -17,6 +17,7 @@ from collections.abc import Coroutine, Iterator
 from typing import Any
 
 from agi.core.dht.client.api.base import KeyValueClient, core_of
+from agi.core.dht.client.api.queue_isolation import PROCESS, Isolation
 from agi.core.dht.client.api.queue_keeper import KeptLease, LeaseKeeper, worker_place
 from agi.core.dht.errors import DHTError
 from agi.core.dht.protocol.locks import MARGIN, RENEW_AFTER
@@ -48,6 +49,7 @@ class QueueManager:
         workers: the running workers, by name.
         closed: whether the client is closing, so that no new worker may start.
         simulated: whether the client runs on a simulated clock, and therefore leaves signals and processes alone.
+        isolation: the suspects of this process. A simulated client counts as a process of its own.
     """
 
     def __init__(self, client: KeyValueClient, settings: dict[str, Any] | None) -> None:
@@ -56,6 +58,7 @@ class QueueManager:
         self.workers: dict[str, QueueWorker] = {}
         self.closed = False
         self.simulated = type(self.core.clock) is not SystemClock
+        self.isolation = Isolation() if self.simulated else PROCESS
         self.keeper = LeaseKeeper(self.core, None if self.simulated else settings)
         self._tasks: dict[asyncio.Task[None], None] = {}
 
@@ -131,10 +134,15 @@ class QueueWorker:
         self._listening = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
         self._finishing: set[asyncio.Task[None]] = set()
+        self._returned: list[int] = []
+        self._returning: asyncio.Task[None] | None = None
 
     async def begin(self) -> None:
-        """Acquires the lease and starts renewing it."""
+        """Acquires the lease and starts renewing it. First it requeues the jobs of dead workers, because a short-lived
+        process may be the only one that asks."""
         await self._manager.keeper.start(self._lease_s)
+        with _errors_logged():
+            await self.requeue_dead()
         self._used_at = self._clock.boottime()
         await self._renew()
         self._kept = self._manager.keeper.register(self._steps.keys.worker(self.name), self._lease_s, self._used_at)
@@ -163,6 +171,19 @@ class QueueWorker:
         self.manual.discard(number)
         if self._deadlines.pop(number, None) is not None:
             self._publish_deadline()
+
+    def hand_back(self, number: int) -> asyncio.Task[None]:
+        """Requeues a job that this worker has or may have been given, without counting an attempt. Jobs that are
+        handed back together share one command, which keeps their order."""
+        self.release(number)
+        self._returned.append(number)
+        if self._returning is None:
+            self._returning = self._manager.later(self._return_jobs())
+        return self._returning
+
+    async def _return_jobs(self) -> None:
+        numbers, self._returned, self._returning = self._returned, [], None
+        await self._steps.change(NextJobs(self.name, back=numbers))
 
     def set_time_limit(self, number: int, seconds: float) -> None:
         """Sets a job's time limit. The keeper stops renewing the lease once all running jobs have exceeded theirs."""
@@ -228,6 +249,11 @@ class QueueWorker:
             await self._requeue_abandoned()
         except DHTError as error:  # The error is permanent, so this worker's next call raises it too.
             _log.info("a worker cannot maintain its lease: %s", error)
+
+    async def requeue_dead(self) -> bool:
+        """Requeues the jobs of workers whose leases have expired. Returns whether there were such workers."""
+        head = await self._steps.head()
+        return any(taken.worker != self.name for taken in head.taken) and bool(await self._steps.free_dead(head))
 
     async def _requeue_abandoned(self) -> None:
         head = await self._steps.head()

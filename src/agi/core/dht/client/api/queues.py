@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from contextvars import ContextVar
 from typing import Any
 
 from agi.core.dht.client.api.base import CallGroup
@@ -20,15 +22,17 @@ from agi.core.dht.client.api.queue_store import ClientQueueStore
 from agi.core.dht.client.api.queue_work import CHECK_FIRST_S, CHECK_MAX_S, WorkLoop, check_job_function
 from agi.core.dht.client.api.queue_worker import QueueManager
 from agi.core.dht.client.api.transactions import Transaction, after_commit, current_transaction, is_inside
-from agi.core.dht.errors import DHTError, InvalidKey, InvalidRequest, InvalidTTL, TimedOut
+from agi.core.dht.errors import DHTError, InvalidKey, InvalidRequest, InvalidTTL, JobLost, OutcomeUnknown, TimedOut
 from agi.core.dht.protocol.locks import LEASE_MS_MAX
 from agi.core.dht.protocol.queues import NextJobs
 from agi.core.dht.queues import admin, backup
 from agi.core.dht.queues.admin import DeadJob, QueueStatus
-from agi.core.dht.queues.operations import TAKEOVER_S, QueueKeys, QueueSteps
+from agi.core.dht.queues.operations import DONE, REDELIVERY_S, TAKEOVER_S, QueueKeys, QueueSteps
 from agi.core.dht.runtime.loop_affinity import Unsendable
 from agi.core.dht.runtime.retry import TIMEOUT_S
 from agi.core.dht.types import check_timeout, real_number, whole_number
+
+_log = logging.getLogger("agi.core.dht.client")
 
 LEASE_S_MIN = 1.0
 DELAY_S_MAX = 366 * 86400.0
@@ -37,16 +41,21 @@ GRACE_S = 8.0
 """The default grace period, which ends before Docker kills a container (10 s)."""
 RELAY_WAIT_S = 1.0
 """How long a committed transaction waits for its jobs to reach the queue. The rest happens in the background."""
+OVERTIME_S, SILENT_OVERTIME_S = 0.25, 2.0
+"""How long after its timeout a call ends if the cluster is unreachable, and if it is merely silent."""
+
+_current_job: ContextVar[Job | None] = ContextVar("the running job", default=None)
 
 
 class Job(Unsendable):
-    """A job delivered to this worker by `Queue.take`. Finish it with `done` or `fail`.
+    """A job delivered to this worker. Finish one from `Queue.take` with `done` or `fail`.
 
     Attributes:
         id: the job's id, which stays the same across retries.
         body: the payload passed to `add`.
         key: its idempotency key, or an empty string.
         tries: the number of earlier failed attempts.
+        attempt: the number of this attempt, starting at 1.
     """
 
     _instead = "a job cannot be copied or sent to another process: send its body, and finish it here"
@@ -54,19 +63,49 @@ class Job(Unsendable):
     def __init__(self, queue: Queue, delivery: Delivery) -> None:
         job = delivery.job
         self.id, self.body, self.key, self.tries = job.id, job.stored.body, job.stored.key, job.tries
+        self.attempt = job.tries + 1
         self._queue = queue
         self._delivery = delivery
-        self._finishing: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:
         return f"<Job {self.id} of {self._queue.name!r}>"
 
-    async def done(self) -> None:
+    async def done(self, *, tx: Transaction | None = None) -> None:
         """Acknowledges the job as complete.
 
-        Raises JobLost if this worker's lease expired, in which case the job may have been redelivered.
+        Inside a transaction's function, or with its `tx`, the job is complete if and only if the transaction commits.
+        Only one such transaction commits, however often the job is delivered.
+
+        Raises JobLost if this worker's lease expired, in which case the job may have been redelivered, or if another
+        transaction has completed the job.
         """
-        await self._finish(lambda: self._queue._consumer.end(self._delivery))
+        core = self._queue._manager.core
+        if tx is not None and not (isinstance(tx, Transaction) and tx._retries._core is core):
+            raise InvalidRequest(f"tx must be a transaction of the client that took the job; got {tx!r:.40}")
+        if tx := tx or current_transaction(core):
+            await self._end_on_commit(tx)
+        else:
+            await self._finish(lambda: self._queue._consumer.end(self._delivery))
+
+    async def _end_on_commit(self, tx: Transaction) -> None:
+        """Writes the job's completion mark, and acknowledges the job after the commit (Q19)."""
+        delivery, consumer = self._delivery, self._queue._consumer
+        worker, mark = delivery.worker, self._queue._keys.done(delivery.job.stored)
+        self._check_held()
+        if not worker.check_lease():
+            raise JobLost(f"the worker's lease expired, so job {self.id} may have been redelivered")
+        if await tx.get(mark) is not None:
+            worker.finish(consumer.end_if_committed(delivery))  # What was read may not be committed yet.
+            raise JobLost(f"job {self.id} was already completed by a transaction")
+        tx.put(mark, DONE, REDELIVERY_S)
+
+        async def acknowledge() -> None:
+            delivery.finishing = worker.finish(consumer.end_committed(delivery))
+            await asyncio.wait([delivery.finishing], timeout=RELAY_WAIT_S)
+            if delivery.finishing is not None and delivery.finishing.done():
+                delivery.finishing = None
+
+        after_commit(tx, acknowledge)
 
     async def fail(self, error: object = "", *, delay: float = 0.0) -> None:
         """Marks this attempt as failed, so that the job is retried after `delay` seconds.
@@ -77,19 +116,25 @@ class Job(Unsendable):
         text, delay_s = str(error), _seconds("delay", delay, DELAY_S_MAX)
         await self._finish(lambda: self._queue._consumer.fail(self._delivery, text, delay_s))
 
+    def _check_held(self) -> None:
+        delivery = self._delivery
+        if delivery.abandoned and not delivery.done:
+            raise JobLost(f"this attempt of job {self.id} has ended, so the job may have been redelivered")
+        if delivery.number not in delivery.worker.held:
+            raise InvalidRequest(f"job {self.id} was already finished with done() or fail()")
+
     async def _finish(self, steps: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Finishes the job even if the caller is cancelled. A further call then only waits for that outcome."""
-        worker = self._delivery.worker
-        if self._finishing is None:
-            if self._delivery.number not in worker.held:
-                raise InvalidRequest(f"job {self.id} was already finished with done() or fail()")
-            self._finishing = worker.finish(steps())
+        delivery = self._delivery
+        if delivery.finishing is None:
+            self._check_held()
+            delivery.finishing = delivery.worker.finish(steps())
         try:
-            await outcome_of(self._finishing)
+            await outcome_of(delivery.finishing)
         except DHTError:
-            self._finishing = None
+            delivery.finishing = None
             raise
-        self._finishing = None
+        delivery.finishing = None
 
 
 class Queue(Unsendable):
@@ -114,10 +159,11 @@ class Queue(Unsendable):
         self._tries = count
         self._keys = QueueKeys(name)
         self._adding = self._steps(TIMEOUT_S)
-        self._working = self._steps(math.inf)
+        self._patient = ClientQueueStore(manager.client, math.inf, manager.later)
+        self._working = QueueSteps(self._patient, self._keys, count)
         self._consumer = Consumer(manager, self._working, lease_s)
         self._loops: list[WorkLoop] = []
-        self._stopped = False
+        self._stopped = self._in_outage = False
 
     def __repr__(self) -> str:
         return f"<Queue {self.name!r}>"
@@ -151,10 +197,17 @@ class Queue(Unsendable):
             raise InvalidKey(f"a job's idempotency key must be a str; got {key!r:.40}")
         if tx := self._transaction(tx, timeout, idempotent=bool(key)):
             self._add_on_commit(tx, [body], delay_s, key)
-        elif key:
-            await steps.add_once(body, delay_s, key, min(TAKEOVER_S, (timeout or math.inf) / 3))
-        else:
-            await steps.add([body], delay_s)
+            return
+        try:  # Each request has the whole timeout, and so reports its own error if it is the first.
+            async with asyncio.timeout(None if timeout is None else check_timeout(timeout) + OVERTIME_S) as limit:
+                if key:
+                    await steps.add_once(body, delay_s, key, min(TAKEOVER_S, (timeout or math.inf) / 3))
+                else:
+                    await steps.add([body], delay_s)
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            raise OutcomeUnknown(f"the job may have been added, but that was not confirmed in {timeout:g} s") from None
 
     async def add_many(
         self,
@@ -166,8 +219,8 @@ class Queue(Unsendable):
     ) -> None:
         """Appends any number of jobs, in order.
 
-        Up to 4,096 jobs or 4 MiB are added atomically. If a larger call fails, its first jobs may have been added. In a
-        transaction, as in `add`, the jobs count towards its size limit.
+        Up to 4,096 jobs or 4 MiB are added atomically. If a larger call fails, its first jobs may have been added.
+        `timeout` applies to each request. In a transaction, as in `add`, the jobs count towards its size limit.
         """
         if isinstance(bodies, bytes | str):
             raise InvalidRequest("add_many() takes a list of bodies: use add() for a single job")
@@ -207,23 +260,58 @@ class Queue(Unsendable):
 
         Dead-lettered jobs, and delayed jobs that are not due, do not count. `progress` is called with the status about
         once a second. Raises TimedOut after `timeout` seconds. With None, waits forever, also through outages.
+        Raises FolderUnusable if the directory of a local store was deleted.
         """
         if progress is not None and not callable(progress):
             raise InvalidRequest(f"progress must be a function; got {progress!r:.40}")
         seconds = math.inf if timeout is None else _seconds("timeout", timeout, DELAY_S_MAX)
         clock = self._manager.core.clock
         until, report_at, pause_s = clock.monotonic() + seconds, 0.0, CHECK_FIRST_S
-        while True:
-            steps = self._working if timeout is None else self._steps(max(until - clock.monotonic(), CHECK_MAX_S))
-            if await admin.is_drained(steps, clock.wall_ms()):
-                return await admin.status(steps)
-            if progress is not None and clock.monotonic() >= report_at:
-                report_at = clock.monotonic() + CHECK_MAX_S
-                progress(await admin.status(steps))
-            if (left_s := until - clock.monotonic()) <= 0:
-                raise TimedOut(f"queue {self.name!r} was not drained within {seconds:g} s")
-            await asyncio.sleep(min(pause_s, left_s))
-            pause_s = min(2 * pause_s, CHECK_MAX_S)
+        async with self._ends_in_outage(seconds):
+            while True:
+                if await admin.is_drained(self._working, clock.wall_ms()):
+                    return await admin.status(self._working)
+                if progress is not None and clock.monotonic() >= report_at:
+                    report_at = clock.monotonic() + CHECK_MAX_S
+                    progress(await admin.status(self._working))
+                if (left_s := until - clock.monotonic()) <= 0:
+                    raise TimedOut(f"queue {self.name!r} was not drained within {seconds:g} s")
+                await asyncio.sleep(min(pause_s, left_s))
+                pause_s = min(2 * pause_s, CHECK_MAX_S)
+        raise TimedOut(f"queue {self.name!r} was not drained within {seconds:g} s: the cluster is unavailable")
+
+    @contextlib.asynccontextmanager
+    async def _ends_in_outage(self, seconds: float) -> AsyncIterator[None]:
+        """Abandons the block if `seconds` have passed and the cluster is unavailable. A working cluster gets the time
+        to answer, so that even a timeout of 0 finds a waiting job. Raises FolderUnusable."""
+        loop, core, failures = asyncio.get_running_loop(), self._manager.core, self._patient.failures
+        until = loop.time() + seconds
+
+        def check() -> None:
+            nonlocal timer
+            if not core.connected:  # The block raises ClientClosed.
+                return
+            cluster, is_late = core.live().cluster, loop.time() >= until + SILENT_OVERTIME_S
+            if not cluster.up or self._patient.failures > failures or (is_late and cluster.answering < len(cluster.up)):
+                limit.reschedule(loop.time())
+            else:
+                timer = loop.call_later(OVERTIME_S, check)
+
+        def begin_overtime() -> None:
+            nonlocal failures, timer
+            failures, timer = self._patient.failures, loop.call_later(OVERTIME_S, check)
+
+        timer = None if seconds == math.inf else loop.call_at(until, begin_overtime)
+        try:
+            async with asyncio.timeout(None) as limit:
+                yield
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            self._patient.check_directory()
+        finally:
+            if timer is not None:
+                timer.cancel()
 
     # --- operators
 
@@ -251,6 +339,14 @@ class Queue(Unsendable):
         """
         return await admin.repair(self._adding)
 
+    async def delete(self) -> None:
+        """Deletes the queue with all its jobs, dead-lettered jobs and idempotency keys.
+
+        Running jobs are not interrupted, and workers go on with an empty queue. The call is not atomic, so stop the
+        producers first. If it fails, repeat it.
+        """
+        await admin.delete(self._adding)
+
     def _within(self, timeout: float | None) -> QueueSteps:
         return self._adding if timeout is None else self._steps(check_timeout(timeout))
 
@@ -270,14 +366,15 @@ class Queue(Unsendable):
         A job is acknowledged when the function returns. If the function raises, the job is retried with exponential
         backoff: after 1 s, then 2 s, and so on. If the call is cancelled, its running jobs are requeued. Cluster
         failures do not stop the worker. Unless the application handles SIGTERM, a worker in the main thread shuts down
-        as with `stop` before that signal ends the process.
+        as with `stop` before that signal ends the process. `current_job` gives the function the job's id and attempt.
 
         Args:
             concurrency: the maximum number of jobs to run at a time.
             idle: return after this many seconds without a job, once the queue is drained (see `join`). None runs
                 forever.
             time_limit: an attempt that takes longer than this many seconds is cancelled, and counts as failed.
-            grace: how many seconds running jobs get to finish after `stop` or SIGTERM.
+            grace: how many seconds running jobs get to finish after `stop` or SIGTERM, and to clean up after their time
+                limit.
         """
         count, idle_s = whole_number(concurrency), None if idle is None else _seconds("idle", idle, DELAY_S_MAX)
         if count is None or not 1 <= count <= CONCURRENCY_MAX:
@@ -286,7 +383,12 @@ class Queue(Unsendable):
         limit_s = None if time_limit is None else _seconds("time_limit", time_limit, DELAY_S_MAX)
         if limit_s == 0:
             raise InvalidRequest("time_limit must be positive, or None for no limit; got 0")
-        loop = WorkLoop(self._consumer, function, idle_s, limit_s, _seconds("grace", grace, DELAY_S_MAX))
+
+        def run(delivery: Delivery) -> Awaitable[object]:
+            _current_job.set(job := Job(self, delivery))  # Each job has a task, and so a context, of its own.
+            return function(job.body)
+
+        loop = WorkLoop(self._consumer, run, idle_s, limit_s, _seconds("grace", grace, DELAY_S_MAX))
         self._loops.append(loop)
         try:
             if self._stopped:
@@ -295,6 +397,16 @@ class Queue(Unsendable):
                 return await loop.run(count)
         finally:
             self._loops.remove(loop)
+
+    def current_job(self) -> Job:
+        """Returns the job of this queue that the calling function of `work` is running, with its `id` and `attempt`.
+
+        The function may finish the job itself, for example with `done(tx=tx)`. Raises InvalidRequest outside a job.
+        """
+        job = _current_job.get()
+        if job is None or job._queue.name != self.name:
+            raise InvalidRequest(f"current_job() must be called by a function that work() runs for queue {self.name!r}")
+        return job
 
     def stop(self) -> None:
         """Makes the `work` calls of this object shut down gracefully, and later ones return at once.
@@ -309,13 +421,21 @@ class Queue(Unsendable):
     async def take(self, *, timeout: float | None = None) -> Job | None:
         """Returns the next job, or None if none arrives within `timeout` seconds. With None, waits forever.
 
-        The job belongs to this client until you call its `done` or `fail`, or the client closes or crashes.
+        The job belongs to this client until you call its `done` or `fail`, or the client closes or crashes. During
+        an outage no job arrives. Raises FolderUnusable if the directory of a local store was deleted.
         """
-        delivery = await self._consumer.take(None if timeout is None else _seconds("timeout", timeout, DELAY_S_MAX))
-        if delivery is None:
-            return None
-        delivery.worker.manual.add(delivery.number)
-        return Job(self, delivery)
+        seconds = math.inf if timeout is None else _seconds("timeout", timeout, DELAY_S_MAX)
+        async with self._ends_in_outage(seconds):
+            delivery = await self._consumer.take_or_recover(seconds)
+            self._in_outage = False
+            if delivery is None:
+                return None
+            delivery.worker.manual.add(delivery.number)
+            return Job(self, delivery)
+        if not self._in_outage:
+            self._in_outage = True
+            _log.warning("take() finds no jobs in queue %r while the cluster is unavailable", self.name)
+        return None
 
 
 async def restore_head(queue: Queue, dumped: bytes) -> None:

@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from contextvars import ContextVar
 from queue import SimpleQueue
 from typing import Self
 
@@ -24,7 +25,7 @@ from agi.core.dht.client.api.search import Collection, CollectionItem, Hit, NewI
 from agi.core.dht.client.api.transactions import Transaction
 from agi.core.dht.client.arguments import keys_of
 from agi.core.dht.client.sync import greenlets
-from agi.core.dht.client.sync.bridge import CoroutineRunner, SyncWrapper, iterate_blocking, unwrap
+from agi.core.dht.client.sync.bridge import CoroutineRunner, SyncWrapper, iterate_blocking, runner_of, unwrap
 from agi.core.dht.errors import ClientClosed, DHTError, InvalidRequest, LockHeld, LockLost, TimedOut, Unavailable
 from agi.core.dht.protocol.metadata import Field
 from agi.core.dht.protocol.vectors import Definition, Vector
@@ -106,25 +107,31 @@ class SyncLock(SyncWrapper[Lock]):
 
 
 class SyncJob(SyncWrapper[Job]):
-    """A job delivered to this worker by `SyncQueue.take`. Finish it with `done` or `fail`.
+    """A job delivered to this worker. Finish one from `SyncQueue.take` with `done` or `fail`.
 
     Attributes:
         id: the job's id, which stays the same across retries.
         body: the payload passed to `add`.
         key: its idempotency key, or an empty string.
         tries: the number of earlier failed attempts.
+        attempt: the number of this attempt, starting at 1.
     """
 
     def __init__(self, job: Job, call: CoroutineRunner) -> None:
         super().__init__(job, call)
         self.id, self.body, self.key, self.tries = job.id, job.body, job.key, job.tries
+        self.attempt = job.attempt
 
-    def done(self) -> None:
+    def done(self, *, tx: SyncTransaction | None = None) -> None:
         """Acknowledges the job as complete.
 
-        Raises JobLost if this worker's lease expired, in which case the job may have been redelivered.
+        Inside a transaction's function, or with its `tx`, the job is complete if and only if the transaction commits.
+        Only one such transaction commits, however often the job is delivered.
+
+        Raises JobLost if this worker's lease expired, in which case the job may have been redelivered, or if another
+        transaction has completed the job.
         """
-        self._call(self._inner.done())
+        self._call(self._inner.done(tx=_transaction_of(tx)))
 
     def fail(self, error: object = "", *, delay: float = 0.0) -> None:
         """Marks this attempt as failed, so that the job is retried after `delay` seconds.
@@ -170,7 +177,8 @@ class SyncQueue(SyncWrapper[Queue]):
         """Waits until the queue is drained: no job is waiting, running or awaiting a retry. Returns its status then.
 
         Dead-lettered jobs, and delayed jobs that are not due, do not count. `progress` is called with the status about
-        once a second. Raises TimedOut after `timeout` seconds. With None, waits forever, also through outages.
+        once a second. Raises TimedOut after `timeout` seconds. With None, waits forever, also through outages. Raises
+        FolderUnusable if the directory of a local store was deleted.
         """
         if not callable(progress) or (timeout is not None and not (real_number(timeout) or 0) > 0):
             return self._call(self._inner.join(timeout=timeout, progress=progress))
@@ -209,6 +217,14 @@ class SyncQueue(SyncWrapper[Queue]):
         """
         return self._call(self._inner.repair())
 
+    def delete(self) -> None:
+        """Deletes the queue with all its jobs, dead-lettered jobs and idempotency keys.
+
+        Running jobs are not interrupted, and workers go on with an empty queue. The call is not atomic, so stop the
+        producers first. If it fails, repeat it.
+        """
+        self._call(self._inner.delete())
+
     def add_many(
         self,
         bodies: Iterable[bytes],
@@ -219,8 +235,8 @@ class SyncQueue(SyncWrapper[Queue]):
     ) -> None:
         """Appends any number of jobs, in order.
 
-        Up to 4,096 jobs or 4 MiB are added atomically. If a larger call fails, its first jobs may have been added. In a
-        transaction, as in `add`, the jobs count towards its size limit.
+        Up to 4,096 jobs or 4 MiB are added atomically. If a larger call fails, its first jobs may have been added.
+        `timeout` applies to each request. In a transaction, as in `add`, the jobs count towards its size limit.
         """
         if not isinstance(bodies, bytes | str):
             bodies = list(bodies)  # Consume the iterator here, since it may not be thread-safe.
@@ -240,20 +256,21 @@ class SyncQueue(SyncWrapper[Queue]):
         A job is acknowledged when the function returns. If the function raises, the job is retried with exponential
         backoff: after 1 s, then 2 s, and so on. If the call is interrupted, its running jobs are requeued. Cluster
         failures do not stop the worker. Unless the application handles SIGTERM, a worker in the main thread shuts down
-        as with `stop` before that signal ends the process.
+        as with `stop` before that signal ends the process. `current_job` gives the function the job's id and attempt.
 
         Args:
             concurrency: the maximum number of jobs to run at a time.
             idle: return after this many seconds without a job, once the queue is drained (see `join`). None runs
                 forever.
             time_limit: an attempt that takes longer than this many seconds is cancelled, and counts as failed.
-            grace: how many seconds running jobs get to finish after `stop` or SIGTERM.
+            grace: how many seconds running jobs get to finish after `stop` or SIGTERM, and to clean up after their time
+                limit.
 
         `function` is a plain function, and runs in up to `concurrency` threads. A thread cannot be stopped, so the
         function runs to its end even if its job is cancelled or handed back.
         """
         check_job_function(function)
-        threads = _JobThreads(function, f"queue {self.name}", replace_stuck=time_limit is not None)
+        threads = _JobThreads(function, self, replace_stuck=time_limit is not None)
         try:
             with sigterm_handler():
                 return self._call(
@@ -261,6 +278,14 @@ class SyncQueue(SyncWrapper[Queue]):
                 )
         finally:
             threads.end()
+
+    def current_job(self) -> SyncJob:
+        """Returns the job of this queue that the calling function of `work` is running, with its `id` and `attempt`.
+
+        The function may finish the job itself, for example with `done(tx=tx)`. Raises InvalidRequest outside a job.
+        """
+        name, job = _thread_job.get(("", None))
+        return job if job is not None and name == self.name else SyncJob(self._inner.current_job(), self._call)
 
     def stop(self) -> None:
         """Makes the `work` calls of this object shut down gracefully, and later ones return at once.
@@ -273,10 +298,14 @@ class SyncQueue(SyncWrapper[Queue]):
     def take(self, *, timeout: float | None = None) -> SyncJob | None:
         """Returns the next job, or None if none arrives within `timeout` seconds. With None, waits forever.
 
-        The job belongs to this client until you call its `done` or `fail`, or the client closes or crashes.
+        The job belongs to this client until you call its `done` or `fail`, or the client closes or crashes. During an
+        outage no job arrives. Raises FolderUnusable if the directory of a local store was deleted.
         """
         job = self._call(self._inner.take(timeout=timeout))
         return None if job is None else SyncJob(job, self._call)
+
+
+_thread_job: ContextVar[tuple[str, SyncJob]] = ContextVar("the queue and the job that this thread is running")
 
 
 def _transaction_of(tx: SyncTransaction | None) -> Transaction | None:
@@ -293,27 +322,28 @@ class _JobThreads:
         replace_stuck: whether to start another thread in place of one that is still running a cancelled job.
     """
 
-    def __init__(self, function: Callable[[bytes], object], name: str, *, replace_stuck: bool) -> None:
+    def __init__(self, function: Callable[[bytes], object], queue: SyncQueue, *, replace_stuck: bool) -> None:
         self._function = function
         self._replace_stuck = replace_stuck
-        self._name = name
-        self._jobs: SimpleQueue[tuple[bytes, Future[None]] | None] = SimpleQueue()
+        self._queue = queue
+        self._jobs: SimpleQueue[tuple[SyncJob, Future[None]] | None] = SimpleQueue()
         self._threads = self._running = 0
         self._stuck: list[Future[None]] = []
         self._spawn = greenlets.spawner() if greenlets.are_threads() else None
 
-    async def do(self, body: bytes) -> None:
+    async def do(self, _: bytes) -> None:
+        job = SyncJob(unwrap(self._queue).current_job(), runner_of(self._queue))
         done: Future[None] = Future()
         if self._spawn is not None:
-            self._spawn(self._run_job, body, done)
+            self._spawn(self._run_job, job, done)
             await asyncio.wrap_future(done)
             return
         self._running += 1
         self._stuck = [done for done in self._stuck if not done.done()]
         if self._running + len(self._stuck) > self._threads:
             self._threads += 1
-            threading.Thread(target=self._run, name=f"{self._name} {self._threads}", daemon=True).start()
-        self._jobs.put((body, done))
+            threading.Thread(target=self._run, name=f"queue {self._queue.name} {self._threads}", daemon=True).start()
+        self._jobs.put((job, done))
         try:
             await asyncio.wrap_future(done)
         finally:
@@ -329,10 +359,11 @@ class _JobThreads:
         while (job := self._jobs.get()) is not None:
             self._run_job(*job)
 
-    def _run_job(self, body: bytes, done: Future[None]) -> None:
+    def _run_job(self, job: SyncJob, done: Future[None]) -> None:
+        _thread_job.set((self._queue.name, job))
         if done.set_running_or_notify_cancel():
             try:
-                self._do(body)
+                self._do(job.body)
             except BaseException as error:  # noqa: BLE001  # This fails the job, not the thread.
                 done.set_exception(error)
             else:

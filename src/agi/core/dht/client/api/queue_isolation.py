@@ -1,0 +1,139 @@
+"""Isolates suspects, the jobs that were running when a worker crashed, so that the next crash shows the culprit (Q13).
+
+A crash ends the whole process, so isolation covers all of its `work` calls. These may be in different threads: each
+changes only its own state, and the shared lists change only through atomic operations.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass, field
+from typing import Any
+
+from agi.core.dht import system
+from agi.core.dht.queues.operations import SPARED_CRASHES
+
+ISOLATE_S = 5.0
+"""A job that has run this long is not waited for, and holds up no other job."""
+SHARE_S = 1.0
+"""How long a new `work` call waits for an earlier one to mark its running jobs as shared."""
+
+
+@dataclass(eq=False)
+class WorkCall:
+    """One call of `work`.
+
+    Attributes:
+        owner: identifies its `Queue` object, whose calls share a worker.
+        interrupt: wakes its tasks that are waiting for a job.
+        share: marks its running jobs as sharing their process.
+        engaged: the number of its tasks that have a job or are asking for one.
+        started: when each of its running jobs started.
+    """
+
+    owner: object
+    interrupt: Callable[[], None]
+    share: Callable[[], Coroutine[Any, Any, None]]
+    loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
+    engaged: int = 0
+    started: dict[object, float] = field(default_factory=dict)
+
+
+@dataclass(eq=False)
+class Suspect:
+    """A suspect that a `work` call has taken. `since` is when it was taken, and later when it started."""
+
+    call: WorkCall
+    crashes: int
+    since: float
+    ended: bool = False
+
+    @property
+    def is_exclusive(self) -> bool:
+        """Whether its next crash cannot be excused, so that it must not run beside another such job."""
+        return self.crashes >= SPARED_CRASHES and not self.ended
+
+
+class Isolation:
+    """The `work` calls and suspects of one process. Times are monotonic."""
+
+    def __init__(self) -> None:
+        self._calls: list[WorkCall] = []
+        self._suspects: list[Suspect] = []
+
+    def reset(self) -> None:
+        self._calls, self._suspects = [], []
+
+    def _live_calls(self) -> list[WorkCall]:
+        return [call for call in self._calls.copy() if call.loop.is_running()]  # An event loop may be abandoned.
+
+    def _live_suspects(self) -> list[Suspect]:
+        return [suspect for suspect in self._suspects.copy() if suspect.call.loop.is_running()]
+
+    async def join(self, call: WorkCall) -> None:
+        """Registers a call. If the process had only one worker so far, that worker marks its jobs as shared first."""
+        self._calls.append(call)
+        others = {other.owner: other for other in self._live_calls() if other.owner is not call.owner}
+        if len(others) == 1:
+            [other] = others.values()
+            with contextlib.suppress(RuntimeError):  # Its event loop has just closed.
+                marked = asyncio.run_coroutine_threadsafe(other.share(), other.loop)
+                await asyncio.wait([asyncio.wrap_future(marked)], timeout=SHARE_S)
+
+    def leave(self, call: WorkCall) -> None:
+        with contextlib.suppress(ValueError):  # This is a forked process.
+            self._calls.remove(call)
+
+    def is_shared(self, owner: object) -> bool:
+        """Returns whether another `Queue` object is running jobs in this process."""
+        return any(call.owner is not owner for call in self._live_calls())
+
+    def skips(self) -> int:
+        """Returns from how many crashes on the process must leave a job to others, or 0 if it may take any."""
+        return SPARED_CRASHES if self._suspects and any(each.is_exclusive for each in self._live_suspects()) else 0
+
+    def claim(self, call: WorkCall, crashes: int, now: float) -> Suspect | None:
+        """Admits a suspect, which the caller must later `release`. Returns None if an earlier one excludes it."""
+        self._suspects.append(suspect := Suspect(call, crashes, now))
+        suspects = self._live_suspects()
+        earlier = suspects[: suspects.index(suspect)]
+        if self._isolates(earlier, now) or (suspect.is_exclusive and any(each.is_exclusive for each in earlier)):
+            self.release(suspect)
+            return None
+        if self._isolates([suspect], now):
+            for other in self._live_calls():
+                with contextlib.suppress(RuntimeError):  # Its event loop has just closed.
+                    other.loop.call_soon_threadsafe(other.interrupt)
+        return suspect
+
+    def release(self, suspect: Suspect | None) -> None:
+        if suspect in self._suspects:
+            self._suspects.remove(suspect)
+
+    def halts(self, now: float) -> bool:
+        """Returns whether a suspect is being isolated, so that no other job may start."""
+        return bool(self._suspects) and self._isolates(self._live_suspects(), now)
+
+    def must_wait(self, suspect: Suspect, now: float) -> bool:
+        """Returns whether a suspect must wait for other jobs, which may be about to end, before it starts."""
+        if not self._isolates([suspect], now):
+            return False
+        calls = self._live_calls()
+        long = sum(now - started >= ISOLATE_S for call in calls for started in call.started.copy().values())
+        return sum(call.engaged for call in calls) - long > 1
+
+    def _isolates(self, suspects: list[Suspect], now: float) -> bool:
+        """Beside a long job no suspect is alone, and most first crashes are not a job's fault. Suspects then take turns
+        only from their second crash on."""
+        crashes = max((each.crashes for each in suspects if now - each.since < ISOLATE_S), default=0)
+        if crashes != 1:
+            return crashes > 1
+        oldest = (min(call.started.copy().values(), default=math.inf) for call in self._live_calls())
+        return all(now - started < ISOLATE_S for started in oldest)
+
+
+PROCESS = Isolation()
+system.at_fork(after_in_child=PROCESS.reset)
