@@ -22,9 +22,10 @@ class Calls:
         self._waiting: dict[int, tuple[str, asyncio.Future[Reply]]] = {}
         self._ids = ID_BASE
 
-    async def call(self, name: str, request: Request) -> Reply:
+    async def call(self, name: str, request: Request, *, in_order: bool = False) -> Reply:
         """Sends a request, setting `request.id`, and returns the peer's reply. Raises Unavailable if the peer is not
-        connected or disconnects, or the error in its reply."""
+        connected or disconnects, or the error in its reply. With `in_order`, it follows the frames that
+        `Peer.send_in_order` has queued."""
         peer = self._peers.usable.get(name)
         if peer is None:
             raise Unavailable(f"{name} is not connected")
@@ -33,7 +34,7 @@ class Calls:
         future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         self._waiting[number] = (name, future)
         try:
-            peer.send(encode(request))
+            (peer.send_in_order if in_order else peer.send)(encode(request))
             reply = await future
         finally:
             del self._waiting[number]

@@ -17,6 +17,7 @@ from collections.abc import Sequence
 import msgspec
 import structlog
 
+from agi.core.dht.node.handlers.pubsub import PortFeed
 from agi.core.dht.node.node import ClusterNode
 
 _log = structlog.get_logger("agi.core.dht.node.lifecycle.redis_sidecar")
@@ -30,8 +31,6 @@ POLL_S = 5.0
 """How often to check whether the sidecar needs the node's renewed certificate."""
 STOP_S = 3.0
 BACKLOG = 1024
-BUFFERED_BYTES_MAX = 32 * 1024 * 1024
-"""Pub/sub messages are dropped while this many bytes are buffered for the sidecar."""
 
 
 class SidecarMessage(msgspec.Struct):
@@ -57,21 +56,8 @@ class SidecarMessage(msgspec.Struct):
     heard: bytes = b""
 
 
-class _PubSubForwarder:
-    """Forwards pub/sub messages to the sidecar, and drops them if it falls behind."""
-
-    def __init__(self, stdin: asyncio.StreamWriter) -> None:
-        self._stdin = stdin
-        self._dropped = 0
-
-    def __call__(self, heard: bytes) -> None:
-        if self._stdin.transport.get_write_buffer_size() > BUFFERED_BYTES_MAX:
-            if not self._dropped:
-                _log.warning("published_messages_dropped", reason="the Redis port is consuming them too slowly")
-            self._dropped += 1
-            return
-        self._dropped = 0
-        self._stdin.write(msgspec.json.encode(SidecarMessage(heard=heard)) + b"\n")
+def _line_of(heard: bytes) -> bytes:
+    return msgspec.json.encode(SidecarMessage(heard=heard)) + b"\n"
 
 
 async def supervise_redis_sidecar(node: ClusterNode, sockets: Sequence[socket.socket]) -> None:
@@ -111,7 +97,7 @@ async def _run(node: ClusterNode, sockets: Sequence[socket.socket]) -> int:
     ended = asyncio.get_running_loop().create_task(process.wait(), name="redis port ends")
     try:
         process.stdin.write(msgspec.json.encode(order) + b"\n")
-        node.on_pubsub = _PubSubForwarder(process.stdin)
+        node.on_pubsub = PortFeed(process.stdin, _line_of)
         while not ended.done():
             await asyncio.wait((ended,), timeout=POLL_S)
             if (now := _identity(node)) != order.identity:

@@ -26,7 +26,9 @@ def _register_publish(name: str, kind: str) -> None:
     async def run(session: Session, channel: bytes, message: bytes) -> Any:
         encoded = packed(kind, channel, message)
         await (await session.store()).forward(session.port.node_id, encoded)
-        return session.port.channels.deliver(kind, channel, message)
+        count = session.port.channels.deliver(kind, channel, message)
+        await session.port.channels.wait_for_readers()
+        return count
 
     call(3, *((1, 1, 1) if kind == "s" else ()), names=name)(run)
 

@@ -6,8 +6,10 @@ for patterns and `s` for shard channels.
 
 from __future__ import annotations
 
+import asyncio
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass
 from typing import Protocol
 
 from agi.core.dht.protocol.access import ENDS_CHANNEL
@@ -20,6 +22,9 @@ PREFIXES = {"": "resp:channel:", "s": "resp:shard:"}
 needs write permission on a channel's key, and subscribing needs read permission."""
 MESSAGE_BYTES_MAX = 8 * 1024 * 1024
 SUBSCRIPTIONS_MAX = 100_000
+BEHIND_BYTES, CAUGHT_UP_BYTES, CATCH_UP_S, POLL_S = 8 << 20, 6 << 20, 2.0, 0.01
+"""Publishers wait for a subscriber with BEHIND_BYTES of unread messages until it is down to CAUGHT_UP_BYTES. If that
+takes over CATCH_UP_S, they go on without it until it has read everything."""
 
 
 class Subscriber(Protocol):
@@ -44,8 +49,18 @@ class Subscriber(Protocol):
         """Returns whether the connection's user may read this store key."""
 
 
+@dataclass(slots=True)
+class Backlog:
+    """A connection's unread output, and the time until which publishers wait for it (0 if they are not waiting)."""
+
+    size: Callable[[], int]
+    until: float = 0.0
+
+
 class Channels:
     def __init__(self) -> None:
+        self.backlogs: dict[Subscriber, Backlog] = {}
+        """The connections whose write buffers are backed up."""
         self.subscribers: dict[str, dict[bytes, dict[Subscriber, None]]] = {"": {}, "p": {}, "s": {}}
         """The subscribed connections, first by kind ("" for channels, "p" for patterns, "s" for shard channels) and
         then by channel or pattern."""
@@ -104,6 +119,23 @@ class Channels:
             )
             for begins, subscribers in self._matching(kind, channel)
         )
+
+    async def wait_for_readers(self) -> None:
+        """Slows a publisher down to the pace of the subscribers that keep reading."""
+        now = asyncio.get_running_loop().time
+        behind = [
+            (subscriber, backlog)
+            for subscriber, backlog in self.backlogs.items()
+            if backlog.size() > BEHIND_BYTES and any(subscriber.subscribed.values())
+        ]
+        for _, backlog in behind:
+            backlog.until = backlog.until or now() + CATCH_UP_S
+        for subscriber, backlog in behind:
+            while now() < backlog.until:
+                if subscriber in self.backlogs and backlog.size() > CAUGHT_UP_BYTES:
+                    await asyncio.sleep(POLL_S)
+                else:
+                    backlog.until = 0.0
 
 
 def _push_to(subscribers: list[Subscriber], words: list[bytes]) -> int:
