@@ -12,7 +12,7 @@ from agi.core.dht.parts.redis_trees import NODE_PREFIX
 from agi.core.dht.protocol.access import Principal
 from agi.core.dht.redis import connection
 from agi.core.dht.redis.commands.dispatch import run
-from agi.core.dht.redis.commands.transactions import enqueue
+from agi.core.dht.redis.commands.transactions import enqueue, run_alone
 from agi.core.dht.redis.engine.endpoints import PortAddress, PortDirectory
 from agi.core.dht.redis.engine.executor import Executor
 from agi.core.dht.redis.engine.session import Port, Session
@@ -75,7 +75,10 @@ class Caller:
         queue = deque(map(words_of, commands))
         replies: list[Any] = []
         while queue:
-            replies += await run_pipelined(self.session, queue) or [await self(queue.popleft()[0].decode())]
+            if not (some := await run_pipelined(self.session, queue)):
+                words = queue.popleft()
+                some = [await run_alone(self.session, words[0].upper().decode(), words)]
+            replies += some
         return replies
 
 

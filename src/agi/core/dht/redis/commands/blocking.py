@@ -5,8 +5,10 @@ Until a watch on their keys is established, they poll, backing off from 5 ms to 
 
 from __future__ import annotations
 
+import contextlib
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 from typing import Any, TypeAlias
 
 from agi.core.dht.redis.datatypes.multi_key import checked_sides, parsed_pop, pop_reply
@@ -15,7 +17,7 @@ from agi.core.dht.redis.datatypes.streams import StreamReadArgs, format_id
 from agi.core.dht.redis.engine.atomic import change, names_in, run_atomically
 from agi.core.dht.redis.engine.command_table import CALLS, call
 from agi.core.dht.redis.engine.session import Session
-from agi.core.dht.redis.engine.waiters import Waiter
+from agi.core.dht.redis.engine.waiters import Waiter, Waiters
 from agi.core.dht.redis.model.item import floating
 from agi.core.dht.redis.model.keyset import MULTI_KEY, LoadedKeys, multi_key_command, perform_with
 from agi.core.dht.redis.model.values import Stream, kind_stored
@@ -29,16 +31,30 @@ _STREAM_GONE = error_of("UNBLOCKED the stream key no longer exists")
 _NO_TIME = error_of("ERR timeout is not a float or out of range")
 
 
-async def _check_keys(waiter: Waiter, take: Take, keys: list[bytes]) -> Any:
-    waiter.checking = True
+@contextlib.contextmanager
+def _ignoring_other_types(waiter: Waiter | None) -> Iterator[None]:
+    """A blocked client keeps waiting for a value of the right type."""
     try:
-        return await take(keys)
-    except RedisError as error:
-        if isinstance(error, WRONG_TYPE) and waiter.waits:
-            return NO_LIST  # A blocked client keeps waiting for a value of the right type.
-        raise
+        yield
+    except WRONG_TYPE:
+        if waiter is None or not waiter.waits:
+            raise
+        waiter.found_nothing = False
+
+
+async def _check_keys(waiters: Waiters, waiter: Waiter, take: Take, keys: list[bytes]) -> Any:
+    """Calls `take`, and passes on the wake-ups that this client has held back."""
+    late, waiter.late = waiter.late, set()
+    waiters.call_behind(waiter, late - waiter.slow)
+    taken, waiter.checking, waiter.found_nothing = None, True, True
+    try:
+        with _ignoring_other_types(waiter):
+            taken = await take(keys)
     finally:
         waiter.checking = False
+        if taken is not NO_LIST or not waiter.found_nothing:  # Otherwise they could only take the next push from it.
+            waiters.call_behind(waiter, late & waiter.slow)
+    return NO_LIST if taken is None else taken
 
 
 def _seconds(wait: bytes) -> float:
@@ -59,15 +75,13 @@ async def _wait(session: Session, keys: tuple[bytes, ...], wait: bytes, take: Ta
     pause_s = FIRST_POLL_S
     waiters, session.unblocked = session.port.waiters, b""
     try:
-        with waiters.enqueue(names) as session.waits:
+        with waiters.enqueue(names, () if shared else set(names) - {names[0]}) as session.waits:
             waiter = session.waits
             ready = set(names) if shared else waiters.turns(waiter)
             while not session.gone and not session.unblocked:
                 if ready:
-                    waiters.call_late(waiter)
-                    taken = await _check_keys(
-                        waiter, take, [key for key, name in zip(keys, names, strict=True) if name in ready]
-                    )
+                    some = [key for key, name in zip(keys, names, strict=True) if name in ready]
+                    taken = await _check_keys(waiters, waiter, take, some)
                     if taken is not NO_LIST:
                         return taken
                 waiter.waits = True
@@ -87,18 +101,41 @@ async def _wait(session: Session, keys: tuple[bytes, ...], wait: bytes, take: Ta
     return NO_LIST
 
 
-def _from_first(session: Session, pop: Command, more: list[bytes], to_reply: Callable[[bytes, Any], list[Any]]) -> Take:
+def _from_first(
+    session: Session,
+    keys: tuple[bytes, ...],
+    pop: Command,
+    more: list[bytes],
+    to_reply: Callable[[bytes, Any], list[Any]],
+) -> Take:
     """Returns a function that pops from the first non-empty key.
 
-    The pops of clients that are woken together are batched in FIFO order.
+    The pops of clients that are woken together are batched in FIFO order. A pop from any key but the first is a
+    transaction, because the keys before it must still be empty.
     """
 
-    async def take(keys: list[bytes]) -> Any:
-        for key in keys:
-            taken = await change(session, key, pop, more)
-            if taken is not None and taken is not NO_LIST and taken != []:
-                return to_reply(key, taken)
+    def reply_to(key: bytes, taken: Any) -> Any:
+        return NO_LIST if taken is None or taken is NO_LIST or taken == [] else to_reply(key, taken)
+
+    async def first_of(some: tuple[bytes, ...], held: LoadedKeys) -> Any:
+        for key in some:
+            with _ignoring_other_types(session.waits):
+                taken = await perform_with(held, pop.name, [pop.name.encode(), key, *more])
+                if (reply := reply_to(key, taken)) is not NO_LIST:
+                    return reply
         return NO_LIST
+
+    async def take(ready: list[bytes]) -> Any:
+        if keys[0] in ready:
+            with _ignoring_other_types(session.waits):
+                if (reply := reply_to(keys[0], await change(session, keys[0], pop, more))) is not NO_LIST:
+                    return reply
+        if not (others := session.names_of(set(ready) - {keys[0]})):
+            return NO_LIST
+        found = await (await session.store()).client.get_many(others)
+        names = session.names_of(keys)
+        end = max((at + 1 for at, name in enumerate(names) if found.get(name) is not None), default=0)
+        return await run_atomically(session, names[:end], partial(first_of, keys[:end]))
 
     return take
 
@@ -121,7 +158,7 @@ def _register_pop(name: str) -> None:
         return NO_LIST
 
     async def run(session: Session, *words: bytes) -> Any:
-        return await _wait(session, words[:-1], words[-1], _from_first(session, pop, [], to_reply))
+        return await _wait(session, words[:-1], words[-1], _from_first(session, words[:-1], pop, [], to_reply))
 
     multi_key_command(-3, 1, -2, 1, names=f"B{name}")(non_blocking)
     call(-3, 1, -2, 1, names=f"B{name}")(run)
@@ -138,7 +175,7 @@ def _register_multi_pop(name: str) -> None:
 
     async def run(session: Session, wait: bytes, count: bytes, *words: bytes) -> Any:
         keys, pop, most = parsed_pop(name, count, words)
-        return await _wait(session, keys, wait, _from_first(session, ONE_KEY[pop], [most], pop_reply))
+        return await _wait(session, keys, wait, _from_first(session, keys, ONE_KEY[pop], [most], pop_reply))
 
     multi_key_command(-5, names=f"B{name}")(non_blocking)
     call(-5, names=f"B{name}")(run)

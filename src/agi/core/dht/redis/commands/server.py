@@ -55,12 +55,17 @@ async def reset(session: Session) -> Any:
     return Status("RESET")
 
 
-@call(2)
-async def select(session: Session, number: bytes) -> Any:
+def database_of(number: bytes) -> int:
+    """Parses the argument of SELECT. Raises RedisError."""
     database = integer(number, RedisError("ERR invalid DB index"))
     if not 0 <= database < DATABASES:
         raise RedisError("ERR DB index is out of range")
-    session.select(database)
+    return database
+
+
+@call(2)
+async def select(session: Session, number: bytes) -> Any:
+    session.select(database_of(number))
     return OK
 
 

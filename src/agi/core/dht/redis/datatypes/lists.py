@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from agi.core.dht.redis.model.chunked_list import Sequence
 from agi.core.dht.redis.model.item import Item, command, integer, options, part, register_query
 from agi.core.dht.redis.resp.replies import NO_KEY, NO_LIST, NOT_POSITIVE, OK, SYNTAX, RedisError, wrong_arity
 
@@ -107,8 +108,10 @@ def lrem(item: Item, now: int, count: bytes, value: bytes) -> Any:
     places = [place for place, other in enumerate(held[:]) if other == value]
     gone = places[:most] if most > 0 else places[most:] if most else places
     if gone:
-        for place in reversed(gone):
-            held[place : place + 1] = ()
+        if isinstance(held, Sequence):
+            held.remove(gone)
+        else:
+            held[gone[0] : gone[-1] + 1] = [other for other in held[gone[0] : gone[-1]] if other != value]
         item.put(held)
     return len(gone)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import operator
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 from agi.core.dht.parts.redis_lists import bytes_of
@@ -13,7 +13,8 @@ from agi.core.dht.protocol.chunked_list import PIECE
 from agi.core.dht.redis.datatypes.single_key_table import ONE_KEY
 from agi.core.dht.redis.datatypes.sorted_sets import Entry, entries_reply, ranked, select_range
 from agi.core.dht.redis.datatypes.strings import TOO_LONG
-from agi.core.dht.redis.model.chunked_list import CHUNKS_BYTES_MAX, Sequence
+from agi.core.dht.redis.model.budget import LIST_MEMBER, spend
+from agi.core.dht.redis.model.chunked_list import CHUNKS_BYTES_MAX, ChunksMissing, Sequence
 from agi.core.dht.redis.model.item import INT_MAX, Item, Until, floating, integer, options
 from agi.core.dht.redis.model.keyset import LoadedKeys, multi_key_command
 from agi.core.dht.redis.model.large_collections import LargeCollection, preload
@@ -243,10 +244,26 @@ def _operands(held: LoadedKeys, title: str, keys: tuple[bytes, ...], *kinds: typ
     only the members that can affect the result. Raises WRONG_TYPE."""
     values = _collections(held, keys, *kinds)
     if "UNION" in title:
-        return [small_form(value) for value in values]
+        return _small_forms(values)
     leader = values[0] if "DIFF" in title else min(values, key=len)
     members = small_form(leader)
-    return [members if value is leader else small_form(value, members) for value in values]
+    return _small_forms([members if value is leader else value for value in values], members)
+
+
+def _small_forms(values: list[Any], members: Collection[bytes] | None = None) -> list[Any]:
+    """Converts several collections with `small_form`. It requests the missing nodes of all at once, because the command
+    runs again after each request."""
+    found, missing = [], []
+    for value in values:
+        try:
+            found.append(small_form(value, members))
+        except ChunksMissing as error:
+            missing += error.ids
+        else:
+            spend(len(found[-1]) * LIST_MEMBER)
+    if missing:
+        raise ChunksMissing(missing)
+    return found
 
 
 def _register_set_operation(name: str, combine: Callable[..., set[bytes]]) -> None:
@@ -285,7 +302,7 @@ def _count_common(values: list[Any], most: int) -> int:
     count, cursor, size = 0, 0, most
     while True:
         cursor, members = leader.page(cursor, size) if isinstance(leader, LargeCollection) else (0, leader)
-        count += len(set(members).intersection(*(small_form(each, members) for each in values if each is not leader)))
+        count += len(set(members).intersection(*_small_forms([each for each in values if each is not leader], members)))
         if not cursor or count >= most:
             return min(count, most)
         size *= 2
@@ -348,12 +365,13 @@ def _combine(held: LoadedKeys, title: str, count: bytes, words: tuple[bytes, ...
     result = parts[0]
     for other in parts[1:]:
         if "DIFF" in title:
-            result = {member: score for member, score in result.items() if member not in other}
+            for member in result.keys() & other.keys():
+                del result[member]
         elif "INTER" in title:
             result = {member: fold(score, other[member]) for member, score in result.items() if member in other}
         else:
             joined = {member: fold(result[member], score) for member, score in other.items() if member in result}
-            result = {**result, **other, **joined}
+            result |= other | joined
     return ranked(result), "WITHSCORES" in found
 
 

@@ -122,7 +122,7 @@ def give(group: StreamGroup, given: list[PendingEntry]) -> None:
 
 
 def _copied(runs: list[Segment]) -> list[Segment]:
-    return [Segment(run.count, run.level, run.id, run.start, run.members) for run in runs]
+    return [Segment(run.count, run.level, run.id, run.start, run.members[:]) for run in runs]
 
 
 def _insert(entries: Sequence, members: list[bytes]) -> None:

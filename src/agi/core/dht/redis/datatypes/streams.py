@@ -112,12 +112,7 @@ def found_in(entries: Sequence, names: Iterable[bytes]) -> dict[bytes, tuple[int
 def take_out(entries: Sequence, names: Iterable[bytes]) -> list[bytes]:
     """Removes the entries with these ids, and returns the ids that existed. Raises ChunksMissing."""
     found = found_in(entries, names)
-    places = [place for place, _ in found.values()]
-    while places:
-        begin = end = places.pop()
-        while places and places[-1] == begin - 1:
-            begin = places.pop()
-        entries[begin : end + 1] = ()
+    entries.remove([place for place, _ in found.values()])
     return list(found)
 
 

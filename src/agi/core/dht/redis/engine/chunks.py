@@ -120,8 +120,19 @@ class ChunkStore:
         deleted, and if its main record has grown too large, members move to new chunks."""
         if gone := before - chunks_of(value):
             self.later(min(gone).hex(), self._drop(name, gone))
-        if self._is_too_large(value) and has_room(name) and name not in self._tasks:
+        if self.must_move(name, value):
+            self.moving(name)
+
+    def must_move(self, name: str, value: Any) -> bool:
+        """Returns whether members of a list or stream should move into chunks. No other value is ever rewritten in the
+        background."""
+        return self._is_too_large(value) and has_room(name)
+
+    def moving(self, name: str) -> asyncio.Task[None]:
+        """Returns the task that moves a key's members into chunks, and starts it if necessary."""
+        if name not in self._tasks:
             self.later(name, self._move(name))
+        return self._tasks[name]
 
     @staticmethod
     def must_shrink(name: str, value: Any) -> bool:
@@ -131,8 +142,10 @@ class ChunkStore:
 
     async def shrink(self, name: str, value: Any) -> None:
         """Moves members of a list or stream into separate chunks. Raises ChunkGone, DHTError."""
-        for new in await self._store_chunks(name, value):
-            new.put_in(sequences_in(value))
+        while self.must_shrink(name, value):
+            placed = [new.put_in(sequences_in(value)) for new in await self._store_chunks(name, value)]
+            if not any(placed):
+                return
 
     @staticmethod
     def _is_too_large(value: Any) -> bool:
@@ -189,13 +202,14 @@ class ChunkStore:
         return new
 
     async def _update(self, name: str, change: Callable[[Any], Any]) -> Any:
-        """Replaces the value with `change(value)`, unless that is None. Returns the key's resulting value."""
+        """Replaces the value with `change(value)`, unless that is None or the value is no longer too large. Returns
+        the key's resulting value."""
         held: Any = None
 
         def run(stored: bytes | None) -> bytes:
             nonlocal held
             held = load(stored)
-            changed = change(held)
+            changed = change(held) if self._is_too_large(held) else None
             if changed is None:
                 raise _NothingToSpill
             held = changed

@@ -1,7 +1,7 @@
 """Wait queues for clients that are blocked on a list, sorted set or stream.
 
-Each key has a FIFO queue. A push wakes all of its clients in order, and their pops are then batched. Only the first
-client in the queue polls without being woken.
+Each key has a FIFO queue. A push wakes all of its clients in order, and their pops are then batched. A client that
+prefers another key pops alone. Only the first client in the queue polls without being woken.
 
 A push through this port wakes the clients directly, and a watch on the key reports all other pushes. The watch lingers
 after the last client leaves, because most clients soon block again.
@@ -37,20 +37,20 @@ class Waiter:
     Attributes:
         waits: whether it has found its keys empty and is blocked.
         checking: whether it is currently trying to pop or read from its keys.
-        late: the keys that received data during that attempt, which may therefore have missed the data.
+        found_nothing: whether that attempt has met no value of another type, which a client behind it may want.
+        late: the keys for which it has yet to wake the clients behind it.
+        slow: the keys from which it pops in a transaction, which the clients behind it would overtake.
     """
 
-    def __init__(self, names: Iterable[str]) -> None:
-        self.names = frozenset(names)
-        self.waits = self.checking = False
+    def __init__(self, names: Iterable[str], slow: Iterable[str]) -> None:
+        self.names, self.slow = frozenset(names), frozenset(slow)
+        self.waits = self.checking = self.found_nothing = False
         self.late: set[str] = set()
         self._called: set[str] = set()
         self._call = asyncio.Event()
 
     def call(self, *names: str) -> None:
         """Wakes the client to check these keys."""
-        if self.checking:
-            self.late.update(names)
         self._called.update(names)
         self._call.set()
 
@@ -90,14 +90,14 @@ class Waiters:
         return len({waiter for line in self._queues.values() for waiter in line if waiter.waits})
 
     @contextlib.contextmanager
-    def enqueue(self, names: Iterable[str]) -> Iterator[Waiter]:
-        waiter = Waiter(names)
+    def enqueue(self, names: Iterable[str], slow: Iterable[str]) -> Iterator[Waiter]:
+        waiter = Waiter(names, slow)
         for name in waiter.names:
             self._queues.setdefault(name, {})[waiter] = None
         try:
             yield waiter
         finally:
-            self.call_late(waiter)
+            self.call_behind(waiter, waiter.late)
             for name in waiter.names:
                 line = self._queues[name]
                 del line[waiter]
@@ -115,18 +115,17 @@ class Waiters:
         self._call(name, self._queues.get(name, ()))
 
     def _call(self, name: str, waiters: Iterable[Waiter]) -> None:
-        """Wakes the clients blocked on a key, in FIFO order. If one of them is already checking its keys, those behind
-        it are woken only when it checks again."""
+        """Wakes the clients blocked on a key, in FIFO order. If one of them is already checking its keys, or is slow,
+        it wakes those behind it later."""
         for waiter in waiters:
             waiter.call(name)
-            if waiter.checking:
+            if waiter.checking or name in waiter.slow:
+                waiter.late.add(name)
                 return
 
-    def call_late(self, waiter: Waiter) -> None:
-        """Wakes the clients queued behind this one, whose wake-up was postponed because it was still checking its keys
-        when a push arrived."""
-        late, waiter.late = waiter.late, set()
-        for name in late:
+    def call_behind(self, waiter: Waiter, names: Iterable[str]) -> None:
+        """Wakes the clients queued behind this one on these keys."""
+        for name in names:
             line = list(self._queues[name])
             self._call(name, line[line.index(waiter) + 1 :])
 

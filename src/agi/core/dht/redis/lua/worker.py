@@ -43,7 +43,8 @@ from agi.core.dht.redis.resp.replies import (
     number_text,
 )
 
-STEPS_MAX = 20_000_000
+TRIAL_STEPS = 20_000_000
+"""A trial run ends within this many Lua instructions, because it may loop forever on a key that it sees as absent."""
 LUA_BYTES_MAX = 64 * 1024 * 1024
 PROCESS_BYTES_MAX = 512 * 1024 * 1024
 RUNS_MAX = 100_000
@@ -61,7 +62,8 @@ _MANY = 4000
 """The most arguments that `redis.call` passes from Lua to Python individually. Longer commands are passed as one table,
 because Lua limits calls to a few thousand arguments."""
 _PREPARE = b"""
-local call, call_many, many, sha1hex, json, null, pack, unpack_, bits, steps, version, text, code, keys, argv = ...
+local call, call_many, many, sha1hex, json, null, pack, unpack_, bits, is_trial, steps = ...
+local version, text, code, keys, argv = select(12, ...)
 local fail, catch, compile = error, pcall, loadstring
 local function ask(...)
   if select('#', ...) > many then return call_many({...}, select('#', ...)) end
@@ -145,7 +147,7 @@ end
 local run, wrong = code and setfenv(compile(code), world._G)
 if not run then run, wrong = world.loadstring(text, '@user_script') end
 if not run then return false, 'ERR Error compiling script (new function): ' .. wrong end
-debug.sethook(function() fail('the script exceeded its instruction limit', 0) end, '', steps)
+debug.sethook(function() if is_trial() then fail('the trial run has ended', 0) end end, '', steps)
 local ok, reply = catch(run)
 debug.sethook()
 return ok, reply
@@ -279,7 +281,8 @@ class _Script:
         try:
             ok, reply = prepare(
                 _bytecode(_PREPARE, b"=redis"), self._call, self._call_many, _MANY, _sha1, self._json(), NULL, _packed,
-                self._unpacked, _bits, STEPS_MAX, VERSION.encode(), work.text, code, table(work.keys), table(work.argv),
+                self._unpacked, _bits, lambda: bool(self.missing), TRIAL_STEPS, VERSION.encode(),
+                work.text, code, table(work.keys), table(work.argv),
             )  # fmt: skip
         except MemoryError:
             ok, reply = False, _NO_MEMORY

@@ -10,7 +10,7 @@ import bisect
 import os
 from collections import OrderedDict
 from collections.abc import Collection, Iterable, Iterator
-from itertools import accumulate
+from itertools import accumulate, pairwise
 
 from agi.core.dht.parts.redis_lists import LEGACY_BYTES, bytes_of
 from agi.core.dht.protocol.chunked_list import (
@@ -24,6 +24,7 @@ from agi.core.dht.protocol.chunked_list import (
     members_of,
     put_in_place,
 )
+from agi.core.dht.redis.model.budget import LIST_MEMBER, spend
 
 CHUNKS_BYTES_MAX = 64 * 1024 * 1024
 CHUNK_BYTES = 2 * 1024 * 1024
@@ -34,6 +35,8 @@ JOINED = 8
 REMOVED = 128
 """How far ahead to search for each member when a list is matched against a newly stored chunk of its members. The
 search skips members that other clients removed while the chunk was being stored."""
+SPLITS_MAX = 64
+"""A removal that would split a chunk into more segments than this copies the chunk's other members instead."""
 _ID_BYTES = 8
 _OBJECT_BYTES = 40
 """The memory that Python needs for a decoded member, in addition to its bytes."""
@@ -120,6 +123,7 @@ class Sequence:
     def __getitem__(self, places: slice) -> list[bytes]:
         """Returns a slice of the members. Raises ChunksMissing."""
         begin, end, _ = places.indices(len(self))
+        spend(max(0, end - begin) * LIST_MEMBER)
         before, parts = 0, []
         for run in self.runs:
             low, high = max(0, begin - before), min(run.count, end - before)
@@ -138,8 +142,7 @@ class Sequence:
         end, before, new = max(begin, end), 0, list(members)
         for number, run in enumerate(self.runs):
             if run.level == MEMBERS and before <= begin and end <= before + run.count:
-                low, high = begin - before, end - before
-                run.members = run.members[:low] + new + run.members[high:]
+                run.members[begin - before : end - before] = new
                 run.count = len(run.members)
                 if not run.count:
                     del self.runs[number]
@@ -147,6 +150,16 @@ class Sequence:
             before += run.count
         first, last = self._split(begin), self._split(end)
         self.runs[first:last] = [_new_run(new)] if new else []
+
+    def remove(self, places: list[int]) -> None:
+        """Removes the members at these ascending indexes, which must have been read. Raises ChunksMissing."""
+        runs: list[Segment] = []
+        before = at = 0
+        for run in self.runs:
+            first, at = at, bisect.bisect_left(places, before + run.count, at)
+            runs += _without(run, [place - before for place in places[first:at]]) if first < at else [run]
+            before += run.count
+        self.runs[:] = runs
 
     def _split(self, at: int) -> int:
         """Makes list index `at` the start of a segment (a consecutive part of the list), splitting one in two if
@@ -161,6 +174,17 @@ class Sequence:
                 return number + 1
             at -= run.count
         return len(self.runs)
+
+
+def _without(run: Segment, places: list[int]) -> list[Segment]:
+    kept = [(low + 1, high) for low, high in pairwise([-1, *places, run.count]) if low + 1 < high]
+    if run.level == PIECE and len(kept) <= SPLITS_MAX:
+        return [Segment(high - low, PIECE, run.id, run.start + low) for low, high in kept]
+    ((members, first),) = CHUNK_CACHE.of([run])
+    left = [member for low, high in kept for member in members[first + low : first + high]]
+    if run.level == PIECE:
+        return [_new_run(left)]
+    return [Segment(len(left), MEMBERS, run.id, run.start, left)] if left else []
 
 
 def _new_run(members: list[bytes]) -> Segment:

@@ -10,9 +10,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Collection, Iterable
+from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
 from agi.core.dht.errors import AccessDenied, StorageCorrupt
+from agi.core.dht.parts.redis_trees import TREE_ID_BYTES
+from agi.core.dht.redis.model.budget import Budget
 from agi.core.dht.redis.model.chunked_list import ChunksMissing
 from agi.core.dht.redis.model.item import ONE_KEY, Item, Run
 from agi.core.dht.redis.model.large_collections import LargeCollection
@@ -51,10 +54,12 @@ class LoadedKeys:
         publishes: the PUBLISH commands to run after the commit.
         used: the keys that commands have accessed. The outcome does not depend on the other loaded keys.
         has_script: whether a script has run, which raises the limits on the operation's size.
-        in_thread: whether commands run in a thread, so that a long one does not stop its transaction's heartbeats.
+        in_thread: whether commands run in a thread, so that a long one delays neither other clients nor its
+            transaction's heartbeats.
+        budget: the work that commands may still do otherwise.
     """
 
-    __slots__ = ("has_script", "in_thread", "items", "load", "now", "prefix", "publishes", "read", "used")
+    __slots__ = ("budget", "has_script", "in_thread", "items", "load", "now", "prefix", "publishes", "read", "used")
 
     def __init__(
         self, now: int, prefix: str, items: dict[str, Item], load: Load = _refuse, read: ReadChunks | None = None
@@ -63,6 +68,7 @@ class LoadedKeys:
         self.publishes: list[list[bytes]] = []
         self.used: set[str] = set()
         self.has_script = self.in_thread = False
+        self.budget = Budget()
 
     async def need(self, names: Collection[str], guessed: Iterable[str] = ()) -> None:
         """Ensures that these keys are loaded, and the `guessed` ones too if they can be read. Raises KeysMissing, or
@@ -77,10 +83,13 @@ class LoadedKeys:
         """Loads the chunks or tree nodes with these ids, which belong to the loaded keys. Raises ChunkGone,
         DHTError."""
         assert self.read is not None
+        by_tree: dict[bytes, list[bytes]] = {}
+        for each in ids:
+            by_tree.setdefault(each[:TREE_ID_BYTES], []).append(each)
         for name, item in self.items.items():
             if isinstance(item.value, LargeCollection):
                 head = item.value.tree.head
-                home, own = head.home or name, [each for each in ids if each.startswith(head.id)]
+                home, own = head.home or name, by_tree.pop(head.id, [])
             elif named := {run.id for runs in sequences_in(item.value) for run in runs}:
                 home, own = name, [each for each in ids if each in named]
             else:
@@ -143,13 +152,13 @@ def perform(held: LoadedKeys, title: str, request: list[bytes]) -> Any:
 
 
 async def perform_with(held: LoadedKeys, title: str, request: list[bytes]) -> Any:
-    """Runs a multi-key command, loading any missing keys and chunks on demand. Raises RedisError, and the errors of
-    `load`."""
+    """Runs a multi-key command, loading any missing keys and chunks on demand. Raises RedisError, OverBudget, and
+    the errors of `load`."""
     while True:
         try:
             if held.in_thread:
                 return await asyncio.to_thread(perform, held, title, request)
-            return perform(held, title, request)
+            return held.budget.run(partial(perform, held, title, request), len(request))
         except KeysMissing as missing:
             await held.need(missing.names)
         except ChunksMissing as pieces:

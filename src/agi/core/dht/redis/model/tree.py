@@ -16,6 +16,7 @@ from typing import NamedTuple, TypeAlias
 
 from agi.core.dht.parts.redis_trees import COUNT_BYTES, GENERATION, NAME_BYTES, TREE_ID_BYTES, TreeHead
 from agi.core.dht.protocol.chunked_list import encode_chunk
+from agi.core.dht.redis.model.budget import spend
 from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, ChunksMissing
 
 NODE_BYTES = 4 * 1024
@@ -168,6 +169,7 @@ class BTree:
     def get_many(self, keys: list[bytes]) -> list[bytes | None]:
         """Returns the value of each key. Once this has succeeded for a key, it always will, even after writes."""
         buffer = self.head.buffer
+        spend(len(keys))
         self.entries_read += len(keys)
         found = {key: buffer[key][0] for key in keys if key in buffer}
         stored = [key for key in keys if key not in buffer and key not in self._absent]
@@ -215,6 +217,7 @@ class BTree:
         root, end = self.head.root, min(end, self.head.count)
         if begin >= end:
             return []
+        spend(end - begin)
         self.entries_read += end - begin
         index, spans = self._indexed(), [_Span(root, b"", None, 0)]
         nodes = self._nodes([root]) if root else [[]]

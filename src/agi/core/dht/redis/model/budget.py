@@ -1,0 +1,48 @@
+"""Limits the work that commands do on the event loop, where they delay all other clients.
+
+A command's cost is not known in advance, and a thread would slow down the many cheap ones. So a command starts on the
+loop, and if it exceeds its budget, it starts again in a thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import TypeVar
+
+T = TypeVar("T")
+ENTRIES = 20_000
+"""The budget of a command or transaction, which takes about 0.1 s to spend."""
+LIST_MEMBER = 1 / 16
+"""The cost of reading a member of a list or stream. An entry of a tree and an argument each cost 1."""
+
+
+class OverBudget(Exception):  # control flow, not an error
+    """A command may have been interrupted halfway, so any values that it could modify must be decoded again."""
+
+
+class Budget:
+    __slots__ = ("left",)
+
+    def __init__(self) -> None:
+        self.left: float = ENTRIES
+
+    def run(self, call: Callable[[], T], arguments: int = 0) -> T:
+        """Runs a command with this many arguments. Raises OverBudget."""
+        before = _current.set(self)
+        try:
+            spend(arguments)
+            return call()
+        finally:
+            _current.reset(before)
+
+
+_current: ContextVar[Budget | None] = ContextVar("the running command's budget", default=None)
+
+
+def spend(cost: float) -> None:
+    """Charges the running command for work that it is about to do, if it has a budget. Raises OverBudget."""
+    if (budget := _current.get()) is not None:
+        budget.left -= cost
+        if budget.left < 0:
+            raise OverBudget
