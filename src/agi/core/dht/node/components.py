@@ -16,6 +16,7 @@ from agi.core.dht.node.auth.audit import Auditor
 from agi.core.dht.node.auth.audit_witnesses import AuditWitnesses
 from agi.core.dht.node.auth.guard import Guard
 from agi.core.dht.node.auth.role_table import RoleTable
+from agi.core.dht.node.compaction import Compaction
 from agi.core.dht.node.shm_table import HostTable
 from agi.core.dht.node.stall import StallDetector
 from agi.core.dht.protocol.messages import Hello
@@ -50,6 +51,7 @@ class NodeComponents(NodeBase):
     handoff: Handoff
     antientropy: AntiEntropy
     reclaimer: Reclaimer
+    compaction: Compaction
     migration: Migration
     epochs: Epochs
     changes: MemberChanges

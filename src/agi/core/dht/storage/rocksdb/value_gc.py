@@ -78,6 +78,7 @@ class ValueFileCollector:
         self._held = held
         self._cipher = cipher
         self._short = short
+        self._collecting = asyncio.Lock()
         self._owed = asyncio.Semaphore(0)
         self._idle = False
         self._seen: dict[int, tuple[int, ...]] = {}
@@ -111,6 +112,17 @@ class ValueFileCollector:
             except (StorageError, OSError) as error:
                 _log.debug("cannot_collect", error=str(error))
 
+    async def collect_all(self) -> None:
+        """Collects every file that is worth it in an idle store, without waiting for one. Raises StorageError."""
+        try:
+            self._idle = True
+            for number in sorted(self._files.live):
+                if number != self._files.newest and number in self._files.live:
+                    await self.collect(number, self._used_max(number))
+            await self._collect_active_file(IDLE_SHARE)
+        except OSError as error:
+            raise StorageError(f"cannot collect value files: {error}") from error
+
     async def _run_round(self, enough: int) -> None:
         inspected: set[int] = set()
         freed = 0
@@ -128,15 +140,18 @@ class ValueFileCollector:
                 _log.warning("space_not_freed", file=number, error=str(error))
                 self._files.live[number] = self._files.file_bytes  # Stop choosing this file first.
 
-    async def _collect_active_file(self) -> None:
+    async def _collect_active_file(self, share: int = 0) -> None:
         """Closes and collects the active file if it holds half a full file's worth of garbage, or less on a full disk.
 
-        Otherwise an emptied store would keep that file until more large records are written.
+        Otherwise an emptied store would keep that file until more large records are written. With `share`, garbage of
+        its size divided by that is enough.
         """
         number, size = self._files.newest, self._files.written
         state = self._state()
         least = max(size // SHORT_SHARE, self._cut_bytes) if self._short() else self._files.file_bytes // 2
-        if size < least or number not in self._files.live or self._seen.get(number) == state:
+        if share:
+            least = max(1, size // share)
+        if size < least or number not in self._files.live or (not share and self._seen.get(number) == state):
             return
         used = sum(length_of(reference) for _, reference in await self._used(number))
         self._seen[number] = state
@@ -187,7 +202,8 @@ class ValueFileCollector:
     async def collect(self, number: int, used_max: int) -> bool:
         """Collects a file if it has at most `used_max` live bytes. Returns whether it did. Raises StorageError."""
         try:
-            return await self._collect(number, used_max)
+            async with self._collecting:
+                return await self._collect(number, used_max)
         except Exception as error:
             raise as_storage_error(error, "cannot free the space of a value file") from error
 

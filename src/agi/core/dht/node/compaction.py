@@ -1,0 +1,98 @@
+"""A node's part of `agi-dht compact`, which does all background work now.
+
+The command takes all nodes through the steps together, because a node can free the space of a record only after the
+leader of its token range has finished a round. A step runs in the background, and the command polls its state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from agi.core.dht.errors import DHTError, InvalidRequest, NotReady, Overloaded, Unavailable
+from agi.core.dht.repair.reclaim import COLLECT, ROUNDS, Reclaimer
+from agi.core.dht.replica.node_state import NodeBase
+from agi.core.dht.ring import Ring
+
+LAG_MS = 1000
+"""Replaces a longer `reclaim.lag_ms`, so that keys that were just deleted are collected too."""
+ROUND_TRIES, RETRY_S = 20, 0.5
+"""A round fails while Merkle trees are being built, as they are for a moment after a start."""
+
+
+class Compaction:
+    """Runs the steps at one node, one at a time."""
+
+    def __init__(self, node: NodeBase, reclaimer: Reclaimer) -> None:
+        self._node = node
+        self._reclaimer = reclaimer
+        self._step = self._error = ""
+        self._running = False
+        self._steps: dict[str, Callable[[], Awaitable[None]]] = {
+            "chores": self._chores,
+            "round": self._round,
+            "scan": reclaimer.clear,
+            "files": lambda: node.store.compact(),
+        }
+
+    async def order(self, step: bytes) -> dict[str, object]:
+        """Starts a step unless it is running, and returns the state. Raises InvalidRequest, Overloaded."""
+        name = step.decode(errors="replace")
+        if name not in self._steps:
+            raise InvalidRequest(f"a compaction step must be one of {', '.join(self._steps)}; got {name!r}")
+        if not self._running:
+            self._step, self._error, self._running = name, "", True
+            self._node.own(self._run(self._steps[name]), "compact")
+        elif name != self._step:
+            raise Overloaded(f"{self._node.node_id} is already compacting; wait until it finishes")
+        return await self.state()
+
+    async def state(self) -> dict[str, object]:
+        """Returns the last step and its outcome, the store's size, and the records collected since the node started."""
+        store = self._node.store
+        keys, size = (await store.count()).records, await store.disk_bytes()
+        return {
+            "step": self._step,
+            "running": self._running,
+            "error": self._error,
+            "keys": keys,
+            "bytes": size,
+            "removed": self._reclaimer.reclaimed + self._reclaimer.retired,
+        }
+
+    async def _run(self, step: Callable[[], Awaitable[None]]) -> None:
+        try:
+            await step()
+        except (DHTError, TimeoutError) as error:
+            self._error = str(error) or "no answer in time"
+        finally:
+            self._running = False
+
+    async def _chores(self) -> None:
+        """Runs the chores that delete keys, so that the round finds their tombstones."""
+        chores, failure = self._node.chores, None
+        for name in chores.names:
+            if name not in (ROUNDS, COLLECT):
+                try:
+                    await chores.run_now(name)
+                except (DHTError, TimeoutError) as error:
+                    failure = failure or error
+        if failure is not None:
+            raise failure
+
+    async def _round(self) -> None:
+        node = self._node
+        lag_ms = min(LAG_MS, node.config.reclaim.lag_ms)
+        await asyncio.sleep(lag_ms / 1000 + 0.01)
+        if not isinstance(node.ring, Ring):
+            raise NotReady("garbage is not collected during a membership change; wait until it has finished")
+        for tries_left in reversed(range(ROUND_TRIES)):
+            try:
+                await self._reclaimer.round(lag_ms)
+                break
+            except NotReady:
+                if not tries_left:
+                    raise
+                await asyncio.sleep(RETRY_S)
+        if down := self._reclaimer.replicas_down:
+            raise Unavailable(f"garbage stays in the token ranges of {', '.join(down)} until they are up")
