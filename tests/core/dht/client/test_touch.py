@@ -9,6 +9,7 @@ from cluster import LOST, Cluster
 
 from agi.core.dht import DHTClient, Entry, InvalidKey, InvalidRequest, InvalidTTL, Unavailable
 from agi.core.dht.coordinator import consensus
+from agi.core.dht.errors import OlderNode
 from agi.core.dht.protocol.consensus import LOOK, TOUCH
 from agi.core.dht.protocol.messages import Message, Op, Update, UpdateReply
 from agi.core.dht.types import TTL_MS_MAX
@@ -118,3 +119,27 @@ async def test_touch_falls_back_to_rewriting_the_value_on_older_nodes(monkeypatc
         touched = await asyncio.gather(client.touch("k", 60), client.incr("n"), client.touch("absent", 60))
         assert touched == [True, 1, False] and refused
         assert (await entry(client, "k")).expires_at is not None and await client.get("k") == b"1"
+
+
+async def test_an_initial_ttl_applies_only_to_the_increment_that_creates_the_counter() -> None:
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        counts = await asyncio.gather(*(client.incr("n", initial_ttl=60) for _ in range(20)))
+        expires_at = (await entry(client, "n")).expires_at
+        assert sorted(counts) == [*range(1, 21)] and expires_at is not None
+        cluster.pass_time(30_000)
+        assert await client.incr("n", initial_ttl=60) == 21 and (await entry(client, "n")).expires_at == expires_at
+        cluster.pass_time(31_000)
+        assert await client.incr("n", initial_ttl=60) == 1 and (await entry(client, "n")).expires_at > expires_at
+        await client.incr("lasting")
+        assert await client.incr("lasting", initial_ttl=60) == 2 and (await entry(client, "lasting")).expires_at is None
+        with pytest.raises(InvalidRequest, match="cannot be combined"):
+            await client.incr("n", ttl_seconds=1, initial_ttl=1)
+
+
+async def test_an_older_node_refuses_an_initial_ttl_and_serves_the_calls_beside_it(monkeypatch) -> None:
+    monkeypatch.setattr("agi.core.dht.protocol.consensus.ADD_IN_WINDOW", 12)
+    async with Cluster(1) as cluster:
+        client = await cluster.client()
+        refused, count = await asyncio.gather(client.incr("n", initial_ttl=1), client.incr("m"), return_exceptions=True)
+        assert isinstance(refused, OlderNode) and count == 1 and await client.get("n") is None

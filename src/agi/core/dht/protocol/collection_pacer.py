@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from math import inf
 
-from agi.core.dht.protocol.consensus import ADD, COMMIT, COMMIT_ALL, IF_VERSION, PUT
+from agi.core.dht.protocol.consensus import ADD, ADD_IN_WINDOW, COMMIT, COMMIT_ALL, IF_VERSION, PUT
 from agi.core.dht.protocol.messages import Op
 from agi.core.dht.types import LOCK_PREFIX
 
@@ -32,7 +32,9 @@ def slowed_keys(ops: list[Op]) -> int:
     its renewal in time, and a write that is conditional on a version adds no key."""
     if any(op.key.startswith(LOCK_PREFIX) for op in ops):
         return 0
-    adding = (op for op in ops if op.kind in (PUT, ADD, COMMIT, COMMIT_ALL) and op.condition != IF_VERSION)
+    adding = (
+        op for op in ops if op.kind in (PUT, ADD, ADD_IN_WINDOW, COMMIT, COMMIT_ALL) and op.condition != IF_VERSION
+    )
     return sum(1 if op.tx is None else max(1, len(op.tx.keys)) for op in adding)
 
 

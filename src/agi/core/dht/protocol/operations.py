@@ -9,6 +9,7 @@ import msgspec
 from agi.core.dht.errors import DHTError, InvalidRequest, NotACounter, VersionConflict
 from agi.core.dht.protocol.consensus import (
     ADD,
+    ADD_IN_WINDOW,
     COUNTER_MAX,
     COUNTER_MIN,
     EDIT,
@@ -114,12 +115,12 @@ def _changed(op: Op, state: State, now_ms: int, lives_from_ms: int) -> tuple[Sta
         return State(0, state.value, expires_ms, created_ms), 1
     if op.kind == EDIT:
         return State(0, op.value, state.expires_ms, created_ms), int(bool(op.turn))
-    if op.kind != ADD:
+    if op.kind not in (ADD, ADD_IN_WINDOW):
         raise InvalidRequest(f"{UNKNOWN_OPERATION} {op.kind}")
     number = _counter(state.value) + op.delta
     if not COUNTER_MIN <= number <= COUNTER_MAX:
         raise NotACounter(f"the counter would overflow 64 bits: the result would be {number}")
-    if not op.ttl_ms:
+    if not op.ttl_ms or (op.kind == ADD_IN_WINDOW and state.value is not None):
         expires_ms = state.expires_ms
     elif op.ttl_ms == TTL_MS_MAX:
         expires_ms = 0
