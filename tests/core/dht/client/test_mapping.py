@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+import itertools
+import threading
 from collections.abc import Iterator, MutableMapping
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
@@ -169,3 +173,46 @@ def test_lengths_and_keys_do_not_fetch_values(
     assert len(view) == 20 and keys_only == [True]
     assert len([*iter(view)]) == 20 and keys_only == [True, True]
     assert len([*iter(view.items())]) == 20 and keys_only == [True, True, False]
+
+
+def test_concurrent_callers_pop_each_value_once_and_agree_on_a_default(nodes: ThreadedCluster, client) -> None:
+    keys, together = [f"{number:02}" for number in range(20)], threading.Barrier(3, timeout=30)
+
+    def work(name: bytes) -> tuple[list, list, list]:
+        with nodes.client() as own:
+            view, defaults, popped, items = own.map("m:"), [], [], []
+            for key in keys:
+                together.wait()
+                defaults.append(view.setdefault(key, name))
+            for key in keys[:10]:
+                together.wait()
+                popped += [key] * (view.pop(key, None) is not None)
+            together.wait()
+            with contextlib.suppress(KeyError):
+                while True:
+                    items.append(view.popitem()[0])
+            return defaults, popped, items
+
+    with ThreadPoolExecutor(3) as pool:
+        defaults, popped, items = zip(*pool.map(work, [b"a", b"b", b"c"]), strict=True)
+    assert defaults[0] == defaults[1] == defaults[2]
+    assert sorted(itertools.chain(*popped)) == keys[:10] and sorted(itertools.chain(*items)) == keys[10:]
+
+
+def test_pop_keeps_a_value_that_it_cannot_decode(client: SyncDHTClient) -> None:
+    client.put("m:k", b"not json")
+    with pytest.raises(InvalidValue):
+        client.map("m:", codec=Json()).pop("k")
+    assert client.get("m:k") == b"not json"
+
+
+@pytest.mark.parametrize("kind", ["map", "copy"])
+@pytest.mark.parametrize("method", ["items", "values"])
+def test_a_loop_survives_the_deletion_of_its_next_keys(client: SyncDHTClient, kind: str, method: str) -> None:
+    client.put_many(dict.fromkeys(["m:1", "m:2", "m:3"], b"v"))
+    with client.copy("m:") as copy:
+        loop = iter(getattr(copy if kind == "copy" else client.map("m:"), method)())
+        next(loop)
+        client.delete_prefix("m:")
+        copy.catch_up(10)
+        assert len(list(loop)) <= 2 and len(copy) == 0

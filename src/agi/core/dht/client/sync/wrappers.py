@@ -30,6 +30,7 @@ from agi.core.dht.errors import ClientClosed, DHTError, InvalidRequest, LockHeld
 from agi.core.dht.protocol.metadata import Field
 from agi.core.dht.protocol.vectors import Definition, Vector
 from agi.core.dht.queues.admin import DeadJob, QueueStatus
+from agi.core.dht.runtime.paired_mapping import PairedMapping
 from agi.core.dht.types import Consistency, Fence, real_number
 from agi.core.dht.watch.inbox import WatchEvent
 from agi.core.dht.watch.reader import LiveCopy, Watch
@@ -434,7 +435,7 @@ class SyncWatch(SyncWrapper[Watch], Iterator[WatchEvent]):
         self.close()
 
 
-class SyncLiveCopy(SyncWrapper[LiveCopy], Mapping[str, bytes]):
+class SyncLiveCopy(SyncWrapper[LiveCopy], PairedMapping[bytes]):
     """A read-only, continuously updated mapping of the keys under a prefix. Returned by `SyncDHTClient.copy`.
 
     Any thread may read it.
@@ -461,6 +462,9 @@ class SyncLiveCopy(SyncWrapper[LiveCopy], Mapping[str, bytes]):
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._inner)
+
+    def _pairs(self) -> Iterator[tuple[str, bytes]]:
+        return iter(self._inner.items())
 
     def __len__(self) -> int:
         return len(self._inner)
