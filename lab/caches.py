@@ -160,7 +160,8 @@ class Caching:
         recorder: Recorder,
         value_of: Callable[[], bytes],
     ) -> None:
-        cluster.pace = FeedPace(keep_s=0.2, again_s=1.0, lazy_s=sim.stream("lazy").choice((0.0, 0.25)))
+        lazy_s, keys_max = sim.stream("lazy").choice((0.0, 0.25)), sim.stream("overflow").choice((1, 4096, 4096))
+        cluster.pace = FeedPace(keys_max, keep_s=0.2, again_s=1.0, lazy_s=lazy_s, cache_keys_max=1)
         addresses = [address_of(node) for node in scenario.nodes if node not in scenario.joiners]
         names = scenario.workload.names
 

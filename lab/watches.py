@@ -253,6 +253,7 @@ class Watched:
             batch_keys=rng.choice((3, 30)),
             keep_s=rng.choice((0.5, 3.0)),
             again_s=1.0,
+            cache_keys_max=0,
             lazy_s=sim.stream("lazy").choice((0.0, 0.25)),
         )
         intervals = WatchIntervals(

@@ -14,6 +14,7 @@ from agi.core.dht import Cache, ClientClosed, InvalidKey, InvalidRequest
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.protocol.messages import Follow, Get, Message, ReplicaPut, ReplicaRead, ReplicaWrite
 from agi.core.dht.watch.cache_entries import CacheEntries
+from agi.core.dht.watch.feeds import FeedPace
 
 
 @pytest.fixture
@@ -210,3 +211,44 @@ def test_a_new_cache_is_invalidated_by_another_threads_in_flight_write(monkeypat
             monkeypatch.undo()
     finally:
         nodes.stop()
+
+
+async def test_a_value_with_a_ttl_is_cached(cluster: Cluster) -> None:
+    client = await cluster.client()
+    await client.put("k", b"v", ttl_seconds=3600)
+    async with client.cache("", max_stale=60) as cache:
+        assert await cache.get("k") == b"v"
+        reads = _count_reads(cluster)
+        assert await cache.get("k") == b"v" and not reads
+
+
+async def test_get_many_has_a_bounded_number_of_reads_in_flight(cluster: Cluster, monkeypatch) -> None:
+    monkeypatch.setattr("agi.core.dht.client.api.cache.BATCH_KEYS_MAX", 10)
+    client, sizes = await cluster.client(), []
+    values = {f"k{number}": b"%d" % number for number in range(35)} | {"empty": b""}
+    await client.put_many(values)
+    cluster.rule(lambda src, dst, message: sizes.append(len(message.keys)) if type(message) is ReplicaRead else None)
+    async with client.cache("") as cache:
+        for _ in range(2):
+            assert await cache.get_many([*values, "absent"]) == values | {"absent": None}
+    assert max(sizes) == 10
+
+
+@pytest.mark.parametrize("cache_keys_max", [1000, 5])
+async def test_a_burst_costs_a_cache_no_more_than_its_own_size(cluster: Cluster, cache_keys_max: int) -> None:
+    """If even the larger set overflows, the cache forgets its values, and then stays valid as before."""
+    client, writer = await cluster.client(), await cluster.client()
+    await writer.put_many({f"k{number:03}": b"old" for number in range(500)}, consistency="ALL")
+    for node in cluster.living():
+        node.feeds.pace = FeedPace(keys_max=10, cache_keys_max=cache_keys_max)
+    burst = {f"k{number:03}": b"new" for number in range(40)}
+    async with client.cache("k", max_stale=0.2) as cache:
+        await cache.get("k499")
+        await _heard(cache)
+        await cache.get_many(burst)
+        await writer.put_many(burst, consistency="ALL")
+        await asyncio.sleep(0.25)
+        assert await cache.get_many(burst) == burst
+        since, feeds = client._core.clock.monotonic(), cache._listener._hearing.feeds.values()
+        await until(lambda: all(feed.proven > since for feed in feeds))
+    assert all(node.metrics.watch_records <= len(burst) for node in cluster.living())

@@ -242,9 +242,9 @@ def fill_races() -> AbstractContextManager[Any]:
     """A read fills the cache, though something newer was reported since it began."""
     real = CacheEntries.end
 
-    def end(self: CacheEntries, reading: InFlightRead, record: bytes | None, witnesses: Any) -> None:
+    def end(self: CacheEntries, reading: InFlightRead, record: bytes | None, witnesses: Any, *rest: Any) -> None:
         reading.newest = NOTHING
-        real(self, reading, record, witnesses)
+        real(self, reading, record, witnesses, *rest)
 
     return mock.patch.object(CacheEntries, "end", end)
 
@@ -263,9 +263,9 @@ class _Unchanged:
 def _rests_on(fixed: Callable[[InFlightRead], dict[str, Any]]) -> AbstractContextManager[Any]:
     real = CacheEntries.end
 
-    def end(self: CacheEntries, reading: InFlightRead, record: bytes | None, witnesses: Any) -> None:
+    def end(self: CacheEntries, reading: InFlightRead, record: bytes | None, witnesses: Any, *rest: Any) -> None:
         unchanged = None if witnesses is None else [_Unchanged(each, **fixed(reading)) for each in witnesses]
-        real(self, reading, record, unchanged)
+        real(self, reading, record, unchanged, *rest)
 
     return mock.patch.object(CacheEntries, "end", end)
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+import pytest
+
 from agi.core.dht.protocol.record import TOMBSTONE, pack
 from agi.core.dht.watch.cache_entries import ENTRY_BYTES, CacheEntries
 
@@ -125,7 +127,7 @@ def test_value_never_relies_on_a_witness_that_lost_its_feed_or_changed_epoch() -
     assert world.shown is None, "the node may have merged something before it knew this reader"
 
 
-def test_values_without_witnesses_are_cached_briefly_and_those_with_a_ttl_never() -> None:
+def test_values_without_witnesses_are_cached_briefly_and_those_with_a_ttl_need_the_time() -> None:
     world = World()
     world.kept.end(world.kept.begin(KEY, 1), _record(1), None)
     assert world.shown == b"1"
@@ -133,6 +135,19 @@ def test_values_without_witnesses_are_cached_briefly_and_those_with_a_ttl_never(
     assert world.shown is None
     world.read(1)
     world.kept.end(world.kept.begin(KEY, 1), pack(KEY, b"x", 2, 1, expires_ms=5), world.nodes)
+    assert world.shown is None
+
+
+@pytest.mark.parametrize("left_s", [STALE_S / 2, STALE_S * 100])
+def test_a_value_with_a_ttl_is_served_until_it_expires_or_may_be_stale(left_s: float) -> None:
+    world = World()
+    record = pack(KEY, b"x", 2, 1, expires_ms=5000 + round(left_s * 1000))
+    world.kept.end(world.kept.begin(KEY, 1), record, world.nodes, 5000)
+    world.now += min(left_s, STALE_S) - 0.01
+    assert world.shown == b"x"
+    world.now += 0.02
+    for node in world.nodes:
+        node.proven = world.now
     assert world.shown is None
 
 

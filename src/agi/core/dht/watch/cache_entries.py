@@ -5,7 +5,8 @@ it reaches at least one of them, and each replica reports what it merges. A valu
 of its witnesses keep responding and none reports anything newer (C2 to C5).
 
 A read that began less than `max_stale` ago needs no witnesses, because its value is within the staleness bound. If the
-nodes do not report changes, values are served for that long.
+nodes do not report changes, values are served for that long. So are values with a TTL, up to their expiry, because no
+replica reports that a value has expired.
 
 Rules such as (C2) are in docs/protocol.md.
 """
@@ -16,7 +17,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from math import inf
 from typing import NamedTuple, Protocol
 
-from agi.core.dht.protocol.record import EXPIRES, FLAGS, HEADER, HELD
+from agi.core.dht.protocol.record import EXPIRES, FLAGS, HEADER, HELD, expires_ms_of
 from agi.core.dht.watch.reconcile import NOTHING, Stamp, is_news, stamp_of
 
 ENTRY_BYTES = 450
@@ -61,13 +62,14 @@ class InFlightRead:
 class CachedValue(NamedTuple):
     """A value in the client's cache. `witnesses` lists the replicas that returned it and must report later changes, or
     is None if they are unknown. Each is paired with the id of its change subscription, so that a lost subscription is
-    detected."""
+    detected. `expires` is when its TTL ends, by the client's clock."""
 
     value: bytes | None
     stamp: Stamp
     began: float
     epoch: int
     witnesses: Sequence[tuple[Witness, int]] | None
+    expires: float
 
 
 class CacheEntries:
@@ -97,9 +99,10 @@ class CacheEntries:
         found = self._entries.get(key)
         if found is None:
             return None
-        since = self._now() - self.max_stale_s
+        now = self._now()
+        since = now - self.max_stale_s
         if found.began >= since:
-            return found
+            return found if now < found.expires else None
         if found.witnesses is None:
             return None
         for witness, name in found.witnesses:
@@ -122,12 +125,15 @@ class CacheEntries:
             del self._reading[reading.key]
             self._ended.pop(reading.key, None)
 
-    def end(self, reading: InFlightRead, record: bytes | None, witnesses: Collection[Witness] | None) -> None:
+    def end(
+        self, reading: InFlightRead, record: bytes | None, witnesses: Collection[Witness] | None, cluster_ms: int = 0
+    ) -> None:
         """Caches the result of a read, unless something newer was reported since it began, or an overlapping read found
         a different state (C3).
 
         Args:
             witnesses: the majority of replicas that answered, or None if they are unknown.
+            cluster_ms: the time by the nodes' clocks, or 0 if it is unknown.
         """
         key, stamp = reading.key, NOTHING if record is None else stamp_of(record)
         outdated = is_news(reading.newest, stamp)
@@ -141,14 +147,20 @@ class CacheEntries:
             return
         self._drop(key)
         # If overlapping reads differ, it is unknown which one found the newer state.
-        if differed_at >= reading.began or (record is not None and record[FLAGS] & EXPIRES):
+        if differed_at >= reading.began:
             return
+        expires = inf
+        if record is not None and record[FLAGS] & EXPIRES:
+            if not cluster_ms:
+                return
+            # `cluster_ms` lags by up to a round trip, so count from the start of the read.
+            expires, witnesses = reading.began + (expires_ms_of(record) - cluster_ms) / 1000, None
         if witnesses is not None and any(witness.renewed_at > reading.began for witness in witnesses):
             witnesses = None
         value = None if record is None else record[HEADER:]
         self._bytes += _size(key, value)
         names = None if witnesses is None else [(witness, witness.name) for witness in witnesses]
-        self._entries[key] = CachedValue(value, stamp, reading.began, reading.epoch, names)
+        self._entries[key] = CachedValue(value, stamp, reading.began, reading.epoch, names, expires)
         while self._bytes > self._bytes_max:
             self._drop(next(iter(self._entries)))
 

@@ -9,6 +9,9 @@ does the same. `ahead` lists the spans still to be scanned; changes there need n
 them. Together, the set and these spans miss nothing and use bounded memory, however slow the client is. The scan for
 the initial state skips deleted and expired records, so that its cost depends on the number of live keys.
 
+A cache needs no state, so its feed never scans. Its set may grow further, and if that overflows too, the feed takes a
+new id, which invalidates the whole cache (C5).
+
 A feed outlives its link by `keep_s`, so a client that reconnects in time misses nothing.
 """
 
@@ -50,6 +53,7 @@ class FeedPace:
 
     Attributes:
         keys_max: the maximum number of unsent changed keys that a feed tracks. Beyond that, it rescans its key range.
+        cache_keys_max: how many more the feeds of caches may track, in equal shares among those that need more.
         batch_keys: the maximum number of keys per message.
         window: the maximum number of keys sent but not yet acknowledged. A small batch counts as BATCH_LEAST keys.
         keep_s: how long a feed is kept after its client disconnects.
@@ -63,6 +67,7 @@ class FeedPace:
     keep_s: float = 30.0
     again_s: float = 10.0
     lazy_s: float = 0.25
+    cache_keys_max: int = 1 << 18
 
 
 class WatchedReplica(Protocol):
@@ -200,6 +205,8 @@ class Feeds:
         self._owing: dict[ClientFeed, None] = {}
         """The watches whose client is disconnected or has not acknowledged some changes. Only these can time out."""
         self._awake: dict[ClientFeed, None] = {}
+        self._behind: set[ClientFeed] = set()
+        """The feeds of caches that have more than `keys_max` unsent keys."""
         self._woken_at = self._checked_at = 0.0
 
     def __len__(self) -> int:
@@ -237,12 +244,25 @@ class Feeds:
         its memory (W7)."""
         if len(feed.dirty) <= self.pace.keys_max:
             return
+        if not feed.listing:  # Its client has never asked for the state of its range.
+            self._behind.add(feed)
+            if len(feed.dirty) > self.pace.keys_max + self.pace.cache_keys_max // len(self._behind):
+                self._renew(feed)
+            return
         self.rounds += 1
         if feed.reading:
             feed.lost = True
             feed.dirty.clear()
         else:
             feed.rescan()
+
+    def _renew(self, feed: ClientFeed) -> None:
+        """Discards all that a feed has to send, and tells its client that it has lost its state."""
+        self._behind.discard(feed)
+        feed.name = self._rng.getrandbits(48)
+        feed.dirty, feed.unacked, feed.unacked_keys, feed.probes = {}, {}, 0, {}
+        self._tell(feed, Followed(feed.key[1], feed.name))
+        self._send_changes(feed, self._depart(feed, []), [], [])  # Tells the client where the batch numbers continue.
 
     def _wake_late(self, feed: ClientFeed) -> None:
         feed.waits = False
@@ -272,6 +292,8 @@ class Feeds:
                 keys = list(islice(feed.dirty, self.pace.batch_keys))
                 for key in keys:
                     del feed.dirty[key]
+                if len(feed.dirty) <= self.pace.keys_max:
+                    self._behind.discard(feed)
                 feed.probes = {probe: left and max(0, left - len(keys)) for probe, left in feed.probes.items()}
                 batches.setdefault(tuple(keys), []).append((feed, self._depart(feed, keys)))
             self._answer(feed)
@@ -481,6 +503,7 @@ class Feeds:
         feed.session = feed.link = None
         del self._feeds[feed.key]
         self._owing.pop(feed, None)
+        self._behind.discard(feed)
         around = feed.range
         del around.watchers[feed]
         if not around.watchers:
