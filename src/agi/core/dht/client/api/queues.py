@@ -286,6 +286,7 @@ class Queue(Unsendable):
         to answer, so that even a timeout of 0 finds a waiting job. Raises FolderUnusable."""
         loop, core, failures = asyncio.get_running_loop(), self._manager.core, self._patient.failures
         until = loop.time() + seconds
+        timer: asyncio.TimerHandle | None = None
 
         def check() -> None:
             nonlocal timer
@@ -301,7 +302,8 @@ class Queue(Unsendable):
             nonlocal failures, timer
             failures, timer = self._patient.failures, loop.call_later(OVERTIME_S, check)
 
-        timer = None if seconds == math.inf else loop.call_at(until, begin_overtime)
+        if seconds < math.inf:
+            timer = loop.call_at(until, begin_overtime)
         try:
             async with asyncio.timeout(None) as limit:
                 yield
