@@ -17,6 +17,7 @@ from structlog.testing import capture_logs
 from agi.core.dht.errors import AccessDenied, StorageFull
 from agi.core.dht.observability.audit_check import check
 from agi.core.dht.observability.audit_heads import SignedHead, pack_head, sign, signature_error, unpack_head
+from agi.core.dht.transport.refusals import REASONS_MAX
 
 
 def lines_of(log: Path) -> list[dict[str, Any]]:
@@ -98,3 +99,16 @@ def test_a_node_with_an_rsa_key_signs_too(tmp_path: Path, monkeypatch: pytest.Mo
     authorities = (tmp_path / "ca.crt").read_bytes()
     assert signature_error(signed, authorities) == ""
     assert signature_error(msgspec.structs.replace(signed, number=8), authorities) == "its signature is invalid"
+
+
+async def test_one_users_denials_do_not_hide_anothers(tmp_path: Path) -> None:
+    certificates = Certificates(tmp_path / "certs")
+    for name in ("ann", "bob"):
+        certificates.make(name, "reader")
+    async with Cluster(1, factor=1, certificates=certificates, auditor=audited(tmp_path)) as cluster:
+        ann, bob = await cluster.client(host="ann"), await cluster.client(host="bob")
+        for client, key in [*((ann, str(n)) for n in range(3 * REASONS_MAX)), (bob, "plan")]:
+            with pytest.raises(AccessDenied):
+                await client.put(key, b"v")
+    denied = [line["who"] for line in lines_of(tmp_path / "n0" / "audit-000001.log") if "error" in line]
+    assert denied == ["ann"] * (REASONS_MAX + 1) + ["bob"]

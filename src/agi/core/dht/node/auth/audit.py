@@ -8,6 +8,7 @@ request to some node.
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -32,7 +33,7 @@ LEVELS = {"access": ACCESS, "writes": WRITES, "all": ALL}
 _LINES = {row.kind: row.audit for row in ROWS if row.audit is not None}
 
 
-def _text(keys: Sequence[bytes]) -> list[str]:
+def texts_of(keys: Sequence[bytes]) -> list[str]:
     """Decodes keys as text. One joined decode is several times faster than one per key."""
     texts = b"\n".join(keys).decode("utf-8", "backslashreplace").split("\n")
     return texts if len(texts) == len(keys) else [key.decode("utf-8", "backslashreplace") for key in keys]
@@ -57,7 +58,8 @@ class Auditor:
         self._heads = 0
         self._events = {kind: describe for kind, (least, describe) in _LINES.items() if least <= self.level}
         self._clock = clock
-        self._denials = Refusals(clock)
+        self._denials: defaultdict[str, Refusals] = defaultdict(partial(Refusals, clock))
+        """A rate limit per user, so that one user's denials hide no other's."""
         self.refusals = Refusals(clock)
         self._troubles = Refusals(clock)
 
@@ -130,7 +132,7 @@ class Auditor:
         if level > self.level:
             return True
         try:
-            self.write(what, session.author, link.peer, _text(keys), trace or f"{session.name}:{message.id}")
+            self.write(what, session.author, link.peer, texts_of(keys), trace or f"{session.name}:{message.id}")
         except StorageError as error:
             link.send(refuse(message, error.to_wire()))
             return False
@@ -161,9 +163,9 @@ class Auditor:
         """Logs a denied request, rate-limited per user, operation and key."""
         _, describe = _LINES.get(type(message), (ACCESS, None))
         _, what, keys, trace = describe(message) if describe is not None else (ACCESS, type(message).__name__, (), "")
-        more = self._denials.left_out(f"{who} {what} {keys[:1]!r}", self._clock.monotonic())
+        more = self._denials[who].left_out(f"{what} {keys[:1]!r}", self._clock.monotonic())
         if more is not None:
-            self._note(what, who, peer, _text(keys), trace, error="AccessDenied", more=more)
+            self._note(what, who, peer, texts_of(keys), trace, error="AccessDenied", more=more)
 
     def _note(self, *event: Any, **fields: Any) -> None:
         """Writes an audit entry and only warns if that fails. It is for events that cannot be refused, such as a
