@@ -148,7 +148,8 @@ async def typed_fields(caller: Caller) -> None:
     if repr(found) != repr(stored):  # Unlike ==, it tells False from 0.
         caller.world.find("model", f"the fields {stored} were read as {found}")
     wanted = rng.choice([fields["f"] for fields in stored.values() if fields["f"] in SCALARS] or SCALARS)
-    expected = [key for key, fields in stored.items() if repr(fields["f"]) == repr(wanted)]
+    values = {key: each["f"] if isinstance(each["f"], list) else [each["f"]] for key, each in stored.items()}
+    expected = [key for key in stored if repr(wanted) in map(repr, values[key])]
     listed = [item.key for item in await items.list_items(where={"f": wanted}, timeout=timeout)]
     if listed != expected:
         caller.world.find("model", f"a filter for {wanted!r} in {stored} must find {expected}; got {listed}")

@@ -138,7 +138,7 @@ def test_the_whole_filter_language_works_with_and_without_a_query(client, prefix
         where = filter_model.random_filter(rng)
         if "True]" in repr(where) or "'$contains': True" in repr(where) or "'in': {" in repr(where):
             continue  # LangGraph's nested form also requires that the outer field is a dict.
-        wanted = [key for key, value in items.items() if filter_model.holds(where, value)]
+        wanted = [key for key, value in items.items() if filter_model.holds(where, value, elements=False)]
         for query in (None, "a"):
             assert [item.key for item in store.search(("a",), query=query, filter=where, limit=100)] == wanted, where
     for where in ({"x": {"$like": 1}}, {"$or": []}, {"x": {"$in": 1}}):

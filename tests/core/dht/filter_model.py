@@ -64,15 +64,16 @@ def _condition(rng: random.Random) -> Any:
     )
 
 
-def holds(where: Any, value: Any) -> bool:
+def holds(where: Any, value: Any, elements: bool = True) -> bool:
+    """Without `elements`, a list is compared only as a whole, as in LangGraph and in version 0.8.0."""
     if not isinstance(where, dict):
-        return _equal(value, where)
-    return all(_holds(name, wanted, value) for name, wanted in where.items())
+        return _is_or_has(value, where) if elements else _equal(value, where)
+    return all(_holds(name, wanted, value, elements) for name, wanted in where.items())
 
 
-def _holds(name: str, wanted: Any, value: Any) -> bool:
+def _holds(name: str, wanted: Any, value: Any, elements: bool) -> bool:
     if name in ("$and", "$or", "$not"):
-        each = [holds(part, value) for part in (wanted if isinstance(wanted, list) else [wanted])]
+        each = [holds(part, value, elements) for part in (wanted if isinstance(wanted, list) else [wanted])]
         return {"$and": all(each), "$or": any(each), "$not": not any(each)}[name]
     if name in ORDER:
         try:
@@ -81,7 +82,7 @@ def _holds(name: str, wanted: Any, value: Any) -> bool:
             return False
     if name in ("$eq", "$ne", "$in", "$nin"):
         listed = wanted if name in ("$in", "$nin") else [wanted]
-        return any(_equal(value, each) for each in listed) == (name in ("$eq", "$in"))
+        return any(holds(each, value, elements) for each in listed) == (name in ("$eq", "$in"))
     if name == "$contains" and isinstance(value, list):
         return any(_equal(each, wanted) for each in value)
     if name in ("$contains", "$icontains"):
@@ -92,7 +93,13 @@ def _holds(name: str, wanted: Any, value: Any) -> bool:
         return (value is not ABSENT) == wanted
     for step in [name] if isinstance(value, dict) and name in value else name.split("."):
         value = value.get(step, ABSENT) if isinstance(value, dict) else ABSENT
-    return holds(wanted, value)
+    return holds(wanted, value, elements)
+
+
+def _is_or_has(value: Any, wanted: Any) -> bool:
+    if isinstance(value, list) and not isinstance(wanted, list):
+        return any(_equal(each, wanted) for each in value)
+    return _equal(value, wanted)
 
 
 def _equal(value: Any, wanted: Any) -> bool:

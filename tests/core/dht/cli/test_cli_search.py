@@ -31,6 +31,20 @@ def test_collections_are_defined_listed_and_searched(dht: Any, cluster: Any, tmp
     assert dht("search", "cli:", "--like", "nobody").code == 1 and dht("search", "nothing:").code == 1
 
 
+def test_a_refused_action_does_not_create_the_collection(dht: Any, tmp_path: Path) -> None:
+    (tmp_path / "vector").write_text("[1, 0, 0]")
+    for wrong in (
+        ("--count", "--where", '{"a": {"$like": 1}}'),
+        ("--vector", tmp_path / "vector"),
+        ("--list", "--limit", 0),
+        ("--delete",),
+    ):
+        assert dht("search", "refused:", "--dims", 2, *wrong).code == 10
+    assert dht("put", "vectors:own", "an application's key").code == 0
+    listed = dht("search")
+    assert listed.code == 0 and "refused:" not in listed.text
+
+
 def test_items_are_counted_listed_and_deleted_by_filter(dht: Any, cluster: Any) -> None:
     with SyncDHTClient.open(cluster.connect) as client:
         notes = client.collection("days:", dims=1)

@@ -7,11 +7,13 @@ import math
 import random
 from collections.abc import Sequence
 from typing import Any
+from unittest import mock
 
 import msgspec
 import numpy as np
 import pytest
 from cluster import LOST, Cluster, until
+from membership.test_changes import HASTY
 
 from agi.core.dht import DHTClient
 from agi.core.dht.client.api.search import Collection, NewItem
@@ -20,7 +22,7 @@ from agi.core.dht.protocol.record import pack
 from agi.core.dht.protocol.search_messages import Nearest, ReplicaNearest
 from agi.core.dht.protocol.vectors import pack_item
 from agi.core.dht.search.index import Index
-from agi.core.dht.types import NOWHERE
+from agi.core.dht.types import NOWHERE, MemberStatus
 
 VECTORS = np.random.default_rng(2).normal(size=(300, 8)).astype(np.float32)
 UNIT = VECTORS / np.linalg.norm(VECTORS, axis=1, keepdims=True)
@@ -85,6 +87,47 @@ async def test_each_write_is_searchable_immediately() -> None:
             assert {hit.key: int(hit.value) for hit in hits} == held, (step, kind)
 
 
+async def test_every_node_finds_an_item_only_by_its_new_vector_and_metadata() -> None:
+    """One replica has missed the new item, so its index still proposes the old one."""
+    async with Cluster(3, settings={"dht.hints.bytes_max_mb": 0}) as cluster:
+        for at in range(3):
+            client = await cluster.client()
+            for name, node in client._core.live().cluster.nodes.items():
+                node.searches = name == f"n{at}"
+            notes = await client.collection(f"c{at}:", dims=2)
+            await notes.put_many({"a": NewItem([1, 0], b"", {"is": "old"}), "b": NewItem([1, 1], b"", {"is": "old"})})
+            assert await notes.count(where={"is": "old"}, consistency="ALL") == 2
+            await asyncio.sleep(0.1)
+            with mock.patch.object(cluster.node(at).replica, "write"):
+                await notes.put("a", [0, 1], fields={"is": "new"})
+            assert cluster.held(f"c{at}:a").count(cluster.held(f"c{at}:a")[at]) == 1
+            assert [hit.key for hit in await notes.search([1, 0], 1)] == ["b"]
+            for state, key in (("old", "b"), ("new", "a")):
+                assert [hit.key for hit in await notes.search([0, 1], where={"is": state})] == [key]
+            assert cluster.node(at).metrics.operations["search"] == 4
+
+
+async def test_a_search_fails_unless_it_covers_every_item() -> None:
+    async with Cluster(5) as cluster:
+        notes = await filled(await cluster.client(timeout=1.0), 20)
+        for node in (3, 4):
+            await cluster.down(node)
+        alive = next(i for i in range(20) if len({3, 4} & {*cluster.holders(f"notes:{i % 7}:{i}")}) < 2)
+        for call in (notes.search(VECTORS[alive], 1), notes.count(), notes.list_items(1)):
+            with pytest.raises(Unavailable):
+                await call
+
+
+async def test_consistency_one_searches_one_node_instead_of_two() -> None:
+    async with Cluster(3) as cluster:
+        notes = await filled(await cluster.client(), 20)
+        await notes.search(VECTORS[0], consistency="ALL")
+        for level, nodes in (("one", 1), ("quorum", 2)):
+            with mock.patch.object(Index, "compare", autospec=True, side_effect=Index.compare) as compared:
+                assert await found(notes, 3, consistency=level) == exact(3, among=range(20))
+            assert compared.call_count == nodes
+
+
 def _putting(key: str, value: bytes, other: str) -> Any:
     async def change(tx: Any) -> None:
         tx.put(key, value)
@@ -119,8 +162,9 @@ async def test_results_stay_complete_while_nodes_die_and_restart() -> None:
             await cluster.settled()
 
 
-async def test_results_stay_complete_while_nodes_join() -> None:
-    async with Cluster(3) as cluster:
+@pytest.mark.parametrize("change", ["join", "leave", "remove", "weight"])
+async def test_results_stay_complete_during_a_membership_change(change: str) -> None:
+    async with Cluster(3 if change == "join" else 4, settings=HASTY) as cluster:
         client = await cluster.client()
         notes = await filled(client)
         over = False
@@ -134,10 +178,19 @@ async def test_results_stay_complete_while_nodes_join() -> None:
             return asked
 
         task = asyncio.create_task(searches())
-        await cluster.add()
+        if change == "join":
+            await cluster.add()
+        elif change == "leave":
+            await client.leave("n3")
+        elif change == "remove":
+            await cluster.down(3)
+            await until(lambda: all(node.detector.status("n3") is MemberStatus.DEAD for node in cluster.living()))
+            await client.remove("n3")
+        else:
+            await client.set_weight("n3", 2.0)
         await until(lambda: not cluster.node(0).known_topology.in_transition)
         over = True
-        assert await task > 1
+        assert await task > 1 and await notes.count() == 300
 
 
 async def test_cluster_with_broken_indexes_keeps_serving(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ from cluster import Cluster
 
 from agi.core.dht import AccessDenied, BatchError, DHTClient, InvalidRequest
 from agi.core.dht.integrations.base import Integration
-from agi.core.dht.integrations.keyspace import NOTES, OwnKeys, is_word, owner, tagged
+from agi.core.dht.integrations.keyspace import FREE, NOTES, OwnKeys, _marker_key, is_word, owner, tagged
 
 PREFIXES = ["prod", "prod-docs", "prod-docs:", "prod:", "user1", "user10", "user:", "user:1", "user:1:", "user:1:2:"]
 NAMES = ["a", "1:a", "0", "1:2:a", "-docs:a", "notes:a", "~", ":"]
@@ -142,3 +142,21 @@ async def test_a_user_without_permission_for_the_markers(prefix: str) -> None:
 
 async def held_by(own: OwnKeys, names: str) -> list[str]:
     return [name for name, value in (await own.get_many(names)).items() if value is not None]
+
+
+async def test_a_prefix_never_takes_over_the_stores_own_keys() -> None:
+    async with Cluster(1) as cluster:
+        client = await cluster.client()
+        await client.collection("notes:", dims=1)
+        for prefix in ("vectors:", "queue:", "lock:team:"):
+            with pytest.raises(InvalidRequest, match="which is reserved for"):
+                await OwnKeys(lambda: client, prefix).put_many({"a": b""})
+        assert [key for key, _ in await client.scan()] == ["vectors:notes:"]
+        assert await OwnKeys(lambda: client, "vectors").delete_prefix() == 0
+
+
+async def test_data_under_a_reserved_prefix_stays_reachable() -> None:
+    async with Cluster(1) as cluster:
+        client = await cluster.client()
+        await client.put_many({_marker_key("queue:"): FREE, "queue:a": b"1", f"{tagged('large:x:')}a": b"2"})
+        assert [await OwnKeys(lambda: client, prefix).get("a") for prefix in ("queue:", "large:x:")] == [b"1", b"2"]

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import json
 from datetime import date
+from pathlib import Path
+from unittest import mock
 
 import pytest
 from cluster import Cluster
+from node.test_audit_witnesses import audited
 from served import failure, serving
 from wine import large_grpc_messages
 
 from agi.core.dht import NewItem
 from agi.core.dht.errors import InvalidRequest, NotFound
 from agi.core.dht.proto import dht_pb2 as pb
+from agi.core.dht.search.definitions import DefinitionStore
 
 Item = pb.PutItemsRequest.Item
 
@@ -66,6 +70,40 @@ async def test_items_are_listed_counted_and_deleted_by_filter() -> None:
         assert (await stub.DeleteItems(pb.DeleteItemsRequest(collection="n:", where=where))).deleted == 1100
         assert (await stub.DeleteItems(pb.DeleteItemsRequest(collection="n:", under="01"))).deleted == 100
         assert [item.fields["n"] for item in await notes.list_items(1000)] == [*range(100)]
+
+
+async def test_listings_continue_past_empty_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agi.core.dht.search.loading.HITS_MAX", 5)
+    monkeypatch.setattr("agi.core.dht.coordinator.search.PAGE_SHARE", 0.0)
+    async with Cluster(1, settings={"dht.search.memory_max_mb": 1}) as cluster, serving(cluster.node(0)) as served:
+        notes = await (await cluster.client()).collection("n:", dims=10_000)
+        await notes.put_many({f"{n:02}": NewItem([1] * 10_000, b"", {"n": n}) for n in range(30)})
+        asked = {"collection": "n:", "where": '{"n": {"$in": [12, 29]}}'}
+        first = await served.stub.ListItems(pb.ListItemsRequest(**asked))
+        assert ([item.key for item in first.items], first.more) == (["12"], True)
+        assert (await served.stub.CountItems(pb.CountItemsRequest(**asked))).count == 2
+        assert (await served.stub.DeleteItems(pb.DeleteItemsRequest(**asked))).deleted == 2
+
+
+async def test_the_audit_log_has_each_deleted_item(tmp_path: Path) -> None:
+    async with Cluster(1, auditor=audited(tmp_path)) as cluster, serving(cluster.node(0)) as served:
+        notes = await (await cluster.client()).collection("n:", dims=1)
+        await notes.put_many({str(n): NewItem([1], fields={"n": n}) for n in range(3)})
+        await served.stub.DeleteItems(pb.DeleteItemsRequest(collection="n:", where='{"n": {"$gt": 0}}'))
+    lines = map(json.loads, (tmp_path / "n0" / "audit-000001.log").read_text("utf-8").splitlines())
+    assert [line["keys"] for line in lines if line["what"] == "delete"] == [["n:"], ["n:1", "n:2"]]
+
+
+async def test_an_overlapping_prefix_is_refused() -> None:
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        client = await cluster.client()
+        await client.collection("c:d:", dims=1)
+        for prefix in ("c:", "c:d:e:", "vectors:"):
+            _, detail = await failure(served.stub.Collection(pb.CollectionRequest(collection=prefix, dims=1)))
+            assert detail.code == InvalidRequest.code
+        with mock.patch.object(DefinitionStore, "_overlapping", side_effect=[None, "one that was created meanwhile"]):
+            await failure(served.stub.Collection(pb.CollectionRequest(collection="c:", dims=1)))
+        assert [key for key, _ in await client.scan()] == ["vectors:c:d:"]
 
 
 @large_grpc_messages

@@ -12,7 +12,7 @@ import pytest
 from filter_model import holds, random_fields, random_filter
 
 from agi.core.dht.errors import InvalidRequest
-from agi.core.dht.protocol.metadata import from_json, pack_fields, to_json, unpack_fields
+from agi.core.dht.protocol.metadata import decode, from_json, pack_fields, to_json, unpack_fields
 from agi.core.dht.search.filters import Filter, FlatFilter
 
 
@@ -27,11 +27,37 @@ def test_filters_answer_as_plain_python_does() -> None:
     for _ in range(500):
         where = random_filter(rng)
         parsed = Filter.unpack(Filter(where).packed)
+        lists_in_07, lists_in_08 = (decode(parsed.with_lists(basic=each) or b"\x80") for each in (True, False))
         for fields, older in zip(items, flat, strict=True):
             assert parsed.matches(fields) == holds(where, fields), (where, fields)
-            assert holds(parsed.basic_part(), older) == holds(parsed.basic_part(), fields) >= holds(where, fields)
+            basic = holds(parsed.basic_part(), older)
+            assert basic == holds(parsed.basic_part(), fields, elements=False)
+            if holds(where, fields):  # One of the two filters that an older node gets must propose the item.
+                assert basic or (parsed.compared and holds(lists_in_07, older))
+                assert holds(where, fields, elements=False) or holds(lists_in_08, fields, elements=False)
             matched += parsed.matches(fields)
     assert 5000 < matched < 25_000
+
+
+@pytest.mark.parametrize(
+    ("wanted", "matches"),
+    [
+        ("secret", True),
+        ({"$ne": "secret"}, False),
+        ({"$in": ["x", "staff"]}, True),
+        ({"$nin": ["secret"]}, False),
+        ({"$nin": ["sec", 1]}, True),
+        (["secret", "staff", True], True),
+        (["secret"], False),
+        (None, False),
+    ],
+)
+def test_a_scalar_is_compared_with_the_elements_of_a_list(wanted: Any, matches: bool) -> None:
+    assert Filter({"tags": wanted}).matches({"tags": ["secret", "staff", True]}) == matches
+
+
+def test_older_nodes_propose_every_item_if_too_many_fields_may_be_lists() -> None:
+    assert Filter({f"f{n}": 1 for n in range(100)}).with_lists(basic=False) == b""
 
 
 def test_numpy_values_are_converted() -> None:

@@ -55,7 +55,7 @@ async def test_mutants_of_upgrades_and_paging_are_caught(monkeypatch: pytest.Mon
     with whole_filter_sent(), pytest.raises(AssertionError):
         await collections.test_older_nodes_get_only_filters_that_they_understand()
     with ties_cut_anywhere(), pytest.raises(AssertionError):
-        await collections.test_random_operations_match_a_dict(1, monkeypatch)
+        await collections.test_random_operations_match_a_dict(1, 0.25, monkeypatch)
 
 
 async def test_a_drop_that_ignores_leases_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:

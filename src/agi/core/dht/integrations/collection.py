@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from agi.core.dht.client import Collection, CollectionItem, DHTClient, Hit
-from agi.core.dht.client.api.search import drop, verify
+from agi.core.dht.client.api.search import drop, open_collection, verify
 from agi.core.dht.errors import InvalidRequest, NotFound, ProtocolMismatch
 from agi.core.dht.integrations.keyspace import OwnKeys
 from agi.core.dht.parts.large import indexed_part
@@ -135,7 +135,7 @@ class OwnCollection:
                 with suppress(NotFound, InvalidRequest):  # It was dropped, so it is opened again.
                     await verify(collection, timeout)
                     return collection
-        opening = partial(client.collection, await self._keys.start(), timeout=timeout)
+        opening = partial(open_collection, client, await self._keys.start(), timeout=timeout, nests=True)
         if wanted is None:
             collection = await opening()
         else:

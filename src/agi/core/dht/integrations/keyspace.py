@@ -32,10 +32,11 @@ from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.api.parts import PartsStore
 from agi.core.dht.client.api.scan import next_entries, next_keys, start_scan
-from agi.core.dht.errors import AccessDenied, BatchError, DHTError, InvalidValue, VersionConflict
+from agi.core.dht.errors import AccessDenied, BatchError, DHTError, InvalidRequest, InvalidValue, VersionConflict
 from agi.core.dht.parts import parts_of
 from agi.core.dht.parts.escaping import part
 from agi.core.dht.parts.large import MARK
+from agi.core.dht.parts.reserved import RESERVED_PREFIXES, reserved_overlap
 from agi.core.dht.runtime.retry import is_retryable, retry_until_known
 from agi.core.dht.types import SCAN_LIMIT_MAX, VALUE_BYTES_MAX, Entry
 
@@ -286,6 +287,9 @@ class OwnKeys:
         prefix, client = self._prefix, self._client()
         starts = _starts.setdefault(client, {})
         if prefix not in starts:
+            other = reserved_overlap(prefix if is_word(prefix) else tagged(prefix))
+            if other is not None and not await self.call_with_retries(lambda client, _: self._is_in_use(client)):
+                raise InvalidRequest(f"a prefix must not overlap the store's own keys; {prefix!r:.80} overlaps {other}")
             held = False
             try:
                 held = await (
@@ -301,6 +305,13 @@ class OwnKeys:
                 starts.clear()
             starts[prefix] = prefix if held or is_word(prefix) else tagged(prefix)
         return starts[prefix]
+
+    async def _is_in_use(self, client: DHTClient) -> bool:
+        """Returns whether an integration may have data under the prefix, which must then stay reachable."""
+        with contextlib.suppress(AccessDenied):
+            if await client.get(_marker_key(self._prefix)) is None:
+                return not is_word(self._prefix) and bool(await client.scan(self._prefix, 1))
+        return True
 
     async def _is_legacy_prefix(self, client: DHTClient) -> bool:
         """Returns whether the prefix holds keys written by versions before 0.7.0, and so must be used without a hash
@@ -325,7 +336,8 @@ class OwnKeys:
             key = await anext(client.iterate_keys(self._prefix, start=after, page_size=1), None)
             if key is None:
                 return False
-            neighbour = owner(key) or await self._neighbour(client, key)
+            reserved = (each for each in RESERVED_PREFIXES if key.startswith(each) and len(each) > len(self._prefix))
+            neighbour = next(reserved, None) or owner(key) or await self._neighbour(client, key)
             if neighbour is None:
                 return True
             if len(neighbour) <= len(self._prefix):

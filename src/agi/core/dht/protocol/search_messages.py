@@ -18,6 +18,7 @@ class Nearest(Request):
         keys_only: the reply's records are empty.
         waits: the sender understands a reply with `loading`.
         large: the sender understands records that are manifests of large items (parts/large.py).
+        resumes: the sender continues a listing at the reply's `cursor`, so a page may be empty.
     """
 
     consistency: int
@@ -36,6 +37,7 @@ class Nearest(Request):
     keys_only: bool = False
     waits: bool = False
     large: bool = False
+    resumes: bool = False
 
 
 class NearestReply(Message):
@@ -49,9 +51,18 @@ class NearestReply(Message):
     rounds: int = 0
     error: WireError | None = None
     more: bool = False
-    """The page is full, so further items may match."""
+    """Further items may match, because the page is full or has taken long enough."""
     loading: bool = False
     """There is no result yet because nodes are loading their indexes. The sender should repeat the request."""
+    cursor: bytes = b""
+    """The `start` of a listing's next page. Version 0.8.0 sends none, and that page follows the last key."""
+
+    def advance(self, request: Nearest) -> None:
+        """Changes a listing's request to ask for the page after this one."""
+        if self.cursor:
+            request.start = self.cursor
+        else:
+            request.after_key = self.keys[-1]
 
 
 class ReplicaNearest(Request):

@@ -254,6 +254,9 @@ class Column:
         else:
             verdicts[[self._code_of.get(token, UNREAD) for token in tokens]] = True
             verdicts[ABSENT] = None in tokens
+            for token in filters.scalar_tokens(tokens) if self._lists_with else ():
+                if token in self._lists_with:
+                    verdicts[self._lists_with[token]] = True
             if operator in (filters.OTHER, filters.NOT_AMONG):
                 return ~verdicts
         return verdicts

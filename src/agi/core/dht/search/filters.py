@@ -6,13 +6,15 @@ This module defines what a filter means. search/columns.py computes the same ans
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Hashable, Mapping
+import sys
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from datetime import date, datetime
 from enum import IntEnum
+from functools import reduce
 from typing import Any, NamedTuple, TypeAlias
 
-from agi.core.dht.errors import UNREADABLE, InvalidRequest
-from agi.core.dht.protocol.metadata import DEPTH_MAX, decode, encode, field_of, from_numpy, is_scalar, name_of
+from agi.core.dht.errors import UNREADABLE, InvalidRequest, InvalidValue
+from agi.core.dht.protocol.metadata import DEPTH_MAX, NESTED, decode, encode, field_of, from_numpy, is_scalar, name_of
 
 ORDER: dict[str, Callable[[Any, Any], Any]] = {
     "$gt": operator.gt,
@@ -23,7 +25,8 @@ ORDER: dict[str, Callable[[Any, Any], Any]] = {
 EQUAL, OTHER, AMONG, NOT_AMONG = "$eq", "$ne", "$in", "$nin"
 CONTAINS, CONTAINS_ANY_CASE, EXISTS = "$contains", "$icontains", "$exists"
 AND, OR, NOT = LOGICAL = "$and", "$or", "$not"
-BASIC = (EQUAL, OTHER, AMONG, NOT_AMONG, *ORDER)
+EQUALITY = EQUAL, OTHER, AMONG, NOT_AMONG
+BASIC = (*EQUALITY, *ORDER)
 """The operators of version 0.7."""
 OPERATORS = (*BASIC, CONTAINS, CONTAINS_ANY_CASE, EXISTS)
 
@@ -34,6 +37,9 @@ FILTER_BYTES_MAX = 1 << 20
 
 MISSING: Any = object()
 """The value of a field that an item does not have."""
+
+_NOT_SCALAR: dict[str, Any] = {NOT: [{"$gte": ""}, {"$gte": -sys.float_info.max}, {AMONG: [None, True, False]}]}
+"""A condition that every list satisfies, also in version 0.8.0."""
 
 Path: TypeAlias = tuple[str, ...]
 
@@ -75,12 +81,14 @@ class Filter:
     Attributes:
         root: an AND of its top-level conditions and clauses.
         packed: its encoding in requests. Empty if it has no conditions.
+        compared: the fields that it tests for equality or membership.
     """
 
     def __init__(self, where: object = None) -> None:
         if where is not None and not isinstance(where, Mapping):
             raise InvalidRequest(f"a filter must map fields to values or conditions; got {where!r:.40}")
         self._conditions = self._values = 0
+        self.compared: dict[Path, None] = {}
         self._flat = isinstance(where, FlatFilter)
         self.where, parts = self._parse(where, (), 0) if where else ({}, [])
         self.root = Clause(AND, tuple(parts))
@@ -101,12 +109,23 @@ class Filter:
 
     def basic_part(self) -> dict[str, Any]:
         """Returns the top-level conditions that version 0.7 evaluates correctly (M11). Every item that matches the
-        filter matches them too."""
+        filter matches them too, or else `with_lists`."""
         return {
             name: wanted
             for name, wanted in self.where.items()
             if name not in LOGICAL and (self._flat or "." not in name) and _is_basic(wanted)
         }
+
+    def with_lists(self, *, basic: bool) -> bytes:
+        """Returns an encoded filter for the items that a node before `Hello.list_filters` may misjudge: at least those
+        with a list in a compared field (M11). `basic` selects the syntax of version 0.7."""
+        if basic:
+            return encode({NESTED: {"$gte": ""}})
+        branches = [reduce(lambda inner, name: {name: inner}, path[::-1], _NOT_SCALAR) for path in self.compared]
+        try:
+            return Filter({OR: branches}).packed
+        except InvalidRequest:  # It would exceed a limit, so the node proposes every item.
+            return b""
 
     @property
     def is_basic(self) -> bool:
@@ -153,6 +172,8 @@ class Filter:
         _check_size(self._conditions, CONDITIONS_MAX, "conditions")
         self._count(from_numpy(given), 0)
         operand, takes = field_of(given, name), ""
+        if kind in EQUALITY:
+            self.compared[path] = None
         if kind in (AMONG, NOT_AMONG):
             if isinstance(operand, list):
                 return Condition(path, kind, operand, frozenset(map(token_of, operand)))
@@ -212,6 +233,22 @@ def value_at(value: Any, path: Path) -> Any:
     return value
 
 
+def update_at(fields: dict[str, Any], name: str, new: Any) -> None:
+    """Sets the field that a filter would find under this name, or removes it if `new` is MISSING. Raises InvalidValue
+    if that would replace a value with a dict."""
+    *outer, last = [name] if name in fields else name.split(".")
+    for step in outer:
+        if new is MISSING and not isinstance(fields.get(step), dict):
+            return
+        fields = fields.setdefault(step, {})
+        if not isinstance(fields, dict):
+            raise InvalidValue(f"to set {name!r:.80}, the field {step!r:.40} must be a dict; got {fields!r:.40}")
+    if new is MISSING:
+        fields.pop(last, None)
+    else:
+        fields[last] = new
+
+
 def satisfies(value: Any, condition: Condition) -> bool:
     """Evaluates a condition on one value, which may be MISSING."""
     _, kind, operand, tokens = condition
@@ -225,7 +262,15 @@ def satisfies(value: Any, condition: Condition) -> bool:
         return isinstance(value, str) and isinstance(operand, str) and operand in value
     if kind == CONTAINS_ANY_CASE:
         return isinstance(value, str) and operand.casefold() in value.casefold()
-    return (token_of(None if value is MISSING else value) in tokens) is (kind in (EQUAL, AMONG))
+    found = token_of(None if value is MISSING else value) in tokens
+    if not found and isinstance(value, list):
+        found = not tokens.isdisjoint(scalar_tokens(map(token_of, value)))
+    return found is (kind in (EQUAL, AMONG))
+
+
+def scalar_tokens(tokens: Iterable[Hashable]) -> list[Hashable]:
+    """Returns the tokens that stand for neither a list nor a dict."""
+    return [token for token in tokens if not isinstance(token, tuple) or token[0] is bool]
 
 
 def token_of(value: Any) -> Hashable:

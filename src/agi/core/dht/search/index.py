@@ -8,8 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
-from heapq import nsmallest
-from itertools import compress
+from itertools import compress, groupby, islice
 from math import inf
 from typing import NamedTuple, TypeAlias
 
@@ -280,9 +279,8 @@ class Index:
         return Candidates([*best], [*best.values()], None)
 
     def first(self, moment: IndexSnapshot, limit: int) -> Candidates:
-        """Returns the lowest keys, all with a score of 0. May run in a thread."""
-        eligible = dict.fromkeys(map(self._keys.__getitem__, np.flatnonzero(moment.fitting).tolist()))
-        keys = nsmallest(limit + 1, eligible)
+        """Returns the lowest keys, all with a score of 0."""
+        keys = [key for key, _ in islice(groupby(self._order.ascending(moment.fitting)), limit + 1)]
         floor = (0.0, keys.pop()) if len(keys) > limit else None
         return Candidates(keys, [0.0] * len(keys), floor)
 

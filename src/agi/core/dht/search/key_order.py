@@ -1,4 +1,4 @@
-"""Finds the rows of an index whose keys are in a range.
+"""Finds the rows of an index whose keys are in a range, and lists keys in order.
 
 Each block of rows is sorted by key on its own, so a range costs two binary searches per block however wide it is, and
 no sort blocks the event loop for long. Rows that were written since their block was sorted are compared one by one.
@@ -7,7 +7,9 @@ no sort blocks the event loop for long. Rows that were written since their block
 from __future__ import annotations
 
 import asyncio
+import heapq
 from bisect import bisect_left
+from collections.abc import Iterator
 
 import numpy as np
 
@@ -44,6 +46,14 @@ class KeyOrder:
                 stale[:] = False
                 if len(keys) > SORT_KEYS:
                     await asyncio.sleep(0)
+
+    def ascending(self, mask: Array) -> Iterator[bytes]:
+        """Yields the keys of a mask's rows in order. The blocks are merged lazily, so the rest cost next to nothing."""
+        chosen = grown(mask, len(self._stale))
+        stale = sorted(map(self._keys.__getitem__, np.flatnonzero(chosen & self._stale).tolist()))
+        chosen &= ~self._stale
+        runs = [map(keys.__getitem__, chosen.take(rows).nonzero()[0]) for keys, rows in self._blocks.values()]
+        return heapq.merge(stale, *runs)
 
     def between(self, start: bytes, end: bytes) -> Array:
         """Returns a mask of the rows with start <= key < end. An empty `end` means no upper bound."""

@@ -16,9 +16,11 @@ from typing import Protocol, TypeAlias
 from agi.core.dht.errors import StorageError
 from agi.core.dht.protocol.access import prefix_end
 from agi.core.dht.protocol.messages import WireError
+from agi.core.dht.protocol.vectors import HITS_MAX
 from agi.core.dht.ring.consistent import TOKENS
 from agi.core.dht.runtime.tasks import resolve
 from agi.core.dht.storage.base import Page, RecordStore
+from agi.core.dht.types import BATCH_BYTES_MAX
 
 PAGE_KEYS = 512
 PAGE_BYTES = 1 << 20
@@ -62,6 +64,13 @@ async def records_under(replica: ScannedReplica, prefix: bytes) -> Pages:
                         yield records, last
             if last:
                 return
+
+
+async def next_records(replica: ScannedReplica, start: bytes, end: bytes) -> tuple[dict[bytes, bytes], bytes]:
+    """Returns the first records of a key range, and where the rest begins, which is empty if there is no rest. Raises
+    StorageError kinds."""
+    page = await _page(partial(replica.scan, start, end, HITS_MAX, BATCH_BYTES_MAX))
+    return dict(page.items), b"" if page.complete or not page.items else page.items[-1][0] + b"\0"
 
 
 async def _in_token_order(replica: ScannedReplica, prefix: bytes, start: bytes) -> Pages:

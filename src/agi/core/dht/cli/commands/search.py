@@ -10,7 +10,7 @@ from click.core import ParameterSource
 
 from agi.core.dht.cli import output
 from agi.core.dht.cli.connection import cluster_options, connected
-from agi.core.dht.errors import UNREADABLE, NotFound
+from agi.core.dht.errors import UNREADABLE, InvalidRequest, NotFound
 
 if TYPE_CHECKING:
     from agi.core.dht.client import CollectionItem, SyncDHTClient
@@ -97,6 +97,7 @@ def search(
     if update is not None and fields is None and not remove:
         raise click.UsageError("--update requires --fields or --remove")
     conditions, changes = _object(where, "--where"), _object(fields, "--fields")
+    near: Any = None if vector is None else _numbers(vector.read())
     with connected() as client:
         if not collection:
             _list(client)
@@ -105,6 +106,8 @@ def search(
             if not client.drop_collection(collection):
                 raise NotFound(f"there is no collection {collection!r:.80}")
             return
+        if dims is not None:
+            _check_arguments(action, dims, conditions, under, limit, changes, near)
         items = client.collection(collection, dims=dims, metric=metric, model=model)
         if not action:
             _describe(collection, items.definition)
@@ -119,7 +122,7 @@ def search(
             for item in output.listed(items.list_items(limit, where=conditions, under=under, after=after), "no items"):
                 _show(item, None)
         else:
-            near = _vector_of(items, like) if like is not None else _numbers(vector.read() if vector else b"")
+            near = near if like is None else _vector_of(items, like)
             for hit in output.listed(items.search(near, limit, where=conditions, under=under), "no items"):
                 _show(hit, hit.score)
 
@@ -137,6 +140,24 @@ def _check_options(action: str) -> None:
     for name, actions in NEEDS.items():
         if action not in actions and context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
             raise click.UsageError(f"--{name} requires {' or '.join(actions)}")
+
+
+def _check_arguments(
+    action: str, dims: int, where: dict[str, Any], under: str, limit: int, changes: dict[str, Any], near: Any
+) -> None:
+    """Refuses an action's invalid arguments before --dims has created the collection. Raises InvalidRequest."""
+    from agi.core.dht.protocol.metadata import pack_fields
+    from agi.core.dht.protocol.vectors import HITS_MAX, vectors_of
+    from agi.core.dht.search.filters import Filter
+
+    Filter(where)
+    pack_fields(changes)
+    if action == "--vector":
+        vectors_of(near, dims)
+    if action == "--delete" and not (where or under):
+        raise InvalidRequest("--delete requires a condition in --where, or --under; got neither")
+    if limit < 1 or (limit > HITS_MAX and action != "--list"):
+        raise InvalidRequest(f"--limit must be positive, and at most {HITS_MAX} in a search; got {limit}")
 
 
 def _number(name: str, number: int) -> None:
@@ -160,9 +181,11 @@ def _show(item: CollectionItem, score: float | None) -> None:
 
 def _list(client: SyncDHTClient) -> None:
     from agi.core.dht.protocol.vectors import DEFINITIONS, definition_of
+    from agi.core.dht.search.definitions import is_definition
 
     prefix = DEFINITIONS.decode()
-    for key, value in output.listed(client.iterate(prefix), "no collections"):
+    found = ((key, value) for key, value in client.iterate(prefix) if is_definition(value))
+    for key, value in output.listed(found, "no collections"):
         _describe(key.removeprefix(prefix), definition_of(value))
 
 

@@ -303,6 +303,7 @@ class Connections:
         links, hello = await self._open_links(connection)
         node.run_id, node.host_table, node.feeds = hello.run_id, hello.host_table, hello.feeds
         node.deletes, node.searches, node.filters = hello.deletes, hello.searches, hello.filters
+        node.list_filters = hello.list_filters
         node.links = links
         node.heard = self._ticks.now
         connection.lost.clear()

@@ -42,6 +42,7 @@ class Remote:
         deletes: whether the node accepts deletes that clients send straight to the replicas.
         searches: whether the node supports vector search.
         filters: whether it supports the whole filter language, listing and paging.
+        list_filters: whether its equality and membership filters look at the elements of a list.
         heard: the approximate time at which the node's last message arrived.
         silent: whether the node has outstanding requests and has stopped responding (client/batching/dispatcher.py).
         hlc: the node's hybrid logical clock in its last consensus reply; 0 if unknown.
@@ -54,7 +55,7 @@ class Remote:
         self.draining: list[Link] = []
         self.run_id = self.host_table = ""
         self.heard = self._asked = 0.0
-        self.silent = self.feeds = self.deletes = self.searches = self.filters = False
+        self.silent = self.feeds = self.deletes = self.searches = self.filters = self.list_filters = False
         self.hlc = self._boottime_us = 0
         self._boottime_read_at = 0.0
         self._version = (0, 0.0)

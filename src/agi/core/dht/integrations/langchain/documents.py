@@ -19,7 +19,7 @@ from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.protocol.metadata import Field, field_of, from_numpy, name_of
 from agi.core.dht.protocol.vectors import Vector, pack_item, vectors_of
-from agi.core.dht.search.filters import AMONG, EQUAL, EXISTS, NOT_AMONG, OR, ORDER, Filter
+from agi.core.dht.search.filters import AMONG, AND, EQUAL, EXISTS, NOT_AMONG, OR, ORDER, Filter
 
 with needs("langchain"):
     from langchain_core.documents import Document
@@ -83,11 +83,20 @@ def document_of(name: str, payload: bytes, fields: Mapping[str, Field]) -> Docum
     return Document(id=name, page_content=text, metadata=metadata)
 
 
-def where_of(wanted: Filter) -> dict[str, Any]:
-    """Returns a filter for the nodes that matches the same complete items, and at least the same other ones."""
+def where_of(wanted: Filter, *, lists: bool = True) -> dict[str, Any]:
+    """Returns a filter for the nodes that matches the same complete items, and at least the same other ones.
+
+    Args:
+        lists: also match items whose fields lack a list that has the wanted element. Version 0.7 cannot evaluate that.
+    """
     safe = {name: each for name, each in wanted.basic_part().items() if _is_safe(each)}
     rest = {name: each for name, each in wanted.where.items() if name not in safe}
-    return safe | {OR: [{COMPLETE: {EXISTS: False}}, rest]} if rest else safe
+    incomplete = {COMPLETE: {EXISTS: False}}
+    clauses = [{OR: [incomplete, rest]}] if rest else []
+    for name, each in [*safe.items()] if lists else ():
+        if not isinstance(each, dict) or EQUAL in each or AMONG in each:
+            clauses.append({OR: [{name: safe.pop(name)}, incomplete | {name: {EXISTS: False}}]})
+    return safe | {AND: clauses} if len(clauses) > 1 else safe | dict(*clauses)
 
 
 def _is_safe(wanted: Any) -> bool:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, SupportsFloat
 
 from agi.core.dht.client import CollectionItem, DHTClient, Hit, SyncDHTClient
+from agi.core.dht.client.api.base import core_of
 from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.integrations.base import Integration, refuse_arguments
 from agi.core.dht.integrations.collection import OwnCollection, model_of, warn_if_unsearchable
@@ -298,7 +299,8 @@ class DHTVectorStore(Integration, VectorStore):
         if threshold is not None and (not isinstance(threshold, SupportsFloat) or math.isnan(threshold)):
             raise InvalidRequest(f"score_threshold must be a number; got {threshold!r:.40}")
         wanted, definition = _filter(filter, arguments, "a search"), Definition(len(vector), model=self._model)
-        hits = await self._items.search(definition, vector, _count(k, "k"), where_of(wanted), _fits(wanted))
+        where = where_of(wanted, lists=all(node.filters for node in core_of(self._dht).live().cluster.up))
+        hits = await self._items.search(definition, vector, _count(k, "k"), where, _fits(wanted))
         return [hit for hit in hits if threshold is None or _relevance(hit.score) >= float(threshold)]
 
 

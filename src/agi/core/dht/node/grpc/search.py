@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from functools import partial
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from typing import Any, TypeAlias
 
 from agi.core.dht.coordinator.consensus import decided
@@ -14,44 +13,75 @@ from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.parts.large import head_of
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.access import prefix_end
-from agi.core.dht.protocol.consensus import IF_ABSENT, NAME_BYTES, PUT
-from agi.core.dht.protocol.messages import Get, GetReply, Op, Put
+from agi.core.dht.protocol.consensus import IF_ABSENT, IF_VERSION, NAME_BYTES, PUT, REMOVE
+from agi.core.dht.protocol.messages import Get, GetReply, Op, Put, Scan, ScanReply
 from agi.core.dht.protocol.metadata import from_json, to_json
 from agi.core.dht.protocol.record import HEADER
 from agi.core.dht.protocol.search_messages import Nearest, NearestReply
 from agi.core.dht.protocol.vectors import COSINE, DEFINITIONS, HITS_MAX, Definition, item_of, pack_item, vectors_of
-from agi.core.dht.search.definitions import check_named, defined
+from agi.core.dht.search.definitions import DefinitionStore, check_named
 from agi.core.dht.search.filters import Filter
-from agi.core.dht.types import Consistency, check_value, encode_key
+from agi.core.dht.types import SCAN_LIMIT_MAX, Consistency, check_value, encode_key
 
-Read: TypeAlias = Callable[[Get, ServiceCall], Awaitable[GetReply]]
-"""A function that reads keys through the coordinator on behalf of a gRPC call, within that call's deadline."""
+Request: TypeAlias = Callable[[Any, Get | Scan, ServiceCall], Awaitable[Any]]
+"""A function that runs a request with a method of the coordinator, within a gRPC call's deadline."""
 Find: TypeAlias = Callable[[Nearest, ServiceCall], Awaitable[NearestReply]]
-"""Like `Read`, for a search."""
+"""A function that runs a search within a gRPC call's deadline."""
 Filtered: TypeAlias = "pb.SearchRequest | pb.ListItemsRequest | pb.CountItemsRequest | pb.DeleteItemsRequest"
 
 
-async def define(node: ClusterNode, call: ServiceCall, read: Read) -> pb.CollectionResponse:
+class Definitions(DefinitionStore):
+    """The collections' definitions, read and written on behalf of one gRPC call."""
+
+    def __init__(self, node: ClusterNode, call: ServiceCall, request: Request) -> None:
+        self._coordinator = node.ready_coordinator()
+        self._call = call
+        self._request = request
+
+    async def read(self, prefixes: Sequence[str]) -> list[bytes | None]:
+        call, keys = self._call, [DEFINITIONS + encode_key(prefix) for prefix in prefixes]
+        asked = Get(call.number, Consistency.QUORUM, call.timeout_ms, keys)
+        reply: GetReply = await self._request(self._coordinator.get, asked, call)
+        for _, error in reply.errors or ():
+            raise from_wire(*error)
+        return [record and record[HEADER:] for record in reply.records]
+
+    async def scan(self, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
+        call, start = self._call, DEFINITIONS + encode_key(prefix)
+        end = prefix_end(start)
+        while start:
+            asked = Scan(call.number, Consistency.QUORUM, call.timeout_ms, start, end, SCAN_LIMIT_MAX)
+            page: ScanReply = await self._request(self._coordinator.scan, asked, call)
+            for key, record in zip(page.keys, page.records, strict=True):
+                yield key[len(DEFINITIONS) :].decode(errors="replace"), record[HEADER:]
+            start = page.next
+
+    async def create(self, prefix: str, value: bytes) -> int:
+        return await self._operate(prefix, PUT, IF_ABSENT, value)
+
+    async def withdraw(self, prefix: str, version: int) -> None:
+        await self._operate(prefix, REMOVE, IF_VERSION, version=version)
+
+    async def _operate(self, prefix: str, *arguments: Any, **named: Any) -> int:
+        op = Op(secrets.token_bytes(NAME_BYTES), DEFINITIONS + encode_key(prefix), *arguments, **named)
+        return decided(await self._coordinator.registers.operate(op, self._call.timeout_ms / 1000)).version
+
+
+async def define(call: ServiceCall, definitions: Definitions) -> pb.CollectionResponse:
     """Creates or reads a vector collection's definition: its dimensions, distance metric and embedding model. Raises
     InvalidRequest, NotFound, Unavailable, OutcomeUnknown."""
     request: pb.CollectionRequest = call.request
     wanted = Definition(request.dims, request.metric or COSINE, request.model) if request.dims else None
-    key = DEFINITIONS + encode_key(request.collection)
-
-    async def create(value: bytes) -> None:
-        op = Op(secrets.token_bytes(NAME_BYTES), key, PUT, IF_ABSENT, value)
-        decided(await node.ready_coordinator().registers.operate(op, call.timeout_ms / 1000))
-
-    found = await defined(request.collection, wanted, partial(_read, key, call, read), create)
+    found = await definitions.open(request.collection, wanted)
     check_named(request.collection, found, request.metric or COSINE, request.model)
     return pb.CollectionResponse(dims=found.dims, metric=found.metric, model=found.model)
 
 
-async def pack_items(asked: Put, call: ServiceCall, read: Read) -> None:
+async def pack_items(asked: Put, call: ServiceCall, definitions: Definitions) -> None:
     """Encodes each item of a PutItems request (its vector, metadata and value) for storage, and sets the results as the
     values of the write `asked`. Raises InvalidRequest before anything is written."""
     request: pb.PutItemsRequest = call.request
-    dims = (await definition_for(call, read)).dims
+    dims = (await definitions.open(call.request.collection, None)).dims
     packed = [
         pack_item(_object(item.fields, "fields"), _vectors(item.vector, dims), dims, check_value(item.value))
         for item in request.items
@@ -59,28 +89,9 @@ async def pack_items(asked: Put, call: ServiceCall, read: Read) -> None:
     asked.values = [check_value(packed[place]) for place in call.batch.places]
 
 
-async def definition_for(call: ServiceCall, read: Read) -> Definition:
-    """Returns the dimensions, distance metric and embedding model of the vector collection that the request names.
-    Raises NotFound, Unavailable."""
-    key = DEFINITIONS + encode_key(call.request.collection)
-
-    async def create(value: bytes) -> None:
-        raise AssertionError("unreachable: looking up a collection's definition never creates it")
-
-    return await defined(call.request.collection, None, partial(_read, key, call, read), create)
-
-
-async def _read(key: bytes, call: ServiceCall, read: Read) -> bytes | None:
-    reply = await read(Get(call.number, Consistency.QUORUM, call.timeout_ms, [key]), call)
-    for _, error in reply.errors or ():
-        raise from_wire(*error)
-    record = reply.records[0]
-    return None if record is None else record[HEADER:]
-
-
-async def search(asked: Nearest, call: ServiceCall, read: Read, find: Find) -> pb.SearchResponse:
+async def search(asked: Nearest, call: ServiceCall, definitions: Definitions, find: Find) -> pb.SearchResponse:
     """Raises InvalidRequest if the hits do not fit in one response, NotFound, Unavailable."""
-    await _set_definition(asked, call, read)
+    await _set_definition(asked, call, definitions)
     asked.vector = vectors_of(call.request.vector, asked.dims)
     answer = await find(asked, call)
     hits = _hits(answer, asked.collection)
@@ -89,24 +100,30 @@ async def search(asked: Nearest, call: ServiceCall, read: Read, find: Find) -> p
     return pb.SearchResponse(hits=hits)
 
 
-async def list_items(asked: Nearest, call: ServiceCall, read: Read, find: Find) -> pb.ListItemsResponse:
-    await _set_definition(asked, call, read)
-    answer = await find(asked, call)
+async def list_items(asked: Nearest, call: ServiceCall, definitions: Definitions, find: Find) -> pb.ListItemsResponse:
+    await _set_definition(asked, call, definitions)
+    while (answer := await find(asked, call)).more and not answer.keys:  # Callers resume after a page's last item.
+        answer.advance(asked)
     items = _hits(answer, asked.collection)
     return pb.ListItemsResponse(items=items, more=answer.more or len(items) < len(answer.keys))
 
 
-async def matching_keys(asked: Nearest, call: ServiceCall, read: Read, find: Find) -> AsyncIterator[list[bytes]]:
+async def matching_keys(
+    asked: Nearest, call: ServiceCall, definitions: Definitions, find: Find
+) -> AsyncIterator[list[bytes]]:
     """Yields the keys of all matching items, a page at a time. Raises NotFound, Unavailable."""
-    await _set_definition(asked, call, read)
-    asked.keys_only = more = True
-    while more and (page := await find(asked, call)).keys:
-        yield page.keys
-        more, asked.after_key = page.more, page.keys[-1]
+    await _set_definition(asked, call, definitions)
+    asked.keys_only = True
+    while True:
+        if (page := await find(asked, call)).keys:
+            yield page.keys
+        if not page.more:
+            return
+        page.advance(asked)
 
 
-async def _set_definition(asked: Nearest, call: ServiceCall, read: Read) -> None:
-    found = await definition_for(call, read)
+async def _set_definition(asked: Nearest, call: ServiceCall, definitions: Definitions) -> None:
+    found = await definitions.open(call.request.collection, None)
     asked.dims, asked.metric = found.dims, found.metric
 
 
@@ -134,7 +151,9 @@ def nearest_of(request: Filtered, call: ServiceCall, level: int, limit: int = HI
     vector. Raises InvalidRequest."""
     collection, start = encode_key(request.collection), encode_key(request.collection + request.under)
     end, where = prefix_end(start), Filter(_object(request.where, "where")).packed
-    return Nearest(call.number, level, call.timeout_ms, collection, 0, "", start, end, b"", limit, where, large=True)
+    return Nearest(
+        call.number, level, call.timeout_ms, collection, 0, "", start, end, b"", limit, where, large=True, resumes=True
+    )
 
 
 def _vectors(numbers: Iterable[float], dims: int) -> bytes:

@@ -51,6 +51,7 @@ from agi.core.dht.errors import (
     WrongFence,
     from_wire,
 )
+from agi.core.dht.node.auth.audit import texts_of
 from agi.core.dht.node.auth.guard import denied
 from agi.core.dht.node.grpc import cluster_info, queues, requests, search
 from agi.core.dht.node.grpc.health import Health
@@ -211,10 +212,7 @@ class Service:
             call = self._call(request, context)
             if own is not None:
                 call.trace = f"{call.trace or f'{self._name}:{call.number}'} {own}"
-            auditor = self._node.auditor
-            if auditor is not None and row.level <= auditor.level:
-                who = author_of(call.who, getattr(request, "client_id", "") or "gRPC")
-                auditor.write(row.event, who, caller_address(context.peer()), list(row.keys(request)), call.trace)
+            self._audit(call, row.level, row.event, lambda: row.keys(request))
             asked = row.to_message(request, call)
             self._authorize(asked, call)
             return await row.answer(self, asked, call)
@@ -244,6 +242,13 @@ class Service:
             call.who = guard.check(caller_of(context))
             call.permissions = guard.permissions_of(call.who)
         return call
+
+    def _audit(self, call: ServiceCall, level: int, event: str, keys: Callable[[], Iterable[str]]) -> None:
+        """Logs a call if the audit level requires it. Raises StorageError, after which the call must not go on."""
+        auditor = self._node.auditor
+        if auditor is not None and level <= auditor.level:
+            who = author_of(call.who, getattr(call.request, "client_id", "") or "gRPC")
+            auditor.write(event, who, caller_address(call.peer()), list(keys()), call.trace)
 
     def _authorize(self, asked: messages.Message, call: ServiceCall) -> None:
         if call.permissions is not None and refused(call.permissions, asked):
@@ -378,28 +383,32 @@ class Service:
             response.next_cursor = cursor_of(following, low, high, reverse=reverse)
         return response
 
+    def _definitions(self, call: ServiceCall) -> search.Definitions:
+        return search.Definitions(self._node, call, self._request)
+
     async def _collection(self, asked: messages.Message, call: ServiceCall) -> pb.CollectionResponse:
-        return await search.define(self._node, call, self._read)
+        return await search.define(call, self._definitions(call))
 
     async def _put_items(self, asked: messages.Put, call: ServiceCall) -> pb.BatchPutResponse:
-        await search.pack_items(asked, call, self._read)
+        await search.pack_items(asked, call, self._definitions(call))
         return await self._batch_put(asked, call)
 
     async def _search(self, asked: search_messages.Nearest, call: ServiceCall) -> pb.SearchResponse:
-        return await search.search(asked, call, self._read, self._find)
+        return await search.search(asked, call, self._definitions(call), self._find)
 
     async def _list_items(self, asked: search_messages.Nearest, call: ServiceCall) -> pb.ListItemsResponse:
-        return await search.list_items(asked, call, self._read, self._find)
+        return await search.list_items(asked, call, self._definitions(call), self._find)
 
     async def _count_items(self, asked: search_messages.Nearest, call: ServiceCall) -> pb.CountItemsResponse:
-        pages = search.matching_keys(asked, call, self._read, self._find)
+        pages = search.matching_keys(asked, call, self._definitions(call), self._find)
         return pb.CountItemsResponse(count=sum([len(keys) async for keys in pages]))
 
     async def _delete_items(self, asked: search_messages.Nearest, call: ServiceCall) -> pb.DeleteItemsResponse:
         level, deleted = call.levels.write_consistency, 0
         self._authorize(messages.Delete(0, level, call.timeout_ms, [asked.start]), call)  # Even if nothing matches.
-        async for keys in search.matching_keys(asked, call, self._read, self._find):
+        async for keys in search.matching_keys(asked, call, self._definitions(call), self._find):
             self._authorize(write := messages.Delete(0, level, call.timeout_ms, keys), call)
+            self._audit(call, WRITES, "delete", partial(texts_of, keys))
             call.number = self._numbers = self._numbers + 1  # Otherwise the page would count as a retry of the last.
             existed, errors = await self._write(write, call)
             raise_first(errors)
