@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import shutil
 import signal
 import tempfile
@@ -87,6 +88,8 @@ def bench(
     plan = _plan(workload, callers)
     if not 1 <= rounds <= ROUNDS_MAX:
         raise ConfigError(f"--rounds must be 1 to {ROUNDS_MAX}; got {rounds}")
+    if not 0 < seconds < math.inf:
+        raise ConfigError(f"--seconds must be a positive number; got {seconds:g}")
     chosen = pairs_of(settings)
     try:
         work = _run(connect, nodes, storage, chosen, load, plan, seconds, rounds, unix)

@@ -14,6 +14,7 @@ from agi.core.dht.cli.connection import addresses, cluster_options, connection_o
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.errors import DHTError, InvalidRequest
 from agi.core.dht.observability.tracing import Parent
+from agi.core.dht.types import encode_key
 
 LATE_S = 0.2
 """How long to wait after the traced request before fetching its tracing spans. A put returns once a quorum has it, so
@@ -97,6 +98,7 @@ async def _run(recorder: SingleTraceRecorder, what: str, key: str, value: str | 
     from agi.core.dht.client import DHTClient
 
     connect, timeout, consistency = connection_options()
+    encode_key(key)  # Before a store is created.
     known = addresses(connect, create=what == "put")
     client = DHTClient(timeout=timeout, read_consistency=consistency, write_consistency=consistency)
     core_of(client).tracing = recorder

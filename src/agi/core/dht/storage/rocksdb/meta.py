@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import xxhash
@@ -31,6 +32,23 @@ def unpack_meta(name: str, stored: bytes | None) -> bytes | None:
     return value
 
 
+@contextlib.contextmanager
+def _read_only(folder: Path) -> Iterator[Rdict]:
+    try:
+        options, access = Options(raw_mode=True), AccessType.read_only(False)
+        database = Rdict(str(folder), options, column_families={META: options}, access_type=access)
+        with contextlib.closing(database):
+            yield database
+    except Exception as error:
+        raise as_storage_error(error, f"cannot read {folder}", opening=True) from error
+
+
+def has_records(folder: Path) -> bool:
+    """Whether a closed store has any record, even a tombstone. Raises StorageError."""
+    with _read_only(folder) as database:
+        return any(walk(database, b""))
+
+
 class StoredMetadata:
     """A read-only copy of a data directory's metadata, taken without locking the directory or changing a file.
 
@@ -38,20 +56,8 @@ class StoredMetadata:
     """
 
     def __init__(self, folder: Path) -> None:
-        try:
-            options = Options(raw_mode=True)
-            access = AccessType.read_only(False)
-            database = Rdict(str(folder), options, column_families={META: options}, access_type=access)
-            try:
-                meta = database.get_column_family(META)
-                try:
-                    self._stored = dict(walk(meta, stored_name("")))
-                finally:
-                    meta.close()
-            finally:
-                database.close()
-        except Exception as error:
-            raise as_storage_error(error, f"cannot read {folder}", opening=True) from error
+        with _read_only(folder) as database, contextlib.closing(database.get_column_family(META)) as meta:
+            self._stored = dict(walk(meta, stored_name("")))
 
     def get(self, name: str) -> bytes | None:
         return unpack_meta(name, self._stored.get(stored_name(name)))

@@ -1,0 +1,54 @@
+"""Removes a store that a command created, if the command then fails without having written to it."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+from agi.core.dht.errors import DHTError
+from agi.core.dht.local_mode.lock_files import LOCK, is_store_file, starting
+from agi.core.dht.storage.dir_lock import in_use
+from agi.core.dht.storage.directory_kinds import has_store
+
+
+class NewStore:
+    """A context manager around the first use of a directory. It never touches a store that was there before, has a
+    record, or is open."""
+
+    def __init__(self, folder: str | Path) -> None:
+        self._path = path = Path(folder).absolute()
+        try:
+            self._created = [each for each in (path, *path.parents) if not each.exists()]
+            self._keep = not self._created and any(is_store_file(each.name) for each in path.iterdir())
+        except OSError:  # Opening the store reports it.
+            self._keep = True
+
+    def keep(self) -> None:
+        """Keeps the store whatever happens, because others may now rely on it."""
+        self._keep = True
+
+    def __enter__(self) -> NewStore:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if isinstance(error, Exception) and not self._keep:
+            with contextlib.suppress(OSError, DHTError):  # The command's own error matters more.
+                self._remove()
+
+    def _remove(self) -> None:
+        path = self._path
+        with starting(str(path), 0) as locked:  # No node can start meanwhile.
+            if not locked or in_use(path) or (has_store(path) and _has_records(path)):
+                return
+            for file in list(path.iterdir()):
+                if is_store_file(file.name) and file.name != LOCK:
+                    file.unlink()
+        (path / LOCK).unlink(missing_ok=True)
+        for directory in self._created:
+            directory.rmdir()
+
+
+def _has_records(folder: Path) -> bool:
+    from agi.core.dht.storage.rocksdb.meta import has_records  # Clients do not load RocksDB.
+
+    return has_records(folder)
