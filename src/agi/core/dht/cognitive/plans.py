@@ -21,6 +21,8 @@ from typing import Any, Generic, TypeAlias, TypeVar, cast, overload
 from google.protobuf.message import Message
 
 from agi.core.dht.client import Codec, DHTClient
+from agi.core.dht.client.api.transactions import Transaction
+from agi.core.dht.cognitive.atomic import transact_with_retries
 from agi.core.dht.cognitive.codec import Proto
 from agi.core.dht.cognitive.common import checked_client, checked_id, keep, wait_for_key
 from agi.core.dht.errors import (
@@ -190,14 +192,17 @@ class PlanCache(Generic[V]):
                 raise AlreadyExists(f"another plan has the id {plan_id!r:.80}: omit plan_id to generate a new one")
             return data
 
+        async def with_request(tx: Transaction) -> None:
+            assert name is not None
+            tx.put(_key(plan_id), same(await tx.get(_key(plan_id))), self._ttl)
+            tx.put(_request_key(name), plan_id.encode(), self._ttl)
+
+        if name is not None:
+            await transact_with_retries(self._client, with_request)
+            return
         await retry_until_known(
             lambda timeout: self._client.update(_key(plan_id), same, ttl_seconds=self._ttl, timeout=timeout)
         )
-        if name is not None:
-            answer = plan_id.encode()
-            await retry_until_known(
-                lambda timeout: self._client.put(_request_key(name), answer, ttl_seconds=self._ttl, timeout=timeout)
-            )
 
     async def _lookup(self, name: str) -> V | None:
         plan_id = await self._client.get(_request_key(name))

@@ -17,11 +17,13 @@ from typing import Any
 from google.protobuf.json_format import MessageToDict
 
 from agi.core.dht.client import DHTClient, LiveCopy
+from agi.core.dht.client.api.transactions import Transaction
+from agi.core.dht.cognitive.atomic import transact_with_retries
 from agi.core.dht.cognitive.codec import Proto
 from agi.core.dht.cognitive.common import checked_client, checked_id, now_ms
 from agi.core.dht.errors import ClientClosed, DHTError, InvalidRequest, InvalidValue, NotFound
 from agi.core.dht.proto.dht_cognitive_pb2 import SkillDefinition, SkillStats, SkillVersions
-from agi.core.dht.runtime.retry import TRY_S, retry_until_known
+from agi.core.dht.runtime.retry import TRY_S
 from agi.core.dht.types import real_number, whole_number
 
 VERSIONS_MAX = 1000
@@ -77,13 +79,14 @@ class SkillRegistry:
         if skill_hash is not None and skill_hash != name:
             raise InvalidValue(f"the skill {made.skill_id!r:.80} has the hash {name}, not {skill_hash!r:.80}")
 
-        def newest(value: bytes | None) -> bytes:
-            hashes = [each for each in _hashes(value) if each != name]
-            return SkillVersions(hashes=[*hashes, name][-VERSIONS_MAX:]).SerializeToString()
-
         data = _SKILL.encode(made)
-        await retry_until_known(lambda timeout: self._client.put(_key(name), data, timeout=timeout))
-        await retry_until_known(lambda timeout: self._client.update(key, newest, timeout=timeout))
+
+        async def store(tx: Transaction) -> None:
+            hashes = [each for each in _hashes(await tx.get(key)) if each != name]
+            tx.put(_key(name), data)
+            tx.put(key, SkillVersions(hashes=[*hashes, name][-VERSIONS_MAX:]).SerializeToString())
+
+        await transact_with_retries(self._client, store)
         self._renewed_at = float("-inf")
         return name
 
@@ -105,8 +108,15 @@ class SkillRegistry:
     async def retire(self, skill_id: str) -> bool:
         """Removes a skill and its statistics from the registry. Its versions can still be read by hash. Returns whether
         the skill existed."""
-        existed = await self._client.delete(_versions(skill_id))
-        await self._client.delete(_stats(skill_id))
+        key = _versions(skill_id)
+
+        async def remove(tx: Transaction) -> bool:
+            existed = await tx.get(key) is not None
+            tx.delete(key)
+            tx.delete(_stats(skill_id))
+            return existed
+
+        existed = await transact_with_retries(self._client, remove)
         self._renewed_at = float("-inf")
         return existed
 

@@ -20,6 +20,7 @@ from agi.core.dht.client.api.base import CallGroup, KeyValueClient, core_of
 from agi.core.dht.client.api.scan import next_entries, start_scan
 from agi.core.dht.client.core.read_modify_write import OnStoredValue
 from agi.core.dht.errors import (
+    AccessDenied,
     BatchError,
     DHTError,
     InvalidValue,
@@ -140,7 +141,10 @@ class LargeValues:
             raise  # The manifest may have been written, so leave the chunks to a later cleanup.
         except DHTError:
             with contextlib.suppress(DHTError):
-                await self._remove(head.pieces(key), work)
+                try:
+                    await self._remove(head.pieces(key), work)
+                except AccessDenied:  # Then it could not write the chunks either.
+                    await self._remove([], work)
             raise
         with contextlib.suppress(DHTError):
             await self._clean_up(now_ms)
@@ -166,8 +170,9 @@ class LargeValues:
     async def delete(self, key: str, *, timeout: float | None = None) -> bool:
         there, old = await self._replace(key, None, "", 0.0, timeout)
         if old is None:
-            work, now_ms = await self._write_work_record(key, new_id(key, secrets.token_hex(8)))
-            await self._delete_orphans(key, work, now_ms)
+            with contextlib.suppress(AccessDenied):  # The value is deleted, and the nodes collect orphans too.
+                work, now_ms = await self._write_work_record(key, new_id(key, secrets.token_hex(8)))
+                await self._delete_orphans(key, work, now_ms)
         return there
 
     async def _read_chunks(self, names: list[str], timeout: float | None) -> list[bytes] | None:
@@ -200,7 +205,7 @@ class LargeValues:
             try:
                 await self._store(items, ttl_seconds, timeout)
             except DHTError as error:
-                kind = StorageFull if isinstance(error, StorageFull) else Unavailable
+                kind = type(error) if isinstance(error, StorageFull | AccessDenied) else Unavailable
                 raise kind(f"a chunk could not be stored, so the old value is unchanged: {error.message}") from None
             if self._core.clock.monotonic() - renewed > ABANDONED_MS / 4000:
                 renewed = self._core.clock.monotonic()
@@ -238,7 +243,7 @@ class LargeValues:
     ) -> tuple[bool, LargeHead | None]:
         """Replaces or deletes a large value's manifest (its list of chunks), then deletes the old chunks and this
         call's work-in-progress record. Returns whether the key had a value, and the old manifest."""
-        there = False
+        there = own_work = False
         old: LargeHead | None = None
 
         def change(value: bytes | None) -> bytes | None:
@@ -256,6 +261,11 @@ class LargeValues:
                 break
             except _WorkRecordNeeded:
                 work, _ = await self._write_work_record(key, new_id(key, secrets.token_hex(8)))
+                own_work = True
+            except AccessDenied:
+                if own_work:
+                    await self._remove([], work)
+                raise
         if work:
             with contextlib.suppress(DHTError):  # The value is stored; a later call cleans up the rest.
                 await self._remove([] if old is None else old.pieces(key), work)
