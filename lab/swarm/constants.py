@@ -177,7 +177,6 @@ EXEMPT = {
     "search.filters.CONDITIONS_MAX",
     "search.filters.FILTER_BYTES_MAX",
     "search.filters.VALUES_MAX",
-    "protocol.quorum.SPLIT_BYTES",
     "protocol.consensus.NAME_BYTES",
     "protocol.consensus.BALLOT_BYTES",
     "protocol.consensus._SEQUENCE_MAX",

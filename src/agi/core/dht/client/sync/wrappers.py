@@ -543,9 +543,10 @@ class SyncCollection(SyncWrapper[Collection]):
         self, key: str, fields: Mapping[str, Field], *, remove: Iterable[str] = (), timeout: float | None = None
     ) -> bool:
         """Atomically sets some of an item's metadata fields and removes others, and returns whether the item exists.
-        Its other fields, vectors, payload and expiry time stay.
+        Its other fields, vectors, payload and expiry time stay. As in filters, `author.name` is a nested field.
 
-        Raises InvalidRequest for invalid metadata, and the errors of `SyncDHTClient.update`.
+        Raises InvalidRequest for invalid metadata, InvalidValue if a dotted name leads through a field that is no dict,
+        and the errors of `SyncDHTClient.update`.
         """
         return self._call(self._inner.update_fields(key, fields, remove=keys_of(remove), timeout=timeout))
 
