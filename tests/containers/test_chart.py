@@ -91,6 +91,7 @@ def test_a_schedule_adds_a_backup_job_to_which_no_service_routes(tools: Tools) -
     assert not stateful_set(resources)["spec"]["selector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
     [node] = stateful_set(resources)["spec"]["template"]["spec"]["containers"]
     assert {"name": "DHT_STORAGE_SNAPSHOTS_EXPECTED", "value": "true"} in node["env"]
+    assert pod["spec"]["containers"][0]["resources"] == node["resources"]
 
 
 def test_numbers_of_a_values_file_reach_the_node_as_they_were_written(tools: Tools, tmp_path: Path) -> None:

@@ -18,6 +18,7 @@ backup:
   schedule: ""  # such as "0 3 * * *"; empty disables them
   claim: ""  # an existing PersistentVolumeClaim, which outlives the release
   keep: 14
+  resources: {}  # empty means the nodes' `resources`
   identity: ""  # with `certs`: a Secret whose key identity.pem is an admin's identity file
 # Other settings from docs/configuration.md, such as DHT_REPLICATION_FACTOR: 5
 settings: {}

@@ -32,6 +32,7 @@ spec:
             - name: snapshot
               image: {{ .Values.image }}
               command: [agi-dht, snapshot, --to, /backup/{{ .Release.Name }}, --keep, {{ int .Values.backup.keep | quote }}]
+              resources: {{ toJson (.Values.backup.resources | default .Values.resources) }}
               securityContext:
                 allowPrivilegeEscalation: false
                 readOnlyRootFilesystem: true

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
 import errno
 import itertools
 import os
+import random
 import shutil
+import time
+from pathlib import Path
 from unittest import mock
 
 import msgspec
@@ -17,17 +21,20 @@ from certificates import Certificates
 from cluster import Cluster, until
 from redis_callers import Caller, quiet
 
-from agi.core.dht import SyncDHTClient, errors, system
+from agi.core.dht import DHTClient, SyncDHTClient, errors, system
 from agi.core.dht.backup import merge
 from agi.core.dht.backup.directory import BackupDirectory
-from agi.core.dht.backup.reader import open_snapshot
+from agi.core.dht.backup.reader import OpenDatabases, open_snapshot
 from agi.core.dht.client.api import restore
+from agi.core.dht.client.api.snapshots import list_snapshots
+from agi.core.dht.client.cluster.connections import Connections
 from agi.core.dht.node.handlers.queries import Queries
 from agi.core.dht.node.http.prometheus import NodeSamples
 from agi.core.dht.parts.redis_trees import NODE_PREFIX
 from agi.core.dht.protocol.catalog import ACCESS, ROW_OF, WRITES
 from agi.core.dht.protocol.messages import Query
 from agi.core.dht.protocol.roles import Role, RoleOrder, pack, unpack_table
+from agi.core.dht.redis.engine import endpoints
 from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.base import WalSync
@@ -384,7 +391,7 @@ async def test_only_admins_take_snapshots_and_roles_come_back(tmp_path, nodes_on
         await admin.put_many(DATA)
         with pytest.raises(errors.AccessDenied):
             await writer.snapshot()
-        for what in ("snapshot_read", "restore", "restore_records"):
+        for what in ("snapshot_read", "restore", "restore_records", "snapshot@n0", "status@n0", "surviving_keys"):
             with pytest.raises(errors.AccessDenied):
                 await writer._core.live().query("n0", what)
         await admin.snapshot(tmp_path / "backup", max_pause=5)
@@ -401,6 +408,8 @@ def test_orders_are_audited_without_their_data():
     assert describe(Query(1, "snapshot", 0, order))[:3] == (ACCESS, "snapshot", (b"export N",))
     assert describe(Query(1, "restore", 0, order))[0] == ACCESS
     assert describe(Query(1, "restore_records", 0, b"values"))[:3] == (WRITES, "restore_records", ())
+    assert describe(Query(1, "snapshot@n1", 0, order))[:3] == (ACCESS, "snapshot@n1", (b"export N",))
+    assert describe(Query(1, "restore_records@n1", 0, b"values"))[:3] == (WRITES, "restore_records@n1", ())
 
 
 async def test_an_interrupted_restore_serves_nothing_until_it_is_repeated(backup, command, monkeypatch):
@@ -509,3 +518,194 @@ async def test_bad_arguments_and_unsuitable_nodes(nodes_on_disk, command):
         for request in ({"name": name, "file": "../../CURRENT"}, {"name": "..", "file": "CURRENT"}):
             with pytest.raises(errors.InvalidRequest, match="malformed"):
                 await client._core.live().query("n2", "snapshot_read", msgspec.msgpack.encode(request))
+
+
+async def restored(command, backup, state, keys):
+    """Returns the values of these keys in the backup's latest snapshot."""
+    run = await command("restore", backup, "--into", state)
+    assert run.code == 0, run.err
+    async with Cluster(1, store=lambda _: RocksStore(state, token_bytes("xxh3"))) as alone:
+        return await (await alone.client(timeout=30)).get_many(keys)
+
+
+async def test_one_forwarded_port_is_enough(tmp_path, nodes_on_disk, command):
+    find, answer = Connections._find, Queries._try_answer
+
+    async def only_n0(self, connection, handler):
+        if connection.node.node_id != "n0":
+            raise errors.ConnectFailed("no route")
+        return await find(self, connection, handler)
+
+    async def as_released(self, session, request):
+        unknown = errors.InvalidRequest(f"unknown query {request.what!r}").to_wire()
+        return (b"", unknown) if "@" in request.what else await answer(self, session, request)
+
+    keys, backup = [tmp_path / "key"] * 3, tmp_path / "backup"
+    write_keys(keys[0], [new_key()])
+    async with nodes_on_disk(3, keys) as source, nodes_on_disk(2, keys) as target:
+        await (await source.client()).put_many(DATA)
+        restoring = "restore", backup, "--key-file", keys[0]
+        with mock.patch.object(Connections, "_find", only_n0):
+            with (
+                mock.patch.object(Queries, "_try_answer", as_released),
+                mock.patch("agi.core.dht.client.api.snapshots.RETRY_AFTER_S", ()),
+            ):
+                refused(await command("snapshot", "--to", backup, on=source), errors.Unavailable, "every node's port")
+            await until(lambda: source.node(0).snapshots._barrier.ended.is_set())
+            run = await command("snapshot", "--to", backup, "--max-pause", 5, "--json", on=source)
+            assert run.json["absent"] == {}
+            with mock.patch.object(target.stores[1], "sealing", dict):
+                refused(await command(*restoring, on=target), errors.KeyFileUnusable, "n1 would store it as plaintext")
+            assert (await command(*restoring, on=target)).code == 0
+        client = await target.client()
+        assert await client.get_many(DATA, consistency="ALL") == DATA
+        with pytest.raises(errors.InvalidRequest, match="cannot be forwarded"):
+            await client._core.live().query("n0", "change@n1")
+    assert not list(tmp_path.glob("node*/snapshots/*"))
+    refused(await command(*restoring, "--connect", tmp_path / "state"), errors.KeyFileUnusable, "use --into")
+    assert not (tmp_path / "state").exists()
+
+
+async def test_a_snapshot_waits_for_the_client_to_reconnect(nodes_on_disk):
+    async with nodes_on_disk(1) as cluster:
+        client = await cluster.client()
+        session = client._core.live()
+        session.connections.hang_up(session.cluster.nodes["n0"])
+        assert (await client.snapshot(max_pause=5))["nodes"] == ["n0"]
+
+
+async def test_a_refused_snapshot_leaves_no_directory(tmp_path, command):
+    (tmp_path / "empty").mkdir()
+    async with Cluster(1, loopback=True) as in_memory:
+        for name in ("new", "empty"):
+            refused(await command("snapshot", "--to", tmp_path / name, on=in_memory), errors.InvalidRequest, "rocksdb")
+        with mock.patch("agi.core.dht.client.api.parts.next_entries", side_effect=errors.AccessDenied("denied")):
+            refused(await command("dump", "--to", tmp_path / "keys", on=in_memory), errors.AccessDenied, "denied")
+    assert list(tmp_path.rglob("*")) == [tmp_path / "empty"]
+
+
+async def test_a_backup_onto_a_file_server(tmp_path, nodes_on_disk, command):
+    for name in ("backup/.snapshot", "backup/#recycle", "state/.zfs"):
+        (tmp_path / name).mkdir(parents=True)
+
+    def sync_path(path):
+        if path == tmp_path:
+            raise PermissionError(errno.EACCES, "its mode is 0711")
+
+    async with nodes_on_disk(1) as cluster:
+        client = await cluster.client()
+        await client.put_many(DATA)
+        with mock.patch.object(system, "sync_path", sync_path):
+            await client.snapshot(tmp_path / "backup", max_pause=5)
+        refused(await command("snapshot", "--to", tmp_path, on=cluster), errors.FolderUnusable, "such as 'backup'")
+    assert await restored(command, tmp_path / "backup", tmp_path / "state", DATA) == DATA
+
+
+async def test_a_full_or_read_only_store_is_backed_up_without_writing_to_it(tmp_path, nodes_on_disk, command):
+    folder = tmp_path / "node0"
+    async with nodes_on_disk(1) as cluster:
+        client = await cluster.client()
+        await client.put_many(DATA)
+        with mock.patch.object(RocksStore, "_has_room", return_value=False):
+            cluster.stores[0]._refuse(errors.StorageFull("No space left on device"))
+            (folder / "snapshots").touch()  # No directory can be created.
+            before = contents(folder)
+            await client.snapshot(tmp_path / "full", max_pause=5)
+            assert contents(folder) == before and cluster.node(0).snapshots.confirmed_ms
+        (folder / "snapshots").unlink()
+        with mock.patch.object(Path, "mkdir", autospec=True, side_effect=Path.mkdir) as mkdir:
+            async with DHTClient.open(folder, read_only=True) as reader:
+                await reader.snapshot(tmp_path / "read", max_pause=5)
+        assert not any(folder in call.args[0].parents for call in mkdir.call_args_list)
+    for name in ("full", "read"):
+        assert await restored(command, tmp_path / name, tmp_path / f"{name}-state", DATA) == DATA
+
+
+async def test_a_table_that_rots_between_two_backups(tmp_path, nodes_on_disk):
+    async with nodes_on_disk(3) as source:
+        client = await source.client(timeout=30)
+        await client.put_many(DATA, consistency="ALL")
+        await client.snapshot(tmp_path / "a", max_pause=5)
+        before = {path: path.stat() for path in (tmp_path / "node0").glob("*.sst")}
+        flip_a_byte(tmp_path / "node0", "*.sst")
+        for path, status in before.items():
+            os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+        taken = await client.snapshot(tmp_path / "b", max_pause=5)
+        assert taken["nodes"] == ["n1", "n2"] and "has changed on the node's disk" in taken["absent"]["n0"]
+        await until(lambda: source.node(0).antientropy.scrubber.restored)
+
+
+@pytest.mark.parametrize("wrong_ms", [30 * 86_400_000, -30 * 86_400_000])
+async def test_snapshots_stay_in_order_although_a_clock_was_wrong(tmp_path, nodes_on_disk, command, wrong_ms):
+    backup, names, kept = tmp_path / "backup", [], []
+    async with nodes_on_disk(1) as cluster:
+        for day, ahead_ms in enumerate((0, wrong_ms, 0, 0)):
+            client = await cluster.client()
+            await client.put("day", b"%d" % day)
+            with mock.patch.object(cluster.clocks[0], "wall_ms", return_value=int(time.time() * 1000) + ahead_ms):
+                names.append((await client.snapshot(backup, keep=3, max_pause=5))["name"])
+                kept.append((await client.snapshot(keep=2, max_pause=5))["name"])
+            assert [each.info.name for each in BackupDirectory(backup).survey()[0]] == names[-3:]
+            assert [each.name for each in (await list_snapshots(client._core))[0]] == kept[-2:]
+    assert await restored(command, backup, tmp_path / "state", ["day"]) == {"day": b"3"}
+
+
+def test_the_latest_is_not_guessed_among_snapshots_of_0_8_0_with_a_future_date(backup):
+    with contextlib.closing(BackupDirectory(backup).open(write=True)) as directory:
+        for manifest, ahead_ms in zip(directory.survey()[0], (86_400_000, 0), strict=True):
+            info = msgspec.structs.replace(manifest.info, order_ms=0, taken_ms=manifest.info.taken_ms + ahead_ms)
+            directory.add_manifest(msgspec.structs.replace(manifest, info=info))
+        with pytest.raises(errors.InvalidRequest, match="dated in the future"):
+            directory.choose(None)
+
+
+@pytest.mark.parametrize("count", [1, 4])
+async def test_few_open_files_suffice_and_no_keys_of_old_processes_come_back(tmp_path, nodes_on_disk, command, count):
+    old = dict.fromkeys((f"{endpoints.PREFIX}n0", f"{endpoints.KNOWS_PREFIX}n0", "resp:scan:1"), b"old")
+    async with nodes_on_disk(count) as source:
+        client = await source.client()
+        await client.put_many(DATA | old, consistency="ALL")
+        await client.snapshot(tmp_path / "backup", max_pause=5)
+    engine, peaks, expected = OpenDatabases.engine, [], DATA | dict.fromkeys(old)
+
+    def counted(self, folder):
+        found = engine(self, folder)
+        peaks.append(len(self._open))
+        return found
+
+    with (
+        mock.patch.object(system, "file_limit", return_value=8),
+        mock.patch.object(OpenDatabases, "engine", counted),
+        mock.patch("agi.core.dht.backup.reader.CHUNK_ITEMS", 100),
+    ):
+        assert await restored(command, tmp_path / "backup", tmp_path / "state", expected) == expected
+    assert max(peaks) == 1
+    async with Cluster(1, loopback=True) as target:
+        assert (await command("restore", tmp_path / "backup", on=target)).code == 0
+        assert await (await target.client()).get_many(expected) == expected
+
+
+@pytest.mark.parametrize("damaged", [("default",), ("keys",), ("default", "keys"), ("value file",)])
+async def test_a_damaged_single_node_exports_its_intact_keys(tmp_path, nodes_on_disk, command, damaged):
+    rng, state = random.Random(1), tmp_path / "node0"
+    data = {rng.randbytes(20).hex(): rng.randbytes(9000 if number % 100 == 0 else 100) for number in range(700)}
+    async with nodes_on_disk(1) as cluster:
+        client = await cluster.client(timeout=30)
+        await client.put_many(data)
+        await client.queue("jobs").add_many([b"%d" % number for number in range(200)])
+        store = cluster.stores[0]
+        store._engine.flush()
+        for family in damaged:
+            flip_a_byte(state, "values-*.dat" if family == "value file" else min(store._engine.tables(family)))
+        store._cache.clear()
+        with mock.patch.object(store._tables, "on_damage"):  # The key index would heal meanwhile.
+            run = await command("dump", "--to", tmp_path / "keys.jsonl", "--json", on=cluster)
+    lines = [msgspec.json.decode(line) for line in (tmp_path / "keys.jsonl").read_bytes().splitlines()]
+    dumped = {line["key"]: base64.b64decode(line["value_base64"]) for line in lines if line["key"] in data}
+    listed = {each["key"] for each in run.json["damaged_keys"]}
+    unnamed = {key for key in data for start, end in run.json["damaged_ranges"] if start <= key < end}
+    assert dumped.items() <= data.items() and len(dumped) > 650 and listed.isdisjoint(dumped)
+    assert data.keys() - dumped.keys() <= listed | unnamed and all(repr(key) in run.err for key in listed)
+    assert (run.code, bool(listed)) == ((0, False) if damaged == ("keys",) else (errors.BatchError.exit_code, True))
+    assert bool(unnamed) == (len(damaged) == 2)
+    assert len(lines) > len(dumped), "the queue is exported too"

@@ -14,6 +14,7 @@ import errno
 import os
 import re
 import secrets
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Self
@@ -29,6 +30,7 @@ from agi.core.dht.storage.files import file_checksum, is_system_file
 
 MARKER = "agi-dht-backup"
 FORMAT = 1
+CLOCK_SKEW_S = 3600
 _PARTIAL = ".partial"
 _CHECKSUM = re.compile(r"[0-9a-f]{32}")
 
@@ -70,9 +72,15 @@ def file_errors(doing: str) -> Iterator[None]:
         raise kind(f"{doing}: {error.strerror or error}") from error
 
 
+def other_file(path: Path, *ignored: str) -> str:
+    """Returns a name in a directory that is not in `ignored`, hidden or the system's, or "". Raises OSError."""
+    names = (entry.name for entry in path.iterdir())
+    return min((name for name in names if name not in ignored and not is_system_file(name)), default="")
+
+
 def is_unused(path: Path, *ignored: str) -> bool:
-    """Whether a directory is empty, apart from `ignored` and what the system has put there. Raises OSError."""
-    return all(entry.name in ignored or is_system_file(entry.name) for entry in path.iterdir())
+    """Whether a directory has no `other_file`. Raises OSError."""
+    return not other_file(path, *ignored)
 
 
 def _second_of(name: str) -> str:
@@ -87,6 +95,7 @@ class BackupDirectory:
         self.path = Path(path).absolute()
         self._files, self._manifests = self.path / "files", self.path / "snapshots"
         self._lock = -1
+        self._created: list[Path] = []
 
     def writing(self) -> contextlib.AbstractContextManager[None]:
         return file_errors(f"cannot write the backup in {self.path}")
@@ -97,31 +106,48 @@ class BackupDirectory:
     def open(self, *, write: bool = False) -> Self:
         """Locks the directory, exclusively for `write`, which also creates it."""
         marker = self.path / MARKER
-        with self.writing() if write else self._reading():
-            if write and not marker.exists():
-                system.make_private_directory(self.path)  # A missing parent may be a volume that is not mounted.
-                if not is_unused(self.path):
-                    raise FolderUnusable(f"{self.path} must be a backup or an empty directory, but has other files")
-                marker.touch()
-            elif not marker.exists():
+        with self.writing() if write else self._reading(), contextlib.ExitStack() as on_error:
+            on_error.callback(self.close)
+            is_new = not marker.exists()
+            if is_new and not write:
                 raise FolderUnusable(f"{self.path} is not a backup: `agi-dht snapshot --to` creates one")
+            if is_new:
+                self._created = [] if self.path.exists() else [self.path]
+                system.make_private_directory(self.path)  # A missing parent may be a volume that is not mounted.
+                if other := other_file(self.path):
+                    raise FolderUnusable(
+                        f"{self.path} must be a backup or an empty directory, but has other files, such as {other!r}"
+                    )
+                marker.touch()
+                self._created.insert(0, marker)
             self._lock = os.open(marker, (os.O_RDWR if write else os.O_RDONLY) | system.O_PLAIN)
             try:
                 system.lock_descriptor(self._lock, shared=not write)
-                if write:
-                    self._files.mkdir(mode=0o700, exist_ok=True)
-                    self._manifests.mkdir(mode=0o700, exist_ok=True)
-            except OSError as error:
-                self.close()
-                if isinstance(error, BlockingIOError):
-                    raise FolderUnusable(f"another process is using the backup in {self.path}") from None
-                raise
+            except BlockingIOError:
+                self._created = []
+                raise FolderUnusable(f"another process is using the backup in {self.path}") from None
+            for path in (self._manifests, self._files) if write else ():
+                path.mkdir(mode=0o700, exist_ok=True)
+                if is_new:
+                    self._created.insert(0, path)
+            on_error.pop_all()
         return self
 
     def close(self) -> None:
+        """Unlocks the directory. If `open` has created it and it has no files, removes it again."""
         lock, self._lock = self._lock, -1
-        if lock >= 0:
-            os.close(lock)
+        created, self._created = self._created, []
+        try:
+            with contextlib.suppress(OSError):  # It has files, which the next backup reuses.
+                while created and created[0] != self.path:
+                    path = created.pop(0)
+                    path.unlink() if path.name == MARKER else path.rmdir()
+        finally:
+            if lock >= 0:
+                os.close(lock)
+        with contextlib.suppress(OSError):  # An open file would have kept it from being empty on NFS and Windows.
+            if created == [self.path]:
+                self.path.rmdir()
 
     # --- reading
 
@@ -159,19 +185,28 @@ class BackupDirectory:
                 manifests.append(self.manifest(name))
             except StorageCorrupt as error:
                 damaged[name] = error.message
-        return sorted(manifests, key=lambda manifest: manifest.info.taken_ms), damaged
+        return sorted(manifests, key=lambda manifest: manifest.info.rank), damaged
+
+    def last_rank(self) -> int:
+        return max((manifest.info.rank for manifest in self.survey()[0]), default=0)
 
     def choose(self, name: str | None) -> BackupManifest:
         """Returns the named snapshot, or else the latest. Raises InvalidRequest if that is ambiguous."""
         if name is not None:
             return self.manifest(name)
         manifests, damaged = self.survey()
-        if damaged and (not manifests or max(damaged) > _second_of(manifests[-1].info.name)):
+        is_ahead = bool(manifests) and manifests[-1].info.taken_ms > (time.time() + CLOCK_SKEW_S) * 1000
+        if damaged and (not manifests or is_ahead or max(damaged) > _second_of(manifests[-1].info.name)):
             raise StorageCorrupt(f"{damaged[max(damaged)]}; it may be the latest, so choose another with --snapshot")
         if not manifests:
             raise InvalidRequest(f"{self.path} has no complete snapshot")
         if len({manifest.origin for manifest in manifests}) > 1:  # The latest may be of an empty replacement.
             raise InvalidRequest(f"{self.path} has snapshots of several clusters: choose one with --snapshot")
+        if is_ahead and len(manifests) > 1 and not manifests[-1].info.order_ms:
+            raise InvalidRequest(
+                f"snapshot {manifests[-1].info.name} is dated in the future, so it may not be the latest: choose one "
+                "with --snapshot"
+            )
         return manifests[-1]
 
     def path_of(self, file: BackupFile) -> Path:
@@ -221,8 +256,10 @@ class BackupDirectory:
                     self.path_of(file).stat()
             partial = self.new_partial()
             partial.write_bytes(msgspec.json.encode(stored) + b"\n")
-            for path in (partial, self._files, self.path, self.path.parent):
+            for path in (partial, self._files, self.path):
                 system.sync_path(path)
+            with contextlib.suppress(PermissionError):  # This user may only be allowed to enter it.
+                system.sync_path(self.path.parent)
             system.despite_conflicts(lambda: partial.replace(self._manifests / f"{manifest.info.name}.json"))
             system.sync_path(self._manifests)
 

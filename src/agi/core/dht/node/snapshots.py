@@ -23,9 +23,10 @@ from collections.abc import AsyncIterator
 import msgspec
 import structlog
 
-from agi.core.dht.errors import DHTError, InvalidRequest, StorageCorrupt, Unavailable
+from agi.core.dht.errors import UNREADABLE, DHTError, InvalidRequest, StorageCorrupt, StorageFull, Unavailable
 from agi.core.dht.node.components import NodeComponents
-from agi.core.dht.protocol.snapshots import SnapshotOrder, SnapshotRead, decode_request
+from agi.core.dht.protocol.snapshots import SnapshotInfo, SnapshotOrder, SnapshotRead, decode_request
+from agi.core.dht.replica.identity import MetadataItem
 from agi.core.dht.storage.checkpoints import Checkpoints
 
 _log = structlog.get_logger("agi.core.dht.node.snapshots")
@@ -98,7 +99,8 @@ class SnapshotBarrier:
         if self._paused_since is None and not self._cutting.is_set():  # Otherwise this is a duplicate.
             self._abort_after(self.order.pause_ms / 1000, f"the pause exceeded {self.order.pause_ms} ms")
             self._paused_since, self.paused_at_ms = self._node.clock.monotonic(), self._node.clock.wall_ms()
-            self._node.replica.pause()
+            if self._node.store.can_sync:  # Otherwise it is open read-only.
+                self._node.replica.pause()
 
     def cut(self) -> None:
         if self._paused_since is None and not self._cutting.is_set():
@@ -121,7 +123,8 @@ class SnapshotBarrier:
         if self._paused_since is not None:
             self.paused_s, self._paused_since = self._node.clock.monotonic() - self._paused_since, None
             self._node.metrics.snapshot_pause_s = self.paused_s
-            self._node.replica.resume()
+            if self._node.store.can_sync:
+                self._node.replica.resume()
 
 
 class NodeSnapshots:
@@ -140,15 +143,24 @@ class NodeSnapshots:
         """The latest snapshots that were cancelled or deleted, whose "prepare" may still arrive."""
         self._expiring = False
         self.confirmed_ms = 0
+        self._rank = 0
+        """The rank of the latest snapshot."""
+        self._stored_rank = MetadataItem[int](node.store, "snapshot rank", msgspec.msgpack.decode)
+        """The same, stored only if it differs from `confirmed_ms`."""
 
     async def load(self) -> None:
         """Loads the time of the last snapshot, and lets the temporary checkpoints of earlier processes expire."""
-        self.confirmed_ms = await self._node.ledger.snapshot_ms.load() or 0
+        self._rank = self.confirmed_ms = await self._node.ledger.snapshot_ms.load() or 0
+        if self.confirmed_ms:
+            self._rank = max(self._rank, await self._stored_rank.load() or 0)
         if self._node.store.checkpoints is not None:
             for name, label in (await self._node.store.checkpoints.labels()).items():
                 if label is None:
                     self._expire_later(name)
                     self._used[name] -= UNUSED_S
+                else:
+                    with contextlib.suppress(*UNREADABLE):  # Listing the snapshots reports it.
+                        self._rank = max(self._rank, msgspec.json.decode(label, type=SnapshotInfo).rank)
 
     @property
     def _checkpoints(self) -> Checkpoints:
@@ -169,6 +181,7 @@ class NodeSnapshots:
             await self._delete(order.name)
             return None
         if order.step == "scrub":
+            checkpoints.forget_checksums()
             self._node.antientropy.scrubber.suspect_all()
             return None
         if order.info is None:
@@ -177,8 +190,11 @@ class NodeSnapshots:
             location = await checkpoints.keep(order.name, msgspec.json.encode(order.info))
             self._used.pop(order.name, None)
             return location
-        await self._node.ledger.snapshot_ms.store(order.info.taken_ms)
-        self.confirmed_ms = order.info.taken_ms
+        self.confirmed_ms, self._rank = order.info.taken_ms, max(self._rank, order.info.rank)
+        with contextlib.suppress(StorageFull):
+            if self._rank != self.confirmed_ms:
+                await self._stored_rank.store(self._rank)
+            await self._node.ledger.snapshot_ms.store(self.confirmed_ms)
         _log.info("snapshot_taken", name=order.name)
         return None
 
@@ -201,17 +217,18 @@ class NodeSnapshots:
             raise Unavailable(barrier.failure)
         if order.step == "prepare":
             barrier.check()
-            return {"topology": self._node.known_topology.packed}
+            return {"topology": self._node.known_topology.packed, "rank": self._rank}
         return {"paused_at_ms": barrier.paused_at_ms, "paused_s": barrier.paused_s}
 
     def _begin(self, order: SnapshotOrder) -> SnapshotBarrier:
         node = self._node
         if self._barrier is not None and not self._barrier.ended.is_set():
             raise Unavailable(f"snapshot {self._barrier.order.name} is in progress")
-        if node.stopping or node.restoring or node.write_trouble:
+        if node.stopping or node.restoring or node.stall.reason:  # A full disk is no obstacle.
             raise node.not_ready()
         if damage := node.antientropy.scrubber.state():  # A restore could not use its checkpoint.
-            raise StorageCorrupt(f"its data is damaged: {damage[0]['error']}")
+            alone = "; `agi-dht dump` exports its intact keys" if len(node.known_topology.members) == 1 else ""
+            raise StorageCorrupt(f"its data is damaged: {damage[0]['error']}{alone}")
         barrier = self._barrier = SnapshotBarrier(node, order)
         node.own(barrier.run(self._checkpoints), "snapshot")
         self._expire_later(order.name)

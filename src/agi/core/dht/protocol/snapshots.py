@@ -19,6 +19,9 @@ T = TypeVar("T")
 
 SNAPSHOT, SNAPSHOT_READ, RESTORE, RESTORE_RECORDS = "snapshot", "snapshot_read", "restore", "restore_records"
 """The queries that carry a `SnapshotOrder`, a `SnapshotRead`, a `RestoreOrder` and `RestoredRecords`."""
+RELAYED = frozenset((SNAPSHOT, SNAPSHOT_READ, RESTORE, RESTORE_RECORDS))
+AT = "@"
+"""A node forwards the query "WHAT@NODE" for a client that cannot reach NODE, if WHAT is in RELAYED or is "status"."""
 PAUSE_MS_MAX = 5000
 NAME_PATTERN = r"\A\d{8}T\d{6}Z-[0-9a-f]{8}\Z"
 """A snapshot's name is its time in UTC and a random suffix. It is also a file name, as is the name of each file."""
@@ -28,12 +31,22 @@ SnapshotStep = Literal["prepare", "pause", "cut", "export", "keep", "confirm", "
 
 
 class SnapshotInfo(msgspec.Struct, frozen=True):
-    """Describes a snapshot. `topology` is the encoded topology, and `nodes` are the members that took part."""
+    """Describes a snapshot. `topology` is the encoded topology, and `nodes` are the members that took part.
+
+    `order_ms` is a hybrid logical time: `taken_ms`, unless a wrong clock would put that before an earlier snapshot's.
+    Version 0.8.0 leaves it at 0.
+    """
 
     name: SnapshotName
     taken_ms: int
     topology: bytes
     nodes: list[str]
+    order_ms: int = 0
+
+    @property
+    def rank(self) -> int:
+        """Sorts a cluster's snapshots in the order in which they were taken."""
+        return self.order_ms or self.taken_ms
 
 
 class SnapshotOrder(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -36,6 +36,9 @@ class Checkpoints(abc.ABC):
         """Returns a file's `file_checksum`."""
         raise InvalidRequest("this store's checkpoints have no files")
 
+    def forget_checksums(self) -> None:  # noqa: B027  # optional
+        """Makes `checksum` read the files again, because one of them may have changed."""
+
     async def read(self, name: str, file: str, offset: int, size: int) -> bytes:
         """Returns part of a file, which is shorter at its end."""
         raise InvalidRequest("this store's checkpoints have no files")

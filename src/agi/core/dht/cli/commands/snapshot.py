@@ -12,16 +12,17 @@ import click
 from agi.core.dht.backup.directory import BackupDirectory, BackupFile
 from agi.core.dht.cli import output
 from agi.core.dht.cli.argument import argument
-from agi.core.dht.cli.connection import cluster_options, connected, json_option
+from agi.core.dht.cli.connection import cluster_options, connected, connection_options, json_option
 from agi.core.dht.cli.progress import ProgressBar
 from agi.core.dht.client.api import snapshots
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.api.restore import ClusterRestore, batches
-from agi.core.dht.client.api.status import fetch_status
 from agi.core.dht.client.sync.bridge import runner_of, unwrap
 from agi.core.dht.errors import BatchError, InvalidRequest, KeyFileUnusable, StorageCorrupt
+from agi.core.dht.local_mode.address import folder_of
 from agi.core.dht.protocol.snapshots import SnapshotInfo
 from agi.core.dht.runtime.entry_point import FILE
+from agi.core.dht.storage.directory_kinds import has_store
 
 if TYPE_CHECKING:
     from agi.core.dht.backup.reader import OpenSnapshot
@@ -202,7 +203,7 @@ def verify_backup(backup: Path, name: str | None, key_files: tuple[Path, ...]) -
                 damaged.append(error.message)
         if damaged:
             raise StorageCorrupt(f"{len(damaged)} of {len(names)} snapshots cannot be restored: {'; '.join(damaged)}")
-        with open_snapshot(directory, max(manifests, key=lambda manifest: manifest.info.taken_ms)) as latest:
+        with open_snapshot(directory, max(manifests, key=lambda manifest: manifest.info.rank)) as latest:
             latest.leave_out_damaged()
             count = None
             if key_files or not latest.encrypted:
@@ -278,15 +279,16 @@ def restore(backup: Path, into: Path | None, name: str | None, key_files: tuple[
 def _restore_cluster(opened: OpenSnapshot, show: Callable[[int], None]) -> None:
     from agi.core.dht.backup.restore import roles_of
 
+    folder = folder_of(connection_options()[0])
+    if opened.encrypted and folder is not None and not has_store(folder):  # Connecting would create one.
+        raise KeyFileUnusable(f"the snapshot is encrypted, but {folder} would store it as plaintext: use --into")
     with connected(create=True) as client:
         run, core = runner_of(client), core_of(unwrap(client))
-        if opened.encrypted:
-            plain = [node for node, state in run(fetch_status(core)).items() if state.get("sealed") == {}]
-            if plain:
-                raise KeyFileUnusable(
-                    f"the snapshot is encrypted, but {', '.join(plain)} would store it as plaintext: set "
-                    "storage.key_file there, or use --into"
-                )
+        if opened.encrypted and (plain := run(snapshots.unencrypted_nodes(core))):
+            raise KeyFileUnusable(
+                f"the snapshot is encrypted, but {', '.join(plain)} would store it as plaintext: set "
+                "storage.key_file there, or use --into"
+            )
         target = ClusterRestore(core, opened.manifest.info.name)
         try:
             if run(target.begin()):

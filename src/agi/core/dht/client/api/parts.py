@@ -14,7 +14,7 @@ from agi.core.dht.client.api.scan import ScanCursor, next_entries, next_keys, st
 from agi.core.dht.errors import AccessDenied, BatchError, InvalidValue, StorageCorrupt, Unavailable
 from agi.core.dht.parts import claims_on, declared, is_inner, parts_below, parts_of
 from agi.core.dht.parts.large import MARK
-from agi.core.dht.queues.backup import QueueDump, queue_of
+from agi.core.dht.queues.backup import EntryStore, QueueDump, queue_of
 from agi.core.dht.queues.operations import QueueKeys
 from agi.core.dht.runtime.retry import TIMEOUT_S
 from agi.core.dht.types import Consistency, Entry, encode_key
@@ -165,7 +165,7 @@ class PartsStore:
         found: list[EntryWithParts] = []
         while not found and not cursor.over:
             if not cursor.entries and cursor.spans:
-                cursor.entries.extend(await next_entries(self._core, cursor.spans[0]))
+                cursor.entries.extend(await self._next_entries(cursor.spans[0]))
                 if cursor.spans[0].over:
                     cursor.spans.popleft()
             if cursor.queue is not None and cursor.has_passed(cursor.queue.prefix):
@@ -197,11 +197,16 @@ class PartsStore:
                 found = await self._with_parts(named, cursor.timeout)
         return found
 
+    async def _next_entries(self, span: ScanCursor) -> list[Entry]:
+        return await next_entries(self._core, span)
+
+    def _queue_store(self, cursor: PartsScan) -> EntryStore:
+        return ClientQueueStore(self._client, cursor.timeout or TIMEOUT_S, lambda steps: steps.close())
+
     async def _next_jobs(self, cursor: PartsScan, queue: QueueKeys) -> list[EntryWithParts]:
         """Returns the next keys that contain a queue's jobs, or an empty list after the last."""
         if cursor.dump is None:
-            store = ClientQueueStore(self._client, cursor.timeout or TIMEOUT_S, lambda steps: steps.close())
-            cursor.dump = QueueDump(store, queue).entries()
+            cursor.dump = QueueDump(self._queue_store(cursor), queue).entries()
         found = await anext(cursor.dump, None)
         if found is None:
             cursor.queue = cursor.dump = None

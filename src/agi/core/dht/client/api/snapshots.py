@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 import msgspec
+import xxhash
 
 from agi.core.dht.backup.directory import BackupDirectory, BackupFile, BackupManifest
 from agi.core.dht.client.api.base import CallGroup
@@ -33,7 +34,6 @@ from agi.core.dht.errors import (
     Unavailable,
 )
 from agi.core.dht.protocol.hlc import physical_ms
-from agi.core.dht.protocol.messages import Query
 from agi.core.dht.protocol.snapshots import (
     PAUSE_MS_MAX,
     SNAPSHOT,
@@ -54,6 +54,10 @@ GRACE_S, PAUSE_GRACE_S = 2.0, 0.05
 """How long a step waits for further nodes once a majority of every replica set has replied."""
 RETRY_AFTER_S = (0.2, 1.0)
 """The delays before the further attempts, for example after a slow disk made the pause expire."""
+RECONNECT_S, RECONNECT_POLL_S = 3.0, 0.05
+"""How long a snapshot waits if the client has no link, as after the restart of a single node."""
+READS_AT_ONCE, CHECKS_AT_ONCE = 8, 2
+"""How many nodes' files a backup fetches and verifies at a time, which bounds its memory and open files."""
 _UNKNOWN_QUERY = "unknown question"
 """How nodes up to 0.7.1 refuse a query."""
 
@@ -96,12 +100,13 @@ class SnapshotCalls(CallGroup):
             raise InvalidRequest(f"keep must be a positive integer; got {keep!r:.40}")
         if to is not None and not (isinstance(to, str | os.PathLike) and os.fspath(to)):
             raise InvalidRequest(f"to must be the path of a directory; got {to!r:.40}")
-        if (refusal := core.live().connections.local_mode.refusal) is not None:
-            raise type(refusal)(f"a snapshot needs a writable store: {refusal.message}")
         if to is not None:
             with contextlib.closing(BackupDirectory(to)) as backup:
                 await in_thread(partial(backup.open, write=True))
-                return await _back_up(await _take(core, round(seconds * 1000)), backup, keep, on_progress)
+                taken = await _take(core, round(seconds * 1000), await in_thread(backup.last_rank))
+                return await _back_up(taken, backup, keep, on_progress)
+        if (refusal := core.live().connections.local_mode.refusal) is not None:
+            raise type(refusal)(f"a snapshot needs a writable store, or a backup directory: {refusal.message}")
         taken = await _take(core, round(seconds * 1000))
         with taken.deleted_on_error():
             folders = await taken.step("keep", taken.info.nodes, info=taken.info)
@@ -150,8 +155,9 @@ class SnapshotRound:
         self.absent: dict[str, DHTError] = {}
         self._paused_s = 0.0
 
-    async def cut(self, digest: str, pause_ms: int) -> None:
-        """Creates a temporary checkpoint on a majority of every replica set, all as of one instant."""
+    async def cut(self, digest: str, pause_ms: int, after: int = 0) -> None:
+        """Creates a temporary checkpoint on a majority of every replica set, all as of one instant. Its rank exceeds
+        `after`, and that of every snapshot that the nodes have confirmed."""
         prepared = await self.step("prepare", self._members, digest=digest, pause_ms=pause_ms)
         paused = await self.step("pause", prepared, PAUSE_GRACE_S, pause_ms / 1000 + GRACE_S)
         # This is the snapshot's instant. A node whose reply is late may have paused after it (B2).
@@ -160,7 +166,8 @@ class SnapshotRound:
         self._cancel([node for node in paused if node not in cut])
         self._paused_s = max(reply["paused_s"] for reply in cut.values())
         taken_ms = max(reply["paused_at_ms"] for reply in cut.values())
-        self.info = SnapshotInfo(self.name, taken_ms, next(iter(prepared.values()))["topology"], sorted(cut))
+        rank = max(taken_ms, after + 1, *(reply.get("rank", 0) + 1 for reply in prepared.values()))
+        self.info = SnapshotInfo(self.name, taken_ms, next(iter(prepared.values()))["topology"], sorted(cut), rank)
 
     async def step(
         self,
@@ -210,11 +217,8 @@ class SnapshotRound:
 
     def _cancel(self, nodes: Collection[str]) -> None:
         """Tells these nodes to resume and delete their checkpoints. Both also happen by themselves, but later."""
-        query = Query(0, SNAPSHOT, int(STEP_S * 1000), msgspec.msgpack.encode(SnapshotOrder("delete", self.name)))
-        for node in filter(None, map(self._session.cluster.nodes.get, nodes)):
-            if node.links:
-                with contextlib.suppress(DHTError):
-                    node.links[0].send(query)
+        for node in nodes:
+            self._session.notify(node, SNAPSHOT, msgspec.msgpack.encode(SnapshotOrder("delete", self.name)), STEP_S)
 
     def deleted_on_error(self) -> contextlib.ExitStack[None]:
         def on_exit(kind: object, error: object, traceback: object) -> None:
@@ -241,15 +245,19 @@ class SnapshotRound:
         }
 
 
-async def _take(core: ClientCore, pause_ms: int) -> SnapshotRound:
+async def _take(core: ClientCore, pause_ms: int, after: int = 0) -> SnapshotRound:
     delays = list(RETRY_AFTER_S)
     while True:
-        session, topology = core.live(), await stable_topology(core)
+        session = core.live()
+        until = session.clock.monotonic() + RECONNECT_S
+        while not session.cluster.up and session.clock.monotonic() < until:  # noqa: ASYNC110  # there is no event
+            await asyncio.sleep(RECONNECT_POLL_S)
+        topology = await stable_topology(core)
         when = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(physical_ms(topology["hlc"]) // 1000))
         taken = SnapshotRound(session, f"{when}-{session.rng.getrandbits(32):08x}", Topology.from_reply(topology))
         try:
             with taken.deleted_on_error():
-                await taken.cut(topology["digest"], pause_ms)
+                await taken.cut(topology["digest"], pause_ms, after)
         except Unavailable as error:
             if not delays or not error.retryable:
                 raise
@@ -276,6 +284,7 @@ class SnapshotTransfer:
         self._backup = backup
         self._on_progress = on_progress
         self._done = self._total = self._transferred = 0
+        self._reading, self._checking = asyncio.Semaphore(READS_AT_ONCE), asyncio.Semaphore(CHECKS_AT_ONCE)
 
     async def run(self, keep: int | None, *, confirm: bool) -> dict[str, Any]:
         taken = self._taken
@@ -295,16 +304,16 @@ class SnapshotTransfer:
 
     async def _copy_checkpoint(self, node: str, sizes: dict[str, int]) -> dict[str, BackupFile]:
         files = {}
-        for name, size in sorted(sizes.items()):
-            file = files[name] = msgspec.convert(
-                {"size": size, "checksum": await self._taken.read(node, name)}, BackupFile
-            )
-            if await in_thread(partial(self._backup.defect, file)):  # This also replaces a damaged copy.
-                await self._copy_file(node, name, file)
-            else:
-                self._advance(size)
         try:
-            await in_thread(partial(self._check, files))
+            for name, size in sorted(sizes.items()):
+                checksum = await self._taken.read(node, name)
+                file = files[name] = msgspec.convert({"size": size, "checksum": checksum}, BackupFile)
+                if await in_thread(partial(self._backup.defect, file)):  # This also replaces a damaged copy.
+                    await self._copy_file(node, name, file)
+                else:
+                    self._advance(size)
+            async with self._checking:
+                await in_thread(partial(self._check, files))
         except StorageCorrupt as error:
             await self._taken.report_damage(node)
             raise StorageCorrupt(f"its data is damaged: {error.message}") from None
@@ -319,21 +328,29 @@ class SnapshotTransfer:
         check_checkpoint(self._backup, files, unpack(self._taken.info.topology).hash_algorithm)
 
     async def _copy_file(self, node: str, name: str, file: BackupFile) -> None:
-        path, offset = self._backup.new_partial(), 0
+        path, offset, received = self._backup.new_partial(), 0, xxhash.xxh3_128()
 
         def append(part: bytes) -> None:
             with path.open("ab") as opened:
                 opened.write(part)
+            received.update(part)
+
+        async def fetch() -> int:
+            async with self._reading:
+                part = await self._taken.read(node, name, offset)
+                await self._write(partial(append, part))
+                return len(part)
 
         try:
             while True:
-                part = await self._taken.read(node, name, offset)
-                await self._write(partial(append, part))
-                offset += len(part)
-                self._transferred += len(part)
-                self._advance(len(part))
-                if not part or offset >= file.size:
+                size = await fetch()
+                offset += size
+                self._transferred += size
+                self._advance(size)
+                if not size or offset >= file.size:
                     break
+            if received.hexdigest() != file.checksum:  # The node remembers the checksums of its immutable files.
+                raise StorageCorrupt(f"{name} has changed on the node's disk")
             await self._write(partial(self._backup.add_file, path, file))
         finally:
             with contextlib.suppress(OSError):
@@ -381,6 +398,15 @@ async def query_members(
     return replies, errors
 
 
+async def unencrypted_nodes(core: ClientCore) -> list[str]:
+    """Returns the nodes without encryption at rest. Raises Unavailable unless all nodes reply."""
+    session = core.live()
+    replies, errors = await query_members(session, sorted(session.cluster.nodes), "status", b"", LIST_S)
+    for node in errors:
+        replies[node] = await session.relay(node, "status", b"", LIST_S)
+    return sorted(node for node, status in replies.items() if not status.get("sealed"))
+
+
 async def list_snapshots(core: ClientCore) -> tuple[list[SnapshotInfo], dict[str, DHTError]]:
     """Returns the snapshots on the nodes, oldest first, each with the nodes that have it now. Also returns the errors
     of the nodes that did not reply."""
@@ -395,8 +421,10 @@ async def list_snapshots(core: ClientCore) -> tuple[list[SnapshotInfo], dict[str
                 info = msgspec.json.decode(label, type=SnapshotInfo)
             except UNREADABLE as error:
                 raise StorageCorrupt(f"a SNAPSHOT file in the data directory of {node} is damaged: {error}") from None
-            found.setdefault(info.name, msgspec.structs.replace(info, nodes=[])).nodes.append(node)
-    return sorted(found.values(), key=lambda info: info.taken_ms), errors
+            known = found.get(info.name, msgspec.structs.replace(info, nodes=[]))
+            order_ms = max(known.order_ms, info.order_ms)  # A node of version 0.8.0 drops it.
+            found[info.name] = msgspec.structs.replace(known, nodes=[*known.nodes, node], order_ms=order_ms)
+    return sorted(found.values(), key=lambda info: info.rank), errors
 
 
 def is_complete(info: SnapshotInfo) -> bool:

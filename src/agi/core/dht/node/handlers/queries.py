@@ -35,7 +35,15 @@ from agi.core.dht.protocol.catalog import refuse
 from agi.core.dht.protocol.consensus import BALLOT_BYTES, is_register, state_of
 from agi.core.dht.protocol.messages import Hello, Query, QueryReply, ReplicaRead, ReplicaReadReply, WireError
 from agi.core.dht.protocol.record import FLAGS, TOMBSTONE
-from agi.core.dht.protocol.snapshots import RESTORE, RESTORE_RECORDS, SNAPSHOT, SNAPSHOT_READ
+from agi.core.dht.protocol.snapshots import (
+    AT,
+    RELAYED,
+    RESTORE,
+    RESTORE_RECORDS,
+    SNAPSHOT,
+    SNAPSHOT_READ,
+    decode_request,
+)
 from agi.core.dht.runtime.tasks import answered
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.codec import encode
@@ -46,6 +54,8 @@ _log = structlog.get_logger("agi.core.dht.node.handlers.queries")
 NOTHING = msgspec.msgpack.encode({})
 QUERIES_MAX = 256
 """The maximum number of concurrent queries. Further ones fail with Overloaded."""
+KEYS_LISTED = 256
+_KeyRange = tuple[bytes, bytes]
 
 
 class Queries:
@@ -120,6 +130,8 @@ class Queries:
             if request.what == NUMBER and self._node.roles is not None:
                 return self._node.roles.compare(session, request.key), None
             async with asyncio.timeout(min(max(1, request.timeout_ms), TIMEOUT_MS_MAX) / 1000):
+                if AT in request.what:
+                    return await self._relay(request), None
                 return await self.answer(request.what, request.key), None
         except DHTError as error:
             return b"", error.to_wire()
@@ -128,6 +140,15 @@ class Queries:
         except Exception as error:  # noqa: BLE001  # the caller would fail over and crash the next node too
             _log.exception("query_failed", what=request.what)
             return b"", DHTError(f"{self._node.node_id} cannot answer the {request.what!r} query: {error!r}").to_wire()
+
+    async def _relay(self, request: Query) -> bytes:
+        """Forwards a query to the node that it names, and returns that node's answer."""
+        what, _, name = request.what.partition(AT)
+        if what not in RELAYED and what != "status":
+            raise InvalidRequest(f"the query {what!r:.40} cannot be forwarded")
+        reply = await self._node.calls.call(name, Query(0, what, request.timeout_ms, request.key))
+        assert isinstance(reply, QueryReply)
+        return reply.body
 
     def _count(self, session: PeerSession, packed: bytes) -> int:
         """Adds a client's call counts and latencies to this node's metrics, unless they have been added before. Clients
@@ -173,6 +194,7 @@ class Queries:
             "change": lambda: node.changes.order(_order(key)),
             "room": lambda: node.reclaimer.ready_for_change(gains=bool(key)),
             "repair_state": node.antientropy.repair_state,
+            "surviving_keys": lambda: node.store.surviving_keys(*decode_request(key, _KeyRange), KEYS_LISTED),
             SNAPSHOT: lambda: self._snapshots.order(key),
             SNAPSHOT_READ: lambda: self._snapshots.read(key),
             RESTORE: lambda: self._restore.order(key),

@@ -1,7 +1,7 @@
-"""RocksDB checkpoints: copies of a data directory that share its immutable files through hard links.
+"""RocksDB checkpoints: copies of a data directory that share its immutable files (storage/rocksdb/image.py).
 
-Named checkpoints are in the subdirectory `snapshots`, because across file systems RocksDB would copy every table while
-writes are paused.
+Named checkpoints are in the subdirectory `snapshots`, because hard links cannot cross file systems. A temporary one is
+read from its pinned files, so a backup writes nothing but those links to the node's disk, and works without them too.
 """
 
 from __future__ import annotations
@@ -9,21 +9,25 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager
-from functools import lru_cache, partial
+from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
+
+import xxhash
 
 from agi.core.dht import system
-from agi.core.dht.errors import StorageError
+from agi.core.dht.errors import StorageError, StorageFull
 from agi.core.dht.runtime.tasks import in_thread
+from agi.core.dht.storage import data_keys
 from agi.core.dht.storage.checkpoints import Checkpoints
-from agi.core.dht.storage.files import file_checksum, open_shared
+from agi.core.dht.storage.files import BLOCK_BYTES, share
 from agi.core.dht.storage.retire import SNAPSHOTS
-from agi.core.dht.storage.rocksdb.engine import Engine, as_storage_error
-from agi.core.dht.storage.rocksdb.library import Checkpoint
-from agi.core.dht.storage.rocksdb.value_files import ValueFiles
+from agi.core.dht.storage.rocksdb.engine import MIB, Engine, as_storage_error, get
+from agi.core.dht.storage.rocksdb.image import StoreImage, read_part
+from agi.core.dht.storage.rocksdb.meta import stored_name, unpack_meta
+from agi.core.dht.storage.rocksdb.value_files import ValueFiles, number_of
 
 T = TypeVar("T")
 Barrier = AbstractAsyncContextManager[None]
@@ -31,61 +35,119 @@ Barrier = AbstractAsyncContextManager[None]
 CHECKPOINT_TIMEOUT_S = 300.0
 LABEL = "SNAPSHOT"
 TEMPORARY = ".unfinished"
-_STAGING = f"{TEMPORARY}.tmp"  # RocksDB's name for a checkpoint that it is still creating.
+_STAGING = f"{TEMPORARY}.tmp"  # Version 0.8.0 may have left one behind.
 CHECKSUMS_CACHED = 1 << 14
 
 
-async def create_checkpoint(
-    path: Path,
-    barrier: Barrier | None,
-    lock: asyncio.Lock,
-    opened: Callable[[], tuple[Engine, ValueFiles]],
-    synced: Callable[[], Awaitable[None]],
-) -> None:
-    """Copies an open store into a new directory. `lock` keeps the store from closing and from deleting value files.
+class OpenStore(NamedTuple):
+    """What a checkpoint needs of its store.
 
-    The event loop keeps running while memtables are flushed. rocksdict then holds the GIL for a few milliseconds while
-    it links the files.
+    Attributes:
+        has_room: whether the store accepts all writes.
+        encrypting: whether the store has a key, but may still have plaintext.
     """
-    try:
-        async with asyncio.timeout(CHECKPOINT_TIMEOUT_S), lock:
-            engine, files = opened()
-            await in_thread(engine.flush)  # This leaves little to flush inside the barrier.
-            async with barrier or contextlib.nullcontext():
-                await in_thread(lambda: Checkpoint(engine.db).create_checkpoint(str(path)))
-                end = files.finish()  # Otherwise the link to the active file would keep growing.
-            await synced()
-            await in_thread(partial(files.copy_to, path, end))
-    except Exception as error:
-        raise as_storage_error(error, f"cannot copy the store to {path}") from error
+
+    engine: Engine
+    files: ValueFiles
+    has_room: bool
+    encrypting: bool = False
+
+
+class _Pinned(NamedTuple):
+    image: StoreImage
+    files: ValueFiles
+    unsynced: list[str]
+    """The value files that the store had not synced."""
+    encrypting: bool
+
+    def close(self) -> None:
+        self.image.close()
+        self.files.pins.pop(self.image, None)
 
 
 class CheckpointDirectory(Checkpoints):
-    """The named checkpoints of a data directory. `copy` creates a checkpoint at a path."""
+    """The checkpoints of a data directory.
 
-    def __init__(self, folder: Path, copy: Callable[[Path, Barrier], Awaitable[None]]) -> None:
-        self._root = folder.absolute() / SNAPSHOTS
-        self._copy = copy
+    Args:
+        hold: returns a context in which the store neither closes nor deletes value files.
+        writable: whether this process may change the directory. If not, another process may be changing it.
+    """
+
+    def __init__(
+        self, folder: Path, hold: Callable[[], AbstractAsyncContextManager[OpenStore]], *, writable: bool = True
+    ) -> None:
+        self._folder = folder.absolute()
+        self._root = self._folder / SNAPSHOTS
+        self._hold, self._writable = hold, writable
+        self._temporary: dict[str, _Pinned] = {}
+        self._checksums: dict[tuple[object, ...], str] = {}
+        self._plaintext: set[str] = set()
 
     def _path(self, name: str) -> Path:
         kept = self._root / name
         return kept if kept.exists() else self._root / f"{name}{TEMPORARY}"
 
-    async def _run(self, work: Callable[[], T]) -> T:
+    async def _run(self, work: Callable[[], T], doing: str = "cannot access a snapshot") -> T:
         try:
             return await in_thread(work)
         except OSError as error:
-            raise as_storage_error(error, "cannot access a snapshot") from error
+            raise as_storage_error(error, doing) from error
+
+    @contextlib.asynccontextmanager
+    async def _pin(self, image: StoreImage, barrier: Barrier | None) -> AsyncIterator[_Pinned]:
+        """Pins the store's files, and releases them after an error. Nothing here blocks the event loop, and nothing
+        inside the barrier waits for a sync."""
+        with contextlib.ExitStack() as on_error:
+            try:
+                async with asyncio.timeout(CHECKPOINT_TIMEOUT_S), self._hold() as (engine, files, has_room, encrypting):
+                    pinned = _Pinned(image, files, [], encrypting)
+                    on_error.callback(pinned.close)
+                    if has_room:  # Later backups share the tables, but not the log.
+                        await in_thread(partial(_flush, engine))
+                    await in_thread(image.pin_values)
+                    await in_thread(image.pin_database)  # This leaves little to pin inside the barrier.
+                    async with barrier or contextlib.nullcontext():
+                        await in_thread(image.pin_database)
+                        end = files.pins[image] = files.finish()  # Otherwise a linked file would keep growing.
+                    pinned.unsynced.extend(files.path(number).name for number in range(number_of(files.synced), end))
+                    await in_thread(partial(image.pin_values, end if self._writable else None))
+                yield pinned
+            except Exception as error:
+                raise as_storage_error(error, f"cannot copy the store to {image.target}") from error
+            on_error.pop_all()
+
+    async def copy_to(self, path: Path) -> None:
+        """Copies the store into a new directory. Raises StorageError."""
+        await self._run(partial(path.mkdir, parents=True), f"cannot copy the store to {path}")
+        async with self._pin(StoreImage(self._folder, path), None) as pinned:
+            await in_thread(partial(pinned.image.save, pinned.unsynced))
+        pinned.close()
+
+    def _make_directory(self, path: Path) -> None:
+        for each in (self._root, path):
+            each.mkdir(exist_ok=True)
+            share(self._folder, each)
 
     async def create(self, name: str, barrier: Barrier) -> None:
-        await self._run(partial(self._root.mkdir, exist_ok=True))
-        if self._path(name).exists():
+        path = self._path(name)
+        if name in self._temporary or path.exists():
             raise StorageError(f"snapshot {name} already exists")
-        await self._copy(self._path(name), barrier)
+        if self._writable:
+            with contextlib.suppress(OSError):  # The disk may be full. Only `keep` needs the directory.
+                await in_thread(partial(self._make_directory, path))
+        async with self._pin(StoreImage(self._folder, path), barrier) as pinned:
+            self._temporary[name] = pinned
+            if pinned.encrypting:
+                self._plaintext.add(name)
 
     async def keep(self, name: str, label: bytes) -> str:
         def keep() -> str:
             path = self._path(name)
+            if pinned is not None:
+                self._make_directory(path)
+                pinned.image.save(pinned.unsynced)
+            elif path.name != name:
+                raise StorageError(f"snapshot {name} has expired")
             (path / LABEL).write_bytes(label)
             system.sync_path(path / LABEL)
             system.sync_path(path)
@@ -94,17 +156,38 @@ class CheckpointDirectory(Checkpoints):
             system.sync_path(self._root.parent)
             return str(kept)
 
-        return await self._run(keep)
+        if not self._writable:
+            raise StorageError("the store is open read-only")
+        pinned = self._temporary.get(name)
+        location = await self._run(keep, f"cannot keep a snapshot in {self._root}")
+        await self._unpin(name)
+        return location
+
+    async def _unpin(self, name: str) -> None:
+        if (pinned := self._temporary.pop(name, None)) is not None:
+            try:
+                await in_thread(pinned.image.close)  # It waits for a read that is in progress.
+            finally:
+                pinned.close()
+
+    def close(self) -> None:
+        """Releases the files of the temporary checkpoints."""
+        while self._temporary:
+            self._temporary.popitem()[1].close()
 
     async def delete(self, name: str) -> None:
         def delete() -> None:
-            with contextlib.suppress(FileNotFoundError):  # A partly deleted checkpoint must not look complete.
+            if (self._root / name).exists():  # A partly deleted checkpoint must not look complete.
                 system.despite_conflicts(lambda: (self._root / name).rename(self._root / f"{name}{TEMPORARY}"))
             for suffix in (TEMPORARY, _STAGING):
                 with contextlib.suppress(FileNotFoundError):
                     system.despite_conflicts(partial(shutil.rmtree, self._root / f"{name}{suffix}"))
 
-        await self._run(delete)
+        if not self._writable and name not in self._temporary and (self._root / name).exists():
+            raise StorageError("the store is open read-only")
+        await self._unpin(name)
+        if self._writable:
+            await self._run(delete)
 
     async def labels(self) -> dict[str, bytes | None]:
         def labels() -> dict[str, bytes | None]:
@@ -118,37 +201,84 @@ class CheckpointDirectory(Checkpoints):
 
         return await self._run(labels) if self._root.is_dir() else {}
 
+    # --- plaintext in an encrypted store
+
+    async def find_plaintext(self) -> None:
+        """Finds the checkpoints that were taken before all data was encrypted. Opening each holds the GIL briefly."""
+        names = list(await self.labels())
+        self._plaintext = await in_thread(lambda: {name for name in names if not _is_encrypted(self._path(name))})
+
+    def with_plaintext(self) -> list[str]:
+        self._plaintext = {name for name in self._plaintext if name in self._temporary or self._path(name).exists()}
+        return sorted(self._plaintext)
+
+    # --- reading
+
+    def _image(self, name: str) -> StoreImage | None:
+        """Returns a temporary checkpoint's image, or None for a permanent one. Raises StorageError if it is neither."""
+        if name in self._temporary:
+            return self._temporary[name].image
+        if not (self._root / name).exists():
+            raise StorageError(f"snapshot {name} has expired or was deleted")
+        return None
+
     async def files(self, name: str) -> dict[str, int]:
+        if (image := self._image(name)) is not None:
+            return dict(image.sizes)
         return await self._run(
-            lambda: {path.name: path.stat().st_size for path in self._path(name).iterdir() if path.name != LABEL}
+            lambda: {path.name: path.stat().st_size for path in (self._root / name).iterdir() if path.name != LABEL}
         )
 
-    async def checksum(self, name: str, file: str) -> str:
-        return await self._run(lambda: _cached_checksum(_FileVersion(self._path(name) / file)))
+    def _reader(self, name: str, file: str) -> Callable[[int, int], bytes]:
+        image = self._image(name)
+        return partial(read_part, self._root / name / file) if image is None else partial(image.read, file)
 
     async def read(self, name: str, file: str, offset: int, size: int) -> bytes:
-        def read() -> bytes:
-            with open_shared(self._path(name) / file) as opened:
-                opened.seek(offset)
-                return opened.read(size)
+        return await self._run(partial(self._reader(name, file), offset, size))
 
-        return await self._run(read)
+    async def checksum(self, name: str, file: str) -> str:
+        image, read = self._image(name), self._reader(name, file)
+        if not file.endswith((".sst", ".dat")):
+            return await self._run(partial(_checksum, read))
+        status = await self._run(partial(image.status, file) if image else (self._root / name / file).stat)
+        size = image.sizes.get(file) if image else status.st_size
+        version = file, status.st_dev, status.st_ino, size, status.st_mtime_ns  # It is the same for all of its links.
+        if (found := self._checksums.get(version)) is None:
+            if len(self._checksums) >= CHECKSUMS_CACHED:
+                del self._checksums[next(iter(self._checksums))]
+            found = self._checksums[version] = await self._run(partial(_checksum, read))
+        return found
 
-
-class _FileVersion:
-    """A path that equals the other hard links to its file, so that later snapshots need not read the file again."""
-
-    def __init__(self, path: Path) -> None:
-        self.path, status = path, path.stat()
-        self._identity = path.name, status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, _FileVersion) and self._identity == other._identity
-
-    def __hash__(self) -> int:
-        return hash(self._identity)
+    def forget_checksums(self) -> None:
+        self._checksums.clear()
 
 
-@lru_cache(maxsize=CHECKSUMS_CACHED)
-def _cached_checksum(file: _FileVersion) -> str:
-    return file_checksum(file.path)
+def _flush(engine: Engine) -> None:
+    try:
+        engine.flush()
+    except Exception as error:
+        if not isinstance(as_storage_error(error, ""), StorageFull):  # The log still has all writes.
+            raise
+
+
+def _checksum(read: Callable[[int, int], bytes]) -> str:
+    state, offset = xxhash.xxh3_128(), 0
+    while block := read(offset, BLOCK_BYTES):
+        state.update(block)
+        offset += len(block)
+    return str(state.hexdigest())
+
+
+def _is_encrypted(checkpoint: Path) -> bool:
+    """Whether a checkpoint is known to have no plaintext."""
+    try:
+        if not (checkpoint / LABEL).exists():
+            return False
+        engine = Engine(checkpoint, MIB, read_only=True)
+        try:
+            keys = data_keys.decode(unpack_meta(data_keys.NAME, get(engine.meta, stored_name(data_keys.NAME))))
+        finally:
+            engine.close_failed()
+    except (StorageError, OSError):
+        return False
+    return keys is not None and keys.whole

@@ -15,6 +15,7 @@ from pathlib import Path
 from agi.core.dht.errors import FolderUnusable, StorageClosed, StorageError
 from agi.core.dht.storage import data_keys
 from agi.core.dht.storage.base import Page, RecordBatch, WalSync
+from agi.core.dht.storage.rocksdb.checkpoints import CheckpointDirectory
 from agi.core.dht.storage.rocksdb.engine import Engine, as_storage_error
 from agi.core.dht.storage.rocksdb.large_records import LargeRecords
 from agi.core.dht.storage.rocksdb.manifest import manifest_of
@@ -30,7 +31,8 @@ class SnapshotStore(RocksStore):
 
     def __init__(self, path: Path, token_of: Callable[[bytes], bytes], cache_size_mb: int) -> None:
         super().__init__(path, token_of, wal_sync=WalSync.NONE, cache_size_mb=cache_size_mb)
-        self.checkpoints = self.tables = None
+        self.checkpoints = self._checkpoints = CheckpointDirectory(path, self._hold, writable=False)
+        self.tables = None
         self._records: dict[bytes, bytes] = {}
         self._meta: dict[str, bytes] = {}
         self._files_lock = threading.Lock()
@@ -86,6 +88,7 @@ class SnapshotStore(RocksStore):
             with self._files_lock:
                 self._large.files.close()
             engine.close_failed()
+            self._checkpoints.close()
             self._cache.clear()
 
     def stored(self, key: bytes) -> bytes | None:

@@ -102,7 +102,7 @@ class TableRewrite:
             while position < end:
                 position, blocked = await self._compare(position, end)
                 if blocked:
-                    gaps.append((position, position := _end_of_gap(self._live(), position)))
+                    gaps.append((position, position := end_of_gap(self._live(), position)))
         if gaps:
             await self._fill(gaps)
         for start, end in gaps:  # Only now is every key that is still unreadable known to be deleted.
@@ -145,7 +145,7 @@ class TableRewrite:
             await self._pace(_size(entries))
             if error is not None:
                 self._note(error)
-                start, position = position, _end_of_gap(self._engine().db, position)
+                start, position = position, end_of_gap(self._engine().db, position)
                 async for keys in self._keys_elsewhere(_prefix(start), _prefix(position)):
                     yield dict.fromkeys(filter(self._may_exist, [self._token_of(key) + key for key in keys]), LOST)
 
@@ -189,7 +189,7 @@ class TableRewrite:
         self._write_batch(engine, writes)
 
 
-def _end_of_gap(family: Rdict, start: bytes) -> bytes:
+def end_of_gap(family: Rdict, start: bytes) -> bytes:
     """Returns a key from which a scan can continue after the bad block at `start`. It has 8 bytes, which is precise for
     tokens, and may skip intact blocks."""
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import struct
 from pathlib import Path
 
@@ -36,7 +35,7 @@ RocksDB had stored for the key before may follow it."""
 
 
 class ValueFiles:
-    """The value files of one store. All methods run in the event loop, except `sync`, `delete` and `copy_to`.
+    """The value files of one store. All methods run in the event loop, except `sync` and `delete`.
 
     A reference is `0xFE | file number (4) | offset (4) | length (4) | xxh3-64 of the record (8)`. Its bytes 1 to 8 are
     the record's position, which increases with every append.
@@ -44,12 +43,15 @@ class ValueFiles:
     Attributes:
         live: the approximate number of bytes that are still referenced in each file.
         file_bytes: the target file size. A record that would exceed it starts a new file.
+        pins: for each open checkpoint, the number below which it needs the files.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, readers_max: int | None = None) -> None:
         self._folder = folder
+        self._readers_max = readers_max
         self.file_bytes = FILE_BYTES
-        self.live = {int(path.stem[7:]): path.stat().st_size for path in folder.glob("values-*.dat")}
+        self.live = {number: path.stat().st_size for number, path in listed(folder).items()}
+        self.pins: dict[object, int] = {}
         self._sizes = dict(self.live)
         self._number = max(self.live, default=0)
         self._writer = -1
@@ -154,7 +156,7 @@ class ValueFiles:
             handle = system.open_file(self.path(number), os.O_RDONLY)
         except FileNotFoundError:
             raise StorageCorrupt(f"{self.path(number).name} is missing, and records refer to it") from None
-        if len(self._readers) >= READERS_MAX:
+        if len(self._readers) >= (self._readers_max or READERS_MAX):
             os.close(self._readers.pop(next(iter(self._readers))))
         self._readers[number] = handle
         return handle
@@ -209,7 +211,9 @@ class ValueFiles:
             os.close(self._readers.pop(number))
 
     def is_shared(self, number: int) -> bool:
-        """Whether a checkpoint or another copy has a hard link to a file. Raises OSError."""
+        """Whether a checkpoint needs a file, or another copy has a hard link to it. Raises OSError."""
+        if number < max(self.pins.values(), default=0):
+            return True
         with contextlib.suppress(FileNotFoundError):
             return self.path(number).stat().st_nlink > 1
         return False
@@ -225,18 +229,6 @@ class ValueFiles:
         """Deletes a closed file. May run in any thread, and takes 30 ms for 64 MiB of cached pages. Raises OSError."""
         system.despite_conflicts(lambda: self.path(number).unlink(missing_ok=True))
 
-    def copy_to(self, folder: Path, end: int) -> None:
-        """Hard-links or copies the files numbered below `end` into another directory, and syncs it. Raises OSError."""
-        for path in self._folder.glob("values-*.dat"):
-            if int(path.stem[7:]) >= end:
-                continue
-            try:
-                os.link(path, folder / path.name)
-            except OSError:  # A different file system, or one without hard links.
-                shutil.copy2(path, folder / path.name)
-                system.sync_path(folder / path.name)
-        system.sync_path(folder)
-
     def close(self) -> None:
         """Closes all files without syncing them."""
         handles = [*self._readers.values(), *self._unsynced.values()]
@@ -248,6 +240,11 @@ class ValueFiles:
         for handle in handles:
             with contextlib.suppress(OSError):
                 os.close(handle)
+
+
+def listed(folder: Path) -> dict[int, Path]:
+    """Returns the value files in a directory, by number."""
+    return {int(path.stem[7:]): path for path in folder.glob("values-*.dat")}
 
 
 def length_of(stored: bytes) -> int:
