@@ -24,13 +24,14 @@ from agi.core.dht.node.auth.audit_witnesses import HEAD
 from agi.core.dht.node.auth.role_table import NUMBER, ORDER
 from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.node.handlers.prefix_stats import prefixes
+from agi.core.dht.node.handlers.pubsub import PubSubRelay
 from agi.core.dht.node.handlers.watch_relay import RelayedWatches
 from agi.core.dht.node.queue_stats import QueueStatsCollector
 from agi.core.dht.node.restore_target import RestoreTarget
 from agi.core.dht.node.snapshots import NodeSnapshots
 from agi.core.dht.node.stats import NodeStats, rss_bytes
 from agi.core.dht.observability.client_stats import CallReport
-from agi.core.dht.protocol.access import CHANGES, PUBLISH
+from agi.core.dht.protocol.access import CHANGES, PUBLISH, PUBLISHED
 from agi.core.dht.protocol.catalog import refuse
 from agi.core.dht.protocol.consensus import BALLOT_BYTES, is_register, state_of
 from agi.core.dht.protocol.messages import Hello, Query, QueryReply, ReplicaRead, ReplicaReadReply, WireError
@@ -46,12 +47,10 @@ from agi.core.dht.protocol.snapshots import (
 )
 from agi.core.dht.runtime.tasks import answered
 from agi.core.dht.transport.base import Link
-from agi.core.dht.transport.codec import encode
 from agi.core.dht.transport.sessions import PeerSession
 
 _log = structlog.get_logger("agi.core.dht.node.handlers.queries")
 
-NOTHING = msgspec.msgpack.encode({})
 QUERIES_MAX = 256
 """The maximum number of concurrent queries. Further ones fail with Overloaded."""
 KEYS_LISTED = 256
@@ -76,6 +75,7 @@ class Queries:
         self._watches = watches
         self._stats = stats
         self._queues = queues
+        self._pubsub = PubSubRelay(node)
         self.in_flight = 0
 
     def request(self, session: PeerSession, link: Link, request: Query) -> None:
@@ -84,7 +84,7 @@ class Queries:
             session.answer(link, QueryReply(request.id, b"", self._node.audit_witnesses.take(session, request.key)))
             return
         if request.what == PUBLISH:
-            self._publish(session, link, request)
+            self._pubsub.publish(session, link, request)
             return
         if self.in_flight >= QUERIES_MAX:
             error = Overloaded(f"{self.in_flight} queries are already in flight at {self._node.node_id}")
@@ -92,24 +92,6 @@ class Queries:
             return
         self.in_flight += 1
         self._node.own(self._reply(session, link, request), "query")
-
-    def _publish(self, session: PeerSession, link: Link, request: Query) -> None:
-        """Broadcasts a client's pub/sub message to all peers, or hands a peer's message to the local Redis port.
-
-        There are no retries, so delivery is at most once.
-        """
-        node = self._node
-        if session.kind == "node":
-            if node.on_pubsub is not None:
-                node.on_pubsub(request.key)
-            return
-        frame = encode(Query(0, PUBLISH, 0, request.key))
-        for peer in list(node.peers.usable.values()):
-            try:
-                peer.send_in_order(frame)
-            except DHTError as error:
-                _log.debug("message_not_passed", peer=peer.node_id, reason=error.message)
-        session.answer(link, QueryReply(request.id, NOTHING))
 
     async def _reply(self, session: PeerSession, link: Link, request: Query) -> None:
         try:
@@ -193,8 +175,11 @@ class Queries:
             "give_up": lambda: node.antientropy.repair(_bounds(key), lose_data=True),
             "change": lambda: node.changes.order(_order(key)),
             "room": lambda: node.reclaimer.ready_for_change(gains=bool(key)),
+            PUBLISHED: self._pubsub.drained,
             "repair_state": node.antientropy.repair_state,
             "surviving_keys": lambda: node.store.surviving_keys(*decode_request(key, _KeyRange), KEYS_LISTED),
+            "compact": lambda: node.compaction.order(key),
+            "compact_state": node.compaction.state,
             SNAPSHOT: lambda: self._snapshots.order(key),
             SNAPSHOT_READ: lambda: self._snapshots.read(key),
             RESTORE: lambda: self._restore.order(key),
