@@ -133,6 +133,24 @@ async def test_references_are_found_by_vector_search(client: DHTClient) -> None:
             await memories.nearest("near", vector)  # type: ignore[arg-type]
 
 
+async def test_refused_calls_do_not_fix_the_dimensions(client: DHTClient) -> None:
+    memories, ref = MemoryIndex(client), {"memory_type": "unset", "key": "k"}
+    for call in (
+        memories.put(ref, vector=[float("nan"), 0, 1]),
+        memories.put(ref, vector=[1, 0, 1], ttl_seconds=-1),
+        memories.nearest("unset", [float("nan"), 0, 1]),
+        memories.nearest("unset", [1, 0, 1], limit=0),
+    ):
+        with pytest.raises(InvalidRequest):
+            await call
+    assert not await client.scan("vectors:mem-by:unset")
+    racing = [MemoryIndex(client).put(ref | {"key": str(dims)}, vector=[1] * dims) for dims in (1, 2)]
+    results = await asyncio.gather(*racing, return_exceptions=True)
+    (stored,) = [each for each in results if not isinstance(each, InvalidRequest)]
+    assert isinstance(stored, MemoryRef) and await memories.newest("unset") == [stored]
+    assert [found for found, _ in await memories.nearest("unset", [1] * int(stored.key))] == [stored]
+
+
 async def test_wrong_references_change_nothing(client: DHTClient) -> None:
     memories = MemoryIndex(client)
     wrong: list[tuple[type[Exception], Any]] = [

@@ -8,14 +8,18 @@ from typing import Any
 from unittest.mock import patch
 
 import grpc
+import msgspec
 import pytest
 from certificates import Certificates
 from cluster import Cluster
 from grpc import aio
 from served import Served, failure, serving
 
-from agi.core.dht.errors import AccessDenied
+from agi.core.dht.errors import AccessDenied, StorageCorrupt
+from agi.core.dht.parts.redis_lists import LONG_LIST, MARK, SequenceHead
 from agi.core.dht.proto import dht_pb2 as pb
+from agi.core.dht.protocol.chunked_list import PIECE, Segment
+from agi.core.dht.protocol.roles import Role, RoleOrder, pack
 
 ENTRY = pb.BatchPutRequest.Entry(key="k", value=b"v")
 ITEM = pb.PutItemsRequest.Item(key="k", vector=[1, 0])
@@ -67,6 +71,43 @@ async def test_each_role_may_call_what_it_may_do(role: str, tmp_path: Path) -> N
             else:
                 status, detail = await failure(call(served.stub))
                 assert (status, detail.code) == (grpc.StatusCode.PERMISSION_DENIED, AccessDenied.code), name
+
+
+async def test_a_denied_key_fails_alone(tmp_path: Path) -> None:
+    certificates, keys = Certificates(tmp_path), ["c:no", "c:ok1", "c:no2", "c:ok2"]
+    certificates.make("ann", "partial")
+    async with Cluster(1, certificates=certificates) as cluster:
+        admin, role = await cluster.client(), Role(("c:ok",), ("c:ok",))
+        await admin._core.live().query("n0", "access", pack(RoleOrder("set", "partial", role)))
+        items = await admin.collection("c:", dims=1)
+        await admin.put("c:no", b"secret")
+        async with serving(cluster.node(0), caller=certificates.user("ann")) as served:
+
+            async def results(call: Awaitable[Any]) -> list[Any]:
+                found = (await call).results
+                assert [each.error.code for each in found] == [AccessDenied.code, 0] * 2
+                return [*found]
+
+            await results(
+                served.stub.BatchPut(pb.BatchPutRequest(entries=[{"key": k, "value": k.encode()} for k in keys]))
+            )
+            read = await results(served.stub.BatchGet(pb.BatchGetRequest(keys=keys)))
+            assert [each.record.value for each in read] == [b"", b"c:ok1", b"", b"c:ok2"]
+            new = [{"key": key[2:], "vector": [1], "value": key.encode()} for key in keys]
+            await results(served.stub.PutItems(pb.PutItemsRequest(collection="c:", items=new)))
+            assert [item.value for item in await items.list_items()] == [b"c:ok1", b"c:ok2"]
+            await results(served.stub.BatchDelete(pb.BatchDeleteRequest(keys=keys)))
+        assert await admin.scan("c:") == [("c:no", b"secret")]
+
+
+async def test_a_value_that_cannot_be_reassembled_fails_alone() -> None:
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        await (await cluster.client()).put("good", b"1")
+        cluster.plant(
+            0, "list", MARK + LONG_LIST + msgspec.msgpack.encode(SequenceHead([Segment(1, PIECE, b"\x10")])), at_ms=1000
+        )
+        bad, good = (await served.stub.BatchGet(pb.BatchGetRequest(keys=["list", "good"]))).results
+        assert (bad.error.code, bad.found, good.record.value) == (StorageCorrupt.code, False, b"1")
 
 
 async def test_a_denied_call_is_logged_with_the_address_of_the_caller(tmp_path: Path) -> None:

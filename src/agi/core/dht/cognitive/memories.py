@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 from agi.core.dht.client import Collection, DHTClient
-from agi.core.dht.client.api.search import verify
+from agi.core.dht.client.api.search import checked_k, definition_key, open_collection, verify
 from agi.core.dht.client.api.transactions import Transaction
 from agi.core.dht.cognitive.atomic import transact_with_retries
 from agi.core.dht.cognitive.codec import Proto
@@ -21,7 +21,8 @@ from agi.core.dht.errors import InvalidRequest, InvalidValue, NotFound
 from agi.core.dht.parts.escaping import part
 from agi.core.dht.parts.memories import HEAD_PREFIX, TIME_DIGITS, TIME_MAX, descending, entries, entries_under, labels
 from agi.core.dht.proto.dht_cognitive_pb2 import MemoryRef
-from agi.core.dht.protocol.vectors import Vector, dims_of
+from agi.core.dht.protocol.vectors import Definition, Vector, dims_of, pack_item, vectors_of
+from agi.core.dht.search.definitions import check_current
 from agi.core.dht.search.filters import FlatFilter
 from agi.core.dht.types import SCAN_LIMIT_MAX, whole_number
 
@@ -70,13 +71,22 @@ class MemoryIndex:
         key = _key(made.memory_type, made.key)
         values = dict.fromkeys(entries(made), b"")
         values[key] = made.SerializeToString(deterministic=True)
+        prefix, new = _prefix(made.memory_type), None
         if vector is not None:
-            collection = await self._collection(made.memory_type, vector)
+            try:
+                definition = (await self._collection(prefix)).definition
+            except NotFound:
+                definition = new = _definition(vector)
             fields = {f"{field}={value}": True for field, value in labels(made) if field}
-            name = next(name for name in values if name.startswith(collection.prefix))
-            values[name] = collection.packed(vector, fields=fields)
+            name = next(name for name in values if name.startswith(prefix))
+            values[name] = pack_item(fields, vectors_of(vector, definition.dims), definition.dims, b"")
 
         async def store(tx: Transaction) -> None:
+            if new is not None:  # Part of the transaction, so that a refused reference does not fix the dimensions.
+                if (held := await tx.get(definition_key(prefix))) is None:
+                    tx.put(definition_key(prefix), new.packed)
+                else:
+                    check_current(prefix, held, new)
             await _delete(tx, key)
             for name, value in values.items():
                 tx.put(name, value, ttl_seconds)
@@ -173,7 +183,8 @@ class MemoryIndex:
         """Returns the references that match all given filters and are nearest to `vector`, best first, each with its
         cosine similarity. Raises InvalidRequest if the vector's dimensions differ from the stored ones."""
         given = _filter_labels(session_id, task_type, scenario_id, tag, success)
-        collection = await self._collection(memory_type, vector)
+        limit = checked_k(limit)
+        collection = await self._collection(_prefix(memory_type), vector)
         where = FlatFilter({f"{field}={value}": True for field, value in given.items()})
         hits = {hit.key[TIME_DIGITS + 1 :]: hit for hit in await collection.search(vector, limit, where=where)}
         refs = await self.get_many(memory_type, hits)
@@ -183,15 +194,16 @@ class MemoryIndex:
             if ref is not None and f"{collection.prefix}{hits[key].key}" in entries(ref)
         ]
 
-    async def _collection(self, memory_type: str, vector: Vector) -> Collection:
-        """Returns the vector search collection that holds the embeddings of a memory type."""
-        known = self._collections.get(memory_type)
+    async def _collection(self, prefix: str, vector: Vector | None = None) -> Collection:
+        """Returns the collection of a memory type's embeddings. Without a `vector` to define it by, raises NotFound if
+        there is none."""
+        known = self._collections.get(prefix)
         if known is not None:
             with suppress(NotFound, InvalidRequest):  # It was dropped, so it is opened again.
                 await verify(known)
                 return known
-        prefix = entries_under(checked_id("memory_type", memory_type), "", "")
-        known = self._collections[memory_type] = await self._client.collection(prefix, dims=dims_of(vector))
+        dims = None if vector is None else _definition(vector).dims
+        known = self._collections[prefix] = await open_collection(self._client, prefix, dims, nests=True)
         return known
 
     async def delete(self, memory_type: str, key: str) -> bool:
@@ -205,6 +217,19 @@ class MemoryIndex:
 
         await transact_with_retries(self._client, gone)
         return existed
+
+
+def _prefix(memory_type: str) -> str:
+    """Returns the prefix of the index entries that hold the embeddings of a memory type."""
+    return entries_under(checked_id("memory_type", memory_type), "", "")
+
+
+def _definition(vector: Vector) -> Definition:
+    """Returns the definition of a collection of such vectors. Raises InvalidRequest if the vector is invalid."""
+    definition = Definition(dims_of(vector))
+    definition.check()
+    vectors_of(vector, definition.dims)
+    return definition
 
 
 def _filter_labels(

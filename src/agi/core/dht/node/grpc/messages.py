@@ -86,6 +86,14 @@ class CheckedKeys:
         for index, wire in errors or ():
             self.details[self.places[index]] = self.detail(wire)
 
+    def refuse(self, indexes: Sequence[int], wire: WireError) -> None:
+        """Gives these valid keys an error instead of executing them. It changes `keys` and `values` in place, because
+        the request's message shares them."""
+        self.failed([(index, wire) for index in indexes])
+        for column in (self.keys, self.values, self.places):
+            for index in sorted(indexes, reverse=True):
+                del column[index : index + 1]
+
     def detail(self, wire: WireError) -> pb.ErrorDetail:
         """Returns the protobuf form of an error. Keys with the same error share one object."""
         known = self._known.get(wire)

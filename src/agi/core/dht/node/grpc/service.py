@@ -251,10 +251,15 @@ class Service:
             auditor.write(event, who, caller_address(call.peer()), list(keys()), call.trace)
 
     def _authorize(self, asked: messages.Message, call: ServiceCall) -> None:
-        if call.permissions is not None and refused(call.permissions, asked):
+        """Raises AccessDenied, unless the caller may send the message or some keys of a batch. The batch's other keys
+        then get that error."""
+        if call.permissions is not None and (denials := refused(call.permissions, asked)):
             self._node.deny(caller_address(call.peer()), call.who, asked)
             assert self._node.guard is not None
-            raise self._node.guard.denial(call.who, call.permissions)
+            denial, batch = self._node.guard.denial(call.who, call.permissions), getattr(call, "batch", None)
+            if batch is None or isinstance(denials, bool) or len(denials) == len(batch.keys):
+                raise denial
+            batch.refuse(denials, denial.to_wire())
 
     # --- single keys
 
@@ -324,7 +329,10 @@ class Service:
         for place in range(batch.size):
             detail, record = batch.details.get(place), found.get(place)
             if record is not None and not cut and record.startswith(MANIFESTS, HEADER):
-                record = await reassemble_record(read, call.request.keys[place], record)
+                try:
+                    record = await reassemble_record(read, call.request.keys[place], record)
+                except DHTError as error:
+                    detail = batch.detail(error.to_wire())
             if detail is None and record is not None:
                 cut = cut or (size > 0 and size + len(record) + ENTRY_BYTES > REPLY_BYTES_MAX)
                 if cut:
