@@ -212,6 +212,11 @@ async def manage_queue(caller: Caller) -> None:
     async for job in queue.dead():
         if label(job.body) not in caller.world.jobs_tried:
             caller.world.find("model", f"dead-lettered job {label(job.body)!r} was never added: {job.error}")
+    private = caller.client.queue(f"deleted {label(caller.world.value()).decode()}")
+    await private.add(caller.value(), timeout=caller.timeout)
+    await private.delete()
+    if (await private.status()).waiting and caller.world.strict:  # Otherwise a retry of the addition may arrive late.
+        caller.world.find("model", f"{private.name} has a job after it was deleted")
 
 
 async def drain_queue(caller: Caller, patience_s: float) -> None:

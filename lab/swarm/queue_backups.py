@@ -98,4 +98,3 @@ async def _check_runs(caller: Caller, queue: Queue, jobs: Collection[bytes]) -> 
         if left and not (status.waiting or status.delayed or status.running or (await queue.status()).dead):
             caller.world.find("model", f"{queue.name} lacks {len(left)} of {len(jobs)} jobs: {sorted(left)[:3]}")
             return
-    await queue.delete()

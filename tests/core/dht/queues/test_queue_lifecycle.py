@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from pathlib import Path
 from unittest import mock
 
 import pytest
+from certificates import Certificates
 from cluster import Cluster
 from queue_crashes import in_virtual_time
 from queue_scenarios import fail_next, run_all
 
-from agi.core.dht import DHTClient, InvalidRequest
+from agi.core.dht import AccessDenied, DHTClient, InvalidRequest
 from agi.core.dht.node import queue_stats
 from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.protocol.queues import JobsDue
+from agi.core.dht.protocol.roles import Role, RoleOrder, pack
 from agi.core.dht.queues import admin
 from agi.core.dht.queues.operations import QueueKeys
 
@@ -143,6 +146,28 @@ async def test_delete_removes_all_of_one_queue_and_leaves_its_workers_running(cl
     with pytest.raises(InvalidRequest, match="not a queue"):
         await client.queue("foreign").delete()
     assert await client.get("queue:foreign:head")
+
+
+@pytest.mark.parametrize("user", ["may only write", "names a key that is not a queue"])
+async def test_a_refused_call_leaves_nothing_behind(user: str, tmp_path: Path) -> None:
+    certificates = Certificates(tmp_path)
+    certificates.make("ann", "worker")
+    async with Cluster(1, factor=1, certificates=certificates) as cluster:
+        client, role = await cluster.client(), Role(() if "write" in user else ("queue:",), ("queue:",), ())
+        await client._core.live().query("n0", "access", pack(RoleOrder("set", "worker", role)))
+        await (client.queue("jobs").add(b"job") if "write" in user else client.put("queue:jobs:head", b"foreign"))
+        async with DHTClient.open(cluster.addresses[0], identity=str(tmp_path / "ann.pem")) as ann:
+            queue = ann.queue("jobs")
+            for call in (
+                lambda: queue.add(b"large" * 1000),
+                lambda: queue.add(b"job", key="key"),
+                lambda: queue.add(b"job", delay=1),
+                lambda: queue.take(timeout=0),
+                queue.delete,
+            ):
+                with pytest.raises(AccessDenied if "write" in user else InvalidRequest):
+                    await call()
+                assert await keys(client) == ["queue:jobs:head"]
 
 
 def test_no_queue_has_a_key_of_another() -> None:

@@ -275,6 +275,7 @@ class QueueSteps:
         """For each other worker, its last heartbeat and when this process first saw it."""
         self._outbox_seen: dict[str, float] = {}
         """When this process first saw each outbox entry."""
+        self._has_commanded = False
 
     # --- producers
 
@@ -308,7 +309,11 @@ class QueueSteps:
             else:
                 name = other[:ID_SIZE] + store.new_id()
                 known = await store.replace(record, known, NEW + name, None)
-        await self._add([StoredJob(name, body, key, added_ms=store.wall_ms())], delay_s, name)
+        try:
+            await self._add([StoredJob(name, body, key, added_ms=store.wall_ms())], delay_s, name)
+        except InvalidRequest:  # The head key does not contain a queue.
+            await store.remove(record, NEW + name)
+            raise
         await self._elect(record, known, name)
 
     async def _await_change(self, key: str, value: bytes, seconds: float) -> bytes | None:
@@ -354,6 +359,8 @@ class QueueSteps:
         if 2 * len(jobs) <= INLINE_MEMBERS and 2 * size <= INLINE_BYTES and max(map(len, jobs)) <= INLINE_JOB_BYTES:
             await self.change(AddJobs(name, jobs, look=look))
             return
+        if not self._has_commanded:
+            await self.head()  # A command needs read permission and a valid queue, and its refusal would orphan chunks.
         pieces = {self.store.new_id(): part for part in _parts(jobs, PIECE_JOBS, PIECE_BYTES)}
         await self.store.put({self.keys.piece(piece): encode_chunk(part) for piece, part in pieces.items()})
         runs = [Segment(len(part), PIECE, piece) for piece, part in pieces.items()]
@@ -588,6 +595,7 @@ class QueueSteps:
     async def change(self, command: QueueCommand) -> QueueAnswer:
         """Applies a command to the head record, and schedules the follow-up work that its reply asks for."""
         answer = await self.store.change(self.keys.head, command)
+        self._has_commanded = True
         if answer.wake:
             self.store.later(self.wake(answer.wake))
         if answer.gone and not isinstance(command, IndexRead | PieceStored):

@@ -141,8 +141,7 @@ class QueueWorker:
         """Acquires the lease and starts renewing it. First it requeues the jobs of dead workers, because a short-lived
         process may be the only one that asks."""
         await self._manager.keeper.start(self._lease_s)
-        with _errors_logged():
-            await self.requeue_dead()
+        await self.requeue_dead()  # If the queue cannot be read, this also fails before anything is written.
         self._used_at = self._clock.boottime()
         await self._renew()
         self._kept = self._manager.keeper.register(self._steps.keys.worker(self.name), self._lease_s, self._used_at)
