@@ -85,6 +85,19 @@ CLUSTER = {
         Chart("Memory", "bytes", {"process_resident_memory_bytes{@}": "{{instance}}"}),
         Chart("Records", "none", {"dht_records{@}": "{{instance}}"}, "Includes tombstones."),
     ],
+    "Garbage collection": [
+        Chart("Backlog", "none", {"dht_tombstones{@}": "{{instance}}"},
+              "The deleted and expired keys that the last collection left."),
+        Chart("Removed per second", "ops",
+              {rate("dht_reclaimed_keys"): "plain keys", rate("dht_registers_retired"): "consensus keys",
+               rate("dht_orphaned_parts_deleted"): "orphaned parts"}),
+        Chart("Writes delayed per second", "ops", {rate("dht_reclaim_delayed_writes", "instance"): "{{instance}}"},
+              "A node slows conditional writes while its collection is behind."),
+        Chart("Down peers that block collection", "none", {"dht_reclaim_blocking_peers{@}": "{{instance}}"},
+              "Collection needs every replica of a token range.", across=2),
+        Chart("Overdue background work", "s", {"max by (chore) (dht_chore_overdue_seconds{@})": "{{chore}}"},
+              "A task counts as overdue while it runs, so minutes are normal.", across=2),
+    ],
 }  # fmt: skip
 NODE = {
     "Requests": [

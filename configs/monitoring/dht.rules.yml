@@ -103,6 +103,29 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} last completed anti-entropy repair {{ $value | humanizeDuration }} ago"
           runbook: *runbook
+      - alert: DhtCollectionStopped
+        expr: max by (job) (dht_reclaim_blocking_peers) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "garbage collection has stopped, because a replica is down"
+          runbook: *runbook
+      - alert: DhtGarbageGrows
+        # The backlog follows the load, so it is compared with the peak of a whole day.
+        expr: min_over_time(dht_tombstones[3h]) - max_over_time(dht_tombstones[1d] offset 6h) > 10000
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "deleted and expired keys are piling up on {{ $labels.instance }}"
+          runbook: *runbook
+      - alert: DhtWorkOverdue
+        # DhtCollectionStopped covers a replica that is down.
+        expr: dht_chore_overdue_seconds > 3600 unless on (job, instance) dht_reclaim_blocking_peers > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "background task {{ $labels.chore }} on {{ $labels.instance }} is {{ $value | humanizeDuration }} overdue"
+          runbook: *runbook
       - alert: DhtChangeStuck
         expr: |
           min by (job) (dht_change_under_way) == 1

@@ -27,6 +27,9 @@ tests:
       - {series: 'dht_topology_epoch{job="dht",instance="b"}', values: '4x420'}
       - {series: 'dht_change_under_way{job="dht",instance="a"}', values: '0x420'}
       - {series: 'dht_migration_keys_total{job="dht",instance="a"}', values: '900x420'}
+      - {series: 'dht_tombstones{job="dht",instance="a"}', values: '5000000x420'}
+      - {series: 'dht_reclaim_blocking_peers{job="dht",instance="a"}', values: '0x250 1x20 0x150'}
+      - {series: 'dht_chore_overdue_seconds{job="dht",instance="a",chore="collect"}', values: '0x270 0+60x40 0x110'}
       - {series: 'dht_disk_free_bytes{job="dht",instance="a"}', values: '50x420'}
       - {series: 'dht_disk_bytes{job="dht",instance="a"}', values: '100x420'}
       - {series: 'dht_certificate_end_seconds{job="dht",instance="a",of="node"}', values: '5184000x420'}
@@ -251,3 +254,30 @@ tests:
       - eval_time: 20m
         alertname: DhtSnapshotOld
         exp_alerts: [{exp_labels: {severity: warning, job: dht}, exp_annotations: {summary: the last snapshot was taken 1d 2h 10m 0s ago, runbook: *runbook}}]
+  - name: garbage grows on one node, and returns to its daily peak on another
+    interval: 1h
+    input_series:
+      - {series: 'dht_tombstones{job="dht",instance="a"}', values: '0+5000x10'}
+      - {series: 'dht_tombstones{job="dht",instance="b"}', values: '900000 0+100000x9'}
+    alert_rule_test:
+      - eval_time: 10h
+        alertname: DhtGarbageGrows
+        exp_alerts: [{exp_labels: {severity: warning, job: dht, instance: a}, exp_annotations: {summary: deleted and expired keys are piling up on a, runbook: *runbook}}]
+  - name: a replica is down, and another node's work fails
+    interval: 1m
+    input_series:
+      - {series: 'dht_reclaim_blocking_peers{job="dht",instance="a"}', values: '1x90'}
+      - {series: 'dht_reclaim_blocking_peers{job="dht",instance="b"}', values: '0x90'}
+      - {series: 'dht_chore_overdue_seconds{job="dht",instance="a",chore="rounds"}', values: '0+60x90'}
+      - {series: 'dht_chore_overdue_seconds{job="dht",instance="b",chore="parts"}', values: '0+60x90'}
+    alert_rule_test:
+      - eval_time: 25m
+        alertname: DhtCollectionStopped
+      - eval_time: 35m
+        alertname: DhtCollectionStopped
+        exp_alerts: [{exp_labels: {severity: warning, job: dht}, exp_annotations: {summary: 'garbage collection has stopped, because a replica is down', runbook: *runbook}}]
+      - eval_time: 70m
+        alertname: DhtWorkOverdue
+      - eval_time: 80m
+        alertname: DhtWorkOverdue
+        exp_alerts: [{exp_labels: {severity: warning, job: dht, instance: b, chore: parts}, exp_annotations: {summary: background task parts on b is 1h 20m 0s overdue, runbook: *runbook}}]

@@ -58,7 +58,7 @@ async def _seen(page: str, profile: Path) -> tuple[str, str]:
 async def test_every_view_shows_its_metrics(tmp_path: Path) -> None:
     expected = {
         "overview": ("One node can fail without loss.", "reads per second", "n2"),
-        "replication": ("None in progress.", "pending hints"),
+        "replication": ("None in progress.", "pending hints", "Garbage collection", "normal"),
         "keys": ("list/plan%3A",),
         "list/plan%3A": ("Keys that begin with", "key/plan%3A7"),
         "key/plan%3A7": ("One key and its replicas", "<input", "plan:7 has token", "<pre>"),

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from agi.core.dht.observability.cluster_state import headline, remedies, summarize
+from agi.core.dht.observability.cluster_state import backlog, headline, remedies, summarize
 from agi.core.dht.observability.latencies import quantile
 from agi.core.dht.types import NOWHERE
 
@@ -80,3 +80,21 @@ def test_a_quantile_falls_within_its_bucket(place: int, low: float, high: float)
 def test_local_mode_advice_is_to_serve_the_directory_first() -> None:
     topology = {"members": [_member("a") | {"address": NOWHERE}], "factor": 3, "in_transition": False}
     assert [each["command"] for each in remedies(topology, {"a": _answer()})] == ["agi-dht serve --path FOLDER"]
+
+
+def test_the_backlog_is_reported_only_when_something_is_wrong() -> None:
+    def node(**changes: Any) -> dict[str, Any]:
+        healthy = {"tombstones": 12_345, "stopped_by": [], "slowing_writers": False, "overdue_s": {"collect": 300}}
+        return {"reclaim": healthy | changes}
+
+    older = {"reclaim": {"tombstones": 5}}
+    assert (
+        backlog({"a": node(), "b": older, "c": {"error": "down"}, "d": node(stopped_by=["c"], tombstones=None)}) == []
+    )
+    late = {"rounds": 7200, "parts": 0}
+    troubled = {"a": node(stopped_by=["d"], overdue_s=late), "b": node(slowing_writers=True), "c": node(overdue_s=late)}
+    assert backlog(troubled) == [
+        "garbage collection waits for d, with up to 12,345 deleted and expired keys per node",
+        "b is slowing conditional writes, until its garbage collection has caught up",
+        "c has overdue background work: rounds by 120 min (agi-dht docs operations)",
+    ]

@@ -94,6 +94,7 @@ class NodeStats:
             "hints_for": {target.node: target.hints for target in node.handoff.hints.pending()[:REASONS_MAX]},
             "last_round_s": node.antientropy.round_age_s,
             "change": node.migration.state(),
+            "reclaim": node.reclaimer.state() if topology is not None else {},
             "disk_free_bytes": disk[0],
             "disk_bytes": disk[1],
             "recent": {"seconds": max(0.001, node.clock.monotonic() - since), **_named(passed)},

@@ -23,11 +23,13 @@ Answers = Mapping[str, Mapping[str, Any]]
 """Each node's response to a status or statistics query, by node id. A node that did not respond has {"error": ...}."""
 COPIED_FIELDS = (
     "lag_s", "hints", "hints_for", "last_round_s", "change", "disk_free_bytes", "disk_bytes", "version", "rss_bytes",
-    "keys", "bytes",
+    "keys", "bytes", "reclaim",
 )  # fmt: skip
 """The fields of a node's statistics that are copied unchanged into its row in `agi-dht top` and the console."""
 NOT_CHECKED = "not checked, since repair.interval_ms is 0: whether replicas miss anything at "
 SPREAD = "Some keys have several replicas on one host. To spread them over the hosts:"
+OVERDUE_S = 3600
+"""Background work is reported once it is this late. A healthy run on a large store takes minutes."""
 _NUMBERS = ("no", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine")
 
 
@@ -213,6 +215,7 @@ class ClusterState:
                     yield f"{node['node_id']} sees {peer} as {link['status']}"
                 if not link["connected"] and (line := f"{node['node_id']} to {peer}: {link['error']}") not in reasons:
                     yield line
+        yield from backlog({node["node_id"]: node for node in self.nodes})
         yield from self._local_mode_advice()
         yield from self._open_or_unchecked()
 
@@ -237,6 +240,7 @@ class ClusterState:
         yield from (line for line in self.reasons if not line.startswith(tuple(gone)))
         for node in self.nodes:
             yield from _fast_transports(node)
+        yield from backlog({node["node_id"]: node for node in self.nodes})
         yield from self._host_advice()
         yield from self._local_mode_advice()
         yield from self._open_or_unchecked()
@@ -368,6 +372,24 @@ def damage(states: Answers) -> list[str]:
             first, last, error = (damaged[0][field] for field in ("first", "last", "error"))
             others = f" and {len(damaged) - 1} more ranges" if len(damaged) > 1 else ""
             lines.append(f"{name} has damaged data in tokens {first}-{last}{others}: {error}")
+    return lines
+
+
+def backlog(states: Answers) -> list[str]:
+    """Returns a line for each way in which garbage collection or other background work has fallen behind."""
+    nodes = {name: state["reclaim"] for name, state in sorted(states.items()) if state.get("reclaim")}
+    stopped = [each for each in nodes.values() if each.get("stopped_by")]
+    lines = []
+    if waiting := max((each["tombstones"] or 0 for each in stopped), default=0):
+        down = ", ".join(sorted({name for each in stopped for name in each["stopped_by"]}))
+        lines.append(f"garbage collection waits for {down}, with up to {waiting:,} deleted and expired keys per node")
+    for name, each in nodes.items():
+        if each.get("slowing_writers"):
+            lines.append(f"{name} is slowing conditional writes, until its garbage collection has caught up")
+        late = {chore: late_s for chore, late_s in each.get("overdue_s", {}).items() if late_s >= OVERDUE_S}
+        if late and not each.get("stopped_by"):
+            chores = ", ".join(f"{chore} by {span_text(late_s)}" for chore, late_s in late.items())
+            lines.append(f"{name} has overdue background work: {chores} (agi-dht docs operations)")
     return lines
 
 

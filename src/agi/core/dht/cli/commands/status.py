@@ -47,7 +47,8 @@ def status() -> None:
     A key count marked ~ or "about" is an estimate that includes deleted keys. "hints" counts the writes that the node
     holds for replicas that missed them. "repaired" is the time since the node last completed anti-entropy repair with
     all its peers. "tombstones" counts deleted and expired keys that still use space, and first appears about a minute
-    after startup. "boot" counts the node's starts.
+    after startup. "boot" counts the node's starts. Further lines report garbage collection that has stopped or is
+    behind, and background work that is an hour overdue.
 
     --json prints {"ready", "cluster", "epoch", "failures_tolerated": negative if some keys have no quorum now, null
     before the cluster has formed, "host_failures_tolerated", "missing": [reasons for under-replication], "unchecked":
@@ -61,8 +62,9 @@ def status() -> None:
     hints that it has not been notified of}, "repair": {"last_round_s", "unknown_ranges", "pending_keys", "checked",
     "not_compared": [node ids], "progress": {"peer", "done": 0 to 1, "keys", "left_s"} during a long repair, or null},
     "change": {"note", "ready", "arcs", "arcs_done", "keys", "bytes", "left_s"}, "reclaim":
-    {"floor_age_s", "tombstones", "oldest_tombstone_s": both null before the first count, "reclaimed"}, "peers": {node
-    id: {"connected", "status", "error"}}}]}. A peer's status is ALIVE, SUSPECT, DEAD or LEFT.
+    {"floor_age_s", "tombstones", "oldest_tombstone_s": both null before the first count, "reclaimed", "retired",
+    "stopped_by": [down nodes that block garbage collection], "slowing_writers", "overdue_s": {background task: how late
+    it is}}, "peers": {node id: {"connected", "status", "error"}}}]}. A peer's status is ALIVE, SUSPECT, DEAD or LEFT.
 
     Examples:
 

@@ -134,11 +134,31 @@ const REPLICAS = [
     ? html`<progress max=${row.change.arcs || 1} value=${row.change.arcs_done} aria-label="token ranges received" /> ${row.change.arcs_done} of ${row.change.arcs}` : "-"],
 ];
 
+/** The background task that is furthest behind, as [name, seconds]. A minute is normal. */
+const latest = (row) => Object.entries(row.reclaim?.overdue_s ?? {}).reduce((a, b) => (b[1] > a[1] ? b : a), ["", 60]);
+
+function Collection({ row }) {
+  const { stopped_by, slowing_writers } = row.reclaim ?? {};
+  if (stopped_by?.length) return html`<span class="warn">waiting for ${stopped_by.join(", ")}</span>`;
+  if (slowing_writers) return html`<span class="warn">behind, and slowing writers</span>`;
+  return stopped_by ? "normal" : "-";
+}
+
+const GARBAGE = [
+  ["node", (row) => row.node_id],
+  ["collection", (row) => row.reclaim?.stopped_by?.length, (row) => html`<${Collection} row=${row} />`, "wrap"],
+  ["backlog", (row) => row.reclaim?.tombstones, (row) => number(row.reclaim?.tombstones), "n"],
+  ["collected up to", (row) => row.reclaim?.floor_age_s, (row) => (row.reclaim?.floor_age_s ? `${span(row.reclaim.floor_age_s)} ago` : "-"), "n"],
+  ["overdue work", (row) => latest(row)[1], (row) => (latest(row)[0] ? `${latest(row)[0]}, by ${span(latest(row)[1])}` : row.reclaim?.overdue_s ? "none" : "-")],
+];
+
 function Replication({ state }) {
   return html`<section><h2>Membership change</h2>
       <p>${state.in_transition ? `In progress: ${state.note}` : "None in progress."}</p></section>
     <section><h2>Replicas</h2><${Table} sorts caption="Lag is the age of the oldest write that the node knows a replica has missed."
-      columns=${REPLICAS} rows=${state.nodes} name=${(row) => row.node_id} /></section>`;
+      columns=${REPLICAS} rows=${state.nodes} name=${(row) => row.node_id} /></section>
+    <section><h2>Garbage collection</h2><${Table} sorts caption="The backlog counts the deleted and expired keys that the last collection left."
+      columns=${GARBAGE} rows=${state.nodes} name=${(row) => row.node_id} /></section>`;
 }
 
 /** The distinct states among a key's reachable replicas, and the number of unreachable ones. */
