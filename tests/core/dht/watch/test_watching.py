@@ -513,3 +513,25 @@ def test_threads_have_plain_iterators_and_mappings(nodes: ThreadedCluster) -> No
 async def test_a_client_that_is_not_connected_says_so() -> None:
     with pytest.raises(ClientClosed, match="not connected"):
         await DHTClient().watch("k").next()
+
+
+@pytest.mark.parametrize("nodes", [1, 3, 5])
+async def test_the_snapshot_does_not_send_dead_keys(nodes: int) -> None:
+    async with Cluster(nodes) as cluster:
+        client = await cluster.client(timeout=20)
+        dead = [f"k:{i:03}" for i in range(300)]
+        await client.delete_many([f"{key}a" for key in dead], consistency="all")
+        await client.put_many({f"{key}b": b"1" for key in dead}, ttl_seconds=1, consistency="all")
+        await asyncio.gather(*(client.incr(f"{key}c", ttl_seconds=1) for key in dead))
+        await client.put("k:150", b"live")
+        cluster.pass_time(120_000)
+        async with client.copy("k:") as copy:  # This one has the counters expired by consensus.
+            assert dict(copy) == {"k:150": b"live"}
+        sent: list[bytes] = []
+        cluster.rule(lambda src, dst, m: sent.extend(m.keys) if isinstance(m, Changes) else None)
+        async with (await cluster.client(timeout=20)).copy("k:") as copy:
+            assert dict(copy) == {"k:150": b"live"} and set(sent) == {b"k:150"}
+            await client.put("k:200a", b"back")
+            await client.delete("k:150")
+            await copy.catch_up()
+            assert dict(copy) == {"k:200a": b"back"}

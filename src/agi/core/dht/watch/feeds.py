@@ -186,7 +186,7 @@ class Feeds:
         *,
         epoch: Callable[[], int],
         is_prompt: Callable[[bytes], bool],
-        live_page: Callable[[bytes, bytes, int, int, int], LivePage] | None = None,
+        live_page: Callable[[bytes, bytes, int, int, int], LivePage],
     ) -> None:
         self.pace = FeedPace()
         self.rounds = 0
@@ -352,7 +352,7 @@ class Feeds:
         # These are merged, but a scan does not see them yet.
         feed.dirty.update(dict.fromkeys(key for key in self._replica.unsettled() if start <= key < end))
         limit, done = self.pace.batch_keys, partial(self._send_page, feed, start, end)
-        if feed.living and self._live_page is not None:
+        if feed.living:
             await self._live_page(start, end, limit, BATCH_BYTES, self._replica.shrunk_ms()).scan(done)
         else:
             await self._replica.scan(start, end, limit, BATCH_BYTES, done)
