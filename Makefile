@@ -32,7 +32,7 @@ STORAGE ?= memory,rocksdb
 , := ,
 list = $(subst $() ,$(,),$(strip $(subst $(,), ,$1)))
 
-.PHONY: run clean test test-quick test-oldest test-pythons test-macos test-frameworks test-redis test-redis-backlog bench-redis test-containers test-rdma test-wheels test-windows check format sim sim-coverage sim-mutants sim-scale soak chaos fuzz bench bench-consensus bench-tls bench-growth bench-load \
+.PHONY: run clean test test-quick test-oldest test-pythons test-macos test-frameworks test-redis test-redis-backlog bench-redis test-containers test-rdma test-wheels test-windows check format sim sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-tls bench-growth bench-load \
   bench-local bench-overload bench-peers bench-search bench-services bench-watch profile proto lock system-packages help
 
 help:  ## show this list
@@ -119,6 +119,13 @@ sim: $(STAMP)  ## the cluster simulation: SEEDS=n [FIRST=k] [SWARM=1], or one se
 soak: $(STAMP)  ## the swarm's calls on real nodes, also through the blocking client and the Redis port: NODES=3 (0 for local mode), SECONDS=120, KEYS, SEED, FOLDER
 	@$(BIN)/python -m lab.soak $(if $(NODES),--nodes $(NODES)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(KEYS),--keys $(KEYS)) \
 	  $(if $(SEED),--seed $(SEED)) $(if $(FOLDER),--folder $(FOLDER))
+
+aging: $(STAMP)  ## check that nothing grows under steady load: PROFILE=cluster or script, NODES, HOURS, FEATURES, SEED; or PROFILE=real, NODES, MINUTES, LOAD, SET
+	@status=0; for profile in $(or $(PROFILE),script cluster); do \
+	  $(BIN)/python -m lab.aging $$profile $(if $(NODES),--nodes $(NODES)) $(if $(HOURS),--hours $(HOURS)) $(if $(SEED),--seed $(SEED)) \
+	    $(if $(FEATURES),--features $(subst $(,), ,$(FEATURES))) $(if $(MINUTES),--minutes $(MINUTES)) $(if $(LOAD),--load $(LOAD)) \
+	    $(addprefix --set ,$(SET)) || status=1; \
+	done; exit $$status
 
 chaos: $(STAMP) system-packages  ## fault injection on real nodes, with history checking: NODES=3,5, CHAOS_SECONDS=180, SEED=k, REPORT=folder
 	@$(BIN)/python -m lab.chaos --seconds $(or $(CHAOS_SECONDS),180) $(if $(NODES),--nodes $(call list,$(NODES))) \

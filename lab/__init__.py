@@ -12,6 +12,7 @@
   histories
 
 `make soak` runs soak/, which makes the swarm's calls on real processes.
+`make aging` runs aging/, which checks that nothing grows under steady load.
 `make chaos` runs chaos/, which injects real faults into real processes (docs/chaos.md).
 
 `make sim-scale` runs lab/scale.py, which measures failure detection and the ring with thousands of members

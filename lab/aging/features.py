@@ -1,0 +1,211 @@
+"""The load of the aging test: one function for each feature, which uses it under new names in every generation.
+
+A function deletes what it creates, as a careful application would, or gives it a TTL. Whatever else remains is the
+store's own garbage. A test fails for a public call that no function makes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from agi.core.dht import DHTClient
+from agi.core.dht.client import NewItem, Transaction
+from agi.core.dht.cognitive import AgentStates, MemoryIndex, PlanCache, ServiceDirectory, Sessions, SkillRegistry
+
+Feature = Callable[[DHTClient, int], Awaitable[None]]
+FEATURES: dict[str, Feature] = {}
+"""Each takes a client and the number of the generation."""
+SLOW = {"orphans": 12, "fences": 24, "queue_names": 24, "deleted_queues": 24}
+"""The features whose garbage is kept by design, and for how many hours. They cannot level off in a run of less than
+four times that, so they then stop after its first quarter."""
+KEYS = 10
+TTL_S = 60
+WAIT_S = 30
+
+
+def feature(function: Feature) -> Feature:
+    FEATURES[function.__name__] = function
+    return function
+
+
+@feature
+async def plain(client: DHTClient, n: int) -> None:
+    keys = [f"plain:{n}:{i}" for i in range(KEYS)]
+    await client.put_many({f"cached:{n}:{i}": bytes(100) for i in range(KEYS)}, ttl_seconds=TTL_S)
+    await client.put_many(dict.fromkeys(keys, bytes(100)))
+    await client.get_many(keys)
+    await client.scan("plain:")
+    await client.delete_many(keys[::2])
+    await client.delete_prefix(f"plain:{n}:")
+
+
+@feature
+async def counters(client: DHTClient, n: int) -> None:
+    await asyncio.gather(*(client.incr(f"rate:{n}:{i}", ttl_seconds=TTL_S) for i in range(5 * KEYS)))
+
+
+@feature
+async def conditional(client: DHTClient, n: int) -> None:
+    await client.delete(f"claim:{n}", if_version=await client.put(f"claim:{n}", b"x", if_absent=True))
+    await client.update(f"state:{n}", lambda _: b"1")
+    await client.compare_and_set(f"state:{n}", b"1", b"2")
+    await client.touch(f"state:{n}", TTL_S)
+    await client.touch(f"absent:{n}", TTL_S)
+
+
+@feature
+async def locks(client: DHTClient, n: int) -> None:
+    async with client.lock(f"order-{n}"):
+        await client.try_lock(f"order-{n}")
+        await client.lock_status(f"order-{n}")
+
+
+@feature
+async def fences(client: DHTClient, n: int) -> None:
+    async with client.lock("leader") as lock:
+        await client.put(f"fenced:{n}", b"x", fence=lock)
+        await client.delete(f"fenced:{n}", fence=lock)
+
+
+@feature
+async def transactions(client: DHTClient, n: int) -> None:
+    keys = [f"tx:{n}:{i}" for i in range(3)]
+
+    async def create(tx: Transaction) -> None:
+        await tx.get(f"tx:{n}:absent")
+        for key in keys:
+            tx.put(key, b"x")
+
+    async def remove(tx: Transaction) -> None:
+        for key in await tx.get_many(keys):
+            tx.delete(key)
+
+    await client.transact(create)
+    await client.transact(remove)
+
+
+@feature
+async def jobs(client: DHTClient, n: int) -> None:
+    queue = client.queue("work")
+
+    async def add(tx: Transaction) -> None:
+        await queue.add(b"in a transaction", tx=tx)
+
+    await queue.add(b"keyed", key=f"k{n}")
+    await queue.add_many([bytes(2000)] * 10)  # They fill a chunk.
+    await queue.add(b"delayed", delay=0.01)
+    await client.transact(add)
+    await queue.work(lambda _: asyncio.sleep(0), idle=0.1)
+    await queue.join(timeout=WAIT_S)
+
+
+@feature
+async def failed_jobs(client: DHTClient, n: int) -> None:
+    queue = client.queue("failing", tries=1)
+    await queue.add(b"x")
+    for after in (queue.retry_dead, queue.drop_dead):
+        job = await queue.take(timeout=WAIT_S)
+        assert job is not None
+        await job.fail("on purpose")
+        await after()
+
+
+@feature
+async def queue_names(client: DHTClient, n: int) -> None:
+    queue = client.queue(f"run-{n}")
+    await queue.add(b"x")
+    job = await queue.take(timeout=WAIT_S)
+    assert job is not None
+    await job.done()
+
+
+@feature
+async def deleted_queues(client: DHTClient, n: int) -> None:
+    queue = client.queue(f"deleted-{n}")
+
+    async def finish(tx: Transaction) -> None:
+        assert job is not None
+        await job.done(tx=tx)
+
+    await queue.add_many([bytes(2000)] * 10)
+    await queue.add(b"delayed", delay=3600)
+    job = await queue.take(timeout=WAIT_S)
+    await client.transact(finish)
+    await queue.delete()
+
+
+@feature
+async def large_values(client: DHTClient, n: int) -> None:
+    if n % 4 == 1:
+        await client.put_large(f"big:{n}", bytes(1_100_000))
+        await client.get_large(f"big:{n}")
+        await client.delete_large(f"big:{n}")
+
+
+@feature
+async def orphans(client: DHTClient, n: int) -> None:
+    if n % 4 == 1:
+        await client.put_large(f"orphaned:{n}", bytes(1_100_000))
+        await client.delete(f"orphaned:{n}")  # This leaves the chunks to the nodes.
+
+
+@feature
+async def collections(client: DHTClient, n: int) -> None:
+    items = await client.collection("items:", dims=2)
+    await items.put(f"{n}a", [1.0, n], fields={"at": n, "run": f"run {n}"})
+    await items.put_many({f"{n}{name}": NewItem([1.0, n], b"", {"run": f"run {n}"}) for name in "bc"})
+    await items.search([1.0, 1.0], where={"run": f"run {n}"})
+    await items.update_fields(f"{n}a", {"seen": True})
+    await items.delete(f"{n}a")
+    await items.delete_many([f"{n}b"])
+    await items.delete_where({"run": f"run {n}"})
+
+
+@feature
+async def collection_names(client: DHTClient, n: int) -> None:
+    items = await client.collection(f"scratch{n}:", dims=2)
+    await items.put("a", [1.0, n])
+    await items.search([1.0, 1.0])
+    await client.drop_collection(f"scratch{n}:")
+
+
+@feature
+async def watches(client: DHTClient, n: int) -> None:
+    prefix = f"seen:{n}:"
+    async with client.copy(prefix) as copy, client.watch(prefix) as watch, client.cache(prefix) as cache:
+        await cache.get(f"{prefix}1")
+        await client.put(f"{prefix}1", b"x", ttl_seconds=TTL_S)
+        await watch.next(WAIT_S)
+        await copy.catch_up(WAIT_S)
+
+
+@feature
+async def sessions(client: DHTClient, n: int) -> None:
+    store = Sessions(client)
+    await store.create(f"s{n}")
+    await store.append(f"s{n}", [{"turn_id": f"t{i}", "text": "hello"} for i in range(70)])
+    await store.update(f"s{n}", lambda session: session.data.update({"step": 1}))
+    await store.end(f"s{n}")
+
+
+@feature
+async def agents(client: DHTClient, n: int) -> None:
+    states, plans, memories = AgentStates(client), PlanCache(client), MemoryIndex(client)
+    await states.put({"agent_id": f"a{n}"})
+    await states.update(f"a{n}", lambda state: state.data.update({"step": 1}))
+    await states.delete(f"a{n}")
+    plan = await plans.get_or_make({"task": n}, lambda: {"goal_text": f"goal {n}"})
+    await plans.delete(plan.plan_id)
+    await memories.put({"memory_type": "episode", "key": f"e{n}", "session_id": f"s{n}"}, vector=[1.0, n])
+    await memories.delete("episode", f"e{n}")
+    async with ServiceDirectory(client).announce(f"service{n}", "host", 1):
+        await ServiceDirectory(client).lookup()
+
+
+@feature
+async def skills(client: DHTClient, n: int) -> None:
+    registry = SkillRegistry(client)
+    await registry.register({"skill_id": "grasp", "name": "Grasp"})  # Each version is kept, as documented.
+    await registry.record("grasp", success=True)
+    await registry.retire("grasp")
