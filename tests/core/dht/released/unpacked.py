@@ -1,5 +1,5 @@
 """Unpacks the files that stand for released versions: the sources of all, `packages.tar.xz`, and the data of each,
-`VERSION/data.tar.xz`, `VERSION/programs.tar.xz` and `VERSION/features.tar.xz`."""
+`VERSION/data.tar.xz`, `VERSION/programs.tar.xz`, `VERSION/features.tar.xz` and `VERSION/backup.tar.xz`."""
 
 from __future__ import annotations
 
@@ -32,6 +32,12 @@ def programs(version: str, folder: Path) -> Path:
 def features(version: str, folder: Path) -> Path:
     """Unpacks a version's output of `write_features.py` into this directory, and returns it."""
     _unpack(HERE / version / "features.tar.xz", folder)
+    return folder
+
+
+def backup(version: str, folder: Path) -> Path:
+    """Unpacks a version's output of `write_backup.py` into this directory, and returns it."""
+    _unpack(HERE / version / "backup.tar.xz", folder)
     return folder
 
 

@@ -1,0 +1,45 @@
+"""A backup that version 0.8.0 took restores whole, and can be continued."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import time
+
+from cluster import Cluster
+from released.unpacked import backup
+from released.write_backup import contents
+from released.write_features import MEMBERS
+
+from agi.core.dht.backup.directory import BackupDirectory
+from agi.core.dht.cli.app import main
+from agi.core.dht.ring import token_bytes
+from agi.core.dht.storage.rocksdb.store import RocksStore
+
+
+async def command(*words):
+    assert await asyncio.to_thread(main, [str(word) for word in words]) == 0
+
+
+async def test_it_restores_into_a_directory_and_into_a_cluster(tmp_path):
+    folder = backup("0.8.0", tmp_path) / "backup"
+    expected = json.loads((tmp_path / "expected.json").read_text())
+    assert len(expected["keys"]) > 290
+
+    async def check(client):
+        assert await contents(client, time.time() * 1000) == expected["keys"]
+        assert await client.get_large("large") == b"large" * 3_000_000
+        assert await client.incr("counter") == 43
+        assert (await client.queue("jobs").status()).waiting == MEMBERS + 2
+
+    await command("verify-backup", folder)
+    async with Cluster(2, loopback=True) as cluster:
+        await command("restore", folder, "--connect", cluster.addresses[0])
+        await check(await cluster.client(timeout=30))
+    await command("restore", folder, "--into", tmp_path / "state")
+    async with Cluster(1, store=lambda _: RocksStore(tmp_path / "state", token_bytes("xxh3"))) as alone:
+        await check(client := await alone.client(timeout=30))
+        name = (await client.snapshot(folder, max_pause=5))["name"]
+    with contextlib.closing(BackupDirectory(folder).open()) as directory:
+        assert [each.info.name for each in directory.survey()[0]][1:] == [expected["latest"], name]
