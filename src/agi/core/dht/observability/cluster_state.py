@@ -278,6 +278,10 @@ class ClusterState:
     def _open_or_unchecked(self) -> Iterator[str]:
         if exposed := [node["node_id"] for node in self.nodes if node.get("security", {}).get("exposed")]:
             yield f"open to anyone who can reach their ports: {', '.join(exposed)} (agi-dht docs security)"
+        for name in sorted(
+            {name for node in self.nodes for name in node.get("sealed", {}).get("plaintext_snapshots", ())}
+        ):
+            yield f"snapshot {name} still has plaintext: agi-dht snapshot --delete {name}"
         if self.unchecked:
             yield NOT_CHECKED + ", ".join(self.unchecked)
 
