@@ -83,6 +83,9 @@ GROUPS = {
         "config": CommandEntry("cli.commands.config", "Validate and show a node's settings."),
         "wait-healthy": CommandEntry("cli.commands.membership", "Wait until the cluster is fully replicated."),
         "repair": CommandEntry("cli.commands.repair", "Run anti-entropy repair on all replicas now."),
+        "compact": CommandEntry(
+            "cli.commands.compact", "Do all background work now, and free the space of deleted keys."
+        ),
         "plan": CommandEntry("cli.commands.membership", "Preview the data movement for adding a node."),
         "leave": CommandEntry("cli.commands.membership", "Decommission a running node."),
         "remove": CommandEntry("cli.commands.membership", "Remove a dead node from the cluster."),

@@ -1,0 +1,141 @@
+"""`agi-dht compact`: does all background work now, and frees the space of deleted and expired keys."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import asdict, dataclass
+from typing import Any
+
+import click
+
+from agi.core.dht.cli import output
+from agi.core.dht.cli.connection import cluster_options, connected
+from agi.core.dht.client.api.base import core_of
+from agi.core.dht.client.core.base import ClientCore
+from agi.core.dht.client.core.session import ClientSession
+from agi.core.dht.client.sync.bridge import runner_of, unwrap
+from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, Overloaded
+
+STEPS = {
+    "chores": "checking queues, expired values and orphaned parts",
+    "round": "comparing replicas",
+    "scan": "removing deleted and expired keys",
+    "files": "rewriting files",
+}
+"""The steps of node/compaction.py, in order."""
+POLL_S, PROGRESS_S = 0.1, 2.0
+"""The interval between polls, and the minimum interval between progress lines."""
+POLL_FAILURES_MAX = 20
+"""The command gives up on a node after this many consecutive failed polls."""
+
+
+@dataclass(slots=True)
+class _Row:
+    """A node's result. `error` is its first."""
+
+    node_id: str
+    error: str | None = None
+    removed: int = 0
+    keys: int = 0
+    bytes_before: int = 0
+    bytes_after: int = 0
+
+
+@click.command()
+@cluster_options()
+def compact() -> None:
+    """Do all background work now, and free the space of deleted keys.
+
+    Nodes do this work by themselves, so the command is needed only to get space back at once. Each node recovers the
+    jobs of dead workers, removes the keys that were deleted or had expired when the command began, and rewrites its
+    files. An orphaned part is still kept for `expiry.parts_interval_ms`, and a fenced key's tombstone for a day.
+    Requests are served meanwhile, but more slowly. Exit code 26: some work was not done, for example because a node is
+    down.
+
+    --json prints {"complete", "seconds", "freed_bytes", "nodes": [{"node_id", "error", "removed", "keys",
+    "bytes_before", "bytes_after"}]}.
+
+    Examples:
+
+        agi-dht compact
+
+        agi-dht compact --connect ./data
+    """
+    began = time.monotonic()
+    with connected() as client:
+        rows = runner_of(client)(_compact(core_of(unwrap(client))))
+    seconds = time.monotonic() - began
+    freed = sum(max(0, row.bytes_before - row.bytes_after) for row in rows)
+    complete = all(row.error is None for row in rows)
+    if output.as_json():
+        nodes = [asdict(row) for row in rows]
+        output.document({"complete": complete, "seconds": round(seconds, 3), "freed_bytes": freed, "nodes": nodes})
+    else:
+        size = output.size_text
+        cells = [(r.node_id, str(r.removed), str(r.keys), size(r.bytes_before), size(r.bytes_after)) for r in rows]
+        output.table(("node", "removed", "keys", "before", "after"), cells)
+        for row in rows:
+            if row.error is not None:
+                output.line(f"{row.node_id}: {row.error}")
+        output.line(f"{size(freed)} freed in {seconds:.1f} s")
+    if not complete:
+        raise click.exceptions.Exit(BatchError.exit_code)
+
+
+async def _compact(core: ClientCore) -> list[_Row]:
+    return await _Run(core.live()).all_steps()
+
+
+class _Run:
+    """Takes all nodes through the steps together, and prints their progress on stderr."""
+
+    def __init__(self, session: ClientSession) -> None:
+        self._session = session
+        self._rows = [_Row(name) for name in sorted(session.cluster.nodes)]
+        self._removed_before: dict[str, int] = {}
+        self._show_at: dict[str, float] = {}
+
+    async def all_steps(self) -> list[_Row]:
+        reached = self._rows
+        for step in ("", *STEPS):
+            answered = await asyncio.gather(*(self._try_step(row, step) for row in reached))
+            reached = [row for row, did in zip(reached, answered, strict=True) if did]
+        return self._rows
+
+    async def _try_step(self, row: _Row, step: str) -> bool:
+        """Runs a step at a node, or only measures the node if `step` is empty. Returns whether it still answers."""
+        try:
+            if step:
+                await self._step(row, step)
+            else:
+                state = await self._session.query(row.node_id, "compact_state")
+                row.bytes_before, self._removed_before[row.node_id] = state["bytes"], state["removed"]
+                self._note(row, state)
+        except DHTError as error:
+            is_older = isinstance(error, InvalidRequest) and "unknown query" in error.message
+            row.error = row.error or ("its version cannot compact: upgrade the node" if is_older else str(error))
+            return False
+        return True
+
+    async def _step(self, row: _Row, step: str) -> None:
+        name, failures = row.node_id, 0
+        state = await self._session.query(name, "compact", step.encode())
+        while state["running"] and state["step"] == step:
+            if time.monotonic() >= self._show_at.setdefault(name, time.monotonic() + PROGRESS_S):
+                del self._show_at[name]
+                output.note(f"{name}: {STEPS[step]}; {output.keys_text(row.removed)} removed so far")
+            await asyncio.sleep(POLL_S)
+            try:
+                state, failures = await self._session.query(name, "compact_state"), 0
+            except DHTError:
+                if (failures := failures + 1) >= POLL_FAILURES_MAX:
+                    raise
+            self._note(row, state)
+        if state["step"] != step:
+            raise Overloaded("the node has restarted, or another compaction is running")
+        row.error = row.error or state["error"] or None
+
+    def _note(self, row: _Row, state: dict[str, Any]) -> None:
+        row.keys, row.bytes_after = state["keys"], state["bytes"]
+        row.removed = max(row.removed, state["removed"] - self._removed_before[row.node_id])
