@@ -26,11 +26,12 @@ def test_a_directory_shrinks_to_its_live_data(run_cli: Any, tmp_path: Path, monk
         client.delete_many([key for key in values if key not in ("k0", "k100")])
         for n in range(20):
             client.incr(f"rate:{n}", ttl_seconds=0.01)
+    before = size_of(folder)
     told = run_cli("compact", "--connect", str(folder), "--json")
     assert told.code == 0 and "comparing replicas; 0 keys removed so far" in told.err
     [node] = told.json["nodes"]
     assert (node["error"], node["removed"], node["keys"]) == (None, 1518, 2)
-    assert told.json["complete"] and told.json["freed_bytes"] > 5_000_000
+    assert told.json["complete"] and told.json["freed_bytes"] == pytest.approx(before - size_of(folder), rel=0.05)
     assert node["bytes_after"] < 300_000 and size_of(folder) < 300_000
     with SyncDHTClient.open(str(folder)) as client:
         assert (client.get("k0"), client.get("k100")) == (values["k0"], values["k100"])

@@ -1,0 +1,100 @@
+"""Garbage collection keeps up with the writers, and slows them down if it must."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from cluster import Cluster, until
+
+from agi.core.dht.protocol import collection_pacer
+from agi.core.dht.protocol.collection_pacer import GROWTH_LEAST, CollectionPacer
+
+SETTINGS = {"dht.reclaim.interval_ms": 3_600_000, "dht.reclaim.lag_ms": 0}
+
+
+@pytest.mark.parametrize("live", [0, 5_000_000])
+@pytest.mark.parametrize("offered", [1000, 20_000, 200_000])
+def test_the_store_levels_off_at_any_load(live: int, offered: int) -> None:
+    """A model in steps of a second. A cycle reads 50,000 records a second, then removes 5,000 a second."""
+    pacer, sizes = CollectionPacer(), list[int]()
+    written = removed = to_read = to_remove = 0
+    for now in range(20_000):
+        pacer.observe(live + written - removed, removed, written)
+        if not pacer.active and (pacer.is_due or now - pacer.began > 600):
+            pacer.begin(now)
+            to_read, to_remove = live + written - removed, written - removed
+        if to_read > 0:
+            to_read -= 50_000
+        else:
+            removed, to_remove = removed + min(to_remove, 5000), max(0, to_remove - 5000)
+        pacer.active = to_read > 0 or to_remove > 0
+        written += collection_pacer.SLOWED_KEYS_PER_S if pacer.is_behind else offered
+        assert offered > 1000 or not pacer.is_behind
+        sizes.append(written - removed)
+    assert max(sizes) < 4 * (max(live, GROWTH_LEAST) + 2 * offered)  # The model reacts up to two steps late.
+    assert written > 20_000 * min(offered, 3000) * 0.9
+
+
+def test_overwrites_and_plain_inserts_are_not_growth() -> None:
+    for records, flagged in ((0, 10**7), (10**7, 0)):
+        pacer = CollectionPacer()
+        pacer.active = True
+        pacer.observe(0, 0, 0)
+        pacer.observe(records, 0, flagged)
+        assert not (pacer.is_due or pacer.is_behind)
+
+
+async def test_growth_brings_a_round_forward_that_collects_everything(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agi.core.dht.repair.reclaim.RETIRE_MAX", 20)
+    async with Cluster(3, settings=SETTINGS) as cluster:
+        client, leader = await cluster.client(), cluster.node(0)
+        await until(lambda: not any(node.antientropy.keeper.unknown for node in cluster.living()))
+        await asyncio.gather(*(client.incr(f"rate:{n}", ttl_seconds=0.001) for n in range(300)))
+        await asyncio.sleep(0.02)
+        monkeypatch.setattr(collection_pacer, "GROWTH_LEAST", 100)
+        await leader.antientropy.keeper.fold()
+        await leader.reclaimer._pace()
+        await until(lambda: all(node.reclaimer.retired == 300 for node in cluster.living()))
+        assert [(await store.count()).records for store in cluster.stores] == [0] * 3
+        assert leader.reclaimer.rounds == 1
+
+
+async def test_writers_wait_while_collection_is_behind_but_locks_do_not(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(collection_pacer, "GROWTH_LEAST", 100)
+    monkeypatch.setattr(collection_pacer, "SLOWED_KEYS_PER_S", 1)
+    async with Cluster(1, factor=1, settings=SETTINGS) as cluster:
+        client, node, go_on = await cluster.client(), cluster.node(0), asyncio.Event()
+        reclaimer, retire = node.reclaimer, node.acceptor.retire
+
+        async def stuck(keys: list[bytes], ballots: list[bytes], version: int) -> list[int]:
+            await go_on.wait()
+            return await retire(keys, ballots, version)
+
+        monkeypatch.setattr(node.acceptor, "retire", stuck)
+        await client.incr("old", ttl_seconds=0.001)
+        await asyncio.sleep(0.02)
+        node.chores.wake("rounds")
+        await until(lambda: reclaimer.rounds)
+        await asyncio.gather(*(client.incr(f"rate:{n}", ttl_seconds=60) for n in range(300)))
+        await node.antientropy.keeper.fold()
+        await until(lambda: reclaimer.state()["slowing_writers"])
+        writing = asyncio.ensure_future(client.incr("new", ttl_seconds=60))
+        await until(lambda: reclaimer.pacer.delayed)
+        async with client.lock("job"):
+            assert await client.get("rate:0", consistency="LINEARIZABLE") is not None
+        assert reclaimer.pacer.delayed == 1
+        assert await writing == 1
+        go_on.set()
+        await until(lambda: not reclaimer.state()["slowing_writers"])
+
+
+async def test_status_names_the_replica_that_stops_collection() -> None:
+    async with Cluster(3, settings=SETTINGS) as cluster:
+        leader = cluster.node(0)
+        await cluster.down(2)
+        leader.chores.wake("rounds")
+        await until(lambda: leader.chores.overdue_s()["rounds"] > 0.05)
+        assert leader.reclaimer.state()["stopped_by"] == ["n2"]
+        await cluster.up(2)
+        await until(lambda: not leader.reclaimer.stopped_by)
