@@ -225,7 +225,9 @@ MUTANTS = (
     ),
     Mutant("sums-unfolded", "T7: a hash includes every write", bugs.sums_unfolded, Profile.CHURN, Turn.MOVE, seed=2),
     Mutant("sums-unbuilt", "T7: only built trees give hashes", bugs.sums_of_unbuilt_trees, Profile.CHURN, Turn.MOVE),
-    Mutant("cleanup-unnoted", "G4: every tombstone is found", bugs.cleanup_unnoted, Profile.CALM, check="reclaimed"),
+    Mutant(
+        "cleanup-unnoted", "G4: every tombstone is found", bugs.cleanup_unnoted, Profile.CALM, seed=9, check="reclaimed"
+    ),
     Mutant(
         "reclaimed-by-time",
         "G1: a tombstone is collected only by agreement",
@@ -248,7 +250,6 @@ MUTANTS = (
         "R8: all replicas retire a register before any deletes it",
         bugs.register_freed_at_once,
         Profile.CONSENSUS,
-        seed=233,
     ),
     Mutant(
         "snapshot-before-epoch",
@@ -304,7 +305,11 @@ MUTANTS = (
         "ballot-reused", "R3: the boot counter is part of a ballot", bugs.ballots_reused, Profile.CONSENSUS, seed=103
     ),
     Mutant(
-        "ballot-shared", "R3: each round of a key has its own ballot", bugs.ballot_shared_by_rounds, Profile.CONSENSUS
+        "ballot-shared",
+        "R3: each round of a key has its own ballot",
+        bugs.ballot_shared_by_rounds,
+        Profile.CONSENSUS,
+        seed=3,
     ),
     Mutant(
         "plain-past-register",
