@@ -348,7 +348,8 @@ def _next(head: QueueHead, command: NextJobs, now_ms: int, answer: QueueAnswer) 
         head.done += claim in command.ends
         if taken.run.level == PIECE:
             pieces.add(taken.run.id)
-    if back := set(command.back):
+    if command.back:
+        back = set(command.back)
         returned = [mine.pop(number) for number in list(mine) if number in back]  # In the order of delivery.
         head.taken = [taken for taken in head.taken if taken.worker != command.worker or taken.number not in back]
         head.again[:0] = [RequeuedJob(taken.run, taken.tries) for taken in returned]
@@ -376,8 +377,7 @@ def _take(head: QueueHead, command: NextJobs, number: int, now_ms: int, answer: 
     """Takes the first waiting job, and records its worker in the same write (Q1)."""
     if len(head.taken) >= IN_FLIGHT_MAX:
         return None
-    allowed = (place for place, job in enumerate(head.again) if not 0 < command.skips <= job.tries)
-    if head.again and (place := next(allowed, None)) is not None:
+    if head.again and (place := _first_allowed(head.again, command.skips)) is not None:
         run, tries = head.again.pop(place)
         taken = InFlightJob(command.worker, number, run, tries, now_ms)
     elif (first := take_first(head.runs)) is not None:
@@ -387,6 +387,10 @@ def _take(head: QueueHead, command: NextJobs, number: int, now_ms: int, answer: 
         return None
     head.taken.append(taken)
     return taken
+
+
+def _first_allowed(again: list[RequeuedJob], skips: int) -> int | None:
+    return next((place for place, job in enumerate(again) if not 0 < skips <= job.tries), None)
 
 
 def _unnamed(head: QueueHead, pieces: set[bytes]) -> list[bytes]:

@@ -89,7 +89,10 @@ class Isolation:
 
     def is_shared(self, owner: object) -> bool:
         """Returns whether another `Queue` object is running jobs in this process."""
-        return any(call.owner is not owner for call in self._live_calls())
+        for call in self._calls[:]:  # noqa: SIM110  # This runs for every job, and a generator is slower.
+            if call.owner is not owner and call.loop.is_running():
+                return True
+        return False
 
     def skips(self) -> int:
         """Returns from how many crashes on the process must leave a job to others, or 0 if it may take any."""
@@ -110,7 +113,7 @@ class Isolation:
         return suspect
 
     def release(self, suspect: Suspect | None) -> None:
-        if suspect in self._suspects:
+        if suspect is not None and suspect in self._suspects:
             self._suspects.remove(suspect)
 
     def halts(self, now: float) -> bool:

@@ -150,8 +150,8 @@ class WorkLoop:
     def _halted(self) -> bool:
         return self.stopping or self._isolation.halts(self._now())
 
-    async def _take(self, timeout: float | None, ended: Delivery | None = None) -> Delivery | None:
-        return await self._consumer.take(timeout, ended, self._halted, self._isolation.skips)
+    def _take(self, timeout: float | None, ended: Delivery | None = None) -> Awaitable[Delivery | None]:
+        return self._consumer.take(timeout, ended, self._halted, self._isolation.skips)
 
     async def _work(self) -> None:
         """Runs jobs one after another. After the idle timeout the task stands by, since more jobs may still come."""

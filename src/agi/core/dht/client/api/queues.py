@@ -21,7 +21,7 @@ from agi.core.dht.client.api.queue_signals import stopped_by_sigterm
 from agi.core.dht.client.api.queue_store import ClientQueueStore
 from agi.core.dht.client.api.queue_work import CHECK_FIRST_S, CHECK_MAX_S, WorkLoop, check_job_function
 from agi.core.dht.client.api.queue_worker import QueueManager
-from agi.core.dht.client.api.transactions import Transaction, after_commit, current_transaction, is_inside
+from agi.core.dht.client.api.transactions import Transaction, after_commit, belongs_to, current_transaction, is_inside
 from agi.core.dht.errors import DHTError, InvalidKey, InvalidRequest, InvalidTTL, JobLost, OutcomeUnknown, TimedOut
 from agi.core.dht.protocol.locks import LEASE_MS_MAX
 from agi.core.dht.protocol.queues import NextJobs
@@ -44,7 +44,7 @@ RELAY_WAIT_S = 1.0
 OVERTIME_S, SILENT_OVERTIME_S = 0.25, 2.0
 """How long after its timeout a call ends if the cluster is unreachable, and if it is merely silent."""
 
-_current_job: ContextVar[Job | None] = ContextVar("the running job", default=None)
+_current_job: ContextVar[tuple[Queue, Delivery] | None] = ContextVar("the running job", default=None)
 
 
 class Job(Unsendable):
@@ -80,7 +80,7 @@ class Job(Unsendable):
         transaction has completed the job.
         """
         core = self._queue._manager.core
-        if tx is not None and not (isinstance(tx, Transaction) and tx._retries._core is core):
+        if tx is not None and not (isinstance(tx, Transaction) and belongs_to(tx, core)):
             raise InvalidRequest(f"tx must be a transaction of the client that took the job; got {tx!r:.40}")
         if tx := tx or current_transaction(core):
             await self._end_on_commit(tx)
@@ -387,8 +387,8 @@ class Queue(Unsendable):
             raise InvalidRequest("time_limit must be positive, or None for no limit; got 0")
 
         def run(delivery: Delivery) -> Awaitable[object]:
-            _current_job.set(job := Job(self, delivery))  # Each job has a task, and so a context, of its own.
-            return function(job.body)
+            _current_job.set((self, delivery))  # Each job has a task, and so a context, of its own.
+            return function(delivery.job.stored.body)
 
         loop = WorkLoop(self._consumer, run, idle_s, limit_s, _seconds("grace", grace, DELAY_S_MAX))
         self._loops.append(loop)
@@ -405,10 +405,10 @@ class Queue(Unsendable):
 
         The function may finish the job itself, for example with `done(tx=tx)`. Raises InvalidRequest outside a job.
         """
-        job = _current_job.get()
-        if job is None or job._queue.name != self.name:
+        running = _current_job.get()
+        if running is None or running[0].name != self.name:
             raise InvalidRequest(f"current_job() must be called by a function that work() runs for queue {self.name!r}")
-        return job
+        return Job(*running)
 
     def stop(self) -> None:
         """Makes the `work` calls of this object shut down gracefully, and later ones return at once.
