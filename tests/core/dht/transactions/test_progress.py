@@ -14,6 +14,7 @@ from cluster import Cluster
 from agi.core.dht.client import Transaction
 from agi.core.dht.errors import (
     ClientClosed,
+    DHTError,
     InvalidRequest,
     NotFound,
     OutcomeUnknown,
@@ -177,6 +178,30 @@ async def test_a_full_store_refuses_a_transaction_before_it_commits(nodes: int) 
             await client.transact(grow)
         assert await client.get_many(["a", "b"]) == {"a": None, "b": None}
         assert await client.transact(add) == 1
+
+
+@pytest.mark.parametrize("refused_by", ["coordinator", "replicas"])
+async def test_a_value_without_room_at_the_anchor_fails_only_its_own_transaction(refused_by: str) -> None:
+    class Store(MemoryStore):
+        def write(self, batch) -> None:
+            if any(len(record) > 10_000 for record in batch.records.values()):
+                raise StorageFull("there is no room")
+            super().write(batch)
+
+        def check_room(self, size: int) -> None:
+            if refused_by == "coordinator" and size > 10_000:
+                raise StorageFull("there is no room")
+
+    async def change(tx: Transaction, key: str, size: int) -> None:
+        await add(tx, ("count",))
+        tx.put(key, bytes(size))
+
+    async with Cluster(3, store=lambda _: Store(token_bytes("xxh3"))) as cluster:
+        client, sizes = await cluster.client(), {"x": 1, "y": 1, "big": 20_000, "z": 1}
+        calls = [client.transact(partial(change, key=key, size=size), timeout=2) for key, size in sizes.items()]
+        x, y, big, z = await asyncio.gather(*calls, return_exceptions=True)
+        assert (x, y, z) == (None,) * 3 and isinstance(big, StorageFull if refused_by == "coordinator" else DHTError)
+        assert await client.get_many(["count", "big"]) == {"count": b"3", "big": None}
 
 
 async def test_a_wide_transaction_commits_beside_small_ones() -> None:

@@ -131,7 +131,7 @@ def lock_status(name: str) -> None:
     """Show who holds a lock.
 
     A holder is identified by its host, process id and a random suffix. A crashed holder is shown until another process
-    acquires the lock. Exit code 3: the lock has never been held.
+    acquires the lock. Exit code 3: the lock was not held in the last day.
 
     --json prints {"name", "held", "holder", "token", "lease_seconds", "version"}. For a free lock, the token is that of
     its last holder.
