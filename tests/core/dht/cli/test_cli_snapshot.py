@@ -702,8 +702,8 @@ async def test_a_damaged_single_node_exports_its_intact_keys(tmp_path, nodes_on_
             run = await command("dump", "--to", tmp_path / "keys.jsonl", "--json", on=cluster)
     lines = [msgspec.json.decode(line) for line in (tmp_path / "keys.jsonl").read_bytes().splitlines()]
     dumped = {line["key"]: base64.b64decode(line["value_base64"]) for line in lines if line["key"] in data}
-    listed = {each["key"] for each in run.json["damaged_keys"]}
-    unnamed = {key for key in data for start, end in run.json["damaged_ranges"] if start <= key < end}
+    listed = {each["key"] for each in run.json.get("damaged_keys", ())}
+    unnamed = {key for key in data for start, end in run.json.get("damaged_ranges", ()) if start <= key < end}
     assert dumped.items() <= data.items() and len(dumped) > 650 and listed.isdisjoint(dumped)
     assert data.keys() - dumped.keys() <= listed | unnamed and all(repr(key) in run.err for key in listed)
     assert (run.code, bool(listed)) == ((0, False) if damaged == ("keys",) else (errors.BatchError.exit_code, True))

@@ -18,6 +18,7 @@ import pytest
 from tests.core.dht.contract.storage_harness import redis_server
 
 from agi.core.dht import BatchError, SyncDHTClient, Unavailable
+from agi.core.dht.cli.commands import dump as dump_command
 from agi.core.dht.cli.commands import load
 from agi.core.dht.cli.output import keys_text
 from agi.core.dht.cli.progress import ProgressBar
@@ -360,13 +361,13 @@ def test_a_dump_that_fails_leaves_the_old_file(dht: Any, tmp_path: Path, monkeyp
     file = tmp_path / "file.jsonl"
     dht("put", "t:k/1", "v")
     assert dht("dump", "t:k/", "--to", str(file)).code == 0
-    real = SyncDHTClient.iterate_whole
+    real = dump_command._values
 
-    def broken(self: SyncDHTClient, prefix: str) -> Any:
-        yield from real(self, prefix)
+    def broken(*arguments: Any) -> Any:
+        yield from real(*arguments)
         raise Unavailable("a part of the ring is not covered", needed=2, answered=1)
 
-    monkeypatch.setattr(SyncDHTClient, "iterate_whole", broken)
+    monkeypatch.setattr(dump_command, "_values", broken)
     before = file.read_bytes()
     went = dht("dump", "t:k/", "--to", str(file))
     assert went.code == 12 and went.out == b"" and went.err.startswith("error: a part of the ring is not covered")

@@ -109,7 +109,8 @@ class CheckpointDirectory(Checkpoints):
                     async with barrier or contextlib.nullcontext():
                         await in_thread(image.pin_database)
                         end = files.pins[image] = files.finish()  # Otherwise a linked file would keep growing.
-                    pinned.unsynced.extend(files.path(number).name for number in range(number_of(files.synced), end))
+                    first = end if files.are_synced else number_of(files.synced)
+                    pinned.unsynced.extend(files.path(number).name for number in range(first, end))
                     await in_thread(partial(image.pin_values, end if self._writable else None))
                 yield pinned
             except Exception as error:
