@@ -1,4 +1,5 @@
-"""Measures the server CPU time of the Redis port: per job of each task queue, and per command by collection size.
+"""Measures the server CPU time of the Redis port: per job of each task queue, and per command in pipelines and by
+collection size.
 
     python bench/redis_port.py [--jobs 200] [--programs rq,celery] [--sizes 1000,1000000] [--beside OTHER/src]
 
@@ -190,6 +191,24 @@ def job_costs(servers: dict[str, Meter], program: str, jobs: int) -> dict[str, f
         return dict(zip(servers, threads.map(cost, servers.values()), strict=True))
 
 
+def pipeline_costs(meter: Meter) -> dict[str, float]:
+    """Returns the cost per command of pipelines without MULTI."""
+    client = redis.Redis(port=meter.port, db=2, socket_timeout=LONGEST_S)
+
+    def run(command: str, length: int, count: int) -> None:
+        for first in range(0, count, length):
+            pipeline = client.pipeline(transaction=False)
+            for number in range(first, first + length):
+                pipeline.execute_command(*command.format(number).split())
+            pipeline.execute()
+
+    cases = (
+        ("SET k{} v", 2, 200), ("SET k{} v", 1000, 4000), ("GET k{}", 1000, 4000), ("HSET h{} f v", 1000, 2000),
+        ("RPUSH l {}", 500, 500),
+    )  # fmt: skip
+    return {f"{case[1]} {case[0].split()[0]}": meter.ms_each(partial(run, *case), case[2]) for case in cases}
+
+
 def store(native: SyncDHTClient, key: str, small: Any) -> None:
     """Stores a collection as `load` does, so that the port starts with none of it in its cache."""
     large = as_large(small)
@@ -246,6 +265,9 @@ def main() -> None:
         for name in filter(None, options.programs.split(",")):
             costs = ", ".join(f"{server} {ms:.2f}" for server, ms in job_costs(servers, name, options.jobs).items())
             print(f"{name}, ms per job: {costs}", flush=True)
+        for server, meter in servers.items():
+            costs = ", ".join(f"{name} {ms:.3f}" for name, ms in pipeline_costs(meter).items())
+            print(f"{server}, ms per pipelined command: {costs}", flush=True)
         stack.close()
         for size in filter(None, options.sizes.split(",")):
             costs = ", ".join(f"{name} {ms:.2f}" for name, ms in command_costs(ours, native, int(size)).items())

@@ -74,6 +74,14 @@ def test_values_do_not_depend_on_the_protocol(server: RedisServer, source: Any, 
     assert read(f"valkey://127.0.0.1:{server.port}/0{query}") == ({"z": scores, "h": {b"\xff": b""}, "empty": b""}, {})
 
 
+def test_a_second_import_overwrites_keys_and_deletes_none(dht: Any, server: RedisServer, source: Any) -> None:
+    for values in ({"changed": "old", "deleted": "old"}, {"changed": "new"}):
+        source.flushdb()
+        source.mset(values)
+        assert dht("load", f"{server.url}/0", "--prefix", "twice:").code == 0
+    assert [dht("get", f"twice:{key}").out.strip() for key in ("changed", "deleted")] == ["new", "old"]
+
+
 def test_all_databases_are_imported_unless_the_url_names_one(dht: Any, server: RedisServer, source: Any) -> None:
     for database in (0, 5, 20):
         with redis.Redis(port=server.port, db=database) as one:

@@ -212,8 +212,9 @@ def test_random_commands_get_the_same_replies(ours: int, real: int, protocol: in
             if queued and words[0] in (
                 *DIFFERENT,
                 b"xinfo",
-                b"xpending",
-            ):  # These two report idle times.
+                b"xpending",  # These two report idle times.
+                *(b"scan", b"keys", b"dbsize", b"hello"),  # These are refused between two writes.
+            ):
                 continue
             queued = words[0] == b"multi" or (queued and words[0] not in (b"exec", b"discard"))
             script = not queued and rng.random() < 0.2 and words[0].decode().upper() in ONE_KEY and len(words) > 1

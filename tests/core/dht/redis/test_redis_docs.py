@@ -1,13 +1,35 @@
-"""docs/redis.md lists the differences from Redis and the unsupported commands."""
+"""The statements of docs/redis.md that no other test checks, mostly limits and differences from Redis."""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import json
 import re
 from fnmatch import fnmatchcase
 from pathlib import Path
+from types import SimpleNamespace
 
+import pytest
+from certificates import Certificates
+from cluster import LOST, Cluster, until
+from redis_callers import Caller, pairs, quiet
+
+from agi.core.dht.client.api.base import core_of
+from agi.core.dht.errors import AccessDenied, VersionConflict
+from agi.core.dht.parts.redis_trees import HEADS
+from agi.core.dht.protocol.access import USER, Principal
+from agi.core.dht.protocol.roles import Role, RoleOrder, pack
+from agi.core.dht.redis.datatypes import multi_key
+from agi.core.dht.redis.engine import endpoints, executor
 from agi.core.dht.redis.engine.command_table import LEFT_OUT, NODE_TOOLS
+from agi.core.dht.redis.engine.executor import Executor
+from agi.core.dht.redis.lua.worker import KeyCopy, ScriptRequest
+from agi.core.dht.redis.lua.worker import run as run_script
+from agi.core.dht.redis.resp.parser import Parser, ProtocolError
+from agi.core.dht.redis.resp.replies import NO_LIST, RedisError, encode
 
+YEAR_S = 31_557_600
 PAGE = Path(__file__).parents[4] / "docs" / "redis.md"
 
 
@@ -19,3 +41,170 @@ def test_docs_list_the_supported_commands() -> None:
     named = re.findall(r"`([A-Z_*]+)`", left_out)
     told = {name for name in LEFT_OUT if any(fnmatchcase(name, each) for each in named)}
     assert not {name for name, why in LEFT_OUT.items() if why != NODE_TOOLS} - told, "not said to be left out"
+
+
+async def test_documented_differences_of_single_commands() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        await ask.together("SET f 1e17", "HSET h f 0.1", "ZADD z 0.1 m", "SET far v")
+        assert await ask("INCRBYFLOAT f 0.001") == b"100000000000000000.001"
+        assert await ask("HINCRBYFLOAT h f 0.2") == b"0.3"
+        assert encode(await ask("ZSCORE z m")) == b"$3\r\n0.1\r\n"
+        assert await ask("WAIT 1 0") == 0
+        await asyncio.sleep(5)
+        assert await ask("GET f") and await ask("OBJECT IDLETIME f") >= 4
+        for years, kept in ((99, 99), (200, 100)):
+            await ask(f"EXPIRE far {years * YEAR_S}")
+            assert await ask("TTL far") == pytest.approx(kept * YEAR_S, abs=5)
+        for command in (
+            "CONFIG SET maxmemory 1", "CONFIG REWRITE", "MEMORY STATS", "OBJECT HELP", "CLIENT HELP", "COMMAND HELP",
+            "CLIENT TRACKING ON", "CLIENT PAUSE 1",
+        ):  # fmt: skip
+            with pytest.raises(RedisError):
+                await ask(command)
+        await ask.together(*(f"XADD x {number} f v" for number in range(1, 251)))
+        assert [await ask(f"XTRIM x MAXLEN ~ {most}") for most in (160, 10)] == [0, 200]
+
+
+async def test_watch_detects_consumer_groups_and_deletes_of_absent_keys() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask, other = Caller(await cluster.client()), Caller(await cluster.client())
+        await ask("XADD x 1 f v")
+        for command in ("XGROUP CREATE x g 0", "XREADGROUP GROUP g c STREAMS x >", "XACK x g 1", "DEL absent"):
+            await ask("WATCH x absent")
+            await other(command)
+            await ask("MULTI")
+            assert await ask("EXEC") is NO_LIST, command
+
+
+async def test_watch_ignores_writes_that_change_nothing() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask, other = Caller(await cluster.client()), Caller(await cluster.client())
+        await ask.together("SET k v", "SADD s a", "ZADD z 1 a", "HSET h f v", "RPUSH l a")
+        for commands in (
+            "SET k w NX", "SETNX k w", "PERSIST k", "EXPIRE absent 100", "INCR k", "SET absent v XX", "LPOP absent",
+            "SADD s a", "SREM s b", "ZADD z 1 a", "HDEL h g", "HSETNX h f w", "LREM l 0 b", "LPUSHX absent a",
+            "RENAMENX k s", "MSETNX absent 1 k 1", "SMOVE s absent b", "MULTI|GET k|GET absent|INCR n|EXEC",
+        ):  # fmt: skip
+            await ask("WATCH k s z h l absent")
+            for command in commands.split("|"):
+                with contextlib.suppress(RedisError):
+                    await other(command)
+            await ask("MULTI")
+            assert await ask("EXEC") == [], commands
+
+
+async def test_scan_cursors_last_ten_minutes_and_pages_are_large() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        await ask.client.put_many({f"k{number}": b"" for number in range(1001)})
+        cursor, _ = await ask("SCAN 0")
+        entry = await ask.client.get_entry(f"resp:scan:{cursor.decode()}")
+        assert entry.expires_at - (await ask.session.store()).now_ms() == pytest.approx(600_000, abs=2000)
+        await ask(f"SADD s {pairs(range(2500))}")
+        cursor, members = await ask("SSCAN s 0 COUNT 1")
+        assert cursor != b"0" and len(members) >= 100
+
+
+async def test_documented_size_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        for key, is_tree in (("k" * 962, True), ("k" * 963, False), (":" * 320, True), (":" * 321, False)):
+            await ask(f"HSET {key} a {'x' * 9000} b {'x' * 9000}")
+            assert (await ask.client.get(key)).startswith(HEADS) == is_tree, len(key)
+        start = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$%d\r\n"
+        assert not Parser(trusted=True).feed(start % ((64 << 20) - 100))
+        with pytest.raises(ProtocolError):
+            Parser(trusted=True).feed(start % ((64 << 20) + 1))
+        assert multi_key.CHUNKS_BYTES_MAX == 64 << 20
+        monkeypatch.setattr(multi_key, "CHUNKS_BYTES_MAX", 500)
+        await ask(f"RPUSH l {pairs(range(300))}")
+        await quiet(ask)
+        for command in ("RENAME l m", "MOVE l 1", "COPY l m"):
+            with pytest.raises(RedisError, match="over 64 MiB cannot be renamed"):
+                await ask(command)
+
+
+async def test_no_write_is_acknowledged_without_a_quorum() -> None:
+    async with Cluster(3) as cluster:
+        ask = Caller(await cluster.client())
+        await ask("SET k v")
+        cluster.rule(lambda source, target, _: LOST if target in ("n1", "n2") else None)
+        for commands in (["SET k w"], ["HSET h f v"], ["INCR n"] * 8):
+            assert all(str(reply).startswith(("LOADING", "ERR UNKNOWN")) for reply in await ask.together(*commands))
+
+
+async def test_a_command_that_keeps_losing_fails_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask, now = Caller(await cluster.client()), asyncio.get_running_loop().time
+
+        async def lose(*_: object) -> None:
+            await asyncio.sleep(0.1)
+            raise VersionConflict("another client wrote first")
+
+        monkeypatch.setattr(executor, "time", SimpleNamespace(monotonic=now))
+        monkeypatch.setattr(executor.Executor, "write", lose)
+        began, (reply,) = now(), await ask.together("GETSET k v")
+        assert str(reply).startswith("LOADING") and 4.5 < now() - began < 5
+
+
+@pytest.mark.parametrize(
+    ("script", "reply"),
+    [
+        ("return redis.call('publish', 'c', 'm')", b":0\r\n"),
+        ("return redis.call('blpop', 'k', 0)", b"$-1\r\n"),
+        ("return redis.call('select', 1)", b"-ERR"),
+        ("return struct.pack('b', 1)", b"-ERR"),
+        ("return redis.acl_check_cmd('get', 'k')", b"-ERR"),
+        ("redis.setresp(3)", b"-ERR"),
+    ],
+)
+def test_documented_differences_of_scripts(script: str, reply: bytes) -> None:
+    assert run_script(ScriptRequest(script.encode(), [], [], {"k": KeyCopy()}, "", 0, 2, False)).reply.startswith(reply)
+
+
+async def test_keyspace_events_name_the_type_rather_than_the_command() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        subscriber = Caller.beside(ask)
+        await subscriber("PSUBSCRIBE __keyspace@0__:*")
+        for count, command in enumerate(("LPUSH l a b", "LPOP l", "SADD s a", "ZINCRBY z 1 a", "XADD x * f v"), 1):
+            await ask(command)
+            await until(lambda count=count: len(subscriber.heard) == count)
+        assert [each.split()[-1] for each in subscriber.heard] == [b"rpush", b"rpush", b"sadd", b"zadd", b"xadd"]
+        await ask.session.port.notices.close()
+
+
+async def test_roles_need_the_documented_prefixes(tmp_path: Path) -> None:
+    certificates = Certificates(tmp_path)
+    certificates.make("ann", "own")
+    async with Cluster(1, factor=1, certificates=certificates) as cluster:
+        admin, client = [await cluster.client(host=host) for host in ("client", "ann")]
+        role = Role(("resp:db1:", "resp:channel:in", "resp:shard:in"), ("resp:db1:own", "resp:channel:out"))
+        await core_of(admin).live().query("n0", "access", pack(RoleOrder("set", "own", role)))
+        ann = Caller(admin)
+        ann.session.keys, ann.session.who = Executor(client, ann.session.port.logins.own), Principal("dht", USER, "ann")
+        await ann("SELECT 1")
+        for allowed, denied in (
+            ("SET own 1", "SET other 1"),
+            ("PUBLISH out m", "PUBLISH in m"),
+            ("SUBSCRIBE in", "SUBSCRIBE other"),
+            ("SSUBSCRIBE in", "SPUBLISH out m"),
+        ):
+            await ann(allowed)
+            with pytest.raises(AccessDenied):
+                await ann(denied)
+        *counts, error = await ann.together(*["INCR own"] * 7, "INCR other")
+        assert counts == [*range(2, 9)] and str(error).startswith("NOPERM")
+        await ann("SELECT 2")
+        assert all(str(reply).startswith("NOPERM") for reply in await ann.together("GET a", "GET b", "GET c"))
+
+
+async def test_loopback_ports_of_other_machines_are_not_advertised(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(endpoints, "_answers", lambda _: asyncio.sleep(0, True))
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        own, near = (endpoints.place_of("node.example", port, secured=False) for port in (1, 2))
+        for name, place in (("near", near), ("far", near._replace(port=3, machine="another machine"))):
+            await ask.client.put(endpoints.PREFIX + name, json.dumps(place).encode())
+        assert await endpoints.PortDirectory("n0", own, ask.session.port.logins.own).alive() == [own, near]

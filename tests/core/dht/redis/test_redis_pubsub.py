@@ -9,13 +9,14 @@ from cluster import Cluster, until
 from redis_callers import Caller
 
 from agi.core.dht.errors import AccessDenied
+from agi.core.dht.node.handlers import pubsub as relay
 from agi.core.dht.protocol.access import USER, Principal
 from agi.core.dht.redis.commands import pubsub
 from agi.core.dht.redis.commands.dispatch import run
 from agi.core.dht.redis.connection import UNREAD_BYTES_MAX, Connection
 from agi.core.dht.redis.engine import keyspace_events
 from agi.core.dht.redis.engine.executor import Executor
-from agi.core.dht.redis.engine.pubsub import MESSAGE_BYTES_MAX, SUBSCRIPTIONS_MAX, unpacked
+from agi.core.dht.redis.engine.pubsub import CATCH_UP_S, MESSAGE_BYTES_MAX, SUBSCRIPTIONS_MAX, unpacked
 from agi.core.dht.redis.resp.replies import OK, RedisError, encode
 from agi.core.dht.transport.peers import Peer
 
@@ -106,6 +107,9 @@ class _Unread:
 
     def write(self, data: bytes) -> None:
         self.size += len(data)
+
+    def get_extra_info(self, name: str) -> None:
+        return None
 
     def abort(self) -> None:
         self.ended = True
@@ -212,3 +216,51 @@ async def test_users_are_notified_only_of_keys_that_they_may_read(monkeypatch: p
         await ann.client.put("other", b"v")
         await until(lambda: len(ann.heard) == 2)  # The flags are per user.
         await ann.session.port.notices.close()
+
+
+@pytest.mark.parametrize("bytes_per_s", [0, 2 << 20])
+async def test_publishers_wait_only_for_a_subscriber_that_keeps_reading(bytes_per_s: int) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask, now = Caller(await cluster.client()), asyncio.get_running_loop().time
+        connection = Connection(ask.session.port)
+        connection._transport = transport = _Unread()
+        connection.connection_made(transport)
+        await run(connection._session, "SUBSCRIBE", [b"SUBSCRIBE", b"c"])
+        began = now()
+        transport.get_write_buffer_size = lambda: transport.size - int(bytes_per_s * (now() - began))
+        connection.pause_writing()
+        for _ in range(48):
+            await run(ask.session, "PUBLISH", [b"PUBLISH", b"c", bytes(1 << 20)])
+        assert transport.ended == (not bytes_per_s)
+        assert bytes_per_s or now() - began < CATCH_UP_S + 1
+        connection.connection_lost(None)
+        assert not ask.session.port.channels.backlogs
+
+
+class _Pipe(_Unread):
+    """The pipe to a Redis port that takes `drain_s` to read whatever is in it."""
+
+    def __init__(self, drain_s: float) -> None:
+        super().__init__()
+        self.transport, self.drain_s, self.taken = self, drain_s, 0
+
+    async def drain(self) -> None:
+        await asyncio.sleep(self.drain_s)
+        self.taken, self.size = self.taken + self.size, 0
+
+
+@pytest.mark.parametrize("drain_s", [1, 1000])
+async def test_a_flood_waits_for_the_ports_of_other_nodes(monkeypatch: pytest.MonkeyPatch, drain_s: float) -> None:
+    """A port that hangs delays the publishers only once."""
+    monkeypatch.setattr(relay, "WINDOW_BYTES", 5_000)
+    monkeypatch.setattr(relay, "BUFFERED_MAX", 20_000)
+    async with Cluster(2, factor=2) as cluster:
+        ask, now, pipe = Caller(await cluster.client()), asyncio.get_running_loop().time, _Pipe(drain_s)
+        cluster.node(1).on_pubsub = relay.PortFeed(pipe, lambda heard: heard[-1000:])
+        began = now()
+        for _ in range(50):
+            await ask(f"PUBLISH c {'x' * 1000}")
+        if drain_s < relay.CONFIRM_S:
+            await until(lambda: pipe.taken + pipe.size == 50_000)
+        else:
+            assert now() - began < relay.CONFIRM_S + 1 and pipe.size == 21_000

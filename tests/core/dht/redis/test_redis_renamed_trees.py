@@ -214,6 +214,17 @@ async def test_a_role_uses_a_renamed_tree_by_its_current_key_only(tmp_path: Path
             with pytest.raises(AccessDenied):
                 await as_bob(command)
         assert await node_keys(admin) == before, "a denied command stores no nodes"
+        await ask(f"SADD ann:t {pairs(range(100))}")
+        before = await node_keys(admin)
+        for commands in (
+            "RENAME ann:t bob:t",
+            "MULTI|COPY ann:t bob:t|DEL ann:t|EXEC",
+            "MULTI|SUNIONSTORE bob:t ann:t|SMOVE ann:t bob:u 1|EXEC",
+        ):
+            with pytest.raises(AccessDenied):
+                for command in commands.split("|"):
+                    await as_bob(command)
+        assert await node_keys(admin) == before, "nor does one that may write only its large key"
         await as_bob("RENAME bob:s bob:t")
         assert await as_bob(f"SADD bob:t {pairs(range(200))}") == 100
         await quiet(as_bob)

@@ -8,7 +8,7 @@ from typing import Any
 
 import structlog
 
-from agi.core.dht.errors import AccessDenied, DHTError, IdentityRefused
+from agi.core.dht.errors import AccessDenied, BatchError, DHTError, IdentityRefused
 from agi.core.dht.redis.engine.command_table import call
 from agi.core.dht.redis.engine.pubsub import PREFIXES, packed
 from agi.core.dht.redis.engine.session import Port, Session, need
@@ -42,7 +42,10 @@ async def _authorize(session: Session, kind: str, words: tuple[bytes, ...]) -> N
     if kind != "p":
         names = [name_of(word, PREFIXES[kind]) for word in words]
         if session.who is not None:
-            await (await session.store()).client.get_many(names)
+            try:
+                await (await session.store()).client.get_many(names)
+            except BatchError as error:  # A denial counts even if the other channels could not be checked.
+                raise min(error.failed.values(), key=lambda each: not isinstance(each, AccessDenied)) from None
     elif session.who is not None:
         client = (await session.store()).client
         for word in words:

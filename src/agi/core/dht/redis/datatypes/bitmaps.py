@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from typing import Any, NamedTuple
 
 from agi.core.dht.redis.datatypes.strings import part_of
@@ -21,19 +22,19 @@ def _place(at: bytes) -> int:
     return place
 
 
-def _bits(value: bytes, place: int, count: int) -> int:
+def _bits(value: bytes | bytearray, place: int, count: int) -> int:
     """Returns `count` bits at offset `place` as an integer. Bits past the end of the string are 0."""
     end = (place + count + 7) // 8
     whole = int.from_bytes(value[place // 8 : end].ljust(end - place // 8, b"\0"))
     return whole >> 8 * end - place - count & (1 << count) - 1
 
 
-def _with_bits(value: bytes, place: int, count: int, number: int) -> bytes:
-    """Returns the string with the `count` bits at offset `place` set to `number`."""
+def _set_bits(value: bytearray, place: int, count: int, number: int) -> None:
+    """Sets the `count` bits at offset `place` to `number`."""
     begin, end = place // 8, (place + count + 7) // 8
     shift = 8 * end - place - count
     whole = int.from_bytes(value[begin:end]) & ~((1 << count) - 1 << shift) | number << shift
-    return value[:begin] + whole.to_bytes(end - begin) + value[end:]
+    value[begin:end] = whole.to_bytes(end - begin)
 
 
 @command(4, writes=True)
@@ -42,7 +43,8 @@ def setbit(item: Item, now: int, at: bytes, bit: bytes) -> Any:
     if bit not in (b"0", b"1"):
         raise _BIT
     value = item.get(bytes).ljust(place // 8 + 1, b"\0")
-    item.put(_with_bits(value, place, 1, int(bit)))
+    _set_bits(changed := bytearray(value), place, 1, int(bit))
+    item.put(bytes(changed))
     return _bits(value, place, 1)
 
 
@@ -106,19 +108,18 @@ class _Field(NamedTuple):
 
 def _fields(words: tuple[bytes, ...]) -> list[_Field]:
     fields: list[_Field] = []
-    overflow, rest = b"WRAP", list(words)
+    overflow, rest = b"WRAP", deque(words)
     while rest:
-        title = rest.pop(0).upper()
+        title = rest.popleft().upper()
         if title == b"OVERFLOW" and rest:
-            overflow = rest.pop(0).upper()
+            overflow = rest.popleft().upper()
             if overflow not in (b"WRAP", b"SAT", b"FAIL"):
                 raise RedisError("ERR Invalid OVERFLOW type specified")
             continue
         count = {b"GET": 2, b"SET": 3, b"INCRBY": 3}.get(title, 0)
         if not count or len(rest) < count:
             raise SYNTAX
-        kind, at, *number = rest[:count]
-        del rest[:count]
+        kind, at, *number = (rest.popleft() for _ in range(count))
         signed = kind[:1] == b"i"
         bits = integer(kind[1:], _KIND)
         if kind[:1] not in (b"i", b"u") or not 1 <= bits <= 63 + signed:
@@ -139,7 +140,7 @@ def _bitfield(name: str, *, writes: bool) -> None:
         value = item.get(bytes)
         replies: list[int | None] = []
         if changing:
-            value = value.ljust(max((field.place + field.bits + 7) // 8 for field in changing), b"\0")
+            value = bytearray(value).ljust(max((field.place + field.bits + 7) // 8 for field in changing), b"\0")
         for title, signed, bits, place, number, overflow in fields:
             old = _bits(value, place, bits)
             old -= (old >> bits - 1) << bits if signed else 0
@@ -154,10 +155,10 @@ def _bitfield(name: str, *, writes: bool) -> None:
                     continue
                 new = max(least, min(most, new)) if overflow == b"SAT" else new
             new &= (1 << bits) - 1
-            value = _with_bits(value, place, bits, new)
+            _set_bits(value, place, bits, new)
             replies.append(old if title == b"SET" else new - ((new >> bits - 1) << bits if signed else 0))
         if changing:
-            item.put(value)
+            item.put(bytes(value))
         return replies
 
     command(-2, writes=writes, name=name)(run)

@@ -19,6 +19,8 @@ from agi.core.dht.redis.datatypes.streams import FIRST, ID_BYTES, LAST, found_in
 from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, ChunksMissing, Sequence
 from agi.core.dht.redis.model.values import StreamConsumer, StreamGroup
 
+MERGED_MIN = 256
+"""More entries than this are merged into a pending list in one pass, because each single insertion adds segments."""
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(tuple[int, int]).decode
 
@@ -128,6 +130,10 @@ def _copied(runs: list[Segment]) -> list[Segment]:
 def _insert(entries: Sequence, members: list[bytes]) -> None:
     """Inserts entries, sorted by id, into a consumer's list of unacknowledged entries and keeps that list sorted.
     Entries that end up adjacent are inserted in one operation."""
+    if len(members) > MERGED_MIN and entries.runs and members[0] < newest_of(entries.runs[-1]):
+        span = slice(place_of(entries, members[0]), place_of(entries, members[-1]))
+        entries[span] = sorted(entries[span] + members)
+        return
     at = 0
     while at < len(members):
         is_newest = not entries.runs or newest_of(entries.runs[-1]) < members[at]

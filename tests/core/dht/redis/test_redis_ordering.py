@@ -1,0 +1,185 @@
+"""Other clients see a connection's commands in order and its transactions whole, whatever the network's delays."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import deque
+from typing import Any
+
+import pytest
+from cluster import Cluster, until
+from redis_callers import Caller, empty_cache, pairs, quiet, words_of
+
+from agi.core.dht.errors import AccessDenied, OutcomeUnknown, VersionConflict
+from agi.core.dht.redis import pipelines
+from agi.core.dht.redis.commands import transactions
+from agi.core.dht.redis.engine import trees
+from agi.core.dht.redis.model import tree
+from agi.core.dht.redis.resp.replies import NO_LIST, OK, WRONG_TYPE, RedisError, encode
+
+
+def delay_messages(cluster: Cluster) -> None:
+    rng = random.Random(1)
+    cluster.rule(lambda *_: [rng.choice((0, 0, 0.001, 0.01))])
+
+
+async def transact(ask: Caller, *commands: str) -> Any:
+    for command in ("MULTI", *commands):
+        await ask(command)
+    return await ask("EXEC")
+
+
+@pytest.mark.parametrize(("count", "how"), [(3, "pipeline"), (13, "pipeline"), (13, "oversized transaction")])
+async def test_a_later_write_is_never_seen_before_an_earlier_one(
+    monkeypatch: pytest.MonkeyPatch, count: int, how: str
+) -> None:
+    """The reader pipelines its reads in the opposite order, so the round that it sees must never decrease."""
+    for module in (pipelines, transactions):
+        monkeypatch.setattr(module, "KEYS_MAX", 6)
+    async with Cluster(3) as cluster:
+        writer, reader = [Caller(await cluster.client(host=host)) for host in ("writer", "reader")]
+        delay_messages(cluster)
+
+        async def write() -> None:
+            for turn in range(1, 6):
+                commands = [f"SET k{n} {turn}" if n % 2 else f"HSET k{n} f {turn}" for n in range(count)]
+                await (writer.together(*commands) if how == "pipeline" else transact(writer, *commands))
+
+        writing, seen = asyncio.create_task(write()), set()
+        while not writing.done():
+            replies = await reader.together(*(f"GET k{n}" if n % 2 else f"HGET k{n} f" for n in reversed(range(count))))
+            turns = [int(reply or 0) for reply in replies]
+            assert turns == sorted(turns)
+            seen.update(turns)
+        await writing
+        assert len(seen) > 2
+
+
+async def test_batches_reply_as_single_commands_do(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tree, "NODE_BYTES", 200)
+    monkeypatch.setattr(trees, "BUFFER_BYTES", 200)
+    reads = ["GET {}", "HLEN {}", "HGET {} 7", "LRANGE {} 0 2", "TYPE {}", "TTL {}"]
+    others = ["SET {} 1", "INCR {}", f"HSET {{}} {pairs(range(40))}", "RPUSH {} a", "LPOP {}", "EXPIRE {} 0"]
+    rng = random.Random(1)
+    async with Cluster(1, factor=1) as cluster:
+        batched, single = Caller(await cluster.client()), Caller(await cluster.client())
+        await single("SELECT 1")
+        for forms in (reads + others, reads, [*reads, *others, "GET", "DEL {}"]) * 3:
+            commands = [rng.choice(forms).format(rng.choice("abcde")) for _ in range(30)]
+            empty_cache()
+            replies = await batched.together(*commands)
+            assert encode(replies) == encode([(await single.together(command))[0] for command in commands])
+
+
+@pytest.mark.parametrize(
+    ("error", "is_rerun"), [(AccessDenied("x"), True), (VersionConflict("x"), True), (OutcomeUnknown("x"), False)]
+)
+async def test_a_batch_is_rerun_singly_only_if_it_wrote_nothing(
+    monkeypatch: pytest.MonkeyPatch, error: Exception, is_rerun: bool
+) -> None:
+    async def fail(*_: object) -> None:
+        raise error
+
+    monkeypatch.setattr(transactions, "run_atomically", fail)
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        replies = await pipelines.run_pipelined(ask.session, deque([words_of("INCR n")] * 8))
+        if is_rerun:
+            assert replies == [*range(1, 9)]
+        else:
+            assert [str(reply)[:11] for reply in replies] == ["ERR UNKNOWN"] * 8 and await ask("GET n") is None
+
+
+async def test_a_transaction_across_databases_is_atomic() -> None:
+    async with Cluster(3) as cluster:
+        writer, reader = [Caller(await cluster.client(host=host)) for host in ("writer", "reader")]
+        delay_messages(cluster)
+
+        async def write() -> None:
+            for _ in range(5):
+                await transact(
+                    writer, "SELECT 1", "DBSIZE", "FLUSHDB", "SET there 1", "SELECT 2", "INCR n", "SELECT 0", "INCR n"
+                )
+
+        await transact(writer, "SELECT 1", "SET there 1", "SET flushed 1")
+        assert writer.session.database == 1
+        writing = asyncio.create_task(write())
+        while not writing.done():
+            _, one, _, there, flushed, _, other = await transact(
+                reader, "SELECT 0", "GET n", "SELECT 1", "GET there", "GET flushed", "SELECT 2", "GET n"
+            )
+            assert one == other and there and (flushed is None) == (one is not None)
+        await writing
+        assert await writer("GET n") == b"5"
+
+
+async def test_commands_without_keys_run_around_the_commit_or_are_refused() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        commands = ("GET a", "DBSIZE", "SET a 1", "CLIENT GETNAME", "SELECT 99", "SET b 1", "DBSIZE", "GET a")
+        replies = await transact(ask, *commands)
+        assert isinstance(replies.pop(4), RedisError) and replies == [None, 0, OK, None, OK, 2, b"1"]
+        for command in ("DBSIZE", "KEYS *", "SCAN 0", "RANDOMKEY", "MEMORY USAGE a", "OBJECT ENCODING a", "HELLO 3"):
+            with pytest.raises(RedisError, match=f"EXECABORT nothing was written: {command.split()[0]} must come"):
+                await transact(ask, "INCR a", "SELECT 1", command, "INCR b")
+        await ask("WATCH a")
+        assert await ask("INCR a") == 2
+        assert await transact(ask, "SELECT 1", "INCR b") is NO_LIST and ask.session.database == 0
+        await ask("WATCH a")
+        with pytest.raises(RedisError, match="KEYS is not supported in a transaction with WATCH"):
+            await transact(ask, "KEYS *")
+
+
+async def test_an_oversized_transaction_replies_as_it_goes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(transactions, "KEYS_MAX", 2)
+    monkeypatch.setattr(transactions, "SILENT_S", -1)
+    async with Cluster(1, factor=1) as cluster:
+        ask, sent = Caller(await cluster.client()), []
+        ask.session.send = sent.append
+        rest = await transact(ask, "INCR a", "ECHO x", "INCRBY b 2", "INCRBY c 3", "ECHO y")
+        assert [*sent, encode(rest)] == [b"*5\r\n:1\r\n$1\r\nx\r\n:2\r\n", b":3\r\n", b"$1\r\ny\r\n"]
+
+
+@pytest.mark.parametrize(
+    "write", [f"RPUSH k {pairs(range(150))}", f"XADD k * f {'x' * 40_000}"], ids=["list", "stream"]
+)
+async def test_moving_members_into_chunks_does_not_abort_a_watch(write: str) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask, other = Caller(await cluster.client()), Caller(await cluster.client())
+        for writer, is_changed in ((ask, False), (other, False), (other, True)):
+            await writer(write)
+            await ask("WATCH k")
+            if is_changed:
+                await writer(write)
+            await quiet(ask, other)
+            assert await transact(ask, "EXISTS k") == (NO_LIST if is_changed else [1])
+        assert await ask("MEMORY USAGE k") < 1000
+
+
+@pytest.mark.parametrize("pop", ["BLPOP urgent normal 0", "BLMPOP 0 3 none urgent normal LEFT"])
+async def test_a_blocking_pop_prefers_its_earlier_keys(pop: str) -> None:
+    async with Cluster(3) as cluster:
+        worker, producer = [Caller(await cluster.client(host=host)) for host in ("worker", "producer")]
+        delay_messages(cluster)
+        for turn in range(10):
+            pushing = asyncio.create_task(transact(producer, "RPUSH normal job", "RPUSH urgent job"))
+            await asyncio.sleep(turn % 5 * 0.005)  # The push commits at different steps of the pop.
+            assert [(await worker(pop))[0] for _ in range(2)] == [b"urgent", b"normal"]
+            await pushing
+
+
+async def test_clients_behind_one_that_wants_another_type_are_served() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        waiting = []
+        for pop in ("BZPOPMIN none k 0", "BLPOP other k 0"):
+            waiting.append(asyncio.create_task(Caller.beside(ask)(pop)))
+            await until(lambda: len(ask.session.port.waiters) == len(waiting))
+        await ask("SET other text")
+        await ask("RPUSH k a")
+        assert await asyncio.wait_for(waiting[1], 1) == [b"k", b"a"]
+        await ask("ZADD k 1 b")
+        assert await waiting[0] == [b"k", b"b", 1.0]
+        with pytest.raises(WRONG_TYPE):
+            await ask("BLPOP none other 0")
