@@ -79,7 +79,7 @@ def test_a_second_import_overwrites_keys_and_deletes_none(dht: Any, server: Redi
         source.flushdb()
         source.mset(values)
         assert dht("load", f"{server.url}/0", "--prefix", "twice:").code == 0
-    assert [dht("get", f"twice:{key}").out.strip() for key in ("changed", "deleted")] == ["new", "old"]
+    assert [dht("get", f"twice:{key}").out.strip() for key in ("changed", "deleted")] == [b"new", b"old"]
 
 
 def test_all_databases_are_imported_unless_the_url_names_one(dht: Any, server: RedisServer, source: Any) -> None:

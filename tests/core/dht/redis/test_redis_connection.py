@@ -6,7 +6,7 @@ import asyncio
 import socket
 
 import pytest
-from cluster import Cluster
+from cluster import Cluster, until
 from redis_callers import Caller
 
 from agi.core.dht.redis import connection
@@ -68,6 +68,17 @@ async def test_invalid_command_aborts_multi_even_if_it_is_never_queued() -> None
         assert replies.endswith(
             b"+QUEUED\r\n-EXECABORT Transaction discarded because of previous errors.\r\n$-1\r\n+OK\r\n"
         )
+
+
+async def test_a_pipeline_runs_to_its_end_although_the_client_has_closed() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        port = ask.session.port
+        async with await asyncio.get_running_loop().create_server(lambda: Connection(port), "127.0.0.1", 0) as server:
+            with socket.create_connection(server.sockets[0].getsockname()) as client:
+                client.sendall(b"INCR n\r\nDEL other\r\n" * 10 + b"BLPOP l 0\r\nINCR n\r\n")
+            await until(lambda: port.counts["INCR"] and not port.sessions)
+        assert await ask("GET n") == b"11"
 
 
 async def test_client_reply_suppresses_replies() -> None:
