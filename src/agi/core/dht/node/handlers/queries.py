@@ -54,7 +54,6 @@ _log = structlog.get_logger("agi.core.dht.node.handlers.queries")
 QUERIES_MAX = 256
 """The maximum number of concurrent queries. Further ones fail with Overloaded."""
 KEYS_LISTED = 256
-_KeyRange = tuple[bytes, bytes]
 
 
 class Queries:
@@ -177,7 +176,7 @@ class Queries:
             "room": lambda: node.reclaimer.ready_for_change(gains=bool(key)),
             PUBLISHED: self._pubsub.drained,
             "repair_state": node.antientropy.repair_state,
-            "surviving_keys": lambda: node.store.surviving_keys(*decode_request(key, _KeyRange), KEYS_LISTED),
+            "surviving_keys": lambda: node.store.surviving_keys(*_key_range(key), KEYS_LISTED),
             "compact": lambda: node.compaction.order(key),
             "compact_state": node.compaction.state,
             SNAPSHOT: lambda: self._snapshots.order(key),
@@ -369,6 +368,10 @@ def _order(packed: bytes) -> MemberOrder:
         return msgspec.msgpack.decode(packed, type=MemberOrder)
     except UNREADABLE as error:
         raise InvalidRequest(f"malformed membership command: {error}") from None
+
+
+def _key_range(packed: bytes) -> tuple[bytes, bytes]:
+    return decode_request(packed, tuple[bytes, bytes])
 
 
 def _bounds(packed: bytes) -> tuple[int, int]:
