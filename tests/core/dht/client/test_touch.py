@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from datetime import timedelta
 
 import pytest
 from cluster import LOST, Cluster
@@ -143,3 +144,32 @@ async def test_an_older_node_refuses_an_initial_ttl_and_serves_the_calls_beside_
         client = await cluster.client()
         refused, count = await asyncio.gather(client.incr("n", initial_ttl=1), client.incr("m"), return_exceptions=True)
         assert isinstance(refused, OlderNode) and count == 1 and await client.get("n") is None
+
+
+async def test_every_ttl_may_be_a_timedelta() -> None:
+    hour = timedelta(hours=1)
+
+    async def in_transaction(tx) -> None:
+        tx.put("transact", b"1", hour)
+
+    async with Cluster(1) as cluster:
+        client = await cluster.client()
+        await client.put("put", b"1", hour)
+        await client.put("if_absent", b"1", hour, if_absent=True)
+        await client.put_many({"put_many": b"1"}, ttl_seconds=hour)
+        await client.put_large("put_large", b"1", ttl_seconds=hour)
+        await client.compare_and_set("compare_and_set", None, b"1", ttl_seconds=hour)
+        await client.update("update", lambda old: b"1", ttl_seconds=hour)
+        await client.incr("incr", ttl_seconds=hour)
+        await client.incr("initial_ttl", initial_ttl=hour)
+        await client.put("touch", b"1")
+        await client.touch("touch", hour)
+        await client.transact(in_transaction)
+        entries = [each async for each in client.iterate_entries("")]
+        assert len(entries) == 10 and all(
+            abs(each.expires_at - each.updated_at - 3_600_000) < 60_000 for each in entries
+        )
+        async with client.lock("lock", ttl=timedelta(seconds=30)) as lock:
+            assert lock.held
+        with pytest.raises(InvalidTTL, match="must not be negative"):
+            await client.put("put", b"1", -hour)

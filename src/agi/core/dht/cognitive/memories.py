@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any
 
 from agi.core.dht.client import Collection, DHTClient
@@ -54,7 +55,11 @@ class MemoryIndex:
         self._collections: dict[str, Collection] = {}
 
     async def put(
-        self, ref: MemoryRef | Mapping[str, Any], *, vector: Vector | None = None, ttl_seconds: float | None = None
+        self,
+        ref: MemoryRef | Mapping[str, Any],
+        *,
+        vector: Vector | None = None,
+        ttl_seconds: float | timedelta | None = None,
     ) -> MemoryRef:
         """Stores and returns a memory reference (a record of a memory's location and metadata), replacing any with the
         same type and key.

@@ -16,6 +16,7 @@ import logging
 import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any, Generic, TypeAlias, TypeVar, cast, overload
 
 from google.protobuf.message import Message
@@ -72,10 +73,14 @@ class PlanCache(Generic[V]):
     """
 
     @overload
-    def __init__(self: PlanCache[PlanGraph], client: DHTClient, *, ttl_seconds: float | None = DAY_S) -> None: ...
+    def __init__(
+        self: PlanCache[PlanGraph], client: DHTClient, *, ttl_seconds: float | timedelta | None = DAY_S
+    ) -> None: ...
     @overload
-    def __init__(self, client: DHTClient, *, codec: Codec[V], ttl_seconds: float | None = DAY_S) -> None: ...
-    def __init__(self, client: DHTClient, *, codec: Any = None, ttl_seconds: float | None = DAY_S) -> None:
+    def __init__(
+        self, client: DHTClient, *, codec: Codec[V], ttl_seconds: float | timedelta | None = DAY_S
+    ) -> None: ...
+    def __init__(self, client: DHTClient, *, codec: Any = None, ttl_seconds: float | timedelta | None = DAY_S) -> None:
         self._client = checked_client(client, self)
         self._codec: Codec[V] = codec or Proto(PlanGraph)
         self._ttl = ttl_seconds

@@ -13,6 +13,7 @@ import contextlib
 import secrets
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Mapping, Sequence
+from datetime import timedelta
 from typing import Any
 
 from agi.core.dht.client import DHTClient
@@ -82,7 +83,7 @@ class Sessions:
     ...         print(turn.speaker, turn.text)
     """
 
-    def __init__(self, client: DHTClient, *, ttl_seconds: float | None = None) -> None:
+    def __init__(self, client: DHTClient, *, ttl_seconds: float | timedelta | None = None) -> None:
         self._client = checked_client(client, self)
         self._ttl = ttl_seconds
         self._heads: OrderedDict[str, SessionHead] = OrderedDict()

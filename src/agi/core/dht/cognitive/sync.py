@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from datetime import timedelta
 from typing import Any, TypeVar, overload
 
 from agi.core.dht.client import Codec, DHTClient, SyncDHTClient, SyncLiveCopy
@@ -47,11 +48,15 @@ class SyncPlanCache(SyncService[PlanCache[V]]):
 
     @overload
     def __init__(
-        self: SyncPlanCache[PlanGraph], client: SyncDHTClient, *, ttl_seconds: float | None = DAY_S
+        self: SyncPlanCache[PlanGraph], client: SyncDHTClient, *, ttl_seconds: float | timedelta | None = DAY_S
     ) -> None: ...
     @overload
-    def __init__(self, client: SyncDHTClient, *, codec: Codec[V], ttl_seconds: float | None = DAY_S) -> None: ...
-    def __init__(self, client: SyncDHTClient, *, codec: Any = None, ttl_seconds: float | None = DAY_S) -> None:
+    def __init__(
+        self, client: SyncDHTClient, *, codec: Codec[V], ttl_seconds: float | timedelta | None = DAY_S
+    ) -> None: ...
+    def __init__(
+        self, client: SyncDHTClient, *, codec: Any = None, ttl_seconds: float | timedelta | None = DAY_S
+    ) -> None:
         super().__init__(client, lambda inner: PlanCache(inner, codec=codec, ttl_seconds=ttl_seconds))
 
     def get(self, plan_id: str) -> V | None:
@@ -95,7 +100,7 @@ class SyncPlanCache(SyncService[PlanCache[V]]):
 class SyncSessions(SyncService[Sessions]):
     """Synchronous version of `Sessions`. The callback of `update` runs in the client's thread and must not block."""
 
-    def __init__(self, client: SyncDHTClient, *, ttl_seconds: float | None = None) -> None:
+    def __init__(self, client: SyncDHTClient, *, ttl_seconds: float | timedelta | None = None) -> None:
         super().__init__(client, lambda inner: Sessions(inner, ttl_seconds=ttl_seconds))
 
     def create(
@@ -153,7 +158,11 @@ class SyncAgentStates(SyncService[AgentStates]):
         return self._call(self._inner.get(agent_id))
 
     def put(
-        self, state: AgentState | Mapping[str, Any], *, if_version: int | None = None, ttl_seconds: float | None = None
+        self,
+        state: AgentState | Mapping[str, Any],
+        *,
+        if_version: int | None = None,
+        ttl_seconds: float | timedelta | None = None,
     ) -> int:
         """Replaces an agent's state, and returns the new version. The last writer wins.
 
@@ -163,7 +172,7 @@ class SyncAgentStates(SyncService[AgentStates]):
         return self._call(self._inner.put(state, if_version=if_version, ttl_seconds=ttl_seconds))
 
     def update(
-        self, agent_id: str, change: Callable[[AgentState], object], *, ttl_seconds: float | None = None
+        self, agent_id: str, change: Callable[[AgentState], object], *, ttl_seconds: float | timedelta | None = None
     ) -> AgentState:
         """Atomically applies `change` to an agent's state, and returns the result. A new agent starts with an empty
         state.
@@ -252,7 +261,11 @@ class SyncMemoryIndex(SyncService[MemoryIndex]):
         super().__init__(client, MemoryIndex)
 
     def put(
-        self, ref: MemoryRef | Mapping[str, Any], *, vector: Vector | None = None, ttl_seconds: float | None = None
+        self,
+        ref: MemoryRef | Mapping[str, Any],
+        *,
+        vector: Vector | None = None,
+        ttl_seconds: float | timedelta | None = None,
     ) -> MemoryRef:
         """Stores and returns a memory reference (a record of a memory's location and metadata), replacing any with the
         same type and key.

@@ -5,9 +5,11 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Iterator
+from datetime import timedelta
 
 from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.integrations.base import Integration
+from agi.core.dht.types import seconds_of
 
 log = logging.getLogger("agi.core.dht.integrations")
 
@@ -25,11 +27,10 @@ class KeepsValues(Integration):
         client: DHTClient | SyncDHTClient | None = None,
         *,
         prefix: str | None = None,
-        ttl_seconds: float | None = None,
+        ttl_seconds: float | timedelta | None = None,
     ) -> None:
         Integration.__init__(self, client, prefix=prefix)
-        self.ttl_seconds = ttl_seconds
-        self._keys.ttl_seconds = ttl_seconds
+        self.ttl_seconds = self._keys.ttl_seconds = seconds_of(ttl_seconds)
 
 
 class CachesValues(KeepsValues):

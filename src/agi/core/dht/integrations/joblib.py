@@ -15,6 +15,7 @@ import io
 import os
 import warnings
 from collections.abc import Callable, Sequence
+from datetime import timedelta
 from typing import Any
 
 from agi.core.dht.client import DHTClient, SyncDHTClient
@@ -74,7 +75,7 @@ def register(
     *,
     identity: str | os.PathLike[str] | None = None,
     prefix: str | None = None,
-    ttl_seconds: float | None = None,
+    ttl_seconds: float | timedelta | None = None,
 ) -> None:
     """Registers the `dht` backend, which lets `joblib.Memory` store results in a cluster.
 

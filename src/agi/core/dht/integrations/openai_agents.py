@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 from typing import Any, TypeVar
 
 from agi.core.dht.client import DHTClient, SyncDHTClient
@@ -47,7 +48,7 @@ class DHTSession(KeepsValues):
         session_id: str | None = None,
         *,
         prefix: str | None = None,
-        ttl_seconds: float | None = None,
+        ttl_seconds: float | timedelta | None = None,
         session_settings: SessionSettings | dict[str, Any] | None = None,
     ) -> None:
         if not isinstance(session_id, str):

@@ -10,6 +10,7 @@ Rule numbers such as L1 refer to docs/protocol.md.
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import NamedTuple
 
 import msgspec
@@ -94,7 +95,7 @@ def fence_refusal(fence: tuple[bytes, int], record: bytes | None) -> FenceReject
 
 def lease_ms_of(ttl: object) -> int:
     """Converts a lock's TTL in seconds to whole milliseconds. Raises InvalidTTL."""
-    seconds = real_number(ttl)
+    seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else real_number(ttl)
     if seconds is None:
         raise InvalidTTL(f"a lock's ttl must be a number of seconds; got {type(ttl).__name__}")
     if not LEASE_MS_MIN / 1000 <= seconds <= LEASE_MS_MAX / 1000:  # This also refuses NaN.

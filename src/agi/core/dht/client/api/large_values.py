@@ -15,6 +15,7 @@ import asyncio
 import contextlib
 import secrets
 from dataclasses import replace
+from datetime import timedelta
 
 from agi.core.dht.client.api.base import CallGroup, KeyValueClient, core_of
 from agi.core.dht.client.api.scan import next_entries, start_scan
@@ -68,7 +69,12 @@ class LargeValueCalls(CallGroup):
     """The `DHTClient` methods for values of any size."""
 
     async def put_large(
-        self: KeyValueClient, key: str, value: bytes, *, ttl_seconds: float | None = None, timeout: float | None = None
+        self: KeyValueClient,
+        key: str,
+        value: bytes,
+        *,
+        ttl_seconds: float | timedelta | None = None,
+        timeout: float | None = None,
     ) -> None:
         """Stores a value of any size, split into chunks.
 
@@ -114,7 +120,7 @@ class LargeValues:
         self._core = core_of(client)
 
     async def put(
-        self, key: str, value: bytes, *, ttl_seconds: float | None = None, timeout: float | None = None
+        self, key: str, value: bytes, *, ttl_seconds: float | timedelta | None = None, timeout: float | None = None
     ) -> None:
         lives_s = ttl_to_ms(ttl_seconds) / 1000
         until = self._core.clock.monotonic() + lives_s if lives_s else 0.0
@@ -212,7 +218,7 @@ class LargeValues:
                 await self._store({work: key.encode()})
 
     async def _store(
-        self, items: dict[str, bytes], ttl_seconds: float | None = None, timeout: float | None = None
+        self, items: dict[str, bytes], ttl_seconds: float | timedelta | None = None, timeout: float | None = None
     ) -> dict[str, int]:
         """Writes the items at QUORUM. The writes are idempotent, so they are retried even after OutcomeUnknown."""
         for tries in range(1, TRIES + 1):

@@ -18,6 +18,7 @@ import math
 import random
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 from functools import partial
 from typing import NamedTuple, TypeAlias
 
@@ -103,7 +104,7 @@ class _Update:
         "_change", "_part_s", "_until", "conflict", "context", "ended", "error", "result", "ttl_seconds", "writes"
     )  # fmt: skip
 
-    def __init__(self, change: Change, ttl_seconds: float | None, now: float, seconds: float) -> None:
+    def __init__(self, change: Change, ttl_seconds: float | timedelta | None, now: float, seconds: float) -> None:
         self._change = change
         self.context = contextvars.copy_context()
         self._until = now + seconds
@@ -175,7 +176,7 @@ class Updates:
         self._waiting: deque[_Update] = deque()
         self._task = asyncio.get_running_loop().create_task(self._work())
 
-    async def run(self, change: Change, ttl_seconds: float | None, seconds: float) -> bytes | None:
+    async def run(self, change: Change, ttl_seconds: float | timedelta | None, seconds: float) -> bytes | None:
         """Queues an update, and returns the result of `change` once it is written."""
         if len(self._waiting) >= WAITING_MAX:
             raise Overloaded(f"{WAITING_MAX} updates of this key are already waiting in this client: retry later")
@@ -310,9 +311,9 @@ class Updates:
             self._waiting.appendleft(update)
 
 
-def _ttl_after(writers: list[_Update]) -> float | None:
+def _ttl_after(writers: list[_Update]) -> float | timedelta | None:
     """Returns the TTL that results from applying these updates in order."""
-    ttl_seconds: float | None = KEEP
+    ttl_seconds: float | timedelta | None = KEEP
     for update in writers:
         if update.result is None:
             ttl_seconds = None  # After a delete there is no expiry time to keep.

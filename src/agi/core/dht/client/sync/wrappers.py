@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextvars import ContextVar
+from datetime import timedelta
 from queue import SimpleQueue
 from typing import Self
 
@@ -397,7 +398,9 @@ class SyncTransaction(SyncWrapper[Transaction]):
         """Aborts the transaction with VersionConflict unless the key is at this version. 0 means absent."""
         self._call(self._inner.expect(key, version))
 
-    def put(self, key: str, value: bytes, ttl_seconds: float | None = None, *, keep_ttl: bool = False) -> None:
+    def put(
+        self, key: str, value: bytes, ttl_seconds: float | timedelta | None = None, *, keep_ttl: bool = False
+    ) -> None:
         """Buffers a write, which is applied atomically with the others when the transaction commits. With `keep_ttl`,
         the key keeps its expiry time.
         """
@@ -508,7 +511,7 @@ class SyncCollection(SyncWrapper[Collection]):
         value: bytes = b"",
         *,
         fields: Mapping[str, Field] | None = None,
-        ttl_seconds: float | None = None,
+        ttl_seconds: float | timedelta | None = None,
         timeout: float | None = None,
     ) -> int:
         """Stores an item and returns its version. The item is searchable as soon as the call returns.
@@ -522,7 +525,11 @@ class SyncCollection(SyncWrapper[Collection]):
         return self._call(self._inner.put(key, vector, value, fields=fields, ttl_seconds=ttl_seconds, timeout=timeout))
 
     def put_many(
-        self, items: Mapping[str, NewItem], *, ttl_seconds: float | None = None, timeout: float | None = None
+        self,
+        items: Mapping[str, NewItem],
+        *,
+        ttl_seconds: float | timedelta | None = None,
+        timeout: float | None = None,
     ) -> dict[str, int]:
         """Stores any number of items and returns their versions.
 

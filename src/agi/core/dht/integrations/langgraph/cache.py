@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from datetime import timedelta
 from typing import Any
 
 import msgspec
@@ -46,7 +47,7 @@ class DHTNodeCache(CachesValues, BaseCache[Any]):
         client: DHTClient | SyncDHTClient | None = None,
         *,
         prefix: str | None = None,
-        ttl_seconds: float | None = None,
+        ttl_seconds: float | timedelta | None = None,
         serde: SerializerProtocol | None = None,
     ) -> None:
         if not prefix:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import timedelta
 from typing import Any
 
 from agi.core.dht.client import DHTClient, SyncDHTClient
@@ -12,6 +13,7 @@ from agi.core.dht.integrations.cache_base import KeepsValues
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.integrations.langgraph.checkpoints import RENEWED_AFTER, CheckpointStep, Found, StepPlace, Steps
 from agi.core.dht.integrations.langgraph.writes import Typed, Write
+from agi.core.dht.types import seconds_of
 
 with needs("langgraph"):
     from langchain_core.runnables import RunnableConfig
@@ -49,11 +51,12 @@ class DHTSaver(KeepsValues, BaseCheckpointSaver[str]):
         client: DHTClient | SyncDHTClient | None = None,
         *,
         prefix: str | None = None,
-        ttl_seconds: float | None = None,
+        ttl_seconds: float | timedelta | None = None,
         serde: SerializerProtocol | None = None,
     ) -> None:
         KeepsValues.__init__(self, client, prefix=prefix, ttl_seconds=ttl_seconds)
-        self._keys.ttl_seconds = ttl_seconds and ttl_seconds + ttl_seconds * RENEWED_AFTER
+        seconds = seconds_of(ttl_seconds)
+        self._keys.ttl_seconds = seconds and seconds + seconds * RENEWED_AFTER
         BaseCheckpointSaver.__init__(self, serde=serde)
         self._steps = Steps(self._keys)
 
