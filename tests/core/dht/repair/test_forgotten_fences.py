@@ -71,6 +71,9 @@ async def former_holder_meets_a_forgotten_fence(how: str) -> None:
         assert cluster.held("k") == [None] * 3
         if how == "recreated":
             await client.put("k", b"repaired")
+        elif how == "read under another lock":
+            async with client.lock("other") as other:
+                await client.transact(lambda tx: tx.get("k"), fence=other)
         elif how == "restored":  # A restore forgets the watermarks, and the new machines' clocks may be behind.
             cluster.pass_time(-11 * HOUR_MS)
             for node in cluster.living():
@@ -84,7 +87,7 @@ async def former_holder_meets_a_forgotten_fence(how: str) -> None:
         assert await client.get("k") == b"current"
 
 
-@pytest.mark.parametrize("how", ["absent", "recreated", "restored", "clocks set back"])
+@pytest.mark.parametrize("how", ["absent", "recreated", "read under another lock", "restored", "clocks set back"])
 async def test_a_former_holder_is_refused_without_the_tombstone(how: str) -> None:
     await former_holder_meets_a_forgotten_fence(how)
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from agi.core.dht.coordinator.pending_ops import Answer, PendingOp
 from agi.core.dht.errors import DHTError, from_wire
 from agi.core.dht.protocol.consensus import LOOK, LOOK_NAME, State
-from agi.core.dht.protocol.fences import KEPT_MS, may_be_forgotten
+from agi.core.dht.protocol.fences import KEPT_MS, ReadFence, may_be_forgotten
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.locks import fence_refusal
 from agi.core.dht.protocol.messages import Op, OpResult
@@ -62,8 +62,8 @@ class TokenChecks:
     def objection(self, fence: tuple[bytes, int], state: State, floor: int) -> OpResult | None:
         """Returns None if a fenced operation may be applied to this state, and otherwise its refusal or UNVERIFIED.
         `floor` is the version up to which the key may have been reclaimed."""
-        if state.fence is not None and state.fence[0] == fence[0]:
-            return None
+        if state.fence is not None and (state.fence[0] == fence[0] or not isinstance(state.fence, ReadFence)):
+            return None  # The key's own fence decides.
         self._now_ms = max(self._now_ms, self._clock.wall_ms(), self._ledger.stored_ms, physical_ms(floor))
         if not may_be_forgotten(fence[1], self._now_ms):
             return None
