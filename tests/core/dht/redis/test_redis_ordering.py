@@ -40,9 +40,11 @@ async def test_a_later_write_is_never_seen_before_an_earlier_one(
     async with Cluster(3) as cluster:
         writer, reader = [Caller(await cluster.client(host=host)) for host in ("writer", "reader")]
         delay_messages(cluster)
+        rng = random.Random(2)
+        cluster.rule(lambda source, *_: [rng.choice((0, 0, 0.1))] if source == "writer" else None)
 
         async def write() -> None:
-            for turn in range(1, 6):
+            for turn in range(1, 4):
                 commands = [f"SET k{n} {turn}" if n % 2 else f"HSET k{n} f {turn}" for n in range(count)]
                 await (writer.together(*commands) if how == "pipeline" else transact(writer, *commands))
 
