@@ -11,7 +11,15 @@ from collections.abc import Awaitable, Callable
 
 from agi.core.dht import DHTClient
 from agi.core.dht.client import NewItem, Transaction
-from agi.core.dht.cognitive import AgentStates, MemoryIndex, PlanCache, ServiceDirectory, Sessions, SkillRegistry
+from agi.core.dht.cognitive import (
+    AgentStates,
+    MemoryIndex,
+    PlanCache,
+    PlanGraph,
+    ServiceDirectory,
+    Sessions,
+    SkillRegistry,
+)
 
 Feature = Callable[[DHTClient, int], Awaitable[None]]
 FEATURES: dict[str, Feature] = {}
@@ -195,7 +203,7 @@ async def agents(client: DHTClient, n: int) -> None:
     await states.put({"agent_id": f"a{n}"})
     await states.update(f"a{n}", lambda state: state.data.update({"step": 1}))
     await states.delete(f"a{n}")
-    plan = await plans.get_or_make({"task": n}, lambda: {"goal_text": f"goal {n}"})
+    plan = await plans.get_or_make({"task": n}, lambda: PlanGraph(goal_text=f"goal {n}"))
     await plans.delete(plan.plan_id)
     await memories.put({"memory_type": "episode", "key": f"e{n}", "session_id": f"s{n}"}, vector=[1.0, n])
     await memories.delete("episode", f"e{n}")
