@@ -609,9 +609,9 @@ async def test_a_full_or_read_only_store_is_backed_up_without_writing_to_it(tmp_
         with mock.patch.object(RocksStore, "_has_room", return_value=False):
             cluster.stores[0]._refuse(errors.StorageFull("No space left on device"))
             (folder / "snapshots").touch()  # No directory can be created.
-            before = contents(folder)
+            before = set(folder.iterdir())
             await client.snapshot(tmp_path / "full", max_pause=5)
-            assert contents(folder) == before and cluster.node(0).snapshots.confirmed_ms
+            assert set(folder.iterdir()) == before and cluster.node(0).snapshots.confirmed_ms
         (folder / "snapshots").unlink()
         with mock.patch.object(Path, "mkdir", autospec=True, side_effect=Path.mkdir) as mkdir:
             async with DHTClient.open(folder, read_only=True) as reader:
@@ -709,3 +709,10 @@ async def test_a_damaged_single_node_exports_its_intact_keys(tmp_path, nodes_on_
     assert (run.code, bool(listed)) == ((0, False) if damaged == ("keys",) else (errors.BatchError.exit_code, True))
     assert bool(unnamed) == (len(damaged) == 2)
     assert len(lines) > len(dumped), "the queue is exported too"
+
+
+async def test_status_names_a_snapshot_with_plaintext(nodes_on_disk, command):
+    sealed = {"key": "3f9a12cd", "whole": False, "plaintext_snapshots": ["NAME"]}
+    async with nodes_on_disk(1) as cluster:
+        with mock.patch.object(cluster.stores[0], "sealing", return_value=sealed):
+            assert "snapshot NAME still has plaintext" in (await command("status", on=cluster)).text

@@ -73,7 +73,7 @@ def file_errors(doing: str) -> Iterator[None]:
 
 
 def other_file(path: Path, *ignored: str) -> str:
-    """Returns a name in a directory that is not in `ignored`, hidden or the system's, or "". Raises OSError."""
+    """Returns a name in a directory that is neither in `ignored` nor the system's, or "". Raises OSError."""
     names = (entry.name for entry in path.iterdir())
     return min((name for name in names if name not in ignored and not is_system_file(name)), default="")
 
