@@ -7,8 +7,10 @@ import asyncio
 import pytest
 from cluster import Cluster, until
 
+from agi.core.dht.errors import Unavailable
 from agi.core.dht.protocol import collection_pacer
 from agi.core.dht.protocol.collection_pacer import GROWTH_LEAST, CollectionPacer
+from agi.core.dht.ring import TOKENS
 
 SETTINGS = {"dht.reclaim.interval_ms": 3_600_000, "dht.reclaim.lag_ms": 0}
 
@@ -87,6 +89,22 @@ async def test_writers_wait_while_collection_is_behind_but_locks_do_not(monkeypa
         assert await writing == 1
         go_on.set()
         await until(lambda: not reclaimer.state()["slowing_writers"])
+
+
+async def test_a_manual_scan_is_complete_or_fails() -> None:
+    async with Cluster(3, settings=SETTINGS) as cluster:
+        client, reclaimer = await cluster.client(), cluster.node(0).reclaimer
+        for name in ("first", "second"):
+            await client.incr(name, ttl_seconds=0.001)
+            await asyncio.sleep(0.02)
+            await reclaimer.round()
+            if name == "first":
+                reclaimer._resume_at = TOKENS - 1
+                await reclaimer.clear(completely=True)
+                assert cluster.held(name) == [None] * 3
+        await cluster.down(2)
+        with pytest.raises(Unavailable, match="a replica is down"):
+            await reclaimer.clear(completely=True)
 
 
 async def test_status_names_the_replica_that_stops_collection() -> None:

@@ -31,7 +31,7 @@ class Compaction:
         self._steps: dict[str, Callable[[], Awaitable[None]]] = {
             "chores": self._chores,
             "round": self._round,
-            "scan": reclaimer.clear,
+            "scan": lambda: reclaimer.clear(completely=True),
             "files": lambda: node.store.compact(),
         }
 
