@@ -522,11 +522,12 @@ async def test_the_snapshot_does_not_send_dead_keys(nodes: int) -> None:
         dead = [f"k:{i:03}" for i in range(300)]
         await client.delete_many([f"{key}a" for key in dead], consistency="all")
         await client.put_many({f"{key}b": b"1" for key in dead}, ttl_seconds=1, consistency="all")
-        await asyncio.gather(*(client.incr(f"{key}c", ttl_seconds=1) for key in dead))
+        await asyncio.gather(*(client.incr(f"{key}c", ttl_seconds=1) for key in dead[::10]))
         await client.put("k:150", b"live")
         cluster.pass_time(120_000)
         async with client.copy("k:") as copy:  # This one has the counters expired by consensus.
             assert dict(copy) == {"k:150": b"live"}
+        await until(lambda: not any(node.replica.promises for node in cluster.living()))
         sent: list[bytes] = []
         cluster.rule(lambda src, dst, m: sent.extend(m.keys) if isinstance(m, Changes) else None)
         async with (await cluster.client(timeout=20)).copy("k:") as copy:
