@@ -268,7 +268,8 @@ async def copy(caller: Caller) -> None:
     world, prefix, began = caller.world, caller.prefix(), caller.world.now()
     async with caller.patience(), caller.client.copy(prefix) as live:
         for number in range(3):
-            world.check_read(f"copy {number}", live, world.under(prefix), began)
+            world.check_read(f"copy {number}", dict(live.items()), world.under(prefix), began)
+            assert [*live.values()] == [live[key] for key in live]
             with contextlib.suppress(errors.TimedOut):
                 await live.changed(caller.rng.choice((0.01, 0.3)))
             began = world.now()

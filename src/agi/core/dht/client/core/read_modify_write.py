@@ -157,7 +157,7 @@ class Updates:
         key: bytes,
         memory: RecentValues,
         read: Callable[[float, bool], Awaitable[bytes | None]],
-        write: Callable[[bytes | None, float | None, int, float], Awaitable[OpResult]],
+        write: Callable[[bytes | None, float | timedelta | None, int, float], Awaitable[OpResult]],
         clock: Clock,
         rng: random.Random,
         on_idle: Callable[[], object],
