@@ -74,9 +74,10 @@ def rising(samples: Sequence[Sample]) -> Iterator[str]:
     quarters = [samples[len(samples) - (4 - at) * size :][:size] for at in range(4)]
     for name in sorted({name for sample in samples for name in sample}):
         _, second, third, last = means = [fmean(each.get(name, 0) for each in quarter) for quarter in quarters]
-        if min(third - second, last - third) > max(RISE * second, RISE_LEAST) and last > BOUNDED.get(
-            name.rpartition(" ")[2], 0
-        ):
+        grows = min(third - second, last - third) > max(RISE * second, RISE_LEAST)
+        # Garbage comes and goes in cycles of uneven length, which moves its mean but not its troughs.
+        stays = min(each.get(name, 0) for each in quarters[-1]) > second
+        if grows and stays and last > BOUNDED.get(name.rpartition(" ")[2], 0):
             yield f"level: {name}: " + " -> ".join(f"{mean:,.0f}" for mean in means)
 
 

@@ -59,6 +59,8 @@ def test_leaks_of_records_and_memory_are_found(monkeypatch: pytest.MonkeyPatch) 
         (lambda at: 100 + at * 5, True),
         (lambda at: min(at, 20), False),
         (lambda at: at % 10, False),
+        (lambda at: at % (3, 4, 6, 12)[at // 12], False),  # The cycles happen to get longer.
+        (lambda at: at % 10 + at, True),
     ],
 )
 def test_only_a_steady_rise_is_a_finding(shape: Callable[[int], int], rises: bool) -> None:
