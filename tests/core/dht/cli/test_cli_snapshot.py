@@ -25,7 +25,7 @@ from agi.core.dht import DHTClient, SyncDHTClient, errors, system
 from agi.core.dht.backup import merge
 from agi.core.dht.backup.directory import BackupDirectory
 from agi.core.dht.backup.reader import OpenDatabases, open_snapshot
-from agi.core.dht.client.api import restore
+from agi.core.dht.client.api import restore, snapshots
 from agi.core.dht.client.api.snapshots import list_snapshots
 from agi.core.dht.client.cluster.connections import Connections
 from agi.core.dht.node.handlers.queries import Queries
@@ -716,3 +716,45 @@ async def test_status_names_a_snapshot_with_plaintext(nodes_on_disk, command):
     async with nodes_on_disk(1) as cluster:
         with mock.patch.object(cluster.stores[0], "sealing", return_value=sealed):
             assert "snapshot NAME still has plaintext" in (await command("status", on=cluster)).text
+
+
+@pytest.mark.posix
+async def test_a_node_whose_directory_was_replaced_takes_no_snapshot(tmp_path, nodes_on_disk):
+    async with nodes_on_disk(1) as cluster:
+        store, folder = cluster.stores[0], tmp_path / "node0"
+        await (await cluster.client()).put_many(DATA)
+
+        @contextlib.asynccontextmanager
+        async def replacing():
+            yield
+            shutil.copytree(folder.rename(tmp_path / "moved"), folder)
+
+        with pytest.raises(errors.StorageError, match="was moved"):
+            await store.checkpoints.create("during", replacing())
+        before = set(folder.rglob("*"))
+        with pytest.raises(errors.StorageError, match="was moved"):
+            await store.checkpoints.create("after", contextlib.nullcontext())
+        assert set(folder.rglob("*")) == before
+
+
+async def test_a_damaged_label_or_a_late_rotation_harms_no_other_snapshot(tmp_path, nodes_on_disk, command):
+    async with nodes_on_disk(1) as cluster:
+        client = await cluster.client()
+        damaged, older, newer = [(await client.snapshot(max_pause=5))["name"] for _ in range(3)]
+        (tmp_path / "node0/snapshots" / damaged / "SNAPSHOT").write_bytes(b"")
+        run = await command("snapshot", "--list", on=cluster)
+        assert run.code == errors.BatchError.exit_code and damaged in run.err and newer in run.text
+        info = await snapshots.find_snapshot(client._core, older)
+        assert await snapshots._prune_nodes(client._core, info, 1) == []
+        assert (await client.snapshot(keep=1, max_pause=5))["deleted"] == [older, newer]
+
+
+async def test_a_bad_block_in_the_index_of_value_files_does_not_prevent_reading(tmp_path, nodes_on_disk):
+    async with nodes_on_disk(1) as cluster:
+        await (await cluster.client()).put_many(DATA)
+        await cluster.stores[0]._synced()
+        cluster.stores[0]._engine.flush()
+        table = tmp_path / "node0" / min(cluster.stores[0]._engine.tables("values"))
+    table.write_bytes(bytes(16) + table.read_bytes()[16:])
+    async with DHTClient.open(tmp_path / "node0", read_only=True) as client:
+        assert await client.get_many(DATA) == DATA

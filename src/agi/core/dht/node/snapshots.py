@@ -39,6 +39,14 @@ UNUSED_S = 600.0
 PART_BYTES = 2 * 1024 * 1024
 
 
+def _rank_of(label: bytes) -> int:
+    """Returns 0 if the label is damaged."""
+    try:
+        return msgspec.json.decode(label, type=SnapshotInfo).rank
+    except UNREADABLE:
+        return 0
+
+
 class SnapshotBarrier:
     """Takes one checkpoint, from "prepare" to the end of "cut".
 
@@ -159,8 +167,7 @@ class NodeSnapshots:
                     self._expire_later(name)
                     self._used[name] -= UNUSED_S
                 else:
-                    with contextlib.suppress(*UNREADABLE):  # Listing the snapshots reports it.
-                        self._rank = max(self._rank, msgspec.json.decode(label, type=SnapshotInfo).rank)
+                    self._rank = max(self._rank, _rank_of(label))
 
     @property
     def _checkpoints(self) -> Checkpoints:
@@ -244,9 +251,11 @@ class NodeSnapshots:
         self._used.pop(name, None)
 
     async def read(self, packed: bytes) -> object:
-        """Answers a `SnapshotRead`, or without one returns the labels of the permanent checkpoints."""
+        """Answers a `SnapshotRead`, or without one returns the labels of the permanent checkpoints. The name
+        stands in for a label that is damaged."""
         if not packed:
-            return [label for label in (await self._checkpoints.labels()).values() if label is not None]
+            labels = (await self._checkpoints.labels()).items()
+            return [label if _rank_of(label) else name.encode() for name, label in labels if label is not None]
         request = decode_request(packed, SnapshotRead)
         self._touch(request.name)
         if request.offset is None:

@@ -147,7 +147,8 @@ def _list(to: Path | None) -> None:
     if damaged:
         raise StorageCorrupt(f"some snapshots are not listed: {'; '.join(damaged.values())}")
     for node, error in sorted(errors.items()):
-        output.note(f"error: the snapshots on {node} are not listed: {error}")
+        which = "some" if isinstance(error, StorageCorrupt) else "the"
+        output.note(f"error: {which} snapshots on {node} are not listed: {error}")
     if errors:
         raise click.exceptions.Exit(BatchError.exit_code)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import time
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
@@ -35,6 +36,7 @@ from agi.core.dht.errors import (
 )
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.snapshots import (
+    NAME_PATTERN,
     PAUSE_MS_MAX,
     SNAPSHOT,
     SNAPSHOT_READ,
@@ -409,7 +411,7 @@ async def unencrypted_nodes(core: ClientCore) -> list[str]:
 
 async def list_snapshots(core: ClientCore) -> tuple[list[SnapshotInfo], dict[str, DHTError]]:
     """Returns the snapshots on the nodes, oldest first, each with the nodes that have it now. Also returns the errors
-    of the nodes that did not reply."""
+    of the nodes that did not reply, or have a snapshot that cannot be listed."""
     session = core.live()
     replies, errors = await query_members(session, sorted(session.cluster.nodes), SNAPSHOT_READ, b"", LIST_S)
     if not replies:
@@ -419,8 +421,12 @@ async def list_snapshots(core: ClientCore) -> tuple[list[SnapshotInfo], dict[str
         for label in labels:
             try:
                 info = msgspec.json.decode(label, type=SnapshotInfo)
-            except UNREADABLE as error:
-                raise StorageCorrupt(f"a SNAPSHOT file in the data directory of {node} is damaged: {error}") from None
+            except UNREADABLE:
+                name = label.decode() if re.match(NAME_PATTERN.encode(), label) else "*"
+                errors[node] = StorageCorrupt(
+                    f"snapshots/{name}/SNAPSHOT in its data directory is damaged: remove that snapshot's directory"
+                )
+                continue
             known = found.get(info.name, msgspec.structs.replace(info, nodes=[]))
             order_ms = max(known.order_ms, info.order_ms)  # A node of version 0.8.0 drops it.
             found[info.name] = msgspec.structs.replace(known, nodes=[*known.nodes, node], order_ms=order_ms)
@@ -462,7 +468,7 @@ async def copy_snapshot(
 
 async def _prune_nodes(core: ClientCore, latest: SnapshotInfo, keep: int) -> list[str]:
     """Deletes the oldest snapshots until `keep` complete ones remain, and returns their names."""
-    older = [info for info in (await list_snapshots(core))[0] if info.name != latest.name]
+    older = [info for info in (await list_snapshots(core))[0] if info.rank < latest.rank]
     kept = 1
     while older and kept < keep:
         kept += is_complete(older.pop())

@@ -102,6 +102,9 @@ class CheckpointDirectory(Checkpoints):
                 async with asyncio.timeout(CHECKPOINT_TIMEOUT_S), self._hold() as (engine, files, has_room, encrypting):
                     pinned = _Pinned(image, files, [], encrypting)
                     on_error.callback(pinned.close)
+                    if self._writable and image.target.parent == self._root:
+                        with contextlib.suppress(OSError):  # The disk may be full. Only `keep` needs the directory.
+                            await in_thread(partial(self._make_directory, image.target))
                     if has_room:  # Later backups share the tables, but not the log.
                         await in_thread(partial(_flush, engine))
                     await in_thread(image.pin_values)
@@ -133,9 +136,6 @@ class CheckpointDirectory(Checkpoints):
         path = self._path(name)
         if name in self._temporary or path.exists():
             raise StorageError(f"snapshot {name} already exists")
-        if self._writable:
-            with contextlib.suppress(OSError):  # The disk may be full. Only `keep` needs the directory.
-                await in_thread(partial(self._make_directory, path))
         async with self._pin(StoreImage(self._folder, path), barrier) as pinned:
             self._temporary[name] = pinned
             if pinned.encrypting:

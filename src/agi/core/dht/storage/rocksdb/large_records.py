@@ -103,8 +103,12 @@ class LargeRecords:
 
     def check_complete(self, engine: Engine) -> None:
         """Raises StorageCorrupt if a value file that is still needed is missing or truncated. Raises StorageError."""
+        if defect := self._incomplete_file(engine):
+            raise StorageCorrupt(defect)
+
+    def _incomplete_file(self, engine: Engine) -> str:
         if engine.values is None:
-            return
+            return ""
         try:
             end = engine.meta.get(_SYNCED) or START  # A crash may have lost later records.
             while (last := next(walk_back(engine.values, end), None)) is not None:
@@ -116,14 +120,16 @@ class LargeRecords:
                     if number_of(position) != number or int.from_bytes(position[4:]) + length_of(reference) <= size:
                         break
                     if engine.db.get(parts(entry)[0]) == reference:
-                        raise StorageCorrupt(
+                        return (
                             f"{path.parent} is incomplete: its value file {path.name} is "
                             f"{'truncated' if size else 'missing'}. Copy it again after closing it. To read the other "
                             "keys, run `agi-dht serve --path` on it"
                         )
                 end = number.to_bytes(4) + bytes(4)
         except Exception as error:
-            raise as_storage_error(error, "cannot check the value files", opening=True) from error
+            if not isinstance(as_storage_error(error, ""), StorageCorrupt):  # The scrub reports a bad block.
+                raise as_storage_error(error, "cannot check the value files", opening=True) from error
+        return ""
 
     def read(self, key: bytes, reference: bytes, length: int | None) -> bytes:
         """Resolves a reference to its record, or to the record's first `length` bytes. Raises StorageError kinds."""
