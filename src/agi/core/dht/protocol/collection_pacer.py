@@ -5,10 +5,11 @@ its size at that time, and responds in three stages:
 
 1. Between cycles, growth by a quarter starts the next one early.
 2. During a cycle, growth by a quarter gives collection as much time as requests get.
-3. During a cycle, growth by half delays the replies to conditional writes, until collection has made up for it.
+3. During a cycle, growth by half gives it most of the time, and delays the replies to conditional writes, until
+   collection has made up for it. Plain writes are slowed only by their smaller share.
 
-Each cycle thus leaves less than a fixed share of the store as new garbage, so the store levels off at any load. Growth
-counts only records that can become garbage, so overwrites and plain inserts are never delayed.
+Under conditional writes, each cycle thus leaves less than a fixed share of the store as new garbage, so the store
+levels off. Growth counts only new records that can become garbage, so overwrites and plain inserts cause none of this.
 """
 
 from __future__ import annotations
@@ -78,7 +79,7 @@ class CollectionPacer:
     @property
     def share(self) -> float:
         """The time that collection may claim per second of other work."""
-        return 0.0 if not self.active else 1.0 if self.is_due else 0.2
+        return 8.0 if self.is_behind else 1.0 if self.hurries else 0.2 if self.active else 0.0
 
     @property
     def is_behind(self) -> bool:
