@@ -16,6 +16,7 @@ from agi.core.dht.coordinator import fences as token_checks
 from agi.core.dht.coordinator.fences import TokenChecks
 from agi.core.dht.protocol.consensus import COMMIT_ALL
 from agi.core.dht.protocol.fences import KEPT_MS
+from agi.core.dht.protocol.locks import LockRecord
 from agi.core.dht.protocol.messages import RegisterAccept
 from agi.core.dht.protocol.node_messages import ReclaimReply
 from agi.core.dht.protocol.watermarks import Watermarks
@@ -153,3 +154,27 @@ async def test_tombstones_stay_while_a_replica_is_too_old_to_check_tokens() -> N
         cluster.rule(lambda src, dst, m: setattr(m, "retires_expired", False) if type(m) is ReclaimReply else None)
         await collect_after(cluster, KEPT_MS + HOUR_MS)
         assert all(cluster.held("k"))
+
+
+async def test_a_record_that_knows_of_no_holder_vouches_for_no_token() -> None:
+    async with Cluster(1, settings=SETTINGS) as cluster:
+        client = await cluster.client()
+        former, _ = await two_holders(client)
+        await collect_after(cluster, KEPT_MS + HOUR_MS)
+        await client.put("lock:l", msgspec.msgpack.encode(LockRecord("", 0, 0)))  # As a withdrawn attempt leaves it.
+        with pytest.raises(FenceRejected):
+            await client.put("k", b"late", fence=former)
+
+
+async def test_fence_tombstones_stay_while_any_member_would_not_check_a_token() -> None:
+    async with Cluster(2, factor=1, settings=SETTINGS) as cluster:
+        await two_holders(await cluster.client())
+        node = cluster.node(cluster.holders("k")[0])
+        (other,) = node.peers.all.values()
+        cluster.pass_time(KEPT_MS + HOUR_MS)
+        for checks in (False, True):
+            other.hello = msgspec.structs.replace(other.hello, checks_tokens=checks)
+            for _ in range(3):
+                await node.reclaimer.round()
+                await node.reclaimer.clear(completely=True)
+            assert any(cluster.held("k")) is not checks

@@ -85,7 +85,8 @@ def fence_refusal(fence: tuple[bytes, int], record: bytes | None) -> FenceReject
     """Returns an error unless a lock's plain record shows that the token's holder has had no successor."""
     name, token = fence[0].decode(errors="replace"), fence[1]
     lock = None if record is None else lock_in(record[HEADER:])
-    if record is None or lock is None:
+    # A withdrawn attempt on an absent lock leaves a record that knows of no holder at all.
+    if record is None or lock is None or not (lock.holder or lock.token):
         if is_issued(token):
             return FenceRejected(f"{name} was deleted, or released over a day ago, so token {token} is no longer valid")
         return None
