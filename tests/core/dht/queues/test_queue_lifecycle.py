@@ -16,6 +16,7 @@ from queue_scenarios import fail_next, run_all
 from agi.core.dht import AccessDenied, DHTClient, InvalidRequest
 from agi.core.dht.node import queue_stats
 from agi.core.dht.node.queue_store import NodeQueueStore
+from agi.core.dht.protocol.chunked_list import PIECE
 from agi.core.dht.protocol.queues import JobsDue
 from agi.core.dht.protocol.roles import Role, RoleOrder, pack
 from agi.core.dht.queues import admin
@@ -178,3 +179,39 @@ def test_no_queue_has_a_key_of_another() -> None:
     for name in names:
         found, _ = QueueKeys.of(QueueKeys(name).key("b:head"))
         assert found is not None and found.name == name
+
+
+@pytest.mark.parametrize("dead_lettered", [False, True])
+async def test_the_sweep_keeps_the_chunks_below_a_missing_index(dead_lettered: bool) -> None:
+    async with Cluster(1) as cluster:
+        client, done = await cluster.client(), []
+        queue = client.queue("q")
+        for number in range(300):
+            await queue.add(b"%04d" % number + bytes(600))
+        index = next(run for run in (await queue._adding.head()).runs if run.level > PIECE)
+        saved = await client.get(key := queue._keys.piece(index.id))
+        await client.delete(key)
+
+        async def work(body: bytes) -> None:
+            done.append(body)
+
+        if dead_lettered:
+            await queue.work(work, idle=0)
+        await admin.delete_orphans(queue._adding, 2.0**46)
+        await client.put(key, saved)
+        await queue.retry_dead()
+        await queue.work(work, idle=0)
+        assert len(set(done)) == 300
+
+
+@pytest.mark.parametrize("tries", [1, 3])
+async def test_a_job_that_fails_after_its_queue_was_deleted_stays_deleted(tries: int) -> None:
+    async with Cluster(1) as cluster:
+        client = await cluster.client()
+        queue = client.queue("q", tries=tries)
+        await queue.add(b"job")
+        job = await queue.take(timeout=10)
+        await (await cluster.client()).queue("q").delete()
+        await job.fail("broken")
+        status = await queue.status()
+        assert (status.waiting, status.delayed, status.dead) == (0, 0, 0)

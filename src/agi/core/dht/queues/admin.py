@@ -207,7 +207,12 @@ async def repair(steps: QueueSteps, older_than_s: float = OLD_S) -> tuple[int, i
 async def delete_orphans(steps: QueueSteps, before_ms: float) -> int:
     """Deletes the unreferenced chunks that were created before this time, and returns their number."""
     chunks, count = set(await steps.store.list_keys(steps.keys.piece(b""))), 0
-    for key in sorted(chunks - await _named(steps)) if chunks else ():
+    named = await _named(steps) if chunks else None
+    if named is None or chunks <= named:
+        return 0
+    if any(key.endswith(MISSING) for key in await steps.store.list_keys(steps.keys.dead)):
+        return 0  # A missing index may be restored, and needs its children then.
+    for key in sorted(chunks - named):
         if await steps.store.older(key, f"{key}\0", before_ms):
             await steps.store.delete([key])
             count += 1
@@ -267,8 +272,8 @@ async def _delete_keys(steps: QueueSteps, keys: list[str]) -> None:
         await steps.store.delete(keys[start : start + READ_JOBS])
 
 
-async def _named(steps: QueueSteps) -> set[str]:
-    """Returns the keys of all chunks that the queue references."""
+async def _named(steps: QueueSteps) -> set[str] | None:
+    """Returns the keys of all chunks that the queue references, or None if an index is missing."""
     missing = ""
     while True:
         head = await steps.head()
@@ -281,9 +286,11 @@ async def _named(steps: QueueSteps) -> set[str]:
             named.add(key := steps.keys.piece(run.id))
             if run.level > PIECE:
                 value = (await steps.store.get([key]))[key]
-                if value is None and key != missing:
+                if value is None and key == missing:
+                    return None
+                if value is None:
                     missing = key
                     break  # The index was expanded into the head record meanwhile, so read that again.
-                runs += [] if value is None else decode_index(value)
+                runs += decode_index(value)
         else:
             return named

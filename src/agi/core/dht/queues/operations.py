@@ -473,6 +473,8 @@ class QueueSteps:
         if await self.is_committed(job.stored):
             return await self.end_committed(job)
         again = msgspec.structs.replace(job.stored, tries=job.tries + 1)
+        if (again.tries >= self._tries or delay_s > 0) and not await self._is_assigned(job.worker, job.claim):
+            return False  # Another worker has it now, or its queue was deleted.
         if again.tries >= self._tries:
             await self._dead_letter(self.keys.dead_job(again), again, error)
         elif delay_s > 0:
@@ -480,6 +482,9 @@ class QueueSteps:
         else:
             return not (await self.change(NextJobs(job.worker, failed=[job.claim]))).lost
         return await self._remove_job(job.worker, job.claim)
+
+    async def _is_assigned(self, worker: str, claim: JobClaim) -> bool:
+        return any((each.worker, each.claim) == (worker, claim) for each in (await self.head()).taken)
 
     async def _dead_letter(self, key: str, job: StoredJob, error: str) -> None:
         error = error.encode(errors="replace")[:ERROR_BYTES].decode(errors="ignore")
@@ -498,7 +503,7 @@ class QueueSteps:
         job = await self.load_job(taken)
         if job is None:
             # If this worker stalled and lost the job, another one may have completed it and deleted the chunk.
-            if any((each.worker, each.claim) == (taken.worker, taken.claim) for each in (await self.head()).taken):
+            if await self._is_assigned(taken.worker, taken.claim):
                 await self._report_missing(taken.run)
                 # This skips the follow-up work, which would delete the chunk if it has just been restored.
                 await self.store.change(self.keys.head, NextJobs(taken.worker, aside=[taken.claim]))
