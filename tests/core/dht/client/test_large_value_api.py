@@ -201,3 +201,23 @@ async def test_bad_arguments_change_nothing() -> None:
             with pytest.raises(InvalidValue):
                 await client.put_large("k", value)  # type: ignore[arg-type]
         assert await keys(client) == []
+
+
+async def test_a_put_whose_chunks_were_collected_during_a_stall_keeps_the_old_value(monkeypatch) -> None:
+    async with Cluster(1) as cluster:
+        client = await cluster.client()
+        await client.put_large("k", b"old")
+        store = large_values.LargeValues._store
+
+        async def stalling(self, items, *rest):
+            stored = await store(self, items, *rest)
+            if len(items) > 1:  # What another client's cleanup does meanwhile.
+                await client.delete_many([key async for key in client.iterate_keys("large:")])
+                monkeypatch.setattr(large_values, "ABANDONED_MS", -1)
+            return stored
+
+        monkeypatch.setattr(large_values, "CHUNK_BYTES", 100)
+        monkeypatch.setattr(large_values.LargeValues, "_store", stalling)
+        with pytest.raises(Unavailable, match="garbage-collected"):
+            await client.put_large("k", bytes(300))
+        assert await client.get_large("k") == b"old"

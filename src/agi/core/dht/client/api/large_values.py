@@ -140,8 +140,7 @@ class LargeValues:
         work, now_ms = await self._write_work_record(key, head.id)
         try:
             await self._write_chunks(key, head, value, work, until, timeout)
-            if await self._core.read_entry(work, Consistency.QUORUM, None) is None:
-                raise Unavailable("the call took so long that its chunks were garbage-collected: retry it")
+            await self._check_not_collected(work)
             await self._replace(key, head, work, until, timeout)
         except OutcomeUnknown:
             raise  # The manifest may have been written, so leave the chunks to a later cleanup.
@@ -215,7 +214,12 @@ class LargeValues:
                 raise kind(f"a chunk could not be stored, so the old value is unchanged: {error.message}") from None
             if self._core.clock.monotonic() - renewed > ABANDONED_MS / 4000:
                 renewed = self._core.clock.monotonic()
+                await self._check_not_collected(work)  # Renewing would hide it.
                 await self._store({work: key.encode()})
+
+    async def _check_not_collected(self, work: str) -> None:
+        if await self._core.read_entry(work, Consistency.QUORUM, None) is None:
+            raise Unavailable("the call took so long that its chunks were garbage-collected: retry it")
 
     async def _store(
         self, items: dict[str, bytes], ttl_seconds: float | timedelta | None = None, timeout: float | None = None
