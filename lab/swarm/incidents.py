@@ -157,6 +157,8 @@ class Incidents:
         """Checks that the scrub finds all damage, that it heals, and that the node then reports none."""
         damage, deadline = self.damage, self.sim.now + HEAL_S
         while self.plan.damage and (node := self.cluster.running.get(self.victim)) is not None:
+            if self.cluster.disks[self.victim] is not damage.disk:
+                return  # The node was replaced, and its damage went with its disk.
             # By H4, a record that is known to be newer than all other copies stays damaged.
             for key in [key for key, flaw in damage.records.items() if flaw is Flaw.ROTTEN and self._is_newest(key)]:
                 del damage.records[key]
