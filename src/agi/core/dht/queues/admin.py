@@ -260,7 +260,8 @@ async def delete(steps: QueueSteps) -> None:
     chunks = await store.list_keys(keys.piece(b""))
     waiting = (await steps.head()).waiting
     await store.delete([keys.head])
-    await _delete_keys(steps, sorted(set(chunks) - await _named(steps)))
+    if (named := await _named(steps)) is not None:  # A producer may have started the queue again.
+        await _delete_keys(steps, sorted(set(chunks) - named))
     for prefix in (f"{keys.prefix}job-done:", f"{keys.prefix}job-spared:"):
         await _delete_keys(steps, await store.list_keys(prefix))
     if waiting:  # They must register again, or no producer would wake them.
