@@ -123,6 +123,7 @@ async def node_on(store: RocksStore) -> AsyncIterator[tuple[DHTClient, Counting]
     """A client of a node on this store, and the store's syncs from now on."""
     async with Cluster(1, factor=1, formed=False, store=lambda _: store) as cluster:
         await cluster.connected()
+        await cluster.node(0).chores.save()  # A new node stores its due times in the background.
         assert store._engine is not None
         counting = store._engine.db = Counting(store._engine.db)
         try:
