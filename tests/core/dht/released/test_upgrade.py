@@ -105,6 +105,7 @@ async def test_data_moves_between_old_and_new_nodes(tmp_path: Path) -> None:
             cluster.runs.append(runs)
             name = f"n{await cluster.add_node()}"
             await ChangeMonitor(client.topology, client.status).until_members([name], 120)
+        await client.wait_healthy(60)  # An old node refuses the next change until it learns that the join has ended.
         await client.leave("n0")
         await client.wait_healthy(60)
         states = await client.status()
