@@ -25,7 +25,7 @@ from agi.core.dht.local import LocalCluster
 
 CENTURY_S = 100 * 365 * 86_400
 UNRESOLVED = ("committed:", "aborted:")
-"""Whoever resolves the write intents of these keys chooses their versions."""
+"""The versions of these keys are assigned when their write intents are resolved."""
 
 
 async def contents(client: DHTClient, after_ms: float) -> dict[str, list[object]]:

@@ -1,4 +1,4 @@
-"""Released locks and fence tombstones go away, and former holders stay out all the same (L5)."""
+"""Former lock holders are still fenced off after released locks and fence tombstones are collected (L5)."""
 
 from __future__ import annotations
 
