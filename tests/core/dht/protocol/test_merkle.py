@@ -59,6 +59,10 @@ class Store:
         self.trees.changed([key], [held], [] if held else [key])
         (self.records if now and key not in self.open else self.open)[key] = new
 
+    def purge(self, key: bytes) -> None:
+        if key in self.records and key not in self.open:
+            self.trees.changed([key], [self.records.pop(key)], [])
+
     def land(self) -> None:
         self.records |= self.open
         self.open = {}
@@ -230,6 +234,26 @@ def test_a_range_that_outgrows_its_leaves_answers_from_the_old_ones_until_the_ne
     store.fold()
     store.check()
     assert not store.trees.pending and tree.sums.count == 1001
+
+
+@pytest.mark.parametrize("rewritten", [False, True])
+def test_keys_that_are_purged_during_a_build_are_subtracted_only_if_the_scan_saw_them(rewritten: bool) -> None:
+    store = Store([(0, TOKENS - 1)])
+    store.records = {key_of(i): record(key_of(i), 1, flags=TOMBSTONE) for i in range(9)}
+    store.trees.begin([0], 0.0, ())
+    items = store.scanned([0])
+    store.trees.page(items[:3])
+    purged = [items[at][0] for at in (2, 3, 7)]  # Already added, read but not added yet, and never read.
+    for key in purged:
+        store.purge(key)
+    store.trees.page(items[3:6])
+    store.trees.page([items[6], items[8]])
+    for key in purged if rewritten else ():
+        store.write(key, record(key, 2))
+    store.trees.finish([0])
+    store.fold()
+    store.check()
+    assert store.trees.total([0])[1] == (9 if rewritten else 6)
 
 
 def test_equal_contents_have_equal_roots_whatever_happened_before() -> None:
@@ -417,6 +441,7 @@ def test_a_scan_that_failed_leaves_the_range_unknown() -> None:
 ACTIONS = st.lists(
     st.one_of(
         st.tuples(st.just("write"), st.integers(0, 40), st.integers(1, 30), st.booleans()),
+        st.tuples(st.just("purge"), st.integers(0, 40)),
         st.tuples(st.just("fold"), st.integers(0, 60)),
         st.tuples(st.just("fold"), st.just(1000)),
         st.tuples(st.just("settle")),
@@ -453,6 +478,9 @@ def test_any_interleaving_ends_in_the_sums_of_what_is_stored(actions: list[tuple
         match action:
             case "write", number, hlc, now:
                 store.write(key_of(number), record(key_of(number), hlc), now=now)
+            case "purge", number if store.records:
+                store.purge(key := sorted(store.records)[number % len(store.records)])
+                left = [each for each in left if each != key or each in store.records]
             case "fold", count:
                 store.fold(count)
             case ("settle",):
