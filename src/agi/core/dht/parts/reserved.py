@@ -3,6 +3,12 @@ under it, so its prefix must not overlap one of these."""
 
 from __future__ import annotations
 
+import re
+
+from agi.core.dht.errors import DHTError
+from agi.core.dht.protocol.locks import unpack_lock
+from agi.core.dht.protocol.vectors import definition_of
+
 RESERVED_PREFIXES = {
     "journal:": "the chunks of integrations",
     "large:": "the chunks of large values",
@@ -11,6 +17,14 @@ RESERVED_PREFIXES = {
     "resp:": "the Redis port",
     "vectors:": "the definitions of collections",
 }
+_INTERNAL_NAME = re.compile(
+    r"journal:(?::|[^:]+:[0-9a-f]{16}$)"
+    r"|large:(?:piece|work):"
+    r"|queue:[^:]*:(?:head$|(?:job-[a-z]+|piece|worker|worker-bell):)"
+    r"|resp:(?:db[0-9]+|node|piece|port|port-knows-pieces|scan):"
+)
+_DECODERS = {"lock:": unpack_lock, "vectors:": definition_of}
+"""Locks and collections can have any name, so only their values identify them."""
 
 
 def reserved_overlap(prefix: str) -> str | None:
@@ -23,3 +37,20 @@ def reserved_overlap(prefix: str) -> str | None:
         if reserved.startswith(prefix) or prefix.startswith(reserved):
             return f"{reserved!r}, which is reserved for {use}"
     return None
+
+
+def is_internal(key: str, value: bytes | None = None) -> bool:
+    """Returns whether a record is one of the store's own. Earlier versions let applications use the reserved prefixes
+    too. Without the value, locks and the definitions of collections are not recognized.
+
+    >>> is_internal("queue:mail:head"), is_internal("queue:mail:1"), is_internal("vectors:a", b"text")
+    (True, False, False)
+    """
+    decode = _DECODERS.get(key[: key.find(":") + 1])
+    if decode is None or value is None:
+        return _INTERNAL_NAME.match(key) is not None
+    try:
+        decode(value)
+    except DHTError:
+        return False
+    return True
