@@ -23,6 +23,7 @@ from agi.core.dht.cli.progress import ProgressBar
 from agi.core.dht.cli.transfer import decoding, files, formats
 from agi.core.dht.cli.transfer.json_stream import Broken
 from agi.core.dht.cli.transfer.missing_parts import MissingParts, referenced_parts
+from agi.core.dht.cli.transfer.prefixing import prefixed
 from agi.core.dht.cli.transfer.rows import Columns, LoadItem, joined
 from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, Unavailable
 from agi.core.dht.parts import declared
@@ -212,10 +213,10 @@ def _from_folder(folder: Path, prefix: str, pattern: str | None) -> Iterator[Loa
         if found.error or found.skipped:
             yield LoadItem(found.name, error=found.error, skipped=found.skipped)
             continue
-        key = prefix + found.name
         try:
-            encode_key(key)
-            yield LoadItem(found.name, key, files.read_value(found.path, follow=False, large=True))
+            encode_key(prefix + found.name)
+            value = files.read_value(found.path, follow=False, large=True)
+            yield LoadItem(found.name, prefixed(prefix, found.name, value), value)
         except DHTError as error:
             yield LoadItem(found.name, error=error.message.rpartition(f"{found.path}: ")[2])
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 from agi.core.dht.cli.transfer.rows import LoadItem
 from agi.core.dht.errors import InvalidValue
-from agi.core.dht.parts import declared, parts_below, parts_of
+from agi.core.dht.parts import declared, large, parts_below, parts_of, redis_lists
 
 LOOKUP_BATCH = 32
 """How many keys to fetch per request when checking that the chunks referenced by imported values exist in the
@@ -31,7 +31,8 @@ class MissingParts:
         must be imported too."""
         if item.key.startswith(self._prefixes) and self._referenced.pop(item.key, None) is None:
             self._stored.add(item.key)
-        if item.ttl_seconds is None:  # Older parts of a value that expires may have expired before it.
+        # Older parts of a session or journal that expires may have expired before it.
+        if item.ttl_seconds is None or item.value.startswith((redis_lists.MARK, large.MARK)):
             for part in referenced_parts(item):
                 if part in self._stored:
                     self._stored.discard(part)

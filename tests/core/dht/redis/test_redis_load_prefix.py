@@ -1,0 +1,57 @@
+"""`load --prefix` moves the parts of a multi-key value along with its manifest, or refuses the value."""
+
+from __future__ import annotations
+
+import random
+import time
+
+import pytest
+from cluster import Cluster
+from redis_callers import Caller, empty_cache, pairs, quiet
+
+from agi.core.dht.cli.transfer.missing_parts import MissingParts
+from agi.core.dht.cli.transfer.rows import Columns, LoadItem
+from agi.core.dht.node.orphan_gc import OrphanCollector
+from agi.core.dht.parts import journals, large
+
+
+def columns(prefix: str) -> Columns:
+    return Columns("key", "value", prefix, print, time.time)
+
+
+@pytest.mark.parametrize("ttl_seconds", [None, 3600])
+async def test_collections_are_readable_under_a_prefix_without_the_original(ttl_seconds: int | None) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client()
+        ask = Caller(client)
+        await ask(f"HSET a:hash {pairs(range(3000))}")
+        await ask(f"RPUSH a:list {pairs(range(1500))}")
+        await quiet(ask)
+        before = await ask("HGETALL a:hash"), await ask("LRANGE a:list 0 -1")
+        dumped = [whole async for whole in client.iterate_whole("a:")]
+        assert [bool(whole.parts) for whole in dumped] == [True, True]
+        await client.delete_prefix("a:")
+
+        missing, alone = MissingParts(), MissingParts()
+        for whole in dumped:
+            for entry in (*whole.parts, whole.entry):
+                item = columns("50%:").pair(entry.key, entry.key, entry.value, ttl_seconds)
+                await client.put(item.key, item.value)
+                missing.add(item)
+            alone.add(item)
+            assert "--prefix gives" in columns("x" * 1000).pair("-", whole.entry.key, whole.entry.value).error
+        assert not missing.values(dict.fromkeys) and alone.values(dict.fromkeys).keys() == {"a:hash", "a:list"}
+
+        collector = OrphanCollector(cluster.node(0), random.Random(1), 0)
+        for _ in range(2):
+            await collector.sweep()
+        empty_cache()
+        assert (await ask("HGETALL 50%:a:hash"), await ask("LRANGE 50%:a:list 0 -1")) == before
+
+
+def test_journals_move_and_chunked_manifests_are_refused() -> None:
+    chunk = journals.piece("a:b", "0" * 16)
+    assert columns("x:").pair("-", chunk, b"v") == LoadItem("-", journals.piece("x:a:b", "0" * 16), b"v")
+    assert columns("x:").pair("-", "journal:of mine", b"v").key == "x:journal:of mine"
+    manifest = large.packed(large.LargeHead(2, 1, large.new_id("k", "0" * 16)))
+    assert "without --prefix" in columns("x:").pair("-", "k", manifest).error
