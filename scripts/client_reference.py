@@ -9,6 +9,7 @@ from typing import Any
 import agi.core.dht
 from agi.core.dht import (
     RAW,
+    Arrays,
     Cache,
     Collection,
     DHTClient,
@@ -84,7 +85,7 @@ _OPERATORS = {
 _FOR_TESTS = ("seed_transport", "data_transport", "clock", "rng")
 _MADE = (Transaction, Lock, Queue, Job, Collection, Watch, LiveCopy, Cache, MappingView)
 """Classes that client methods return and that users never construct."""
-_OTHERS = (Json, MessagePack, Parts)
+_OTHERS = (Arrays, Json, MessagePack, Parts)
 _DEFAULTS = {id(RAW): "RAW", id(Any): "Any"}
 _WIDTH = 110
 

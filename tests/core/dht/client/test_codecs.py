@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import enum
+import io
 import math
 import pickle
 import warnings
@@ -17,7 +18,7 @@ import msgspec
 import numpy
 import pytest
 
-from agi.core.dht import RAW, TEXT, Codec, InvalidValue, Json, MessagePack
+from agi.core.dht import RAW, TEXT, Arrays, Codec, InvalidValue, Json, MessagePack
 
 
 class Colour(enum.Enum):
@@ -218,3 +219,61 @@ def test_raw_takes_bytes_alone_and_copies_buffers() -> None:
 def test_codecs_can_be_pickled_and_copied(codec: Codec[Any], value: Any) -> None:
     for again in (pickle.loads(pickle.dumps(codec)), copy.copy(codec), copy.deepcopy(codec)):
         assert type(again) is type(codec) and again.decode(codec.encode(value)) == value
+
+
+def _npy(array: Any) -> bytes:
+    numpy.save(file := io.BytesIO(), array)
+    return file.getvalue()
+
+
+@pytest.mark.parametrize(
+    "array",
+    [
+        numpy.arange(24.0).reshape(2, 3, 4),
+        numpy.arange(24, dtype=">i2").reshape(4, 6).T,
+        numpy.arange(24)[::-5],
+        numpy.array(7, numpy.float16),
+        numpy.zeros((0, 3), bool),
+        numpy.array(["é", "text"]),
+        numpy.array(["2020-01-01"], "datetime64[D]"),
+        numpy.array([(1, [2.0, 3.0])], [("id", "u1"), ("at", "f4", 2)]),
+        numpy.ones(1, [(f"column {number}", "u1") for number in range(1000)]),
+        numpy.frombuffer(b"read-only", "u1"),
+    ],
+    ids=lambda array: f"{array.dtype.name}{array.shape}",
+)
+def test_arrays_come_back_equal_and_writable(array: Any) -> None:
+    stored = Arrays().encode(array)
+    back = pickle.loads(pickle.dumps(Arrays())).decode(stored)
+    assert (back.dtype, back.shape, back.tobytes()) == (array.dtype, array.shape, array.tobytes())
+    assert back.flags.writeable and stored == _npy(array)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        [1],
+        b"x",
+        numpy.array([{}]),
+        numpy.zeros(1, [("a", "O")]),
+        numpy.ma.array([1], mask=[1]),
+        numpy.array(["a"], "T"),
+    ],
+    ids=["list", "bytes", "objects", "object field", "masked", "strings"],
+)
+def test_arrays_refuses_what_it_cannot_restore(value: Any) -> None:
+    with pytest.raises(InvalidValue, match="the Arrays codec requires"):
+        Arrays().encode(value)
+
+
+def test_arrays_reads_no_pickles_and_no_damaged_values() -> None:
+    good = _npy(numpy.arange(4))
+    for data in (b"", pickle.dumps([1]), _npy(numpy.array([{}])), good[:-1], good + b"x", good.replace(b"}", b"(")):
+        with pytest.raises(InvalidValue, match="the stored value"):
+            Arrays().decode(data)
+
+
+def test_the_errors_for_an_array_name_its_codec() -> None:
+    for codec in (RAW, Json(), MessagePack()):
+        with pytest.raises(InvalidValue, match="Arrays"):
+            codec.encode(numpy.arange(3))
