@@ -353,11 +353,11 @@ def touch(key: str, ttl: float) -> None:
     ttl_to_ms(ttl)
     with connected(create=True) as client:
         found = client.touch(key, ttl)
-    if output.as_json():
-        output.document({"key": key, "found": found})
-    if not found:
-        output.note(f"not found: {key!r}")
-        raise click.exceptions.Exit(NOT_FOUND_EXIT_CODE)
+        if output.as_json():
+            output.document({"key": key, "found": found})
+        if not found:
+            output.note(f"not found: {key!r}")
+            raise click.exceptions.Exit(NOT_FOUND_EXIT_CODE)
 
 
 @click.command()
