@@ -18,8 +18,8 @@ SYSTEMS = {"linux": ("Linux",), "posix": ("Linux", "macOS"), "root": ("Linux",)}
 if system.NAME == "macOS":  # Its TMPDIR leaves no room for the paths of Unix sockets.
     os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", "/tmp")
 
-# An example's duration depends on the machine, not on the code.
-settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+# Every run tries the same examples, and an example's duration depends on the machine, not on the code.
+settings.register_profile("untimed", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("untimed")
 
 # A shell starts background jobs with SIGINT ignored, and their children inherit that. Ctrl-C must work in the tests.
