@@ -455,3 +455,23 @@ async def test_purge_skips_keys_with_unsynced_writes(disk: Bench) -> None:
     disk.write(record(b"k", b"v", 2000))
     await disk.land()
     assert (await disk.scan())[0][0].items == [record(b"k", b"v", 2000)]
+
+
+async def test_reads_do_not_wait_for_plain_writes_that_a_snapshot_holds_back(disk):
+    old, new = record(b"k", b"old", 1), record(b"k", b"new", 2)
+    accepted = register_of(b"counter", ballot(NOW_MS, 1), State(1 << 16, b"1"))
+    disk.replica.token_of = len
+    disk.write(old)
+    await disk.land()
+    disk.replica.pause()
+    written = disk.write(new, record(b"other", b"new", 2))
+    disk.write((b"counter", accepted), mode=REPAIR)
+    await turn()
+    plain, counter = [], []
+    disk.replica.read_batch([b"k", b"other"], lambda records, _: plain.append(records))
+    disk.replica.read_batch([b"counter"], lambda records, _: counter.append(records))
+    assert plain == [[old[1], None]] and (await disk.scan())[0][0].items == [old]
+    assert not written and not counter and not disk.read(b"k")
+    disk.replica.resume()
+    await disk.land()
+    assert written == [OK] and counter == [[accepted]]
