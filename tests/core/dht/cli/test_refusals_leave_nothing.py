@@ -25,6 +25,8 @@ COMMANDS = [
     "trace put '' value --connect ./new",
     "bench --seconds -1 --connect ./new",
     pytest.param("queue '' --add /dev/null --connect ./new/store", marks=pytest.mark.heavy),
+    pytest.param("touch key --ttl 1 --connect ./new", marks=pytest.mark.long),
+    pytest.param("cas key old new --connect ./new", marks=pytest.mark.long),
     pytest.param("lock --timeout -1 --connect ./new name -- true", marks=pytest.mark.long),
 ]
 
@@ -47,15 +49,15 @@ async def test_a_node_that_refuses_its_settings_leaves_no_store(setting, tmp_pat
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize("why", ["has a key", "is open", "existed"])
+@pytest.mark.parametrize("why", ["has a key", "has a large value", "is open", "existed"])
 def test_a_failure_never_removes_a_store_that_matters(why, tmp_path):
     with contextlib.ExitStack() as still_open:
         if why == "existed":
             SyncDHTClient.open(tmp_path / "state").close()
         with pytest.raises(ValueError), NewStore(tmp_path / "state"):
             client = still_open.enter_context(SyncDHTClient.open(tmp_path / "state"))
-            if why == "has a key":
-                client.put("key", b"value")
+            if why.startswith("has"):
+                client.put("key", b"value" * (1 if why == "has a key" else 100_000))
             if why != "is open":
                 client.close()
             raise ValueError

@@ -12,7 +12,7 @@ import json
 import os
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 
 from agi.core.dht import system
@@ -33,7 +33,6 @@ from agi.core.dht.local_mode.sharing import share
 from agi.core.dht.runtime.native_threads import start_native_thread
 from agi.core.dht.storage.directory_kinds import check_data_directory
 
-LOG_BYTES_MAX = 1 << 20
 _PYTHON_SETTINGS = ("PYTHONHOME", "PYTHONPYCACHEPREFIX")
 """The interpreter settings that the node inherits. They locate the standard library and the compiled modules."""
 
@@ -54,12 +53,15 @@ def reach_folder(folder: str, timeout_s: float = START_S, *, again: bool = False
         raise FolderUnusable(f"{folder} was deleted or moved while it was in use")
     until = time.monotonic() + timeout_s
     try:
-        with _untouched_if_refused(folder), starting(folder, timeout_s) as first:
+        with _untouched_if_refused(folder) as before, starting(folder, timeout_s) as first:
             if listener(folder) is not None:  # Another client started it first.
                 return [_socket(folder)]
             if not first:
                 raise ConnectFailed(f"another process is opening {folder}, and did not finish within {timeout_s:g} s")
-            return _start(folder, until)
+            addresses = _start(folder, until)
+            if addresses != [_socket(folder)]:  # No node serves the directory here.
+                _remove_new(folder, (LOG, LOCK), before)
+            return addresses
     except OSError as error:
         message = f"cannot open {folder}: {error.strerror or error}"
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
@@ -74,22 +76,27 @@ def _socket(folder: str) -> str:
 
 
 @contextlib.contextmanager
-def _untouched_if_refused(folder: str) -> Iterator[None]:
-    """Creates the directory, and restores its previous state if it turns out to be unusable."""
+def _untouched_if_refused(folder: str) -> Iterator[list[str]]:
+    """Creates the directory and yields its file names. Restores its previous state if it turns out to be unusable."""
     place = Path(folder)
     new = not place.exists()
     check_data_directory(folder)
     before = _prepare(folder)
     try:
-        yield
+        yield before
     except (FolderUnusable, FolderMismatch):
-        with contextlib.suppress(OSError):
-            for name in (LOG, HOLDER, LOCK):
-                if name not in before:
-                    Path(place, name).unlink(missing_ok=True)
-            if new:
+        _remove_new(folder, (LOG, HOLDER, LOCK), before)
+        if new:
+            with contextlib.suppress(OSError):
                 place.rmdir()
         raise
+
+
+def _remove_new(folder: str, names: Iterable[str], before: Collection[str]) -> None:
+    for name in names:
+        if name not in before:
+            with contextlib.suppress(OSError):
+                Path(folder, name).unlink()
 
 
 def _prepare(folder: str) -> list[str]:
@@ -138,10 +145,8 @@ def _start(folder: str, until: float) -> list[str]:
 
 def _spawn(folder: str, python: str, environment: dict[str, str], standby_name: str) -> int:
     """Starts a node process, and returns the descriptor of its report."""
-    log = Path(folder, LOG)
-    large = log.exists() and log.stat().st_size > LOG_BYTES_MAX
     command = [python, "-P", "-m", "agi.core.dht.node.lifecycle.local_mode", folder]
-    with log.open("wb" if large else "ab") as file:
+    with Path(folder, LOG).open("ab") as file:
         share(folder, LOG)
         source, reap = system.spawn_daemon(
             lambda report: [*command, str(report), standby_name], environment, file.fileno()

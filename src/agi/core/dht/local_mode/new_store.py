@@ -1,4 +1,4 @@
-"""Removes a store that a command created, if the command then fails without having written to it."""
+"""Removes a store that a command created, if the command then fails without having stored a value."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from agi.core.dht.storage.directory_kinds import has_store
 
 class NewStore:
     """A context manager around the first use of a directory. It never touches a store that was there before, has a
-    record, or is open."""
+    value, or is open."""
 
     def __init__(self, folder: str | Path) -> None:
         self._path = path = Path(folder).absolute()
@@ -38,7 +38,7 @@ class NewStore:
     def _remove(self) -> None:
         path = self._path
         with starting(str(path), 0) as locked:  # No node can start meanwhile.
-            if not locked or in_use(path) or (has_store(path) and _has_records(path)):
+            if not locked or in_use(path) or (has_store(path) and _has_values(path)):
                 return
             for file in list(path.iterdir()):
                 if is_store_file(file.name) and file.name != LOCK:
@@ -48,7 +48,7 @@ class NewStore:
             directory.rmdir()
 
 
-def _has_records(folder: Path) -> bool:
-    from agi.core.dht.storage.rocksdb.meta import has_records  # Clients do not load RocksDB.
+def _has_values(folder: Path) -> bool:
+    from agi.core.dht.storage.rocksdb.meta import has_values  # Clients do not load RocksDB.
 
-    return has_records(folder)
+    return has_values(folder)

@@ -9,9 +9,11 @@ from pathlib import Path
 import xxhash
 
 from agi.core.dht.errors import StorageCorrupt, StorageError
+from agi.core.dht.protocol.record import TOMBSTONE, flags_of
 from agi.core.dht.storage.rocksdb.engine import META, as_storage_error
 from agi.core.dht.storage.rocksdb.library import AccessType, Options, Rdict
 from agi.core.dht.storage.rocksdb.scan import walk
+from agi.core.dht.storage.rocksdb.value_files import MARK
 
 
 def stored_name(name: str) -> bytes:
@@ -43,10 +45,10 @@ def _read_only(folder: Path) -> Iterator[Rdict]:
         raise as_storage_error(error, f"cannot read {folder}", opening=True) from error
 
 
-def has_records(folder: Path) -> bool:
-    """Whether a closed store has any record, even a tombstone. Raises StorageError."""
+def has_values(folder: Path) -> bool:
+    """Whether a closed store has any record other than a tombstone. Raises StorageError."""
     with _read_only(folder) as database:
-        return any(walk(database, b""))
+        return any(stored[0] == MARK or not flags_of(stored) & TOMBSTONE for _, stored in walk(database, b""))
 
 
 class StoredMetadata:
