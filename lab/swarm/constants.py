@@ -7,7 +7,7 @@ FEW, SOME, BYTES = (1, 2, 3, 7), (4, 8, 16), (1, 200, 2000)
 SIZES: dict[str, tuple[float, ...]] = {
     "client.api.large_values.GROUP": FEW,
     "client.api.large_values.CHUNK_BYTES": (64, 1000),
-    "client.api.large_values.READ_GROUP": FEW,
+    "parts.large.READ_GROUP": FEW,
     "client.api.locks.SEEN_MAX": (1, 2),
     "client.api.parts.PARTS_AT_ONCE": FEW,
     "client.core.read_modify_write.REMEMBERED_BYTES": (200, 2000),
@@ -216,6 +216,7 @@ EXEMPT = {
     "client.batching.flow_control.PART_BYTES",
     "client.batching.flow_control.WINDOW_BYTES",
     # Code that needs sockets, threads or processes.
+    "client.api.large_values.STEP_BYTES",
     "client.cluster.diagnose.READ_BYTES",
     "client.sync.fast_path.VALUE_BYTES_MAX",
     "client.sync.sockets.RECEIVE_BYTES",

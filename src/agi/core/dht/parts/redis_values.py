@@ -6,11 +6,10 @@ Every read of a native or gRPC client returns such a collection as one value, in
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeAlias
 
 from agi.core.dht.errors import StorageCorrupt, Unavailable
-from agi.core.dht.parts import Parts, redis_lists, redis_trees
+from agi.core.dht.parts import Parts, large, redis_lists, redis_trees
+from agi.core.dht.parts.large import ReadRecords as ReadRecords
 from agi.core.dht.parts.redis_lists import LONG_LIST, MARK
 from agi.core.dht.protocol.chunked_list import PIECE
 from agi.core.dht.protocol.messages import ScanReply
@@ -22,9 +21,6 @@ MANIFESTS = (_LIST, *redis_trees.HEADS)
 """The prefixes of the values that `reassemble` replaces."""
 READS_MAX = 20
 READ_KEYS = 1000
-
-ReadRecords: TypeAlias = Callable[[list[bytes]], Awaitable[Sequence[bytes | None]]]
-"""A function that reads the records of keys at QUORUM."""
 
 
 async def reassemble(
@@ -39,17 +35,23 @@ async def reassemble(
     known: dict[str, bytes] = {}  # Parts are immutable, so each attempt reads only the new ones.
     header, value = b"", manifest
     for _ in range(READS_MAX):
-        if not value.startswith(MANIFESTS) or (not any_size and _is_oversized(value)):
+        if (head := large.head_of(value)) is not None:
+            if (whole := await large.read_range(read, key, head, 0, head.size)) is not None:
+                return header, whole
+        elif not value.startswith(MANIFESTS) or (not any_size and _is_oversized(value)):
             return header, value
-        is_list = value.startswith(_LIST)
-        parts = await _read(read, redis_lists.CHUNKS if is_list else redis_trees.NODES, key, value, known)
-        if parts is not None:
-            whole = redis_lists.flattened(key, value, parts) if is_list else redis_trees.flattened(value, parts)
-            return header, whole if any_size or len(whole) <= VALUE_BYTES_MAX else value
+        else:
+            is_list = value.startswith(_LIST)
+            parts = await _read(read, redis_lists.CHUNKS if is_list else redis_trees.NODES, key, value, known)
+            if parts is not None:
+                whole = redis_lists.flattened(key, value, parts) if is_list else redis_trees.flattened(value, parts)
+                return header, whole if any_size or len(whole) <= VALUE_BYTES_MAX else value
         (record,) = await read([key.encode()])
         if record is None:
             return b"", None
         if record[HEADER:] == value:
+            if head is not None:
+                raise large.missing_chunks(key)
             raise StorageCorrupt(f"parts of the Redis collection {key[:64]!r} are missing although it has not changed")
         header, value = record[:HEADER], record[HEADER:]
     raise Unavailable(f"other writers changed {key[:64]!r} during all {READS_MAX} attempts to read it")
