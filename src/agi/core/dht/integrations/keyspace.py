@@ -36,7 +36,7 @@ from agi.core.dht.errors import AccessDenied, BatchError, DHTError, InvalidReque
 from agi.core.dht.parts import parts_of
 from agi.core.dht.parts.escaping import part
 from agi.core.dht.parts.large import MARK
-from agi.core.dht.parts.reserved import RESERVED_PREFIXES, reserved_overlap
+from agi.core.dht.parts.reserved import RESERVED_PREFIXES, is_internal, reserved_overlap
 from agi.core.dht.runtime.retry import is_retryable, retry_until_known
 from agi.core.dht.types import SCAN_LIMIT_MAX, VALUE_BYTES_MAX, Entry
 
@@ -242,6 +242,8 @@ class OwnKeys:
         mixed = start == self._prefix and not is_word(start)
 
         def chosen(entry: Entry) -> bool:
+            if start in RESERVED_PREFIXES and is_internal(entry.key, entry.value):
+                return False
             if mixed and not entry.value.startswith(MARK) and not is_own(entry.key[len(start) :], entry.value):
                 return False
             return self.owns_key(entry.key)
@@ -310,7 +312,12 @@ class OwnKeys:
         """Returns whether an integration may have data under the prefix, which must then stay reachable."""
         with contextlib.suppress(AccessDenied):
             if await client.get(_marker_key(self._prefix)) is None:
-                return not is_word(self._prefix) and bool(await client.scan(self._prefix, 1))
+                async for key in client.iterate_keys(self._prefix):
+                    if is_internal(key) or (value := await client.get(key)) is None:
+                        continue
+                    if not is_internal(key, value):
+                        return True
+                return False
         return True
 
     async def _is_legacy_prefix(self, client: DHTClient) -> bool:
