@@ -9,7 +9,7 @@ import pytest
 from cluster import Cluster
 
 from agi.core.dht import DHTClient, InvalidKey, InvalidRequest, InvalidValue, SyncDHTClient, VersionConflict
-from agi.core.dht.cognitive import AgentState, AgentStates, Session, SyncAgentStates, as_dict
+from agi.core.dht.cognitive import AgentState, AgentStates, Session, Sessions, SyncAgentStates, as_dict
 
 
 async def test_a_state_is_replaced_only_at_its_version(client: DHTClient) -> None:
@@ -96,3 +96,18 @@ async def test_a_coroutine_function_cannot_change_a_state(client: DHTClient) -> 
 
     with pytest.raises(InvalidRequest, match="must not be async"):
         await AgentStates(client).update("a", change)
+
+
+@pytest.mark.parametrize("kind", [AgentStates, Sessions])
+async def test_update_checks_numbers_as_put_does(client: DHTClient, kind: Any) -> None:
+    service, data = kind(client), {"large": 1e20}
+    await (service.create("a", data=data) if kind is Sessions else service.put({"agent_id": "a", "data": data}))
+    before = await client.scan()
+    for number in (1234567890123456789, -(2**53) - 1, 2**128 - 1, float("nan"), float("inf")):
+        for place, new in (("data.n", {"n": number}), ("data.l.n", {"l": [1, {"n": number}]})):
+            with pytest.raises(InvalidValue, match=f"in {place} must be"):
+                await service.update("a", lambda record, new=new: record.data.update(new))
+    assert await client.scan() == before
+    exact = {"n": 2**53 - 1, "bound": 1e300, "text": "x"}
+    record = await service.update("a", lambda record: record.data.update(exact))
+    assert dict(record.data.items()) == {**data, **exact}

@@ -448,9 +448,37 @@ async def test_a_session_expires(cluster: Cluster, client: DHTClient) -> None:
     cluster.pass_time(400_000)
     await sessions.append("s", said(300, 301))
     cluster.pass_time(400_000)
-    assert ids(await sessions.turns("s"))[-21:] == [f"t{i}" for i in range(280, 301)]
+    assert ids(await sessions.turns("s")) == [f"t{i}" for i in range(301)]
     cluster.pass_time(400_000)
     assert await sessions.get("s") is None
+
+
+@pytest.mark.parametrize("ttl_seconds", [None, 600])
+async def test_a_session_that_ends_during_a_read_is_not_returned_in_part(client: DHTClient, ttl_seconds: Any) -> None:
+    sessions = Sessions(client, ttl_seconds=ttl_seconds)
+    await sessions.create("s")
+    await sessions.append("s", said(0, 100))
+    get_many = client.get_many
+
+    async def late(keys: list[str]) -> dict[str, bytes | None]:
+        await sessions.end("s")
+        return await get_many(keys)
+
+    with patch.object(client, "get_many", late), pytest.raises(NotFound, match="there is no session"):
+        await sessions.turns("s")
+
+
+async def test_large_turns_are_not_rewritten_by_later_appends(client: DHTClient) -> None:
+    sessions = Sessions(client)
+    await sessions.create("s")
+    for i in range(25):
+        await sessions.append("s", [{"turn_id": f"t{i}", "text": "x" * 100_000}])
+    await sessions.append("s", said(25, 26))
+    assert len(await client.get("session:s") or b"") < 1000
+    for session in (await sessions.get("s"), await sessions.update("s", lambda _: None)):
+        assert session is not None and ids(list(session.recent)) == [f"t{i}" for i in range(6, 26)]
+    assert ids(await sessions.turns("s")) == [f"t{i}" for i in range(26)]
+    assert await Sessions(client).append("s", [{"turn_id": "t3", "text": "x" * 100_000}]) == 26
 
 
 def test_sync_api_matches_the_async_api(sync_client: SyncDHTClient) -> None:

@@ -27,6 +27,7 @@ from agi.core.dht import (
     Unavailable,
 )
 from agi.core.dht.cognitive import PlanCache, PlanGraph, PlanStep, Proto, Session, SyncPlanCache
+from agi.core.dht.cognitive.plans import fingerprint
 from agi.core.dht.protocol.messages import Update
 
 
@@ -278,3 +279,31 @@ async def test_a_plain_function_may_make_a_plan(client: DHTClient) -> None:
     plans = PlanCache(client)
     plan = await plans.get_or_make("plain", lambda: PlanGraph(goal_text="tidy up"))
     assert await plans.find("plain") == plan and plan.goal_text == "tidy up"
+
+
+@pytest.mark.parametrize("end", ["deleted", "expired"])
+async def test_a_reused_id_does_not_answer_the_old_request(cluster: Cluster, client: DHTClient, end: str) -> None:
+    plans = PlanCache(client)
+    tea = await plans.put({"plan_id": "p1", "goal_text": "tea"}, request="tea")
+    if end == "deleted":
+        await plans.delete("p1")
+    else:
+        await PlanCache(client, ttl_seconds=1).put(tea)
+        cluster.pass_time(2000)
+    mop = await plans.put({"plan_id": "p1", "goal_text": "mop"}, request="mop")
+    assert await plans.find("tea") is None and await plans.find("mop") == mop
+    new = await plans.get_or_make("tea", lambda: PlanGraph(goal_text="tea"))
+    assert new.goal_text == "tea" and await plans.find("tea") == new
+
+
+async def test_requests_are_shared_with_earlier_versions(client: DHTClient) -> None:
+    """They store only the plan's id for a request."""
+    plans, key = PlanCache(client, codec=Json()), f"plan-request:{fingerprint('tea')}"
+    old = await plans.put({"plan_id": "old"})
+    await client.put(key, b"old")
+    assert await plans.find("tea") == old
+    new = await plans.put({"plan_id": "new", "a": 1, "b": 2}, request="tea")
+    await plans.put({"b": 2, "a": 1.0, "plan_id": "new"})
+    assert await client.get(key) == b"new" and await plans.find("tea") == new
+    await client.put(key, b"old")
+    assert await plans.find("tea") == old

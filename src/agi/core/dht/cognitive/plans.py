@@ -1,8 +1,11 @@
 """A cache of plans, looked up by id or by request.
 
-plan:ID                     the plan, which is immutable
-plan-request:FINGERPRINT    the id of the plan for this request
-plan-claim:FINGERPRINT      exists while a process is computing a plan for this request
+plan:ID                         the plan, which is immutable
+plan-request:FINGERPRINT        the id of the plan for this request
+plan-request:FINGERPRINT:sum    that plan's checksum and id, because another plan may reuse the id later
+plan-claim:FINGERPRINT          exists while a process is computing a plan for this request
+
+The checksum has its own key because versions up to 0.8.0 read the id, and neither read nor write a checksum.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ from agi.core.dht.errors import (
 from agi.core.dht.proto.dht_cognitive_pb2 import PlanGraph
 from agi.core.dht.runtime.retry import retry_until_known
 from agi.core.dht.runtime.tasks import cancel_all
-from agi.core.dht.types import real_number
+from agi.core.dht.types import TTL_MS_MAX, real_number, ttl_to_ms
 
 V = TypeVar("V")
 Request: TypeAlias = str | Mapping[str, Any] | Sequence[Any]
@@ -53,6 +56,9 @@ unavailable."""
 FALLBACK_POLL_S = 2.0
 """A caller that waits for another process's plan polls at this interval even while it has a watch, because that process
 may crash after storing the plan but before announcing it."""
+CHECKSUM_BYTES = 16
+CHECKSUM_OUTLIVES_MS = 60_000
+"""A checksum expires this long after the id that it guards, because an id without a checksum is trusted."""
 
 _log = logging.getLogger("agi.core.dht.cognitive")
 
@@ -195,11 +201,14 @@ class PlanCache(Generic[V]):
         def same(value: bytes | None) -> bytes:
             if value is not None and self._codec.decode(value) != plan:
                 raise AlreadyExists(f"another plan has the id {plan_id!r:.80}: omit plan_id to generate a new one")
-            return data
+            return data if value is None else value  # An equal plan may be encoded differently.
 
         async def with_request(tx: Transaction) -> None:
             assert name is not None
-            tx.put(_key(plan_id), same(await tx.get(_key(plan_id))), self._ttl)
+            stored, ttl_ms = same(await tx.get(_key(plan_id))), ttl_to_ms(self._ttl)
+            longer_ms = ttl_ms and min(ttl_ms + CHECKSUM_OUTLIVES_MS, TTL_MS_MAX)
+            tx.put(_key(plan_id), stored, self._ttl)
+            tx.put(_checksum_key(name), _checksum(stored) + plan_id.encode(), longer_ms / 1000)
             tx.put(_request_key(name), plan_id.encode(), self._ttl)
 
         if name is not None:
@@ -210,8 +219,15 @@ class PlanCache(Generic[V]):
         )
 
     async def _lookup(self, name: str) -> V | None:
-        plan_id = await self._client.get(_request_key(name))
-        return None if plan_id is None else await self.get(plan_id.decode())
+        found = await self._client.get_many([_request_key(name), _checksum_key(name)])
+        plan_id, guard = found[_request_key(name)], found[_checksum_key(name)] or b""
+        checksum, guarded_id = guard[:CHECKSUM_BYTES], guard[CHECKSUM_BYTES:]
+        if guard and plan_id not in (None, guarded_id):  # The two reads are not atomic, so the id may be the older one.
+            plan_id = await self._client.get(_request_key(name))
+        data = None if plan_id is None else await self._client.get(_key(plan_id.decode()))
+        if data is None or (plan_id == guarded_id and _checksum(data) != checksum):
+            return None
+        return self._codec.decode(data)
 
     async def _plan_or_claim(
         self, name: str, lease: float, until: float, late: LockHeld, turns: list[PlanClaim[V]]
@@ -338,6 +354,14 @@ def _key(plan_id: str) -> str:
 
 def _request_key(name: str) -> str:
     return "plan-request:" + name
+
+
+def _checksum_key(name: str) -> str:
+    return f"{_request_key(name)}:sum"
+
+
+def _checksum(data: bytes) -> bytes:
+    return hashlib.sha256(data).digest()[:CHECKSUM_BYTES]
 
 
 def _claim(name: str) -> str:

@@ -5,6 +5,8 @@ one conditional write appends any number of turns. Older turns spill to chunks u
 
 Turns are immutable, so a chunk's key determines its contents, and several writers can safely store the same chunk
 concurrently. The head references a chunk only after the chunk is stored.
+
+Only the head has a TTL, so a session expires as a whole. The nodes then delete its orphaned chunks.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from typing import Any
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.transactions import Transaction
 from agi.core.dht.cognitive.atomic import transact_with_retries
-from agi.core.dht.cognitive.codec import Proto, drop_unset
+from agi.core.dht.cognitive.codec import Proto, check_changed_data
 from agi.core.dht.cognitive.common import apply, boottime, checked_client, checked_id, now_ms
 from agi.core.dht.cognitive.turns import (
     HASH_BYTES,
@@ -35,15 +37,16 @@ from agi.core.dht.cognitive.turns import (
     unknown,
 )
 from agi.core.dht.errors import AlreadyExists, DHTError, InvalidRequest, NotFound, VersionConflict
-from agi.core.dht.parts.sessions import HEAD_PREFIX, index, named, piece, pieces
+from agi.core.dht.parts.sessions import HEAD_PREFIX, index, indexes, named, piece, pieces
 from agi.core.dht.proto.dht_cognitive_pb2 import Session, Turn, TurnIds, Turns
 from agi.core.dht.runtime.retry import TIMEOUT_S, retry_until_known
 from agi.core.dht.transactions.attempt import KEYS_MAX
 from agi.core.dht.types import whole_number
 
-NEWEST = 20
-"""A session's main record always keeps this many of the newest conversation turns, so reading them costs one `get`."""
-SPARE_TURNS, SPARE_BYTES = 40, 256 * 1024
+NEWEST, NEWEST_BYTES = 20, 64 * 1024
+"""A session's main record keeps this many of the newest turns, so reading them costs one `get`. Every append rewrites
+the record, so it keeps fewer if they take more than this many bytes, but always the last one."""
+SPARE_TURNS, SPARE_BYTES = 40, 64 * 1024
 """Older turns move from a session's main record to a separate chunk once there are this many of them, or they take this
 many bytes."""
 BUSY = 4
@@ -72,8 +75,8 @@ class Sessions:
 
     Args:
         client: a connected client. `SyncSessions` takes a `SyncDHTClient`.
-        ttl_seconds: a session expires this long after its last change, and each turn is kept at least this long. None
-            keeps them until `end`. All processes should use the same value.
+        ttl_seconds: a session expires this long after its last change, with all of its turns. None keeps it
+            until `end`. All processes should use the same value.
 
     >>> async def example(client: DHTClient) -> None:
     ...     sessions = Sessions(client)
@@ -120,6 +123,12 @@ class Sessions:
 
     async def get(self, session_id: str) -> Session | None:
         """Returns the session with its newest turns in `recent`, or None."""
+        while (session := await self._head(session_id)) is not None:
+            with contextlib.suppress(_SessionDeleted):
+                return await self._with_newest(session)
+        return None
+
+    async def _head(self, session_id: str) -> Session | None:
         data = await self._client.get(_key(session_id))
         return None if data is None else SESSION.decode(data)
 
@@ -127,14 +136,15 @@ class Sessions:
         """Atomically applies `change` to the session's fields, and returns the result. Concurrent changes are never
         lost: `change` is re-run after a conflict, so it must have no side effects.
 
-        Raises NotFound, InvalidRequest if `change` modifies the turns, and the errors of `DHTClient.update`.
+        Raises NotFound, InvalidRequest if `change` modifies the turns, InvalidValue for a number that `data` cannot
+        hold exactly, and the errors of `DHTClient.update`.
         """
 
         def changed(value: bytes | None) -> bytes:
             session = opened(value, session_id)
             apply(change, session)
-            drop_unset(session.data)
             kept = SESSION.decode(value or b"")
+            check_changed_data(session.data, kept.data)
             for field in ("session_id", "incarnation", "turns", "parts", "indexed", "recent"):
                 if getattr(session, field) != getattr(kept, field):
                     raise InvalidRequest(
@@ -143,7 +153,10 @@ class Sessions:
             return session.SerializeToString()
 
         stored = await self._client.update(_key(session_id), changed, ttl_seconds=self._ttl)
-        return SESSION.decode(stored or b"")
+        session = SESSION.decode(stored or b"")
+        with contextlib.suppress(_SessionDeleted, DHTError):  # The change is stored, so the call must not fail.
+            return await self._with_newest(session)
+        return session
 
     async def append(
         self, session_id: str, turns: Sequence[Turn | Mapping[str, Any]], *, timeout: float = TIMEOUT_S
@@ -171,7 +184,7 @@ class Sessions:
             count = head.session.turns + len(fresh)
             if not fresh:
                 raise _NothingNew
-            if len(head.session.recent) > NEWEST and len(head.value) > HEAD_BYTES:
+            if len(head.value) > HEAD_BYTES and _movable(head.session):
                 raise _HeadFull
             head.add(fresh)
             spare = _spare(head.session, len(head.value), SPARE_TURNS * min(BUSY, self._appending[session_id]))
@@ -190,8 +203,8 @@ class Sessions:
                 except NeedsOlderTurns as behind:
                     older = await self._load_older(behind, older)
                 except _HeadFull:  # Re-read, because `added` may have seen turns that are not stored yet.
-                    held = await self.get(session_id)
-                    if held is not None and len(held.recent) > NEWEST:
+                    held = await self._head(session_id)
+                    if held is not None and _movable(held):
                         await self._move(held)
 
         self._appending[session_id] += 1
@@ -207,13 +220,13 @@ class Sessions:
         return count
 
     async def turns(self, session_id: str, limit: int | None = None) -> list[Turn]:
-        """Returns the newest `limit` turns of a conversation (default: all), oldest first. The newest 20 turns are
-        stored with the session itself, so reading up to 20 takes a single request. Raises NotFound if the session does
-        not exist."""
+        """Returns the newest `limit` turns of a conversation (default: all), oldest first. The newest 20 turns,
+        up to 64 KiB, are stored with the session itself, so reading them takes a single request. Raises NotFound if
+        the session does not exist."""
         if limit is not None and (whole_number(limit) or 0) < 1:
             raise InvalidRequest(f"limit must be a positive integer; got {limit!r:.40}")
         while True:
-            session = await self.get(session_id)
+            session = await self._head(session_id)
             if session is None:
                 raise unknown(session_id)
             recent = list(session.recent)
@@ -252,6 +265,14 @@ class Sessions:
 
     # --- older turns
 
+    async def _with_newest(self, session: Session) -> Session:
+        """Completes `recent` with those of the newest turns that were too large to stay in the main record."""
+        if len(session.recent) < min(NEWEST, session.turns):
+            newest = [*await self._read(session, max(0, session.turns - NEWEST)), *session.recent]
+            session.MergeFrom(Session(recent=newest))
+            del session.recent[: -len(newest)]
+        return session
+
     async def _load_older(self, behind: NeedsOlderTurns, older: SpilledTurns | None) -> SpilledTurns:
         """Loads what an append needs to detect duplicate turn ids: the id hashes of the session's older turns, or the
         chunk that holds a turn whose hash matches."""
@@ -280,11 +301,11 @@ class Sessions:
         """Loads the session's stored index of older turn ids. Sessions written by earlier versions have none."""
         latest: Session | None = session
         while latest is not None and latest.incarnation == session.incarnation and latest.indexed:
-            number, name = latest.indexed, index(list(pieces(latest))[latest.indexed - 1][2])
+            number, [name] = latest.indexed, indexes(latest)
             value = await self._client.get(name)
             if value is not None:
                 return SpilledTurns(session.incarnation, sum(latest.parts[:number]), _IDS.decode(value).hashes)
-            latest = await self.get(session.session_id)  # Another writer may have just replaced the index.
+            latest = await self._head(session.session_id)  # Another writer may have just replaced the index.
             if latest is not None and latest.indexed == number:
                 break
         return SpilledTurns(session.incarnation)
@@ -296,27 +317,28 @@ class Sessions:
             self._older.popitem(last=False)
 
     async def _read(self, session: Session, first: int) -> list[Turn]:
-        """Returns a session's older turns, which are stored in separate chunks, from index `first` on. If sessions have
-        a TTL, expired chunks are skipped. Otherwise a missing chunk raises _SessionDeleted if the session was deleted,
-        and NotFound if it was not."""
+        """Returns a session's older turns, which are stored in separate chunks, from index `first` on.
+
+        If a chunk is missing, raises _SessionDeleted if the session is gone, and otherwise NotFound. With a TTL, the
+        chunk is skipped instead, because versions up to 0.8.0 let chunks expire before their session.
+        """
         wanted = [(begin, name) for begin, end, name in pieces(session) if end > first]
         values = await self._client.get_many([name for _, name in wanted])
+        if missing := [name for name, value in values.items() if value is None]:
+            again = await self._head(session.session_id)
+            if again is None or again.incarnation != session.incarnation:
+                raise _SessionDeleted
+            if not self._ttl:
+                raise NotFound(f"the session {session.session_id!r:.80} is missing the chunk {missing[0]!r}")
         turns: list[Turn] = []
         for begin, name in wanted:
-            value = values[name]
-            if value is not None:
-                turns += _TURNS.decode(value).turns[max(0, first - begin) :]
-            elif not self._ttl:
-                again = await self.get(session.session_id)
-                if again is None or again.incarnation != session.incarnation:
-                    raise _SessionDeleted
-                raise NotFound(f"the session {session.session_id!r:.80} is missing the chunk {name!r}")
+            turns += _TURNS.decode(values[name] or b"").turns[max(0, first - begin) :]
         return turns
 
     async def _move(self, session: Session) -> None:
         """Moves older turns out of the session's main record into a separate chunk, to keep the record small. `session`
         must be a version that was actually stored."""
-        first, count = moved(session), len(session.recent) - NEWEST
+        first, count = moved(session), _movable(session)
         spare = session.recent[:count]
         name = piece(session, first, first + count)
         items = {name: Turns(turns=spare).SerializeToString()}
@@ -331,7 +353,7 @@ class Sessions:
 
         def shortened(value: bytes | None) -> bytes:
             nonlocal needed, replaced
-            needed = False
+            needed, replaced = False, []
             head = opened(value, session.session_id)
             if head.incarnation != session.incarnation or moved(head) != first:
                 needed = name in named(head)
@@ -339,17 +361,16 @@ class Sessions:
             if boottime() > until:  # This process was suspended, and nodes may have deleted the chunk.
                 needed = True  # Another writer may be about to reference it.
                 raise _NothingNew
-            before = named(head)
+            before = indexes(head)
             del head.recent[:count]
             head.parts.append(count)
             if len(items) > 1:
-                head.indexed = len(head.parts)
-            replaced = list(set(before) - set(named(head)))
+                head.indexed, replaced = len(head.parts), before
             return head.SerializeToString()
 
         self._moving.add(session.session_id)
         try:
-            await self._client.put_many(items, ttl_seconds=self._ttl)
+            await self._client.put_many(items)
             try:
                 await self._client.update(_key(session.session_id), shortened, ttl_seconds=self._ttl)
             except (_NothingNew, NotFound):
@@ -375,10 +396,21 @@ def _key(session_id: str) -> str:
     return HEAD_PREFIX + checked_id("session_id", session_id)
 
 
+def _movable(session: Session) -> int:
+    """Returns how many turns of a session's main record are not among the newest that it must keep."""
+    kept = size = 0
+    for turn in reversed(session.recent[-NEWEST:]):
+        size += turn.ByteSize()
+        if kept and size > NEWEST_BYTES:
+            break
+        kept += 1
+    return len(session.recent) - kept
+
+
 def _spare(session: Session, size: int, least: int) -> bool:
     """Returns whether a session record of `size` bytes holds enough older turns, by count or by bytes, to move them to
     a separate chunk."""
-    spare = len(session.recent) - NEWEST
-    if spare <= 0 or size < SPARE_BYTES:
-        return spare >= least
-    return sum(turn.ByteSize() for turn in session.recent[:spare]) >= SPARE_BYTES
+    if size < min(NEWEST_BYTES, SPARE_BYTES):
+        return len(session.recent) - NEWEST >= least
+    spare = _movable(session)
+    return spare >= least or sum(turn.ByteSize() for turn in session.recent[:spare]) >= SPARE_BYTES

@@ -120,7 +120,8 @@ class SyncSessions(SyncService[Sessions]):
         """Atomically applies `change` to the session's fields, and returns the result. Concurrent changes are never
         lost: `change` is re-run after a conflict, so it must have no side effects.
 
-        Raises NotFound, InvalidRequest if `change` modifies the turns, and the errors of `SyncDHTClient.update`.
+        Raises NotFound, InvalidRequest if `change` modifies the turns, InvalidValue for a number that `data` cannot
+        hold exactly, and the errors of `SyncDHTClient.update`.
         """
         return self._call(self._inner.update(session_id, change))
 
@@ -136,9 +137,9 @@ class SyncSessions(SyncService[Sessions]):
         return self._call(self._inner.append(session_id, turns, timeout=timeout))
 
     def turns(self, session_id: str, limit: int | None = None) -> list[Turn]:
-        """Returns the newest `limit` turns of a conversation (default: all), oldest first. The newest 20 turns are
-        stored with the session itself, so reading up to 20 takes a single request. Raises NotFound if the session does
-        not exist.
+        """Returns the newest `limit` turns of a conversation (default: all), oldest first. The newest 20 turns, up to
+        64 KiB, are stored with the session itself, so reading them takes a single request. Raises NotFound if the
+        session does not exist.
         """
         return self._call(self._inner.turns(session_id, limit))
 
@@ -178,7 +179,8 @@ class SyncAgentStates(SyncService[AgentStates]):
         state.
 
         Concurrent writes are never lost: `change` is re-run after a conflict, so it must have no side effects. Raises
-        the errors of `change` and `SyncDHTClient.update`.
+        InvalidValue for a number that `data` cannot hold exactly, and the errors of `change` and
+        `SyncDHTClient.update`.
         """
         return self._call(self._inner.update(agent_id, change, ttl_seconds=ttl_seconds))
 

@@ -38,8 +38,15 @@ def index(piece: str) -> str:
 
 def named(session: Session) -> list[str]:
     """Returns the keys of a session's chunks of older turns, and of its index of turn ids if it has one."""
-    names = [name for _, _, name in pieces(session)]
-    return [*names, index(names[session.indexed - 1])] if 0 < session.indexed <= len(names) else names
+    return [*(name for _, _, name in pieces(session)), *indexes(session)]
+
+
+def indexes(session: Session) -> list[str]:
+    """Returns the key of a session's index of turn ids, if it has one."""
+    if not 0 < session.indexed <= len(session.parts):
+        return []
+    end = sum(session.parts[: session.indexed])
+    return [index(piece(session, end - session.parts[session.indexed - 1], end))]
 
 
 def _named(key: str, value: bytes) -> list[str]:
