@@ -14,7 +14,7 @@ import pytest
 from cluster import Cluster
 
 from agi.core.dht import ClientClosed, ConnectFailed, InvalidRequest, SyncDHTClient, Unavailable
-from agi.core.dht.integrations import keyspace
+from agi.core.dht.integrations import base, keyspace
 from agi.core.dht.integrations.base import Integration
 
 
@@ -142,6 +142,31 @@ def test_a_fork_tries_an_unreachable_cluster_only_once(nodes, monkeypatch: pytes
             return len(tries)
 
         assert in_fork(work) == "1"
+
+
+async def test_unpickling_does_not_connect(nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first call does, off the caller's event loop. Later attempts are brief."""
+    with Notes.connect(nodes, prefix="workers:") as notes:
+        pickled = pickle.dumps(notes)
+    tries = []
+
+    def connect(*_: object, timeout: float) -> None:
+        tries.append((timeout, threading.current_thread() is threading.main_thread()))
+        raise ConnectFailed("nobody answers")
+
+    monkeypatch.setattr(base, "_unpickled_clients", {})
+    monkeypatch.setattr(base, "RECONNECT_S", -1.0)
+    with monkeypatch.context() as patched:
+        patched.setattr(SyncDHTClient, "connect", connect)
+        copied = pickle.loads(pickled)
+        assert not tries
+        for _ in range(2):
+            with pytest.raises(ConnectFailed):
+                await copied.aget("a")
+    assert tries == [(base.CONNECT_S, False), (base.RECONNECT_TIMEOUT_S, False)]
+    monkeypatch.setattr(base, "RECONNECT_TIMEOUT_S", base.CONNECT_S)  # A busy machine may need it.
+    assert await copied.aget("a") is None
+    copied._shared_client.close()
 
 
 @pytest.mark.parametrize("copied", [copy.copy, copy.deepcopy, lambda notes: pickle.loads(pickle.dumps(notes))])

@@ -39,8 +39,11 @@ from agi.core.dht.runtime.loop_affinity import FORKED
 
 T = TypeVar("T")
 
-RECONNECT_S = 10.0
-"""After a failed connection attempt, a forked process waits this long before it reconnects."""
+CONNECT_S = 10.0
+"""The timeout of the first connection attempt."""
+RECONNECT_S, RECONNECT_TIMEOUT_S = 10.0, 1.0
+"""After a failed attempt, a worker process waits this long before the next one, which has this timeout. A cache without
+a cluster therefore takes a tenth of the worker's time at most."""
 
 
 class SharedClient:
@@ -73,6 +76,10 @@ class SharedClient:
         return self._client or self._connected()
 
     @property
+    def connected(self) -> bool:
+        return self._client is not None
+
+    @property
     def dht(self) -> DHTClient:
         """The underlying async client."""
         client = self.client
@@ -84,11 +91,11 @@ class SharedClient:
                 raise ClientClosed(self._closed)
             if self._client is None:
                 if self._failed and time.monotonic() < self._failed[0] + RECONNECT_S:
-                    raise self._failed[1]
+                    raise self._failed[1].with_traceback(None)  # Each raise would otherwise lengthen it.
                 addresses, identity = self.place
                 client = SyncDHTClient(identity=identity)
                 try:
-                    client.connect(addresses)
+                    client.connect(addresses, timeout=RECONNECT_TIMEOUT_S if self._failed else CONNECT_S)
                 except BaseException as error:
                     client.close()
                     if isinstance(error, DHTError):
@@ -164,7 +171,8 @@ class Integration:
             raise InvalidRequest(f"prefix {self.prefix!r:.80} must not be inside the reserved prefix {other!r:.80}")
         self._shared_client = client if isinstance(client, SharedClient) else SharedClient(client)
         self._owns_client = client is None
-        self._shared_client.client  # noqa: B018  # Connect now, to fail early.
+        if self._owns_client:
+            self._shared_client.client  # noqa: B018  # Connect now, to fail early.
         shared = self._shared_client
         self._keys = OwnKeys(lambda: shared.dht, self.prefix, self.patience_s)
 
@@ -186,6 +194,7 @@ class Integration:
         shared = SharedClient(None, addresses, identity)
         try:
             instance = cls(shared, **settings)  # type: ignore[arg-type]  # `__init__` also accepts a SharedClient
+            shared.client  # noqa: B018  # Connect now, to fail early.
         except BaseException:
             shared.close()
             raise
@@ -202,7 +211,8 @@ class Integration:
         return self.__copy__()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Supports pickling. The receiving process connects one client, which all its copies share."""
+        """Supports pickling. The receiving process connects one client on first use, which all its copies share.
+        Unpickling does not connect, so that a worker process can run without its cache."""
         if self._shared_client.supplied:
             name = type(self).__name__
             raise InvalidRequest(
@@ -252,6 +262,12 @@ class Integration:
         """Runs a coroutine on the client's event loop without blocking the caller's."""
         if asyncio._get_running_loop() is None:  # The caller runs under trio.
             return await _in_thread(self._wait, coroutine)
+        if not self._shared_client.connected:  # Connecting blocks.
+            try:
+                await asyncio.to_thread(lambda: self._shared_client.client)
+            except BaseException:
+                coroutine.close()
+                raise
         client = self._client_for(coroutine)
         if isinstance(client, SyncDHTClient):
             return await run_in_client_thread(client, coroutine)
