@@ -13,7 +13,17 @@ from agi.core.dht import integrations
 from agi.core.dht.integrations.frameworks import needs
 
 ROOT = Path(__file__).parents[4]
-SHARED = {"base", "cache_base", "collection", "fingerprint", "frameworks", "journal", "keyspace", "mcp_servers"}
+SHARED = {
+    "base",
+    "cache_base",
+    "collection",
+    "fingerprint",
+    "frameworks",
+    "journal",
+    "keyspace",
+    "mcp_servers",
+    "slots",
+}
 MODULES = sorted({each.name for each in pkgutil.iter_modules(integrations.__path__)} - SHARED)
 
 

@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import logging
-import random
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
 from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.client.api.base import core_of
-from agi.core.dht.client.api.locks import Lock, LockControl
-from agi.core.dht.errors import DHTError, InvalidRequest
+from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.integrations.base import Integration
 from agi.core.dht.integrations.frameworks import needs
-from agi.core.dht.runtime.retry import retry_until_known
+from agi.core.dht.integrations.slots import Slots
 from agi.core.dht.types import whole_number
 
 with needs("pydantic-ai"):
@@ -24,17 +21,12 @@ with needs("pydantic-ai"):
 
 log = logging.getLogger("agi.core.dht.integrations")
 
-SLOT_PROBES = 8
-"""How many of the limiter's slots (one lock per allowed concurrent call) a caller tries before it waits for one."""
-WAIT_S = 1.0
-"""How long a caller queues for one slot before it tries another, which may have become free."""
-
 
 @dataclass
 class _Waiter:
-    """The state of one `acquire` call: its lock once granted, and whether the caller has given up."""
+    """The state of one `acquire` call: the release of its slot once granted, and whether the caller has given up."""
 
-    lock: Lock | None = None
+    release: Callable[[], None] | None = None
     left: bool = False
 
 
@@ -72,9 +64,9 @@ class DHTConcurrencyLimiter(Integration, AbstractConcurrencyLimiter):
             log.warning("all applications without a prefix share this limit: set one, such as prefix='gpt-5:'")
         self.max_running = max_running
         self._lease = lease
-        self._random = random.Random()
-        self._held: list[Lock] = []
-        self._releases: set[asyncio.Task[None]] = set()
+        self._slots: Slots | None = None
+        self._held: list[Callable[[], None]] = []
+        """For each held slot, the function that releases it."""
 
     async def acquire(self, source: str) -> None:
         """Waits for a free slot. Raises DHTError if the cluster fails."""
@@ -87,50 +79,24 @@ class DHTConcurrencyLimiter(Integration, AbstractConcurrencyLimiter):
 
     def release(self) -> None:
         """Releases a slot. May be called from any task or thread."""
-        lock = self._held.pop()
-        self._call_soon(partial(self._schedule_release, lock))
+        self._call_soon(self._held.pop())
 
     def _call_soon(self, call: Callable[[], object]) -> None:
-        with contextlib.suppress(RuntimeError):  # The client is closed and has already released its locks.
-            core_of(self._dht).loop.call_soon_threadsafe(call)
+        if self._shared_client.connected:  # Otherwise this process holds no slot.
+            with contextlib.suppress(RuntimeError):  # The client is closed, and its locks expire.
+                core_of(self._dht).loop.call_soon_threadsafe(call)
 
-    async def _take(self, waiter: _Waiter) -> Lock:
-        waiter.lock = lock = await self._lock()
-        if waiter.left:
-            self._schedule_release(lock)
-        return lock
-
-    async def _lock(self) -> Lock:
+    async def _take(self, waiter: _Waiter) -> Callable[[], None]:
         start = await self._keys.start()
-        for number in self._random.sample(range(self.max_running), min(SLOT_PROBES, self.max_running)):
-            if lock := await self._acquire_slot(f"{start}{number}", wait=False):
-                return lock
-        while True:
-            number = self._random.randrange(self.max_running)
-            if lock := await self._acquire_slot(f"{start}{number}", wait=True):
-                return lock
-
-    async def _acquire_slot(self, name: str, *, wait: bool) -> Lock | None:
-        """Acquires a slot's lock, or returns None if it is taken. Retries during node failures."""
-
-        async def attempt(_: float) -> Lock | None:
-            lock = self._dht.lock(name, ttl=self._lease, timeout=WAIT_S if wait else None)
-            return lock if await LockControl(lock).acquire(wait=wait) else None  # Another task may release the slot.
-
-        return await retry_until_known(attempt, self.patience_s)
+        if self._slots is None or self._slots.client is not self._dht:  # A forked process has a new client.
+            self._slots = Slots(self._dht, start, self.max_running, self._lease, self.patience_s)
+        slots = self._slots
+        waiter.release = release = partial(slots.release, await slots.acquire())
+        if waiter.left:
+            release()
+        return release
 
     def _abandon(self, waiter: _Waiter) -> None:
         waiter.left = True
-        if waiter.lock is not None:
-            self._schedule_release(waiter.lock)
-
-    def _schedule_release(self, lock: Lock) -> None:
-        task = asyncio.get_running_loop().create_task(self._release(lock))
-        self._releases.add(task)
-        task.add_done_callback(self._releases.discard)
-
-    async def _release(self, lock: Lock) -> None:
-        try:
-            await lock.release()
-        except DHTError as error:
-            log.warning("failed to release a model call slot; it stays taken until its lease expires: %s", error)
+        if waiter.release is not None:
+            waiter.release()

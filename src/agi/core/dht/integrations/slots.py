@@ -1,0 +1,206 @@
+"""A distributed semaphore, made of one lock per slot.
+
+A caller first tries one slot at random. If that is taken, it joins its process's line. While the line has callers, one
+task watches all slots and tries each as soon as it is released, or as its holder's lease runs out. The watch is only a
+hint: the locks alone enforce the limit. The fastest process would win every race for a released slot, so each process
+also waits in the FIFO queue of one lock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import random
+from collections import deque
+
+from agi.core.dht.client import DHTClient
+from agi.core.dht.client.api.base import core_of
+from agi.core.dht.client.api.locks import Lock, LockControl
+from agi.core.dht.errors import ClientClosed, DHTError
+from agi.core.dht.protocol.hlc import physical_ms
+from agi.core.dht.protocol.locks import lock_in
+from agi.core.dht.runtime.retry import retry_until_known
+from agi.core.dht.runtime.tasks import all_of, cancel_all
+from agi.core.dht.types import LOCK_PREFIX
+
+log = logging.getLogger("agi.core.dht.integrations")
+
+RETRY_S = 1.0
+"""A slot that could not be acquired is tried again after this time, unless it changes sooner."""
+POLL_S = 0.2
+"""The interval at which a client that cannot watch the slots reads them."""
+
+_LOCKS = LOCK_PREFIX.decode()
+
+
+class Slots:
+    """One process's access to a semaphore. Use it on the client's event loop.
+
+    Args:
+        start: the locks are named `start` followed by a number below `count`.
+        lease_s: the slot of a crashed process is free after this time.
+        patience_s: how long calls are retried during node failures.
+    """
+
+    def __init__(self, client: DHTClient, start: str, count: int, lease_s: float, patience_s: float) -> None:
+        self.client = client
+        self._start, self._count, self._lease_s, self._patience_s = start, count, lease_s, patience_s
+        self._random = random.Random()
+        self._line: deque[asyncio.Future[Lock]] = deque()
+        self._server: asyncio.Task[None] | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def acquire(self) -> Lock:
+        """Waits for a free slot, and returns its lock. Raises DHTError if the cluster fails."""
+        if not self._line and (lock := await self._try(self._any_slot())):
+            return lock
+        loop = asyncio.get_running_loop()
+        turn: asyncio.Future[Lock] = loop.create_future()
+        self._line.append(turn)
+        if self._server is None:
+            self._server = self._keep(loop.create_task(self._serve()))
+        try:
+            return await turn
+        except asyncio.CancelledError:
+            if turn in self._line:
+                self._line.remove(turn)
+            elif not turn.cancelled() and turn.exception() is None:
+                self.release(turn.result())
+            raise
+        finally:
+            if not self._line and self._server is not None:
+                self._server.cancel()
+                self._server = None
+
+    def release(self, lock: Lock) -> None:
+        """Releases a slot in the background."""
+        self._keep(asyncio.get_running_loop().create_task(_release(lock)))
+
+    def _keep(self, task: asyncio.Task[None]) -> asyncio.Task[None]:
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    def _any_slot(self) -> str:
+        return f"{self._start}{self._random.randrange(self._count)}"
+
+    async def _try(self, name: str) -> Lock | None:
+        return await retry_until_known(lambda _: self.client.try_lock(name, ttl=self._lease_s), self._patience_s)
+
+    def _next_in_line(self) -> asyncio.Future[Lock] | None:
+        while self._line:
+            if not (turn := self._line.popleft()).done():
+                return turn
+        return None
+
+    async def _serve(self) -> None:
+        """Hands slots to the callers in the line, until it is empty. An error is passed to all of them."""
+        states = _SlotStates(self.client, self._start, self._count, self._patience_s)
+        follower: asyncio.Task[list[None]] | None = None
+        try:
+            await states.read()
+            while self._line:
+                states.changed.clear()
+                ready = states.ready()
+                if some := self._random.sample(ready, min(len(ready), len(self._line))):
+                    states.postpone(some)
+                    await all_of([self._try_for_line(name) for name in some])
+                    continue
+                follower = follower or asyncio.get_running_loop().create_task(self._follow(states))
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(min(RETRY_S, states.next_s())):
+                        await states.changed.wait()
+                if follower.done():
+                    follower.result()
+        except Exception as error:  # noqa: BLE001  # The callers raise it.
+            while self._server is asyncio.current_task() and (turn := self._next_in_line()) is not None:
+                turn.set_exception(error)
+        finally:
+            if self._server is asyncio.current_task():
+                self._server = None
+            if follower is not None:
+                await cancel_all([follower])
+
+    async def _follow(self, states: _SlotStates) -> list[None]:
+        return await all_of([states.follow(), self._queue_up()])
+
+    async def _queue_up(self) -> None:
+        while True:
+            lock = self.client.lock(self._any_slot(), ttl=self._lease_s)
+            await LockControl(lock).acquire(wait=True)
+            self._hand_out(lock)
+
+    async def _try_for_line(self, name: str) -> None:
+        if (lock := await self._try(name)) is not None:
+            self._hand_out(lock)
+
+    def _hand_out(self, lock: Lock) -> None:
+        if (turn := self._next_in_line()) is None:
+            self.release(lock)
+        else:
+            turn.set_result(lock)
+
+
+class _SlotStates:
+    """Tracks when each slot is next worth trying.
+
+    Attributes:
+        changed: set whenever a slot becomes free.
+    """
+
+    def __init__(self, client: DHTClient, start: str, count: int, patience_s: float) -> None:
+        self._client, self._start, self._patience_s = client, start, patience_s
+        self._clock = core_of(client).clock
+        self._due = {f"{start}{number}": 0.0 for number in range(count)}
+        self._versions = dict.fromkeys(self._due, 0)
+        self.changed = asyncio.Event()
+
+    def ready(self) -> list[str]:
+        now = self._clock.monotonic()
+        return [name for name, due in self._due.items() if due <= now]
+
+    def next_s(self) -> float:
+        return min(self._due.values()) - self._clock.monotonic()
+
+    def postpone(self, names: list[str]) -> None:
+        self._due.update(dict.fromkeys(names, self._clock.monotonic() + RETRY_S))
+
+    async def read(self) -> None:
+        keys = [_LOCKS + name for name in self._due]
+        found = await retry_until_known(lambda within: self._client.get_entries(keys, timeout=within), self._patience_s)
+        for key, entry in found.items():
+            if entry is not None:
+                self._note(key, entry.value, entry.version)
+
+    async def follow(self) -> None:
+        """Keeps the states current until cancelled. Raises DHTError if the cluster fails."""
+        try:
+            async with self._client.watch(prefix=_LOCKS + self._start) as watch:
+                async for event in watch:
+                    self._note(event.key, event.value, event.version)
+        except ClientClosed:
+            raise
+        except DHTError as error:
+            log.debug("the slots of %r cannot be watched: %s", self._start, error)
+        while True:
+            await asyncio.sleep(POLL_S)
+            await self.read()
+
+    def _note(self, key: str, value: bytes | None, version: int) -> None:
+        name = key.removeprefix(_LOCKS)
+        if version <= self._versions.get(name, version):  # It is old news, or another lock under the same prefix.
+            return
+        record, left_s = lock_in(value), 0.0
+        if record is not None and record.holder:  # A wrong wall clock only makes the next try early or late.
+            left_s = max(0, record.lease_ms - max(0, self._clock.wall_ms() - physical_ms(version))) / 1000
+        self._versions[name], self._due[name] = version, self._clock.monotonic() + left_s
+        if not left_s:
+            self.changed.set()
+
+
+async def _release(lock: Lock) -> None:
+    try:
+        await lock.release()
+    except DHTError as error:
+        log.warning("failed to release a slot; it stays taken until its lease expires: %s", error)
