@@ -15,7 +15,7 @@ from agi.core.dht.config import KNOBS, Config
 from agi.core.dht.coordinator import consensus, requests, scan, search, writes
 from agi.core.dht.coordinator import locks as lock_lines
 from agi.core.dht.membership import joins, migration
-from agi.core.dht.node import node
+from agi.core.dht.node import chunk_gc, node
 from agi.core.dht.node.grpc import health, messages, service
 from agi.core.dht.node.handlers import queries, replica_requests
 from agi.core.dht.node.http import server
@@ -160,7 +160,8 @@ fill its memory, with `Overloaded`.
 | The filter that tells the RocksDB store which keys are new | {size(key_filter.BYTES)} | More new keys need a disk lookup: 1 in 16 at 1,000,000 keys, and half at 10,000,000 |
 | Write-ahead log of RocksDB | {size(engine.WAL_BYTES_MAX)} | a flush to disk |
 | Audit log | `audit.keep_mb` ({DEFAULTS.audit.keep_mb:,} MiB) | the oldest file is deleted |
-| Lifetime of orphaned parts, such as older turns left by an interrupted delete | two scans by a node, `expiry.parts_interval_ms` ({DEFAULTS.expiry.parts_interval_ms // HOUR_MS} hours) apart; twice that for an interrupted `put_large` | they are deleted |
+| Lifetime of the chunks of a large value that was overwritten or deleted | {chunk_gc.GRACE_S:g} s, plus two checks that are {chunk_gc.PERIOD_S:g} s apart, or more if a node has very many values | they are deleted |
+| Lifetime of other orphaned parts, such as older turns left by an interrupted delete | two scans by a node, `expiry.parts_interval_ms` ({DEFAULTS.expiry.parts_interval_ms // HOUR_MS} hours) apart; twice that for an interrupted `put_large` | they are deleted |
 | Log lines for a slow or full stderr | {background_writer.TEXTS_MAX:,} lines of about {size(rendering.LINE_CHARACTERS_MAX)} | lost lines. `dht_log_lines_dropped_total` counts them, and so does the log once it is written again. |
 | Freed memory that the process keeps (glibc) | {size(2 * malloc.KEPT_BYTES)} at the end of the heap; no limit between objects in use | it is returned to the system |
 

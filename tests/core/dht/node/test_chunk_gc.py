@@ -1,0 +1,64 @@
+"""The chunks of a replaced large value are freed within minutes, and no others."""
+
+from __future__ import annotations
+
+import pytest
+from cluster import Cluster, until
+
+from agi.core.dht import DHTClient
+from agi.core.dht.node import chunk_gc
+from agi.core.dht.parts.large import CHUNK_PREFIX, MARK, LargeHead, new_id, packed, work_under
+
+GRACE_MS = int(chunk_gc.GRACE_S * 1000)
+
+
+async def store(client: DHTClient, key: str, *, number: int = 0, finished: bool = True) -> set[str]:
+    """Writes the keys of a large value with five tiny chunks, and returns the chunks."""
+    head = LargeHead(5, 1, new_id(key, f"{number:016x}"))
+    await client.put_many(dict.fromkeys(head.pieces(key), b"x"), consistency="ALL")
+    if finished:
+        await client.update(key, lambda _: packed(head))
+    else:
+        await client.put(work_under(key) + head.id, key.encode())
+    return set(head.pieces(key))
+
+
+async def sweep(cluster: Cluster, after_ms: int) -> int:
+    for clock in cluster.clocks:
+        clock.ahead_ms += after_ms
+    for node in cluster.living():
+        await node.chores.run_now(chunk_gc.NAME)
+    return sum(node.orphans.deleted for node in cluster.living())
+
+
+async def test_only_orphaned_chunks_are_deleted_and_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(chunk_gc, "PAGE_KEYS", 3)
+    monkeypatch.setattr(chunk_gc, "GRACE_S", 0)
+    async with Cluster(4) as cluster:
+        client = await cluster.client()
+        await until(lambda: all(node.serving and len(node.peers.usable) == 3 for node in cluster.living()))
+        for key in ("deleted", "overwritten", "re:placed", "undecodable"):
+            await store(client, key)
+        kept = await store(client, "kept") | await store(client, "re:placed", number=1)
+        kept |= await store(client, "kept", number=1, finished=False) | await store(client, "undecodable")
+        foreign = {"large:piece:x", f"large:piece:{'0' * 32}:{'0' * 16}:00000000"}
+        await client.put_many(dict.fromkeys(foreign, b""))
+        await client.delete("deleted")
+        await client.put("overwritten", b"small")
+        await client.update("undecodable", lambda _: MARK + b"\xc1")
+        assert await sweep(cluster, 0) == 15
+        assert {key async for key in client.iterate_keys(CHUNK_PREFIX)} == kept | foreign
+        assert await sweep(cluster, 0) == 15
+
+
+async def test_the_grace_period_continues_across_restarts() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client()
+        await store(client, "k")
+        await client.delete("k")
+        deleted = []
+        for down_ms in (0, GRACE_MS // 2, GRACE_MS // 2):
+            await cluster.down(0)
+            await cluster.up(0)
+            deleted.append(await sweep(cluster, down_ms))
+        assert deleted == [0, 0, 5]
