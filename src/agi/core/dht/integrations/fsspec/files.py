@@ -1,0 +1,256 @@
+"""The file objects of the `dht://` file system."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import io
+import logging
+import os
+import sys
+import tempfile
+from collections.abc import Awaitable, Callable
+from typing import IO, Any, NoReturn, cast
+
+from agi.core.dht.client.api.large_values import CHUNK_BYTES, STEP_BYTES, ValueWriter
+from agi.core.dht.integrations.frameworks import needs
+from agi.core.dht.integrations.fsspec.store import FileStore, checked, failure, file_info
+from agi.core.dht.types import Entry
+
+with needs("fsspec"):
+    from fsspec.spec import AbstractBufferedFile
+
+_log = logging.getLogger("agi.core.dht.integrations")
+
+BUFFER_BYTES = 4 << 20
+"""Shorter writes are collected before they are handed to the client's thread."""
+SPOOL_BYTES = 32 << 20
+"""A file with random access moves from memory to a local temporary file at this size."""
+LINE_BYTES = 4096
+
+
+class ReadingFile(AbstractBufferedFile):
+    """One version of a file. A read raises OSError (ESTALE) if it needs chunks that have been deleted since."""
+
+    DEFAULT_BLOCK_SIZE = CHUNK_BYTES
+
+    def __init__(self, fs: Any, store: FileStore, path: str, entry: Entry, **caching: Any) -> None:
+        self._store, self._entry = store, entry
+        self._details = file_info(path, entry)
+        super().__init__(fs, path, "rb", version=entry.version, **caching)  # A pickled file reopens that version.
+
+    def _fetch_range(self, start: int, end: int) -> bytes:
+        return self._store.wait(self.path, self._store.read(self.path, self._entry, start, end - start))
+
+    def read(self, length: int | None = -1) -> bytes:
+        left = max(0, self.size - self.loc)
+        count = left if length is None or length < 0 else min(int(length), left)
+        if self.closed or count < max(self.blocksize, CHUNK_BYTES):
+            return cast(bytes, super().read(count))
+        data = self._fetch_range(self.loc, self.loc + count)  # The cache would keep a second copy.
+        self.loc += len(data)
+        return data
+
+    def readinto(self, buffer: Any) -> int:
+        if self.closed or memoryview(buffer).nbytes < max(self.blocksize, CHUNK_BYTES):
+            return cast(int, super().readinto(buffer))
+        count = self._store.wait(self.path, self._store.read_into(self.path, self._entry, self.loc, buffer))
+        self.loc += count
+        return count
+
+    def readline(self, size: int | None = -1) -> bytes:
+        """The inherited method copies a whole block for each line."""
+        start, line = self.loc, bytearray()
+        left = sys.maxsize if size is None or size < 0 else size
+        while not line.endswith(b"\n") and (part := self.read(min(LINE_BYTES, left - len(line)))):
+            line += part[: part.find(b"\n") + 1 or None]
+        self.loc = start + len(line)
+        return bytes(line)
+
+
+class WritingFile(io.BufferedIOBase):
+    """A file that replaces its path atomically when it is closed, unless an exception has interrupted its writer.
+
+    It is uploaded while it is written. A file that needs random access, as HDF5 does, is kept locally until the end.
+
+    Args:
+        version: the version that the path must have at the end: 0 for absent, None for any.
+        autocommit: if False, as in an fsspec transaction, only `commit` stores the file.
+    """
+
+    _is_ended = True
+    """Whether the file has been committed or discarded."""
+
+    def __init__(
+        self, store: FileStore, path: str, mode: str, ttl_seconds: float | None, version: int | None, autocommit: bool
+    ) -> None:
+        self.path, self.mode, self.autocommit = path, mode, autocommit
+        self._store, self._ttl_seconds, self._version = store, ttl_seconds, version
+        self._buffer, self._sent = bytearray(), 0
+        self._writer: ValueWriter | None = None
+        self._spool: IO[bytes] | None = None
+        self._pid, self._handled_at_open = os.getpid(), sys.exception()
+        self._has_failed = self._is_dropped = self._is_ended = False
+        if "+" in mode:
+            self._local()
+
+    def __repr__(self) -> str:
+        return f"<WritingFile dht://{self.path}>"
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("a file that is open for writing cannot be pickled: send its URL or file system instead")
+
+    def writable(self) -> bool:
+        return True
+
+    def readable(self) -> bool:
+        return "+" in self.mode
+
+    def seekable(self) -> bool:
+        return self._spool is not None
+
+    def write(self, data: Any) -> int:
+        self._check_open()
+        with memoryview(data) as view:
+            try:
+                if self._spool is not None:
+                    self._spool.write(view)
+                elif view.nbytes < BUFFER_BYTES:
+                    self._buffer += view
+                    if len(self._buffer) >= BUFFER_BYTES and not self._is_dropped:
+                        self._send_buffer()
+                else:
+                    self._send_buffer()
+                    self._send(data)
+            except BaseException:
+                self._has_failed = True
+                raise
+            return view.nbytes
+
+    def tell(self) -> int:
+        self._check_open()
+        return self._sent + len(self._buffer) if self._spool is None else self._spool.tell()
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        return self._local().seek(offset, whence)
+
+    def read(self, size: int | None = -1) -> bytes:
+        return self._local().read(-1 if size is None else size)
+
+    def read1(self, size: int = -1) -> bytes:
+        return self.read(size)
+
+    def truncate(self, size: int | None = None) -> int:
+        spool = self._local()
+        at = spool.tell()
+        size = at if size is None else size
+        if size > spool.seek(0, os.SEEK_END):  # In memory, truncating does not extend a file.
+            spool.seek(size - 1)
+            spool.write(b"\0")
+        spool.truncate(size)
+        spool.seek(at)
+        return size
+
+    def close(self) -> None:
+        """Commits the file, or discards it if an exception has been raised since it was opened and is being handled.
+        Text and compression wrappers, and `fsspec.open`, close a file without saying that their block has raised."""
+        if self.closed:
+            return
+        if self._is_dropped:
+            self.__del__()
+        elif (error := sys.exception()) is not None and error is not self._handled_at_open:
+            _log.warning("dht://%s is unchanged, because it was closed during %r", self.path, error)
+            self.discard()
+        else:
+            self._finish()
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self._finish() if kind is None else self.discard()
+
+    def commit(self) -> None:
+        """Stores the file and closes it. Raises OSError, and FileExistsError if the mode is "x" and another writer was
+        first."""
+        if self._is_ended:
+            return
+        try:
+            if self._has_failed:
+                raise failure(errno.EIO, self.path, "the file was not stored, because an earlier write failed")
+            self._check_process()
+            if self._spool is not None:
+                self._spool.seek(0)
+                while data := self._spool.read(STEP_BYTES):
+                    self._send_buffer()
+                    self._buffer += data
+            if self._writer is None:
+                whole = self._store.write(self.path, bytes(self._buffer), self._ttl_seconds, self._version)
+                self._store.wait(self.path, whole)
+            else:
+                self._send_buffer()
+                self._call(ValueWriter.commit)
+        finally:
+            self.discard()
+
+    def discard(self) -> None:
+        """Closes the file without storing it."""
+        writer = self._end()
+        if writer is not None and not writer.closed and self._pid == os.getpid():
+            with contextlib.suppress(OSError):  # The nodes garbage-collect the chunks.
+                self._store.wait(self.path, writer.abort())
+
+    def __del__(self) -> None:
+        """Stores nothing, and does not wait for the cluster, because this can run in the client's own thread."""
+        if not self._is_ended:
+            if self._pid == os.getpid():
+                _log.warning("dht://%s is unchanged, because it was never closed", self.path)
+            self._end()
+
+    def _dealloc_warn(self, _: object) -> None:
+        """A TextIOWrapper that is garbage-collected calls this before it closes the file."""
+        self._is_dropped = True
+
+    def _end(self) -> ValueWriter | None:
+        writer, self._writer, self._buffer = self._writer, None, bytearray()
+        self._is_ended, self._handled_at_open = True, None
+        if self._spool is not None:
+            with contextlib.suppress(OSError):  # Its content is no longer needed.
+                self._spool.close()
+        super().close()
+        return writer
+
+    def _finish(self) -> None:
+        self.commit() if self.autocommit else super().close()
+
+    def _check_open(self) -> None:
+        if self.closed:
+            raise ValueError("I/O operation on closed file")
+
+    def _check_process(self) -> None:
+        if self._pid != os.getpid():
+            raise failure(errno.EBADF, self.path, "a file can be written only by the process that opened it")
+
+    def _local(self) -> IO[bytes]:
+        """Switches to random access, which is possible until the upload has begun."""
+        self._check_open()
+        if self._spool is None:
+            if self._sent or "a" in self.mode:
+                raise io.UnsupportedOperation(f"random access requires mode 'w+b' or 'r+b'; got {self.mode!r}")
+            self._spool = tempfile.SpooledTemporaryFile(SPOOL_BYTES)  # noqa: SIM115  # `_end` closes it
+            self._spool.write(self._buffer)
+            self._buffer = bytearray()
+        return self._spool
+
+    def _send_buffer(self) -> None:
+        data, self._buffer = self._buffer, bytearray()
+        if data:
+            self._send(data)
+
+    def _send(self, data: Any) -> None:
+        self._sent += self._call(lambda writer: writer.write(data))
+
+    def _call(self, step: Callable[[ValueWriter], Awaitable[int]]) -> int:
+        async def run() -> int:
+            self._writer = self._writer or await self._store.writer(self.path, self._ttl_seconds, self._version)
+            return await checked(self.path, self._version, step(self._writer))
+
+        self._check_process()
+        return self._store.wait(self.path, run())

@@ -1,0 +1,246 @@
+"""Maps files to keys. The coroutines run on the client's event loop, and take normalized paths.
+
+    PREFIX + PATH       a file: an ordinary value of any size
+    PREFIX + PATH/      a marker, through which a directory exists while it is empty
+
+Any other directory exists as long as a key is below it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import posixpath
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from typing import Any, TypeVar
+
+from agi.core.dht.client import DHTClient
+from agi.core.dht.client.api.base import core_of
+from agi.core.dht.client.api.large_values import READS_MAX, ValueReader, ValueWriter
+from agi.core.dht.client.api.scan import next_keys, start_scan
+from agi.core.dht.errors import (
+    AccessDenied,
+    BatchError,
+    DHTError,
+    InvalidRequest,
+    ReadOnly,
+    StorageFull,
+    VersionConflict,
+)
+from agi.core.dht.integrations.cache_base import KeepsValues
+from agi.core.dht.parts.large import size_of
+from agi.core.dht.protocol.access import prefix_end
+from agi.core.dht.runtime.tasks import all_of
+from agi.core.dht.types import SCAN_LIMIT_MAX, Entry
+
+T = TypeVar("T")
+
+PAGE_KEYS_MIN = 8
+"""The smallest page of a listing, which is all that it reads of a large subdirectory."""
+STAT_KEYS = 32
+"""The number of files whose sizes are looked up together. That transfers the content of the small ones."""
+DELETE_KEYS = 1000
+_CODES = (
+    (AccessDenied, errno.EACCES),
+    (ReadOnly, errno.EROFS),
+    (StorageFull, errno.ENOSPC),
+    (InvalidRequest, errno.EINVAL),
+)
+
+
+def normalized(path: str) -> str:
+    """Returns a path without outer or repeated slashes, `.` and `..`. The root is the empty path."""
+    return posixpath.normpath(f"/{path.lstrip('/')}")[1:]
+
+
+def failure(code: int, path: str, message: str | None = None) -> OSError:
+    """Returns the subclass of OSError that belongs to an error number."""
+    return OSError(code, message or os.strerror(code), f"dht://{path}")
+
+
+def changed(path: str) -> OSError:
+    return failure(errno.ESTALE, path, "the file was replaced or deleted after it was opened")
+
+
+def directory_info(path: str) -> dict[str, Any]:
+    return {"name": path, "size": 0, "type": "directory"}
+
+
+def file_info(path: str, entry: Entry) -> dict[str, Any]:
+    return {
+        "name": path,
+        "size": size_of(entry.value),
+        "type": "file",
+        "version": entry.version,
+        "created": entry.created_at / 1000,
+        "mtime": entry.updated_at / 1000,
+        "expires": None if entry.expires_at is None else entry.expires_at / 1000,
+    }
+
+
+@contextlib.contextmanager
+def _as_os_errors(path: str) -> Iterator[None]:
+    try:
+        yield
+    except DHTError as error:
+        cause = next(iter(error.failed.values())) if isinstance(error, BatchError) else error
+        code = next((code for kind, code in _CODES if isinstance(cause, kind)), errno.EIO)
+        raise failure(code, path, cause.message) from error
+
+
+class FileStore(KeepsValues):
+    """The files under one prefix. An `Entry` is a file's stored value, which is the manifest if the file is large."""
+
+    default_prefix = "files:"
+
+    async def run(self, path: str, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Awaits a coroutine of this class from any event loop. Raises the store's errors as OSError about `path`."""
+        with _as_os_errors(path):
+            return await self._run(coroutine)
+
+    def wait(self, path: str, coroutine: Coroutine[Any, Any, T]) -> T:
+        """The blocking form of `run`."""
+        with _as_os_errors(path):
+            return self._wait(coroutine)
+
+    # --- reading
+
+    async def entry(self, path: str) -> Entry | None:
+        if not path:
+            return None
+        key = await self._keys.start() + path
+        return await self._keys.call_with_retries(lambda client, limit: core_of(client).read_entry(key, None, limit))
+
+    async def file(self, path: str) -> Entry:
+        """Like `entry`, but raises FileNotFoundError or IsADirectoryError."""
+        if (entry := await self.entry(path)) is None:
+            raise failure(errno.EISDIR if await self.is_directory(path) else errno.ENOENT, path)
+        return entry
+
+    async def read(self, path: str, entry: Entry, start: int, size: int) -> bytes:
+        return await self._read(path, entry, lambda reader: reader.read(start, max(0, size)))
+
+    async def read_into(self, path: str, entry: Entry, start: int, buffer: Any) -> int:
+        return await self._read(path, entry, lambda reader: reader.read_into(buffer, start))
+
+    async def _read(self, path: str, entry: Entry, call: Callable[[ValueReader], Awaitable[T]]) -> T:
+        """Reads from one version of a file. The reader is new each time, because a fork has another client."""
+
+        async def attempt(client: DHTClient, timeout: float | None) -> T:
+            try:
+                return await call(ValueReader(client, entry, timeout))
+            except VersionConflict:
+                raise changed(path) from None
+
+        return await self._keys.call_with_retries(attempt)
+
+    async def content(self, path: str, start: int | None, end: int | None) -> bytes:
+        """Returns a slice of a file's current content."""
+        for _ in range(READS_MAX):
+            if (entry := await self.entry(path)) is None:  # Zarr asks for many absent chunks, so this saves a scan.
+                raise failure(errno.ENOENT, path)
+            first, last, _ = slice(start, end).indices(size_of(entry.value))
+            try:
+                return await self.read(path, entry, first, last - first)
+            except OSError as error:
+                if error.errno != errno.ESTALE:
+                    raise
+        raise failure(errno.EBUSY, path, f"other writers replaced the file during all {READS_MAX} attempts to read it")
+
+    # --- writing
+
+    async def writer(self, path: str, ttl_seconds: float | None, version: int | None) -> ValueWriter:
+        """Returns a writer that requires the file to have this version: 0 for absent, None for any."""
+        if not path:
+            raise failure(errno.EISDIR, path)
+        key = await self._keys.start() + path
+        return self._dht.open_writer(key, ttl_seconds=ttl_seconds, if_absent=version == 0, if_version=version or None)
+
+    async def write(self, path: str, value: bytes, ttl_seconds: float | None, version: int | None) -> None:
+        """Stores a whole file. Only an unconditional write is retried, because a retry could conflict with itself."""
+
+        async def attempt(*_: object) -> None:
+            async with await self.writer(path, ttl_seconds, version) as writer:
+                await writer.write(value)
+
+        await checked(path, version, self._keys.call_with_retries(attempt) if version is None else attempt())
+
+    async def delete(self, names: list[str]) -> set[str]:
+        """Deletes files or markers, and returns those that existed. The nodes free the chunks."""
+        existed: set[str] = set()
+        for first in range(0, len(names), DELETE_KEYS):
+            some = await self._keys.delete_many(names[first : first + DELETE_KEYS], whole=False)
+            existed.update(name for name, was_there in some.items() if was_there)
+        return existed
+
+    # --- directories
+
+    async def info(self, path: str) -> dict[str, Any]:
+        if (entry := await self.entry(path)) is not None:
+            return file_info(path, entry)
+        if await self.is_directory(path):
+            return directory_info(path)
+        raise failure(errno.ENOENT, path)
+
+    async def is_directory(self, path: str) -> bool:
+        return not path or await anext(self._keys.iterate_keys(f"{path}/", page_size=1), None) is not None
+
+    async def make_directory(self, path: str) -> None:
+        entry, marker = await all_of([self.entry(path), self.entry(f"{path}/")])
+        if entry is not None:
+            raise failure(errno.EEXIST, path)
+        if path and marker is None:
+            await self.write(f"{path}/", b"", self.ttl_seconds, None)
+
+    async def remove_directory(self, path: str) -> None:
+        async for name in self._keys.iterate_keys(f"{path}/" if path else "", page_size=2):
+            if name != f"{path}/":
+                raise failure(errno.ENOTEMPTY, path)
+        if not await self.delete([f"{path}/"]):
+            raise failure(errno.ENOENT if await self.entry(path) is None else errno.ENOTDIR, path)
+
+    async def listing(self, path: str, depth: int | None, *, sizes: bool, stem: str = "") -> list[dict[str, Any]]:
+        """Returns the files and directories below a directory, at most `depth` levels down, whose names start with
+        `stem`. Without `sizes`, files have only a name and a type."""
+        directories, files = await self._names(f"{path}/" if path else "", stem, depth)
+        found = [directory_info(name) for name in directories]
+        if not sizes:
+            found += [{"name": name, "type": "file"} for name in files]
+        for first in range(0, len(files) if sizes else 0, STAT_KEYS):
+            some = files[first : first + STAT_KEYS]
+            entries = await all_of([self.entry(name) for name in some])
+            found += [file_info(name, entry) for name, entry in zip(some, entries, strict=True) if entry is not None]
+        return sorted(found, key=lambda info: info["name"])
+
+    async def _names(self, under: str, stem: str, depth: int | None) -> tuple[set[str], list[str]]:
+        """A skip scan: it jumps past each directory that is at the maximum depth."""
+        start = await self._keys.start()
+        cursor = start_scan(core_of(self._dht), start + under + stem, page_size=8 * PAGE_KEYS_MIN)
+        directories: set[str] = set()
+        files: list[str] = []
+        while not cursor.over:
+            before, skipped = len(directories) + len(files), ""
+            for key in await self._keys.call_with_retries(lambda client, _: next_keys(core_of(client), cursor)):
+                name, skipped = key[len(start) :], ""
+                if not self._keys.owns_key(key) or normalized(name) != name.removesuffix("/"):
+                    continue  # No path leads to this key.
+                *parents, last = name[len(under) :].split("/")
+                directories.update(under + "/".join(parents[: end + 1]) for end in range(len(parents[:depth])))
+                if depth is not None and len(parents) >= depth:
+                    skipped = f"{start}{under}{'/'.join(parents[:depth])}/"
+                elif last:
+                    files.append(name)
+            if skipped:
+                cursor.low = max(cursor.low, prefix_end(skipped.encode()))
+                cursor.over = cursor.over or cursor.low >= cursor.high
+            cursor.size = min(SCAN_LIMIT_MAX, max(PAGE_KEYS_MIN, 4 * (len(directories) + len(files) - before)))
+        return directories, files
+
+
+async def checked(path: str, version: int | None, write: Awaitable[T]) -> T:
+    """Awaits a step of a write that requires this version, and raises a failed condition as OSError."""
+    try:
+        return await write
+    except VersionConflict:
+        raise (changed(path) if version else failure(errno.EEXIST, path)) from None

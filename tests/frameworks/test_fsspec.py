@@ -1,0 +1,398 @@
+"""The guarantees of the `dht://` file system, and the libraries that use it."""
+
+from __future__ import annotations
+
+import errno
+import gc
+import io
+import multiprocessing
+import pickle
+import random
+import subprocess
+import sys
+import threading
+import tracemalloc
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+
+import fsspec
+import numpy
+import pytest
+from fsspec.implementations.local import LocalFileSystem
+
+from agi.core.dht import InvalidRequest, InvalidTTL, Unavailable
+from agi.core.dht.integrations.fsspec import store
+from agi.core.dht.local import LocalCluster
+from agi.core.dht.parts.large import MARK, pieces_under, work_under
+
+MIB = 1 << 20
+LARGE = random.Random(1).randbytes(21 * MIB + 5)
+"""Longer than what a writer holds back, so that its upload has begun before the file is closed."""
+
+
+@pytest.fixture
+def options(nodes, prefix):
+    return {"connect": nodes, "prefix": prefix}
+
+
+@pytest.fixture
+def fs(options):
+    return fsspec.filesystem("dht", **options)
+
+
+@pytest.fixture
+def root(nodes, prefix, monkeypatch):
+    """A URL that needs no storage options, as under `agi-dht launch`."""
+    monkeypatch.setenv("AGI_DHT_CONNECT", nodes)
+    return f"dht://{prefix[:-1]}"
+
+
+def leftovers(client, key):
+    return [*client.iterate_keys(pieces_under(key)), *client.iterate_keys(work_under(key))]
+
+
+# --- libraries
+
+
+@pytest.mark.parametrize("name", ["table.csv", "table.csv.gz", "table.parquet", "partitioned"])
+def test_pandas(name, root):
+    import pandas
+
+    table, url = pandas.DataFrame({"n": range(300), "kind": [f"k{n // 100}" for n in range(300)]}), f"{root}/{name}"
+    if ".csv" in name:
+        table.to_csv(url, index=False)
+        back = pandas.read_csv(url)
+    else:
+        table.to_parquet(url, partition_cols=["kind"] if name == "partitioned" else None)
+        back = pandas.read_parquet(url)
+    assert back.to_dict("list") == table.to_dict("list")
+
+
+@pytest.mark.filterwarnings("ignore:Consolidated metadata")
+def test_xarray_with_zarr(options, fs):
+    import xarray
+
+    data = xarray.Dataset({"t": (("time", "x"), numpy.arange(600.0).reshape(20, 30))})
+    encoding = {"t": {"chunks": (5, 10)}}
+    for _ in range(2):  # The second time replaces the first.
+        data.to_zarr("dht://d.zarr", mode="w", storage_options=options, encoding=encoding)
+    data.to_zarr("dht://d.zarr", append_dim="time", storage_options=options)
+    assert len(fs.find("d.zarr/t/c")) == 24
+    both = xarray.concat([data, data], "time")
+    assert xarray.open_zarr("dht://d.zarr", storage_options=options, consolidated=False).equals(both)
+    assert xarray.open_zarr(fs.get_mapper("d.zarr")).equals(both)
+
+
+@pytest.mark.parametrize("mode", ["wb", "w+b"])
+def test_h5py(mode, fs):
+    import h5py
+
+    grid = numpy.arange(1_000_000.0).reshape(1000, 1000)
+    with fs.open("a.h5", mode) as file, h5py.File(file, "w") as data:
+        data["grid"] = grid
+    with fs.open("a.h5", "r+b") as file, h5py.File(file, "r+") as data:
+        data["grid"][500, :2] = grid[500, :2] = -1
+    with fs.open("a.h5") as file, h5py.File(file) as data:
+        assert (data["grid"][499:501, :3] == grid[499:501, :3]).all() and (data["grid"][:] == grid).all()
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled", "ignore:Detected an existing checkpoint")
+def test_torch(root, monkeypatch):
+    import torch
+    from torch.distributed import checkpoint
+
+    monkeypatch.setattr("os.sync", lambda: None)  # PyTorch would flush all local disks.
+    state = {"weights": torch.arange(2_000_000.0), "step": torch.tensor(7)}
+    with fsspec.open(f"{root}/model.pt", "wb") as file:
+        torch.save(state, file)
+    with fsspec.open(f"{root}/model.pt") as file:
+        torch.testing.assert_close(torch.load(file), state)
+    for _ in range(2):
+        checkpoint.save(state, checkpoint_id=f"{root}/sharded")
+    back = {name: torch.zeros_like(value) for name, value in state.items()}
+    checkpoint.load(back, checkpoint_id=f"{root}/sharded")
+    torch.testing.assert_close(back, state)
+
+
+def _copy_in_worker(fs, file, number):
+    fs.pipe(f"out/{number}", file.read(4))
+
+
+@pytest.mark.parametrize("method", ["spawn", "fork"])
+def test_worker_processes(method, fs):
+    fs.pipe("in", LARGE[: 3 * MIB])
+    with fs.open("in") as file:
+        file.seek(2 * MIB)
+        if method == "fork":  # The child inherits both objects, as in a DataLoader.
+            child = multiprocessing.get_context(method).Process(target=_copy_in_worker, args=(fs, file, 1))
+            child.start()
+            child.join(60)
+        else:
+            with ProcessPoolExecutor(1, multiprocessing.get_context(method)) as pool:
+                pool.submit(_copy_in_worker, fs, file, 1).result(60)
+    assert fs.cat("out/1") == LARGE[2 * MIB :][:4]
+
+
+# --- a file appears whole or not at all
+
+
+@pytest.mark.parametrize("path", ["f", "f.gz"])
+@pytest.mark.parametrize("mode", ["wb", "w", "ab"])
+@pytest.mark.parametrize("through_url", [False, True])
+def test_a_block_that_raises_changes_nothing(path, mode, through_url, fs, options):
+    fs.pipe(path, b"old")
+    opened = fsspec.open(f"dht://{path}", mode, compression="infer", **options) if through_url else None
+    with pytest.raises(KeyError), opened or fs.open(path, mode, compression="infer") as file:
+        file.write(b"new" if "b" in mode else "new")
+        raise KeyError
+    assert fs.cat(path) == b"old"
+
+
+def test_a_discarded_upload_leaves_nothing(fs, client, prefix):
+    with pytest.raises(KeyError), fs.open("f", "wb") as file:
+        file.write(LARGE)
+        assert leftovers(client, f"{prefix}f") and not fs.exists("f")
+        raise KeyError
+    assert not leftovers(client, f"{prefix}f") and not fs.exists("f")
+
+
+def test_an_exception_handler_can_save_a_file(fs):
+    earlier = fs.open("earlier", "wb")
+    try:
+        raise KeyboardInterrupt
+    except KeyboardInterrupt:
+        with fs.open("last", "w") as file:
+            file.write("state")
+        earlier.commit()
+    assert fs.cat(["earlier", "last"]) == {"earlier": b"", "last": b"state"}
+
+
+@pytest.mark.parametrize("mode", ["wb", "w"])
+def test_a_file_that_is_never_closed_is_not_stored(mode, fs, caplog):
+    fs.open("f", mode).write(b"half" if "b" in mode else "half")
+    gc.collect()
+    assert not fs.exists("f") and "dht://f is unchanged, because it was never closed" in caplog.text
+
+
+def test_a_failed_write_is_not_committed(fs):
+    with pytest.raises(OSError, match="earlier write failed"), fs.open("f", "wb") as file, pytest.raises(TypeError):
+        file.write(memoryview(b"abcd")[::2])
+    assert not fs.exists("f")
+
+
+def test_a_killed_writer_changes_nothing(fs, options, client, prefix):
+    fs.pipe("f", b"old")
+    program = f"import fsspec, os\nwith fsspec.open('dht://f', 'wb', **{options}) as f: f.write(bytes(30 << 20)); "
+    assert subprocess.run([sys.executable, "-c", f"{program}os.kill(os.getpid(), 9)"], timeout=60).returncode == -9
+    assert leftovers(client, f"{prefix}f") and fs.cat("f") == b"old"
+
+
+def test_a_transaction_defers_its_files(fs):
+    with pytest.raises(KeyError), fs.transaction:
+        fs.write_text("a", "1")
+        raise KeyError
+    with fs.transaction:
+        fs.write_text("b", "2")
+        assert not fs.find("")
+    assert fs.find("") == ["b"]
+
+
+@pytest.mark.parametrize("size", [10, 2 * MIB])
+def test_exclusive_creation_has_one_winner(size, fs):
+    all_open = threading.Barrier(6)
+
+    def create(number):
+        try:
+            with fs.open("f", "xb") as file:
+                file.write(bytes([number]) * size)
+                all_open.wait(30)
+        except FileExistsError:
+            return None
+        return number
+
+    with ThreadPoolExecutor(6) as pool:
+        (winner,) = filter(None, pool.map(create, range(1, 7)))
+    assert fs.cat("f") == bytes([winner]) * size
+
+
+def test_an_append_never_loses_another(fs):
+    with fs.open("log", "ab") as file:
+        file.write(b"1")
+    first, second = fs.open("log", "ab"), fs.open("log", "ab")
+    first.write(b"2"), second.write(b"3"), first.close()
+    with pytest.raises(OSError, match="replaced or deleted"):
+        second.close()
+    assert fs.cat("log") == b"12"
+
+
+# --- reading
+
+
+def test_an_open_file_never_mixes_versions(fs):
+    fs.pipe({"large": bytes(4 * MIB), "small": b"old"})
+    with fs.open("large") as large, fs.open("small") as small:
+        assert large.read(3) == bytes(3)
+        sent = pickle.dumps(small)
+        fs.pipe({"large": b"x" * (4 * MIB), "small": b"new"})
+        assert small.read() == b"old"
+        for read in (large.read, lambda: large.readinto(bytearray(3 * MIB)), lambda: pickle.loads(sent)):
+            with pytest.raises(OSError, match="replaced or deleted") as raised:
+                read()
+            assert raised.value.errno == errno.ESTALE
+
+
+def test_reads_agree_with_a_file_in_memory(fs):
+    rng, data = random.Random(2), LARGE[: 5 * MIB + 3]
+    with fs.open("f", "wb") as file:
+        for start, end in ((0, 5), (5, 4 * MIB + 9), (4 * MIB + 9, None)):
+            file.write(data[start:end])
+    with fs.open("f") as ours, io.BytesIO(data) as model:
+        for _ in range(60):
+            at, size = rng.randrange(len(data) + MIB), rng.choice([0, 1, 5000, 2 * MIB, -1])
+            call, results = rng.choice(["read", "readline", "readinto"]), []
+            for file in (ours, model):
+                file.seek(at)
+                buffer = bytearray(max(0, size))
+                results.append((getattr(file, call)(buffer if call == "readinto" else size), buffer, file.tell()))
+            assert results[0] == results[1], (call, at, size)
+    for start, end in ((None, 7), (-7, None), (MIB - 1, -MIB), (9, 3), (9 * MIB, None)):
+        assert fs.cat_file("f", start, end) == data[start:end]
+
+
+def test_large_files_are_streamed(fs, tmp_path):
+    tracemalloc.start()
+    try:
+        with fs.open("f", "wb") as file:
+            for _ in range(128):
+                file.write(LARGE[:MIB])
+        fs.get("f", str(tmp_path / "f"))
+        assert tracemalloc.get_traced_memory()[1] < 100 * MIB
+    finally:
+        tracemalloc.stop()
+    assert (tmp_path / "f").stat().st_size == fs.size("f") == 128 * MIB
+    fs.rm("f")
+
+
+def test_content_that_looks_like_a_manifest(fs, tmp_path):
+    for data in (MARK + b"x", LARGE[: 9 * MIB]):
+        (tmp_path / "f").write_bytes(data)
+        fs.put(str(tmp_path / "f"), "a")
+        fs.mv("a", "b")
+        assert fs.cat("b") == data and [(each["name"], each["size"]) for each in fs.ls("")] == [("b", len(data))]
+
+
+# --- directories
+
+
+def test_listings_agree_with_a_local_directory(fs, tmp_path):
+    rng, local = random.Random(3), LocalFileSystem(auto_mkdir=True)
+    names = ["a", "a-", "a0", "a b", "é"]
+    files = {
+        "/".join([*rng.choices(names, k=rng.randrange(4)), f"{rng.choice(names)}.{n}"]): bytes(n) for n in range(300)
+    }
+    fs.pipe(files), local.pipe({f"{tmp_path}/{name}": value for name, value in files.items()})
+    fs.mkdir("a/empty/too"), local.mkdir(f"{tmp_path}/a/empty/too")
+
+    def sizes(found):
+        return {
+            name.removeprefix(f"{tmp_path}/"): info["size"] if info["type"] == "file" else None
+            for name, info in found.items()
+        }
+
+    for path in ("a", "a-", "a/empty", "missing"):
+        for depth in (1, 2, None):
+            ours = fs.find(path, depth, withdirs=True, detail=True)
+            assert sizes(ours) == sizes(local.find(f"{tmp_path}/{path}", depth, withdirs=True, detail=True))
+    for pattern in ("*", "a*/a0*", "a/**/é.1*", "a0/nothing*"):
+        assert fs.glob(pattern) == sorted(sizes(local.glob(f"{tmp_path}/{pattern}", detail=True)))
+    assert fs.ls("dht:///a//./", detail=False) == sorted(
+        name.removeprefix(f"{tmp_path}/") for name in local.ls(f"{tmp_path}/a")
+    )
+    fs.rm("a", recursive=True)
+    assert fs.find("") == sorted(name for name in files if not name.startswith("a/")) and not fs.exists("a")
+
+
+def test_a_listing_skips_the_subtrees(fs, client, prefix, monkeypatch):
+    client.put_many({f"{prefix}{top}/{n}": b"" for top in "abc" for n in range(1000)})
+    listed, next_keys = [], store.next_keys
+
+    async def counted(*arguments):
+        listed.extend(keys := await next_keys(*arguments))
+        return keys
+
+    monkeypatch.setattr(store, "next_keys", counted)
+    assert [each["name"] for each in fs.ls("")] == ["a", "b", "c"] and len(listed) < 100
+
+
+def test_refusals_change_nothing(fs, options):
+    fs.pipe("d/f", b"v")
+    for error, call in (
+        (FileNotFoundError, lambda: fs.ls("none")),
+        (FileNotFoundError, lambda: fs.rm("none")),
+        (FileNotFoundError, lambda: fs.open("none", "r+b")),
+        (FileNotFoundError, lambda: fs.mkdir("no/parent", create_parents=False)),
+        (FileExistsError, lambda: fs.mkdir("d")),
+        (FileExistsError, lambda: fs.makedirs("d/f", exist_ok=True)),
+        (IsADirectoryError, lambda: fs.open("d")),
+        (NotADirectoryError, lambda: fs.rmdir("d/f")),
+        (OSError, lambda: fs.rm("d")),
+        (OSError, lambda: fs.mv("d", "d/inner", recursive=True)),
+        (OSError, lambda: fs.mv("d/f", "d/")),
+        (OSError, lambda: fs.pipe("x" * 2000, b"")),
+        (ValueError, lambda: fs.open("d/f", "a+b")),
+        (InvalidTTL, lambda: fs.open("d/f", "wb", ttl_seconds=-1)),
+        (InvalidRequest, lambda: fsspec.filesystem("dht", ttl=5, **options)),
+    ):
+        with pytest.raises(error):
+            call()
+    assert fs.find("", withdirs=True) == ["d", "d/f"]
+
+
+def test_a_failing_cluster_does_not_look_empty(fs, monkeypatch):
+    async def fail(*_):
+        raise Unavailable("too few replicas")
+
+    monkeypatch.setattr(fs._store._keys, "call_with_retries", fail)
+    for call in (fs.exists, fs.isfile, fs.isdir, fs.find, fs.glob, fs.cat, lambda path: list(fs.walk(path))):
+        with pytest.raises(OSError, match="too few replicas"):
+            call("d")
+
+
+# --- files are keys
+
+
+def test_ttls(options, client, prefix):
+    fs = fsspec.filesystem("dht", ttl_seconds=1000, **options)
+    fs.mkdir("d"), fs.pipe("d/large", LARGE[: 2 * MIB]), fs.pipe("d/longer", b"", ttl_seconds=5000)
+    with fs.open("d/forever", "wb", ttl_seconds=0):
+        pass
+    lives = {each["name"]: each["expires"] and round(each["expires"] - each["mtime"], -2) for each in fs.ls("d")}
+    assert lives == {"d/large": 1000, "d/longer": 5000, "d/forever": None}
+    assert client.get_entry(f"{prefix}d/").expires_at and client.get_large(f"{prefix}d/large") == LARGE[: 2 * MIB]
+
+
+def test_local_mode(tmp_path):
+    fs = fsspec.filesystem("dht", connect=str(tmp_path / "state"))
+    try:
+        fs.pipe("f", LARGE[: 2 * MIB])
+        fs.disconnect()
+        assert fs.cat("f") == LARGE[: 2 * MIB]
+    finally:
+        fs.disconnect()
+
+
+def test_roles(tmp_path):
+    certs = tmp_path / "certs"
+    settings = {"security.certs": str(certs)}
+    with LocalCluster(1, tmp_path, storage="memory", settings=settings, identity=certs / "admin.pem") as cluster:
+        command = [sys.executable, "-m", "agi.core.dht.cli", "certs", "user", "ada", "--role", "reader"]
+        subprocess.run([*command, "--certs", certs], check=True, capture_output=True, timeout=60)
+        admin, ada = (
+            fsspec.filesystem("dht", connect=cluster.addresses, identity=certs / f"{name}.pem")
+            for name in ("admin", "ada")
+        )
+        admin.pipe("f", LARGE[: 2 * MIB])
+        assert ada.cat("f") == LARGE[: 2 * MIB] and ada.ls("", detail=False) == ["f"]
+        for call in (lambda: ada.pipe("f", b""), lambda: ada.pipe("f", LARGE), lambda: ada.rm("f")):
+            with pytest.raises(PermissionError):
+                call()
+        admin.disconnect(), ada.disconnect()
