@@ -23,6 +23,8 @@ from agi.core.dht import (
     Queue,
     SyncDHTClient,
     Transaction,
+    ValueReader,
+    ValueWriter,
     Watch,
 )
 
@@ -57,7 +59,7 @@ _TASKS = {
     "Connect": "open connect close",
     "Read and write a key": "get put delete exists get_entry touch",
     "Read and write many keys": "get_many get_entries put_many delete_many",
-    "Store values over 8 MiB": "put_large get_large delete_large",
+    "Stream a large value": "open_reader open_writer put_large get_large delete_large",
     "Update a value atomically": "update compare_and_set incr",
     "Run a multi-key transaction": "transact",
     "Use a job queue": "queue",
@@ -83,7 +85,7 @@ _OPERATORS = {
     "Recover from the loss of a majority": "recover",
 }
 _FOR_TESTS = ("seed_transport", "data_transport", "clock", "rng")
-_MADE = (Transaction, Lock, Queue, Job, Collection, Watch, LiveCopy, Cache, MappingView)
+_MADE = (Transaction, Lock, Queue, Job, Collection, Watch, LiveCopy, Cache, MappingView, ValueReader, ValueWriter)
 """Classes that client methods return and that users never construct."""
 _OTHERS = (Arrays, Json, MessagePack, Parts)
 _DEFAULTS = {id(RAW): "RAW", id(Any): "Any"}

@@ -63,6 +63,7 @@ def test_the_public_names() -> None:
         "MessagePack", "NewItem", "Node", "Partition", "Parts", "Queue", "RAW", "SyncCache", "SyncCollection",
         "SyncDHTClient", "SyncJob", "SyncLiveCopy", "SyncLock", "SyncQueue", "SyncTransaction", "SyncWatch", "TEXT",
         "Transaction", "Watch", "WatchEvent", "Arrays",
+        "SyncValueReader", "SyncValueWriter", "ValueReader", "ValueWriter",
     }  # fmt: skip
     public = {name for name in vars(agi.core.dht) if not name.startswith("_") and name not in names}
     others = {name for name in public if type(getattr(agi.core.dht, name)).__name__ != "module"}
