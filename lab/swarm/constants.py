@@ -182,6 +182,8 @@ EXEMPT = {
     "protocol.consensus._SEQUENCE_MAX",
     "protocol.consensus.COUNTER_MAX",
     "protocol.hints._CHECKSUM_BYTES",
+    "client.api.scan.LARGE_BYTES_MAX",
+    "parts.redis_values.UNCHUNKED_BYTES_MAX",
     "protocol.hlc.HLC_MAX",
     "protocol.locks.HOLDER_BYTES_MAX",
     "protocol.roles.TABLE_BYTES_MAX",

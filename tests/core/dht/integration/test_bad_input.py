@@ -355,7 +355,7 @@ async def test_wrong_calls_are_typed_errors_and_write_nothing(tmp_path: Path) ->
                 (InvalidKey, lambda bad=bad: client.put_many({"good": b"v", bad: b"v"})),
                 (InvalidKey, lambda bad=bad: client.locate(bad)),
             ]
-        for bad in ("text", 1, None, [b"v"], b"v" * (VALUE_BYTES_MAX + 1)):
+        for bad in ("text", 1, None, [b"v"], memoryview(bytes(2 * VALUE_BYTES_MAX + 2))[::2]):
             calls += [
                 (InvalidValue, lambda bad=bad: client.put("good", bad)),
                 (InvalidValue, lambda bad=bad: client.put_many({"fine": b"v", "good": bad})),

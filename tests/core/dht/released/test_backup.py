@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import json
 import time
 
@@ -26,6 +27,7 @@ async def test_it_restores_into_a_directory_and_into_a_cluster(tmp_path):
     folder = backup("0.8.0", tmp_path) / "backup"
     expected = json.loads((tmp_path / "expected.json").read_text())
     assert len(expected["keys"]) > 290
+    expected["keys"]["large"][0] = hashlib.sha256(b"large" * 3_000_000).hexdigest()[:12]  # 0.8.0 hashed its manifest.
 
     async def check(client):
         assert await contents(client, time.time() * 1000) == expected["keys"]

@@ -12,6 +12,9 @@ and a scan returns a shorter page. A batch is limited to 10000 keys.
 Values over 4 MiB: Get, BatchGet and Scan return them, but the client library rejects such a response unless its
 receive limit is raised (17 MiB covers every case). A `keys_only` scan does not need that. Watch omits such values.
 
+Values over 8 MiB, which Python clients store in chunks: Get and BatchGet refuse them, Scan sets `large`, and Watch
+sets `left_out`. Touch refuses to extend the time to live of a chunked value.
+
 Times: milliseconds since the Unix epoch, by the clock of the write's coordinator. 0 means "never" or "none".
 
 Deadline: the gRPC deadline of the call. A call without one gets the server's default.
@@ -1338,7 +1341,10 @@ class ScanResponse(_message.Message):
 
         KEY_FIELD_NUMBER: _builtins.int
         RECORD_FIELD_NUMBER: _builtins.int
+        LARGE_FIELD_NUMBER: _builtins.int
         key: _builtins.str
+        large: _builtins.bool
+        """The value exceeds 8 MiB, so it is omitted."""
         @_builtins.property
         def record(self) -> Global___Record: ...
         def __init__(
@@ -1346,10 +1352,11 @@ class ScanResponse(_message.Message):
             *,
             key: _builtins.str = ...,
             record: Global___Record | None = ...,
+            large: _builtins.bool = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["record", b"record"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "record", b"record"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "large", b"large", "record", b"record"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

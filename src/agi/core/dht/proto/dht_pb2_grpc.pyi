@@ -12,6 +12,9 @@ and a scan returns a shorter page. A batch is limited to 10000 keys.
 Values over 4 MiB: Get, BatchGet and Scan return them, but the client library rejects such a response unless its
 receive limit is raised (17 MiB covers every case). A `keys_only` scan does not need that. Watch omits such values.
 
+Values over 8 MiB, which Python clients store in chunks: Get and BatchGet refuse them, Scan sets `large`, and Watch
+sets `left_out`. Touch refuses to extend the time to live of a chunked value.
+
 Times: milliseconds since the Unix epoch, by the clock of the write's coordinator. 0 means "never" or "none".
 
 Deadline: the gRPC deadline of the call. A call without one gets the server's default.

@@ -31,6 +31,7 @@ from agi.core.dht.protocol.consensus import (
 )
 from agi.core.dht.protocol.messages import Op, OpResult
 from agi.core.dht.protocol.queues import apply_encoded
+from agi.core.dht.protocol.record import LARGE_MARK
 from agi.core.dht.protocol.transactions import apply_step
 from agi.core.dht.types import TTL_MS_MAX
 
@@ -61,7 +62,9 @@ def apply(
             op = msgspec.structs.replace(op, kind=EDIT, value=value)
         after, number = _changed(op, state, now_ms, now_ms + uncertainty_ms)
     except DHTError as error:
-        result_record = plain_of(key, state) if op.turn else None
+        # Only the client can compare a chunked value with the expected one.
+        is_chunked = op.condition == IF_EQUALS and state.value is not None and state.value.startswith(LARGE_MARK)
+        result_record = plain_of(key, state) if op.turn or is_chunked else None
         result = OpResult(state.version if state.value is not None else 0, 0, result_record, error.to_wire())
         if op.retry and op.kind != LOOK and op.condition != IF_VERSION:
             done = (*state.done, Done(op.name, -tick(_last(op, state)), error.code))[-WINDOW:]
@@ -112,6 +115,10 @@ def _changed(op: Op, state: State, now_ms: int, lives_from_ms: int) -> tuple[Sta
     if op.kind == PUT:
         return State(0, op.value, expires_ms, created_ms), int(bool(op.turn))
     if op.kind == TOUCH:
+        if state.expires_ms and not 0 < expires_ms <= state.expires_ms and (state.value or b"").startswith(LARGE_MARK):
+            raise InvalidRequest(
+                "the TTL of a chunked value can be extended only by a Python client or `agi-dht touch`"
+            )
         return State(0, state.value, expires_ms, created_ms), 1
     if op.kind == EDIT:
         return State(0, op.value, state.expires_ms, created_ms), int(bool(op.turn))

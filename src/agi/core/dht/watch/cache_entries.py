@@ -149,6 +149,8 @@ class CacheEntries:
         # If overlapping reads differ, it is unknown which one found the newer state.
         if differed_at >= reading.began:
             return
+        if record is not None and len(record) - HEADER > self._bytes_max:  # It would only evict all other values.
+            return
         expires = inf
         if record is not None and record[FLAGS] & EXPIRES:
             if not cluster_ms:

@@ -1,4 +1,4 @@
-"""Replaces the manifest of a Redis collection in a watch's events with the collection (parts/redis_values.py)."""
+"""Replaces the manifests in a watch's events with their values (parts/redis_values.py)."""
 
 from __future__ import annotations
 
@@ -6,12 +6,17 @@ import asyncio
 from collections import deque
 
 from agi.core.dht.errors import DHTError, StorageCorrupt
-from agi.core.dht.parts.redis_values import MANIFESTS, ReadRecords, reassemble
+from agi.core.dht.parts import large
+from agi.core.dht.parts.redis_values import MANIFESTS, Oversized, ReadRecords, reassemble
 from agi.core.dht.protocol.record import hlc_of
 from agi.core.dht.watch.inbox import Events, Inbox, WatchEvent
 from agi.core.dht.watch.subscriptions import WatchManager
 
 RETRY_S = 0.2
+
+
+class OmittedValue(bytes):
+    """Stands for a value that exceeds the limit of a gRPC watch."""
 
 
 class Reassembler:
@@ -20,10 +25,11 @@ class Reassembler:
 
     Args:
         read: reads the parts. Without it, manifests pass through too.
+        limited: whether values over 8 MiB are delivered as an `OmittedValue`.
     """
 
-    def __init__(self, manager: WatchManager, inbox: Inbox, read: ReadRecords | None) -> None:
-        self._manager, self._inbox, self._read = manager, inbox, read
+    def __init__(self, manager: WatchManager, inbox: Inbox, read: ReadRecords | None, *, limited: bool = False) -> None:
+        self._manager, self._inbox, self._read, self._limited = manager, inbox, read, limited
         self._queue = Events()
         self._queue.most = inbox.most = manager.intervals.ready_max
         self._task: asyncio.Task[None] | None = None
@@ -121,8 +127,12 @@ class Reassembler:
         assert self._read is not None
         while True:
             try:
-                return await reassemble(self._read, key, manifest)
+                return await reassemble(self._read, key, manifest, limited=self._limited)
+            except Oversized:
+                return b"", OmittedValue()
             except StorageCorrupt:
+                if manifest.startswith(large.MARK):  # Unlike a collection's manifest, no decoder would refuse it.
+                    raise
                 return b"", manifest
             except DHTError as error:
                 if not error.retryable:

@@ -18,15 +18,15 @@ import errno
 import io
 import secrets
 import weakref
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, NoReturn, Self
+from typing import TYPE_CHECKING, NoReturn, Self, TypeVar
 
 from agi.core.dht.client.api.base import CallGroup, KeyValueClient, core_of
 from agi.core.dht.client.api.scan import next_entries, start_scan
-from agi.core.dht.client.arguments import byte_view, required_version
+from agi.core.dht.client.arguments import byte_view, is_oversized, required_version
 from agi.core.dht.client.batching.state_machine import PUT
 from agi.core.dht.client.core.base import conflicting_record, entry_of, fence_of
 from agi.core.dht.errors import (
@@ -58,11 +58,13 @@ from agi.core.dht.protocol import vectors
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.record import HEADER, hlc_of
 from agi.core.dht.runtime.loop_affinity import Unsendable
-from agi.core.dht.types import TTL_MS_MAX, Consistency, Entry, Fencing, encode_key, ttl_to_ms, whole_number
+from agi.core.dht.types import TTL_MS_MAX, Consistency, Entry, Fencing, check_value, encode_key, ttl_to_ms, whole_number
 
 if TYPE_CHECKING:
     from _typeshed import SupportsRead, SupportsWrite
     from typing_extensions import Buffer
+
+T = TypeVar("T")
 
 CHUNK_BYTES = 1 << 20
 GROUP = 16
@@ -80,6 +82,10 @@ TRIES, PAUSE_S = 4, 0.1
 backoff between attempts."""
 READS_MAX = 16
 """The number of attempts to read a value that is being replaced concurrently."""
+
+
+class _Refused(Exception):  # control flow, not an error
+    """Carries a VersionConflict of the caller's function past the retries."""
 
 
 class LargeValueCalls(CallGroup):
@@ -132,8 +138,8 @@ class LargeValueCalls(CallGroup):
     ) -> None:
         """Stores a value through consensus, in chunks if it exceeds 1 MiB, and deletes the old value's chunks.
 
-        `value` is bytes or another contiguous buffer, such as an `mmap`, and must not change during the call. Read it
-        with `get_large` and delete it with `delete_large`; other methods see only the manifest that lists its chunks.
+        `value` is bytes or another contiguous buffer, such as an `mmap`, and must not change during the call. `put`
+        also takes values of any size, and every read returns them whole.
 
         The new value replaces the old one atomically at the end, and readers get the old value until then. The whole
         value expires `ttl_seconds` after the call started. `timeout` applies to each request, not to the whole call.
@@ -144,8 +150,7 @@ class LargeValueCalls(CallGroup):
         await values.put(key, value, values.terms(key, ttl_seconds, timeout))
 
     async def get_large(self: KeyValueClient, key: str, *, timeout: float | None = None) -> bytes | None:
-        """Returns a value stored by `put_large` or `put`, or a Redis collection of any size, or None if the key is
-        absent.
+        """Returns a value of any size, or None if the key is absent. It is the same as a LINEARIZABLE `get`.
 
         `timeout` applies to each request, not to the whole call.
 
@@ -155,7 +160,7 @@ class LargeValueCalls(CallGroup):
         return None if entry is None else entry.value
 
     async def delete_large(self: KeyValueClient, key: str, *, timeout: float | None = None) -> bool:
-        """Deletes a value stored by `put_large` or `put`, with all of its chunks. Returns whether the value existed.
+        """Deletes a value and its chunks, which `delete` leaves to the nodes. Returns whether the value existed.
 
         Also deletes chunks that were orphaned by a plain `put` or `delete` of the key.
 
@@ -245,6 +250,7 @@ class WriteTerms:
         until: when the value expires, by the client's monotonic clock, or 0 for never.
         version: the version that the key must have: 0 for absent, None for any.
         expires_ms: the exact expiry time that `until` approximates, if it is known.
+        lasting_chunks: whether the chunks get no TTL. The nodes collect them once the manifest has expired.
         may_put: whether a small value may be written as a plain put, which leaves the old chunks to the nodes.
     """
 
@@ -253,6 +259,7 @@ class WriteTerms:
     version: int | None = None
     fence: Fencing | None = None
     expires_ms: int = 0
+    lasting_chunks: bool = False
     may_put: bool = False
 
 
@@ -495,18 +502,96 @@ class LargeValues:
         await writer.write(value)
         return await writer.commit()
 
+    async def put_keeping_ttl(self, key: str, value: Buffer, terms: WriteTerms) -> int:
+        async def attempt(entry: Entry | None, now: WriteTerms) -> int:
+            return await self.put(key, value, self._keeping_ttl(now, entry))
+
+        return await self._retrying(key, terms, attempt)
+
+    async def change(
+        self,
+        key: str,
+        change: Callable[[Entry | None], bytes | None],
+        ttl_seconds: float | timedelta | None,
+        timeout: float | None,
+        *,
+        keep_ttl: bool,
+    ) -> tuple[int, bytes | None]:
+        """Runs a read-modify-write of a value of any size. Returns the new version and value."""
+
+        async def attempt(stored: Entry | None, terms: WriteTerms) -> tuple[int, bytes | None]:
+            entry = await self.whole(stored, timeout)
+            terms = replace(terms, version=0 if entry is None else entry.version)
+            try:
+                result = change(entry)
+            except VersionConflict as error:
+                raise _Refused(error) from None
+            if keep_ttl and result is not None:
+                terms = self._keeping_ttl(terms, entry)
+            if is_oversized(result):
+                return await self.put(key, result, terms), result
+            return (await self._replace(key, None if result is None else check_value(result), "", terms))[0], result
+
+        try:
+            return await self._retrying(key, self.terms(key, ttl_seconds, timeout), attempt)
+        except _Refused as refused:
+            raise refused.args[0] from None
+
+    async def touch(self, key: str, ttl_seconds: float | timedelta | None, timeout: float | None) -> bool:
+        """Extends a chunked value's TTL. Chunks that would expire too early are copied, because concurrent calls that
+        changed their TTLs in place could leave some of them short. The copies need no TTL, so this happens once."""
+
+        async def attempt(entry: Entry | None, terms: WriteTerms) -> bool:
+            if entry is None:
+                return False
+            chunks = _pieces_of(key, entry.value)
+            first = await self._core.read_entry(chunks[0], Consistency.QUORUM, timeout) if chunks else None
+            if not chunks or (first is not None and first.expires_at is None):
+                await self._core.write(key, entry.value, ttl_seconds, entry.version, timeout)
+                return True
+            reader = ValueReader(self._client, entry, timeout)
+            async with ValueWriter(
+                self._client, key, replace(terms, lasting_chunks=large.is_collectable(key))
+            ) as writer:
+                for offset, size in steps_of(reader.size, 0, None):
+                    await writer.write(await reader.read(offset, size))
+            return True
+
+        return await self._retrying(key, self.terms(key, ttl_seconds, timeout), attempt)
+
+    async def _retrying(
+        self, key: str, terms: WriteTerms, attempt: Callable[[Entry | None, WriteTerms], Awaitable[T]]
+    ) -> T:
+        """Calls `attempt` with the key's stored entry and with terms that require its version, until the write meets no
+        conflict. However long an attempt takes, at least TRIES are made."""
+        core, tries = self._core, 0
+        until = core.clock.monotonic() + core.seconds(terms.timeout)
+        while True:
+            entry = await core.read_entry(key, Consistency.LINEARIZABLE, terms.timeout)
+            found = 0 if entry is None else entry.version
+            try:
+                return await attempt(entry, replace(terms, version=found) if terms.version is None else terms)
+            except VersionConflict:
+                tries += 1
+                if terms.version is not None or (tries >= TRIES and core.clock.monotonic() >= until):
+                    raise
+
+    def _keeping_ttl(self, terms: WriteTerms, entry: Entry | None) -> WriteTerms:
+        if entry is None or not entry.expires_at:
+            return terms
+        left_s = (entry.expires_at - self._core.nodes_ms()) / 1000
+        return replace(terms, until=self._core.clock.monotonic() + left_s, expires_ms=entry.expires_at)
+
     async def get_entry(self, key: str, timeout: float | None) -> Entry | None:
         """Reads a value of any size linearizably, and returns it with its version and timestamps."""
         return await self.whole(await self._core.read_entry(key, Consistency.LINEARIZABLE, timeout), timeout)
 
     async def whole(self, entry: Entry | None, timeout: float | None) -> Entry | None:
         """Replaces an entry's manifest with the value, of any size. Returns a later entry if the key has changed."""
-        if entry is None or not entry.value.startswith(
-            large.MARK if self._core.wants_manifests else (large.MARK, *MANIFESTS)
-        ):
+        if entry is None or not entry.value.startswith(large.MARK if self._core.wants_manifests else MANIFESTS):
             return entry
         read = partial(self._core.read_quorum_many, timeout=self._core.seconds(timeout))
-        header, value = await reassemble(read, entry.key, entry.value, any_size=True)
+        header, value = await reassemble(read, entry.key, entry.value)
         return None if value is None else replace(entry_of(entry.key, header) if header else entry, value=value)
 
     async def delete(self, key: str, *, timeout: float | None = None) -> bool:
@@ -530,8 +615,9 @@ class LargeValues:
 
     async def write_chunks(self, chunks: dict[str, bytes], terms: WriteTerms) -> None:
         left_s = self._left_s(terms)
+        ttl_seconds = None if left_s is None or terms.lasting_chunks else min(TTL_MS_MAX / 1000, left_s + OUTLIVE_S)
         try:
-            await self._store(chunks, left_s and min(TTL_MS_MAX / 1000, left_s + OUTLIVE_S), terms.timeout)
+            await self._store(chunks, ttl_seconds, terms.timeout)
         except DHTError as error:
             kind = type(error) if isinstance(error, StorageFull | AccessDenied) else Unavailable
             raise kind(f"a chunk could not be stored, so the old value is unchanged: {error.message}") from None

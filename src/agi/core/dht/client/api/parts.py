@@ -28,7 +28,7 @@ class EntryWithParts:
     """A key together with the other keys that make up its value.
 
     Attributes:
-        entry: the key and its value. A `put_large` value is reassembled here.
+        entry: the key and its value. A chunked value is reassembled here.
         parts: the value's other keys. When copying, write them before `entry`.
         lacks: a description of what is missing from the store; empty if the value is complete.
     """
@@ -72,7 +72,7 @@ class PartsCalls(CallGroup):
         parts).
 
         Each result has `entry` (the key and value), `parts` (the other keys that make up the value) and `lacks` (what
-        is missing from the store, if anything). A `put_large` value is reassembled in `entry`. Parts are not yielded
+        is missing from the store, if anything). A chunked value is reassembled in `entry`. Parts are not yielded
         separately unless `prefix` selects them. A job queue yields all of its unfinished jobs even while it is in use,
         and its head record last. `timeout` applies to each request.
         """
@@ -213,7 +213,7 @@ class PartsStore:
         return [EntryWithParts(entry, lacks=lacks) for entry, lacks in found or ()]
 
     async def _reassemble(self, entry: Entry, timeout: float | None) -> list[EntryWithParts]:
-        """Reassembles a `put_large` value. Returns an empty list if it was deleted concurrently."""
+        """Reassembles a chunked value. Returns an empty list if it was deleted concurrently."""
         try:
             whole = await LargeValues(self._client).get_entry(entry.key, timeout)
         except StorageCorrupt as error:

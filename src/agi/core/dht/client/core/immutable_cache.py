@@ -13,6 +13,7 @@ from pathlib import Path
 from agi.core.dht.client.arguments import prefixes_of
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.parts.redis_values import MANIFESTS
 from agi.core.dht.protocol.record import HEADER, expires_ms_of
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.transport.shm_table import TableReader, run_number
@@ -54,7 +55,8 @@ class WriteOnceCache:
         reader, kept = self._reader, self._cached_prefixes
         if reader is None or (kept and key.startswith(kept)):  # The in-process cache is faster once filled.
             return None
-        return reader.get(key)
+        shared = reader.get(key)
+        return None if shared is None or shared.startswith(MANIFESTS) else shared
 
     def reader_of(self, key: bytes) -> Remote | None:
         """Returns the node on this host that should coordinate a read of this write-once key, because it then publishes
@@ -63,7 +65,7 @@ class WriteOnceCache:
 
     def keep(self, key: bytes, record: bytes, now_ms: int) -> None:
         """Caches a value confirmed by a quorum. `now_ms` is the time by the nodes' clocks, or 0 if unknown."""
-        if not key.startswith(self._cached_prefixes):
+        if not key.startswith(self._cached_prefixes) or len(record) > self._bytes_max:
             return
         until = 0.0
         if expires_ms := expires_ms_of(record):

@@ -52,7 +52,7 @@ REMEMBERED_BYTES, REMEMBERED_VALUE_BYTES = 4 * 1024 * 1024, 256 * 1024
 
 
 class OnStoredValue(partial[bytes | None]):
-    """An update function that takes a Redis collection's manifest, which saves reassembling the collection."""
+    """An update function that takes a multi-key value's manifest, which saves reassembling the value."""
 
 
 class _KnownValue(NamedTuple):

@@ -1,4 +1,4 @@
-"""Reads the parts of Redis collections, which gRPC callers receive as one value (parts/redis_values.py)."""
+"""Reads the parts of chunked values and Redis collections, which gRPC callers receive whole (parts/redis_values.py)."""
 
 from __future__ import annotations
 

@@ -92,7 +92,7 @@ from agi.core.dht.transport.legacy_grpc_tunnel import serve_exchange
 from agi.core.dht.transport.native import NativeTransport
 from agi.core.dht.transport.sessions import author_of
 from agi.core.dht.watch.inbox import Events
-from agi.core.dht.watch.reassembly import Reassembler
+from agi.core.dht.watch.reassembly import OmittedValue, Reassembler
 
 _log = structlog.get_logger("agi.core.dht.node.grpc.service")
 
@@ -272,7 +272,7 @@ class Service:
             reply = await self._read(asked, call)
             raise_first(reply.errors)
             record = reply.records[0]
-        record = await reassemble_record(parts_reader(self._node, call), call.request.key, record)
+        record = await reassemble_record(parts_reader(self._node, call), call.request.key, record, limited=True)
         return pb.GetResponse() if record is None else pb.GetResponse(found=True, record=record_of(record))
 
     async def _put(self, asked: messages.Put | messages.Update, call: ServiceCall) -> pb.PutResponse:
@@ -330,7 +330,7 @@ class Service:
             detail, record = batch.details.get(place), found.get(place)
             if record is not None and not cut and record.startswith(MANIFESTS, HEADER):
                 try:
-                    record = await reassemble_record(read, call.request.keys[place], record)
+                    record = await reassemble_record(read, call.request.keys[place], record, limited=True)
                 except DHTError as error:
                     detail = batch.detail(error.to_wire())
             if detail is None and record is not None:
@@ -375,8 +375,9 @@ class Service:
             asked.start, asked.end = resume_at(call.request.cursor, low, high, reverse=reverse)
         asked.end = before_reserved(asked.end)
         page: messages.ScanReply = await self._request(self._node.ready_coordinator().scan, asked, call)
+        omitted: set[bytes] = set()
         if not call.request.keys_only:
-            await reassemble_page(parts_reader(self._node, call), page)
+            omitted = await reassemble_page(parts_reader(self._node, call), page, limited=True)
         response = pb.ScanResponse(reverse=reverse)
         size, following = 0, page.next
         for key, record in zip(page.keys, page.records, strict=True):
@@ -386,7 +387,9 @@ class Service:
                 break
             # A native client may have stored a key that is not UTF-8.
             text = key.decode(errors="replace")
-            response.entries.add(key=text, record=record_of(record, keys_only=call.request.keys_only))
+            response.entries.add(
+                key=text, record=record_of(record, keys_only=call.request.keys_only), large=key in omitted
+            )
         if following:
             response.next_cursor = cursor_of(following, low, high, reverse=reverse)
         return response
@@ -429,7 +432,7 @@ class Service:
         """Streams changes until the caller cancels. Watches have their own limit and do not count towards CALLS_MAX."""
         self._node.ready_coordinator()
         events, watches, guard = Events(), self._node.relayed_watches, self._node.guard
-        listener = Reassembler(watches.watch_manager, events, parts_reader(self._node, call))
+        listener = Reassembler(watches.watch_manager, events, parts_reader(self._node, call), limited=True)
         table = None if guard is None else guard.table
         value_bytes_max = call.request.value_bytes_max or WATCHED_BYTES_MAX
         self._in_flight -= 1
@@ -445,7 +448,7 @@ class Service:
                     if permissions is not None and refused(permissions, asked):
                         raise denied(call.who, permissions)
                 message = pb.WatchEvent(key=event.key, version=event.version, complete=event.complete)
-                if event.value is not None and len(event.value) > value_bytes_max:
+                if isinstance(event.value, OmittedValue) or len(event.value or b"") > value_bytes_max:
                     message = pb.WatchEvent(left_out=event.key, version=event.version)
                 elif event.value is not None:
                     message.value = event.value
