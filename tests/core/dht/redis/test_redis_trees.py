@@ -509,8 +509,9 @@ async def test_native_clients_read_collections_of_any_size() -> None:
         assert {key: read(value) for key, value in (await client.get_many(expected)).items()} == expected
         half = bytes(5 << 20)
         await run(ask.session, "HSET", [b"HSET", b"h", b"a", half, b"b", half])
-        with pytest.raises(InvalidRequest, match="3001 members: read it with get_large"):
-            read(await client.get("h"))
+        with pytest.raises(InvalidRequest, match="manifest of a collection of 3001 members"):
+            read(await ask.client.get("h"))
+        assert await client.get("h") == await client.get_large("h")
         assert read(await client.get_large("h")) == {word: word for word in words} | {b"a": half, b"b": half}
 
 

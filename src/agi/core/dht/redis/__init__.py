@@ -18,7 +18,7 @@ __all__ = ["Scores", "read"]
 
 
 def read(value: bytes | None) -> Value:
-    """Decodes a Redis value that a native client read with any call (up to 8 MiB), or with `get_large` (any size).
+    """Decodes a Redis value that a native client read.
 
     A string is returned as bytes, and a hash, list, set or sorted set as a dict, list, set or `Scores`. Raises
     InvalidRequest for a stream, and for the manifest of a collection whose members are in other keys.
