@@ -13,6 +13,10 @@ from cluster import Cluster
 from agi.core.dht import AccessDenied, BatchError, DHTClient, InvalidRequest
 from agi.core.dht.integrations.base import Integration
 from agi.core.dht.integrations.keyspace import FREE, NOTES, OwnKeys, _marker_key, is_word, owner, tagged
+from agi.core.dht.parts.journals import piece
+from agi.core.dht.parts.reserved import RESERVED_PREFIXES
+from agi.core.dht.redis.model.values import prefix_of
+from agi.core.dht.types import VALUE_BYTES_MAX
 
 PREFIXES = ["prod", "prod-docs", "prod-docs:", "prod:", "user1", "user10", "user:", "user:1", "user:1:", "user:1:2:"]
 NAMES = ["a", "1:a", "0", "1:2:a", "-docs:a", "notes:a", "~", ":"]
@@ -160,3 +164,26 @@ async def test_data_under_a_reserved_prefix_stays_reachable() -> None:
         client = await cluster.client()
         await client.put_many({_marker_key("queue:"): FREE, "queue:a": b"1", f"{tagged('large:x:')}a": b"2"})
         assert [await OwnKeys(lambda: client, prefix).get("a") for prefix in ("queue:", "large:x:")] == [b"1", b"2"]
+
+
+async def test_untagged_data_under_a_reserved_word_is_told_from_the_stores_own() -> None:
+    """Versions before 0.7.0 wrote no marker."""
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client()
+        await client.collection("notes:", dims=1)
+        await client.queue("mail").add(b"x" * 1000, key="once")
+        await client.queue("mail").add(b"x", delay=100)
+        await client.put_large("book", bytes(VALUE_BYTES_MAX + 1))
+        await client.put_many({piece("thread", "0" * 16): b"", f"{prefix_of(1)}a": b""})
+        async with client.lock("job"):
+            pass
+        internal = [key async for key in client.iterate_keys("")]
+        for prefix in (*RESERVED_PREFIXES, "queue:mail:"):
+            assert any(key.startswith(prefix) for key in internal)
+            with pytest.raises(InvalidRequest, match="which is reserved for"):
+                await OwnKeys(lambda: client, prefix).get("z")
+        for prefix in RESERVED_PREFIXES:
+            await client.put(f"{prefix}z", b"old")
+            own = OwnKeys(lambda: client, prefix)
+            assert await own.get("z") == b"old" and await own.delete_prefix() == 1
+        assert set(internal) <= {key async for key in client.iterate_keys("")}
