@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import subprocess
 import sys
 import time
@@ -12,8 +13,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from agi.core.dht import InvalidKey, Json, SyncDHTClient
+from agi.core.dht import InvalidKey, Json, SyncDHTClient, SyncValueReader
 from agi.core.dht.cli.output import exact
+from agi.core.dht.cli.transfer import streams
 from agi.core.dht.cognitive import SyncPlanCache, SyncSessions
 
 
@@ -245,9 +247,13 @@ def test_touch_changes_the_expiry_alone(dht: Any) -> None:
 def test_values_of_any_size(dht: Any, tmp_path: Path) -> None:
     value = bytes(range(256)) * 40_000
     (tmp_path / "big").write_bytes(value)
-    refused = dht("put", "d:big", "--file", str(tmp_path / "big"))
-    assert refused.code == 10 and refused.err.endswith("this file has more; use --large\n")
-    assert dht("put", "d:big", stdin=value).err.endswith("stdin has more; use --large\n")
+    stored = dht("put", "d:big", "--file", str(tmp_path / "big"), "--if-absent", "--ttl", "600", "--json").json
+    assert stored["bytes"] == len(value) and dht("put", "d:big", "--if-absent", stdin=value).code == 27
+    listed = dht("scan", "d:big", "--json").json
+    assert (listed["bytes"], listed["version"]) == (len(value), stored["version"]) and listed["expires_at"]
+    assert int(dht("put", "d:big", "--if-version", stored["version_text"], stdin=value[1:]).text) > stored["version"]
+    assert dht("get", "d:big") == (0, value[1:], "")
+    assert base64.b64decode(dht("get", "d:big", "--json").json["value_base64"]) == value[1:]
     assert dht("put", "d:big", "--large", "--file", str(tmp_path / "big")) == (0, b"", "")
     assert dht("get", "d:big").out == value
     assert dht("get", "d:big", "--out", str(tmp_path / "again")).code == 0
@@ -255,6 +261,40 @@ def test_values_of_any_size(dht: Any, tmp_path: Path) -> None:
     assert dht("put", "d:big", "--large", "--json", stdin=value[:-1]).json == {"key": "d:big", "bytes": len(value) - 1}
     assert dht("delete", "d:big", "--large", "--json").json == {"existed": {"d:big": True}}
     assert dht("get", "d:big").code == 3 and dht("scan", "large:") == (0, b"", "")
+
+
+def test_a_value_that_is_replaced_during_get(dht: Any, cluster: Any, tmp_path: Path, monkeypatch: Any) -> None:
+    read, replacements = SyncValueReader.read, list[bytes]()
+
+    def read_and_replace(reader: SyncValueReader, offset: int, size: int) -> bytes:
+        block = read(reader, offset, size)
+        if replacements:
+            client.put_large("d:big", replacements.pop())
+        return block
+
+    monkeypatch.setattr(streams, "BLOCK_BYTES", 1 << 20)
+    monkeypatch.setattr(SyncValueReader, "read", read_and_replace)
+    with SyncDHTClient.open(cluster.connect) as client:
+        client.put_large("d:big", b"a" * 1_100_000)
+        replacements.append(b"b" * 1_100_000)
+        assert dht("get", "d:big", "--out", str(tmp_path / "out")).code == 0
+        assert (tmp_path / "out").read_bytes() == b"b" * 1_100_000
+        replacements.append(b"c")
+        piped = dht("get", "d:big")
+        assert (piped.code, piped.out) == (27, b"b" * (1 << 20)) and "was replaced" in piped.err
+        client.delete("d:big")
+
+
+def test_long_transfers_show_progress_on_a_terminal(dht: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    value = b"word " * 2_000_000
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    monkeypatch.setenv("TERM", "xterm")
+    assert "stored" in dht("put", "d:big", stdin=value).err
+    read = dht("get", "d:big")
+    assert read.out == value and "9.5/9.5 MiB" in read.err
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    assert "9.5 MiB  word word" in dht("scan", "d:big").text
+    assert dht("delete", "d:big", "--large").code == 0
 
 
 def test_scan_shows_keys_sizes_or_values_in_order(dht: Any) -> None:
@@ -409,12 +449,12 @@ def test_an_unknown_command_gets_a_suggestion(dht: Any, typed: str, meant: str) 
     assert dht(typed, "k").err.endswith(f"Error: No such command '{typed}'. Did you mean '{meant}'?\n")
 
 
-def test_a_value_over_the_limit_is_refused_before_it_is_sent(dht: Any, tmp_path: Path) -> None:
+def test_cas_and_keep_ttl_refuse_a_large_value_before_it_is_sent(dht: Any, tmp_path: Path) -> None:
     file = tmp_path / "big"
     file.write_bytes(bytes((8 << 20) + 1))
-    refused = dht("put", "d:big", "--file", str(file))
-    assert refused.code == 10 and "at most 8388608 bytes; this file has more" in refused.err
-    assert dht("put", "d:big", stdin=file.read_bytes()).code == 10
+    refused = dht("cas", "d:big", "--absent", "--file", str(file))
+    assert refused.code == 10 and "at most 8388608 bytes; got more" in refused.err
+    assert dht("put", "d:big", "--keep-ttl", stdin=file.read_bytes()).code == 10
     assert dht("get", "d:big").code == 3
     file.write_bytes(bytes(8 << 20))
     assert dht("put", "d:big", "--file", str(file)).code == 0

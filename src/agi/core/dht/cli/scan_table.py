@@ -18,27 +18,28 @@ KEY_MAX = 32
 SIZE = 10
 
 
-def show(entries: Iterable[Entry]) -> None:
+def show(entries: Iterable[tuple[Entry, int]]) -> None:
+    """Takes each entry with the size of its whole value."""
     left = iter(entries)
     first = list(islice(left, LOOK_AHEAD))
     if not first:
         output.note("no keys")
         return
-    widths = [cell_len(output.printable(entry.key)) for entry in first]
+    widths = [cell_len(output.printable(entry.key)) for entry, _ in first]
     wide = max((width for width in widths if width <= KEY_MAX), default=len("key"))
     output.styled(f"{'key':<{wide}}  {'size':>{SIZE}}  value begins with", "title")
-    for entry in chain(first, left):
-        for line in _lines(entry, wide):
+    for entry, size in chain(first, left):
+        for line in _lines(entry, size, wide):
             output.write(f"{line}\n".encode())
 
 
-def _lines(entry: Entry, wide: int) -> Iterator[str]:
+def _lines(entry: Entry, size: int, wide: int) -> Iterator[str]:
     key = output.printable(entry.key)
     if cell_len(key) > wide:
         yield key
         key = ""
     room = output.width() - wide - SIZE - 4
     text = output.printable(output.value_text(entry.value[: 4 * room]))  # A character has at most 4 bytes.
-    if cell_len(text) > room or len(entry.value) > 4 * room:
+    if cell_len(text) > room or size > 4 * room:
         text = f"{set_cell_size(text, room - 1)}…"
-    yield f"{set_cell_size(key, wide)}  {output.size_text(len(entry.value)):>{SIZE}}  {text}".rstrip()
+    yield f"{set_cell_size(key, wide)}  {output.size_text(size):>{SIZE}}  {text}".rstrip()

@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 import sys
 from collections.abc import Iterator
-from dataclasses import replace
 from itertools import islice
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 import click
 
 from agi.core.dht.cli import output
 from agi.core.dht.cli.argument import argument
 from agi.core.dht.cli.connection import cluster_options, connected
-from agi.core.dht.cli.transfer import files
+from agi.core.dht.cli.transfer import files, streams
 from agi.core.dht.errors import InvalidKey, InvalidRequest, InvalidValue, VersionConflict
 from agi.core.dht.protocol.consensus import COUNTER_MAX, COUNTER_MIN
 from agi.core.dht.runtime.entry_point import FILE
@@ -55,6 +55,8 @@ def get(key: str, out: Path | None, fence: str | None) -> None:
     Only the value's bytes go to stdout. On a terminal, control characters are escaped, as in \\x1b. Exit code 3: key
     not found.
 
+    A value of any size is streamed to a file or pipe. Exit code 27: it was replaced after a pipe had received a part.
+
     With --fence, the read goes through consensus regardless of --consistency, and earlier holders of the lock can no
     longer modify the key. Exit code 28: a later holder has used the key.
 
@@ -74,12 +76,12 @@ def get(key: str, out: Path | None, fence: str | None) -> None:
     encode_key(key)
     parsed_fence = _fence(fence)
     with connected() as client:
-        from agi.core.dht.parts.large import MARK
-
-        entry = client.get_entry(key, fence=parsed_fence)
-        if entry is not None and entry.value.startswith(MARK):
-            whole = client.get_large(key)
-            entry = None if whole is None else replace(entry, value=whole)
+        if parsed_fence is not None or output.as_json() or (out is None and sys.stdout.isatty()):
+            entry = client.get_entry(key, fence=parsed_fence)
+        elif streams.download(client, key, out):
+            return
+        else:
+            entry = None
     if entry is None:
         if output.as_json():
             output.document({"key": key, "found": False})
@@ -110,7 +112,7 @@ def get(key: str, out: Path | None, fence: str | None) -> None:
 @keep_ttl_option
 @if_version_option
 @click.option("--if-absent", is_flag=True, help="Only if the key holds no value.")
-@click.option("--large", is_flag=True, help="Accept a value of any size, and store it in chunks.")
+@click.option("--large", is_flag=True, help="Store the value as `put_large` does, and print no version.")
 @fence_option
 @cluster_options(level=True)
 def put(
@@ -126,11 +128,10 @@ def put(
 ) -> None:
     """Store a value and print its version.
 
-    The value comes from VALUE, --file or stdin, and is stored byte for byte, up to 8 MiB. If VALUE or FILE is -, stdin
-    is read.
+    The value comes from VALUE, --file or stdin, and is stored byte for byte. If VALUE or FILE is -, stdin is read.
 
-    With --large, the value may be any size. It atomically replaces the old value once it is fully stored, and no
-    version is printed. `get` reads it like any other value. Delete it with `delete --large`.
+    A value over 8 MiB is streamed in chunks, and atomically replaces the old value once it is fully stored. It cannot
+    be combined with --keep-ttl.
 
     With --if-version, --if-absent, --fence or --keep-ttl, the write goes through consensus regardless of --consistency.
     Exit code 27: the condition failed, and the error gives the key's current version. Exit code 28: a later holder of
@@ -149,7 +150,7 @@ def put(
 
         agi-dht put answer -- -42
 
-        agi-dht put model:weights --large --file weights.bin
+        agi-dht put model:weights --file weights.bin
 
         agi-dht put leader n7 --if-absent --ttl 30
     """
@@ -161,18 +162,34 @@ def put(
     encode_key(key)
     _check_version(if_version)
     shown = _fence(fence)
-    data = _value(value, file, large=large)
-    if large:
-        with connected(create=True) as client:
-            client.put_large(key, data, ttl_seconds=ttl)
-        if output.as_json():
-            output.document({"key": key, "bytes": len(data)})
-        return
-    with connected(create=True) as client, _report_conflict(key, if_version):
-        version = client.put(
-            key, data, ttl_seconds=ttl, if_version=if_version, if_absent=if_absent, fence=shown, keep_ttl=keep_ttl
-        )
-    _print_stored(key, version, data)
+    with _source(value, file) as source:
+        data = _first_bytes(source, file)
+        size = len(data)
+        if keep_ttl and size > VALUE_BYTES_MAX:
+            raise InvalidValue(f"with --keep-ttl, a value must be at most {VALUE_BYTES_MAX} bytes; got more: use --ttl")
+        with connected(create=True) as client, _report_conflict(key, if_version):
+            if size > VALUE_BYTES_MAX:
+                writer = client.open_writer(
+                    key, ttl_seconds=ttl, if_version=if_version, if_absent=if_absent, fence=shown
+                )
+                streams.upload(writer, data, source, _size_of(source))
+                version, size = writer.version, writer.size
+            elif large:
+                client.put_large(key, data, ttl_seconds=ttl)
+            else:
+                version = client.put(
+                    key,
+                    data,
+                    ttl_seconds=ttl,
+                    if_version=if_version,
+                    if_absent=if_absent,
+                    fence=shown,
+                    keep_ttl=keep_ttl,
+                )
+    if not large:
+        _print_stored(key, version, size)
+    elif output.as_json():
+        output.document({"key": key, "bytes": size})
 
 
 def _check_ttl(ttl: float | None, keep_ttl: bool) -> None:
@@ -218,23 +235,38 @@ def _report_conflict(key: str, expected: int | None = None) -> Iterator[None]:
         raise VersionConflict(message, version=conflict.version) from None
 
 
-def _print_stored(key: str, version: int, data: bytes) -> None:
-    output.result({"key": key, **output.exact("version", version), "bytes": len(data)}, str(version))
+def _print_stored(key: str, version: int, size: int) -> None:
+    output.result({"key": key, **output.exact("version", version), "bytes": size}, str(version))
 
 
-def _value(value: str | None, file: Path | None, *, large: bool | None = None) -> bytes:
-    """Returns the value to store, read from the command line, --file or stdin. `large` lifts the limit on its size, and
-    is None if the command has no --large option."""
-    hint = "" if large is None else "; use --large"
+def _source(value: str | None, file: Path | None) -> contextlib.AbstractContextManager[BinaryIO]:
+    """Opens the value to store, which comes from the command line, --file or stdin."""
     if value is not None and file is not None:
         raise click.BadParameter("VALUE cannot be combined with --file")
     if value is not None and value != "-":
-        return _argument_bytes(value)
+        return io.BytesIO(_argument_bytes(value))
     if file is not None and str(file) != "-":
-        return files.read_value(file, large=bool(large), hint=hint)
+        return files.open_file(file)
     if sys.stdin.isatty() and value is None and file is None:
         raise click.BadParameter("missing value: pass VALUE or --file, or pipe it to stdin")
-    return sys.stdin.buffer.read() if large else _read_limited(sys.stdin.buffer, hint)
+    return contextlib.nullcontext(sys.stdin.buffer)
+
+
+def _first_bytes(source: BinaryIO, file: Path | None) -> bytes:
+    """Reads enough of a value to tell whether it needs chunks."""
+    try:
+        return source.read(VALUE_BYTES_MAX + 1)
+    except OSError as error:
+        if file is None or str(file) == "-":
+            raise
+        raise files.failure(file, error) from None
+
+
+def _size_of(source: BinaryIO) -> int | None:
+    """Returns a file's size, or None for a pipe."""
+    with contextlib.suppress(OSError):
+        return (os.fstat(source.fileno()).st_size or None) if source.seekable() else None
+    return None
 
 
 def _argument_bytes(value: str) -> bytes:
@@ -243,13 +275,6 @@ def _argument_bytes(value: str) -> bytes:
         return os.fsencode(value)
     except UnicodeEncodeError as error:
         raise InvalidValue(f"the value cannot be encoded: {error.reason} at index {error.start}") from None
-
-
-def _read_limited(stream: BinaryIO, hint: str) -> bytes:
-    data = stream.read(VALUE_BYTES_MAX + 1)
-    if len(data) > VALUE_BYTES_MAX:
-        raise InvalidValue(f"value must be at most {VALUE_BYTES_MAX} bytes; stdin has more{hint}")
-    return data
 
 
 @click.command()
@@ -296,10 +321,13 @@ def cas(
     encode_key(key)
     _check_ttl(ttl, keep_ttl)
     wanted = None if expected is None else _argument_bytes(expected)
-    data = _value(value, file)
+    with _source(value, file) as source:
+        data = _first_bytes(source, file)
+    if len(data) > VALUE_BYTES_MAX:
+        raise InvalidValue(f"cas requires a value of at most {VALUE_BYTES_MAX} bytes; got more: use put --if-version")
     with connected(create=True) as client, _report_conflict(key):
         version = client.compare_and_set(key, wanted, data, ttl_seconds=ttl, keep_ttl=keep_ttl)
-    _print_stored(key, version, data)
+    _print_stored(key, version, len(data))
 
 
 @click.command()
@@ -339,7 +367,7 @@ def incr(key: str, delta: int, ttl: float | None) -> None:
 def touch(key: str, ttl: float) -> None:
     """Set a key's time to live.
 
-    The value is neither changed nor transferred. Exit code 3: key not found.
+    The value is unchanged. Exit code 3: key not found.
 
     --json prints {"key", "found"}.
 
@@ -363,7 +391,7 @@ def touch(key: str, ttl: float) -> None:
 @click.command()
 @click.argument("keys", nargs=-1, metavar="KEY...")
 @click.option("--prefix", metavar="TEXT", help="Delete all keys with this prefix, and the parts of their values.")
-@click.option("--large", is_flag=True, help="Also delete the chunks of values stored with `put --large`.")
+@click.option("--large", is_flag=True, help="Delete the chunks of large values now, not within minutes.")
 @if_version_option
 @fence_option
 @cluster_options(level=True)
@@ -482,14 +510,18 @@ def scan(
                 else:
                     output.row(key)
             return
-        entries = client.iterate_entries(prefix, page_size=page_size, start=start, end=end, reverse=reverse)
+        span: dict[str, Any] = {"page_size": page_size, "start": start, "end": end, "reverse": reverse}
         if sys.stdout.isatty() and not output.as_json() and not values:
             from agi.core.dht.cli import scan_table
 
-            scan_table.show(islice(entries, limit))
+            scan_table.show(islice(streams.scan_sizes(client, prefix, 4 * output.width(), **span), limit))
             return
-        for entry in islice(entries, limit):
-            size = len(entry.value)
+        entries = (
+            ((entry, len(entry.value)) for entry in client.iterate_entries(prefix, **span))
+            if values
+            else streams.scan_sizes(client, prefix, 0, **span)
+        )
+        for entry, size in islice(entries, limit):
             if output.as_json():
                 shown = {"key": entry.key, "bytes": size, **output.exact("version", entry.version)}
                 shown["expires_at"] = entry.expires_at

@@ -93,8 +93,8 @@ def load(
     and CSV or TSV with a header. A single JSON object may also map keys to values. Gzip files are decompressed.
     Numbers, lists and objects are stored as JSON.
 
-    Values over 8 MiB are stored as with `put --large`; read them with `get`, or `get_large` in Python. If a multi-key
-    value lacks some parts, as in dumps from older versions, the rest is stored and the value is reported.
+    Values may have any size. If a multi-key value lacks some parts, as in dumps from older versions, the rest is stored
+    and the value is reported. With --prefix, a large Redis collection that has been renamed is refused.
 
     redis://HOST:PORT imports the keys of a Redis server, or of the whole Redis Cluster that it belongs to. Append
     /DATABASE to import only that database. Redis clients then see the keys on the Redis port with the same names, types
