@@ -65,7 +65,7 @@ described in [configuration.md](configuration.md).
 | resource | limit | when exceeded |
 |---|---|---|
 | Length of a key | 1 to {types.KEY_BYTES_MAX:,} bytes of UTF-8 | `InvalidKey` |
-| Size of a value | {size(types.VALUE_BYTES_MAX)}; none for `put_large`, which stores chunks of {size(large_values.CHUNK_BYTES)} | `InvalidValue` |
+| Size of a value | none: one over {size(types.VALUE_BYTES_MAX)} is stored in chunks of {size(large_values.CHUNK_BYTES)}. Transactions and gRPC take up to {size(types.VALUE_BYTES_MAX)} | `InvalidValue` |
 | Time to live (TTL) | at most {types.TTL_MS_MAX // YEAR_MS} years; 0 for no expiry | `InvalidTTL` |
 | Results of a vector search | 1 to {vectors.HITS_MAX:,} per page | `InvalidRequest` |
 | Metadata filter | {filters.CONDITIONS_MAX} conditions, {filters.VALUES_MAX:,} values in lists, {filters.DEPTH_MAX} levels, {filters.FILTER_BYTES_MAX >> 20} MiB | `InvalidRequest` |

@@ -23,6 +23,8 @@ from agi.core.dht.cli.commands import load
 from agi.core.dht.cli.output import keys_text
 from agi.core.dht.cli.progress import ProgressBar
 from agi.core.dht.cli.transfer import formats
+from agi.core.dht.client.api.multi_key import stored_values
+from agi.core.dht.client.sync.bridge import runner_of, unwrap
 from agi.core.dht.cognitive import SyncSessions
 from agi.core.dht.redis.model.values import Scores, name_of, prefix_of
 from agi.core.dht.redis.model.values import load as from_redis_value
@@ -496,7 +498,7 @@ def test_a_file_that_lacks_parts_says_so(dht: Any, cluster: Any, tmp_path: Path)
         client.put("t:o/name", b"v")
         stored = [key for key in client.iterate_keys() if "t%3Ao/" in key or key.startswith("t:o/")]
         rows = {key: {"key": key, "value_base64": base64.b64encode(value or b"").decode()}
-                for key, value in client.get_many(stored).items()}  # fmt: skip
+                for key, value in runner_of(client)(stored_values(unwrap(client), stored, None)).items()}  # fmt: skip
         client.delete_prefix("t:o/")
 
         def load(keys: list[str]) -> Any:

@@ -273,7 +273,7 @@ async def test_values_beyond_one_frame_are_split_on_the_way_in_and_out() -> None
         assert got == list(items.values())
 
 
-async def test_the_largest_value_is_stored_and_one_byte_more_is_refused() -> None:
+async def test_the_largest_value_that_needs_no_chunks() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(timeout=30)
         value = b"v" * VALUE_BYTES_MAX
@@ -283,9 +283,7 @@ async def test_the_largest_value_is_stored_and_one_byte_more_is_refused() -> Non
         await client.put_many({"big1": value, "big2": value, "small": b"1"})
         assert await client.get_many(["big1", "big2", "small"]) == {"big1": value, "big2": value, "small": b"1"}
         assert dict(await client.scan("big")) == {"big": value, "big1": value, "big2": value}
-        with pytest.raises(InvalidValue):
-            await client.put("big", value + b"v")
-        assert await client.get("big") == value
+        assert not await client.scan("large:")
         other = b"w" * VALUE_BYTES_MAX
         await client.compare_and_set("big", value, other)
         assert await client.get("big") == other

@@ -17,7 +17,7 @@ async def store(client: DHTClient, key: str, *, number: int = 0, finished: bool 
     head = LargeHead(5, 1, new_id(key, f"{number:016x}"))
     await client.put_many(dict.fromkeys(head.pieces(key), b"x"), consistency="ALL")
     if finished:
-        await client.update(key, lambda _: packed(head))
+        await client.put(key, packed(head))
     else:
         await client.put(work_under(key) + head.id, key.encode())
     return set(head.pieces(key))
@@ -45,7 +45,7 @@ async def test_only_orphaned_chunks_are_deleted_and_only_once(monkeypatch: pytes
         await client.put_many(dict.fromkeys(foreign, b""))
         await client.delete("deleted")
         await client.put("overwritten", b"small")
-        await client.update("undecodable", lambda _: MARK + b"\xc1")
+        await client.put("undecodable", MARK + b"\xc1")
         assert await sweep(cluster, 0) == 15
         assert {key async for key in client.iterate_keys(CHUNK_PREFIX)} == kept | foreign
         assert await sweep(cluster, 0) == 15

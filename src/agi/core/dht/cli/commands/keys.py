@@ -202,7 +202,7 @@ def _check_version(version: int | None) -> None:
     """Raises InvalidRequest if the argument of --if-version is not a valid key version, so that the command fails
     before it connects."""
     if version is not None:
-        from agi.core.dht.client.api.conditional import checked_version
+        from agi.core.dht.client.arguments import checked_version
 
         checked_version(version)
 
