@@ -14,6 +14,7 @@ from agi.core.dht.local import LocalCluster
 from lab.aging import checks
 
 CALLERS = 256
+BATCH_KEYS = 50
 TTL_S = 5
 TIMEOUT_S = 30
 AHEAD_MAX_S = 1.0
@@ -36,7 +37,13 @@ async def cache(client: DHTClient, n: int) -> None:
     await client.put(f"cached:{n}", bytes(100), ttl_seconds=TTL_S)
 
 
-LOADS: dict[str, Callable[[DHTClient, int], Awaitable[None]]] = {f.__name__: f for f in (counters, claims, cache)}
+async def batches(client: DHTClient, n: int) -> None:
+    await client.put_many({f"cached:{n}:{i}": bytes(100) for i in range(BATCH_KEYS)}, ttl_seconds=TTL_S)
+
+
+LOADS: dict[str, Callable[[DHTClient, int], Awaitable[None]]] = {
+    load.__name__: load for load in (counters, claims, cache, batches)
+}
 
 
 async def age(

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable
 
 import pytest
 from cluster import Cluster, until
+from queue_crashes import in_virtual_time
 
 from agi.core.dht.errors import Unavailable
 from agi.core.dht.protocol import collection_pacer
@@ -89,6 +91,41 @@ async def test_writers_wait_while_collection_is_behind_but_locks_do_not(monkeypa
         assert await writing == 1
         go_on.set()
         await until(lambda: not reclaimer.state()["slowing_writers"])
+
+
+@pytest.mark.parametrize("coordinated", [False, True])
+def test_plain_writes_of_garbage_wait_once_a_cycle_has_found_some(
+    coordinated: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(collection_pacer, "GROWTH_LEAST", 100)
+
+    @in_virtual_time(1)
+    async def run(cluster: Cluster) -> None:
+        client, node = await cluster.client(coordinated=coordinated), cluster.node(0)
+        reclaimer, now = node.reclaimer, asyncio.get_running_loop().time
+        cached = {f"cached:{n}": b"" for n in range(500)}
+
+        async def took_s(call: Awaitable[object]) -> float:
+            began = now()
+            await call
+            return round(now() - began, 1)
+
+        await reclaimer._pace()
+        async with reclaimer._scanning:  # A scan is in progress.
+            await client.put_many(cached, ttl_seconds=60)
+            await node.antientropy.keeper.fold()
+            assert reclaimer.pacer.is_behind and await took_s(client.put_many(cached, ttl_seconds=60)) == 0
+            reclaimer.reclaimed += 1
+            await reclaimer._pace()
+            assert await took_s(client.put_many(cached, ttl_seconds=60, timeout=10)) == 1
+            assert await took_s(client.delete_many(cached, timeout=10)) == 1
+            assert await took_s(client.put_many(cached, ttl_seconds=60, timeout=0.4)) == 0.2
+            assert await took_s(client.put_many(cached)) == await took_s(client.get_many(cached)) == 0
+            await client.queue("jobs")._adding.renew("worker", "here", 30)
+            assert reclaimer.pacer.delayed == 3 * len(cached)
+        assert await took_s(client.put_many(cached, ttl_seconds=60)) == 0
+
+    run()
 
 
 async def test_a_manual_scan_is_complete_or_fails() -> None:

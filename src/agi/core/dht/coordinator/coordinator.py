@@ -20,7 +20,7 @@ from agi.core.dht.coordinator.search import Searcher
 from agi.core.dht.coordinator.writes import WriteGroup, Writes
 from agi.core.dht.errors import from_wire
 from agi.core.dht.protocol.hlc import writer_id
-from agi.core.dht.protocol.messages import ReplicaReadReply, ReplicaWriteReply, Request
+from agi.core.dht.protocol.messages import Op, ReplicaReadReply, ReplicaWriteReply, Request
 from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.ring import Ring
 from agi.core.dht.ring.topology import Topology
@@ -55,6 +55,12 @@ class Coordinator:
         self.peer_lost = self._requests.peer_lost
         # Writes sent directly to this node's replica pass the same admission control as coordinated ones.
         self.admit, self.release = self._requests.admit, self._requests.release
+
+    def slow_with(
+        self, conditional: Callable[[list[Op], float], float], plain: Callable[[list[bytes], float], float]
+    ) -> None:
+        """Sets the functions that return by how long to delay the reply to a write, given the longest delay."""
+        self.registers.delay_s, self._requests.delay_s = conditional, plain
 
     def advance(self, now: float) -> None:
         """Fails requests whose deadline has passed, and retries postponed ones."""

@@ -6,10 +6,10 @@ its size at that time, and responds in three stages:
 1. Between cycles, growth by a quarter starts the next one early.
 2. During a cycle, growth by a quarter gives collection as much time as requests get.
 3. During a cycle, growth by half gives it most of the time, and delays the replies to conditional writes, until
-   collection has made up for it. Plain writes are slowed only by their smaller share.
+   collection has made up for it. Plain deletes and puts with a TTL are delayed too, once the cycle has found garbage.
 
-Under conditional writes, each cycle thus leaves less than a fixed share of the store as new garbage, so the store
-levels off. Growth counts only new records that can become garbage, so overwrites and plain inserts cause none of this.
+Each cycle thus leaves less than a fixed share of the store as new garbage, so the store levels off.
+Growth counts only new records that can become garbage, so overwrites and plain inserts cause none of this.
 """
 
 from __future__ import annotations
@@ -37,6 +37,11 @@ def slowed_keys(ops: list[Op]) -> int:
         op for op in ops if op.kind in (PUT, ADD, ADD_IN_WINDOW, COMMIT, COMMIT_ALL) and op.condition != IF_VERSION
     )
     return sum(1 if op.tx is None else max(1, len(op.tx.keys)) for op in adding)
+
+
+def may_slow(keys: list[bytes]) -> bool:
+    """Returns whether a plain write may be delayed. Like a lock's holder, a queue's worker renews a lease."""
+    return not any(key.startswith(b"queue:") and b":worker" in key for key in keys)
 
 
 class CollectionPacer:
@@ -85,6 +90,11 @@ class CollectionPacer:
     def is_behind(self) -> bool:
         """Whether writers are being slowed down."""
         return self.active and self._has_grown(0.5, 1 / REMOVALS_PER_WRITE)
+
+    @property
+    def has_removed(self) -> bool:
+        """Whether this cycle has found garbage. Until then, growth may be a bulk load of keys with long TTLs."""
+        return self._first is not None and self._latest[1] > self._first[1]
 
     def delay_s(self, keys: int, now: float, longest_s: float) -> float:
         """Returns by how long to delay the reply to a write of this many keys."""
