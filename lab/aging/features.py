@@ -148,6 +148,9 @@ async def large_values(client: DHTClient, n: int) -> None:
     if n % 4 == 1:
         await client.put_large(f"big:{n}", bytes(1_100_000))
         await client.get_large(f"big:{n}")
+        async with client.open_writer(f"big:{n}") as writer:
+            await writer.write(bytes(1_100_000))
+        await client.open_writer(f"big:{n}").abort()
         await client.delete_large(f"big:{n}")
 
 

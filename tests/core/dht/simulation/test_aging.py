@@ -19,11 +19,13 @@ BRIEF = dataclasses.replace(PROFILES["script"], hours=12, rest=1)
 LEAVE_NOTHING = {
     "Cache": "get_many",
     "Collection": "count get get_many list_items",
-    "DHTClient": "get_entries get_entry history locate spans stats status topology wait_healthy wait_replaced "
-    "cancel_change compact leave plan recover remove repair set_weight snapshot spread",
+    "DHTClient": "get_entries get_entry history locate open_reader spans stats status topology wait_healthy "
+    "wait_replaced cancel_change compact leave plan recover remove repair set_weight snapshot spread",
     "LiveCopy": "changed",
     "Queue": "repair status",
     "Transaction": "expect",
+    "ValueReader": "read read_into write_to",
+    "ValueWriter": "write_from",
 }
 """The public calls that the load omits, by class: those that only read, and those of operators."""
 
