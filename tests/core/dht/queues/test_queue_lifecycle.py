@@ -86,6 +86,26 @@ async def test_nodes_delete_the_old_orphaned_chunks_of_a_queue_in_use(cluster: C
     assert set(await keys(client)) == before - {old} and await run_all(queue) == bodies
 
 
+@pytest.mark.parametrize("page_keys", [1, 3, queue_stats.PAGE_KEYS])
+def test_nodes_delete_old_chunks_of_queues_without_a_head(page_keys: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(queue_stats, "PAGE_KEYS", page_keys)
+    monkeypatch.setattr(admin, "OLD_S", 1)
+
+    @in_virtual_time(5)
+    async def run(cluster: Cluster) -> None:
+        client, queues = await cluster.client(), [QueueKeys(name) for name in ("a", "a:b", "b")]
+        await client.put_many({each.piece(bytes([number])): b"" for each in queues for number in range(4)})
+        others = ["queue:", "queue:a:job-key:x:piece:1", "queue:a:notes", "queue:x:y:piece:1"]
+        await client.put_many(dict.fromkeys(others, b""))
+        await asyncio.sleep(2)
+        await client.put(young := queues[1].piece(b"about to be referenced"), b"")
+        for node in cluster.living():
+            await node.chores.run_now("queue_chunks")
+        assert await keys(client) == sorted([*others, young])
+
+    run()
+
+
 @in_virtual_time(5)
 async def test_nodes_relay_outbox_entries_of_queues_that_are_finished_or_new(cluster: Cluster) -> None:
     client, names = await cluster.client(), [f"queue {number}" for number in range(8)]
