@@ -4,6 +4,7 @@ x-node: &node
   build: {context: ., dockerfile: docker/Dockerfile.dht}
   restart: unless-stopped
   stop_grace_period: 30s  # time to drain in-flight requests
+  logging: {driver: json-file, options: {max-size: 16m, max-file: "4"}}  # Docker's default has no limit
   read_only: true
   tmpfs: [/tmp]
 

@@ -419,6 +419,10 @@ dht:
     # json. (json or console or auto)
     log_format: auto
 
+    # The size limit of the file to which stderr is redirected. Above it, the node drops the older half of the file,
+    # whichever program wrote it. 0: leave the file to a tool such as logrotate. (integer, 0 to 256) [MiB]
+    log_file_mb: 0
+
     # A request that took this node at least this long is logged with its correlation id. The node does not see gets
     # and puts that a Python client sends to replicas directly. 0: log none. (integer, 0 to 600000) [ms]
     slow_request_ms: 500

@@ -100,6 +100,16 @@ async def test_logs_are_machine_or_human_readable(tmp_path: Path) -> None:
     assert on_terminal == {"json": True, "auto": False}
 
 
+@effect_of("observability.log_file_mb")
+async def test_a_log_file_keeps_to_its_limit(tmp_path: Path) -> None:
+    earlier = b"{}\n" * 500_000
+    for limit in (0, 1):
+        (log := tmp_path / f"observability.log_file_mb-{limit}.log").write_bytes(earlier)
+        await _log(tmp_path, f"observability.log_file_mb={limit}")
+        kept = log.read_bytes()
+        assert b"topology_adopted" in kept and (len(kept) < 1 << 20 if limit else kept.startswith(earlier))
+
+
 @effect_of("observability.slow_request_ms")
 async def test_requests_that_took_this_long_are_logged() -> None:
     for slow_ms, logged in ((20, ["Get", "Put"]), (60_000, []), (0, [])):

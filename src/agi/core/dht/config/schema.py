@@ -582,6 +582,15 @@ class ObservabilityConfig:
         "The log format. `json`: one object per line. `console`: human-readable text. `auto`: `console` on a "
         "terminal, otherwise `json`.",
     )
+    log_file_mb: int = knob(
+        0,
+        integer(0, 256),
+        "The size limit of the file to which stderr is redirected. Above it, the node drops the older half of the "
+        "file, whichever program wrote it. 0: leave the file to a tool such as logrotate.",
+        unit="MiB",
+        more="older lines are kept",
+        less="the log takes less space",
+    )
     slow_request_ms: int = knob(
         500,
         integer(0, 600_000),

@@ -1,4 +1,4 @@
-"""Reopens the log file after it has been rotated, and trims a log file that the node opened itself.
+"""Reopens the log file after it has been rotated, and trims one that has a size limit.
 
 Tools such as logrotate rename the file to which a shell or supervisor redirected stderr. Only this process can reopen
 it, because only it knows that it writes there.
@@ -34,7 +34,7 @@ class MovedFile:
 
     def __init__(self, descriptor: int, bytes_max: int = 0) -> None:
         self._descriptor = descriptor
-        self._bytes_max = bytes_max
+        self.bytes_max = bytes_max
         self._path: Path | None = None
         self._check_at = 0.0
         self._missing = self.check_now = False
@@ -48,15 +48,15 @@ class MovedFile:
     def trim(self) -> None:
         """Cuts a file that exceeds its limit to the newest lines that fill half of it. This is done in place, which
         needs no free space, keeps the file's owner, and works on Windows while the file is open."""
-        if self._path is None or not self._bytes_max:
+        if self._path is None or not self.bytes_max:
             return
         with contextlib.suppress(OSError):  # The next write retries.
             written = os.fstat(self._descriptor)
-            if written.st_size <= self._bytes_max:
+            if written.st_size <= self.bytes_max:
                 return
             with self._path.open("r+b") as file:
                 if os.path.samestat(os.fstat(file.fileno()), written):
-                    file.seek(-(self._bytes_max // 2), os.SEEK_END)
+                    file.seek(-(self.bytes_max // 2), os.SEEK_END)
                     newest = file.read().partition(b"\n")[2]
                     file.seek(0)
                     file.write(newest)

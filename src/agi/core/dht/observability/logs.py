@@ -99,6 +99,12 @@ def follow_moved_file() -> None:
         _writer.file.check_now = True
 
 
+def limit_file(bytes_max: int) -> None:
+    """Makes the file to which stderr is redirected lose its oldest lines beyond this size, unless that is 0."""
+    if _writer is not None and bytes_max:
+        _writer.file.bytes_max = bytes_max
+
+
 def log_to(path: str | Path) -> None:
     """Appends stderr and all later log lines to another file, and closes the current one. Beyond LOG_BYTES_MAX,
     the file loses its oldest lines. Raises OSError."""
