@@ -130,3 +130,35 @@ async def test_a_departed_node_s_clock_no_longer_counts() -> None:
         assert node.clock.wall_ms() < cluster.clocks[0].wall_ms() - HOUR_MS // 2
         node.peers.adopt([])
         assert node.clock.wall_ms() >= cluster.clocks[0].wall_ms() - 1000
+
+
+async def _run_a_year_ahead(cluster: Cluster, *, collect_now: bool) -> None:
+    """Runs the node once with a wrong clock, and then with the right one, and deletes a key."""
+    await cluster.down(0)
+    cluster.clocks[0].ahead_ms = 8760 * HOUR_MS
+    node = await cluster.up(0)
+    await (node.reclaimer.round() if collect_now else until(lambda: node.reclaimer.rounds))
+    await cluster.down(0)
+    cluster.clocks[0].ahead_ms = 0
+    await cluster.up(0)
+    await (await cluster.client()).delete("k")
+    cluster.pass_time(2 * HOUR_MS)
+
+
+async def test_a_short_run_with_a_clock_far_ahead_does_not_stop_collection() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        await _run_a_year_ahead(cluster, collect_now=False)
+        node = cluster.node(0)
+        await node.reclaimer.round()
+        await node.reclaimer.clear()
+        assert cluster.held("k") == [None]
+
+
+async def test_a_clock_that_has_stopped_collection_is_reported() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        await _run_a_year_ahead(cluster, collect_now=True)
+        node = cluster.node(0)
+        with pytest.raises(ClockSkew, match="8,758 h ahead"):
+            await node.chores.run_now("rounds")
+        node.chores.wake("rounds")
+        await until(lambda: node.chores.overdue_s()["rounds"] > 0.05)

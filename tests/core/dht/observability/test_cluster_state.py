@@ -95,6 +95,6 @@ def test_the_backlog_is_reported_only_when_something_is_wrong() -> None:
     troubled = {"a": node(stopped_by=["d"], overdue_s=late), "b": node(slowing_writers=True), "c": node(overdue_s=late)}
     assert backlog(troubled) == [
         "garbage collection waits for d, with up to 12,345 deleted and expired keys per node",
-        "b is slowing conditional writes, until its garbage collection has caught up",
+        "b is slowing writes, until its garbage collection has caught up",
         "c has overdue background work: rounds by 120 min (agi-dht docs operations)",
     ]

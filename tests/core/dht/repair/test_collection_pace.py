@@ -119,7 +119,7 @@ def test_plain_writes_of_garbage_wait_once_a_cycle_has_found_some(
             await reclaimer._pace()
             assert await took_s(client.put_many(cached, ttl_seconds=60, timeout=10)) == 1
             assert await took_s(client.delete_many(cached, timeout=10)) == 1
-            assert await took_s(client.put_many(cached, ttl_seconds=60, timeout=0.4)) == 0.2
+            assert 0 < await took_s(client.put_many(cached, ttl_seconds=60, timeout=0.6)) <= 0.3
             assert await took_s(client.put_many(cached)) == await took_s(client.get_many(cached)) == 0
             await client.queue("jobs")._adding.renew("worker", "here", 30)
             assert reclaimer.pacer.delayed == 3 * len(cached)

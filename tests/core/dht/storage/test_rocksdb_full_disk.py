@@ -449,6 +449,27 @@ def test_a_reserve_that_a_quota_refuses_stays_empty(tmp_path: Path, monkeypatch:
     assert not (tmp_path / "reserve").exists()
 
 
+async def test_a_store_that_is_only_opened_briefly_frees_what_was_deleted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(compaction, "FREED_BYTES", 1 << 20)
+    monkeypatch.setattr("agi.core.dht.storage.rocksdb.value_files.FILE_BYTES", 1 << 20)
+    rng = random.Random(1)
+    content = {b"%d" % n: rec(b"%d" % n, rng.randbytes(4000 if n % 4 else 12_000)) for n in range(1000)}
+    async with opened(tmp_path / "a") as store:
+        store.write(inserts(content))
+        assert await flush(store) == ""
+    async with opened(tmp_path / "a") as store:
+        store.write(RecordBatch({key: rec(key, b"", hlc=9, flags=1) for key in list(content)[:950]}))
+        assert await flush(store) == ""
+        assert await store.disk_bytes() > 6_000_000
+    async with opened(tmp_path / "a") as store:
+        assert await exact_count(store) == 1000
+        await store.tidy()
+        assert await store.disk_bytes() < 1_500_000
+        assert store.read([b"996", b"999"]) == [content[b"996"], content[b"999"]]
+
+
 async def test_an_idle_store_frees_what_was_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in (("FULL_CHECK_S", 0.02), ("CHECK_S", 0.05), ("FREED_BYTES", 1 << 20)):
         monkeypatch.setattr(compaction, name, value)

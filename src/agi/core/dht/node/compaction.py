@@ -86,6 +86,7 @@ class Compaction:
         await asyncio.sleep(lag_ms / 1000 + 0.01)
         if not isinstance(node.ring, Ring):
             raise NotReady("garbage is not collected during a membership change; wait until it has finished")
+        self._reclaimer.check_clock()
         for tries_left in reversed(range(ROUND_TRIES)):
             try:
                 await self._reclaimer.round(lag_ms)

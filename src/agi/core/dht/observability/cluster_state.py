@@ -389,7 +389,7 @@ def backlog(states: Answers) -> list[str]:
         lines.append(f"garbage collection waits for {down}, with up to {waiting:,} deleted and expired keys per node")
     for name, each in nodes.items():
         if each.get("slowing_writers"):
-            lines.append(f"{name} is slowing conditional writes, until its garbage collection has caught up")
+            lines.append(f"{name} is slowing writes, until its garbage collection has caught up")
         late = {chore: late_s for chore, late_s in each.get("overdue_s", {}).items() if late_s >= OVERDUE_S}
         if late and not each.get("stopped_by"):
             chores = ", ".join(f"{chore} by {span_text(late_s)}" for chore, late_s in late.items())

@@ -53,7 +53,7 @@ class DirectoryReader:
         async with contextlib.AsyncExitStack() as cleanup:
             cleanup.enter_context(library_logging())
             node = await self._load(folder, cleanup)
-            node.chores.is_ready = lambda: False
+            node.chores.enabled = False
             await node.start()
             cleanup.push_async_callback(node.stop)
             async with asyncio.timeout(STORE_TIMEOUT_S):

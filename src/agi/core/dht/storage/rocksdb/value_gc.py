@@ -10,6 +10,7 @@ copies from its end, so that it needs little free space.
 from __future__ import annotations
 
 import asyncio
+import random
 import sys
 import time
 from collections.abc import Awaitable, Callable
@@ -81,6 +82,8 @@ class ValueFileCollector:
         self._collecting = asyncio.Lock()
         self._owed = asyncio.Semaphore(0)
         self._idle = False
+        self.has_run = False
+        """Whether the timer has started a round."""
         self._seen: dict[int, tuple[int, ...]] = {}
         """The result of `_state` when each file was last inspected."""
 
@@ -104,7 +107,7 @@ class ValueFileCollector:
                 await asyncio.wait_for(self._owed.acquire(), CHECK_S)
                 self._idle = False
             except TimeoutError:
-                self._idle = True
+                self._idle = self.has_run = True
             try:
                 await self._run_round(sys.maxsize if self._idle else FREED_MAX)
                 if self._idle or self._short():
@@ -114,12 +117,21 @@ class ValueFileCollector:
 
     async def collect_all(self) -> None:
         """Collects every file that is worth it in an idle store, without waiting for one. Raises StorageError."""
+        self._idle = True
+        await self._collect_each(sorted(self._files.live), IDLE_SHARE)
+
+    async def collect_some(self) -> None:
+        """Inspects a few random files, because a new process does not know which were inspected before. Raises
+        StorageError."""
+        numbers = list(self._files.live)
+        await self._collect_each(random.SystemRandom().sample(numbers, min(INSPECTED_MAX, len(numbers))), 0)
+
+    async def _collect_each(self, numbers: list[int], active_share: int) -> None:
         try:
-            self._idle = True
-            for number in sorted(self._files.live):
+            for number in numbers:
                 if number != self._files.newest and number in self._files.live:
                     await self.collect(number, self._used_max(number))
-            await self._collect_active_file(IDLE_SHARE)
+            await self._collect_active_file(active_share)
         except OSError as error:
             raise StorageError(f"cannot collect value files: {error}") from error
 
