@@ -68,6 +68,8 @@ class SharedClient:
         """The message of the ClientClosed error that any further use raises, or empty while the client is usable."""
         self._lock = threading.Lock()
         self._failed: tuple[float, DHTError] | None = None
+        self.skipped_until = 0.0
+        """Until this time by the client's clock, caches make no calls unless a node is connected."""
         _shared_clients[self.id] = self
 
     @property
@@ -244,12 +246,16 @@ class Integration:
         return self._shared_client.dht
 
     async def _in_journal(
-        self, name: str, call: Callable[[Journal], Awaitable[T]], small_bytes: int = SMALL_BYTES
+        self,
+        name: str,
+        call: Callable[[Journal], Awaitable[T]],
+        small_bytes: int = SMALL_BYTES,
+        ttl_seconds: float | None = None,
     ) -> T:
         """Runs `call` on the journal (an append-only log, integrations/journal.py) with this name, and returns its
         result."""
         keys = OwnKeys(lambda: self._dht, None, self.patience_s)
-        key, ttl_seconds = await self._keys.start() + name, self._keys.ttl_seconds
+        key, ttl_seconds = await self._keys.start() + name, ttl_seconds or self._keys.ttl_seconds
         return await call(Journal(keys, key, small_bytes=small_bytes, ttl_seconds=ttl_seconds))
 
     @property

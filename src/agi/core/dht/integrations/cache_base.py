@@ -4,12 +4,18 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterator
+from collections.abc import Coroutine, Iterator
 from datetime import timedelta
+from typing import Any, TypeVar
 
 from agi.core.dht.client import DHTClient, SyncDHTClient
-from agi.core.dht.integrations.base import Integration
+from agi.core.dht.client.api.base import core_of
+from agi.core.dht.errors import DHTError, Unavailable
+from agi.core.dht.integrations.base import RECONNECT_S, Integration
+from agi.core.dht.runtime.retry import is_retryable
 from agi.core.dht.types import seconds_of
+
+T = TypeVar("T")
 
 log = logging.getLogger("agi.core.dht.integrations")
 
@@ -38,6 +44,31 @@ class CachesValues(KeepsValues):
     recomputing."""
 
     patience_s = 0.0
+
+    async def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        with self._circuit_breaker(coroutine):
+            return await super()._run(coroutine)
+
+    def _wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        with self._circuit_breaker(coroutine):
+            return super()._wait(coroutine)
+
+    @contextlib.contextmanager
+    def _circuit_breaker(self, coroutine: Coroutine[Any, Any, Any]) -> Iterator[None]:
+        """Raises Unavailable at once if a call has failed recently and no node is connected. Each call would otherwise
+        wait for its whole timeout."""
+        shared = self._shared_client
+        if shared.skipped_until and shared.connected:
+            core = core_of(shared.dht)
+            if core.clock.monotonic() < shared.skipped_until and core.session and not core.session.cluster.up:
+                coroutine.close()
+                raise Unavailable("no node is reachable, so the cache is skipped")
+        try:
+            yield
+        except DHTError as error:
+            if is_retryable(error) and shared.connected:
+                shared.skipped_until = core_of(shared.dht).clock.monotonic() + RECONNECT_S
+            raise
 
 
 @contextlib.contextmanager
