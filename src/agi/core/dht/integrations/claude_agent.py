@@ -4,6 +4,12 @@ Each key under the prefix is an append-only log (integrations/journal.py). Colon
 
     PROJECT:SESSION             the transcript, with its summary as the log's metadata
     PROJECT:SESSION:SUBPATH     the transcript of a subagent
+    PROJECT:SESSION::l          a marker that ties the subagents to the session's transcript
+
+A session expires, or is deleted, when its transcript does. Its subagents outlive it, so that they need to be renewed
+only now and then. The marker outlives them in turn. If it exists without a transcript, the subagents are leftovers:
+readers ignore them, and the next writer deletes them. Without a marker they stand alone, as before the session's first
+entry.
 """
 
 from __future__ import annotations
@@ -12,11 +18,14 @@ import json
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
+from agi.core.dht.client.api.base import core_of
 from agi.core.dht.cognitive.common import now_ms
 from agi.core.dht.integrations.cache_base import KeepsValues
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.parts.escaping import part
 from agi.core.dht.parts.journals import opened
+from agi.core.dht.runtime.tasks import all_of
+from agi.core.dht.types import TTL_MS_MAX, Entry
 
 with needs("claude-agent"):
     from claude_agent_sdk import SessionStore, fold_session_summary
@@ -32,6 +41,9 @@ with needs("claude-agent"):
 SMALL_BYTES = 0
 """Zero stores all transcript entries in separate chunks. This keeps each transcript's main key small, because listing
 sessions reads all of them."""
+RENEWED_AFTER, SUBAGENT_TTLS, MARKER_TTLS = 0.25, 1.5, 3.0
+"""In units of the session's TTL: the marker's age at which the subagents are renewed, their TTL, and the marker's."""
+TOUCHES_AT_ONCE = 128
 
 
 class DHTSessionStore(KeepsValues, SessionStore):
@@ -50,15 +62,11 @@ class DHTSessionStore(KeepsValues, SessionStore):
     async def append(self, key: SessionKey, entries: list[SessionStoreEntry]) -> None:
         if entries:
             records = [json.dumps(entry).encode() for entry in entries]
-            note = _note_updater(key, entries)
-            await self._run(self._in_journal(_name(key), lambda journal: journal.append(records, note), SMALL_BYTES))
-            if self.ttl_seconds:
-                await self._run(self._keys.touch(_session(key), self.ttl_seconds))
-                await self._run(self._keys.renew(f"{_session(key)}:"))
+            await self._run(self._append(key, records, _note_updater(key, entries)))
 
     async def load(self, key: SessionKey) -> list[SessionStoreEntry] | None:
         records = await self._run(self._in_journal(_name(key), lambda journal: journal.newest()))
-        if records is None:
+        if records is None or (key.get("subpath") and await self._run(self._has_ended(_session(key)))):
             return None
         entries = [json.loads(record) for record in records]
         seen: set[str] = set()
@@ -74,12 +82,67 @@ class DHTSessionStore(KeepsValues, SessionStore):
         return [note["summary"] async for note in self._run_each(self._notes(f"{part(project_key)}:"))]
 
     async def list_subkeys(self, key: SessionListSubkeysKey) -> list[str]:
-        return [note["name"] async for note in self._run_each(self._notes(f"{_session(key)}:"))]
+        names = [note["name"] async for note in self._run_each(self._notes(f"{_session(key)}:"))]
+        return [] if names and await self._run(self._has_ended(_session(key))) else names
 
     async def delete(self, key: SessionKey) -> None:
-        await self._run(self._in_journal(_name(key), lambda journal: journal.clear()))
-        if not key.get("subpath"):
-            await self._run(self._keys.delete_prefix(f"{_session(key)}:"))
+        if key.get("subpath"):
+            await self._run(self._in_journal(_name(key), lambda journal: journal.clear()))
+        else:
+            await self._run(self._delete_session(_session(key)))
+
+    async def _append(self, key: SessionKey, records: list[bytes], note: Callable[[bytes], bytes]) -> None:
+        session, is_subagent = _session(key), bool(key.get("subpath"))
+        marker = (await self._keys.get_entries([_marker(session)]))[_marker(session)]
+        exists = bool(marker or self.ttl_seconds) and await self._keys.exists(session)
+        if marker and not exists:
+            await self._delete_leftovers(session)
+            marker = None
+        ttl_seconds = self._ttl(SUBAGENT_TTLS if exists or not is_subagent else 1)
+        if is_due := self._is_due(marker):
+            names = await self._subagents(session)
+            for first in range(0, len(names), TOUCHES_AT_ONCE):
+                await all_of(self._keys.touch(name, ttl_seconds) for name in names[first : first + TOUCHES_AT_ONCE])
+            if exists:
+                await self._mark(session, MARKER_TTLS)
+        if exists and is_subagent:
+            await self._keys.touch(session, self.ttl_seconds)
+        await self._in_journal(
+            _name(key), lambda journal: journal.append(records, note), SMALL_BYTES, ttl_seconds if is_subagent else None
+        )
+        if is_due and not exists and not is_subagent:  # Any earlier, the marker would turn subagents into leftovers.
+            await self._mark(session, MARKER_TTLS)
+
+    def _is_due(self, marker: Entry | None) -> bool:
+        """Returns whether a session's subagents must be renewed, because they could expire before a new entry does."""
+        if marker is None or marker.expires_at is None:
+            return bool(self.ttl_seconds)
+        core = core_of(self._dht)
+        left_s = (marker.expires_at - max(core.nodes_ms(), core.clock.wall_ms())) / 1000
+        return not self.ttl_seconds or left_s < (MARKER_TTLS - RENEWED_AFTER) * self.ttl_seconds
+
+    def _ttl(self, factor: float) -> float | None:
+        return self.ttl_seconds and min(factor * self.ttl_seconds, TTL_MS_MAX / 1000)
+
+    async def _mark(self, session: str, factor: float) -> None:
+        await self._keys.put_many({_marker(session): b""}, self._ttl(factor))
+
+    async def _has_ended(self, session: str) -> bool:
+        # The marker is written after the transcript, so it must be read first.
+        return await self._keys.exists(_marker(session)) and not await self._keys.exists(session)
+
+    async def _subagents(self, session: str) -> list[str]:
+        return [name async for name in self._keys.iterate_keys(f"{session}:") if name != _marker(session)]
+
+    async def _delete_session(self, session: str) -> None:
+        if not await self._keys.exists(_marker(session)):
+            await self._mark(session, SUBAGENT_TTLS)
+        await self._in_journal(session, lambda journal: journal.clear())
+        await self._delete_leftovers(session)
+
+    async def _delete_leftovers(self, session: str) -> None:
+        await self._keys.delete_many(await self._subagents(session))
+        await self._keys.delete_many([_marker(session)], whole=False)
 
     async def _notes(self, under: str) -> AsyncIterator[dict[str, Any]]:
         """Yields the metadata (session summary) stored with each transcript directly under the name `under`."""
@@ -90,6 +153,10 @@ class DHTSessionStore(KeepsValues, SessionStore):
 
 def _session(key: SessionKey | SessionListSubkeysKey) -> str:
     return f"{part(key['project_key'])}:{part(key['session_id'])}"
+
+
+def _marker(session: str) -> str:
+    return f"{session}::l"
 
 
 def _name(key: SessionKey) -> str:
