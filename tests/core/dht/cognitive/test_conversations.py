@@ -432,6 +432,7 @@ async def test_wrong_arguments(client: DHTClient) -> None:
         ({"l": [{"n": float("nan")}]}, "numbers in data.l.n must be finite; got nan"),
         ({"b": b"bytes"}, "bytes"),
         ("text", "data"),
+        ({"s": "x" * (9 << 20)}, "value must be at most 8388608 bytes"),
     ):
         with pytest.raises(InvalidValue, match=error):
             await sessions.create("s", data=data)  # type: ignore[arg-type]

@@ -25,7 +25,7 @@ from agi.core.dht.proto.dht_cognitive_pb2 import MemoryRef
 from agi.core.dht.protocol.vectors import Definition, Vector, dims_of, pack_item, vectors_of
 from agi.core.dht.search.definitions import check_current
 from agi.core.dht.search.filters import FlatFilter
-from agi.core.dht.types import SCAN_LIMIT_MAX, whole_number
+from agi.core.dht.types import SCAN_LIMIT_MAX, check_value, whole_number
 
 TAGS_MAX = 32
 PAGE_MIN = 20
@@ -75,7 +75,7 @@ class MemoryIndex:
             raise InvalidValue(f"a reference must have at most {TAGS_MAX} tags; got {len(made.tags)}")
         key = _key(made.memory_type, made.key)
         values = dict.fromkeys(entries(made), b"")
-        values[key] = made.SerializeToString(deterministic=True)
+        values[key] = check_value(made.SerializeToString(deterministic=True))
         prefix, new = _prefix(made.memory_type), None
         if vector is not None:
             try:

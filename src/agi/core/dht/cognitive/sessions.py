@@ -41,7 +41,7 @@ from agi.core.dht.parts.sessions import HEAD_PREFIX, index, indexes, named, piec
 from agi.core.dht.proto.dht_cognitive_pb2 import Session, Turn, TurnIds, Turns
 from agi.core.dht.runtime.retry import TIMEOUT_S, retry_until_known
 from agi.core.dht.transactions.attempt import KEYS_MAX
-from agi.core.dht.types import whole_number
+from agi.core.dht.types import check_value, whole_number
 
 NEWEST, NEWEST_BYTES = 20, 64 * 1024
 """A session's main record keeps this many of the newest turns, so reading them costs one `get`. Every append rewrites
@@ -105,7 +105,7 @@ class Sessions:
         session = SESSION.message({"session_id": session_id, "user_id": user_id, "data": data or {}})
         session.created_ms = now_ms()
         session.incarnation = secrets.randbits(63) + 1
-        value = session.SerializeToString()
+        value = check_value(session.SerializeToString())
 
         async def attempt(timeout: float) -> Session:
             try:
@@ -150,7 +150,7 @@ class Sessions:
                     raise InvalidRequest(
                         f"`change` must not modify {field}: turns are immutable, and added by `append`"
                     )
-            return session.SerializeToString()
+            return check_value(session.SerializeToString())
 
         stored = await self._client.update(_key(session_id), changed, ttl_seconds=self._ttl)
         session = SESSION.decode(stored or b"")
@@ -187,6 +187,7 @@ class Sessions:
             if len(head.value) > HEAD_BYTES and _movable(head.session):
                 raise _HeadFull
             head.add(fresh)
+            check_value(head.value)  # Nodes find a session's chunks only in a record that is not chunked itself.
             spare = _spare(head.session, len(head.value), SPARE_TURNS * min(BUSY, self._appending[session_id]))
             self._heads[session_id] = head
             if len(self._heads) > HEADS_MAX:
