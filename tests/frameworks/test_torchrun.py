@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 
@@ -118,6 +119,21 @@ def test_a_finished_job_says_so(nodes, prefix):
         assert (handler.next_rendezvous().rank, handler.shutdown()) == (0, True)
     with pytest.raises(RendezvousClosedError, match="give each job an --rdzv-id of its own"):
         handler.next_rendezvous()
+
+
+def test_a_reused_id_starts_clean(nodes, client, prefix):
+    def run():
+        job = RendezvousParameters("dht", nodes, "job", 2, 2, "127.0.0.1", prefix=prefix)
+        handlers = [get_rendezvous_handler(job) for _ in range(2)]
+        with ThreadPoolExecutor(2) as pool:
+            joined = [*pool.map(lambda handler: handler.next_rendezvous(), handlers)]
+        assert len({each.bootstrap_store_info.master_port for each in joined}) == 1
+        assert sorted(each.store.add("barrier", 1) for each in joined) == [1, 2]
+        assert all(handler.shutdown() for handler in handlers)
+
+    run()
+    assert client.delete(f"{prefix}job", consistency="ALL")  # The state expires long before the agents' keys.
+    run()
 
 
 def test_jobs_without_an_id_are_isolated(nodes, prefix, monkeypatch, caplog):
