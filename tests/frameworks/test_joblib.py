@@ -8,6 +8,7 @@ import sys
 import numpy
 import pytest
 from joblib import Memory
+from joblib.memory import JobLibCollisionWarning
 
 from agi.core.dht import InvalidRequest, SyncDHTClient
 from agi.core.dht.integrations import joblib as module
@@ -21,10 +22,12 @@ from agi.core.dht.integrations.joblib import register
 register(sys.argv[1], prefix=sys.argv[2])
 memory = Memory("results", backend="dht", verbose=0)
 
+SIZE = 1_500_000
+
 @memory.cache
 def fill(number):
     print("ran", flush=True)
-    return numpy.full(1_500_000, number)
+    return numpy.full(SIZE, number)
 
 if __name__ == "__main__":
     print([int(each[-1]) for each in Parallel(n_jobs=2)(delayed(fill)(number) for number in range(4))])
@@ -138,6 +141,55 @@ def test_functions_of_one_name_do_not_mix(nodes, prefix, tmp_path):
     assert [asked("ada", 1), asked("grace", 1), asked("grace", 2), asked("ada", 2)] == [2, 101, 102, 4]
     for program in programs.values():
         program.communicate(timeout=60)
+
+
+def test_results_belong_to_the_helpers_and_constants_that_computed_them(client, prefix):
+    module.register(client, prefix=prefix)
+    memory, ran = Memory("results", backend="dht", verbose=0), {"count": 0}
+
+    def cached(helper, scale):
+        def process(number):
+            ran["count"] += 1
+            return scale * helper(number)
+
+        return memory.cache(process)
+
+    versions = [cached(lambda n: n + 1, 1), cached(lambda n: n + 2, 1), cached(lambda n: n + 1, 10)]
+    assert [each(1) for each in versions * 2] == [2, 3, 20] * 2
+    assert ran == {"count": 3}
+
+
+def test_a_function_among_the_arguments_counts_with_its_code(client, prefix, monkeypatch):
+    module.register(client, prefix=prefix)
+    assert (apply := Memory("results", backend="dht", verbose=0).cache(call))(step) == 1
+    monkeypatch.setattr(step, "__code__", (lambda: 2).__code__)
+    assert apply(step) == 2
+
+
+def call(function):
+    return function()
+
+
+def step():
+    return 1
+
+
+def test_two_functions_of_one_name_in_one_process_do_not_mix(client, prefix):
+    module.register(client, prefix=prefix)
+    memory = Memory("results", backend="dht", verbose=0)
+
+    @memory.cache
+    def process():
+        return "first"
+
+    first = process
+
+    @memory.cache
+    def process():
+        return "second"
+
+    with pytest.warns(JobLibCollisionWarning):
+        assert [first(), process(), first()] == ["first", "second", "first"]
 
 
 def test_results_of_earlier_versions_are_found(square, client, prefix):

@@ -94,9 +94,28 @@ def test_apps_of_one_name_do_not_mix(client, prefix, task):
             assert memoizer.check_memo({**apply, **call}) is None
 
 
-def test_results_of_earlier_versions_are_found_under_a_prefix_of_ones_own(client, prefix, task):
+def test_results_that_do_not_name_their_code_are_ignored(client, prefix, task):
+    """Versions before 0.7.0 identified an app by its name alone."""
     task["args"] = (prefix,)
     for start in (prefix, DHTMemoizer.default_prefix):
         client.put(start + make_hash(task), pickle.dumps("old"), ttl_seconds=60)
-    assert DHTMemoizer(client, prefix=prefix).check_memo(task).result() == "old"
-    assert DHTMemoizer(client).check_memo(task) is None
+        assert DHTMemoizer(client, prefix=start).check_memo(task) is None
+
+
+def test_a_result_belongs_to_the_constants_that_it_was_computed_with(client, prefix, task, caplog):
+    app = named_double("SCALE, SEEN = 2, {}\ndef double(n): return SEEN.setdefault(n, SCALE * n)")
+    memoizer, scope = DHTMemoizer(client, prefix=prefix), app.__globals__
+
+    def run(meanwhile=None):
+        scope["SEEN"].clear()
+        found = memoizer.check_memo(record := {**task, "func": app})
+        if found is None:
+            scope.update(meanwhile or {})
+            memoizer.update_memo_result(record, app(1))
+        return found and found.result()
+
+    assert [run(), run()] == [None, 2]
+    scope["SCALE"] = 3
+    assert run(meanwhile={"SCALE": 4}) is None and "changed after it was submitted" in caplog.text
+    scope["SCALE"] = 3
+    assert [run(), run()] == [None, 3]

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import importlib
 import subprocess
 import sys
 import types
+from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import pytest
 
-from agi.core.dht.integrations.fingerprint import fingerprint
+from agi.core.dht.integrations.fingerprint import fingerprint, fingerprint_of_helpers
 
 PROGRAM = """
 import functools, json, threading
@@ -79,3 +82,111 @@ def test_a_change_of_behaviour_changes_the_fingerprint(old: str, new: str) -> No
 
 def test_source_position_does_not_affect_the_fingerprint() -> None:
     assert name_of(f"# A comment.\nother = 7\n{PROGRAM}") == name_of(PROGRAM)
+
+
+HOLDERS = {
+    "private attribute": "class A:\n _n = VALUE\nheld = A",
+    "private cached method": "class A:\n @functools.cache\n def _f(self): return VALUE\nheld = A",
+    "setter": "class A:\n def _s(self, n): return VALUE\n p = property(None, lambda *_: VALUE)\nheld = A.p",
+    "object with a lock": "class A: pass\nheld = A(); held.lock, held.n = threading.Lock(), VALUE",
+    "object with a function": "class A: pass\nheld = A(); held.func, held.n = lambda: 0, VALUE",
+    "function in a library's object": "def f(): return VALUE\nheld = collections.OrderedDict(f=f)",
+    "beside a lambda": "held = collections.defaultdict(lambda: 0, n=VALUE)",
+    "nested object": "class A:\n def f(self): return VALUE\nheld = types.SimpleNamespace(a=A())",
+    "beside a lock": "held = collections.OrderedDict(lock=threading.Lock(), n=VALUE)",
+    "function attribute": "def held(): pass\nheld.n = VALUE",
+    "overload": "@functools.singledispatch\ndef held(n): pass\nheld.register(int, lambda n: VALUE)",
+    "set of functions": "def f(): return held, VALUE\nheld = {f}",
+    "mutable": "held = [VALUE]",
+}
+
+
+@pytest.mark.parametrize("holder", HOLDERS)
+def test_a_value_is_seen_wherever_the_program_keeps_it(holder: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def name_with(value: str) -> str:
+        monkeypatch.setitem(sys.modules, "__main__", module := types.ModuleType("__main__"))
+        source = f"import collections, functools, threading, types\n{HOLDERS[holder]}\ndef process(): return held"
+        exec(source.replace("VALUE", value), vars(module))
+        return fingerprint(vars(module)["process"])
+
+    assert name_with("1") == name_with("1") != name_with("2")
+
+
+def test_a_list_that_is_only_appended_to_does_not_count() -> None:
+    logs, reads = (f"LOG = []\ndef process(): LOG.append(1); return {result}" for result in ("0", "len(LOG)"))
+    assert name_of(logs) == name_of(logs.replace("[]", "[1]"))
+    assert name_of(reads) != name_of(reads.replace("[]", "[1]"))
+
+
+@pytest.fixture
+def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., None]]:
+    """Writes the package `physics`, whose `energy` depends on two other modules."""
+
+    def forget() -> None:
+        for name in [name for name in sys.modules if name.partition(".")[0] == "physics"]:
+            del sys.modules[name]
+
+    def write(factor: int = 2, formula: str = "n * n", *, restart: bool = True) -> None:
+        (tmp_path / "physics/laws").mkdir(parents=True, exist_ok=True)
+        (tmp_path / "physics/__init__.py").write_text("")
+        (tmp_path / "physics/units.py").write_text(f"FACTOR = {factor}\nKNOWN = {{}}\nKNOWN[1] = 1")
+        (tmp_path / "physics/laws/motion.py").write_text(
+            f"from .. import units\ndef energy(n): return units.FACTOR * {formula}"
+        )
+        importlib.invalidate_caches()
+        if restart:
+            forget()
+
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    yield write
+    forget()
+
+
+IN_BODY = "def process():\n from physics.laws.motion import energy\n return energy(1)"
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        IN_BODY,
+        "def process():\n import physics.laws.motion as m, not_installed\n return m.energy(1)",
+        "import physics.laws.motion\ndef process(): return physics.laws.motion.energy(1)",
+        "from physics.laws import motion\ndef process(): return getattr(motion, 'energy')(1)",
+        "from physics.laws import motion\ndef process(module=motion): return module.energy(1)",
+        "def made():\n from physics.laws import motion\n return lambda: motion.energy(1)\nprocess = made()",
+    ],
+)
+def test_helpers_are_seen_however_they_are_imported(program: str, install: Callable[..., None]) -> None:
+    names = []
+    for version in ((), (), (3,), (2, "n + n"), (2, "n * n  # A comment.")):
+        install(*version)
+        names.append(name_of(program))
+    assert names[0] == names[1] == names[4] and len({*names}) == 3
+
+
+def test_a_module_is_not_imported_but_counts_as_it_runs_once_it_is(install: Callable[..., None]) -> None:
+    install(formula="n + n")
+    edited = name_of(IN_BODY)
+    install()
+    original = name_of(IN_BODY)
+    assert "physics" not in sys.modules
+    units = importlib.import_module("physics.laws.motion").units
+    assert name_of(IN_BODY) == original
+    units.FACTOR = 5
+    assert name_of(IN_BODY) != original
+    units.FACTOR = 2
+    install(formula="n + n", restart=False)
+    assert name_of(IN_BODY) not in (original, edited)
+
+
+def test_the_fingerprint_of_helpers_ignores_libraries_and_state() -> None:
+    def helpers(source: str) -> str:
+        exec(source, scope := {"__name__": "__main__"})
+        return fingerprint_of_helpers(scope["process"])
+
+    assert helpers("import json\nfrom math import sin\nA = {}\ndef process(): return json, sin, A, process") == ""
+    assert helpers("N = 0\ndef process():\n global N\n N += 1") == ""
+    for held in ("%d", "(1, %d)", "{'f': lambda: %d}", "pathlib.Path('%d')"):
+        source = f"import pathlib\nA = {held}\ndef process(): return A"
+        assert helpers(source % 1) == helpers(source % 1) != helpers(source % 2)

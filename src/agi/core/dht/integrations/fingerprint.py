@@ -1,44 +1,80 @@
 """Hashes the code of functions, for use in cache keys.
 
 Frameworks identify a function by its module and name. That is not enough in a shared cluster: two applications may both
-define `process` in `__main__`, and would get each other's results.
+define `process` in `__main__`, and would get each other's results. docs/integrations.md lists what the hash cannot see.
 """
 
 from __future__ import annotations
 
+import argparse
+import dis
 import functools
 import hashlib
+import itertools
 import pickle
 import sys
-import sysconfig
 import types
-from collections.abc import Iterator
-from typing import Any
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple
+
+from agi.core.dht.integrations.application_modules import (
+    Import,
+    describe_modules,
+    is_application_file,
+    is_application_module,
+    nested_code,
+)
 
 PLAIN = (type(None), bool, int, float, complex, str, bytes, type(...))
-_LIBRARY = sysconfig.get_path("stdlib")
+_ADDING = frozenset(("append", "extend", "add"))
+_AS_VALUE = ""
+"""Stands for any use of a variable other than reading one of its attributes."""
 
 
-def fingerprint(*values: object) -> str:
+def fingerprint(*values: object, with_state: bool = True) -> str:
     """Hashes functions and other values by everything that determines their behaviour: code, constants, defaults, and
-    the application objects that they reference. The hash is stable across runs, and across hosts with the same Python
-    version.
+    the application's objects and modules that they reference. The hash is stable across runs, and across hosts with the
+    same Python version.
 
-    The traversal stops at installed packages. An object that cannot be pickled contributes only its type.
+    The traversal stops at installed packages. Their objects contribute only their type if they cannot be pickled.
+    Without `with_state`, so do all mutable objects, and variables that the code assigns to are left out.
     """
-    return hashlib.sha256(repr(_Describer(values).describe(values)).encode()).hexdigest()
+    return _hash(_Describer(values, with_state=with_state).describe(values))
+
+
+def fingerprint_of_helpers(function: object, arguments: Iterable[object] = ()) -> str:
+    """Like `fingerprint` without state, but returns "" for a function whose source says everything, because it uses
+    no other code or constant of the application. Of the `arguments`, only functions and classes count."""
+    describer = _Describer((function,), with_state=False)
+    code = (each if isinstance(each, type | types.FunctionType) else type(each) for each in arguments)
+    passed = [*filter(_is_helper, dict.fromkeys(code))]
+    description = describer.describe((function, *passed))
+    is_more = not isinstance(function, types.FunctionType) and _is_helper(function)  # Such as a method or a partial.
+    return _hash(description) if describer.has_helpers or passed or is_more else ""
+
+
+def _hash(description: object) -> str:
+    return hashlib.sha256(repr(description).encode()).hexdigest()
 
 
 class _Describer:
     """Converts values to tuples whose `repr` is stable across runs. The root functions are always inspected, even if
-    they belong to an installed package."""
+    they belong to an installed package.
 
-    def __init__(self, roots: tuple[object, ...]) -> None:
+    Attributes:
+        has_helpers: whether a function has referenced code or a constant of the application, other than a root.
+    """
+
+    def __init__(self, roots: tuple[object, ...], *, with_state: bool) -> None:
+        self.has_helpers = False
         self._roots = [*map(id, roots)]
+        self._with_state = with_state
         self._seen: dict[int, tuple[int, object]] = {}
         """The visited values and their sequence numbers. Holding a reference prevents reuse of their ids."""
 
-    def describe(self, value: Any) -> object:
+    def describe(self, value: Any, item: Callable[[object], object] | None = None) -> object:
+        """`item` describes the elements of a list or dict, instead of `_inner`."""
         if type(value) in PLAIN:
             return value
         if id(value) in self._seen:
@@ -56,38 +92,112 @@ class _Describer:
             case staticmethod() | classmethod():
                 return self.describe(value.__func__)
             case property():
-                return self.describe(value.fget)
+                return self.describe((value.fget, value.fset) if value.fset else value.fget)
             case types.ModuleType():
                 return value.__name__
             case type():
-                return (
-                    value.__module__,
-                    value.__qualname__,
-                    self._members(value) if _is_application_module(value.__module__) else (),
-                )
+                members = self._members(value) if is_application_module(value.__module__) else ()
+                return value.__module__, value.__qualname__, members
+        item = item or self._inner
         if type(value) in (list, tuple):
-            return type(value).__name__, *map(self.describe, value)
-        if type(value) is dict:
-            return "dict", *((self.describe(key), self.describe(each)) for key, each in value.items())
+            return type(value).__name__, *map(item, value)
+        if type(value) in (dict, types.MappingProxyType):
+            return "dict", *((self.describe(key), item(each)) for key, each in [*value.items()])
         if type(value) in (set, frozenset):  # Iteration order varies between runs.
-            return "set", *sorted(map(fingerprint, value))
-        inner = getattr(value, "__wrapped__", None) or getattr(value, "func", None)
+            return "set", *sorted(map(self._apart, value))
+        return self._object(value)
+
+    def _apart(self, value: object) -> str:
+        """Hashes a set's element independently of the others."""
+        describer = _Describer((value,), with_state=self._with_state)
+        if type(value) not in PLAIN:  # It may refer back to the set.
+            describer._seen = dict(self._seen)
+        return _hash(describer.describe((value,)))
+
+    def _inner(self, value: object) -> object:
+        """Describes a value inside another, where it is unknown which attributes of a module will be used."""
+        if isinstance(value, types.ModuleType) and is_application_module(value.__name__):
+            return value.__name__, self._modules([value.__name__])
+        return self.describe(value)
+
+    def _object(self, value: Any) -> object:
+        kind, is_own = self.describe(type(value)), is_application_module(type(value).__module__)
+        attributes = getattr(value, "__dict__", {})
+        inner = attributes.get("__wrapped__") or attributes.get("func")
         if isinstance(inner, types.FunctionType):  # Decorators such as `functools.cache` store the function there.
-            return self.describe(type(value)), self.describe(inner)
+            return kind, self.describe(inner), *([self._attributes(attributes)] if is_own else [])
+        if not self._with_state and not _is_constant(value):
+            return kind
+        pickler = _Pickler()
         try:
-            state = hashlib.sha256(pickle.dumps(value)).hexdigest()
-        except Exception:  # noqa: BLE001  # For example a lock or a connection.
-            state = ""
-        return self.describe(type(value)), state
+            pickler.dump(value)
+        except Exception:  # noqa: BLE001  # For example a lock or a connection, or an object that holds one.
+            if isinstance(value, dict | list | tuple):
+                return kind, self.describe(dict(value) if isinstance(value, dict) else [*value])
+            is_open = is_own or isinstance(value, types.SimpleNamespace | argparse.Namespace)
+            return kind, self._attributes(attributes) if is_open else ""
+        code = [self.describe(each) for each in pickler.code if each is not type(value)]
+        return kind, pickler.digest.hexdigest(), *code
+
+    def _attributes(self, attributes: dict[str, object]) -> object:
+        return self.describe({name: self._input(each) for name, each in attributes.items() if name[:2] != "__"})
+
+    def _input(self, value: Any, uses: frozenset[str] = frozenset((_AS_VALUE,))) -> object:
+        """Returns what matters about a variable that is used in these ways: its value, or only its type."""
+        if type(value) in (list, set, deque) and uses <= _ADDING:  # A log, which the function never reads.
+            return type(value)
+        if not self._with_state and type(value) in (list, set, dict):
+            items = [*(value.values() if isinstance(value, dict) else value)]
+            return value if items and all(map(callable, items)) else type(value)  # A table of functions is code.
+        return value
 
     def _function(self, function: types.FunctionType) -> object:
-        if id(function) not in self._roots and not _is_application_module(function.__module__):
-            return function.__module__, function.__qualname__
-        cells = [cell.cell_contents for cell in function.__closure__ or () if cell != types.CellType()]
-        used = dict(_referenced_globals(function))
-        return tuple(
-            map(self.describe, (function.__code__, function.__defaults__, function.__kwdefaults__, cells, used))
-        )
+        code = function.__code__
+        cells = {
+            name: cell.cell_contents
+            for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True)
+            if _is_filled(cell)
+        }
+        if id(function) not in self._roots and not _is_application_function(function):
+            wrapped = [self.describe(each) for each in cells.values() if isinstance(each, types.FunctionType)]
+            return function.__module__, function.__qualname__, *wrapped
+        references = _references(code)
+        variables = {name: function.__globals__[name] for name in references.names if name in function.__globals__}
+        imported = [
+            name for each in references.imports for name in each.modules(function.__globals__.get("__package__"))
+        ]
+        closed, used = (dict(self._variables(each, references, imported)) for each in (cells, variables))
+        more = self._modules(imported)
+        attributes = [self._input(each) for name, each in vars(function).items() if name[:2] != "__"]
+        helpers = filter(_is_helper, (*closed.values(), *used.values(), *attributes))
+        self.has_helpers |= bool(more) or any(id(_unwrap(each)) not in self._roots for each in helpers)
+        parts = [*map(self.describe, (code, function.__defaults__, function.__kwdefaults__))]
+        parts += [self.describe(each, self.describe) for each in ([*closed.values()], used)]
+        if attributes:
+            parts.append(self._attributes(vars(function)))
+        return *parts, *more
+
+    def _variables(
+        self, variables: dict[str, object], references: _References, imported: list[str]
+    ) -> Iterator[tuple[str, object]]:
+        """Yields a function's variables, and the attributes that it uses of the application's modules among them. Adds
+        to `imported` the modules of which it may use any attribute."""
+        left, expanded = [*variables.items()], set()
+        while left:
+            name, value = left.pop(0)
+            uses = references.uses.get(name.rpartition(".")[2], frozenset((_AS_VALUE,)))
+            if self._with_state or name not in references.assigned:
+                yield name, self._input(value, uses)
+            if isinstance(value, types.ModuleType) and is_application_module(value.__name__) and value not in expanded:
+                expanded.add(value)
+                left[:0] = [(f"{name}.{each}", vars(value)[each]) for each in references.names if each in vars(value)]
+                imported += [value.__name__] if _AS_VALUE in uses else []
+
+    def _modules(self, names: list[str]) -> list[object]:
+        return [
+            (name, digest, [(key, self.describe(self._input(value))) for key, value in changed.items()])
+            for name, digest, changed in describe_modules(names)
+        ]
 
     def _code(self, code: types.CodeType) -> object:
         counts = code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount, code.co_flags
@@ -95,31 +205,95 @@ class _Describer:
         return counts, code.co_code, table, code.co_names, tuple(map(self.describe, code.co_consts))
 
     def _members(self, kind: type) -> object:
-        held = vars(kind).items()
-        functions = types.FunctionType, staticmethod, classmethod, property
-        wanted = {name: each for name, each in held if isinstance(each, functions) or not name.startswith("_")}
+        wanted = {name: self._input(each) for name, each in [*vars(kind).items()] if _is_member(name, each)}
         return self.describe(wanted), self.describe(kind.__bases__)
 
 
-def _referenced_globals(function: types.FunctionType) -> Iterator[tuple[str, object]]:
-    """Yields the name and value of each global that a function references."""
-    names = [*_names(function.__code__)]
-    for name in dict.fromkeys(names):
-        if name in function.__globals__:
-            value = function.__globals__[name]
-            yield name, value
-            if isinstance(value, types.ModuleType) and _is_application_module(value.__name__):
-                yield from ((f"{name}.{each}", vars(value)[each]) for each in names if each in vars(value))
+class _Pickler(pickle.Pickler):
+    """Hashes an object's pickle, and collects the application's functions and classes, which a pickle only names."""
+
+    def __init__(self) -> None:
+        self.digest = hashlib.sha256()
+        self.code: list[object] = []
+        super().__init__(types.SimpleNamespace(write=self.digest.update), protocol=4)
+
+    def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, type | types.FunctionType):
+            is_local = "<" in value.__qualname__
+            if is_local or is_application_module(value.__module__):
+                self.code.append(value)
+            if is_local:  # A lambda or local class would fail the whole pickle.
+                return str, (value.__qualname__,)
+        return NotImplemented
 
 
-def _names(code: types.CodeType) -> Iterator[str]:
-    yield from code.co_names
-    for each in code.co_consts:
-        if isinstance(each, types.CodeType):
-            yield from _names(each)
+class _References(NamedTuple):
+    """What a function's code, including that of its nested functions, refers to.
+
+    Attributes:
+        names: its globals and attributes.
+        uses: for each variable or attribute that it loads, the attributes that it reads from it, or _AS_VALUE.
+        assigned: the globals and closure variables that it assigns to.
+    """
+
+    names: tuple[str, ...]
+    uses: dict[str, frozenset[str]]
+    assigned: frozenset[str]
+    imports: tuple[Import, ...]
 
 
-def _is_application_module(module: str | None) -> bool:
-    """Returns whether a module is application code, as opposed to the standard library or an installed package."""
-    file = getattr(sys.modules.get(module or ""), "__file__", None) or ""
-    return module == "__main__" or (bool(file) and "-packages" not in file and not file.startswith(_LIBRARY))
+@functools.lru_cache(maxsize=4096)
+def _references(code: types.CodeType) -> _References:
+    names, imports, assigned = [], [], set()
+    uses: defaultdict[str, set[str]] = defaultdict(set)
+    for each in nested_code(code):
+        names += each.co_names
+        steps = [step for step in dis.get_instructions(each) if step.opname != "EXTENDED_ARG"]
+        for at, (step, following) in enumerate(itertools.pairwise(steps)):
+            if step.opname == "IMPORT_NAME":
+                imports.append(Import(step.argval, steps[at - 2].argval, steps[at - 1].argval or ()))
+            elif step.opname in ("STORE_GLOBAL", "STORE_DEREF"):
+                assigned.add(step.argval)
+            elif step.opname.endswith(("_GLOBAL", "_GLOBALS", "LOAD_NAME", "DEREF", "LOAD_ATTR", "LOAD_METHOD")):
+                uses[step.argval].add(
+                    following.argval if following.opname in ("LOAD_ATTR", "LOAD_METHOD") else _AS_VALUE
+                )
+    frozen = {name: frozenset(each) for name, each in uses.items()}
+    return _References(tuple(dict.fromkeys(names)), frozen, frozenset(assigned), tuple(imports))
+
+
+def _unwrap(value: object) -> object:
+    return getattr(value, "__dict__", {}).get("__wrapped__", value)
+
+
+def _is_helper(value: object) -> bool:
+    """Whether a value is code or a constant of the application, as opposed to a module or a library's code."""
+    value = _unwrap(value)
+    if isinstance(value, types.FunctionType):
+        return _is_application_function(value) or value.__closure__ is not None
+    if callable(value) and not isinstance(value, functools.partial | types.MethodType):
+        return is_application_module((value if isinstance(value, type) else type(value)).__module__)
+    return not isinstance(value, types.ModuleType)
+
+
+def _is_filled(cell: types.CellType) -> bool:
+    return cell != types.CellType()
+
+
+def _is_application_function(function: types.FunctionType) -> bool:
+    if function.__module__ in sys.modules:
+        return is_application_module(function.__module__)
+    return is_application_file(function.__code__.co_filename)  # It came from `exec`, `runpy` or a pickle.
+
+
+def _is_member(name: str, value: object) -> bool:
+    """Whether a class attribute is the application's, rather than Python's bookkeeping."""
+    is_function = isinstance(value, types.FunctionType | staticmethod | classmethod | property)
+    return is_function or not (name.startswith("_") and name.endswith(("_", "_abc_impl")))
+
+
+def _is_constant(value: object) -> bool:
+    """Whether an object is immutable, as far as its class shows: such classes define their own hash."""
+    if isinstance(value, types.BuiltinFunctionType):  # A bound method, such as `random.random`, has its object's state.
+        return isinstance(value.__self__, types.ModuleType)
+    return type(value).__hash__ not in (None, object.__hash__)

@@ -3,16 +3,19 @@
 A result is stored under joblib's path, `NAME/joblib/FUNCTION/ARGUMENTS/output.pkl`, next to the call's metadata. The
 function's source is stored too. Cluster errors never fail a computation: joblib warns and recomputes.
 
-joblib compares the source only once per process, and another application with a function of the same name and module
-may replace it later. The result's path therefore includes a hash of the source: `.../ARGUMENTS/HASH/output.pkl`.
-Versions before 0.7.0 omitted the hash.
+joblib compares only the source, and only once per process, so another function of the same name and module may replace
+it later. The result's path therefore includes a hash of the source, followed by the fingerprint of any helpers and
+constants that the function uses: `.../ARGUMENTS/HASH/output.pkl`. Versions before 0.7.0 omitted the hash.
 """
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import io
 import os
+import re
+import secrets
 import warnings
 from collections.abc import Callable, Sequence
 from datetime import timedelta
@@ -22,16 +25,20 @@ from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.errors import DHTError
 from agi.core.dht.integrations.base import refuse_arguments
 from agi.core.dht.integrations.cache_base import CachesValues
+from agi.core.dht.integrations.fingerprint import fingerprint_of_helpers
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.parts.escaping import part
 
 with needs("joblib"):
     from joblib import numpy_pickle, register_store_backend
     from joblib._store_backends import CacheWarning, StoreBackendBase, StoreBackendMixin
-    from joblib.memory import extract_first_line
+    from joblib.func_inspect import filter_args
+    from joblib.memory import MemorizedFunc, extract_first_line
 
 CODE = "func_code.py"
 FILES = ("output.pkl", "metadata.json", CODE)
+_SOURCE_ONLY = re.compile(r"(?<=/[0-9a-f]{32})/[0-9a-f]{16}(?=/[^/]+$|$)")
+"""Matches the hash in the path of a call to a function without helpers."""
 
 
 class Results(CachesValues):
@@ -63,9 +70,6 @@ class Results(CachesValues):
 def _name(path: str) -> str:
     return "/".join(map(part, path.split("/")))
 
-
-_source_hashes: dict[str, str] = {}
-"""Source hashes of this process's functions, by path relative to the `Memory` location."""
 
 _registered: Results | None = None
 
@@ -110,17 +114,16 @@ class DHTStoreBackend(StoreBackendBase, StoreBackendMixin):
         if options.pop("mmap_mode", None) is not None:
             warnings.warn("mmap_mode has no effect, because results are not files", CacheWarning, stacklevel=2)
         refuse_arguments(options, "backend_options")
-        self._codes = _source_hashes  # Pickled for worker processes, so the name must not change.
 
     def dump_item(self, call_id: Sequence[str], item: object, verbose: int = 1) -> None:
         try:
             numpy_pickle.dump(item, data := io.BytesIO(), compress=self.compress)
-            self._results.write(self._hashed_path("/".join((self.location, *call_id, "output.pkl"))), data.getvalue())
+            self._results.write("/".join((self.location, *call_id, "output.pkl")), data.getvalue())
         except Exception as error:  # noqa: BLE001  # A cache error must not lose the computed result.
             warnings.warn(f"a result was not stored: {error}", CacheWarning, stacklevel=2)
 
     def clear_location(self, location: str) -> None:
-        self._results.delete(location)
+        self._results.delete(_SOURCE_ONLY.sub("", location))
 
     def get_items(self) -> list[Any]:
         raise NotImplementedError(
@@ -134,7 +137,7 @@ class DHTStoreBackend(StoreBackendBase, StoreBackendMixin):
         if not location.endswith(FILES):
             return True
         try:
-            return any(map(self._results.exists, dict.fromkeys((self._hashed_path(location), location))))
+            return any(map(self._results.exists, self._paths(location)))
         except DHTError as error:
             warnings.warn(
                 f"recomputing a function, because the cache lookup failed: {error}", CacheWarning, stacklevel=2
@@ -146,40 +149,60 @@ class DHTStoreBackend(StoreBackendBase, StoreBackendMixin):
     def _open_item(self, location: str, mode: str) -> io.BytesIO:
         if mode != "rb":
             return _File(self, location)
-        try:
-            value = self._results.read(self._hashed_path(location))
-        except FileNotFoundError:
-            value = self._results.read(location)
-        try:
-            self.learn(location, value)
-        except ValueError as error:  # joblib crashes on ValueError, but rewrites the source after an OSError.
-            raise OSError(f"{location} is not valid function source: {error}") from error
-        return io.BytesIO(value)
+        for path in self._paths(location):
+            with contextlib.suppress(FileNotFoundError):
+                value = self._results.read(path)
+                if path.endswith(CODE):
+                    _check_source(path, value)
+                return io.BytesIO(value)
+        raise FileNotFoundError(location)
 
     def write(self, location: str, value: bytes) -> None:
-        self.learn(location, value)
-        self._results.write(self._hashed_path(location), value)
+        self._results.write(location, value)
 
-    def learn(self, location: str, value: bytes) -> None:
-        """Remembers the hash of a function's source code if `location` is the file in which joblib stores that source.
-        The hash becomes part of the paths of the function's cached results."""
-        function, _, name = location.rpartition("/")
-        if name == CODE:
-            code, _ = extract_first_line(value.decode())
-            self._codes[function.removeprefix(self.location)] = hashlib.sha256(code.encode()).hexdigest()[:16]
-
-    def _hashed_path(self, location: str) -> str:
-        """Returns a cached result's path with the hash of the function's source inserted, so that different functions
-        with the same name do not share results."""
+    def _paths(self, location: str) -> list[str]:
+        """Returns the paths at which this or an earlier version may have stored a file."""
         call, _, name = location.rpartition("/")
-        code = self._codes.get(call.rpartition("/")[0].removeprefix(self.location))
-        return location if name == CODE or code is None else f"{call}/{code}/{name}"
+        # A `call_and_shelve` reference that was pickled by 0.7 or 0.8 has the hash in this attribute.
+        code = getattr(self, "_codes", {}).get(call.rpartition("/")[0].removeprefix(self.location))
+        paths = (f"{call}/{code}/{name}", location) if code else (location, _SOURCE_ONLY.sub("", location))
+        return [*dict.fromkeys(paths)]
 
     def _concurrency_safe_write(self, item: object, location: str, write: Callable[[object, str], None]) -> None:
         write(item, location)  # Writes are already atomic.
 
     def _move_item(self, source: str, target: str) -> None:
         raise NotImplementedError("renaming is not supported, because writes are already atomic")
+
+
+def _check_source(path: str, value: bytes) -> None:
+    try:
+        extract_first_line(value.decode())
+    except ValueError as error:  # joblib crashes on ValueError, but rewrites the source after an OSError.
+        raise OSError(f"{path} is not valid function source: {error}") from error
+
+
+_hash_arguments = MemorizedFunc._get_args_id
+
+
+def _identify_call(self: Any, /, *args: Any, **kwargs: Any) -> str:
+    """Replaces joblib's hash of a call's arguments, and adds that of its code if the cluster stores the result. joblib
+    never shows the function to a backend."""
+    arguments: str = _hash_arguments(self, *args, **kwargs)
+    if not isinstance(self.store_backend, DHTStoreBackend):
+        return arguments
+    source = hashlib.sha256(self.func_code_info[0].encode()).hexdigest()[:16]
+    try:
+        named = filter_args(self.func, self.ignore, args, kwargs)
+        values = *named.pop("*", ()), *named.pop("**", {}).values(), *named.values()
+        helpers = fingerprint_of_helpers(self.func, values)[:16]
+    except Exception as error:  # noqa: BLE001  # It inspects the application's objects, which may raise anything.
+        warnings.warn(f"recomputing a function, because it cannot be hashed: {error!r}", CacheWarning, stacklevel=2)
+        helpers = secrets.token_hex(8)
+    return f"{arguments}/{source}{helpers}"
+
+
+MemorizedFunc._get_args_id = _identify_call
 
 
 class _File(io.BytesIO):

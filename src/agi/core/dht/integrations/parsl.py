@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from types import FunctionType
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from agi.core.dht.integrations.cache_base import CachesValues, harmless
 from agi.core.dht.integrations.fingerprint import fingerprint
@@ -21,6 +20,9 @@ from agi.core.dht.integrations.frameworks import needs
 with needs("parsl"):
     from parsl.dataflow.memoization import Memoizer, make_hash
     from parsl.dataflow.taskrecord import TaskRecord
+
+SUBMITTED = "dht_submitted"
+"""The entry of a task's record that holds its functions, and their fingerprint when the task was submitted."""
 
 
 class DHTMemoizer(CachesValues, Memoizer):
@@ -48,15 +50,11 @@ class DHTMemoizer(CachesValues, Memoizer):
         if not task["memoize"]:
             return None
         with harmless(f"the app {task['func_name']} runs, since its result cannot be read"):
-            older = make_hash(task)
-            codes = map(_code, _functions(task))
-            name = hashlib.sha256("".join([older, *codes]).encode()).hexdigest()
+            functions = [*map(_unwrapped, _functions(task))]
+            name = hashlib.sha256("".join([make_hash(task), *map(fingerprint, functions)]).encode()).hexdigest()
+            task[SUBMITTED] = functions, fingerprint(*functions, with_state=False)
             task["hashsum"] = name
-            # Skip legacy keys under the default prefix, where versions before 0.7.0 mixed the results of different
-            # applications.
-            names = [name] if self.prefix == self.default_prefix else [name, older]
-            held = self._wait(self._keys.get_many(names))
-            for value in filter(None, map(held.get, names)):
+            if value := self._wait(self._keys.get_many([name])).get(name):
                 found: Future[Any] = Future()
                 found.set_result(pickle.loads(value))
                 return found
@@ -66,23 +64,19 @@ class DHTMemoizer(CachesValues, Memoizer):
         if not task.get("hashsum"):
             return
         with harmless(f"a result of the app {task['func_name']} was not stored"):
+            functions, before = task.pop(SUBMITTED, ((), None))
+            if functions and fingerprint(*functions, with_state=False) != before:
+                raise ValueError("its code or a constant changed after it was submitted")
             self._wait(self._keys.put_many({task["hashsum"]: pickle.dumps(r)}, self.ttl_seconds))
 
     def update_memo_exception(self, task: TaskRecord, e: BaseException) -> None:
         """Does not cache the exception, so the next run tries again."""
 
 
-_codes: WeakKeyDictionary[Callable[..., Any], str] = WeakKeyDictionary()
-"""The hash of each app function's code, computed on first use. It is cached because a global that the function
-references may change during the run."""
-
-
-def _code(function: Callable[..., Any]) -> str:
+def _unwrapped(function: Callable[..., Any]) -> Callable[..., Any]:
     while hasattr(function, "__wrapped__") and function.__globals__["__name__"].startswith("parsl."):
-        function = function.__wrapped__  # Parsl rewraps apps with a walltime on every call.
-    if function not in _codes:
-        _codes[function] = fingerprint(function)
-    return _codes[function]
+        function = function.__wrapped__  # Parsl wraps apps, for example to enforce a walltime.
+    return function
 
 
 def _functions(task: TaskRecord) -> Iterator[Callable[..., Any]]:
