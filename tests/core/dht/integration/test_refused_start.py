@@ -1,0 +1,32 @@
+"""A node that refuses to start exits with nothing running behind it."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from agi.core.dht.errors import FolderUnusable
+from agi.core.dht.server import main
+from agi.core.dht.storage.directory_kinds import BACKUP_MARKER
+
+PROGRAM = """
+import gc, sys, threading
+from agi.core.dht.server import main
+gc.disable()
+code = main(["--port", "0", "--host", "127.0.0.1", "--path", sys.argv[1]])
+print(code, sorted({thread.name for thread in threading.enumerate()} - {"log writer"}))
+"""
+
+
+def test_grpc_does_not_run_into_the_exit_of_a_node_that_refuses_its_directory(tmp_path: Path) -> None:
+    (tmp_path / BACKUP_MARKER).touch()
+    done = subprocess.run([sys.executable, "-c", PROGRAM, tmp_path], capture_output=True, text=True, timeout=60)
+    assert done.stdout.strip() == f"{FolderUnusable.exit_code} ['MainThread']", done.stderr
+
+
+def test_a_leave_timeout_without_leave_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["--leave-timeout", "5"]) == 11
+    assert capsys.readouterr().err == "error: --leave-timeout requires --leave\n"
