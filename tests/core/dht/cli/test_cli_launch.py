@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 from agi.core.dht import ConnectFailed, IdentityRefused
+from agi.core.dht.errors import FolderMismatch
 
 pytestmark = pytest.mark.linux
 
@@ -128,6 +129,10 @@ def test_a_second_job_finds_the_cluster_by_its_name(
             said, notes = second.communicate(timeout=WAIT_S)
             assert (second.returncode, said) == (0, "v"), notes
             assert notes.startswith("reusing the cluster lab, which is running on this host")
+            other = start(helpers, tmp_path, "--name", "lab", "--path", "new", "--per-host", "2", "--", "true")
+            assert "new cannot be honoured" in other.communicate(timeout=WAIT_S)[1] and other.returncode == 11
+            other = start(helpers, tmp_path, "--name", "lab", "--open", "--set", "node.weight=2", "--", "true")
+            assert "--open, --set node.weight cannot be honoured" in other.communicate(timeout=WAIT_S)[1]
             said, notes = start(helpers, tmp_path, "--path", "data").communicate(timeout=WAIT_S)
             assert "data is in use on this host" in notes and "AGI_DHT_CONNECT=" in notes
         first.communicate(timeout=WAIT_S)
@@ -137,6 +142,78 @@ def test_a_second_job_finds_the_cluster_by_its_name(
     assert not [*(tmp_path / ".cache/agi-dht/named").glob("*.json")]
 
 
+WARNED = """
+import os, signal
+warnings = {signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU}
+assert {*map(signal.getsignal, warnings)} == {signal.SIG_DFL}
+signal.pthread_sigmask(signal.SIG_BLOCK, warnings)
+from agi.core.dht import SyncDHTClient
+with SyncDHTClient() as client:
+    client.connect()
+    client.put("k", b"v")
+    print(os.getpid(), flush=True)
+    while warnings:
+        warnings.remove(signal.sigtimedwait(warnings, 50).si_signo)
+    print(client.get("k"))
+"""
+
+
+def descendants(process: int) -> list[int]:
+    children = [
+        int(each) for file in Path(f"/proc/{process}/task").glob("*/children") for each in file.read_text().split()
+    ]
+    return [each for child in children for each in (child, *descendants(child))]
+
+
+@pytest.mark.long
+def test_warnings_reach_the_program_and_stop_nothing(helpers: Any, tmp_path: Path) -> None:
+    """Some batch systems signal every process of a job. The remote shell stays between launcher and node, like ssh."""
+    remote = ("--hosts", os.uname().nodename, "--rsh", """sh -c '"$@"; exit $?'""", "--network", "127.0.0.0/8")
+    with start(helpers, tmp_path, *remote, "--", sys.executable, "-c", WARNED) as launched:
+        assert launched.stdout is not None
+        program = int(launched.stdout.readline())
+        others = [each for each in descendants(launched.pid) if each != program]
+        assert len(others) == 3
+        for process in (*others, launched.pid):
+            for number in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU):
+                os.kill(process, number)
+        said, notes = launched.communicate(timeout=WAIT_S)
+    assert (launched.returncode, said, len(notes.splitlines())) == (0, "b'v'\n", 1), notes
+
+
+@pytest.mark.long
+def test_a_launch_without_a_program_reports_a_warning(helpers: Any, tmp_path: Path) -> None:
+    with start(helpers, tmp_path, "--open") as launched:
+        assert launched.stdout is not None and launched.stderr is not None
+        assert launched.stdout.readline().startswith("export") and "serves" in launched.stderr.readline()
+        launched.send_signal(signal.SIGUSR1)
+        try:
+            assert launched.stderr.readline() == "SIGUSR1 was not passed on, because no program is running\n"
+        finally:
+            launched.terminate()
+    assert launched.returncode == 0
+
+
+@pytest.mark.long
+def test_data_and_certificates_are_found_by_their_contents(helpers: Any, tmp_path: Path) -> None:
+    def launch(*arguments: str) -> tuple[int, str]:
+        launched = start(helpers, tmp_path, *arguments)
+        said = "".join(launched.communicate(timeout=WAIT_S))
+        return launched.returncode, said
+
+    put, get = ("--", *helpers.command("put", "k", "v")), ("--", *helpers.command("get", "k"))
+    assert launch("--path", "data", "--certs", "certs", "--set", "cluster.name=lab", *put)[0] == 0
+    for name in ("data", "certs"):
+        (tmp_path / name).rename(tmp_path / f"moved-{name}")
+    assert launch("--path", "moved-certs/../moved-data", "--certs", "moved-certs", *get)[1].startswith("v1 node")
+    assert launch("--path", "new", "--certs", "moved-certs", *put)[0] == 0
+    code, said = launch("--path", "new", "--set", "cluster.name=other", *get)
+    assert code == 11 and said.endswith("new belongs to cluster lab, but --set cluster.name names cluster other\n")
+    code, said = launch("--path", "new", "--per-host", "2", *get)
+    assert code == FolderMismatch.exit_code and "has the data of 1 node, but this launch starts 2" in said
+    assert not (tmp_path / "new/dht-1").exists()
+
+
 def test_wrong_calls_are_refused_before_a_node_starts(run_cli: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "environ", {name: v for name, v in os.environ.items() if not name.startswith("SLURM_")})
     for arguments, code, error in (
@@ -144,6 +221,14 @@ def test_wrong_calls_are_refused_before_a_node_starts(run_cli: Any, monkeypatch:
         (["--hosts", ""], 11, "--hosts must not be empty; is a shell variable unset?"),
         (["--network", "10.0/99"], 11, "--network must be an interface such as ib0"),
         (["--open", "--certs", "c"], 11, "--open cannot be combined with --certs"),
+        (["--rsh", "rsh"], 11, "--rsh requires --hosts"),
+        (["--hosts", "n1", "--rsh", "no-such-shell", "--open"], 11, "cannot run no-such-shell to start the nodes"),
+        (["--hosts", "n1", "--rsh", "'"], 11, "--rsh must be a command"),
+        (["--wait", "nan"], 11, "--wait must be at least 0; got nan"),
+        (["--set", "network.port=7000"], 11, "--set network.port cannot apply to all nodes: use --port"),
+        (["--set", "dht.storage.path=data"], 11, "--set storage.path does not choose where"),
+        (["--path", "data", "--set", "storage.backend=memory"], 11, "--path requires storage.backend=rocksdb"),
+        (["--open", "--set", "security.certs=c"], 11, "--set security.certs cannot be combined"),
         (["--set", "node.weight"], 11, "--set must be KEY=VALUE; got 'node.weight'"),
         (["--set", "node.weight=-1"], 11, "command line: dht.node.weight must be"),
     ):

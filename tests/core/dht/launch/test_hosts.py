@@ -64,6 +64,26 @@ def test_hosts_are_named_as_for_mpirun(tmp_path: Path) -> None:
             hosts_named(wrong)
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "n1 slots=4  # Küche\r\nn2 slots = 4 max-slots=8\r\n",
+        "n1 n2",
+        "n1:4,n2:4\r",
+        "n1 4 all.q@n1 UNDEFINED\nn2 4 all.q@n2 UNDEFINED\n",
+    ],
+)
+def test_host_files_are_read_as_editors_and_batch_systems_save_them(text: str, encoding: str, tmp_path: Path) -> None:
+    (tmp_path / "hosts").write_bytes(text.encode(encoding))
+    assert hosts_named(str(tmp_path / "hosts")) == ["n1", "n2"]
+
+
+def test_a_missing_host_file_is_named(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"cannot read .*hosts: No such file"):
+        hosts_named(f"{tmp_path}/hosts")
+
+
 def test_a_remote_shell_starts_the_members_of_other_hosts() -> None:
     places = on_hosts(["n1", "n2"], LaunchOrder(port=7000), 2, "ssh -F 'my config'", {})
     assert [command[:4] for command in places.commands] == [

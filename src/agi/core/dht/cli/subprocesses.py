@@ -28,9 +28,7 @@ POLL_S = 0.05
 KILLED_S = 1.0
 """How long to wait for the child command's process group to disappear after SIGKILL. Unreaped zombies would otherwise
 make the wait endless."""
-FORWARDED_SIGNALS = (
-    signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGTSTP,
-)  # fmt: skip
+FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGTSTP, *system.WARNINGS)
 _WANT_TERMINAL = (signal.SIGTTIN, signal.SIGTTOU)
 
 

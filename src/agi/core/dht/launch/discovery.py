@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Self
 
@@ -33,11 +34,17 @@ class Notice(msgspec.Struct):
         identity: the path of the client certificate, as a value for AGI_DHT_IDENTITY. Empty if clients find it by the
             cluster's address, or need none.
         where: a human-readable description of the job and its host.
+        cluster: the cluster's name, because another cluster may have its addresses later.
+        path: the data directory when the launch started, or an empty string for in-memory storage.
+        options: the launch's options that shape the cluster, with their values. Versions up to 0.8.0 recorded none.
     """
 
     connect: str
     identity: str
     where: str
+    cluster: str = ""
+    path: str = ""
+    options: dict[str, str] | None = None
 
 
 class LaunchClaim:
@@ -51,6 +58,7 @@ class LaunchClaim:
     def __init__(self, name: str | None, data: str, wait_s: float) -> None:
         """Raises ConfigError if the name is unusable or another launch is using the data directory."""
         self.found: Notice | None = None
+        self._name, self._data = name, data
         self._files = [Path(data, BESIDE_DATA)] if data else []
         self._published: Notice | None = None
         self._lock = contextlib.ExitStack()
@@ -58,16 +66,33 @@ class LaunchClaim:
             file = _discovery_file(name)
             if not self._lock.enter_context(starting(str(file.parent), wait_s, f"{file.stem}.lock")):
                 raise ConfigError(f"another launch named {name} has not formed its cluster within {wait_s:g} s")
-            if (found := _running(file)) is not None:
+            if (found := _running(_read(file))) is not None:
                 self._lock.close()
                 self.found = found
                 return
             self._files.append(file)
-        if data and (holder := _running(self._files[0])) is not None:
+        if data and (holder := _running(_beside(data))) is not None:
             self._lock.close()
             raise ConfigError(
                 f"{data} is in use {holder.where}. Connect to its cluster with AGI_DHT_CONNECT={holder.connect}"
             )
+
+    def check_reuse(self, options: Mapping[str, str]) -> None:
+        """Raises ConfigError unless the cluster that was found has this launch's data directory and `options`."""
+        found = self.found
+        assert found is not None
+        if self._data and _beside(self._data) != found:
+            unmet = f"--path {self._data}"
+            actual = f"with --path {found.path}" if found.path else "without that --path"
+        elif differing := [name for name, value in options.items() if (found.options or {}).get(name) != value]:
+            unmet = ", ".join(differing)  # Values are left out, because a setting may hold a password.
+            actual = "by a version that does not record them" if found.options is None else "with other options"
+        else:
+            return
+        raise ConfigError(
+            f"{unmet} cannot be honoured, because the cluster {self._name} is already running {found.where}, and was "
+            f"started {actual}. Give all jobs the same options, or use another --name"
+        )
 
     def publish(self, notice: Notice) -> None:
         """Writes the files that tell other jobs how to connect to the newly formed cluster, and releases the lock on
@@ -103,18 +128,41 @@ def _discovery_file(name: str) -> Path:
     return folder / f"{name}.json"
 
 
-def _running(file: Path) -> Notice | None:
-    """Reads the connection details that an earlier launch wrote to `file`, and returns them if its cluster still
-    responds, otherwise None. Blocks for up to PROBE_TIMEOUT_S."""
+def _read(file: Path) -> Notice | None:
     try:
-        notice = msgspec.json.decode(file.read_bytes(), type=Notice)
+        return msgspec.json.decode(file.read_bytes(), type=Notice)
     except (OSError, msgspec.MsgspecError):
+        return None
+
+
+def _beside(data: str) -> Notice | None:
+    """Returns the notice in a data directory, unless it was merely copied there with the rest of another directory."""
+    notice = _read(Path(data, BESIDE_DATA))
+    with contextlib.suppress(OSError):
+        if notice and notice.path and _read(Path(notice.path, BESIDE_DATA)) == notice:
+            return notice if Path(notice.path).samefile(data) else None
+    return notice
+
+
+def _running(notice: Notice | None) -> Notice | None:
+    """Returns an earlier launch's notice if its cluster still responds, otherwise None. Waits up to PROBE_TIMEOUT_S
+    for a connection."""
+    if notice is None:
         return None
     client = SyncDHTClient(identity=notice.identity or None)
     try:
         client.connect(notice.connect, timeout=PROBE_TIMEOUT_S)
+        if notice.cluster and _is_another(client, notice.cluster):
+            return None
     except DHTError:
         return None
     finally:
         client.close()
     return notice
+
+
+def _is_another(client: SyncDHTClient, cluster: str) -> bool:
+    try:
+        return bool(client.topology()["cluster"] != cluster)
+    except DHTError:  # The nodes are busy, which does not make the notice stale.
+        return False

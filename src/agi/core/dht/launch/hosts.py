@@ -17,6 +17,7 @@ import msgspec
 
 from agi.core.dht.errors import ConfigError
 from agi.core.dht.launch.messages import LaunchOrder, Seat
+from agi.core.dht.runtime.byte_order_mark import without_mark
 
 MEMBER = (sys.executable, "-m", "agi.core.dht.launch.member")
 REMOTE_SHELL = "ssh -o BatchMode=yes"
@@ -37,6 +38,7 @@ SHOWN = 4
 HELP_S = 5.0
 _HOST = re.compile(r"\w[\w.-]*")
 _SLOTS = re.compile(r":\d+$")
+_OPTION = re.compile(r"\s[\w-]+\s*=\s*\S*")
 _SRUN_OPTIONS = re.compile(
     r"SRUN_\w+|SLURMD_DEBUG|SLURM_(?!(CLUSTER|CONF|HET|JOB|JWT|NNODES|NODE|PACK|SACK|SPANK|WORKING_CLUSTER))\w+"
 )
@@ -104,7 +106,10 @@ def on_hosts(
 ) -> LaunchPlan:
     """Returns the commands that start `per_host` nodes on each of `hosts` through a remote shell such as `ssh`. If
     `remote_shell` is empty, all nodes start on this host."""
-    shell = shlex.split(remote_shell)
+    try:
+        shell = shlex.split(remote_shell)
+    except ValueError as error:
+        raise ConfigError(f"--rsh must be a command; got {remote_shell!r}: {error}") from None
     here = socket.gethostname()
     commands, orders = [], []
     for place, host in enumerate(hosts):
@@ -121,10 +126,12 @@ def on_hosts(
 
 def hosts_named(text: str) -> list[str]:
     """Parses a comma-separated host list, or an `mpirun`-style host file. Raises ConfigError."""
-    if (path := Path(text)).is_file():
-        lines = [line.partition("#")[0].split() for line in path.read_text(encoding="utf-8").splitlines()]
-        names = [_SLOTS.sub("", words[0]) for words in lines if words]
-    else:
+    try:
+        lines = without_mark(Path(text).read_bytes()).splitlines()
+        names = [name for line in lines for name in _hosts_in(line.partition(b"#")[0].decode(errors="replace"))]
+    except OSError as error:
+        if "/" in text or isinstance(error, PermissionError):
+            raise ConfigError(f"--hosts: cannot read {text}: {error.strerror}") from None
         names = [name.strip() for name in text.split(",")]
     for name in names:
         if not _HOST.fullmatch(name):
@@ -132,3 +139,10 @@ def hosts_named(text: str) -> list[str]:
     if not names:
         raise ConfigError(f"--hosts: {text} lists no hosts")
     return list(dict.fromkeys(names))
+
+
+def _hosts_in(line: str) -> list[str]:
+    """Returns the hosts on one line of a host file, without their slot counts and options."""
+    words = _OPTION.sub("", line).replace(",", " ").split()
+    is_row = len(words) > 1 and words[1].isdigit()  # Grid Engine writes the host, its slots, the queue and more.
+    return [_SLOTS.sub("", word) for word in (words[:1] if is_row else words)]

@@ -16,23 +16,21 @@ import sys
 import time
 from collections import Counter
 from collections.abc import AsyncIterator
-from functools import partial
 from pathlib import Path
 from typing import Self
 
 import msgspec
-import xxhash
 
 from agi.core.dht.config import is_loopback
-from agi.core.dht.errors import ConfigError, DHTError, NotReady, StorageError
+from agi.core.dht.errors import ConfigError, DHTError, NotReady
 from agi.core.dht.launch.hosts import LaunchPlan
 from agi.core.dht.launch.messages import LaunchOrder, MemberPlace, Members, NodeFailed, node_id
+from agi.core.dht.launch.stored import StoredCluster, cluster_name
 from agi.core.dht.local import wait_ready
-from agi.core.dht.replica.identity import cluster_name
+from agi.core.dht.runtime.signals import ignoring_warnings
 from agi.core.dht.runtime.tasks import first_of
 from agi.core.dht.security.authority import open_authority
 from agi.core.dht.security.job_certificates import ADDRESSES, IDENTITY, JobFolder, forget
-from agi.core.dht.storage.directory_kinds import launched_nodes
 from agi.core.dht.types import parse_address
 
 END_S = 30.0
@@ -49,6 +47,7 @@ class LaunchedNodes:
     """The running nodes of one `agi-dht launch`. The constructor starts a supervisor process for each node.
 
     Attributes:
+        cluster: the cluster's name.
         members: each node's host and address, ordered by node index. Empty until all addresses are known.
     """
 
@@ -56,28 +55,23 @@ class LaunchedNodes:
         self.members: list[MemberPlace] = []
         self._places = places
         self._logs = order.logs
-        # Persistent data and certificates are tied to a cluster name. Otherwise each launch gets a unique name, so that
-        # no node joins another launch by mistake.
-        kept = order.path or (not order.private and order.certs)
-        name = f"files-{xxhash.xxh3_64_hexdigest(kept.encode())}" if kept else places.job
-        self._cluster = _stored_cluster(order.path) or name
+        stored = StoredCluster(order.path)
+        self.cluster = cluster_name(order, stored.name, places.job)
+        if warning := stored.check_count(places.count):
+            sys.stderr.write(f"{warning}\n")
         self._identity = f"{order.certs}/{IDENTITY}" if order.certs else None
         self._folder = JobFolder(Path(order.certs)) if order.private else None
         if order.certs and not order.private:
-            open_authority(Path(order.certs), self._cluster)
+            open_authority(Path(order.certs), self.cluster)
         self._read_fd, write_fd = os.pipe()
         self._starters: list[subprocess.Popen[bytes]] = []
         try:
             for command in places.commands:
-                # A separate session shields the starter from Ctrl-C, on which `srun` would kill the nodes.
-                starter = subprocess.Popen(
-                    command, stdin=subprocess.PIPE, stdout=write_fd, env=places.environment, start_new_session=True
-                )
-                self._starters.append(starter)
+                self._starters.append(_start(command, write_fd, places.environment))
             for starter, message in zip(self._starters, places.orders, strict=True):
                 _send(starter, message)
             if order.private:  # Create the CA while the members are starting.
-                open_authority(Path(order.certs), self._cluster)
+                open_authority(Path(order.certs), self.cluster)
         except BaseException:
             self.end()
             raise
@@ -109,7 +103,7 @@ class LaunchedNodes:
             self._check()
             certificates = self._certificates()
             for starter in self._starters:
-                _send(starter, Members(self._cluster, self.members, certificates))
+                _send(starter, Members(self.cluster, self.members, certificates))
             names = [place.node_id for place in self.members]
             remaining = max(0.0, deadline - time.monotonic())
             ready = wait_ready(self.connect.split(","), names, remaining, self._identity)
@@ -226,15 +220,19 @@ class LaunchedNodes:
             raise ConfigError(f"{where}: choose an interface or network with --network")
 
 
-def _stored_cluster(path: str) -> str:
-    """Returns the cluster name in the nodes' directories, which may have been moved, or "" if they have none."""
-    for folder in launched_nodes(Path(path)) if path else ():
-        from agi.core.dht.storage.rocksdb.meta import read_meta  # A launch without data needs no RocksDB.
+def _start(command: list[str], stdout: int, environment: dict[str, str]) -> subprocess.Popen[bytes]:
+    """Runs a command that starts nodes. Raises ConfigError.
 
-        with contextlib.suppress(StorageError):  # That node will report it.
-            if name := cluster_name(partial(read_meta, folder)):
-                return name
-    return ""
+    A separate session shields it from Ctrl-C, on which `srun` would kill the nodes. It ignores a batch system's
+    warnings, on which `ssh` would exit.
+    """
+    try:
+        with ignoring_warnings():
+            return subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=stdout, env=environment, start_new_session=True
+            )
+    except OSError as error:
+        raise ConfigError(f"cannot run {command[0]} to start the nodes: {error.strerror}") from None
 
 
 def _send(starter: subprocess.Popen[bytes], message: msgspec.Struct) -> None:

@@ -1,16 +1,19 @@
-"""Handles SIGTERM, Ctrl-C and SIGHUP while a node is still importing its modules."""
+"""Handles signals outside a node's event loop: while it imports its modules, and a batch system's warnings."""
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
+import threading
+from collections.abc import Iterator
 
 from agi.core.dht import system
 
 
 def exit_on_signals() -> None:
     """Makes SIGTERM and Ctrl-C exit with code 0 until the node's event loop installs its own handlers; there is nothing
-    to clean up before then. SIGHUP never stops a node, so it is ignored.
+    to clean up before then. SIGHUP and a batch system's warnings never stop a node, so they are ignored.
 
     Otherwise these signals would print a traceback or kill the process. As PID 1 in a container, the node would even
     ignore SIGTERM, and be killed after the grace period.
@@ -19,3 +22,38 @@ def exit_on_signals() -> None:
         signal.signal(number, lambda *_: os._exit(0))
     for number in system.HANG_UP:
         signal.signal(number, lambda *_: None)
+    ignore_warnings()
+
+
+def ignore_warnings() -> None:
+    """Ignores a batch system's warnings, which would kill the process just when the job wants to save its state.
+
+    Child processes inherit this, unless uvloop starts them.
+    """
+    for number in system.WARNINGS:
+        signal.signal(number, signal.SIG_IGN)
+
+
+@contextlib.contextmanager
+def ignoring_warnings() -> Iterator[None]:
+    """Like `ignore_warnings`, for this block and for the whole life of the processes that it starts."""
+    is_main = threading.current_thread() is threading.main_thread()
+    before = {number: signal.signal(number, signal.SIG_IGN) for number in system.WARNINGS if is_main}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+def report_warnings() -> None:
+    """Reports a batch system's warnings on stderr instead of dying from them. Unlike `ignore_warnings`, this leaves a
+    program that is started later able to receive them."""
+
+    def report(number: int, frame: object) -> None:
+        with contextlib.suppress(OSError):  # stderr may be closed.
+            os.write(2, f"{signal.Signals(number).name} was not passed on, because no program is running\n".encode())
+
+    for number in system.WARNINGS:
+        if signal.getsignal(number) is signal.SIG_DFL:
+            signal.signal(number, report)

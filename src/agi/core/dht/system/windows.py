@@ -52,6 +52,7 @@ boottime, boottime_ns = time.perf_counter, time.perf_counter_ns  # `monotonic` h
 # --- event loops and signals
 
 HANG_UP: tuple[signal.Signals, ...] = ()
+WARNINGS: tuple[signal.Signals, ...] = ()
 _WAKE_S = 0.1
 
 

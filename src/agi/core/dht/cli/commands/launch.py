@@ -9,7 +9,8 @@ import shutil
 import signal
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 import click
@@ -36,6 +37,8 @@ WAIT_S = 120.0
 PER_HOST_MAX = 64
 GRACE_S = 10.0
 NOT_FOUND = 127
+PER_NODE = {"network.port": "use --port", "node.per_host": "use --per-host", "node.id": "a launch names its nodes"}
+"""The settings that a launch must choose for each node, and what to do instead."""
 
 
 @click.command(context_settings={"allow_interspersed_args": False})
@@ -77,7 +80,8 @@ NOT_FOUND = 127
 @click.option(
     "--name",
     metavar="NAME",
-    help="A name for the cluster. Later launches with the same name reuse it instead of starting another.",
+    help="A name for the cluster. Later launches with the same name reuse it instead of starting another, and "
+    "are refused if they ask for another --path or other settings.",
 )
 @click.option(
     "--logs",
@@ -121,6 +125,8 @@ def launch(
     PROGRAM starts once all nodes are ready. It finds the cluster through AGI_DHT_CONNECT, which `connect()` and
     `agi-dht` read. The exit code is the program's. Without PROGRAM, the cluster runs until SIGTERM or Ctrl-C.
 
+    SIGUSR1, SIGUSR2 and SIGXCPU, which batch systems send as warnings, are passed on to PROGRAM and never stop a node.
+
     Other users of the hosts are refused. Your own programs get the right certificate automatically; its path is in
     AGI_DHT_IDENTITY.
 
@@ -156,28 +162,48 @@ def launch(
         check_network(network)
     if certs and is_open:
         raise ConfigError("--open cannot be combined with --certs")
+    if rsh != REMOTE_SHELL and not hosts:
+        raise ConfigError("--rsh requires --hosts")
+    if not wait >= 0:
+        raise ConfigError(f"--wait must be at least 0; got {wait:g}")
+    path, logs, certs = _absolute(path), _absolute(logs), _absolute(certs)
     if path:
         check_launch_directory(path)
     config = _load_settings(settings, certs)
-    private = not (certs or is_open or _chooses_certificates(settings))
+    chosen = {
+        key: str(config.value(f"dht.{key}")) for key in (each.removeprefix("dht.") for each in pairs_of(settings))
+    }
+    _check_settings(chosen, path, bool(certs or is_open))
+    private = not (certs or is_open or "security.certs" in chosen)
     if private and config.network.transport == "ucx":
         output.note("other users of the hosts can reach the nodes: network.transport=ucx does not support certificates")
         private = False
     order = LaunchOrder(
         network=network or "",
         port=port,
-        path=_absolute(path),
-        logs=_absolute(logs),
-        certs=str(job_certificates.new_path()) if private else _absolute(certs),
+        path=path,
+        logs=logs,
+        certs=str(job_certificates.new_path()) if private else certs,
         private=private,
         settings=list(settings),
         environment={
             name: value for name, value in os.environ.items() if name.startswith("DHT_") or name in JOB_VARIABLES
         },
-        lock_wait_ms=int(min(max(0.0, wait) * 800, 3_600_000)),  # Leave a fifth of --wait for startup itself.
+        lock_wait_ms=int(min(wait * 800, 3_600_000)),  # Leave a fifth of --wait for startup itself.
     )
+    options = {
+        "--per-host": str(per_host) if per_host > 1 else "",
+        "--network": network or "",
+        "--port": str(port or ""),
+        "--logs": logs and os.path.realpath(logs),
+        "--certs": certs and os.path.realpath(certs),
+        "--open": "yes" if is_open else "",
+    }
+    options = {option: value for option, value in options.items() if value}
+    options |= {f"--set {key}": value for key, value in chosen.items()}
     with LaunchClaim(name, order.path, wait) as claim:
         if claim.found is not None:
+            claim.check_reuse(options)
             output.note(f"reusing the cluster {name}, which is running {claim.found.where}")
             _use_cluster(claim.found, program, [])
             return
@@ -187,10 +213,17 @@ def launch(
         elif order.certs:
             os.environ[IDENTITY_VARIABLE] = f"{order.certs}/{job_certificates.IDENTITY}"
         os.environ.setdefault(TRANSPORT_VARIABLE, config.network.transport)
-        _run(places, order, wait, claim, program)
+        _run(places, order, options, wait, claim, program)
 
 
-def _run(places: LaunchPlan, order: LaunchOrder, wait: float, claim: LaunchClaim, program: Sequence[str]) -> None:
+def _run(
+    places: LaunchPlan,
+    order: LaunchOrder,
+    options: dict[str, str],
+    wait: float,
+    claim: LaunchClaim,
+    program: Sequence[str],
+) -> None:
     """Starts the nodes and keeps them running until the program exits or a signal arrives."""
     began = time.monotonic()
     with LaunchedNodes(places, order) as nodes:
@@ -198,15 +231,22 @@ def _run(places: LaunchPlan, order: LaunchOrder, wait: float, claim: LaunchClaim
             system.run(until_sigterm(nodes.form(wait)))
         except asyncio.CancelledError:
             raise click.Abort from None
-        identity = os.environ[IDENTITY_VARIABLE] if order.certs else ""
-        # Private certificates have a different path on each host, so clients look them up by cluster address.
-        claim.publish(
-            Notice(nodes.connect, "" if order.private else identity, f"{places.where} of {socket.gethostname()}")
-        )
-        count = "1 node serves" if places.count == 1 else f"{places.count} nodes serve"
-        output.note(f"{count} {places.where} after {time.monotonic() - began:.1f} s")
-        _use_cluster(Notice(nodes.connect, identity, ""), program, nodes.members)
-        system.run(_wait_for_signal(nodes))
+        # The closed event loop has left a handler that would swallow SIGTERM.
+        ignoring = signal.signal(signal.SIGTERM, signal.default_int_handler)
+        try:
+            identity = os.environ[IDENTITY_VARIABLE] if order.certs else ""
+            # Private certificates have a different path on each host, so clients look them up by cluster address.
+            shared, where = "" if order.private else identity, f"{places.where} of {socket.gethostname()}"
+            claim.publish(Notice(nodes.connect, shared, where, nodes.cluster, order.path, options))
+            count = "1 node serves" if places.count == 1 else f"{places.count} nodes serve"
+            output.note(f"{count} {places.where} after {time.monotonic() - began:.1f} s")
+            use = partial(_use_cluster, Notice(nodes.connect, identity, ""), program, nodes.members)
+            if program:
+                use()
+            else:
+                system.run(_wait_for_signal(nodes, use))
+        finally:
+            signal.signal(signal.SIGTERM, ignoring)
 
 
 def _use_cluster(cluster: Notice, program: Sequence[str], members: Sequence[MemberPlace]) -> None:
@@ -233,12 +273,25 @@ def _use_cluster(cluster: Notice, program: Sequence[str], members: Sequence[Memb
 
 def _absolute(folder: str | None) -> str:
     """Returns an absolute path, because the nodes may start in another working directory."""
-    return str(Path(folder).absolute()) if folder else ""
+    if not folder:
+        return ""
+    # Shells leave the `~` of `--path=~/data` alone. Versions up to 0.8.0 then created a directory of that name.
+    expanded = folder if os.access(folder, os.F_OK) else os.path.expanduser(folder)  # noqa: PTH111  # Path's raises for an unknown user
+    return str(Path(expanded).absolute())
 
 
-def _chooses_certificates(settings: Sequence[str]) -> bool:
-    """Whether the user chose a certificate directory with --set."""
-    return any(setting.partition("=")[0].removeprefix("dht.") == "security.certs" for setting in settings)
+def _check_settings(chosen: Mapping[str, str], path: str, chose_security: bool) -> None:
+    """Raises ConfigError for a --set that the nodes could not honour, or that would silently override an option."""
+    for key, advice in PER_NODE.items():
+        if key in chosen:
+            raise ConfigError(f"--set {key} cannot apply to all nodes: {advice}")
+    backend = chosen.get("storage.backend", "rocksdb" if path else "memory")
+    if path and backend != "rocksdb":
+        raise ConfigError(f"--path requires storage.backend=rocksdb; got {backend}")
+    if "storage.path" in chosen and (path or backend == "memory"):
+        raise ConfigError("--set storage.path does not choose where a launch keeps its data: use --path alone")
+    if "security.certs" in chosen and chose_security:
+        raise ConfigError("--set security.certs cannot be combined with --certs or --open")
 
 
 def _load_settings(settings: Sequence[str], certs: str | None) -> Config:
@@ -246,11 +299,12 @@ def _load_settings(settings: Sequence[str], certs: str | None) -> Config:
     return load_config(None, os.environ, pairs_of(settings) | ({"security.certs": certs} if certs else {}))
 
 
-async def _wait_for_signal(nodes: LaunchedNodes) -> None:
-    """Waits for SIGTERM or SIGINT. Raises DHTError if all nodes exit first."""
+async def _wait_for_signal(nodes: LaunchedNodes, announce: Callable[[], None]) -> None:
+    """Announces the cluster, and waits for SIGTERM or SIGINT. Raises DHTError if all nodes exit first."""
     signalled = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         system.on_signal(asyncio.get_running_loop(), number, signalled.set)
+    announce()  # The reader may send a signal at once.
     await first_of(signalled.wait(), nodes.ended())
     if not signalled.is_set():
         raise DHTError("all nodes have exited")

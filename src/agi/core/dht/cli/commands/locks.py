@@ -64,10 +64,10 @@ def lock(name: str, command: tuple[str, ...], ttl: float, timeout: float | None,
     this happens before another process can acquire the lock. If agi-dht itself is killed, the lock is released --ttl
     seconds after its last renewal.
 
-    SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2 and SIGTSTP are forwarded to the command's process group, unless
-    they were ignored at startup (as under nohup). On a terminal, Ctrl-C reaches the command. Ctrl-Z suspends both the
-    command and agi-dht, and the lease is not renewed until they resume. If the lock has been lost by then, the command
-    is terminated.
+    SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGXCPU and SIGTSTP are forwarded to the command's process
+    group, unless they were ignored at startup (as under nohup). On a terminal, Ctrl-C reaches the command. Ctrl-Z
+    suspends both the command and agi-dht, and the lease is not renewed until they resume. If the lock has been lost by
+    then, the command is terminated.
 
     The exit code is the command's, or 128 + N if signal N killed it. It is 30 if the wait for the lock timed out, and
     29 if the lock was lost.

@@ -31,7 +31,7 @@ OVERDUE = 0.45
 """The fraction of the lease after which the keeper renews it. A responsive worker has done so by 0.4."""
 POLL_S, POLL_CONNECTED_S = 0.25, 0.05
 CONNECT_S = 10.0
-IGNORED_SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2", "SIGBREAK")
+IGNORED_SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2", "SIGXCPU", "SIGBREAK")
 
 
 def boottime() -> float:

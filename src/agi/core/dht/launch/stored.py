@@ -1,0 +1,97 @@
+"""Recognizes an earlier launch's cluster by the contents of its directories, which may have been moved or renamed."""
+
+from __future__ import annotations
+
+import contextlib
+from functools import partial
+from operator import attrgetter
+from pathlib import Path
+
+import xxhash
+
+from agi.core.dht.config import pairs_of
+from agi.core.dht.errors import ConfigError, FolderMismatch, StorageError
+from agi.core.dht.launch.messages import LaunchOrder, node_id
+from agi.core.dht.replica.identity import stored_cluster
+from agi.core.dht.ring.topology import JOINING, Topology
+from agi.core.dht.ring.transition import majority
+from agi.core.dht.security.certificates import certificate_principal, subject_of
+from agi.core.dht.security.job_certificates import IDENTITY
+from agi.core.dht.storage.directory_kinds import LAUNCHED, launched_nodes
+
+DIRECTORIES_READ = 3
+"""How many nodes' directories are read. One is not enough, because its node may have missed a membership change."""
+
+
+class StoredCluster:
+    """What the nodes' directories below `--path` say about their cluster.
+
+    Attributes:
+        name: the cluster's name, or "" if there is no data yet.
+    """
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self.name = ""
+        topologies: list[Topology] = []
+        for folder in launched_nodes(Path(path)) if path else ():
+            from agi.core.dht.storage.rocksdb.meta import read_meta  # A launch without data needs no RocksDB.
+
+            with contextlib.suppress(StorageError):  # That node will report it.
+                name, topology = stored_cluster(partial(read_meta, folder))
+                self.name = self.name or name
+                topologies += [topology] if topology is not None else []
+            if len(topologies) == DIRECTORIES_READ:
+                break
+        self._topology = max(topologies, key=attrgetter("order"), default=None)
+
+    def check_count(self, count: int) -> str:
+        """Raises FolderMismatch if `count` nodes cannot serve all of the data. Returns a warning if they can, but are
+        fewer than the cluster's members, and otherwise ""."""
+        if self._topology is None:
+            return ""
+        members = {each.node_id for each in self._topology.members if each.state != JOINING}
+        launched = {name for name in members if name.removeprefix(LAUNCHED).isdigit()}
+        missing = launched - {node_id(rank) for rank in range(count)}
+        needed = 1 + max((int(name.removeprefix(LAUNCHED)) for name in launched), default=0)
+        found = f"{self._path} has the data of {_nodes(needed)}, but this launch starts {count}"
+        replicas = self._topology.replica_count
+        if len(missing) > replicas - majority(replicas) or (len(members) == 1 and count > 1):
+            raise FolderMismatch(
+                f"{found}: start {_nodes(needed)} (hosts times --per-host). To change the number, run `agi-dht "
+                "snapshot BACKUP` in such a launch, and then `agi-dht launch --path NEW -- agi-dht restore BACKUP`"
+            )
+        return f"{found}, so the cluster runs without {', '.join(sorted(missing))}" if missing else ""
+
+
+def cluster_name(order: LaunchOrder, stored: str, job: str) -> str:
+    """Returns the name of the cluster to start. Raises ConfigError if its data, certificates and settings disagree.
+
+    Without any of them, each launch gets the unique name `job`, so that no node joins another launch by mistake.
+    """
+    certs = "" if order.private else order.certs
+    settings = {key.removeprefix("dht."): value for key, value in pairs_of(order.settings).items()}
+    names = {
+        f"the data in {order.path} belongs to": stored,
+        f"the certificates in {certs} belong to": _certified_cluster(Path(certs, IDENTITY)) if certs else "",
+        "--set cluster.name names": settings.get("cluster.name", ""),
+    }
+    given = {source: name for source, name in names.items() if name}
+    if len({*given.values()}) > 1:
+        raise ConfigError(", but ".join(f"{source} cluster {name}" for source, name in given.items()))
+    # The launcher may not see the nodes' directories, so the same path must always give the same name.
+    kept = order.path or certs
+    return next(iter(given.values()), f"files-{xxhash.xxh3_64_hexdigest(kept.encode())}" if kept else job)
+
+
+def _certified_cluster(identity: Path) -> str:
+    """Returns the cluster that an identity file is valid for, or "" if there is no such file."""
+    try:
+        principal = certificate_principal(subject_of(identity.read_bytes(), str(identity)))
+    except OSError:  # Creating or loading the certificates reports it.
+        return ""
+    return "" if principal is None else principal.cluster
+
+
+def _nodes(count: int) -> str:
+    return "1 node" if count == 1 else f"{count} nodes"

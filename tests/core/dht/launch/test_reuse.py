@@ -1,0 +1,79 @@
+"""A launch recognizes a running or stored cluster by what it is, not by how its path is spelled."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from agi.core.dht.errors import ConfigError, FolderMismatch
+from agi.core.dht.launch import discovery, stored
+from agi.core.dht.launch.discovery import LaunchClaim, Notice
+from agi.core.dht.ring.topology import Member, Topology
+
+pytestmark = pytest.mark.linux
+
+
+@pytest.fixture
+def answering(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
+    """Starts the cluster `lab` on the directory `data`, and returns the topology that its address replies with."""
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    topology = {"cluster": "first"}
+    monkeypatch.setattr(discovery, "SyncDHTClient", mock.Mock(**{"return_value.topology.return_value": topology}))
+    Path("data").mkdir()
+    notice = Notice("n1:1", "", "in job 1", "first", str(tmp_path / "data"), {"--port": "1", "--open": "yes"})
+    LaunchClaim("lab", "data", 1).publish(notice)
+    return topology
+
+
+def reuse(data: str, options: dict[str, str]) -> None:
+    with LaunchClaim("lab", data, 1) as claim:
+        claim.check_reuse(options)
+
+
+def test_a_cluster_is_reused_only_for_its_own_directory(answering: dict[str, str]) -> None:
+    Path("link").symlink_to("data")
+    shutil.copytree("data", "copy")
+    for same in ("", "data", "link", "copy/../data/"):
+        reuse(same, {})
+    for other in ("copy", "new"):
+        with pytest.raises(ConfigError, match=rf"--path {other} cannot be honoured.* in job 1.* with --path .*/data\."):
+            reuse(other, {})
+    with LaunchClaim(None, "copy", 1) as claim:
+        assert claim.found is None
+    Path("data").rename("moved")
+    reuse("moved", {})
+    with pytest.raises(ConfigError, match="moved is in use in job 1"):
+        LaunchClaim(None, "moved", 1)
+
+
+def test_a_cluster_is_reused_only_if_it_has_the_options(answering: dict[str, str]) -> None:
+    reuse("", {"--port": "1"})
+    with pytest.raises(ConfigError, match=r"^--port, --logs cannot be honoured"):
+        reuse("", {"--port": "2", "--open": "yes", "--logs": "logs"})
+
+
+def test_another_cluster_at_the_same_address_is_not_reused(answering: dict[str, str]) -> None:
+    answering["cluster"] = "second"
+    with LaunchClaim("lab", "data", 1) as claim:
+        assert claim.found is None
+
+
+@pytest.mark.parametrize(
+    ("members", "factor", "works"),
+    [(1, 3, [1]), (2, 3, [2, 3, 4, 5]), (3, 3, [2, 3, 4, 5]), (5, 3, [4, 5]), (5, 1, [5])],
+)
+def test_a_number_of_nodes_that_cannot_serve_the_data_is_named(members: int, factor: int, works: list[int]) -> None:
+    nodes = [Member(f"dht-{rank}", f"disk {rank}", f"n{rank}:1") for rank in range(members)]
+    found = mock.Mock(return_value=("lab", Topology.first("lab", factor, 8, "xxh3", nodes)))
+    with mock.patch.multiple(stored, launched_nodes=lambda _: [Path("dht-0")], stored_cluster=found):
+        cluster = stored.StoredCluster("data")
+    for count in range(1, 6):
+        if count in works:
+            assert (f"runs without dht-{count}" in cluster.check_count(count)) == (count < members)
+        else:
+            with pytest.raises(FolderMismatch, match=rf"data of {members} nodes?, but this launch starts {count}"):
+                cluster.check_count(count)
