@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import Cluster, ThreadedCluster, until
+from cluster import WAIT_S, Cluster, ThreadedCluster, until
 
 from agi.core.dht import (
     DHTClient,
@@ -181,6 +181,21 @@ async def test_an_idle_writer_renews_its_work_record_until_it_is_dropped(monkeyp
         gc.collect()
         await asyncio.sleep(0.05)
         assert len(renewals) == count and await client.get_large("k") is None
+
+
+async def test_a_cancelled_writer_does_not_wait_for_an_unreachable_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(large_values, "CANCELLED_S", 0.01)
+    async with Cluster(1) as cluster:
+        client = await cluster.client(timeout=10 * WAIT_S)
+        writer = client.open_writer("k")
+        await writer.write(some(1000))
+        heal = cluster.rule(lambda src, dst, message: ())
+        writing = asyncio.create_task(writer.write(some(1000)))
+        await asyncio.sleep(0)
+        writing.cancel()
+        await until(writing.done)
+        heal()
+        assert writing.cancelled() and writer.closed
 
 
 async def test_bad_arguments_are_refused() -> None:

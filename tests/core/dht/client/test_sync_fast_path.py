@@ -13,9 +13,11 @@ import pytest
 from cluster import WAIT_S, ThreadedCluster, press_ctrl_c
 
 from agi.core.dht import ClientClosed, OutcomeUnknown, SyncDHTClient
+from agi.core.dht.client.batching.direct_reads import LARGE_BYTES
 from agi.core.dht.client.sync import fast_path
+from agi.core.dht.client.sync.bridge import runner_of
 from agi.core.dht.client.sync.fast_path import LONE_CALLS, BlockingCalls
-from agi.core.dht.protocol.messages import ReplicaPut
+from agi.core.dht.protocol.messages import ReplicaPut, ReplicaReadReply
 from agi.core.dht.protocol.record import HEADER
 
 
@@ -112,10 +114,40 @@ def test_counters_and_values_that_expire_are_read_right(client: SyncDHTClient) -
     _wait(lambda: client.get("gone") is None)
 
 
-def test_large_values_go_through_the_event_loop(client: SyncDHTClient) -> None:
+def test_large_values_round_trip(client: SyncDHTClient) -> None:
     large = os.urandom(100_000)
     client.put("large", large)
     assert client.get("large") == client.get("large") == large
+
+
+@pytest.mark.parametrize("flaw", ["stale", "damaged"])
+def test_a_large_read_needs_no_event_loop_unless_its_one_whole_record_is_wrong(
+    client: SyncDHTClient, monkeypatch: pytest.MonkeyPatch, flaw: str
+) -> None:
+    old, new, path = os.urandom(50_000), os.urandom(50_000), _fast_path(client)
+    client.put("wide", old, consistency="ALL")
+    wrong = runner_of(client)(client._core.read_quorum("wide", WAIT_S))
+    client.put("wide", new, consistency="ALL")
+    calls = _loop_calls(client, monkeypatch)
+
+    def is_direct() -> bool:
+        calls.clear()
+        assert client.get("wide") == new
+        return not calls and path._sizes.mean_bytes >= LARGE_BYTES
+
+    _wait(is_direct)
+    receive, replaced = path._wires.receive, []
+
+    def flawed(timeout_ms: int) -> Any:
+        heard = receive(timeout_ms)
+        for _, message in heard:
+            if isinstance(message, ReplicaReadReply) and len(record := message.records[0] or b"") > HEADER:
+                message.records[0] = wrong if flaw == "stale" else record[:HEADER] + old
+                replaced.append(message)
+        return heard
+
+    monkeypatch.setattr(path._wires, "receive", flawed)
+    _wait(lambda: not is_direct() and replaced)
 
 
 def test_many_threads_lose_nothing(client: SyncDHTClient) -> None:

@@ -17,6 +17,7 @@ import contextlib
 import errno
 import io
 import secrets
+import sys
 import weakref
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, replace
@@ -80,6 +81,8 @@ expired."""
 TRIES, PAUSE_S = 4, 0.1
 """The number of attempts to write or delete a large value's chunks and bookkeeping keys, and the base of the linear
 backoff between attempts."""
+CANCELLED_S = 1.0
+"""How long a cancelled writer tries to delete its chunks, before it leaves them to garbage collection."""
 READS_MAX = 16
 """The number of attempts to read a value that is being replaced concurrently."""
 
@@ -440,9 +443,14 @@ class ValueWriter(Unsendable):
 
     async def _discard(self) -> None:
         self._closed, self._chunks, self._rest = True, [], bytearray()
-        await self._stop_renewing()
-        if self._work:
-            await self._values.discard(self._head.pieces(self.key), self._work)
+        error = sys.exception()
+        if isinstance(error, GeneratorExit):  # The event loop is gone.
+            return
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(CANCELLED_S if isinstance(error, asyncio.CancelledError) else None):
+                await self._stop_renewing()
+                if self._work:
+                    await self._values.discard(self._head.pieces(self.key), self._work)
 
     def _renew_later(self) -> None:
         """Keeps the work record fresh however slowly the value is written, unless the writer is garbage-collected."""

@@ -3,8 +3,8 @@
 A call through the client's event loop switches threads twice, which costs a single-threaded application more than the
 call itself. Such a thread therefore contacts the replicas directly, as DirectReads and DirectPuts do in the event loop.
 
-This covers the common case: small records, and replicas that reply quickly and agree. Everything else falls back to the
-event loop. A read restarts there, and a put keeps its version, so it stays idempotent.
+This covers the common case: small puts, reads of up to 2 MiB, and replicas that reply quickly and agree. Everything
+else falls back to the event loop. A read restarts there, and a put keeps its version, so it stays idempotent.
 
 The sockets (client/sync/sockets.py) are opened after a number of sequential calls, and closed when idle. Only one
 thread at a time may use them. Concurrent calls are faster through the event loop, where they share frames.
@@ -32,7 +32,7 @@ from agi.core.dht.client.sync import greenlets
 from agi.core.dht.client.sync.sockets import Wires
 from agi.core.dht.errors import DHTError
 from agi.core.dht.protocol.messages import ReplicaPut, ReplicaPutReply, ReplicaRead, ReplicaReadReply
-from agi.core.dht.protocol.record import FLAGS
+from agi.core.dht.protocol.record import FLAGS, HEADER, is_sound
 from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.runtime.loop_affinity import connected
 from agi.core.dht.transport.codec import encode
@@ -54,6 +54,8 @@ PAUSE_S = 1.0
 """After a failure, all calls go through the event loop for this long."""
 VALUE_BYTES_MAX = 16 * 1024
 """A frame with a value of this size fits into a socket's buffer, so that sending it never waits."""
+READ_BYTES_MAX = 2 * 1024 * 1024
+"""Larger records are read through the event loop, because they might not arrive within PATIENCE_S."""
 _PATIENCE_MS = int(PATIENCE_S * 1000)
 
 
@@ -214,8 +216,9 @@ class BlockingCalls:
         return SystemClock.monotonic() >= self._resume_at and self._in_use.acquire(blocking=False)
 
     def _get(self, key: bytes) -> bytes | UseEventLoop | None:
-        if self._sizes.mean_bytes >= LARGE_BYTES:  # One replica should send the record, the others only its header.
+        if self._sizes.mean_bytes > READ_BYTES_MAX:
             return _AT_ONCE
+        is_large = self._sizes.mean_bytes >= LARGE_BYTES  # One replica sends the record, the others only its header.
         level = self._level(BatchKind.GET, None)
         nodes = self._cluster.readers([key], level) if level <= Consistency.QUORUM else ()
         if not nodes:
@@ -225,6 +228,8 @@ class BlockingCalls:
         frame = encode(ReplicaRead(number, self._cluster.epoch, f"{self._trace}:{number}", [key]))
         for wire in wires:
             wire.send(frame)
+            if is_large:
+                frame = encode(ReplicaRead(number, self._cluster.epoch, f"{self._trace}:{number}", [key], headers=True))
         answers: dict[Remote, bytes | None] = {}
         until = SystemClock.monotonic() + PATIENCE_S
         while len(answers) < len(wires):
@@ -242,10 +247,13 @@ class BlockingCalls:
                 if SystemClock.monotonic() >= until:
                     self._resume_at = until + PAUSE_S
                     return UseEventLoop(self._timeout_s - PATIENCE_S)
-        record, *others = answers.values()
-        if any(other != record for other in others):
+        record, others = answers.pop(wires[0].node), answers.values()
+        if record and is_large:  # No other node sent the record, so only its checksum shows damage.
+            if any(not other or other[:HEADER] != record[:HEADER] for other in others) or not is_sound(key, record):
+                return _AT_ONCE
+        elif any(other != record for other in others):
             return _AT_ONCE
-        if record and len(record) >= LARGE_BYTES:
+        if is_large or (record and len(record) >= LARGE_BYTES):
             self._sizes.learn([record])
         if record and record[FLAGS]:
             clear, record = settled(key, record)

@@ -22,7 +22,7 @@ from agi.core.dht.types import parse_address
 
 OPEN_S = 1.0
 """The timeout for opening one socket."""
-RECEIVE_BYTES = 64 * 1024
+RECEIVE_BYTES = 256 * 1024
 _PONG = encode(Pong())
 
 
