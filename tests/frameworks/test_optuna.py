@@ -146,7 +146,7 @@ def test_a_diverged_storage_saves_no_snapshot(nodes, prefix, monkeypatch):
     trial.set_user_attr("note", "late")
     second.tell(trial.number, 1.0)
     first.tell(other, 2.0)
-    storages[0]._backend.save_snapshot(b"second")
+    storages[0]._backend.save_snapshot(b"second, and larger")
     assert storages[1]._backend.load_snapshot() == b"first"
     late, _ = optuna.load_study(study_name="s", storage=journal(nodes, prefix)).trials
     assert (late.value, late.user_attrs) == (1.0, {})
@@ -192,3 +192,12 @@ def test_threads_that_begin_a_journal_together(client, prefix):
             [*pool.map(begin, range(32))]
         attributes = optuna.load_study(study_name="s", storage=JournalStorage(backend)).user_attrs
         assert attributes == {f"n{number}": number for number in range(32)}
+
+
+def test_the_snapshots_of_a_study_cost_a_multiple_of_the_last(client, prefix):
+    backend, stored = DHTJournalBackend(client, prefix=prefix), set()
+    optuna.create_study(storage=JournalStorage(backend))
+    for size in range(100, 10_001, 100):
+        backend.save_snapshot(bytes(size))
+        stored.add(len(client.get(f"{prefix}snapshot")))
+    assert max(stored) >= 8000 and sum(stored) < 5 * 10_000

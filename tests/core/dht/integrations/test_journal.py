@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from cluster import Cluster
 
-from agi.core.dht import OutcomeUnknown, StorageCorrupt, Unavailable
+from agi.core.dht import AccessDenied, OutcomeUnknown, StorageCorrupt, Unavailable
 from agi.core.dht.integrations import journal
 from agi.core.dht.integrations.journal import Journal
 from agi.core.dht.parts import declared, parts_of
@@ -146,3 +146,46 @@ async def test_earlier_versions_stop_at_a_large_record(tiny: None) -> None:
         assert [run[0] for run in runs] == [1, 1, 0, 0, 0, 0, 1]
         assert runs[1][2] not in pieces
         assert {run[2] for run in runs} - {runs[1][2]} == {*pieces}
+
+
+@pytest.mark.parametrize(
+    "sizes",
+    [(30, 11_000), (30, 30, 11_000), (30, 4000), (4900,), (300,), (30, 100, 600, 4000, 6000, 25_000)],
+    ids=str,
+)
+async def test_an_append_costs_what_it_adds(sizes: tuple[int, ...], monkeypatch: pytest.MonkeyPatch) -> None:
+    """The limits are about a hundredth of the real ones, so 11,000 bytes stand for a screenshot."""
+    for name, value in {"HEAD_BYTES": 640, "HEAD_SEGMENTS": 16, "CHUNK_BYTES": 10_000, "LARGE_BYTES": 20_000}.items():
+        monkeypatch.setattr(journal, name, value)
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client()
+        held, put_many, written = Journal(client, "j", small_bytes=320), client.put_many, list[int]()
+
+        async def counted(items, **named):
+            written[-1] += sum(map(len, items.values()))
+            return await put_many(items, **named)
+
+        monkeypatch.setattr(client, "put_many", counted)
+        records = [bytes([number]) * sizes[number % len(sizes)] for number in range(90)]
+        for record in records:
+            written.append(0)
+            await held.append([record])
+            assert written[-1] < len(record) + 3 * journal.CHUNK_BYTES
+        assert sum(written) < 3 * sum(map(len, records)) + 2000 * len(records)
+        assert sum(size > len(record) + 20 for size, record in zip(written, records, strict=True)) <= len(records) / 2
+        assert await held.newest() == records
+
+
+async def test_a_failed_compaction_does_not_fail_the_append(tiny: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client()
+        held = Journal(client, "j", small_bytes=20)
+
+        async def denied(*_, **__):
+            raise AccessDenied("the user may not write chunks")
+
+        with monkeypatch.context() as patch:
+            patch.setattr(client, "put_many", denied)
+            assert [await held.append([b"a"]) for _ in range(10)] == [*range(1, 11)]
+        await held.append([b"a"])
+        assert await held.newest() == [b"a"] * 11 and await client.scan("journal:")

@@ -2,32 +2,42 @@
 
 A journal's key holds its manifest (parts/journals.py). Small records are appended inline with one conditional write.
 Large records are first stored as a chunk, which the manifest then references. When the manifest grows too large, its
-older records are compacted into larger chunks.
+older small segments are compacted into larger chunks. Chunks of at least half the full size are never rewritten, so the
+cost of a compaction is bounded.
 """
 
 from __future__ import annotations
 
+import logging
 import secrets
 import time
 from collections.abc import Callable, Sequence
+from itertools import groupby
 
 import msgspec
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.errors import StorageCorrupt, Unavailable
+from agi.core.dht.errors import DHTError, StorageCorrupt, Unavailable
 from agi.core.dht.integrations.keyspace import OwnKeys
 from agi.core.dht.parts.journals import JournalHead, RecordRun, named, opened, packed, piece
+from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.types import VALUE_BYTES_MAX
+
+log = logging.getLogger("agi.core.dht.integrations")
 
 SMALL_BYTES = 4 * 1024
 """The records of one append are stored inline if they total at most this size."""
 HEAD_BYTES, HEAD_SEGMENTS = 64 * 1024, 128
 """A journal's main key (its manifest) is compacted when the records stored in it exceed this size, or when it lists
-more than this many small groups of records (segments)."""
+more than this many groups of records (segments) that can be merged."""
 KEPT_SEGMENTS = 8
 """Compaction leaves this many of the newest groups of records (segments) unchanged, so that recent records stay cheap
-to read."""
+to read. It leaves fewer if they would fill half of the manifest."""
 CHUNK_BYTES = 1024 * 1024
+MERGED_CHUNKS = 2
+"""Compaction also starts when the segments that can be merged would fill this many chunks, and then merges no more."""
+CHUNKS_AT_ONCE = 16
+"""How many chunks one request reads."""
 LARGE_BYTES = VALUE_BYTES_MAX - 16
 """A journal record larger than this is split across several keys."""
 DONE_MAX = 64
@@ -78,8 +88,11 @@ class Journal:
             head.note = note(head.note) if note else head.note
 
         head = await self._change(added)
-        if self._needs_compaction(head):
-            await self._compact(head)
+        if spans := _spans_to_compact(head.runs):
+            try:
+                await self._compact(head, spans)
+            except DHTError as error:  # The records are stored, so a caller that retried would append them twice.
+                log.warning("failed to compact the journal %.80r; the next append retries: %s", self._key, error)
         return sum(run.count for run in head.runs)
 
     async def since(self, number: int) -> list[bytes]:
@@ -169,10 +182,10 @@ class Journal:
 
     async def _store(self, records: Sequence[bytes]) -> list[RecordRun]:
         """Writes records to separate chunk keys, and returns the manifest entries (segments) that reference them."""
-        groups: list[list[bytes]] = [[]]
+        groups: list[list[bytes]] = []
         size = 0
         for record in records:
-            if groups[-1] and size + len(record) > CHUNK_BYTES:
+            if not groups or size + len(record) > CHUNK_BYTES:
                 groups.append([])
                 size = 0
             groups[-1].append(record)
@@ -191,8 +204,10 @@ class Journal:
     async def _read(self, runs: Sequence[RecordRun]) -> list[bytes] | None:
         """Returns the records that these manifest entries hold or reference, or None if a chunk is missing."""
         names = named(self._key, JournalHead([*runs]))
-        held = await self._dht.get_many(names)
-        found = {name: _records(value) for name, value in held.items() if value is not None}
+        found: dict[str, list[bytes]] = {}
+        for first in range(0, len(names), CHUNKS_AT_ONCE):
+            held = await self._dht.get_many(names[first : first + CHUNKS_AT_ONCE])
+            found |= {name: _records(value) for name, value in held.items() if value is not None}
         if len(found) < len(names):
             return None
         records: list[bytes] = []
@@ -204,31 +219,26 @@ class Journal:
                 records += parts[0][: run.count] if parts else run.records
         return records
 
-    def _needs_compaction(self, head: JournalHead) -> bool:
-        return (
-            sum(run.size for run in head.runs if not run.id) > HEAD_BYTES
-            or sum(run.size < CHUNK_BYTES // 2 for run in head.runs) > HEAD_SEGMENTS
-        )
-
-    async def _compact(self, head: JournalHead) -> None:
-        """Compacts a manifest's older records into larger chunks. The manifest must be one that was stored."""
-        first = next((place for place, run in enumerate(head.runs) if run.size < CHUNK_BYTES // 2), 0)
-        before, old = head.runs[:first], head.runs[first:-KEPT_SEGMENTS]
-        records = await self._read(old)
-        if not records:
+    async def _compact(self, head: JournalHead, spans: Sequence[slice]) -> None:
+        """Replaces each of these spans of a stored manifest's segments with as few chunks as possible."""
+        held = await all_of(self._read(head.runs[span]) for span in spans)
+        if None in held:
             return  # Another writer has already compacted them.
-        new = await self._store(records)
+        stored = await all_of(self._store(records or ()) for records in held)
+        end = spans[-1].stop
 
-        def moved(head: JournalHead) -> None:
-            if head.runs[: first + len(old)] != before + old:
+        def moved(now: JournalHead) -> None:
+            if now.runs[:end] != head.runs[:end]:
                 raise _Conflict
-            head.runs[first : first + len(old)] = new
+            for span, new in zip(reversed(spans), reversed(stored), strict=True):
+                now.runs[span] = new
 
+        unused = [run for span in spans for run in head.runs[span]]
         try:
             await self._change(moved)
         except _Conflict:
-            old = new
-        await self._delete(named(self._key, JournalHead(old)))
+            unused = [run for new in stored for run in new]
+        await self._delete(named(self._key, JournalHead(unused)))
 
     async def _delete(self, pieces: Sequence[str]) -> None:
         await self._dht.delete_many(pieces, whole=False)
@@ -270,6 +280,29 @@ class _Retries:
 
 class _Conflict(Exception):
     """Another writer changed the manifest concurrently."""
+
+
+def _spans_to_compact(runs: Sequence[RecordRun]) -> list[slice]:
+    """Returns the spans of consecutive small segments to merge, or none if compaction is not due. A small chunk between
+    two large ones is final, because it has nothing to merge with."""
+    end, kept_bytes = len(runs), 0
+    while end and len(runs) - end < KEPT_SEGMENTS:
+        kept_bytes += 0 if runs[end - 1].id else runs[end - 1].size
+        if kept_bytes > HEAD_BYTES // 2:
+            break
+        end -= 1
+    spans, count, size = [], 0, 0
+    for is_small, group in groupby(range(end), lambda place: runs[place].size < CHUNK_BYTES // 2 or not runs[place].id):
+        places = [*group]
+        if not is_small or (len(places) == 1 and runs[places[0]].id):
+            continue
+        for place in places:
+            count, size = count + 1, size + runs[place].size
+            if size > MERGED_CHUNKS * CHUNK_BYTES:
+                return [*spans, slice(places[0], place + 1)]
+        spans.append(slice(places[0], places[-1] + 1))
+    is_due = count + len(runs) - end > HEAD_SEGMENTS or sum(run.size for run in runs if not run.id) > HEAD_BYTES
+    return spans if is_due else []
 
 
 def runs_since(head: JournalHead, number: int) -> tuple[list[RecordRun], int]:

@@ -56,6 +56,9 @@ SMALL_BYTES = 32 * 1024
 """Log lines up to this total size are stored in the journal's main key, which takes one write instead of two."""
 WAITING_MAX = 100
 """The maximum number of buffered lines."""
+SNAPSHOT_GROWTH = 1.25
+"""A snapshot is stored only if it is this much larger than the last. Optuna offers one every 100 trials, so storing each
+would make the cost of a trial grow with the study."""
 
 
 class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
@@ -94,6 +97,8 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
         self._exact = True
         """Whether Optuna's in-memory state matches a replay of the journal, so that it may be saved as a snapshot. It
         becomes False if another process's line conflicts with a buffered line that Optuna applied early."""
+        self._snapshot_bytes = 0
+        """The size of the last snapshot that this process loaded or stored."""
         self._storages = 0
         self._name = b""
         """The journal's random id, which distinguishes it from one that is recreated under the same prefix."""
@@ -215,8 +220,9 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
 
     def save_snapshot(self, snapshot: bytes) -> None:
         """Stores a snapshot of the storage, so that other processes need not replay the whole journal."""
-        if self._exact:  # Otherwise leave it to a process whose state matches the journal.
+        if self._exact and len(snapshot) >= SNAPSHOT_GROWTH * self._snapshot_bytes:
             self._call_cluster(self._keys.put_many({"snapshot": self._name + snapshot}))
+            self._snapshot_bytes = len(snapshot)
 
     def load_snapshot(self) -> bytes | None:
         """Returns the last snapshot of this journal, or None."""
@@ -224,6 +230,7 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
         name, value = self._head().note, self._call_cluster(self._keys.get("snapshot"))
         if not name or value is None or not value.startswith(name):
             return None  # The snapshot belongs to a deleted journal.
+        self._snapshot_bytes = len(value) - len(name)
         return value[len(name) :]
 
     def _call_cluster(self, coroutine: Coroutine[Any, Any, T]) -> T:
