@@ -5,11 +5,15 @@ from __future__ import annotations
 import asyncio
 import itertools
 import operator
+import random
 import threading
+import tracemalloc
 from typing import Annotated, TypedDict
 
 import pytest
+from cluster import Cluster
 from langgraph.channels import DeltaChannel
+from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.checkpoint.conformance import checkpointer_test, validate
 from langgraph.checkpoint.conformance.capabilities import Capability
 from langgraph.checkpoint.conformance.test_utils import generate_checkpoint, generate_metadata
@@ -20,7 +24,7 @@ from langgraph.graph import END, START, StateGraph
 from langgraph.types import Command, interrupt
 
 from agi.core.dht import InvalidValue, StorageCorrupt
-from agi.core.dht.integrations.langgraph import DHTSaver
+from agi.core.dht.integrations.langgraph import DHTSaver, checkpoints, writes
 
 
 class Threads(DHTSaver):
@@ -266,3 +270,82 @@ def test_odd_names_of_threads(client, prefix, name) -> None:
     assert saver.get_tuple(thread).config["configurable"]["thread_id"] == name
     saver.delete_thread(name)
     assert [*client.iterate_keys(prefix)] == []
+
+
+@pytest.mark.parametrize("at_once", [1, 25_000])
+async def test_a_step_costs_the_same_for_each_task(at_once: int, monkeypatch) -> None:
+    """25,000 such results do not fit in one value."""
+    count = max(at_once, 400)
+    if at_once == 1:
+        monkeypatch.setattr(writes, "FIRST_PAGE_WRITES", 100)
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client(timeout=60)
+        savers, thread = (DHTSaver(client), DHTSaver(client)), {"configurable": {"thread_id": "1", "checkpoint_ns": ""}}
+        place = await savers[0].aput(thread, generate_checkpoint(checkpoint_id="1"), generate_metadata(), {})
+        update, sizes = client.update, []
+
+        async def measured(*arguments, **named):
+            sizes.append(len(value := await update(*arguments, **named)))
+            return value
+
+        monkeypatch.setattr(client, "update", measured)
+        results = {f"{number:036}": f"{number:0250}" for number in range(count)}
+        tasks = [*results]
+        results[tasks[7]] *= 1000
+        await savers[0].aput_writes(place, [(ERROR, "replaced")], tasks[0])
+        for first in range(0, count, at_once):
+            some = tasks[first : first + at_once]
+            await asyncio.gather(
+                *(savers[int(task) % 2].aput_writes(place, [("a", results[task])], task) for task in some)
+            )
+        await savers[0].aput_writes(place, [("a", "ignored"), (ERROR, "kept")], tasks[0])
+        expected = [(task, "a", value) for task, value in results.items()]
+        assert (await savers[1].aget_tuple(place)).pending_writes == [(tasks[0], ERROR, "kept"), *expected]
+        assert max(sizes[len(sizes) // 2 :]) < 350 * (writes.PAGE_WRITES + 4 * min(at_once, 1000))
+        child = await savers[0].aput(place, generate_checkpoint(checkpoint_id="2"), generate_metadata(), {})
+        assert await savers[0].aget_delta_channel_history(config=child, channels=["a"]) == {"a": {"writes": expected}}
+        monkeypatch.undo()
+        await savers[0].aprune(["1"])
+        assert [key async for key in client.iterate_keys("langgraph:")] == ["langgraph:1:h:", "langgraph:1:s::2"]
+
+
+async def test_the_history_of_delta_channels_is_that_of_the_default_walk(monkeypatch) -> None:
+    """The thread has forks, ids out of order, snapshots, and writes of all sizes."""
+    monkeypatch.setattr(checkpoints, "ANCESTORS_FIRST", 2)
+    rng = random.Random(3)
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client(timeout=60)
+        saver, places = DHTSaver(client), [{"configurable": {"thread_id": "1", "checkpoint_ns": ""}}]
+        for number in range(60):
+            values = {name: number for name in "ab" if rng.random() < 0.06}
+            versions = dict.fromkeys(values, number)
+            id = f"{number if rng.random() < 0.9 else 200 - number:03}"
+            checkpoint = generate_checkpoint(checkpoint_id=id, channel_values=values, channel_versions=versions)
+            parent = places[-1] if rng.random() < 0.9 else rng.choice(places)
+            places.append(await saver.aput(parent, checkpoint, generate_metadata(), versions))
+            for task in rng.sample("xyz", rng.randrange(4)):
+                new = [(rng.choice("abc"), rng.randbytes(rng.choice((1, 1, 70_000)))) for _ in range(2)]
+                await saver.aput_writes(places[-1], new, task)
+        absent = {"configurable": {"thread_id": "1", "checkpoint_id": "absent"}}
+        for place in (*places[::6], absent):
+            expected = await BaseCheckpointSaver.aget_delta_channel_history(saver, config=place, channels="abcd")
+            assert await saver.aget_delta_channel_history(config=place, channels="abcd") == expected
+        calls = []
+        monkeypatch.setattr(saver._keys, "call_with_retries", lambda call: calls.append(call) or call(client, None))
+        found = await saver.aget_delta_channel_history(config=places[-1], channels="c")
+        assert len(calls) < len(found["c"]["writes"]) / 2
+
+
+def test_pruning_takes_bounded_memory(client, prefix) -> None:
+    saver, place = DHTSaver(client, prefix=prefix), {"configurable": {"thread_id": "1", "checkpoint_ns": ""}}
+    for number in range(60):
+        checkpoint = generate_checkpoint(channel_values={"a": bytes(1 << 20)}, channel_versions={"a": number})
+        place = saver.put(place, checkpoint, generate_metadata(), {"a": number})
+    tracemalloc.start()
+    try:
+        saver.prune(["1"])
+        assert tracemalloc.get_traced_memory()[1] < 40 << 20
+    finally:
+        tracemalloc.stop()
+    assert len([*client.iterate_keys(prefix)]) == 3
+    saver.delete_thread("1")

@@ -20,10 +20,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
+import math
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from dataclasses import replace
-from typing import TypeVar
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 import xxhash
@@ -38,6 +40,7 @@ from agi.core.dht.parts.escaping import part
 from agi.core.dht.parts.large import MARK
 from agi.core.dht.parts.reserved import RESERVED_PREFIXES, is_internal, reserved_overlap
 from agi.core.dht.runtime.retry import is_retryable, retry_until_known
+from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.types import SCAN_LIMIT_MAX, VALUE_BYTES_MAX, Entry
 
 T = TypeVar("T")
@@ -53,6 +56,10 @@ which are derived again after a dump is loaded.
 HELD, FREE = b"held", b"free"
 STARTS_MAX = 10_000
 """How many integration prefixes are cached per client, each with the full key prefix that it resolves to."""
+KEYS_AT_ONCE = 4096
+"""How many keys one call of the client reads or writes. Far more would be refused as overload."""
+TOUCHES_AT_ONCE = 128
+"""How many keys are renewed concurrently. Each touch is a consensus round that rewrites the value."""
 
 _TAG = re.compile("~[0-9a-f]{12}:")
 _starts: WeakKeyDictionary[DHTClient, dict[str, str]] = WeakKeyDictionary()
@@ -109,6 +116,28 @@ class OwnKeys:
             self.known_start = await self._resolve_prefix()
         return self.known_start
 
+    def now_ms(self) -> int:
+        """Returns the time by the nodes' clocks, which decide when keys expire."""
+        core = core_of(self._client())
+        return core.nodes_ms() or core.clock.wall_ms()
+
+    def elapsed_s(self) -> float:
+        """Reads a clock for durations, which also runs while the machine is suspended."""
+        return core_of(self._client()).clock.boottime()
+
+    def pinned(self) -> OwnKeys:
+        """Returns a copy that keeps using the current client."""
+        keys, client = copy.copy(self), self._client()
+        keys._client = lambda: client
+        return keys
+
+    def start_upkeep(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Starts a background task that the client's `close` waits for."""
+        tasks, task = core_of(self._client()).upkeep, asyncio.create_task(work)
+        tasks.add(task)
+        task.add_done_callback(tasks.discard)
+        return task
+
     # --- reading
 
     async def get(self, name: str) -> bytes | None:
@@ -123,9 +152,7 @@ class OwnKeys:
     async def get_many(self, names: Iterable[str]) -> dict[str, bytes | None]:
         start = await self.start()
         keys = [start + name for name in names]
-        found = (
-            await self.call_with_retries(lambda client, timeout: client.get_many(keys, timeout=timeout)) if keys else {}
-        )
+        found = await self._in_slices(keys, lambda client, some, timeout: client.get_many(some, timeout=timeout))
         for key, value in found.items():
             if value is not None and value.startswith(MARK):
                 found[key] = await self._get_large(key)
@@ -134,11 +161,7 @@ class OwnKeys:
     async def get_entries(self, names: Iterable[str]) -> dict[str, Entry | None]:
         start = await self.start()
         keys = [start + name for name in names]
-        found = (
-            await self.call_with_retries(lambda client, timeout: client.get_entries(keys, timeout=timeout))
-            if keys
-            else {}
-        )
+        found = await self._in_slices(keys, lambda client, some, timeout: client.get_entries(some, timeout=timeout))
         return {key[len(start) :]: entry and await self._to_named_entry(entry) for key, entry in found.items()}
 
     async def iterate_keys(
@@ -174,6 +197,25 @@ class OwnKeys:
                 if self.owns_key(entry.key) and (named := await self._to_named_entry(entry)):
                     yield named
 
+    async def iterate_stored(
+        self, under: str, *, end: str | None = None, page_size: int = TOUCHES_AT_ONCE, reverse: bool = False
+    ) -> AsyncGenerator[list[Entry], None]:
+        """Yields pages of the entries whose names begin with `under`, a few MiB at most. A large value is not read, so
+        its entry holds the manifest."""
+        start = await self.start()
+        last = None if end is None else start + end
+        span = start_scan(core_of(self._client()), start + under, end=last, page_size=page_size, reverse=reverse)
+        span.wants_manifests = True
+        while not span.over:
+            page = await self.call_with_retries(lambda client, _: next_entries(core_of(client), span))
+            yield [
+                Entry(
+                    each.key[len(start) :], each.value, each.version, each.expires_at, each.created_at, each.updated_at
+                )
+                for each in page
+                if self.owns_key(each.key)
+            ]
+
     # --- writing
 
     async def put_many(self, items: Mapping[str, bytes], ttl_seconds: float | None = None) -> None:
@@ -183,19 +225,28 @@ class OwnKeys:
         for name, value in items.items():
             kind = large if len(value) > VALUE_BYTES_MAX or value.startswith(MARK) else small
             kind[start + name] = value
-        if small:
-            await self.call_with_retries(
-                lambda client, timeout: client.put_many(small, ttl_seconds=ttl_seconds, timeout=timeout)
-            )
+        await self._in_slices(
+            [*small],
+            lambda client, some, timeout: client.put_many(
+                {key: small[key] for key in some}, ttl_seconds=ttl_seconds, timeout=timeout
+            ),
+        )
         for key in large:
             await self._put_large(key, large[key], ttl_seconds)
 
     async def update(
-        self, name: str, change: Callable[[bytes | None], bytes | None], ttl_seconds: float | None = None
+        self,
+        name: str,
+        change: Callable[[bytes | None], bytes | None],
+        ttl_seconds: float | None = None,
+        *,
+        keep_ttl: bool = False,
     ) -> bytes | None:
-        key, ttl_seconds = await self.start() + name, ttl_seconds or self.ttl_seconds
+        key, ttl_seconds = await self.start() + name, None if keep_ttl else ttl_seconds or self.ttl_seconds
         return await self.call_with_retries(
-            lambda client, timeout: client.update(key, change, ttl_seconds=ttl_seconds, timeout=timeout)
+            lambda client, timeout: client.update(
+                key, change, ttl_seconds=ttl_seconds, timeout=timeout, keep_ttl=keep_ttl
+            )
         )
 
     async def touch(self, name: str, ttl_seconds: float | None) -> None:
@@ -205,10 +256,13 @@ class OwnKeys:
 
     async def renew(self, under: str) -> None:
         """Resets the TTL of all of the integration's keys that begin with `under` to the default, `ttl_seconds`."""
-        names = [name async for name in self.iterate_keys(under)]
-        for first in range(0, len(names), SCAN_LIMIT_MAX):
-            some = names[first : first + SCAN_LIMIT_MAX]
-            await asyncio.gather(*(self.touch(name, self.ttl_seconds) for name in some))
+        async for page in self.iterate_stored(under):
+            await self.renew_page(page)
+
+    async def renew_page(self, page: Iterable[Entry], until_ms: float = math.inf) -> None:
+        """Resets the TTL of the entries in a page of `iterate_stored`, except those that expire after `until_ms`."""
+        names = [entry.key for entry in page if (entry.expires_at or 0) < until_ms]
+        await all_of(self.touch(name, self.ttl_seconds) for name in names)
 
     async def delete_many(self, names: Iterable[str], *, whole: bool = True) -> dict[str, bool]:
         """Deletes keys, given relative to the integration's prefix, and returns for each whether it existed.
@@ -218,25 +272,28 @@ class OwnKeys:
         """
         start = await self.start()
         keys = [start + name for name in names]
-        if not keys:
-            return {}
-        held = (
-            await self.call_with_retries(lambda client, timeout: client.get_many(keys, timeout=timeout))
-            if whole
-            else {}
-        )
-        parts = [each for key, value in held.items() for each in _part_keys(key, value)]
-        gone = await self.call_with_retries(lambda client, timeout: client.delete_many(keys, timeout=timeout))
-        if parts:
-            await self.call_with_retries(lambda client, timeout: client.delete_many(parts, timeout=timeout))
+        gone: dict[str, bool] = {}
+        for some in _slices(keys):
+            held = await self._in_slices(
+                some if whole else [], lambda client, keys, timeout: client.get_many(keys, timeout=timeout)
+            )
+            parts = [each for key, value in held.items() for each in _part_keys(key, value)]
+            gone |= await self._delete(some)
+            await self._delete(parts)
         return {key[len(start) :]: there for key, there in gone.items()}
 
-    async def delete_prefix(self, under: str = "", is_own: Callable[[str, bytes], bool] = lambda *_: True) -> int:
+    async def delete_prefix(
+        self,
+        under: str = "",
+        is_own: Callable[[str, bytes], bool] = lambda *_: True,
+        only: Callable[[str], bool] = lambda _: True,
+    ) -> int:
         """Deletes the names that begin with `under`, and returns their number.
 
         Args:
             is_own: given a name and its value, returns whether they belong to this integration. A prefix that has no
                 hash suffix, because it holds data from before 0.7.0, may also contain the keys of longer prefixes.
+            only: given a name, returns whether to delete it.
         """
         start = await self.start()
         mixed = start == self._prefix and not is_word(start)
@@ -246,7 +303,7 @@ class OwnKeys:
                 return False
             if mixed and not entry.value.startswith(MARK) and not is_own(entry.key[len(start) :], entry.value):
                 return False
-            return self.owns_key(entry.key)
+            return self.owns_key(entry.key) and only(entry.key[len(start) :])
 
         return await self.call_with_retries(
             lambda client, timeout: PartsStore(client).delete_prefix(start + under, chosen, timeout)
@@ -261,6 +318,18 @@ class OwnKeys:
             if not self._patience_s or not is_retryable(error):
                 raise
         return await retry_until_known(lambda timeout: call(self._client(), timeout), self._patience_s)
+
+    async def _in_slices(
+        self, keys: list[str], call: Callable[[DHTClient, list[str], float | None], Awaitable[dict[str, T]]]
+    ) -> dict[str, T]:
+        """Makes a call for each slice of these keys, and returns the combined results."""
+        found: dict[str, T] = {}
+        for some in _slices(keys):
+            found |= await self.call_with_retries(lambda client, timeout: call(client, some, timeout))  # noqa: B023
+        return found
+
+    async def _delete(self, keys: list[str]) -> dict[str, bool]:
+        return await self._in_slices(keys, lambda client, some, timeout: client.delete_many(some, timeout=timeout))
 
     async def _get_large(self, key: str) -> bytes | None:
         return await self.call_with_retries(lambda client, timeout: client.get_large(key, timeout=timeout))
@@ -366,6 +435,10 @@ class OwnKeys:
             if (found[marker] == HELD and longer) or (found[marker] == FREE and is_word(prefix)):
                 return prefix
         return None
+
+
+def _slices(keys: list[str]) -> Iterator[list[str]]:
+    return (keys[first : first + KEYS_AT_ONCE] for first in range(0, len(keys), KEYS_AT_ONCE))
 
 
 def _part_keys(key: str, value: bytes | None) -> list[str]:

@@ -57,8 +57,8 @@ SMALL_BYTES = 32 * 1024
 WAITING_MAX = 100
 """The maximum number of buffered lines."""
 SNAPSHOT_GROWTH = 1.25
-"""A snapshot is stored only if it is this much larger than the last. Optuna offers one every 100 trials, so storing each
-would make the cost of a trial grow with the study."""
+"""A snapshot is stored only if it is this much larger than the last. Optuna offers one every 100 trials, so storing
+each would make the cost of a trial grow with the study."""
 
 
 class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):

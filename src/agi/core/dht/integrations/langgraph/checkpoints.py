@@ -6,8 +6,8 @@ Keys under the prefix, with colons and long names escaped:
     THREAD:s:NAMESPACE:ID                  a step: a checkpoint without its channel values
     THREAD:v:NAMESPACE:CHANNEL:VERSION     a channel value, shared by later steps until it changes
     THREAD:w:NAMESPACE:ID                  the checkpoint's pending writes (integrations/langgraph/writes.py)
-    THREAD:w:NAMESPACE:ID:HASH             a large pending write
-    THREAD:l                               marks that the thread's TTL was renewed recently
+    THREAD:w:NAMESPACE:ID:HASH             a large pending write, or a page of them
+    THREAD:e, THREAD:l, THREAD:r           the lease of a thread with a TTL (integrations/langgraph/leases.py)
 
 Steps and values are immutable. One batch stores them, and a conditional write then advances the head. A copy made in
 key order therefore contains everything that its heads reference.
@@ -15,29 +15,31 @@ key order therefore contains everything that its heads reference.
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from itertools import groupby, islice
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import aclosing
 from typing import NamedTuple, TypeAlias
 
 import msgspec
 
-from agi.core.dht.errors import StorageCorrupt
+from agi.core.dht.errors import InvalidRequest, StorageCorrupt
 from agi.core.dht.integrations.keyspace import OwnKeys
-from agi.core.dht.integrations.langgraph.writes import Typed, Write, WriteLists, opened
+from agi.core.dht.integrations.langgraph.leases import MARKERS, Lease, Leases, has_lapsed, read_markers
+from agi.core.dht.integrations.langgraph.writes import PAGE_LINK, Typed, Write, WriteLists, opened, typed
 from agi.core.dht.parts.escaping import part
+from agi.core.dht.parts.large import MARK
+from agi.core.dht.runtime.tasks import all_of
+from agi.core.dht.types import SCAN_LIMIT_MAX, Entry
 
 Version: TypeAlias = str | int | float
 
 BATCH_SIZE = 16
 """How many checkpoints are read per request when listing them."""
 PAGE = 128
+ANCESTORS_FIRST = 64
+"""How many ancestors the first scan for the history of delta channels reads. Later scans read more."""
 PARENTS_MAX = 1000
 """How many ancestors of a checkpoint with missing channel values are checked, to tell a deleted thread from data
 loss."""
-RENEWED_AFTER = 0.5
-"""The fraction of a LangGraph thread's TTL after which a new checkpoint renews the TTL of all its keys. The keys' TTL
-is longer by the same fraction, so that they never expire early."""
 READS_MAX = 4
 """How many times reading a checkpoint is attempted if its keys are missing, as they are during a concurrent delete."""
 
@@ -51,7 +53,8 @@ class StepPlace(NamedTuple):
 
 
 class CheckpointStep(msgspec.Struct, array_like=True, frozen=True):
-    """A checkpoint without its channel values. `held` maps each non-empty channel to its version."""
+    """A checkpoint without its channel values. `held` maps each non-empty channel to its version, and `lease` is
+    the id of the thread's lease, if it has a TTL."""
 
     thread: str
     namespace: str
@@ -59,6 +62,7 @@ class CheckpointStep(msgspec.Struct, array_like=True, frozen=True):
     metadata: Typed
     parent: str | None
     held: dict[str, Version]
+    lease: str = ""
 
 
 class Found(NamedTuple):
@@ -68,6 +72,13 @@ class Found(NamedTuple):
     step: CheckpointStep
     values: dict[str, Typed]
     writes: list[tuple[Write, Typed]]
+
+
+class History(NamedTuple):
+    """What rebuilds delta channels: the last stored value of each, and the later writes by checkpoint, oldest first."""
+
+    seeds: dict[str, Typed]
+    writes: list[tuple[StepPlace, list[tuple[Write, Typed]]]]
 
 
 class Copy(NamedTuple):
@@ -83,7 +94,6 @@ class Copy(NamedTuple):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_typed = msgspec.msgpack.Decoder(Typed).decode
 _step = msgspec.msgpack.Decoder(CheckpointStep).decode
 
 
@@ -93,6 +103,7 @@ class Steps:
     def __init__(self, keys: OwnKeys) -> None:
         self._keys = keys
         self._writes = WriteLists(keys)
+        self._leases = Leases(keys, _drop_uncovered)
 
     # --- key names
 
@@ -125,21 +136,38 @@ class Steps:
 
     # --- writing
 
-    async def put(self, place: StepPlace, step: CheckpointStep, values: Mapping[str, Typed]) -> None:
-        """Stores a checkpoint and the channel values that changed in it."""
-        await self._renew_ttl(place.thread)
+    async def put(
+        self,
+        place: StepPlace,
+        step: CheckpointStep,
+        values: Mapping[str, Typed],
+        all_values: Callable[[], Mapping[str, Typed]],
+        needs_parent: bool,
+    ) -> None:
+        """Stores a checkpoint and the channel values that changed in it.
+
+        Args:
+            all_values: returns all channel values, for when the earlier ones may have expired.
+            needs_parent: the checkpoint has delta channels that are rebuilt from its ancestors.
+        """
+        floor = ""
+        if self._keys.ttl_seconds:
+            lease, has_parent = await self._lease_for(place, step.parent, needs_parent)
+            step, floor = msgspec.structs.replace(step, lease=lease.id), lease.floor
+            values = values if has_parent else all_values()
         await self._keys.put_many(self._items(place, step, values))
-        await self.publish(place)
+        await self._advance(self._head(place.thread, place.namespace), place.id.encode(), floor.encode())
 
     async def put_copies(
         self, copies: Sequence[tuple[StepPlace, CheckpointStep, Mapping[str, Typed], Sequence[Write]]]
     ) -> None:
         """Stores checkpoints with their new channel values and pending writes, without moving any head."""
         items: dict[str, bytes] = {}
+        leases = {thread: await self._lease_id(thread) for thread in {place.thread for place, *_ in copies}}
         for place, step, values, _ in copies:
-            items |= self._items(place, step, values)
+            items |= self._items(place, msgspec.structs.replace(step, lease=leases[place.thread]), values)
         await self._keys.put_many(items)
-        await asyncio.gather(*(self.put_writes(place, writes) for place, _, _, writes in copies if writes))
+        await all_of(self.put_writes(place, writes) for place, _, _, writes in copies if writes)
 
     async def publish(self, place: StepPlace) -> None:
         """Makes a stored checkpoint the head of its thread and namespace, unless the head is newer."""
@@ -152,29 +180,71 @@ class Steps:
         }
         return {**items, self._step(place): _encode(step)}
 
-    async def _renew_ttl(self, thread: str) -> None:
-        """Renews the TTL of all keys of a LangGraph thread, unless that was done recently. The newest checkpoint may
-        still reference the thread's oldest channel values."""
-        if not self._keys.ttl_seconds:
-            return
-        mark = f"{self._thread(thread)}l"
-        if await self._keys.get(mark) is None:
-            await self._keys.renew(self._thread(thread))
-            await self._keys.put_many({mark: b""}, self._keys.ttl_seconds * RENEWED_AFTER / (1 + RENEWED_AFTER))
-
-    async def _advance(self, head: str, checkpoint: bytes) -> None:
+    async def _advance(self, head: str, checkpoint: bytes, floor: bytes = b"") -> None:
         def moved(old: bytes | None) -> bytes:
-            return max(old or b"", checkpoint)
+            return max(old, checkpoint) if old and old > floor else checkpoint
 
         await self._keys.update(head, moved)
 
     async def put_writes(self, place: StepPlace, writes: Iterable[Write]) -> None:
         await self._writes.add(self._writes_name(self._step(place)), writes)
 
+    # --- expiry
+
+    async def _lease_for(self, place: StepPlace, parent: str | None, needs_parent: bool) -> tuple[Lease, bool]:
+        """Returns the lease under which to store a checkpoint, and whether its parent's values are certainly stored.
+        Raises InvalidRequest if it needs a parent that has expired."""
+        thread = self._thread(place.thread)
+        markers, entry = await read_markers(self._keys, thread, self._step(place._replace(id=parent or "")))
+        written_under = None if entry is None or parent is None else _step(entry.value).lease
+        lease = markers.lease or markers.intact
+        has_parent = lease is not None and written_under is not None and lease.covers(parent or "", written_under)
+        adopts = lease is None and written_under == ""
+        if needs_parent and parent is not None and not (has_parent or adopts or (markers.lease and entry is None)):
+            raise InvalidRequest(
+                f"thread {place.thread!r} expired or was deleted during the run, with the history of its delta "
+                "channels; no checkpoint was written"
+            )
+        # A subgraph's first checkpoint has no parent, although its run may continue the thread.
+        if lease is not None and (markers.lease or has_parent or (parent is None and place.namespace)):
+            await self._leases.keep(thread, lease, markers)
+            return lease, has_parent
+        floor = "" if adopts else max(await self._ids(place.thread), default="")
+        if floor and lease is None and await self.find(place.thread, "", None):
+            floor, adopts = "", True
+        return await self._leases.start(thread, floor, adopts=adopts), False
+
+    async def _lease_id(self, thread: str) -> str:
+        """Returns the id of the lease under which to copy checkpoints to a thread, or "" without a TTL."""
+        return (await self._lease_for(StepPlace(thread, "", ""), None, False))[0].id if self._keys.ttl_seconds else ""
+
+    async def _visibility(self, thread: str) -> Callable[[str, str], bool]:
+        """Returns a function that takes a checkpoint's id and that of its lease, and returns whether it is unexpired.
+        Call this after reading the checkpoint: if the lease still exists, so did all of the thread's keys."""
+        markers, head = await read_markers(self._keys, self._thread(thread), self._head(thread, ""))
+        if markers.lease is not None:
+            return markers.lease.covers
+        lapsed = has_lapsed(head, self._keys.now_ms())
+        return lambda _, written_under: not written_under and not lapsed
+
+    async def _unexpired(self, steps: Mapping[str, CheckpointStep]) -> set[str]:
+        """Returns the names of those steps that have not expired."""
+        threads = [*{step.thread for step in steps.values() if step.lease or self._keys.ttl_seconds}]
+        shows = dict(zip(threads, await all_of(map(self._visibility, threads)), strict=True))
+        return {
+            name
+            for name, step in steps.items()
+            if step.thread not in shows or shows[step.thread](_id(name), step.lease)
+        }
+
     # --- reading
 
     async def ids(self, thread: str) -> set[str]:
         """Returns the ids of a thread's checkpoints in all namespaces."""
+        return {_id(name) async for steps in self._by_namespace(thread) for name in await self._unexpired(steps)}
+
+    async def _ids(self, thread: str) -> set[str]:
+        """Like `ids`, but includes expired checkpoints."""
         return {_id(name) async for name in self._keys.iterate_keys(f"{self._thread(thread)}s:")}
 
     async def find(self, thread: str, namespace: str, checkpoint: str | None) -> Found | None:
@@ -191,8 +261,13 @@ class Steps:
                 return found[0]
             if not steps and checkpoint is not None:
                 return None
+            if steps and not await self._unexpired({name: step for name, (step, _) in steps.items()}):
+                return None
+        if not steps and self._keys.ttl_seconds and not (await self._visibility(thread))(place.id, ""):
+            return None
         if await self._was_deleted(place, steps):
-            return next(iter(await self._load_values(steps, allow_missing=True)), None)
+            rest = await self._load_values(steps, allow_missing=True)
+            return next((each for each in rest if not each.step.lease), None)  # With a TTL, it is all or nothing.
         raise StorageCorrupt(f"values of checkpoint {place.id} of thread {thread!r} are missing: delete the thread")
 
     async def _was_deleted(self, place: StepPlace, steps: Mapping[str, tuple[CheckpointStep, list[Write]]]) -> bool:
@@ -209,6 +284,53 @@ class Steps:
                 return True
             step = _step(value)
         return False
+
+    async def history(self, place: StepPlace, channels: Collection[str]) -> History:
+        """Returns the history of delta channels before a checkpoint, by default the newest. Raises InvalidRequest if
+        the thread has expired since the checkpoint was loaded."""
+        if not place.id:
+            place = place._replace(id=(await self._keys.get(self._head(place.thread, place.namespace)) or b"").decode())
+        under = self._step(place._replace(id=""))
+        target: CheckpointStep | None = None
+        missing, seeds = frozenset(channels), dict[str, str]()
+        wanted: dict[str, frozenset[str]] = {}
+        known: dict[str, bytes] = {}
+        id: str | None = place.id
+        count = ANCESTORS_FIRST
+        while id and missing and id not in wanted:
+            if under + id not in known:  # Ancestors are usually the preceding keys, so one scan reads many.
+                pages = self._keys.iterate_stored(under, end=f"{under}{id}\0", page_size=count, reverse=True)
+                known = await _first_entries(pages)
+                count = min(SCAN_LIMIT_MAX, 4 * count)
+            value = known.get(under + id)
+            value = await self._keys.get(under + id) if value and value.startswith(MARK) else value
+            if value is None:
+                break
+            step = _step(value)
+            if target is None:
+                target = step
+            else:
+                wanted[id] = missing
+                if not missing.isdisjoint(step.held):
+                    seeds |= {channel: name for channel, name in self._value_names(step).items() if channel in missing}
+                    missing = missing.difference(step.held)
+            id = step.parent
+        writes: list[tuple[StepPlace, list[tuple[Write, Typed]]]] = []
+        ids, under = [*reversed(wanted)], self._writes_name(under)
+        for first in range(0, len(ids), SCAN_LIMIT_MAX):
+            held = await self._keys.get_many([under + id for id in ids[first : first + SCAN_LIMIT_MAX]])
+            lists = {
+                name: [each for each in opened(value) if each.channel in wanted[_id(name)] or each.channel == PAGE_LINK]
+                for name, value in held.items()
+                if value
+            }
+            for name, some in (await self._writes.load(lists)).items():
+                if some := [each for each in some if each[0].channel in wanted[_id(name)]]:
+                    writes.append((StepPlace(place.thread, place.namespace, _id(name)), some))
+        held = await self._keys.get_many(seeds.values())
+        if target is not None and not await self._unexpired({self._step(place): target}):
+            raise InvalidRequest(f"thread {place.thread!r} expired or was deleted while it was being loaded")
+        return History({channel: typed(value) for channel, name in seeds.items() if (value := held[name])}, writes)
 
     async def iterate(
         self,
@@ -264,93 +386,138 @@ class Steps:
         return {
             name: (step, opened(writes) if (writes := held[both[name]]) else [])
             for name, step in steps.items()
-            if self._step(StepPlace(step.thread, step.namespace, _id(name))) == name  # Skip other prefixes.
+            if self._is_own(name, step)
         }
 
     async def _load_values(
         self, steps: Mapping[str, tuple[CheckpointStep, list[Write]]], allow_missing: bool = False
     ) -> list[Found]:
-        """Loads the channel values and pending writes of these checkpoints. A checkpoint with missing values is being
-        deleted or was left by a crashed writer, and is skipped unless `allow_missing` is set."""
+        """Loads the channel values and pending writes of these checkpoints, and skips expired ones. A checkpoint with
+        missing values is being deleted or was left by a crashed writer, and is skipped unless `allow_missing`."""
         values = {name: self._value_names(step) for name, (step, _) in steps.items()}
-        large = [
-            f"{self._writes_name(name)}:{each.hash}"
-            for name, (_, writes) in steps.items()
-            for each in writes
-            if each.hash
-        ]
         wanted = {value for each in values.values() for value in each.values()}
-        held = {key: _typed(value) for key, value in (await self._keys.get_many([*wanted, *large])).items() if value}
-        found = []
-        for name, (step, writes) in steps.items():
-            if allow_missing or held.keys() >= {*values[name].values()}:
-                written = [(each, each.value or held.get(f"{self._writes_name(name)}:{each.hash}")) for each in writes]
-                found.append(
-                    Found(
-                        StepPlace(step.thread, step.namespace, _id(name)),
-                        step,
-                        {channel: held[value] for channel, value in values[name].items() if value in held},
-                        [(write, value) for write, value in written if value is not None],
-                    )
-                )
-        return found
+        held = {key: typed(value) for key, value in (await self._keys.get_many(wanted)).items() if value}
+        written = await self._writes.load({self._writes_name(name): writes for name, (_, writes) in steps.items()})
+        unexpired = await self._unexpired({name: step for name, (step, _) in steps.items()})
+        return [
+            Found(
+                StepPlace(step.thread, step.namespace, _id(name)),
+                step,
+                {channel: held[value] for channel, value in values[name].items() if value in held},
+                written[self._writes_name(name)],
+            )
+            for name, (step, _) in steps.items()
+            if name in unexpired and (allow_missing or held.keys() >= {*values[name].values()})
+        ]
 
     # --- deleting and copying
 
     async def delete_thread(self, thread: str) -> None:
-        await self._keys.delete_prefix(self._thread(thread))  # Deletes in key order, so the heads go first.
+        await self._keys.delete_prefix(self._thread(thread))  # Deletes in key order, so the lease and heads go first.
 
     async def copy_thread(self, source: str, target: str) -> None:
         """Copies all checkpoints of a LangGraph thread to another thread. The pointers to the newest checkpoints are
         written last, so that they never reference missing data."""
         old, new, heads = self._thread(source), self._thread(target), {}
-        async for names in _batches(self._keys.iterate_keys(old), BATCH_SIZE):
-            held = {
-                new + name[len(old) :]: value for name, value in (await self._keys.get_many(names)).items() if value
-            }
-            for name in [*held]:
-                if self._kind(name) == "l":
-                    del held[name]  # The copy has its own renewal schedule.
-                elif self._kind(name) == "h":
+        shows = await self._visibility(source)
+        lease: str | None = None
+        copied: dict[str, str] = {}
+        async for page in self._keys.iterate_stored(old):
+            held = {entry.key: entry.value for entry in page if self._kind(entry.key) not in MARKERS}
+            for name, value in [*held.items()]:
+                if value.startswith(MARK):
+                    held[name] = value = await self._keys.get(name) or b""
+                if self._kind(name) == "h":
                     heads[name] = held.pop(name)
-                elif self._kind(name) == "s":
-                    held[name] = _encode(msgspec.structs.replace(_step(held[name]), thread=target))
-            await self._keys.put_many(held)
+                elif self._kind(name) == "s" and value:
+                    if not shows(_id(name), (step := _step(value)).lease):
+                        del held[name]
+                        continue
+                    lease = await self._lease_id(target) if lease is None else lease
+                    held[name] = _encode(msgspec.structs.replace(step, thread=target, lease=lease))
+                    copied[name] = step.lease
+            if copied:  # Steps come before their values.
+                await self._keys.put_many({new + name[len(old) :]: value for name, value in held.items() if value})
+        shows = await self._visibility(source)
+        if not all(shows(_id(name), written_under) for name, written_under in copied.items()):
+            ids = {*map(_id, copied)}
+            await self.drop(target, lambda steps: steps.keys() & ids)
+            raise InvalidRequest(f"thread {source!r} expired or was deleted while it was being copied")
         for name, newest in heads.items():
-            await self._advance(name, newest)
+            if f"{old}s{name[len(old) + 1 :]}:{newest.decode()}" in copied:
+                await self._advance(new + name[len(old) :], newest)
 
     async def drop(self, thread: str | None, chosen: Callable[[Mapping[str, CheckpointStep]], Iterable[str]]) -> None:
         """Deletes selected checkpoints of one thread, or of all threads if `thread` is None. `chosen` receives the
         checkpoints of one thread and namespace by id, and returns the ids to delete."""
-        under = "" if thread is None else f"{self._thread(thread)}s:"
-        names = [name async for name in self._keys.iterate_keys(under) if self._kind(name) == "s"]
-        for _, group in groupby(names, lambda name: name.rpartition(":")[0]):
-            steps: dict[str, tuple[CheckpointStep, list[Write]]] = {}
-            while some := [*islice(group, BATCH_SIZE)]:
-                steps |= await self._read(some)
-            gone = {*chosen({_id(name): step for name, (step, _) in steps.items()})}
-            if gone:
-                await self._drop(steps, gone)
+        async for steps in self._by_namespace(thread):
+            await self._drop(steps, {*chosen({_id(name): step for name, step in steps.items()})})
 
-    async def _drop(self, steps: Mapping[str, tuple[CheckpointStep, list[Write]]], gone: set[str]) -> None:
+    def _by_namespace(self, thread: str | None) -> AsyncIterator[dict[str, CheckpointStep]]:
+        return self._steps_under("" if thread is None else f"{self._thread(thread)}s:")
+
+    async def _steps_under(self, under: str) -> AsyncIterator[dict[str, CheckpointStep]]:
+        """Yields the steps of each thread and namespace, by name."""
+        steps: dict[str, CheckpointStep] = {}
+        last = ""
+        async for names in _batches((n async for n in self._keys.iterate_keys(under) if self._kind(n) == "s"), PAGE):
+            held = await self._keys.get_many(names)
+            for name in names:
+                if (value := held[name]) is None or not self._is_own(name, step := _step(value)):
+                    continue
+                if (group := name.rpartition(":")[0]) != last and steps:
+                    yield steps
+                    steps = {}
+                steps[name], last = step, group
+        if steps:
+            yield steps
+
+    def _is_own(self, name: str, step: CheckpointStep) -> bool:
+        """Returns whether a step is this saver's, and not that of a longer prefix."""
+        return self._step(StepPlace(step.thread, step.namespace, _id(name))) == name
+
+    async def _drop(self, steps: Mapping[str, CheckpointStep], gone: set[str]) -> None:
         """Deletes the checkpoints whose ids are in `gone`, and the channel values that no remaining checkpoint
         references. `steps` are all checkpoints of one thread and namespace."""
-        some = next(iter(steps.values()))[0]
+        if not gone:
+            return
+        some = next(iter(steps.values()))
         newest = max((_id(name) for name in steps if _id(name) not in gone), default="").encode() or None
 
         def moved(head: bytes | None) -> bytes | None:
             return newest if head is not None and head.decode() in gone else head
 
-        await self._keys.update(self._head(some.thread, some.namespace), moved)
-        names, needed = set(), set()
-        for name, (step, writes) in steps.items():
-            if _id(name) in gone:
-                written = self._writes_name(name)
-                names |= {name, written, *self._value_names(step).values()}
-                names |= {f"{written}:{write.hash}" for write in writes if write.hash}
-            else:
-                needed |= {*self._value_names(step).values()}
-        await self._keys.delete_many(names - needed)
+        head = self._head(some.thread, some.namespace)
+        if moved(old := await self._keys.get(head)) != old:
+            await self._keys.update(head, moved)
+        unused, needed = set(), set()
+        for name, step in steps.items():
+            (unused if _id(name) in gone else needed).update(self._value_names(step).values())
+        unused -= needed
+        # Deleting a large value needs its manifest, so these scan the values, which takes one page of memory.
+        under = self._step(StepPlace(some.thread, some.namespace, ""))
+        await self._keys.delete_prefix(under, only=lambda name: name in steps and _id(name) in gone)
+        await self._keys.delete_prefix(
+            f"{self._thread(some.thread)}v:{part(some.namespace)}:", only=unused.__contains__
+        )
+        under = self._writes_name(under)
+        await self._keys.delete_prefix(under, only=lambda name: name[len(under) :].partition(":")[0] in gone)
+
+
+async def _drop_uncovered(keys: OwnKeys, thread: str, lease: Lease) -> None:
+    """Deletes the checkpoints that an expired thread left under the prefix `thread`."""
+    steps = Steps(keys)
+    async for some in steps._steps_under(f"{thread}s:"):
+        await steps._drop(some, {_id(name) for name, step in some.items() if not lease.covers(_id(name), step.lease)})
+
+
+async def _first_entries(pages: AsyncGenerator[list[Entry], None]) -> dict[str, bytes]:
+    """Returns the values of the first page that has any, by name."""
+    async with aclosing(pages):
+        async for page in pages:
+            if page:
+                return {entry.key: entry.value for entry in page}
+    return {}
 
 
 def _id(step: str) -> str:

@@ -11,7 +11,8 @@ from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.errors import InvalidValue
 from agi.core.dht.integrations.cache_base import KeepsValues
 from agi.core.dht.integrations.frameworks import needs
-from agi.core.dht.integrations.langgraph.checkpoints import RENEWED_AFTER, CheckpointStep, Found, StepPlace, Steps
+from agi.core.dht.integrations.langgraph.checkpoints import CheckpointStep, Found, History, StepPlace, Steps
+from agi.core.dht.integrations.langgraph.leases import STORED
 from agi.core.dht.integrations.langgraph.writes import Typed, Write
 from agi.core.dht.types import seconds_of
 
@@ -24,6 +25,7 @@ with needs("langgraph"):
         Checkpoint,
         CheckpointMetadata,
         CheckpointTuple,
+        DeltaChannelHistory,
         get_checkpoint_id,
         get_checkpoint_metadata,
         writes_sort_key,
@@ -39,7 +41,7 @@ class DHTSaver(KeepsValues, BaseCheckpointSaver[str]):
     Args:
         client: a connected client, or None to use AGI_DHT_CONNECT (docs/integrations.md).
         prefix: the prefix of all keys.
-        ttl_seconds: a thread expires after this long without a new checkpoint, or up to 50% later. An active thread
+        ttl_seconds: a thread expires after this long without a new checkpoint, or up to 35% later. An active thread
             keeps its whole history. None means no expiry. Applications that share threads must use the same value.
         serde: the serializer. Defaults to LangGraph's.
     """
@@ -56,7 +58,7 @@ class DHTSaver(KeepsValues, BaseCheckpointSaver[str]):
     ) -> None:
         KeepsValues.__init__(self, client, prefix=prefix, ttl_seconds=ttl_seconds)
         seconds = seconds_of(ttl_seconds)
-        self._keys.ttl_seconds = seconds and seconds + seconds * RENEWED_AFTER
+        self._keys.ttl_seconds = seconds and seconds * STORED
         BaseCheckpointSaver.__init__(self, serde=serde)
         self._steps = Steps(self._keys)
 
@@ -67,6 +69,18 @@ class DHTSaver(KeepsValues, BaseCheckpointSaver[str]):
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         found = await self._run(self._steps.find(*_checkpoint_address(config)))
         return found and self._to_checkpoint_tuple(found, config)
+
+    def get_delta_channel_history(
+        self, *, config: RunnableConfig, channels: Sequence[str]
+    ) -> Mapping[str, DeltaChannelHistory]:
+        place = _place(config, get_checkpoint_id(config) or "")
+        return self._to_histories(self._wait(self._steps.history(place, channels)), channels, place)
+
+    async def aget_delta_channel_history(
+        self, *, config: RunnableConfig, channels: Sequence[str]
+    ) -> Mapping[str, DeltaChannelHistory]:
+        place = _place(config, get_checkpoint_id(config) or "")
+        return self._to_histories(await self._run(self._steps.history(place, channels)), channels, place)
 
     def list(
         self,
@@ -169,7 +183,7 @@ class DHTSaver(KeepsValues, BaseCheckpointSaver[str]):
         checkpoint: Checkpoint,
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,
-    ) -> tuple[CheckpointStep, dict[str, Typed]]:
+    ) -> tuple[CheckpointStep, dict[str, Typed], Callable[[], dict[str, Typed]], bool]:
         versions, values = checkpoint["channel_versions"], checkpoint["channel_values"]
         step = CheckpointStep(
             thread=place.thread,
@@ -181,7 +195,13 @@ class DHTSaver(KeepsValues, BaseCheckpointSaver[str]):
             parent=get_checkpoint_id(config),
             held={channel: versions[channel] for channel in values if channel in versions},
         )
-        return step, {name: self.serde.dumps_typed(values[name]) for name in new_versions if name in step.held}
+        new = {name: self.serde.dumps_typed(values[name]) for name in new_versions if name in step.held}
+
+        def all_values() -> dict[str, Typed]:
+            return {name: new.get(name) or self.serde.dumps_typed(values[name]) for name in step.held}
+
+        deltas = metadata.get("counters_since_delta_snapshot") or ()
+        return step, new, all_values, any(name in versions and name not in values for name in deltas)
 
     def _serialize_writes(self, writes: Sequence[tuple[str, Any]], task: str, path: str) -> Sequence[Write]:
         return [
@@ -205,6 +225,18 @@ class DHTSaver(KeepsValues, BaseCheckpointSaver[str]):
                 for write, value in sorted(found.writes, key=lambda each: _order(each[0]))
             ],
         )
+
+    def _to_histories(
+        self, history: History, channels: Sequence[str], target: StepPlace
+    ) -> dict[str, DeltaChannelHistory]:
+        found: dict[str, DeltaChannelHistory] = {channel: {"writes": []} for channel in channels}
+        for channel, value in history.seeds.items():
+            found[channel]["seed"] = self._deserialize(value, f"the snapshot of channel {channel!r}", target)
+        for place, writes in history.writes:
+            for write, value in writes if len(writes) == 1 else sorted(writes, key=lambda each: _order(each[0])):
+                restored = self._deserialize(value, f"a write to {write.channel!r}", place)
+                found[write.channel]["writes"].append((write.task, write.channel, restored))
+        return found
 
     def _deserialize(self, value: Typed, what: str, place: StepPlace) -> Any:
         try:

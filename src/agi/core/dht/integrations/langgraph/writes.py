@@ -2,6 +2,9 @@
 
 All writes of a step are stored in one list under one key. A step may have thousands of concurrent tasks, so writes that
 arrive while this process is updating the list are batched into the next update.
+
+A long list is moved to an immutable page, and starts again with a link to that page. The pages thus form a linked list,
+and the cost of an update does not depend on the number of writes.
 """
 
 from __future__ import annotations
@@ -9,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import TypeAlias
 from weakref import WeakValueDictionary
 
@@ -24,6 +27,11 @@ LIST_BYTES = 64 * 1024
 """The size limit of the key that holds a checkpoint's pending writes. Beyond it, values larger than TINY_BYTES are
 stored under their own keys."""
 TINY_BYTES = 256
+FIRST_PAGE_WRITES, PAGE_WRITES = 1000, 64
+"""A list is moved to a page when it has more writes than this. The first page is larger because older versions cannot
+read pages."""
+PAGE_LINK = "agi.dht.writes"
+"""The channel of a link to a page, and the page's type name, which makes older versions raise an error."""
 
 
 class Write(msgspec.Struct, array_like=True, frozen=True):
@@ -40,6 +48,7 @@ class Write(msgspec.Struct, array_like=True, frozen=True):
 
 _encode = msgspec.msgpack.Encoder().encode
 opened = msgspec.msgpack.Decoder(list[Write]).decode
+typed = msgspec.msgpack.Decoder(Typed).decode
 
 
 class _ListFull(Exception):
@@ -73,23 +82,64 @@ class WriteLists:
         async with self._locks.setdefault(name, asyncio.Lock()):
             del self._next[name]
             key = name[1]
-            try:
-                await self._merge(key, new)
-            except _ListFull:
-                await self._merge(key, await self._offload_large(key, new))
+            for first in range(0, len(new), FIRST_PAGE_WRITES):
+                some = new[first : first + FIRST_PAGE_WRITES]
+                try:
+                    await self._merge(key, some)
+                except _ListFull:
+                    await self._merge(key, await self._offload_large(key, some))
 
     async def _merge(self, key: str, new: list[Write]) -> None:
+        is_long = False
+
         def merged(old: bytes | None) -> bytes:
-            held = {(each.task, each.index): each for each in opened(old)} if old else {}
-            for each in new:
-                if each.index < 0 or (each.task, each.index) not in held:
-                    held[each.task, each.index] = each
-            value = _encode([*held.values()])
+            nonlocal is_long
+            writes = _deduplicated([*opened(old), *new] if old else new)
+            value = _encode(writes)
             if len(value) > LIST_BYTES and any(map(_is_large, new)):
                 raise _ListFull
+            is_long = len(writes) > (PAGE_WRITES if _is_paged(writes) else FIRST_PAGE_WRITES)
             return value
 
-        await self._keys.update(key, merged)
+        value = await self._keys.update(key, merged)
+        if is_long and value is not None:
+            await self._move_to_page(key, value)
+
+    async def _move_to_page(self, key: str, value: bytes) -> None:
+        """Replaces the writes that the list had when it was `value` with a link to a page."""
+        page, moved = _encode((PAGE_LINK, value)), opened(value)
+        link = Write(PAGE_LINK, 0, PAGE_LINK, "", None, hashlib.sha256(page).hexdigest())
+        await self._keys.put_many({f"{key}:{link.hash}": page})
+
+        def linked(old: bytes | None) -> bytes | None:
+            writes = opened(old) if old else []
+            return _encode([link, *writes[len(moved) :]]) if writes[: len(moved)] == moved else old
+
+        await self._keys.update(key, linked)
+
+    async def load(self, lists: Mapping[str, list[Write]]) -> dict[str, list[tuple[Write, Typed]]]:
+        """Returns the writes of these stored lists with their values, by key. Omits writes that are being deleted."""
+        held: dict[str, bytes | None] = {}
+        whole = {**lists}
+        for key, writes in lists.items():
+            if _is_paged(writes):  # One scan instead of a round trip for each page.
+                held |= {entry.key: entry.value async for entry in self._keys.iterate_entries(f"{key}:")}
+                pages = [writes]
+                while _is_paged(pages[-1]) and (page := held.get(f"{key}:{pages[-1][0].hash}")):
+                    pages.append(opened(typed(page)[1]))
+                whole[key] = _deduplicated(
+                    each for page in reversed(pages) for each in page if each.channel != PAGE_LINK
+                )
+        large = {f"{key}:{each.hash}" for key, writes in whole.items() for each in writes if each.hash}
+        held |= await self._keys.get_many(sorted(large - held.keys()))
+
+        def value_of(key: str, write: Write) -> Typed | None:
+            return typed(value) if (value := held[f"{key}:{write.hash}"]) else None
+
+        return {
+            key: [(each, value) for each in writes if (value := each.value or value_of(key, each))]
+            for key, writes in whole.items()
+        }
 
     async def _offload_large(self, key: str, writes: list[Write]) -> list[Write]:
         """Stores large values under their own keys, and returns the entries for the list."""
@@ -106,3 +156,16 @@ class WriteLists:
 
 def _is_large(write: Write) -> bool:
     return write.value is not None and len(write.value[1]) > TINY_BYTES
+
+
+def _is_paged(writes: list[Write]) -> bool:
+    return bool(writes) and writes[0].channel == PAGE_LINK
+
+
+def _deduplicated(writes: Iterable[Write]) -> list[Write]:
+    """Keeps the first of the writes with the same task and index, or the last if the index is negative."""
+    held: dict[tuple[str, int], Write] = {}
+    for each in writes:
+        if each.index < 0 or (each.task, each.index) not in held:
+            held[each.task, each.index] = each
+    return [*held.values()]

@@ -1,0 +1,215 @@
+"""Leases, which make the keys of a LangGraph thread expire together.
+
+A thread's keys are written at different times, so they expire at different times. Readers therefore see a thread only
+while it has a lease, which ends before the first of those keys. All times are multiples of the thread's TTL, counted
+from the start of the last complete renewal:
+
+    THREAD:l    until DUE        no renewal is due. A running renewal also keeps this key
+    THREAD:e    until VISIBLE    the lease: readers see the thread
+    THREAD:r    until INTACT     a run that loaded the thread while it was visible can still continue it
+    all others  until STORED, or later
+
+A renewal touches the thread's keys in the background, a page at a time, and extends these three last. A thread that
+starts under the id of an expired one gets a new lease, which hides the keys that are left of the old one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import concurrent.futures
+import contextlib
+import logging
+import os
+import secrets
+from collections.abc import Awaitable, Callable
+
+import msgspec
+
+from agi.core.dht.client.core.base import UPKEEP_S
+from agi.core.dht.errors import DHTError, Unavailable
+from agi.core.dht.integrations.keyspace import OwnKeys
+from agi.core.dht.types import Entry
+
+log = logging.getLogger("agi.core.dht.integrations")
+
+DUE, VISIBLE, INTACT, STORED = 0.3, 1.35, 1.43, 1.5
+FRESH = 1.47
+"""A renewal skips keys that have this much time left, so it continues where an interrupted one stopped."""
+CLAIM, CLAIM_S = 0.1, 60.0
+"""A renewal without progress keeps other processes from starting one for the shorter of these times."""
+URGENT, URGENT_S = 0.05, 600.0
+"""A checkpoint waits for the renewal if the lease ends within the shorter of these times."""
+UNFINISHED_MAX = 2
+"""A checkpoint also waits after this many renewals were left unfinished, as in processes that are always killed."""
+MARKERS = ("e", "l", "r")
+
+
+class Lease(msgspec.Struct, array_like=True, frozen=True):
+    """One use of a thread id. `floor` is the greatest checkpoint id that earlier uses left behind."""
+
+    id: str
+    floor: str = ""
+
+    def covers(self, checkpoint: str, written_under: str) -> bool:
+        """Returns whether a checkpoint belongs to this use. `written_under` is its lease's id, if it has one."""
+        return written_under == self.id or checkpoint > self.floor
+
+
+class _Renewals(msgspec.Struct, array_like=True, frozen=True):
+    lease: Lease
+    unfinished: int = 0
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_lease = msgspec.msgpack.Decoder(Lease).decode
+_renewals = msgspec.msgpack.Decoder(_Renewals).decode
+
+_running: dict[asyncio.Task[None], int] = {}
+"""All running renewals, each with the id of its process."""
+
+
+class Markers:
+    """The state of a thread's lease, as read at one instant.
+
+    Attributes:
+        lease: the lease, or None if it has ended.
+        intact: the last lease, if none of its keys has expired yet.
+    """
+
+    def __init__(self, visible: Entry | None, recent: Entry | None, intact: Entry | None) -> None:
+        renewals = intact and _renewals(intact.value)
+        self.lease = visible and _lease(visible.value)
+        self.intact = renewals and renewals.lease
+        self.is_due = visible is None or recent is None
+        self.ends_ms = visible.expires_at if visible else 0
+        self.unfinished = renewals.unfinished if renewals else 0
+
+
+class Leases:
+    """Starts and renews the leases of one saver's threads. A thread is identified by the prefix of its keys' names.
+
+    Args:
+        tidy: deletes the checkpoints of a thread that its lease does not cover, so that they are not renewed.
+    """
+
+    def __init__(self, keys: OwnKeys, tidy: Callable[[OwnKeys, str, Lease], Awaitable[None]]) -> None:
+        self._keys = keys
+        self._tidy = tidy
+        self._tasks: dict[tuple[int, str, str], asyncio.Task[None]] = {}
+
+    @property
+    def _ttl_s(self) -> float:
+        return (self._keys.ttl_seconds or 0) / STORED
+
+    async def start(self, thread: str, floor: str = "", *, adopts: bool = False) -> Lease:
+        """Returns a new lease, or the one that another writer has just started.
+
+        Args:
+            adopts: the thread has checkpoints from before it had a lease, so it needs a renewal.
+        """
+        new = _encode(Lease(secrets.token_hex(8), floor))
+        lease = _lease(await self._keys.update(f"{thread}e", lambda old: old or new, VISIBLE * self._ttl_s) or new)
+        await self._keys.update(f"{thread}r", lambda _: _encode(_Renewals(lease)), INTACT * self._ttl_s)
+        if adopts:
+            self._renewal(thread, lease)
+        else:
+            await self._keys.put_many({f"{thread}l": b""}, DUE * self._ttl_s)
+        return lease
+
+    async def keep(self, thread: str, lease: Lease, markers: Markers) -> None:
+        """Starts a renewal if one is due, and waits for it only if the thread would otherwise expire."""
+        if not markers.is_due:
+            return
+        is_overdue = markers.unfinished >= UNFINISHED_MAX and (os.getpid(), thread, lease.id) not in self._tasks
+        task = self._renewal(thread, lease)
+        urgent_ms = self._keys.now_ms() + 1000 * min(URGENT * self._ttl_s, URGENT_S)
+        if is_overdue or (markers.ends_ms is not None and markers.ends_ms < urgent_ms):
+            await asyncio.wait([task])
+        if markers.lease is None and not await self._keys.exists(f"{thread}e"):
+            raise Unavailable("the thread expired during the run and could not be renewed; no checkpoint was written")
+
+    def _renewal(self, thread: str, lease: Lease) -> asyncio.Task[None]:
+        name = os.getpid(), thread, lease.id
+        if name not in self._tasks:
+            keys = self._keys.pinned()  # A closing integration has already given up its client.
+            self._tasks[name] = task = keys.start_upkeep(self._renew_or_log(keys, thread, lease))
+            _running[task] = os.getpid()
+            task.add_done_callback(lambda _: (self._tasks.pop(name), _running.pop(task)))
+        return self._tasks[name]
+
+    async def _renew_or_log(self, keys: OwnKeys, thread: str, lease: Lease) -> None:
+        try:
+            await self._renew(keys, thread, lease)
+        except _Ended:
+            pass
+        except DHTError as error:
+            log.warning("failed to renew the TTL of the thread %.80r; a later checkpoint retries: %s", thread, error)
+
+    async def _renew(self, keys: OwnKeys, thread: str, lease: Lease) -> None:
+        ttl_s, began, began_ms = self._ttl_s, keys.elapsed_s(), keys.now_ms()
+        recent, claim_s = {f"{thread}l": b""}, min(CLAIM * ttl_s, CLAIM_S)
+        markers = {thread + marker for marker in MARKERS}
+
+        def own(value: bytes | None) -> _Renewals:
+            if value is None or (renewals := _renewals(value)).lease != lease:
+                raise _Ended
+            return renewals
+
+        def left_s(part: float) -> float:
+            return max(0.001, part * ttl_s - (keys.elapsed_s() - began))
+
+        now, _ = await read_markers(keys, thread, f"{thread}l")
+        if now.lease == lease != now.intact:  # The writer that started the lease crashed.
+            rest_s = max(1, (now.ends_ms or 0) - began_ms) / 1000
+            await keys.update(f"{thread}r", lambda _: _encode(_Renewals(lease)), rest_s)
+        await keys.update(f"{thread}r", lambda old: _encode(_Renewals(lease, own(old).unfinished + 1)), keep_ttl=True)
+        await keys.put_many(recent, claim_s)
+        if lease.floor:
+            await self._tidy(keys, thread, lease)
+        claimed = keys.elapsed_s()
+        async for page in keys.iterate_stored(thread):
+            await keys.renew_page((each for each in page if each.key not in markers), began_ms + 1000 * FRESH * ttl_s)
+            if keys.elapsed_s() - claimed > claim_s / 2:
+                claimed = keys.elapsed_s()
+                await keys.put_many(recent, claim_s)
+        # This fails if the thread was deleted, or if keys may have expired before the renewal reached them.
+        await keys.update(f"{thread}r", lambda old: _encode(_Renewals(own(old).lease)), left_s(INTACT))
+
+        def extended(old: bytes | None) -> bytes:
+            if old is not None and _lease(old) != lease:
+                raise _Ended
+            return _encode(lease)
+
+        await keys.update(f"{thread}e", extended, left_s(VISIBLE))
+        await keys.put_many(recent, left_s(DUE))
+
+
+async def read_markers(keys: OwnKeys, thread: str, other: str) -> tuple[Markers, Entry | None]:
+    """Returns a thread's markers, and the entry with the name `other`, in one request."""
+    names = [thread + marker for marker in MARKERS]
+    held = await keys.get_entries([*names, other])
+    return Markers(*(held[name] for name in names)), held[other]
+
+
+class _Ended(Exception):
+    """The thread was deleted or has expired, so there is nothing to renew."""
+
+
+def has_lapsed(head: Entry | None, now_ms: int) -> bool:
+    """Returns whether a thread without a lease has expired, given its head. Older versions write such threads, whose
+    first keys can expire one TTL after the last checkpoint."""
+    if head is None or head.expires_at is None:
+        return False
+    return now_ms - head.updated_at >= (head.expires_at - head.updated_at) / STORED
+
+
+@atexit.register
+def _finish_renewals() -> None:
+    """Waits for the renewals of clients that the application never closes."""
+    waits = []
+    for task, pid in _running.copy().items():
+        if pid == os.getpid() and task.get_loop().is_running():
+            with contextlib.suppress(RuntimeError):  # The loop has just been closed.
+                waits.append(asyncio.run_coroutine_threadsafe(asyncio.wait([task]), task.get_loop()))
+    concurrent.futures.wait(waits, UPKEEP_S)
