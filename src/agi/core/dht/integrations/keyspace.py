@@ -24,7 +24,6 @@ import copy
 import math
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
-from dataclasses import replace
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -32,6 +31,7 @@ import xxhash
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.base import core_of
+from agi.core.dht.client.api.multi_key import stored_values
 from agi.core.dht.client.api.parts import PartsStore
 from agi.core.dht.client.api.scan import next_entries, next_keys, start_scan
 from agi.core.dht.errors import AccessDenied, BatchError, DHTError, InvalidRequest, InvalidValue, VersionConflict
@@ -142,8 +142,7 @@ class OwnKeys:
 
     async def get(self, name: str) -> bytes | None:
         key = await self.start() + name
-        value = await self.call_with_retries(lambda client, timeout: client.get(key, timeout=timeout))
-        return await self._get_large(key) if value is not None and value.startswith(MARK) else value
+        return await self.call_with_retries(lambda client, timeout: client.get(key, timeout=timeout))
 
     async def exists(self, name: str) -> bool:
         key = await self.start() + name
@@ -153,16 +152,13 @@ class OwnKeys:
         start = await self.start()
         keys = [start + name for name in names]
         found = await self._in_slices(keys, lambda client, some, timeout: client.get_many(some, timeout=timeout))
-        for key, value in found.items():
-            if value is not None and value.startswith(MARK):
-                found[key] = await self._get_large(key)
         return {key[len(start) :]: value for key, value in found.items()}
 
     async def get_entries(self, names: Iterable[str]) -> dict[str, Entry | None]:
         start = await self.start()
         keys = [start + name for name in names]
         found = await self._in_slices(keys, lambda client, some, timeout: client.get_entries(some, timeout=timeout))
-        return {key[len(start) :]: entry and await self._to_named_entry(entry) for key, entry in found.items()}
+        return {key[len(start) :]: entry and self._to_named_entry(entry) for key, entry in found.items()}
 
     async def iterate_keys(
         self,
@@ -194,8 +190,8 @@ class OwnKeys:
         span = start_scan(core_of(self._client()), await self.start() + under, page_size=page_size)
         while not span.over:
             for entry in await self.call_with_retries(lambda client, _: next_entries(core_of(client), span)):
-                if self.owns_key(entry.key) and (named := await self._to_named_entry(entry)):
-                    yield named
+                if self.owns_key(entry.key):
+                    yield self._to_named_entry(entry)
 
     async def iterate_stored(
         self, under: str, *, end: str | None = None, page_size: int = TOUCHES_AT_ONCE, reverse: bool = False
@@ -208,13 +204,7 @@ class OwnKeys:
         span.wants_manifests = True
         while not span.over:
             page = await self.call_with_retries(lambda client, _: next_entries(core_of(client), span))
-            yield [
-                Entry(
-                    each.key[len(start) :], each.value, each.version, each.expires_at, each.created_at, each.updated_at
-                )
-                for each in page
-                if self.owns_key(each.key)
-            ]
+            yield [self._to_named_entry(entry) for entry in page if self.owns_key(entry.key)]
 
     # --- writing
 
@@ -274,9 +264,7 @@ class OwnKeys:
         keys = [start + name for name in names]
         gone: dict[str, bool] = {}
         for some in _slices(keys):
-            held = await self._in_slices(
-                some if whole else [], lambda client, keys, timeout: client.get_many(keys, timeout=timeout)
-            )
+            held = await self._in_slices(some if whole else [], stored_values)
             parts = [each for key, value in held.items() for each in _part_keys(key, value)]
             gone |= await self._delete(some)
             await self._delete(parts)
@@ -331,22 +319,16 @@ class OwnKeys:
     async def _delete(self, keys: list[str]) -> dict[str, bool]:
         return await self._in_slices(keys, lambda client, some, timeout: client.delete_many(some, timeout=timeout))
 
-    async def _get_large(self, key: str) -> bytes | None:
-        return await self.call_with_retries(lambda client, timeout: client.get_large(key, timeout=timeout))
-
     async def _put_large(self, key: str, value: bytes, ttl_seconds: float | None) -> None:
         """Stores a large value. Only its manifest has a TTL and is renewed; nodes delete orphaned chunks."""
         await self.call_with_retries(lambda client, timeout: client.put_large(key, value, timeout=timeout))
         if ttl_seconds:
             await self.call_with_retries(lambda client, timeout: client.touch(key, ttl_seconds, timeout=timeout))
 
-    async def _to_named_entry(self, entry: Entry) -> Entry | None:
-        """Returns a copy of an entry without the integration's prefix in its key, and with a chunked value read in
-        full. Returns None if that value was deleted in the meantime."""
-        value: bytes | None = entry.value
-        if entry.value.startswith(MARK):
-            value = await self._get_large(entry.key)
-        return None if value is None else replace(entry, key=entry.key[len(self.known_start or "") :], value=value)
+    def _to_named_entry(self, entry: Entry) -> Entry:
+        """Returns a copy of an entry without the integration's prefix in its key."""
+        key = entry.key[len(self.known_start or "") :]
+        return Entry(key, entry.value, entry.version, entry.expires_at, entry.created_at, entry.updated_at)
 
     def owns_key(self, key: str) -> bool:
         """Returns whether a key under this prefix is ours, and not that of another integration."""
