@@ -33,6 +33,14 @@ def test_an_example(name: str, last: str) -> None:
     assert "(a node was killed" in done.stdout
 
 
+def test_a_training_job_resumes_from_its_checkpoint() -> None:
+    """`agi-dht launch` reports on stderr."""
+    program = [sys.executable, EXAMPLES / "checkpoint.py"]
+    done = subprocess.run(program, capture_output=True, text=True, timeout=110, check=False)
+    assert done.returncode == 0, done.stderr
+    assert "were killed)\nresuming at step " in done.stdout and done.stdout.endswith("learned y = 3.0x\n")
+
+
 @pytest.mark.skipif(find_spec("onnxruntime") is None, reason="this environment has no onnxruntime")
 def test_answers_from_the_documentation() -> None:
     """It downloads a model, which reports its progress on stderr."""

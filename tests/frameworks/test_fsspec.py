@@ -8,11 +8,13 @@ import io
 import multiprocessing
 import pickle
 import random
+import re
 import subprocess
 import sys
 import threading
 import tracemalloc
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from pathlib import Path
 
 import fsspec
 import numpy
@@ -111,6 +113,15 @@ def test_torch(root, monkeypatch):
     back = {name: torch.zeros_like(value) for name, value in state.items()}
     checkpoint.load(back, checkpoint_id=f"{root}/sharded")
     torch.testing.assert_close(back, state)
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled", "ignore:Detected an existing checkpoint")
+def test_the_guide(root):
+    page = (Path(__file__).parents[2] / "docs/files.md").read_text(encoding="utf-8")
+    program = "".join(re.findall(r"^```python\n(.*?)^```", page, re.MULTILINE | re.DOTALL))
+    for _ in range(2):  # A reader may run it again, with the data of the first run.
+        exec(program.replace("dht://run-1", root).replace('"run-1"', repr(root)), {})
+    assert len(fsspec.filesystem("dht").ls(root)) == 5
 
 
 def _copy_in_worker(fs, file, number):

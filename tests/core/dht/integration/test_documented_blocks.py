@@ -20,7 +20,8 @@ pytestmark = pytest.mark.heavy
 
 REPOSITORY = Path(__file__).parents[4]
 PAGES = [REPOSITORY / "README.md", *sorted((REPOSITORY / "docs").glob("*.md"))]
-PAGES.remove(REPOSITORY / "docs/integrations.md")  # `make test-frameworks` has what its programs import.
+PAGES.remove(REPOSITORY / "docs/integrations.md")  # `make test-frameworks` has what these two pages import.
+PAGES.remove(REPOSITORY / "docs/files.md")
 SERVER, REDIS = "localhost:7000", "localhost:6379"
 BLOCK = re.compile(r"^```python\n(.*?)^```", re.MULTILINE | re.DOTALL)
 """Signatures are marked `python signature`."""
