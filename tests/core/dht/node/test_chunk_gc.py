@@ -51,6 +51,25 @@ async def test_only_orphaned_chunks_are_deleted_and_only_once(monkeypatch: pytes
         assert await sweep(cluster, 0) == 15
 
 
+async def test_copied_chunks_wait_for_their_manifest(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`agi-dht load` stores raw chunks without a work record, perhaps long before their manifest."""
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client()
+        await client.put_many({"has a value": b"old", "was deleted": b"old"})
+        await store(client, "is restored")
+        await client.delete_many(["was deleted", "is restored"])
+        assert await sweep(cluster, 0) == 0
+        heads = {
+            key: LargeHead(5, 1, new_id(key, "0" * 16))
+            for key in ("has a value", "was deleted", "is restored", "is new")
+        }
+        await client.put_many({chunk: b"x" for key, head in heads.items() for chunk in head.pieces(key)})
+        monkeypatch.setattr(chunk_gc, "GRACE_S", 0)
+        assert [await sweep(cluster, 0) for _ in range(2)] == [0, 0]
+        await client.put_many({key: packed(head) for key, head in heads.items()})
+        assert await client.get_many(heads) == dict.fromkeys(heads, b"xxxxx")
+
+
 async def test_the_grace_period_continues_across_restarts() -> None:
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()

@@ -1,8 +1,12 @@
 """Frees the chunks of a large value within minutes after a plain put or delete has replaced its manifest.
 
 The general collector (node/orphan_gc.py) waits for hours, because it cannot tell an orphan from a part whose manifest
-is still to be written. Here the work record tells them apart (parts/large.py): it exists from before the first chunk
-until after the manifest, and is read before the manifest. Ids are never reused, so the deletes need no condition.
+is still to be written. This one takes only chunks that meet three conditions, and leaves the rest to it:
+
+    - They have no work record, which a writer keeps until it has stored the manifest (parts/large.py).
+    - The key's value, read after the work record, does not reference them.
+    - The key was written or deleted after they were stored. That spares a copy of raw records, as from `agi-dht load`,
+      which has no work record and whose manifest may follow much later.
 
 Polling costs the write path nothing, and finds orphans whichever client, port or version has caused them.
 """
@@ -12,23 +16,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import secrets
 import struct
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any
 
-import structlog
 import xxhash
 
-from agi.core.dht.coordinator.coordinator import replied
 from agi.core.dht.errors import StorageCorrupt
 from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.parts.large import CHUNK_PREFIX, CHUNKS, head_of
-from agi.core.dht.protocol.messages import Delete
-from agi.core.dht.protocol.record import HEADER, is_live
+from agi.core.dht.protocol.record import HEADER, hlc_of, is_live
 from agi.core.dht.replica.chores import Chore
-from agi.core.dht.types import Consistency
-
-_log = structlog.get_logger("agi.core.dht.node.chunk_gc")
+from agi.core.dht.runtime.tasks import all_of
 
 NAME = "chunks"
 PERIOD_S = 50.0
@@ -43,39 +42,41 @@ SAVED_MAX = 1000
 TIMEOUT_S = 10.0
 
 _PREFIX = CHUNK_PREFIX.encode()
-_ENTRY = struct.Struct(">Qq")
+_ENTRY = struct.Struct(">QqQ")
 
 
 class ChunkCollector:
     """Deletes the orphaned chunks for which this node is the first live replica.
 
     Args:
-        read: reads the records of keys at QUORUM.
-
-    Attributes:
-        deleted: the number of chunks deleted so far.
+        read: reads the records of keys at QUORUM, including tombstones.
+        delete: deletes a key if it still has this version.
     """
 
-    def __init__(self, node: NodeComponents, read: Callable[[list[str]], Awaitable[dict[str, bytes | None]]]) -> None:
-        self.deleted = 0
-        self._node, self._read = node, read
-        self._since_ms: dict[int, int] = {}
-        """When each value was first found orphaned, by the hash of its chunks' prefix. A wrong clock only changes the
-        grace period."""
-        self._name, self._numbers = f"{NAME}-{secrets.token_hex(8)}", itertools.count(1)
+    def __init__(
+        self,
+        node: NodeComponents,
+        read: Callable[[list[str]], Awaitable[dict[str, bytes | None]]],
+        delete: Callable[[bytes, int], Coroutine[Any, Any, None]],
+    ) -> None:
+        self._node, self._read, self._delete = node, read, delete
+        self._known: dict[int, tuple[int, int]] = {}
+        """By the hash of a value's chunk prefix: when it was first found orphaned, and its key's latest version, which
+        a tombstone does not keep for long. A wrong clock only changes the grace period."""
 
     def start(self) -> None:
         with contextlib.suppress(struct.error):  # The orphans are found again.
-            self._since_ms = dict(_ENTRY.iter_unpack(self._node.chores.place(NAME)))
+            saved = _ENTRY.iter_unpack(self._node.chores.place(NAME))
+            self._known = {name: (since_ms, version) for name, since_ms, version in saved}
         self._node.chores.add(Chore(NAME, self.sweep, PERIOD_S, PERIOD_S, 0, self._place))
 
     def _place(self) -> bytes:
-        return b"".join(_ENTRY.pack(*each) for each in itertools.islice(self._since_ms.items(), SAVED_MAX))
+        return b"".join(_ENTRY.pack(name, *known) for name, known in itertools.islice(self._known.items(), SAVED_MAX))
 
     async def sweep(self) -> float:
         """Checks each value of which this node has chunks, and returns the pause before the next sweep. Raises
         DHTError, TimeoutError."""
-        clock, before = self._node.clock, self.deleted
+        clock = self._node.clock
         start, searched_s, seen = _PREFIX, 0.0, set[int]()
         while start:
             began = clock.monotonic()
@@ -85,25 +86,28 @@ class ChunkCollector:
             values = [list(chunks) for _, chunks in itertools.groupby(keys, _prefix_of)]
             orphans = await self._orphans([chunks for chunks in values if any(map(self._node.leads, chunks))])
             searched_s += clock.monotonic() - began
-            for chunks in orphans:
+            for chunks, found in orphans:
                 seen.add(name := xxhash.xxh3_64_intdigest(_prefix_of(chunks[0])))
-                if abs(clock.wall_ms() - self._since_ms.setdefault(name, clock.wall_ms())) >= GRACE_S * 1000:
-                    await self._delete(list(filter(self._node.leads, chunks)))
+                since_ms, version = self._known.get(name, (clock.wall_ms(), 0))
+                if version := max(version, found):
+                    self._known[name] = since_ms, version
+                    if abs(clock.wall_ms() - since_ms) >= GRACE_S * 1000:
+                        await self._delete_older(list(filter(self._node.leads, chunks)), version)
             await asyncio.sleep(0)
-        self._since_ms = {name: since_ms for name, since_ms in self._since_ms.items() if name in seen}
-        if self.deleted > before:
-            _log.info("forgotten_parts_deleted", count=self.deleted - before)
+        self._known = {name: known for name, known in self._known.items() if name in seen}
         return min(PAUSE_MAX_S, max(PERIOD_S, IDLE_FACTOR * searched_s))
 
-    async def _orphans(self, values: list[list[bytes]]) -> list[list[bytes]]:
-        """Takes the chunks of several values, and returns those of the values that have no writer and no manifest."""
+    async def _orphans(self, values: list[list[bytes]]) -> list[tuple[list[bytes], int]]:
+        """Takes the chunks of several values, and returns those of the values that have no writer and no manifest,
+        each with its key's version, or 0."""
         assert CHUNKS.kept_by is not None
         owners = {
             CHUNKS.kept_by(chunk): (key, chunks)
             for chunks in values
             if (key := CHUNKS.head(chunk := chunks[0].decode())) is not None
         }
-        finished = [work for work, record in (await self._read(list(owners))).items() if record is None]
+        now_ms = self._node.clock.wall_ms()
+        finished = [work for work, record in (await self._read(list(owners))).items() if not is_live(record, now_ms)]
         orphans = []
         for first in range(0, len(finished), READ_KEYS):
             some = finished[first : first + READ_KEYS]
@@ -113,18 +117,19 @@ class ChunkCollector:
                 with contextlib.suppress(StorageCorrupt):  # An unreadable manifest keeps its chunks.
                     head = head_of(record[HEADER:] if (record := records[key]) else None)
                     if head is None or head.id != work.rpartition(":")[2]:
-                        orphans.append(chunks)
+                        orphans.append((chunks, hlc_of(record) if record else 0))
         return orphans
 
-    async def _delete(self, chunks: list[bytes]) -> None:
+    async def _delete_older(self, chunks: list[bytes], version: int) -> None:
+        """Deletes those of these chunks that were stored before this version of their key."""
         for first in range(0, len(chunks), DELETE_KEYS):
             some, now_ms = chunks[first : first + DELETE_KEYS], self._node.clock.wall_ms()
-            # The store lists tombstones too, and deleting those again would keep them forever.
-            headers = self._node.replica.headers(some)
-            if live := [key for key, header in zip(some, headers, strict=True) if is_live(header, now_ms)]:
-                request = Delete(next(self._numbers), Consistency.QUORUM, int(TIMEOUT_S * 1000), live)
-                await replied(self._node.ready_coordinator().write, request, self._name)
-                self.deleted += len(live)
+            await all_of(
+                self._delete(key, hlc_of(header))
+                for key, header in zip(some, self._node.replica.headers(some), strict=True)
+                if header and is_live(header, now_ms) and hlc_of(header) < version  # The store lists tombstones too.
+            )
+            await asyncio.sleep(0)
 
 
 def _prefix_of(chunk: bytes) -> bytes:

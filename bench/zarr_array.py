@@ -1,0 +1,54 @@
+"""CPU time and number of files for a Zarr array in local mode, beside a local directory. Linux only.
+
+The CPU time is that of the client and the node. The node syncs each chunk to disk, and the directory does not.
+"""
+
+from __future__ import annotations
+
+import argparse
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+import numpy
+import zarr
+
+from agi.core.dht.integrations.fsspec import DHTFileSystem
+from agi.core.dht.local_mode.lock_files import listener
+
+CHUNK_FLOATS = 512
+
+
+def cpu_s(node: int | None) -> float:
+    return time.process_time() + (time.clock_gettime((~node << 3) | 2) if node else 0)  # The clock of that process.
+
+
+def measure(place: dict[str, Any], data: numpy.ndarray, node: int | None) -> str:
+    began = cpu_s(node)
+    zarr.create_array(**place, data=data, chunks=(1, CHUNK_FLOATS))
+    written = cpu_s(node)
+    back = zarr.open_array(**place, mode="r")[:]
+    read = cpu_s(node)
+    assert (back == data).all()
+    return f"{written - began:.1f} | {read - written:.1f}"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--chunks", type=int, default=10_000, help="the number of chunks, of 4 KiB each")
+    data = numpy.random.default_rng(1).random((parser.parse_args().chunks, CHUNK_FLOATS))
+    print(f"| {len(data):,} chunks | write, CPU s | read, CPU s | files and directories |\n|---|---|---|---|")
+    for name in ("local mode", "local directory"):
+        with tempfile.TemporaryDirectory() as top:
+            if name == "local mode":
+                fs = DHTFileSystem(top)
+                costs = measure({"store": "dht://a", "storage_options": {"connect": top}}, data, listener(top))
+                fs.disconnect()
+            else:
+                costs = measure({"store": top}, data, None)
+            print(f"| {name} | {costs} | {sum(1 for _ in Path(top).rglob('*')):,} |")
+
+
+if __name__ == "__main__":
+    main()
