@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import io
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -102,18 +103,49 @@ async def transfer_burst(caller: Caller) -> None:
 async def large(caller: Caller) -> None:
     world, client, timeout = caller.world, caller.client, caller.timeout
     key, began, choice = f"big:{caller.rng.randrange(2)}", world.now(), caller.rng.random()
-    if choice < 0.4:
+    if choice < 0.2:
         value = world.value(caller.rng.choice(world.large_sizes))
         with caller.writing({key: value}, "put_large"):
             await client.put_large(key, value, timeout=timeout)
+    elif choice < 0.35:
+        await _write_stream(caller, key)
+    elif choice < 0.42:
+        await client.touch(key, caller.rng.choice((2 * 86_400, None)), timeout=timeout)
     elif choice < 0.5:
         with caller.writing({key: None}, "delete_large"):
             await client.delete_large(key, timeout=timeout)
-    elif choice < 0.9:
+    elif choice < 0.65:
         world.check_read("get_large", {key: await client.get_large(key, timeout=timeout)}, [key], began)
+    elif choice < 0.75:
+        world.check_read("get", {key: await client.get(key, timeout=timeout)}, [key], began)
+    elif choice < 0.9:
+        with contextlib.suppress(errors.VersionConflict):  # The value was replaced meanwhile.
+            world.check_read("open_reader", {key: await _read_stream(caller, key)}, [key], began)
     else:
         entries = [whole.entry async for whole in client.iterate_whole("big:", timeout=timeout)]
         world.check_read("iterate_whole", {entry.key: entry.value for entry in entries}, [key], began)
+
+
+async def _write_stream(caller: Caller, key: str) -> None:
+    value = caller.world.value(caller.rng.choice(caller.world.large_sizes))
+    writer = caller.client.open_writer(key, ttl_seconds=caller.rng.choice((86_400, None)), timeout=caller.timeout)
+    await writer.write(value[: len(value) // 2])
+    if caller.rng.random() < 0.2:
+        await writer.abort()
+        return
+    with caller.writing({key: value}, "open_writer"):
+        await writer.write_from(io.BytesIO(value[len(value) // 2 :]))
+        await writer.commit()
+
+
+async def _read_stream(caller: Caller, key: str) -> bytes | None:
+    reader = await caller.client.open_reader(key, timeout=caller.timeout)
+    if reader is None:
+        return None
+    third = reader.size // 3
+    await reader.read_into(middle := bytearray(third), third)
+    await reader.write_to(rest := io.BytesIO(), 2 * third)
+    return await reader.read(0, third) + middle + rest.getvalue()
 
 
 async def read_immutable(caller: Caller) -> None:

@@ -14,7 +14,7 @@ from mutants_swarm import CHECKED, MUTANTS, hunt
 
 import agi.core.dht
 from agi.core.dht import client
-from lab.swarm import constants, features, knobs, mix
+from lab.swarm import constants, features, keys, knobs, mix
 from lab.swarm.incidents import IncidentPlan
 from lab.swarm.model import World
 from lab.swarm.run import Calm, run_swarm
@@ -90,8 +90,13 @@ def test_the_mix_makes_every_public_call(monkeypatch):
         method = inspect.getattr_static(owner, name)
         wrapped = recorded(f"{owner.__name__}.{name}", getattr(method, "__func__", method))
         monkeypatch.setattr(owner, name, wrapped if inspect.isfunction(method) else type(method)(wrapped))
-    for seed in range(1, 21):
-        for kinds in (mix.KINDS, [features.change_members]):  # Its calls are rare in the full mix.
+    rare = {  # These calls are rare in the full mix, so kinds of their own run while they are missing.
+        "Transaction.expect": [keys.put, keys.transact],
+        "Value": [features.large],
+    }
+    for seed in range(1, 41):
+        extra = [kinds for start, kinds in rare.items() if any(name.startswith(start) for name in missing)]
+        for kinds in (mix.KINDS, [features.change_members], *extra):
             run_swarm(seed, Calm.STEADY, constants={}, kinds=kinds, incidents=IncidentPlan())
         if not missing:
             break

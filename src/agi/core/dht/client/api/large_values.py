@@ -59,6 +59,7 @@ from agi.core.dht.protocol import vectors
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.record import HEADER, hlc_of
 from agi.core.dht.runtime.loop_affinity import Unsendable
+from agi.core.dht.runtime.tasks import in_thread
 from agi.core.dht.types import TTL_MS_MAX, Consistency, Entry, Fencing, check_value, encode_key, ttl_to_ms, whole_number
 
 if TYPE_CHECKING:
@@ -228,7 +229,7 @@ class ValueReader(Unsendable):
         """
         count = 0
         for start, step in steps_of(self.size, offset, size):
-            await asyncio.to_thread(write_all, file, await self.read(start, step))
+            await in_thread(partial(write_all, file, await self.read(start, step)))
             count += step
         return count
 
@@ -348,7 +349,7 @@ class ValueWriter(Unsendable):
         """
         before = self._size
         try:
-            while await self.write(await asyncio.to_thread(file.read, STEP_BYTES)):
+            while await self.write(await in_thread(partial(file.read, STEP_BYTES))):
                 pass
         except BaseException:
             await fail(self)
