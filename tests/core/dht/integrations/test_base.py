@@ -9,13 +9,15 @@ import os
 import pickle
 import threading
 from collections.abc import Callable
+from unittest import mock
 
 import pytest
-from cluster import Cluster
+from cluster import Cluster, until
 
 from agi.core.dht import ClientClosed, ConnectFailed, InvalidRequest, SyncDHTClient, Unavailable
 from agi.core.dht.integrations import base, keyspace
 from agi.core.dht.integrations.base import Integration
+from agi.core.dht.integrations.cache_base import CachesValues
 
 
 class Notes(Integration):
@@ -215,6 +217,26 @@ async def test_calls_are_retried_during_node_failures(monkeypatch: pytest.Monkey
         assert [name async for name in notes._keys.iterate_keys()] == ["a", "b"]
         assert await notes._keys.delete_many(["a"]) == {"a": True}
         assert len(failures) == 15
+
+
+async def test_a_cache_is_skipped_while_no_node_is_reachable() -> None:
+    class Cache(CachesValues, Notes):
+        pass
+
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client()
+        cache, nodes = Cache(client), client._core.live().cluster
+        await cache.aput("a", b"1")
+        await cluster.down(0)
+        await until(lambda: not nodes.up)
+        with mock.patch.object(client, "get", side_effect=Unavailable("timed out")) as get:
+            for message in ("timed out", "skipped"):
+                with pytest.raises(Unavailable, match=message):
+                    await cache.aget("a")
+            assert get.call_count == 1
+        await cluster.up(0)
+        await until(lambda: nodes.up)
+        assert await cache.aget("a") == b"1"
 
 
 async def test_values_of_any_size(monkeypatch: pytest.MonkeyPatch) -> None:
