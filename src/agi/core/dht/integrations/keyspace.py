@@ -21,7 +21,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import copy
-import math
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from typing import Any, TypeVar
@@ -116,10 +115,11 @@ class OwnKeys:
             self.known_start = await self._resolve_prefix()
         return self.known_start
 
-    def now_ms(self) -> int:
-        """Returns the time by the nodes' clocks, which decide when keys expire."""
+    def now_ms(self) -> tuple[int, int]:
+        """Returns a low and a high estimate of the time by the nodes' clocks, which decide when keys expire. The low
+        one is behind after a suspend, and the high one is ahead if this machine's clock is."""
         core = core_of(self._client())
-        return core.nodes_ms() or core.clock.wall_ms()
+        return core.nodes_ms(), max(core.nodes_ms(), core.clock.wall_ms())
 
     def elapsed_s(self) -> float:
         """Reads a clock for durations, which also runs while the machine is suspended."""
@@ -244,12 +244,7 @@ class OwnKeys:
         key = await self.start() + name
         await self.call_with_retries(lambda client, timeout: client.touch(key, ttl_seconds, timeout=timeout))
 
-    async def renew(self, under: str) -> None:
-        """Resets the TTL of all of the integration's keys that begin with `under` to the default, `ttl_seconds`."""
-        async for page in self.iterate_stored(under):
-            await self.renew_page(page)
-
-    async def renew_page(self, page: Iterable[Entry], until_ms: float = math.inf) -> None:
+    async def renew(self, page: Iterable[Entry], until_ms: float) -> None:
         """Resets the TTL of the entries in a page of `iterate_stored`, except those that expire after `until_ms`."""
         names = [entry.key for entry in page if (entry.expires_at or 0) < until_ms]
         await all_of(self.touch(name, self.ttl_seconds) for name in names)

@@ -224,7 +224,7 @@ class Steps:
         markers, head = await read_markers(self._keys, self._thread(thread), self._head(thread, ""))
         if markers.lease is not None:
             return markers.lease.covers
-        lapsed = has_lapsed(head, self._keys.now_ms())
+        lapsed = has_lapsed(head, min(self._keys.now_ms()))
         return lambda _, written_under: not written_under and not lapsed
 
     async def _unexpired(self, steps: Mapping[str, CheckpointStep]) -> set[str]:
@@ -263,11 +263,14 @@ class Steps:
                 return None
             if steps and not await self._unexpired({name: step for name, (step, _) in steps.items()}):
                 return None
-        if not steps and self._keys.ttl_seconds and not (await self._visibility(thread))(place.id, ""):
-            return None
+        if not steps:
+            markers, head = await read_markers(self._keys, self._thread(thread), self._head(thread, namespace))
+            if head is None or (head.expires_at and markers.lease is None):  # It has outlived its step.
+                return None
         if await self._was_deleted(place, steps):
-            rest = await self._load_values(steps, allow_missing=True)
-            return next((each for each in rest if not each.step.lease), None)  # With a TTL, it is all or nothing.
+            if self._keys.ttl_seconds or any(step.lease for step, _ in steps.values()):
+                return None  # The missing values may have expired, so the rest must not be shown.
+            return next(iter(await self._load_values(steps, allow_missing=True)), None)
         raise StorageCorrupt(f"values of checkpoint {place.id} of thread {thread!r} are missing: delete the thread")
 
     async def _was_deleted(self, place: StepPlace, steps: Mapping[str, tuple[CheckpointStep, list[Write]]]) -> bool:

@@ -4,7 +4,7 @@ A thread's keys are written at different times, so they expire at different time
 while it has a lease, which ends before the first of those keys. All times are multiples of the thread's TTL, counted
 from the start of the last complete renewal:
 
-    THREAD:l    until DUE        no renewal is due. A running renewal also keeps this key
+    THREAD:l    until DUE        no renewal is due
     THREAD:e    until VISIBLE    the lease: readers see the thread
     THREAD:r    until INTACT     a run that loaded the thread while it was visible can still continue it
     all others  until STORED, or later
@@ -36,8 +36,6 @@ log = logging.getLogger("agi.core.dht.integrations")
 DUE, VISIBLE, INTACT, STORED = 0.3, 1.35, 1.43, 1.5
 FRESH = 1.47
 """A renewal skips keys that have this much time left, so it continues where an interrupted one stopped."""
-CLAIM, CLAIM_S = 0.1, 60.0
-"""A renewal without progress keeps other processes from starting one for the shorter of these times."""
 URGENT, URGENT_S = 0.05, 600.0
 """A checkpoint waits for the renewal if the lease ends within the shorter of these times."""
 UNFINISHED_MAX = 2
@@ -123,7 +121,7 @@ class Leases:
             return
         is_overdue = markers.unfinished >= UNFINISHED_MAX and (os.getpid(), thread, lease.id) not in self._tasks
         task = self._renewal(thread, lease)
-        urgent_ms = self._keys.now_ms() + 1000 * min(URGENT * self._ttl_s, URGENT_S)
+        urgent_ms = max(self._keys.now_ms()) + 1000 * min(URGENT * self._ttl_s, URGENT_S)
         if is_overdue or (markers.ends_ms is not None and markers.ends_ms < urgent_ms):
             await asyncio.wait([task])
         if markers.lease is None and not await self._keys.exists(f"{thread}e"):
@@ -147,8 +145,7 @@ class Leases:
             log.warning("failed to renew the TTL of the thread %.80r; a later checkpoint retries: %s", thread, error)
 
     async def _renew(self, keys: OwnKeys, thread: str, lease: Lease) -> None:
-        ttl_s, began, began_ms = self._ttl_s, keys.elapsed_s(), keys.now_ms()
-        recent, claim_s = {f"{thread}l": b""}, min(CLAIM * ttl_s, CLAIM_S)
+        ttl_s, began = self._ttl_s, keys.elapsed_s()
         markers = {thread + marker for marker in MARKERS}
 
         def own(value: bytes | None) -> _Renewals:
@@ -159,20 +156,19 @@ class Leases:
         def left_s(part: float) -> float:
             return max(0.001, part * ttl_s - (keys.elapsed_s() - began))
 
-        now, _ = await read_markers(keys, thread, f"{thread}l")
+        now, _ = await read_markers(keys, thread, f"{thread}r")
         if now.lease == lease != now.intact:  # The writer that started the lease crashed.
-            rest_s = max(1, (now.ends_ms or 0) - began_ms) / 1000
-            await keys.update(f"{thread}r", lambda _: _encode(_Renewals(lease)), rest_s)
+            rest_s = max(1, (now.ends_ms or 0) - min(keys.now_ms())) / 1000
+            await keys.update(f"{thread}r", lambda _: _encode(_Renewals(lease)), min(rest_s, VISIBLE * ttl_s))
         await keys.update(f"{thread}r", lambda old: _encode(_Renewals(lease, own(old).unfinished + 1)), keep_ttl=True)
-        await keys.put_many(recent, claim_s)
+        _, counted = await read_markers(keys, thread, f"{thread}r")
+        if counted is None:
+            raise _Ended
+        fresh_ms = counted.updated_at + 1000 * FRESH * ttl_s  # Only the nodes' clocks can tell which keys are fresh.
         if lease.floor:
             await self._tidy(keys, thread, lease)
-        claimed = keys.elapsed_s()
         async for page in keys.iterate_stored(thread):
-            await keys.renew_page((each for each in page if each.key not in markers), began_ms + 1000 * FRESH * ttl_s)
-            if keys.elapsed_s() - claimed > claim_s / 2:
-                claimed = keys.elapsed_s()
-                await keys.put_many(recent, claim_s)
+            await keys.renew((each for each in page if each.key not in markers), fresh_ms)
         # This fails if the thread was deleted, or if keys may have expired before the renewal reached them.
         await keys.update(f"{thread}r", lambda old: _encode(_Renewals(own(old).lease)), left_s(INTACT))
 
@@ -182,7 +178,7 @@ class Leases:
             return _encode(lease)
 
         await keys.update(f"{thread}e", extended, left_s(VISIBLE))
-        await keys.put_many(recent, left_s(DUE))
+        await keys.put_many({f"{thread}l": b""}, left_s(DUE))
 
 
 async def read_markers(keys: OwnKeys, thread: str, other: str) -> tuple[Markers, Entry | None]:
