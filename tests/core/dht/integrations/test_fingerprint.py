@@ -187,6 +187,7 @@ def test_the_fingerprint_of_helpers_ignores_libraries_and_state() -> None:
 
     assert helpers("import json\nfrom math import sin\nA = {}\ndef process(): return json, sin, A, process") == ""
     assert helpers("N = 0\ndef process():\n global N\n N += 1") == ""
+    assert helpers("process = lambda: 1") != helpers("process = lambda: 2")
     for held in ("%d", "(1, %d)", "{'f': lambda: %d}", "pathlib.Path('%d')"):
         source = f"import pathlib\nA = {held}\ndef process(): return A"
         assert helpers(source % 1) == helpers(source % 1) != helpers(source % 2)

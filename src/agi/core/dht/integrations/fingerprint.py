@@ -50,7 +50,8 @@ def fingerprint_of_helpers(function: object, arguments: Iterable[object] = ()) -
     code = (each if isinstance(each, type | types.FunctionType) else type(each) for each in arguments)
     passed = [*filter(_is_helper, dict.fromkeys(code))]
     description = describer.describe((function, *passed))
-    is_more = not isinstance(function, types.FunctionType) and _is_helper(function)  # Such as a method or a partial.
+    # A method or a partial is more than its source, and a lambda may share its line with another.
+    is_more = function.__name__ == "<lambda>" if isinstance(function, types.FunctionType) else _is_helper(function)
     return _hash(description) if describer.has_helpers or passed or is_more else ""
 
 
