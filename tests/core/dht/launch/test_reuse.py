@@ -46,6 +46,7 @@ def test_a_cluster_is_reused_only_for_its_own_directory(answering: dict[str, str
         assert claim.found is None
     Path("data").rename("moved")
     reuse("moved", {})
+    reuse(str(Path("data").absolute()), {})  # As a host sees it that does not share the directory.
     with pytest.raises(ConfigError, match="moved is in use in job 1"):
         LaunchClaim(None, "moved", 1)
 

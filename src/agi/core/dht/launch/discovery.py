@@ -81,7 +81,8 @@ class LaunchClaim:
         """Raises ConfigError unless the cluster that was found has this launch's data directory and `options`."""
         found = self.found
         assert found is not None
-        if self._data and _beside(self._data) != found:
+        # A directory on the hosts' own disks has its notice only on the first job's host.
+        if self._data and self._data != found.path and _beside(self._data) != found:
             unmet = f"--path {self._data}"
             actual = f"with --path {found.path}" if found.path else "without that --path"
         elif differing := [name for name, value in options.items() if (found.options or {}).get(name) != value]:
