@@ -16,8 +16,9 @@ from agi.core.dht.protocol.messages import FRESH, HINT, REPAIR, Message, Replica
 from agi.core.dht.protocol.node_messages import ArcListReply, ArcReadReply, ArcSumsReply, ReclaimStep, TreeFetchReply
 from agi.core.dht.protocol.record import TOMBSTONE, hlc_of, pack
 from agi.core.dht.protocol.watermarks import unpack as unpack_watermarks
+from agi.core.dht.repair.leftovers import Leftovers
 from agi.core.dht.repair.merkle_index import MerkleIndex
-from agi.core.dht.repair.reclaim import CLOSE, IDLE_CHECKS, RECLAIM, SEAL, Reclaimer
+from agi.core.dht.repair.reclaim import CLOSE, IDLE_CHECKS, RECLAIM, SEAL
 from agi.core.dht.ring.transition import JointRing
 from agi.core.dht.types import Consistency
 
@@ -406,7 +407,7 @@ async def test_regained_arc_has_no_old_data(monkeypatch: pytest.MonkeyPatch) -> 
         await client.put_many(dict.fromkeys(KEYS, b"v1"), consistency=Consistency.ALL)
         before = {key: cluster.holders(key) for key in KEYS}
         with monkeypatch.context() as late:
-            late.setattr(Reclaimer, "_drop", kept)
+            late.setattr(Leftovers, "_drop", kept)
             await cluster.add()
             lost = {(key, i) for key in KEYS for i in before[key] if i not in cluster.holders(key)}
             await client.delete_many(KEYS, consistency=Consistency.ALL)
@@ -419,11 +420,11 @@ async def test_regained_arc_has_no_old_data(monkeypatch: pytest.MonkeyPatch) -> 
         assert held == lost  # Only these replicas still hold deleted keys.
         await client.leave("n4")
         await until(lambda: all(node.epoch == 5 for node in cluster.living()[:4]))
-        assert sum(node.reclaimer.dropped for node in cluster.living()) == len(lost)
+        assert sum(node.reclaimer.leftovers.dropped for node in cluster.living()) == len(lost)
         assert all(cluster.held(key)[:4] == [None] * 4 for key in KEYS)
 
 
-async def kept(self: Reclaimer, span: object, allowed: object) -> int:
+async def kept(self: Leftovers, span: object, allowed: object) -> int:
     return 0
 
 
@@ -433,7 +434,7 @@ async def test_data_of_lost_arcs_is_dropped_right_after_the_change() -> None:
         await client.put_many(dict.fromkeys(KEYS, b"v1"), consistency=Consistency.ALL)
         await cluster.add()
         await asyncio.sleep(0.1)
-        assert sum(node.reclaimer.dropped for node in cluster.living()) > len(KEYS) / 4
+        assert sum(node.reclaimer.leftovers.dropped for node in cluster.living()) > len(KEYS) / 4
         for key in KEYS:
             assert [record is not None for record in cluster.held(key)] == [i in cluster.holders(key) for i in range(4)]
         assert await client.get_many(KEYS) == dict.fromkeys(KEYS, b"v1")

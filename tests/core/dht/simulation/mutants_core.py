@@ -45,6 +45,7 @@ from agi.core.dht.protocol.record import EXPIRES, FLAGS, HEADER, created_ms_of, 
 from agi.core.dht.protocol.swim import dissemination
 from agi.core.dht.protocol.watermarks import Watermark, is_dead_at
 from agi.core.dht.repair import merkle_responder
+from agi.core.dht.repair.leftovers import Leftovers
 from agi.core.dht.repair.merkle_index import MerkleIndex
 from agi.core.dht.repair.merkle_responder import MerkleResponder
 from agi.core.dht.repair.reclaim import CLOSE, RECLAIM, RETIRE, Reclaimer
@@ -438,22 +439,22 @@ def leftover_kept() -> AbstractContextManager[Any]:
     The removal of data in the background is turned off too, because it would hide the bug.
     """
 
-    async def make_room(self: Reclaimer, topology: Topology) -> None:
+    async def make_room(self: Leftovers, topology: Topology) -> None:
         return None
 
-    async def drop(self: Reclaimer, span: Any, allowed: Any) -> int:
+    async def drop(self: Leftovers, span: Any, allowed: Any) -> int:
         return 0
 
-    return mock.patch.multiple(Reclaimer, make_room=make_room, _drop=drop)
+    return mock.patch.multiple(Leftovers, make_room=make_room, _drop=drop)
 
 
 def nothing_dropped() -> AbstractContextManager[Any]:
     """A node never removes data of arcs that it gave up."""
 
-    async def drop(self: Reclaimer, span: Any, allowed: Any) -> int:
+    async def drop(self: Leftovers, span: Any, allowed: Any) -> int:
         return 0
 
-    return mock.patch.object(Reclaimer, "_drop", drop)
+    return mock.patch.object(Leftovers, "_drop", drop)
 
 
 def wiped_disk_accepted() -> AbstractContextManager[Any]:

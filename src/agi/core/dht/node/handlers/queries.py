@@ -173,7 +173,7 @@ class Queries:
             "repair": lambda: node.antientropy.repair(_bounds(key)),
             "give_up": lambda: node.antientropy.repair(_bounds(key), lose_data=True),
             "change": lambda: node.changes.order(_order(key)),
-            "room": lambda: node.reclaimer.ready_for_change(gains=bool(key)),
+            "room": lambda: node.reclaimer.leftovers.ready_for_change(gains=bool(key)),
             PUBLISHED: self._pubsub.drained,
             "repair_state": node.antientropy.repair_state,
             "surviving_keys": lambda: node.store.surviving_keys(*_key_range(key), KEYS_LISTED),

@@ -1,0 +1,163 @@
+"""Drops the data of token ranges that this node does not own.
+
+Before a node gains an arc, it durably drops its old data for that arc (`make_room`, T10), or keys deleted in the
+meantime would come back. Because requests wait for `make_room`, the data of lost arcs is dropped earlier: right after
+the change, and at the latest before a change in which the node gains arcs (`ready_for_change`).
+
+Rules such as (T10) are in docs/protocol.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_right
+from collections.abc import Awaitable, Callable
+
+import structlog
+
+from agi.core.dht.errors import DHTError, MakingRoom, StorageCorrupt, StorageFull
+from agi.core.dht.protocol.antientropy import Span
+from agi.core.dht.protocol.hints import Hint
+from agi.core.dht.repair.antientropy import AntiEntropy
+from agi.core.dht.repair.merkle_index import gained_by, joined, outside
+from agi.core.dht.replica.node_state import NodeBase
+from agi.core.dht.ring import Ring
+from agi.core.dht.ring.topology import Topology
+
+_log = structlog.get_logger("agi.core.dht.repair.leftovers")
+
+DROP_KEYS = 96
+"""How many handed-over records are dropped per event loop iteration while clients are being served (0.8 ms)."""
+ROOM_S = 3.0
+"""How long a request for a membership change waits while this node drops leftover data."""
+
+
+class Leftovers:
+    """Drops one node's leftover records.
+
+    Args:
+        drop_hints: durably drops the hints that match a predicate, and returns their number.
+        forget_watermarks: forgets the watermarks of token ranges, and stores the others.
+
+    Attributes:
+        dropped: the number of records dropped.
+    """
+
+    def __init__(
+        self,
+        node: NodeBase,
+        antientropy: AntiEntropy,
+        drop_hints: Callable[[Callable[[Hint], bool]], Awaitable[int]],
+        forget_watermarks: Callable[[list[Span]], Awaitable[None]],
+    ) -> None:
+        self.dropped = 0
+        self._node = node
+        self._antientropy = antientropy
+        self._drop_hints = drop_hints
+        self._forget_watermarks = forget_watermarks
+        self._dropping: asyncio.Future[None] | None = None
+
+    async def drop(self) -> None:
+        """Drops the records of token ranges that this node no longer replicates. Raises StorageError kinds,
+        TimeoutError."""
+        node = self._node
+        if not isinstance(node.ring, Ring):
+            return
+        held, placement = self._antientropy.keeper.held, node.known_topology.placement
+        damage = None
+        for span in outside(held):
+            try:
+                await self._drop(span, lambda: node.known_topology.placement == placement)
+            except StorageCorrupt as error:
+                damage = error
+        if damage is not None:
+            raise damage
+
+    async def ready_for_change(self, *, gains: bool) -> None:
+        """Waits until this node can take part in the next membership change. Its store must accept writes and, if the
+        node `gains` token ranges, have no leftover data of ranges that it does not own. The cleanup continues even if
+        the caller gives up. Raises MakingRoom, StorageError kinds, TimeoutError."""
+        await self._forget_watermarks([])  # This write fails if the store accepts none.
+        if not gains:
+            return
+        dropping = self._start_dropping()
+        await asyncio.wait([dropping], timeout=ROOM_S)
+        if not dropping.done():
+            raise MakingRoom(f"{self._node.node_id} is still dropping old data; {self.dropped} records so far")
+        dropping.result()
+
+    async def drop_handed_over(self) -> None:
+        """Drops leftover data after a membership change. On a full disk that takes several attempts."""
+        while True:
+            await asyncio.wait([dropping := self._start_dropping()])
+            if not isinstance(dropping.exception(), StorageFull):
+                return
+            await asyncio.sleep(ROOM_S)
+
+    def _start_dropping(self) -> asyncio.Future[None]:
+        """Starts dropping leftover data in the background, unless that has begun. Returns its outcome."""
+        if self._dropping is None:
+            self._dropping = asyncio.get_running_loop().create_future()
+            self._node.own(self._drop_for(self._dropping), "drop leftovers")
+        return self._dropping
+
+    async def _drop_for(self, dropping: asyncio.Future[None]) -> None:
+        try:
+            placement = ""
+            while placement != (placement := self._node.known_topology.placement):  # A change interrupts the drop.
+                await self.drop()
+        except (DHTError, TimeoutError) as error:
+            _log.warning("store_not_cleared", error=str(error) or "no answer in time")
+            dropping.set_exception(error)
+            dropping.exception()  # Mark it as retrieved, because the callers may be gone.
+        else:
+            dropping.set_result(None)
+        finally:
+            self._dropping = None
+
+    async def _drop(self, span: Span, allowed: Callable[[], bool]) -> int:
+        count, keeper, replica = 0, self._antientropy.keeper, self._node.replica
+        try:
+            async for page in keeper.walk(span):
+                for at in range(0, len(page), step := DROP_KEYS if keeper.demand.busy else len(page)):
+                    if at:
+                        await keeper.turn()
+                    if not allowed():
+                        return count
+                    keys, records = map(list, zip(*page[at : at + step], strict=True))
+                    # A tree covers the range only if the node has missed the end of the previous change.
+                    purged = await replica.purge(keys, records if keeper.trees.overlapping(*span) else None, allowed)
+                    self.dropped += purged
+                    count += purged
+        except StorageCorrupt:
+            purged = await self._antientropy.scrubber.discard(span, allowed)
+            self.dropped += purged
+            count += purged
+        return count
+
+    async def make_room(self, topology: Topology) -> None:
+        """Drops this node's stale records and hints for the token ranges that it gains in this topology, so that keys
+        deleted in the meantime do not reappear. Raises StorageError kinds or TimeoutError, in which case the topology
+        must not be adopted."""
+        node = self._node
+        if topology.placement == node.known_topology.placement:
+            return
+        gained = gained_by(node.node_id, topology.ring())
+        if not gained:
+            return
+        await self._forget_watermarks(gained)
+        firsts = [first for first, _ in gained]
+        token_of = node.replica.token_of
+
+        def is_gained(token: int) -> bool:
+            index = bisect_right(firsts, token) - 1
+            return index >= 0 and token <= gained[index][1]
+
+        hints = await self._drop_hints(lambda hint: is_gained(token_of(hint.key)))
+        count = 0
+        await node.replica.wait_for_writes()
+        if (await node.store.count()).records:
+            for span in joined(gained):
+                count += await self._drop(span, lambda: True)
+        if count or hints:
+            _log.info("room_made", epoch=topology.epoch, records=count, hints=hints)
