@@ -94,7 +94,7 @@ async def test_writers_wait_while_collection_is_behind_but_locks_do_not(monkeypa
 
 
 @pytest.mark.parametrize("coordinated", [False, True])
-def test_plain_writes_of_garbage_wait_once_a_cycle_has_found_some(
+def test_plain_writes_of_garbage_wait_only_if_the_store_has_some(
     coordinated: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(collection_pacer, "GROWTH_LEAST", 100)
@@ -115,7 +115,7 @@ def test_plain_writes_of_garbage_wait_once_a_cycle_has_found_some(
             await client.put_many(cached, ttl_seconds=60)
             await node.antientropy.keeper.fold()
             assert reclaimer.pacer.is_behind and await took_s(client.put_many(cached, ttl_seconds=60)) == 0
-            reclaimer.reclaimed += 1
+            cluster.pass_time(61_000)
             await reclaimer._pace()
             assert await took_s(client.put_many(cached, ttl_seconds=60, timeout=10)) == 1
             assert await took_s(client.delete_many(cached, timeout=10)) == 1

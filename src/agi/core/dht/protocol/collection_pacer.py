@@ -6,7 +6,7 @@ its size at that time, and responds in three stages:
 1. Between cycles, growth by a quarter starts the next one early.
 2. During a cycle, growth by a quarter gives collection as much time as requests get.
 3. During a cycle, growth by half gives it most of the time, and delays the replies to conditional writes, until
-   collection has made up for it. Plain deletes and puts with a TTL are delayed too, once the cycle has found garbage.
+   collection has made up for it. Plain deletes and puts with a TTL are delayed too, if the store has garbage.
 
 Each cycle thus leaves less than a fixed share of the store as new garbage, so the store levels off.
 Growth counts only new records that can become garbage, so overwrites and plain inserts cause none of this.
@@ -49,12 +49,14 @@ class CollectionPacer:
 
     Attributes:
         active: whether a cycle is in progress. The caller sets it.
+        has_garbage: whether this cycle has much to remove. The caller sets it. Otherwise growth may be a bulk load of
+            keys with long TTLs.
         began: when the last cycle began.
         delayed: the number of writes whose replies were delayed.
     """
 
     def __init__(self) -> None:
-        self.active = False
+        self.active = self.has_garbage = False
         self.began = -inf
         self.delayed = 0
         self._first: tuple[int, int, int] | None = None
@@ -69,7 +71,7 @@ class CollectionPacer:
 
     def begin(self, now: float) -> None:
         """Notes that a cycle begins."""
-        self._first, self.began = self._latest, now
+        self._first, self.began, self.has_garbage = self._latest, now, False
 
     @property
     def is_due(self) -> bool:
@@ -90,11 +92,6 @@ class CollectionPacer:
     def is_behind(self) -> bool:
         """Whether writers are being slowed down."""
         return self.active and self._has_grown(0.5, 1 / REMOVALS_PER_WRITE)
-
-    @property
-    def has_removed(self) -> bool:
-        """Whether this cycle has found garbage. Until then, growth may be a bulk load of keys with long TTLs."""
-        return self._first is not None and self._latest[1] > self._first[1]
 
     def delay_s(self, keys: int, now: float, longest_s: float) -> float:
         """Returns by how long to delay the reply to a write of this many keys."""
