@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
+from unittest import mock
 
 import pytest
 from cluster import Cluster, until
@@ -126,6 +127,24 @@ def test_plain_writes_of_garbage_wait_only_if_the_store_has_some(
         assert await took_s(client.put_many(cached, ttl_seconds=60)) == 0
 
     run()
+
+
+async def test_writers_stay_slowed_while_rounds_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(collection_pacer, "GROWTH_LEAST", 100)
+    async with Cluster(1, factor=1, settings={"dht.reclaim.interval_ms": 3_600_000}) as cluster:
+        client, node = await cluster.client(), cluster.node(0)
+        await until(lambda: not node.antientropy.keeper.unknown)
+        with mock.patch.object(node.reclaimer, "_close", side_effect=TimeoutError):
+            for attempt in range(3):  # Each adds too little by itself.
+                with pytest.raises(TimeoutError):
+                    await node.reclaimer.round()
+                await client.put_many({f"cached:{attempt}:{n}": b"" for n in range(40)}, ttl_seconds=60)
+                await node.antientropy.keeper.fold()
+                await node.reclaimer._pace()
+        assert node.reclaimer.pacer.is_behind
+        await node.reclaimer.round()
+        await node.reclaimer.clear()
+        assert not node.reclaimer.pacer.is_behind
 
 
 async def test_a_manual_scan_is_complete_or_fails() -> None:
