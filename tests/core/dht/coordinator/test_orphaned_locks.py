@@ -9,11 +9,28 @@ from types import SimpleNamespace
 
 import pytest
 
-from agi.core.dht.coordinator.transactions import BULK_PATIENCE_S, RESOLVE_AT_ONCE, RESOLVE_TRIES, IntentResolver
+from agi.core.dht.coordinator.transactions import (
+    BULK_PATIENCE_S,
+    RESOLVE_AT_ONCE,
+    RESOLVE_TRIES,
+    RESOLVED_PER_S,
+    TIDY_AT_ONCE,
+    IntentResolver,
+    _IntentWaiters,
+)
 from agi.core.dht.errors import TimedOut
-from agi.core.dht.protocol.consensus import FORGET, RESOLVE, CommitRecord, Intent
-from agi.core.dht.protocol.messages import OpResult
-from agi.core.dht.protocol.transactions import ABORTED, ALIVE
+from agi.core.dht.protocol.consensus import (
+    CLEANUP_NAME,
+    FORGET,
+    LOOK,
+    RESOLVE,
+    CommitRecord,
+    Intent,
+    State,
+    register_of,
+)
+from agi.core.dht.protocol.messages import Op, OpResult
+from agi.core.dht.protocol.transactions import ABORTED, ALIVE, BULK_BEAT, COMMITTED
 from agi.core.dht.replica.acceptor import ABANDONED_S
 
 
@@ -56,3 +73,31 @@ async def test_a_wide_commit_record_is_removed_once_each_key_is_resolved(failure
     assert tries == {key: RESOLVE_TRIES if key.endswith(b"00") else 1 for key in keys}
     last = [in_flight.get_nowait()[0].kind for _ in range(in_flight.qsize())]
     assert last == ([FORGET] if failures < RESOLVE_TRIES else [])
+
+
+async def test_the_cleanup_leaves_a_bulk_transaction_to_its_client():
+    """Otherwise every replica would check thousands of keys every few seconds, and starve the heartbeats."""
+    now, ops = 0.0, []
+    clock = SimpleNamespace(monotonic=lambda: now)
+    resolver = IntentResolver(clock, random.Random(1), lambda op, _, answer: ops.append((op, answer)), None, None)
+    hold = Intent(name=b"name", anchor=b"anchor", version=1, since=1, value=b"", expires_ms=0, keeps=False, beat=0)
+    for number in range(TIDY_AT_ONCE):
+        resolver.tidy(b"%d" % number, Op(CLEANUP_NAME, b"%d" % number, LOOK), 1)
+    assert not resolver.room_to_tidy()
+    while ops:
+        ops.pop()[1](OpResult())
+    for outcome in (OpResult(BULK_BEAT + 9, ALIVE), OpResult(0, COMMITTED)):
+        assert resolver.room_to_tidy() == TIDY_AT_ONCE
+        resolver._end(b"key", _IntentWaiters(hold, now))
+        ops.pop()[1](outcome)
+        assert not resolver.room_to_tidy()
+        now += BULK_PATIENCE_S
+    resolver._end(b"other", _IntentWaiters(hold, now))
+    assert [(op.kind, op.tx.happened) for op, _ in ops] == [(RESOLVE, True)] * 2
+
+    mark = CommitRecord(b"name", [b"%d" % number for number in range(10 * RESOLVED_PER_S)])
+    record = register_of(b"anchor", bytes(16), State(1, b"", 0, 0)._replace(marks=(mark,)))
+    for now, is_taken_over in ((BULK_PATIENCE_S + 9, False), (BULK_PATIENCE_S + 11, True)):
+        resolver.tidy(b"anchor", Op(CLEANUP_NAME, b"anchor", LOOK), now)
+        resolver.chose(b"anchor", record)
+        assert bool(resolver._completing) == is_taken_over
