@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from typing import Any
 
 import pytest
 from cluster import Cluster, until
 from redis_callers import Caller
 
 from agi.core.dht.redis import connection
+from agi.core.dht.redis.commands import transactions
 from agi.core.dht.redis.connection import Connection
 from agi.core.dht.redis.resp.replies import RedisError
 
@@ -106,3 +108,29 @@ async def test_client_kill_with_an_invalid_filter_closes_nothing() -> None:
         assert await ask(f"CLIENT KILL ID {number + 1} SKIPME no") == 0
         assert await ask(f"CLIENT KILL ID {number} SKIPME no") == 1
         assert ask.session.ends
+
+
+async def test_a_slow_transaction_keeps_its_client_from_timing_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The client hears from the port while EXEC runs, and gets the usual replies."""
+    started, resumed = asyncio.Event(), asyncio.Event()
+
+    async def slow(*args: Any, usual: Any = transactions.run_together) -> Any:
+        started.set()
+        await resumed.wait()
+        return await usual(*args)
+
+    monkeypatch.setattr(transactions, "run_together", slow)
+    monkeypatch.setattr(connection, "KEEPALIVE_S", 0.02)
+    async with Cluster(1, factor=1) as cluster, asyncio.timeout(30):
+        port = Caller(await cluster.client()).session.port
+        async with await asyncio.get_running_loop().create_server(lambda: Connection(port), "127.0.0.1", 0) as server:
+            reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
+            queued = b"+QUEUED\r\n" * 100
+            writer.write(b"MULTI\r\n" + b"GET k\r\n" * 100)  # A client may also wait for these replies first.
+            assert await reader.readexactly(5 + len(queued)) == b"+OK\r\n" + queued
+            writer.write(b"GET k\r\n" * 100 + b"EXEC\r\nQUIT\r\n")
+            await started.wait()
+            heard = b"".join([await reader.read(len(queued)) for _ in range(4)])
+            resumed.set()
+            assert heard + await reader.read() == queued + b"*200\r\n" + b"$-1\r\n" * 200 + b"+OK\r\n"
+            writer.close()

@@ -14,7 +14,7 @@ from redis_callers import Caller, empty_cache, pairs, quiet, words_of
 from agi.core.dht.errors import AccessDenied, OutcomeUnknown, VersionConflict
 from agi.core.dht.redis import pipelines
 from agi.core.dht.redis.commands import transactions
-from agi.core.dht.redis.engine import trees
+from agi.core.dht.redis.engine import atomic, trees
 from agi.core.dht.redis.model import tree
 from agi.core.dht.redis.resp.replies import NO_LIST, OK, WRONG_TYPE, RedisError, encode
 
@@ -30,12 +30,12 @@ async def transact(ask: Caller, *commands: str) -> Any:
     return await ask("EXEC")
 
 
-@pytest.mark.parametrize(("count", "how"), [(3, "pipeline"), (13, "pipeline"), (13, "oversized transaction")])
+@pytest.mark.parametrize(("count", "how"), [(3, "pipeline"), (13, "pipeline"), (13, "wide transaction")])
 async def test_a_later_write_is_never_seen_before_an_earlier_one(
     monkeypatch: pytest.MonkeyPatch, count: int, how: str
 ) -> None:
     """The reader pipelines its reads in the opposite order, so the round that it sees must never decrease."""
-    for module in (pipelines, transactions):
+    for module in (pipelines, atomic):
         monkeypatch.setattr(module, "KEYS_MAX", 6)
     async with Cluster(3) as cluster:
         writer, reader = [Caller(await cluster.client(host=host)) for host in ("writer", "reader")]
@@ -131,16 +131,6 @@ async def test_commands_without_keys_run_around_the_commit_or_are_refused() -> N
         await ask("WATCH a")
         with pytest.raises(RedisError, match="KEYS is not supported in a transaction with WATCH"):
             await transact(ask, "KEYS *")
-
-
-async def test_an_oversized_transaction_replies_as_it_goes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transactions, "KEYS_MAX", 2)
-    monkeypatch.setattr(transactions, "SILENT_S", -1)
-    async with Cluster(1, factor=1) as cluster:
-        ask, sent = Caller(await cluster.client()), []
-        ask.session.send = sent.append
-        rest = await transact(ask, "INCR a", "ECHO x", "INCRBY b 2", "INCRBY c 3", "ECHO y")
-        assert [*sent, encode(rest)] == [b"*5\r\n:1\r\n$1\r\nx\r\n:2\r\n", b":3\r\n", b"$1\r\ny\r\n"]
 
 
 @pytest.mark.parametrize(

@@ -42,28 +42,28 @@ def setbit(item: Item, now: int, at: bytes, bit: bytes) -> Any:
     place = _place(at)
     if bit not in (b"0", b"1"):
         raise _BIT
-    value = item.get(bytes).ljust(place // 8 + 1, b"\0")
-    _set_bits(changed := bytearray(value), place, 1, int(bit))
-    item.put(bytes(changed))
-    return _bits(value, place, 1)
+    value = item.edited(place // 8 + 1)
+    old = _bits(value, place, 1)
+    _set_bits(value, place, 1, int(bit))
+    return old
 
 
 @command(3)
 def getbit(item: Item, now: int, at: bytes) -> Any:
     place = _place(at)
-    return _bits(item.get(bytes), place, 1)
+    return _bits(item.string(), place, 1)
 
 
 @command(-2)
 def bitcount(item: Item, now: int, *words: bytes) -> Any:
     if len(words) not in (0, 2, 3):
         raise SYNTAX
-    value = item.get(bytes)
+    value = item.string()
     first, end = _range(value, words)
     return _bits(value, first, max(0, end - first)).bit_count()
 
 
-def _range(value: bytes, words: tuple[bytes, ...], *, searches: bool = False) -> tuple[int, int]:
+def _range(value: bytes | bytearray, words: tuple[bytes, ...], *, searches: bool = False) -> tuple[int, int]:
     """Converts the arguments `START END UNIT` to a half-open range of bit offsets."""
     first, last, unit = words + (b"0", b"-1", b"BYTE")[len(words) :]
     if unit.upper() not in (b"BIT", b"BYTE"):
@@ -83,7 +83,7 @@ def bitpos(item: Item, now: int, bit: bytes, *words: bytes) -> Any:
         raise RedisError("ERR The bit argument must be 1 or 0.")
     if len(words) > 3:
         raise SYNTAX
-    value = item.get(bytes)
+    value = item.string()
     if item.value is None:
         return -1 if bit == b"1" else 0
     first, end = _range(value, words, searches=True)
@@ -137,10 +137,9 @@ def _bitfield(name: str, *, writes: bool) -> None:
         changing = [field for field in fields if field.title != b"GET"]
         if changing and not writes:
             raise RedisError("ERR BITFIELD_RO only supports the GET subcommand")
-        value = item.get(bytes)
+        length = max(((field.place + field.bits + 7) // 8 for field in changing), default=0)
+        value: Any = item.edited(length) if changing else item.string()
         replies: list[int | None] = []
-        if changing:
-            value = bytearray(value).ljust(max((field.place + field.bits + 7) // 8 for field in changing), b"\0")
         for title, signed, bits, place, number, overflow in fields:
             old = _bits(value, place, bits)
             old -= (old >> bits - 1) << bits if signed else 0
@@ -157,8 +156,6 @@ def _bitfield(name: str, *, writes: bool) -> None:
             new &= (1 << bits) - 1
             _set_bits(value, place, bits, new)
             replies.append(old if title == b"SET" else new - ((new >> bits - 1) << bits if signed else 0))
-        if changing:
-            item.put(bytes(value))
         return replies
 
     command(-2, writes=writes, name=name)(run)

@@ -52,7 +52,10 @@ def _expire(item: Item, now: int, at: int, words: tuple[bytes, ...]) -> int:
         or ("LT" in found and old and at >= old)
     ):
         return 0
-    item.put(item.value if at > now else None, at)
+    if at > now:
+        item.expire(at)
+    else:
+        item.put(None)
     return 1
 
 
@@ -77,7 +80,7 @@ _register_expire("PEXPIREAT", 1, False)
 def persist(item: Item, now: int) -> Any:
     if item.value is None or not item.expires:
         return 0
-    item.put(item.value, 0)
+    item.expire(0)
     return 1
 
 

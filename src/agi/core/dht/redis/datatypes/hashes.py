@@ -10,6 +10,7 @@ from agi.core.dht.redis.model.item import (
     INT_MAX,
     INT_MIN,
     Item,
+    MemberPool,
     Run,
     command,
     floating,
@@ -21,6 +22,8 @@ from agi.core.dht.redis.model.large_collections import LargeCollection, preload
 from agi.core.dht.redis.resp.replies import OK, OVERFLOW, Pairs, RedisError, number_text, wrong_arity
 
 RANDOM = random.SystemRandom()
+POOLED_MIN = 2048
+"""Random members of a smaller collection, such as any that is stored as one value, are drawn from a copy."""
 PICKED_MAX = 1_000_000
 """The maximum number of members that HRANDFIELD, SRANDMEMBER or ZRANDMEMBER returns for a negative count, which allows
 repeats."""
@@ -33,7 +36,7 @@ def hset(item: Item, now: int, *words: bytes) -> Any:
     fields = item.get(dict)
     before = len(fields)
     fields.update(zip(words[::2], words[1::2], strict=True))
-    item.put(fields)
+    item.put(fields, members=words[::2])
     return len(fields) - before
 
 
@@ -58,7 +61,7 @@ def of_mapping(kind: type[dict[bytes, Any]], one: str, many: str, length: str, s
         count = integer(words[0]) if words else 1
         with_values = options(words[1:], "WITHVALUES" if kind is dict else "WITHSCORES")
         held = item.get(kind)
-        found = picked(held, count)
+        found = picked(item, kind, count)
         if not words:
             return found[0] if found else None
         return Pairs((member, held[member]) for member in found) if with_values else found
@@ -67,7 +70,7 @@ def of_mapping(kind: type[dict[bytes, Any]], one: str, many: str, length: str, s
         held = preload(item.get(kind), members)
         gone = sum(held.pop(member, None) is not None for member in members)
         if gone:
-            item.put(held)
+            item.put(held, members=members)
         return gone
 
     register_query(one, 3, kind, lambda held, member: held.get(member))
@@ -110,8 +113,9 @@ def hincrbyfloat(item: Item, now: int, field: bytes, by: bytes) -> Any:
     return text
 
 
-def picked(held: Any, count: int) -> list[bytes]:
+def picked(item: Item, kind: type, count: int) -> list[bytes]:
     """Samples random members of a collection: distinct ones, or with replacement if `count` is negative."""
+    held = item.get(kind)
     if not INT_MIN // 2 <= count <= INT_MAX // 2:
         raise RedisError("ERR value is out of range")
     if not held:
@@ -125,5 +129,7 @@ def picked(held: Any, count: int) -> list[bytes]:
 
     if isinstance(held, LargeCollection):
         return held.sample(draw)
-    members = list(held)
+    if item.pool is None and len(held) > POOLED_MIN:
+        item.pool = MemberPool(held)
+    members = list(held) if item.pool is None else item.pool.members
     return [members[rank] for rank in draw(RANDOM)]

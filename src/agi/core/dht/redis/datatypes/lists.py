@@ -8,6 +8,8 @@ from agi.core.dht.redis.model.chunked_list import Sequence
 from agi.core.dht.redis.model.item import Item, command, integer, options, part, register_query
 from agi.core.dht.redis.resp.replies import NO_KEY, NO_LIST, NOT_POSITIVE, OK, SYNTAX, RedisError, wrong_arity
 
+FIRST_SEARCHED = 64
+
 
 def _register_push(name: str) -> None:
     left, only_if_there = name[0] == "L", name[-1] == "X"
@@ -87,15 +89,29 @@ def lset(item: Item, now: int, at: bytes, value: bytes) -> Any:
     return OK
 
 
+def _find(held: Any, value: bytes, count: int, *, backwards: bool = False, within: int = 0) -> list[int]:
+    """Returns the indexes of the first `count` occurrences of a value among the first `within` members, where 0 means
+    all. Like Redis, it stops early, so that draining a list with LREM is not quadratic."""
+    length = len(held)
+    within = min(within or length, length)
+    size = FIRST_SEARCHED if count else within
+    while True:
+        size = min(size, within)
+        members = held[length - size :][::-1] if backwards else held[:size]
+        found = [place for place, other in enumerate(members) if other == value][: count or None]
+        if size == within or len(found) == count:
+            return [length - 1 - place for place in found] if backwards else found
+        size *= 8
+
+
 @command(5, writes=True)
 def linsert(item: Item, now: int, where: bytes, pivot: bytes, value: bytes) -> Any:
     if where.upper() not in (b"BEFORE", b"AFTER"):
         raise SYNTAX
     held = item.get(list)
-    members = held[:]
-    if pivot not in members:
-        return -1 if members else 0
-    place = members.index(pivot) + (where.upper() == b"AFTER")
+    if not (found := _find(held, pivot, 1)):
+        return -1 if held else 0
+    place = found[0] + (where.upper() == b"AFTER")
     held[place:place] = [value]
     item.put(held)
     return len(held)
@@ -105,8 +121,7 @@ def linsert(item: Item, now: int, where: bytes, pivot: bytes, value: bytes) -> A
 def lrem(item: Item, now: int, count: bytes, value: bytes) -> Any:
     most = integer(count)
     held = item.get(list)
-    places = [place for place, other in enumerate(held[:]) if other == value]
-    gone = places[:most] if most > 0 else places[most:] if most else places
+    gone = sorted(_find(held, value, abs(most), backwards=most < 0))
     if gone:
         if isinstance(held, Sequence):
             held.remove(gone)
@@ -139,11 +154,10 @@ def lpos(item: Item, now: int, value: bytes, *words: bytes) -> Any:
         )
     if count < 0 or most < 0:
         raise RedisError(f"ERR {'COUNT' if count < 0 else 'MAXLEN'} can't be negative")
-    held = item.get(list)[:]
-    order = range(len(held)) if rank > 0 else range(len(held) - 1, -1, -1)
-    places = [place for place in (order[:most] if most else order) if held[place] == value][abs(rank) - 1 :]
+    skipped = abs(rank) - 1
+    places = _find(item.get(list), value, count and skipped + count, backwards=rank < 0, within=most)[skipped:]
     if "COUNT" in found:
-        return places[:count] if count else places
+        return places
     return places[0] if places else None
 
 

@@ -67,7 +67,7 @@ def exists(held: LoadedKeys, *keys: bytes) -> int:
 
 @multi_key_command(-2, 1, -1, 1, writes=False)
 def mget(held: LoadedKeys, *keys: bytes) -> list[Any]:
-    return [item.value if type(item.value) is bytes else None for item in held.of(*keys)]
+    return [item.value if type(item.frozen()) is bytes else None for item in held.of(*keys)]
 
 
 def _register_mset(name: str, done: Any, *, replaces: bool) -> None:
@@ -233,7 +233,7 @@ def _store(item: Item, value: Any) -> None:
 
 def _collections(held: LoadedKeys, keys: tuple[bytes, ...], *kinds: type) -> list[Any]:
     """Returns the values of these keys, with an empty value for each absent key. Raises WRONG_TYPE."""
-    values = [item.value for item in held.of(*keys)]
+    values = [item.frozen() for item in held.of(*keys)]
     if any(value is not None and type(value) not in (*kinds, *map(LARGE_FORMS.get, kinds)) for value in values):
         raise WRONG_TYPE
     return [kinds[0]() if value is None else value for value in values]

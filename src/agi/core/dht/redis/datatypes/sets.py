@@ -17,7 +17,7 @@ def _register_update(name: str, change: Callable[[Any, tuple[bytes, ...]], None]
         before = len(held)
         change(held, members)
         if len(held) != before:
-            item.put(held)
+            item.put(held, members=members)
         return abs(len(held) - before)
 
     return command(-3, writes=True, name=name)(run)
@@ -41,7 +41,7 @@ def srandmember(item: Item, now: int, *words: bytes) -> Any:
     if len(words) > 1:
         raise SYNTAX
     count = integer(words[0]) if words else 1
-    found = picked(item.get(set), count)
+    found = picked(item, set, count)
     return found if words else found[0] if found else None
 
 

@@ -111,7 +111,7 @@ def _add(item: Item, given: list[Entry], found: set[bytes]) -> Any:
         added, changed, result = added + (old is None), changed + (old is not None and old != new), new
         held[member] = new
     if added or changed:
-        item.put(held)
+        item.put(held, members=(member for _, member in given))
     return result if b"INCR" in found else added + changed if b"CH" in found else added
 
 

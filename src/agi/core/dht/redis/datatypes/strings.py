@@ -16,7 +16,6 @@ from agi.core.dht.redis.model.item import (
     integer,
     options,
     part,
-    register_query,
 )
 from agi.core.dht.redis.resp.replies import OK, OVERFLOW, SYNTAX, RedisError, error_of
 from agi.core.dht.types import VALUE_BYTES_MAX
@@ -89,15 +88,19 @@ def getex(item: Item, now: int, *words: bytes) -> Any:
     return value
 
 
-register_query("STRLEN", 2, bytes, len)
+command(2, name="STRLEN")(lambda item, now: len(item.string()))
 
 
 @command(3, writes=True)
 def append(item: Item, now: int, more: bytes) -> Any:
-    value = item.get(bytes) + more
-    if len(value) > VALUE_BYTES_MAX:
+    return _write_at(item, len(item.string()), more)
+
+
+def _write_at(item: Item, place: int, more: bytes) -> int:
+    if place + len(more) > VALUE_BYTES_MAX:
         raise TOO_LONG
-    item.put(value)
+    value = item.edited(place + len(more))
+    value[place : place + len(more)] = more
     return len(value)
 
 
@@ -155,8 +158,8 @@ def part_of(length: int, first: int, last: int) -> slice:
 @command(4)
 def getrange(item: Item, now: int, first: bytes, last: bytes) -> Any:
     begin, end = integer(first), integer(last)
-    value = item.get(bytes)
-    return value[part_of(len(value), begin, end)]
+    value = item.string()
+    return bytes(value[part_of(len(value), begin, end)])
 
 
 @command(4, writes=True)
@@ -164,10 +167,5 @@ def setrange(item: Item, now: int, at: bytes, more: bytes) -> Any:
     place = integer(at)
     if place < 0:
         raise RedisError("ERR offset is out of range")
-    value = item.get(bytes)
-    if not more:
-        return len(value)
-    if place + len(more) > VALUE_BYTES_MAX:
-        raise TOO_LONG
-    item.put(value[:place].ljust(place, b"\0") + more + value[place + len(more) :])
-    return len(item.get(bytes))
+    length = len(item.string())
+    return _write_at(item, place, more) if more else length

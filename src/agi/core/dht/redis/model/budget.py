@@ -6,8 +6,10 @@ loop, and if it exceeds its budget, it starts again in a thread.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextvars import ContextVar
+from itertools import islice
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -15,6 +17,7 @@ ENTRIES = 20_000
 """The budget of a command or transaction, which takes about 0.1 s to spend."""
 LIST_MEMBER = 1 / 16
 """The cost of reading a member of a list or stream. An entry of a tree and an argument each cost 1."""
+SLICE = 2048
 
 
 class OverBudget(Exception):  # control flow, not an error
@@ -46,3 +49,12 @@ def spend(cost: float) -> None:
         budget.left -= cost
         if budget.left < 0:
             raise OverBudget
+
+
+async def in_slices(items: Iterable[T]) -> AsyncIterator[list[T]]:
+    """Yields the keys or commands of a large transaction in slices, and lets other clients run in between."""
+    left = iter(items)
+    while some := [*islice(left, SLICE)]:
+        yield some
+        if len(some) == SLICE:
+            await asyncio.sleep(0)

@@ -8,11 +8,11 @@ before it modifies anything, because an error must leave the value unchanged.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
-from typing import Any, NamedTuple, TypeAlias
+from collections.abc import Callable, Container, Iterable
+from typing import Any, NamedTuple, TypeAlias, cast
 
 from agi.core.dht.redis.model.chunked_list import Sequence
-from agi.core.dht.redis.model.values import LARGE_FORMS, Value
+from agi.core.dht.redis.model.values import LARGE_FORMS, STRINGS, Value
 from agi.core.dht.redis.resp.replies import NO_FLOAT, NO_INTEGER, SYNTAX, WRONG_TYPE, AnyError
 
 INT_MIN, INT_MAX = -(1 << 63), (1 << 63) - 1
@@ -23,29 +23,82 @@ class Until(int):
     plain `int` expiry came from a TTL and is stored as the remaining duration."""
 
 
-class Item:
-    """A key's value and expiry. `expires` is in milliseconds since the Unix epoch, or 0 for no expiry. `ranked` caches
-    the order of a small sorted set, for the later commands of a script or transaction."""
+class MemberPool:
+    """The members of a collection by position, so that drawing one takes constant time."""
 
-    __slots__ = ("changed", "expires", "ranked", "value")
+    __slots__ = ("_places", "members")
+
+    def __init__(self, held: Iterable[bytes]) -> None:
+        self.members = list(held)
+        self._places = {member: place for place, member in enumerate(self.members)}
+
+    def update(self, held: Container[bytes], changed: Iterable[bytes]) -> None:
+        """Adds or removes the `changed` members, as the collection has."""
+        members, places = self.members, self._places
+        for member in changed:
+            if member not in held and member in places:
+                last = members[-1]
+                members[places[member]], places[last] = last, places[member]
+                del members[-1], places[member]
+            elif member in held and member not in places:
+                places[member] = len(members)
+                members.append(member)
+
+
+class Item:
+    """A key's value and expiry. `expires` is in milliseconds since the Unix epoch, or 0 for no expiry.
+
+    A script or transaction may run many commands on one item, so none may copy or sort all of a value that it uses only
+    in part. A string is therefore a bytearray while commands edit it, `ranked` caches the order of a sorted set that is
+    not a tree, and `pool` the members of such a collection.
+    """
+
+    __slots__ = ("changed", "expires", "pool", "ranked", "value")
 
     def __init__(self, value: Value = None, expires: int = 0) -> None:
         self.value, self.expires, self.changed = value, expires, False
         self.ranked: list[tuple[float, bytes]] | None = None
+        self.pool: MemberPool | None = None
 
-    def put(self, value: Any, expires: int | None = None) -> None:
-        """Sets the value. `expires=None` keeps the expiry. An empty collection deletes the key."""
-        self.value = value if type(value) is bytes or value else None
+    def put(self, value: Any, expires: int | None = None, members: Iterable[bytes] | None = None) -> None:
+        """Sets the value. `expires=None` keeps the expiry. An empty collection deletes the key. `members` are those
+        that may have changed, if the collection is otherwise the same."""
+        self.value = value if type(value) in STRINGS or value else None
         self.expires = 0 if self.value is None else self.expires if expires is None else expires
         self.changed, self.ranked = True, None
+        if members is None:
+            self.pool = None
+        elif self.pool is not None:
+            self.pool.update(value, members)
+
+    def expire(self, at: int) -> None:
+        """Sets the expiry of a key that exists, or removes it if `at` is 0."""
+        self.expires, self.changed = at, True
+
+    def frozen(self) -> Value:
+        """Returns the value, with a string as bytes."""
+        if type(self.value) is bytearray:
+            self.value = bytes(self.value)
+        return self.value
 
     def get(self, kind: type) -> Any:
         """Returns the value, or an empty value of this type if the key is absent. Raises WRONG_TYPE."""
         if self.value is None:
             return kind()
-        if type(self.value) not in (kind, Sequence if kind is list else LARGE_FORMS.get(kind)):
+        if type(self.frozen()) not in (kind, Sequence if kind is list else LARGE_FORMS.get(kind)):
             raise WRONG_TYPE
         return self.value
+
+    def string(self) -> bytes | bytearray:
+        """Like `get(bytes)`, but never copies. The result must not be part of a reply."""
+        return self.value if type(self.value) is bytearray else cast(bytes, self.get(bytes))
+
+    def edited(self, length: int) -> bytearray:
+        """Returns the string to be changed in place, padded with zeros to this length. Raises WRONG_TYPE."""
+        value = self.value if type(self.value) is bytearray else bytearray(self.get(bytes))
+        value += bytes(max(0, length - len(value)))
+        self.put(value)
+        return value
 
 
 Run: TypeAlias = Callable[..., Any]

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from functools import partial
+from itertools import chain
 from typing import Any, NamedTuple, TypeAlias
 
 from agi.core.dht.errors import AccessDenied, StorageCorrupt
@@ -53,13 +54,25 @@ class LoadedKeys:
         items: the value and expiry of each loaded key, by its name in the cluster.
         publishes: the PUBLISH commands to run after the commit.
         used: the keys that commands have accessed. The outcome does not depend on the other loaded keys.
-        has_script: whether a script has run, which raises the limits on the operation's size.
+        has_script: whether a script has run, which may use keys that it did not declare.
         in_thread: whether commands run in a thread, so that a long one delays neither other clients nor its
             transaction's heartbeats.
         budget: the work that commands may still do otherwise.
     """
 
-    __slots__ = ("budget", "has_script", "in_thread", "items", "load", "now", "prefix", "publishes", "read", "used")
+    __slots__ = (
+        "_latest",
+        "budget",
+        "has_script",
+        "in_thread",
+        "items",
+        "load",
+        "now",
+        "prefix",
+        "publishes",
+        "read",
+        "used",
+    )
 
     def __init__(
         self, now: int, prefix: str, items: dict[str, Item], load: Load = _refuse, read: ReadChunks | None = None
@@ -69,6 +82,8 @@ class LoadedKeys:
         self.used: set[str] = set()
         self.has_script = self.in_thread = False
         self.budget = Budget()
+        self._latest: list[str] = []
+        """The keys of the latest command."""
 
     async def need(self, names: Collection[str], guessed: Iterable[str] = ()) -> None:
         """Ensures that these keys are loaded, and the `guessed` ones too if they can be read. Raises KeysMissing, or
@@ -86,16 +101,18 @@ class LoadedKeys:
         by_tree: dict[bytes, list[bytes]] = {}
         for each in ids:
             by_tree.setdefault(each[:TREE_ID_BYTES], []).append(each)
-        for name, item in self.items.items():
-            if isinstance(item.value, LargeCollection):
-                head = item.value.tree.head
+        left = set(ids)
+        for name in chain(self._latest, self.items):  # A transaction may have thousands of other keys.
+            if isinstance(value := self.items[name].value, LargeCollection):
+                head = value.tree.head
                 home, own = head.home or name, by_tree.pop(head.id, [])
-            elif named := {run.id for runs in sequences_in(item.value) for run in runs}:
-                home, own = name, [each for each in ids if each in named]
             else:
-                continue
-            if own:
+                home, own = name, [run.id for runs in sequences_in(value) for run in runs]
+            if own := [each for each in dict.fromkeys(own) if each in left]:
                 await self.read(home, own)
+                left.difference_update(own)
+                if not left:
+                    return
 
     @property
     def changed(self) -> dict[str, Item]:
@@ -108,6 +125,7 @@ class LoadedKeys:
         if missing := [name for name in names if name not in self.items]:
             raise KeysMissing(missing)
         self.used.update(names)
+        self._latest = names
         return [self.items[name] for name in names]
 
 

@@ -177,8 +177,9 @@ class _StoredStream(msgspec.Struct, array_like=True):
 
 
 Value: TypeAlias = (
-    "bytes | dict[bytes, bytes] | list[bytes] | Sequence | set[bytes] | Scores | LargeCollection | Stream | None"
-)
+    bytes | bytearray | dict[bytes, bytes] | list[bytes] | Sequence | set[bytes] | Scores | LargeCollection | Stream
+) | None
+STRINGS = (bytes, bytearray)
 LARGE_FORMS: dict[type, type[LargeCollection]] = {dict: LargeHash, set: LargeSet, Scores: LargeScores}
 _LARGE_KINDS: dict[bytes, type[LargeCollection]] = {HASH: LargeHash, SET: LargeSet, SORTED_SET: LargeScores}
 _KINDS: dict[type, tuple[bytes, str]] = {
@@ -247,7 +248,7 @@ def key_of(name: str, prefix: str = "") -> bytes:
 
 def kind_of(value: Value) -> str:
     """Returns a value's type name, as reported by TYPE."""
-    return "none" if value is None else "string" if type(value) is bytes else _KINDS[type(value)][1]
+    return "none" if value is None else "string" if type(value) in STRINGS else _KINDS[type(value)][1]
 
 
 def kind_stored(stored: bytes | None) -> str:
@@ -285,11 +286,11 @@ def load(stored: bytes | None) -> Value:
 
 def dump(value: Any) -> bytes:
     """Encodes a value for storage. Raises RedisError."""
-    if type(value) is not bytes:
+    if type(value) not in STRINGS:
         return b"%b%b%b" % (MARK, _KINDS[type(value)][0], _encode(_stored(value)))
     if value.startswith((MARK, LARGE)):
         raise RedisError("ERR a string must not start with a byte prefix that is reserved for internal values")
-    return value
+    return bytes(value)
 
 
 def small_form(value: Any, members: Collection[bytes] | None = None) -> Any:
