@@ -42,6 +42,7 @@ from agi.core.dht.redis.resp.replies import (
     format_argument,
     number_text,
 )
+from agi.core.dht.runtime.signals import ignore_warnings
 
 TRIAL_STEPS = 20_000_000
 """A trial run ends within this many Lua instructions, because it may loop forever on a key that it sees as absent."""
@@ -545,6 +546,7 @@ def _fetch_keys(names: list[str]) -> dict[str, KeyCopy]:
 
 def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The port ignores it too.
+    ignore_warnings()
     os.closerange(3, 1 << 20)  # Close the sockets inherited from the port.
     decode = msgspec.msgpack.Decoder(ScriptRequest).decode
     run(
