@@ -11,7 +11,6 @@ from agi.core.dht.redis.engine.command_table import Handler
 from agi.core.dht.redis.engine.executor import Executor
 from agi.core.dht.redis.model.item import integer
 from agi.core.dht.redis.resp.replies import OK
-from agi.core.dht.types import VALUE_BYTES_MAX
 
 NONE = object()
 """The sentinel that a fast path returns if it cannot handle these arguments or this value. The command then runs
@@ -41,11 +40,6 @@ async def _set(keys: Executor, name: str, words: list[bytes]) -> Any:
             break
     if more not in ([], [b"NX"]) and not (more == [b"KEEPTTL"] and ttl is None):
         return NONE
-    if len(value) > VALUE_BYTES_MAX:
-        if more:
-            return NONE  # The general path reports the error.
-        await keys.client.put_large(name, value, ttl_seconds=ttl)
-        return OK
     try:
         if more == [b"KEEPTTL"]:
             await keys.client.put(name, value, keep_ttl=True)
