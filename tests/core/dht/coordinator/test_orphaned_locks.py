@@ -96,7 +96,7 @@ async def test_the_cleanup_leaves_a_bulk_transaction_to_its_client():
     assert [(op.kind, op.tx.happened) for op, _ in ops] == [(RESOLVE, True)] * 2
 
     mark = CommitRecord(b"name", [b"%d" % number for number in range(10 * RESOLVED_PER_S)])
-    record = register_of(b"anchor", bytes(16), State(1, b"", 0, 0)._replace(marks=(mark,)))
+    record = register_of(b"anchor", b"\x80" * 16, State(1, b"", 0, 0)._replace(marks=(mark,)))
     for now, is_taken_over in ((BULK_PATIENCE_S + 9, False), (BULK_PATIENCE_S + 11, True)):
         resolver.tidy(b"anchor", Op(CLEANUP_NAME, b"anchor", LOOK), now)
         resolver.chose(b"anchor", record)

@@ -154,6 +154,11 @@ def test_certificates_and_passwords_grant_users_their_permissions(tmp_path: Path
 
         anns = client(ssl_certfile=str(ann), ssl_keyfile=str(ann))
         assert anns.set("k", "v") and anns.rpush("old", *range(1000)) == 1000 and anns.rename("old", "l")
+        with anns.pipeline() as watching:
+            watching.watch("absent")
+            assert anns.delete("absent") == 0
+            watching.multi()
+            assert watching.get("k").execute() == [b"v"]
         bob = client(username="bob", password=password)
         assert bob.get("k") == b"v"
         while bob.memory_usage("l") > 2000:
@@ -163,6 +168,7 @@ def test_certificates_and_passwords_grant_users_their_permissions(tmp_path: Path
             lambda: bob.set("k", "w"),
             lambda: bob.hset("h", "f", "v"),
             lambda: bob.delete("k"),
+            lambda: bob.delete("absent"),
             lambda: bob.rename("l", "m"),
             lambda: bob.publish("c", "m"),
         ):
