@@ -306,9 +306,13 @@ class OwnKeys:
         self, keys: list[str], call: Callable[[DHTClient, list[str], float | None], Awaitable[dict[str, T]]]
     ) -> dict[str, T]:
         """Makes a call for each slice of these keys, and returns the combined results."""
+
+        async def call_for(some: list[str]) -> dict[str, T]:
+            return await self.call_with_retries(lambda client, timeout: call(client, some, timeout))
+
         found: dict[str, T] = {}
         for some in _slices(keys):
-            found |= await self.call_with_retries(lambda client, timeout: call(client, some, timeout))  # noqa: B023
+            found |= await call_for(some)
         return found
 
     async def _delete(self, keys: list[str]) -> dict[str, bool]:

@@ -140,7 +140,7 @@ class Leases:
         try:
             await self._renew(keys, thread, lease)
         except _Ended:
-            pass
+            log.debug("the thread %.80r was deleted or expired during its renewal", thread)
         except DHTError as error:
             log.warning("failed to renew the TTL of the thread %.80r; a later checkpoint retries: %s", thread, error)
 
