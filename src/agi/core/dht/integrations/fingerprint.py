@@ -245,7 +245,8 @@ class _References(NamedTuple):
 
 @functools.lru_cache(maxsize=4096)
 def _references(code: types.CodeType) -> _References:
-    names, imports, assigned = [], [], set()
+    names: list[str] = []
+    imports, assigned = [], set()
     uses: defaultdict[str, set[str]] = defaultdict(set)
     for each in nested_code(code):
         names += each.co_names
