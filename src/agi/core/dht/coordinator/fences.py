@@ -1,7 +1,8 @@
 """Checks an old fencing token against its lock's record, for a key that has no fence of that lock (L5).
 
-The key may have had a higher token in a tombstone that was garbage-collected. That is impossible if the lock has had no
-later holder, so the operation waits while the coordinator reads the lock.
+The key may have had a higher token in a tombstone that was garbage-collected, or may have dropped it because
+many other locks read the key. That is impossible if the lock has had no later holder, so the operation waits while the
+coordinator reads the lock.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ UNVERIFIED = OpResult()
 """Stands in for the result of an operation that must run again after `TokenChecks.verify`."""
 READ_S = 2.0
 VERDICT_S = 60.0
-"""How long a verdict is reused. Any later holder's token is new, and keys keep those for far longer."""
+"""How long a verdict is reused. Any later holder's token is new, and keys keep those for far longer. A key with many
+readers may not, so it accepts only a verdict that is no older than READ_S."""
 VERDICTS_MAX = 4096
 
 
@@ -65,10 +67,11 @@ class TokenChecks:
         if state.fence is not None and (state.fence[0] == fence[0] or not isinstance(state.fence, ReadFence)):
             return None  # The key's own fence decides.
         self._now_ms = max(self._now_ms, self._clock.wall_ms(), self._ledger.stored_ms, physical_ms(floor))
-        if not may_be_forgotten(fence[1], self._now_ms):
+        dropped = isinstance(state.fence, ReadFence) and state.fence.may_have_dropped(fence)
+        if not dropped and not may_be_forgotten(fence[1], self._now_ms):
             return None
         verdict = self._verdicts.get(fence)
-        if verdict is None or self._clock.boottime() > verdict.at + VERDICT_S:
+        if verdict is None or self._clock.boottime() > verdict.at + (READ_S if dropped else VERDICT_S):
             return UNVERIFIED
         return verdict.refusal if self._now_ms < verdict.at_ms + KEPT_MS // 2 else UNVERIFIED
 

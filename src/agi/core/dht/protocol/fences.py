@@ -5,7 +5,7 @@ Rule numbers such as L3 refer to docs/protocol.md.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from agi.core.dht.errors import FenceRejected, WrongFence
 from agi.core.dht.protocol.hlc import physical_ms
@@ -14,14 +14,28 @@ KEPT_MS = 24 * 3600 * 1000
 """How long a released lock keeps its record, and how old a token must be before a deleted key may forget it."""
 _ISSUED = range(1 << 56, 1 << 58)
 """The versions of the years 2004 to 2109."""
+READERS_MAX = 8
+"""How many locks a key remembers as its readers. It keeps those with the highest tokens."""
 
 
 class ReadFence(NamedTuple):
     """The fence of a key that transactions have only read. The key does not belong to that lock, so holders of several
-    locks can read it, and another lock's fence replaces this one."""
+    locks can read it. `others` are their fences, by descending token, and a fenced write replaces them all."""
 
     lock: bytes
     token: int
+    others: tuple[tuple[bytes, int], ...] = ()
+
+    @property
+    def tokens(self) -> dict[bytes, int]:
+        return {self.lock: self.token, **dict(self.others)}
+
+    def may_have_dropped(self, fence: tuple[bytes, int]) -> bool:
+        """Whether the key may have dropped a higher token of this fence's lock, to make room for other readers."""
+        return len(self.others) + 1 >= READERS_MAX and fence[0] not in self.tokens and fence[1] < self.others[-1][1]
+
+
+KeyFence: TypeAlias = tuple[bytes, int] | ReadFence
 
 
 def is_issued(token: int) -> bool:
@@ -42,14 +56,18 @@ def may_be_forgotten(token: int, now_ms: int) -> bool:
     return is_issued(token) and physical_ms(token) + KEPT_MS // 2 <= now_ms
 
 
-def raised(known: tuple[bytes, int] | None, fence: tuple[bytes, int], *, reads: bool) -> tuple[bytes, int]:
+def raised(known: KeyFence | None, fence: tuple[bytes, int], *, reads: bool) -> KeyFence:
     """Returns a key's fence after a fenced operation. `reads` means that a transaction reads or locks the key. Raises
     WrongFence, FenceRejected."""
     lock, token = fence
-    if known is not None and known[0] == lock and token < known[1]:
-        raise FenceRejected(f"a later holder of the lock has used this key with token {known[1]}; got token {token}")
+    tokens = {} if known is None else known.tokens if isinstance(known, ReadFence) else {known[0]: known[1]}
+    if token < (latest := tokens.get(lock, 0)):
+        raise FenceRejected(f"a later holder of the lock has used this key with token {latest}; got token {token}")
     if known is None or isinstance(known, ReadFence):
-        return ReadFence(lock, token) if reads else fence
+        if not reads:
+            return fence
+        first, *others = sorted((tokens | {lock: token}).items(), key=lambda each: -each[1])[:READERS_MAX]
+        return ReadFence(*first, tuple(others))
     if known[0] == lock:
         return fence
     if reads:  # No holder of this lock can write the key.
