@@ -18,7 +18,8 @@ import structlog
 from agi.core.dht.errors import StorageError
 from agi.core.dht.observability.audit import AuditLog
 from agi.core.dht.observability.audit_heads import SignedHead
-from agi.core.dht.protocol.catalog import ACCESS, ALL, ROWS, WRITES, refuse
+from agi.core.dht.protocol.catalog import ACCESS, ALL, ROWS, WRITES, deleted_by, refuse
+from agi.core.dht.protocol.messages import Update
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.runtime.tasks import in_thread
 from agi.core.dht.transport.base import Link
@@ -131,8 +132,11 @@ class Auditor:
         level, what, keys, trace = describe(message)
         if level > self.level:
             return True
+        trace = trace or f"{session.name}:{message.id}"
         try:
-            self.write(what, session.author, link.peer, texts_of(keys), trace or f"{session.name}:{message.id}")
+            self.write(what, session.author, link.peer, texts_of(keys), trace)
+            if type(message) is Update and what != "delete" and (deleted := deleted_by(message)):
+                self.write("delete", session.author, link.peer, texts_of(deleted), trace)
         except StorageError as error:
             link.send(refuse(message, error.to_wire()))
             return False
