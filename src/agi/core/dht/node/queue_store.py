@@ -61,13 +61,20 @@ class NodeQueueStore:
         return answer_of(result.record)
 
     async def get(self, keys: Collection[str]) -> dict[str, bytes | None]:
+        found = await self._records(keys)
+        return {key: None if record is None else record[HEADER:] for key, record in zip(keys, found, strict=True)}
+
+    async def created_ms(self, key: str) -> int | None:
+        (record,) = await self._records([key])
+        return None if record is None else created_ms_of(record)
+
+    async def _records(self, keys: Collection[str]) -> list[bytes | None]:
         async def attempt(timeout: float) -> m.GetReply:
             asked = m.Get(next(self._numbers), LEVEL, int(timeout * 1000), [key.encode() for key in keys])
             reply: m.GetReply = await replied(self._node.ready_coordinator().get, asked, self._name)
             return reply
 
-        found = (await self._known(attempt)).records
-        return {key: None if record is None else record[HEADER:] for key, record in zip(keys, found, strict=True)}
+        return (await self._known(attempt)).records
 
     async def put(self, items: Mapping[str, bytes], ttl_s: float | None = None) -> None:
         async def attempt(timeout: float) -> m.PutReply:

@@ -66,8 +66,8 @@ class JobClaim(NamedTuple):
 
 class InFlightJob(msgspec.Struct, array_like=True):
     """A running job in the head record: its worker, the worker's sequence number for it, and a segment with just this
-    job. `tries` counts its failed attempts since it was stored. `shared` is whether its process has other workers,
-    whose jobs may be to blame for a crash (Q13)."""
+    job. `tries` counts its failed attempts since it was stored, and `reported` those of them that were not crashes.
+    `shared` is whether its process has other workers, whose jobs may be to blame for a crash (Q13)."""
 
     worker: str
     number: int
@@ -75,6 +75,11 @@ class InFlightJob(msgspec.Struct, array_like=True):
     tries: int = 0
     since_ms: int = 0
     shared: bool = False
+    reported: int = 0
+
+    @property
+    def crashes(self) -> int:
+        return self.tries - self.reported
 
     @property
     def claim(self) -> JobClaim:
@@ -86,6 +91,10 @@ class RequeuedJob(NamedTuple):
 
     run: Segment
     tries: int
+
+
+def place_of(run: Segment) -> bytes:
+    return run.id + run.start.to_bytes(8)
 
 
 class QueueHead(msgspec.Struct, array_like=True):
@@ -104,6 +113,8 @@ class QueueHead(msgspec.Struct, array_like=True):
         done: how many jobs have completed.
         finished_ms: when a node found that the queue has no jobs of any kind and no workers, or 0. Every command resets
             it, and an older node drops it (Q18).
+        reported: the `InFlightJob.reported` of requeued jobs, by place. An older node drops it, so that those attempts
+            count as crashes.
     """
 
     runs: list[Segment] = []
@@ -119,6 +130,7 @@ class QueueHead(msgspec.Struct, array_like=True):
     done: int = 0
     look: int = 0
     finished_ms: int = 0
+    reported: dict[bytes, int] = {}
 
     @property
     def in_use(self) -> bool:
@@ -129,6 +141,18 @@ class QueueHead(msgspec.Struct, array_like=True):
     def ready(self) -> int:
         """The number of waiting jobs."""
         return len(self.again) + count_of(self.runs)
+
+    def is_assigned(self, worker: str, claim: JobClaim) -> bool:
+        return any((each.worker, each.claim) == (worker, claim) for each in self.taken)
+
+    def was_deleted_since(self, earlier: QueueHead) -> bool:
+        """Returns True only if the queue was certainly deleted: otherwise an id leaves `added` only when it is full."""
+        return len(self.added) < ADDED and not set(earlier.added).issubset(self.added)
+
+    def requeue(self, jobs: list[InFlightJob], *, crashed: bool = False, failed: bool = False) -> None:
+        """Puts jobs that were running at the front of the queue."""
+        self.again[:0] = [RequeuedJob(job.run, job.tries + crashed + failed) for job in jobs]
+        self.reported |= {place_of(job.run): job.reported + failed for job in jobs if job.reported or failed}
 
     def look_ms(self, now_ms: int) -> int:
         """Returns the time of the next sweep for delayed jobs, or 0 if none is known. Allows for the current sweeper
@@ -161,7 +185,7 @@ class NextJobs(msgspec.Struct, array_like=True, tag="next"):
         back: sequence numbers of jobs to requeue at the front without counting an attempt.
         waits: whether to wake the worker later if there are not enough jobs.
         shared: marks the worker's jobs as sharing their process with other workers (Q13).
-        skips: leaves requeued jobs with at least this many failed attempts to other workers. 0 skips none.
+        skips: leaves requeued jobs with at least this many crashes to other workers. 0 skips none.
     """
 
     worker: str
@@ -343,7 +367,7 @@ def _next(head: QueueHead, command: NextJobs, now_ms: int, answer: QueueAnswer) 
             continue
         head.taken.remove(mine.pop(claim.number))
         if claim in command.failed:
-            head.again.insert(0, RequeuedJob(taken.run, taken.tries + 1))
+            head.requeue([taken], failed=True)
             continue
         head.done += claim in command.ends
         if taken.run.level == PIECE:
@@ -352,7 +376,7 @@ def _next(head: QueueHead, command: NextJobs, now_ms: int, answer: QueueAnswer) 
         back = set(command.back)
         returned = [mine.pop(number) for number in list(mine) if number in back]  # In the order of delivery.
         head.taken = [taken for taken in head.taken if taken.worker != command.worker or taken.number not in back]
-        head.again[:0] = [RequeuedJob(taken.run, taken.tries) for taken in returned]
+        head.requeue(returned)
     if command.worker in head.waiting:
         head.waiting.remove(command.worker)
     for number in command.take:
@@ -377,9 +401,9 @@ def _take(head: QueueHead, command: NextJobs, number: int, now_ms: int, answer: 
     """Takes the first waiting job, and records its worker in the same write (Q1)."""
     if len(head.taken) >= IN_FLIGHT_MAX:
         return None
-    if head.again and (place := _first_allowed(head.again, command.skips)) is not None:
+    if head.again and (place := _first_allowed(head, command.skips)) is not None:
         run, tries = head.again.pop(place)
-        taken = InFlightJob(command.worker, number, run, tries, now_ms)
+        taken = InFlightJob(command.worker, number, run, tries, now_ms, reported=head.reported.pop(place_of(run), 0))
     elif (first := take_first(head.runs)) is not None:
         taken = InFlightJob(command.worker, number, first, 0, now_ms)
     else:
@@ -389,8 +413,9 @@ def _take(head: QueueHead, command: NextJobs, number: int, now_ms: int, answer: 
     return taken
 
 
-def _first_allowed(again: list[RequeuedJob], skips: int) -> int | None:
-    return next((place for place, job in enumerate(again) if not 0 < skips <= job.tries), None)
+def _first_allowed(head: QueueHead, skips: int) -> int | None:
+    crashes = (job.tries - head.reported.get(place_of(job.run), 0) for job in head.again)
+    return next((place for place, count in enumerate(crashes) if not 0 < skips <= count), None)
 
 
 def _unnamed(head: QueueHead, pieces: set[bytes]) -> list[bytes]:
@@ -404,10 +429,9 @@ def _unnamed(head: QueueHead, pieces: set[bytes]) -> list[bytes]:
 
 def _left(head: QueueHead, command: WorkersLeft, now_ms: int, answer: QueueAnswer) -> None:
     gone = set(command.workers)
-    back = [RequeuedJob(taken.run, taken.tries + command.died) for taken in head.taken if taken.worker in gone]
+    head.requeue([taken for taken in head.taken if taken.worker in gone], crashed=command.died)
     head.taken = [taken for taken in head.taken if taken.worker not in gone]
     head.waiting = [worker for worker in head.waiting if worker not in gone]
-    head.again[:0] = back
     _wake(head, head.ready, answer)
 
 

@@ -19,6 +19,8 @@ RETRY_HORIZON_MS = 3_660_000
 """A retry that is due later than the longest backoff counts as a scheduled job."""
 OLD_S = 86400.0
 """An unreferenced chunk counts as orphaned after this time. Before that, its writer may merely be stalled."""
+DELETE_PASSES = 5
+"""Deletion gives up on emptying a queue after this many passes, since only a producer can keep filling it."""
 FINISHED_S = 86400.0
 """How long a finished queue keeps its head record, and with it the count of completed jobs."""
 
@@ -251,15 +253,23 @@ async def delete(steps: QueueSteps) -> None:
     """Deletes a queue with all its jobs. Raises InvalidRequest if its head key does not contain a queue.
 
     Leases stay, because other workers would take their owners for dead. Jobs flow towards the head record, and it
-    references the chunks, so an interrupted call leaves a valid queue.
+    references the chunks, so an interrupted call leaves a valid queue. Workers move jobs meanwhile, so the passes
+    repeat until one finds nothing.
     """
     keys, store = steps.keys, steps.store
     await steps.head()
-    for prefix in (keys.outbox, keys.later, keys.retry, keys.dead, keys.key("")):
-        await _delete_keys(steps, await store.list_keys(prefix))
-    chunks = await store.list_keys(keys.piece(b""))
-    waiting = (await steps.head()).waiting
-    await store.delete([keys.head])
+    chunks, waiting = list[str](), list[str]()
+    for number in range(DELETE_PASSES):
+        is_empty = number > 0
+        for prefix in (keys.outbox, keys.later, keys.retry, keys.dead, keys.key("")):
+            await _delete_keys(steps, found := await store.list_keys(prefix))
+            is_empty = is_empty and not found
+        chunks += await store.list_keys(keys.piece(b""))
+        head = await steps.head()
+        if is_empty and not head.ready and not head.taken:
+            break
+        waiting += head.waiting
+        await store.delete([keys.head])
     if (named := await _named(steps)) is not None:  # A producer may have started the queue again.
         await _delete_keys(steps, sorted(set(chunks) - named))
     for prefix in (f"{keys.prefix}job-done:", f"{keys.prefix}job-spared:"):

@@ -20,7 +20,7 @@ import msgspec
 
 from agi.core.dht.errors import UNREADABLE, InvalidRequest
 from agi.core.dht.protocol.chunked_list import MEMBERS, PIECE, Segment, decode_index, members_of
-from agi.core.dht.protocol.queues import ADDED, QueueHead, RequeuedJob, head_of, job_of
+from agi.core.dht.protocol.queues import ADDED, QueueHead, RequeuedJob, head_of, job_of, place_of
 from agi.core.dht.queues.operations import KEYS, RETRY_MARK_S, QueueKeys, dead_record_of, outbox_entry_of
 from agi.core.dht.types import Entry
 
@@ -225,7 +225,7 @@ def _segments(head: QueueHead) -> list[Segment]:
 
 def _remove_workers(head: QueueHead) -> None:
     """Requeues the running jobs without counting an attempt, since their workers do not serve the copy."""
-    head.again[:0] = [RequeuedJob(taken.run, taken.tries) for taken in head.taken]
+    head.requeue(head.taken)
     head.due_ms = 1 if head.looking_until_ms else head.due_ms
     head.taken, head.waiting, head.looking_until_ms, head.moves, head.moves_until_ms = [], [], 0, b"", 0
 
@@ -260,7 +260,11 @@ def merged(value: bytes | None, dumped: bytes, name: bytes) -> bytes:
             found[-1].count += 1
         return found
 
-    head.again[:0] = [RequeuedJob(run, again.tries) for again in other.again for run in missing(again.run)]
+    requeued = [(run, again) for again in other.again for run in missing(again.run)]
+    head.again[:0] = [RequeuedJob(run, again.tries) for run, again in requeued]
+    for run, again in requeued:
+        if reported := other.reported.get(place_of(again.run)):
+            head.reported[place_of(run)] = reported
     head.runs[:0] = [part for run in other.runs for part in missing(run)]
     head.added = [*other.added, *head.added, name][-ADDED:]
     head.done = max(head.done, other.done)

@@ -6,7 +6,7 @@ A queue uses these keys, where NAME is its escaped name:
     queue:NAME:job-dead:JOB:TIME     a dead-lettered job, with its last error
     queue:NAME:job-done:JOB          shows that a transaction has completed a job (Q19)
     queue:NAME:job-key:KEY           the state of the addition with this idempotency key
-    queue:NAME:job-later:TIME:JOB:ID a delayed job
+    queue:NAME:job-later:TIME:JOB:ID a delayed job; JOB starts with its place among those that were added together
     queue:NAME:job-outbox:TIME:ID    jobs that a transaction has committed, on their way into the queue
     queue:NAME:job-retry:TIME:JOB:ID shows that a job is retried at this time, or 0 for `retry_dead` (Q14, Q17)
     queue:NAME:job-spared:PLACE:N    shows that a job was one of several in its Nth worker crash
@@ -129,6 +129,9 @@ class QueueStore(Protocol):
     async def older(self, start: str, end: str, before_ms: float) -> list[str]:
         """Returns the keys of a range that were created before this time, and have no TTL."""
 
+    async def created_ms(self, key: str) -> int | None:
+        """Returns when a key was created, or None if it is absent."""
+
     async def list_keys(self, prefix: str) -> list[str]:
         """Returns the keys with a prefix."""
 
@@ -179,10 +182,22 @@ dead_record_of = msgspec.msgpack.Decoder(tuple[bytes, str, int]).decode
 
 
 class OutboxEntry(msgspec.Struct, array_like=True):
-    """The jobs of one `add` or `add_many` call in a transaction."""
+    """The jobs of consecutive `add` or `add_many` calls in a transaction, or one job with an idempotency key."""
 
     jobs: list[StoredJob]
     delay_s: float
+
+    def encode(self) -> bytes:
+        return msgspec.msgpack.encode(self)
+
+    def joined(self, following: OutboxEntry) -> OutboxEntry | None:
+        """Returns one entry with the jobs of both, or None if they must stay apart. Its size is limited, because each
+        call encodes it again."""
+        jobs = self.jobs + following.jobs
+        if self.delay_s != following.delay_s or len(jobs) > PIECE_JOBS or (jobs and (jobs[0].key or jobs[-1].key)):
+            return None
+        joined = OutboxEntry(jobs, self.delay_s)
+        return joined if len(joined.encode()) <= PIECE_BYTES else None
 
 
 outbox_entry_of = msgspec.msgpack.Decoder(OutboxEntry).decode
@@ -332,25 +347,31 @@ class QueueSteps:
             known = await self.store.replace(record, known, ADDED + job_id, None)
         return known
 
-    async def _add(self, jobs: list[StoredJob], delay_s: float, name: bytes) -> None:
+    async def _add(self, jobs: list[StoredJob], delay_s: float, name: bytes, since_ms: int = 0) -> list[str]:
+        """Adds jobs, and returns the keys that it wrote for a delay, which starts at `since_ms` or else now."""
         if delay_s <= 0:
             await self.append(list(map(pack, jobs)), name)
-            return
+            return []
         # Take the start of the delay from the node that will decide its end, so that clock skew cannot stretch it.
-        due_ms = await self.now_ms() + int(delay_s * 1000)
-        if jobs[0].tries:
-            await self.mark_retry(jobs[0], due_ms, delay_s)
+        due_ms = (since_ms or await self.now_ms()) + int(delay_s * 1000)
+        marks = [await self.mark_retry(jobs[0], due_ms, delay_s)] if jobs[0].tries else []
         prefix, unique = f"{self.keys.later}{due_ms:013d}:", name[-4:].hex()  # The key is never reused (Q10).
-        await self.store.put({f"{prefix}{job.id.hex()}:{unique}": pack(enqueued_at(job, due_ms)) for job in jobs})
+        items = {
+            f"{prefix}{place:03x}{job.id.hex()}:{unique}": pack(enqueued_at(job, due_ms))
+            for place, job in enumerate(jobs)
+        }
+        await self.store.put(items)
         # Read the head only after storing the jobs, because a sweeper clears the due time before it scans (Q8).
         head = await self.head()
         if not 0 < head.due_ms <= due_ms:
             await self.change(JobsDue(due_ms))
+        return [*items, *marks]
 
-    async def mark_retry(self, job: StoredJob, due_ms: int = 0, delay_s: float = 0.0) -> None:
-        """Records that a failed job will enter the head record again. Each retry has a mark of its own."""
+    async def mark_retry(self, job: StoredJob, due_ms: int = 0, delay_s: float = 0.0) -> str:
+        """Records that a failed job will enter the head record again. Returns the mark's key, which is unique."""
         key = f"{self.keys.retry}{due_ms:013d}:{job.id.hex()}:{self.store.new_id()[:4].hex()}"
         await self.store.put({key: b""}, delay_s + RETRY_MARK_S)
+        return key
 
     async def append(self, jobs: list[bytes], name: bytes, look: int = 0) -> None:
         """Appends encoded jobs, deduplicated by the id `name`. For delayed jobs, `look` is the id of the sweep that
@@ -368,24 +389,33 @@ class QueueSteps:
 
     # --- the transactional outbox (Q12)
 
-    def outbox_entry(self, bodies: Iterable[bytes], delay_s: float, key: str) -> tuple[str, bytes]:
-        """Returns the key and value that a transaction writes to add jobs. Raises InvalidKey, InvalidValue."""
+    def outbox_entry(self, bodies: Iterable[bytes], delay_s: float, key: str) -> tuple[str, OutboxEntry]:
+        """Returns the key and entry that a transaction writes to add jobs. Raises InvalidKey, InvalidValue."""
         if key:
             encode_key(self.keys.key(key))
         store, now_ms = self.store, self.store.wall_ms()
         jobs = [StoredJob(store.new_id(), checked_body(body), key, added_ms=now_ms) for body in bodies]
-        value = msgspec.msgpack.encode(OutboxEntry(jobs, delay_s))
-        return f"{self.keys.outbox}{now_ms:013d}:{store.new_id().hex()}", value
+        return f"{self.keys.outbox}{now_ms:013d}:{store.new_id().hex()}", OutboxEntry(jobs, delay_s)
 
     async def relay(self, key: str, value: bytes) -> None:
-        """Moves the jobs of a committed outbox entry into the queue."""
+        """Moves the jobs of a committed outbox entry into the queue. A delay starts at the commit, so that two
+        processes which relay the entry write the same keys."""
         entry = outbox_entry_of(value)
+        committed_ms = await self.store.created_ms(key) if entry.delay_s else 0
+        if committed_ms is None:
+            return
         for part in _parts(entry.jobs, ADD_JOBS, ADD_BYTES):
             if part[0].key:
                 await self.add_once(part[0].body, entry.delay_s, part[0].key)
             else:
-                await self._add(part, entry.delay_s, part[0].id)
+                await self._add(part, entry.delay_s, part[0].id, committed_ms)
         await self.store.remove(key, value)  # Unlike a plain delete, this is ordered after the transaction's intent.
+
+    async def relay_in_order(self, entries: Mapping[str, bytes]) -> None:
+        """Relays a transaction's outbox entries, except for those that another process has relayed meanwhile."""
+        for place, (key, value) in enumerate(entries.items()):
+            if not place or (await self.store.get([key]))[key] is not None:
+                await self.relay(key, value)
 
     async def relay_abandoned(self, after_ms: int = RELAY_AFTER_MS) -> None:
         """Relays the outbox entries whose clients have crashed after the commit."""
@@ -442,10 +472,10 @@ class QueueSteps:
         if (found := await self._packed(taken)) is None:
             return None
         job, tries = job_of(found), taken.tries
-        if tries:
+        if taken.crashes:
             crashes = [self.keys.spared(taken.run, crash + 1) for crash in range(min(tries, SPARED_CRASHES))]
             tries -= sum(mark is not None for mark in (await self.store.get(crashes)).values())
-        return LoadedJob(taken.worker, taken.claim, job, job.tries + tries, taken.tries)
+        return LoadedJob(taken.worker, taken.claim, job, job.tries + tries, taken.crashes)
 
     async def mark_done(self, job: StoredJob) -> None:
         """Marks a job as done under its idempotency key, so that a duplicate of the job is skipped."""
@@ -473,18 +503,20 @@ class QueueSteps:
         if await self.is_committed(job.stored):
             return await self.end_committed(job)
         again = msgspec.structs.replace(job.stored, tries=job.tries + 1)
-        if (again.tries >= self._tries or delay_s > 0) and not await self._is_assigned(job.worker, job.claim):
+        if again.tries < self._tries and delay_s <= 0:
+            return not (await self.change(NextJobs(job.worker, failed=[job.claim]))).lost
+        if not (before := await self.head()).is_assigned(job.worker, job.claim):
             return False  # Another worker has it now, or its queue was deleted.
         if again.tries >= self._tries:
-            await self._dead_letter(self.keys.dead_job(again), again, error)
-        elif delay_s > 0:
-            await self._add([again], delay_s, self.store.new_id())
+            written = [self.keys.dead_job(again)]
+            await self._dead_letter(written[0], again, error)
         else:
-            return not (await self.change(NextJobs(job.worker, failed=[job.claim]))).lost
-        return await self._remove_job(job.worker, job.claim)
-
-    async def _is_assigned(self, worker: str, claim: JobClaim) -> bool:
-        return any((each.worker, each.claim) == (worker, claim) for each in (await self.head()).taken)
+            written = await self._add([again], delay_s, self.store.new_id())
+        if await self._remove_job(job.worker, job.claim):
+            return True
+        if (await self.head()).was_deleted_since(before):  # The deletion may have missed these keys.
+            await self.store.delete(written)
+        return False
 
     async def _dead_letter(self, key: str, job: StoredJob, error: str) -> None:
         error = error.encode(errors="replace")[:ERROR_BYTES].decode(errors="ignore")
@@ -503,7 +535,7 @@ class QueueSteps:
         job = await self.load_job(taken)
         if job is None:
             # If this worker stalled and lost the job, another one may have completed it and deleted the chunk.
-            if await self._is_assigned(taken.worker, taken.claim):
+            if (await self.head()).is_assigned(taken.worker, taken.claim):
                 await self._report_missing(taken.run)
                 # This skips the follow-up work, which would delete the chunk if it has just been restored.
                 await self.store.change(self.keys.head, NextJobs(taken.worker, aside=[taken.claim]))
@@ -578,9 +610,9 @@ class QueueSteps:
     async def _spare(self, jobs: list[InFlightJob]) -> None:
         """Excuses the crash for jobs that shared their process, since any of them may have caused it (Q13)."""
         counts = Counter(job.worker for job in jobs)
-        shared = [job for job in jobs if (job.shared or counts[job.worker] > 1) and job.tries < SPARED_CRASHES]
+        shared = [job for job in jobs if (job.shared or counts[job.worker] > 1) and job.crashes < SPARED_CRASHES]
         if shared:
-            await self.store.put({self.keys.spared(job.run, job.tries + 1): b"" for job in shared}, REDELIVERY_S)
+            await self.store.put({self.keys.spared(job.run, job.crashes + 1): b"" for job in shared}, REDELIVERY_S)
 
     async def leave(self, worker: str) -> None:
         """Requeues all jobs of a worker that is shutting down, and deletes its lease."""

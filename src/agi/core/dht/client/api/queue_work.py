@@ -159,7 +159,7 @@ class WorkLoop:
         while not self.stopping:
             if self._halted():
                 async with self._polling:  # The suspect may belong to another thread. One task polls for all.
-                    while self._halted() and not self.stopping:  # noqa: ASYNC110  # See above.
+                    while self._halted() and not self.stopping:  # noqa: ASYNC110  # ISOLATE_S limits each suspect.
                         await asyncio.sleep(ISOLATION_POLL_S)
                 continue
             self._work_call.engaged += 1
@@ -206,7 +206,7 @@ class WorkLoop:
             isolation.release(suspect)
 
     async def _isolate(self, delivery: Delivery, suspect: Suspect) -> None:
-        """Waits for the process's other jobs to end, so that a crash can be blamed on this one (Q13)."""
+        """Waits up to ISOLATE_S for the process's other jobs to end, so that a crash is blamed on this one (Q13)."""
         try:
             while self._isolation.must_wait(suspect, self._now()) and not self.stopping:  # noqa: ASYNC110  # Threads.
                 await asyncio.sleep(ISOLATION_POLL_S)

@@ -13,12 +13,14 @@ import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextvars import ContextVar
+from datetime import timedelta
 from typing import Any
 
 from agi.core.dht.client.api.base import CallGroup
 from agi.core.dht.client.api.queue_consumer import Consumer, Delivery, outcome_of
 from agi.core.dht.client.api.queue_signals import stopped_by_sigterm
 from agi.core.dht.client.api.queue_store import ClientQueueStore
+from agi.core.dht.client.api.queue_transactions import QueueEffects
 from agi.core.dht.client.api.queue_work import CHECK_FIRST_S, CHECK_MAX_S, WorkLoop, check_job_function
 from agi.core.dht.client.api.queue_worker import QueueManager
 from agi.core.dht.client.api.transactions import Transaction, after_commit, belongs_to, current_transaction, is_inside
@@ -40,7 +42,7 @@ CONCURRENCY_MAX = 1024
 GRACE_S = 8.0
 """The default grace period, which ends before Docker kills a container (10 s)."""
 RELAY_WAIT_S = 1.0
-"""How long a committed transaction waits for its jobs to reach the queue. The rest happens in the background."""
+"""How long a committed transaction waits, within its timeout, for its jobs to be enqueued and acknowledged."""
 OVERTIME_S, SILENT_OVERTIME_S = 0.25, 2.0
 """How long after its timeout a call ends if the cluster is unreachable, and if it is merely silent."""
 
@@ -84,6 +86,8 @@ class Job(Unsendable):
             raise InvalidRequest(f"tx must be a transaction of the client that took the job; got {tx!r:.40}")
         if tx := tx or current_transaction(core):
             await self._end_on_commit(tx)
+        elif is_inside():
+            raise InvalidRequest("a job can be completed only in a transaction of the client that took it")
         else:
             await self._finish(lambda: self._queue._consumer.end(self._delivery))
 
@@ -94,18 +98,13 @@ class Job(Unsendable):
         self._check_held()
         if not worker.check_lease():
             raise JobLost(f"the worker's lease expired, so job {self.id} may have been redelivered")
-        if await tx.get(mark) is not None:
+        effects = _effects_of(tx)
+        if await tx.get(mark) is not None and mark not in effects.marks:
             worker.finish(consumer.end_if_committed(delivery))  # What was read may not be committed yet.
             raise JobLost(f"job {self.id} was already completed by a transaction")
         tx.put(mark, DONE, REDELIVERY_S)
-
-        async def acknowledge() -> None:
-            delivery.finishing = worker.finish(consumer.end_committed(delivery))
-            await asyncio.wait([delivery.finishing], timeout=RELAY_WAIT_S)
-            if delivery.finishing is not None and delivery.finishing.done():
-                delivery.finishing = None
-
-        after_commit(tx, acknowledge)
+        effects.marks.add(mark)
+        effects.completed[delivery] = consumer
 
     async def fail(self, error: object = "", *, delay: float = 0.0) -> None:
         """Marks this attempt as failed, so that the job is retried after `delay` seconds.
@@ -147,7 +146,7 @@ class Queue(Unsendable):
     _instead = "a queue cannot be copied or sent to another process: call queue() on a client in that process"
 
     def __init__(self, manager: QueueManager, name: str, *, lease: float, tries: int) -> None:
-        lease_s, count = real_number(lease), whole_number(tries)
+        lease_s, count = _in_seconds(lease), whole_number(tries)
         if lease_s is None or not LEASE_S_MIN <= lease_s <= LEASE_MS_MAX / 1000:
             raise InvalidTTL(
                 f"lease must be between {LEASE_S_MIN:g} and {LEASE_MS_MAX // 1000} seconds; got {lease!r:.40}"
@@ -196,7 +195,7 @@ class Queue(Unsendable):
         if not isinstance(key, str):
             raise InvalidKey(f"a job's idempotency key must be a str; got {key!r:.40}")
         if tx := self._transaction(tx, timeout, idempotent=bool(key)):
-            self._add_on_commit(tx, [body], delay_s, key)
+            _effects_of(tx).add(tx, self._manager, self._adding, [body], delay_s, key)
             return
         try:  # Each request has the whole timeout, and so reports its own error if it is the first.
             async with asyncio.timeout(None if timeout is None else check_timeout(timeout) + OVERTIME_S) as limit:
@@ -226,7 +225,7 @@ class Queue(Unsendable):
             raise InvalidRequest("add_many() takes a list of bodies: use add() for a single job")
         delay_s = _seconds("delay", delay, DELAY_S_MAX)
         if tx := self._transaction(tx, timeout):
-            self._add_on_commit(tx, bodies, delay_s, "")
+            _effects_of(tx).add(tx, self._manager, self._adding, bodies, delay_s, "")
         else:
             await self._within(timeout).add(bodies, delay_s)
 
@@ -242,16 +241,6 @@ class Queue(Unsendable):
         if timeout is not None:
             raise InvalidRequest("timeout cannot be combined with tx: pass it to transact()")
         return tx
-
-    def _add_on_commit(self, tx: Transaction, bodies: Iterable[bytes], delay_s: float, key: str) -> None:
-        """Writes the jobs to the queue's outbox, and relays them after the commit (Q12)."""
-        entry = self._adding.outbox_entry(bodies, delay_s, key)
-        tx.put(*entry)
-
-        async def relay() -> None:
-            await asyncio.wait([self._manager.later(self._adding.relay(*entry))], timeout=RELAY_WAIT_S)
-
-        after_commit(tx, relay)
 
     async def join(
         self, *, timeout: float | None = None, progress: Callable[[QueueStatus], object] | None = None
@@ -466,8 +455,21 @@ class QueueCalls(CallGroup):
         return Queue(self._queues, name, lease=lease, tries=tries)
 
 
+def _effects_of(tx: Transaction) -> QueueEffects:
+    """Returns a transaction's queue operations, which are applied if it commits."""
+    effects = next((action for action in tx._after_commit if isinstance(action, QueueEffects)), None)
+    if effects is None:
+        retries = tx._retries
+        after_commit(tx, effects := QueueEffects(lambda: min(RELAY_WAIT_S, retries.left_s)))
+    return effects
+
+
+def _in_seconds(value: object) -> float | None:
+    return value.total_seconds() if isinstance(value, timedelta) else real_number(value)
+
+
 def _seconds(what: str, value: object, most: float) -> float:
-    seconds = real_number(value)
+    seconds = _in_seconds(value)
     if seconds is None or not 0 <= seconds <= most:
         raise InvalidRequest(f"{what} must be between 0 and {most:g} seconds; got {value!r:.40}")
     return float(seconds)

@@ -1,0 +1,74 @@
+"""The queue operations of a transaction: the jobs that it adds (Q12), and those that it completes (Q19)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+
+from agi.core.dht.client.api.queue_consumer import Consumer, Delivery
+from agi.core.dht.client.api.queue_worker import QueueManager
+from agi.core.dht.client.api.transactions import Transaction
+from agi.core.dht.queues.operations import OutboxEntry, QueueSteps
+
+
+@dataclass
+class _Outbox:
+    """The outbox entries of one queue, by key, in the order of their jobs."""
+
+    steps: QueueSteps
+    entries: dict[str, OutboxEntry] = field(default_factory=dict)
+
+
+class QueueEffects:
+    """What one run of a transaction's function leaves to do after its commit.
+
+    Args:
+        wait_s: returns how long the transaction may wait for that.
+
+    Attributes:
+        marks: the keys of the completion marks that it has written.
+        completed: the jobs to acknowledge.
+    """
+
+    def __init__(self, wait_s: Callable[[], float]) -> None:
+        self._wait_s = wait_s
+        self.marks: set[str] = set()
+        self.completed: dict[Delivery, Consumer] = {}
+        self._outboxes: dict[tuple[QueueManager, str], _Outbox] = {}
+
+    def add(
+        self,
+        tx: Transaction,
+        manager: QueueManager,
+        steps: QueueSteps,
+        bodies: Iterable[bytes],
+        delay_s: float,
+        key: str,
+    ) -> None:
+        """Writes jobs to the outbox. Consecutive calls share an entry, because entries are relayed one at a time."""
+        name, entry = steps.outbox_entry(bodies, delay_s, key)
+        entries = self._outboxes.setdefault((manager, steps.keys.name), _Outbox(steps)).entries
+        if (last := next(reversed(entries), None)) is not None and (joined := entries[last].joined(entry)) is not None:
+            name, entry = last, joined
+        elif last is not None:  # A process that takes over relays the entries in key order.
+            name = f"{next(iter(entries))}:{len(entries):04x}"
+        tx.put(name, entry.encode())
+        entries[name] = entry
+
+    async def __call__(self) -> None:
+        """Starts all relays and acknowledgements, and waits briefly for them. They go on in the background."""
+        tasks = []
+        for (manager, _), outbox in self._outboxes.items():
+            ordered = {name: entry.encode() for name, entry in outbox.entries.items() if not entry.delay_s}
+            delayed = {name: entry.encode() for name, entry in outbox.entries.items() if entry.delay_s}
+            tasks.append(manager.later(outbox.steps.relay_in_order(ordered)))
+            tasks += [manager.later(outbox.steps.relay(name, value)) for name, value in delayed.items()]
+        for delivery, consumer in self.completed.items():
+            delivery.finishing = delivery.worker.finish(consumer.end_committed(delivery))
+            tasks.append(delivery.finishing)
+        if tasks:
+            await asyncio.wait(tasks, timeout=self._wait_s())
+        for delivery in self.completed:
+            if delivery.finishing is not None and delivery.finishing.done():
+                delivery.finishing = None

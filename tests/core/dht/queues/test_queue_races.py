@@ -1,0 +1,216 @@
+"""Job queues beside slow transactions, deletions and reported failures, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import timedelta
+from typing import Any
+from unittest import mock
+
+import pytest
+from cluster import Cluster
+from queue_crashes import cut_off, in_virtual_time
+from queue_scenarios import run_all
+
+from agi.core.dht import InvalidRequest, Transaction
+from agi.core.dht.node.queue_store import NodeQueueStore
+from agi.core.dht.protocol.queues import (
+    ADDED,
+    AddJobs,
+    NextJobs,
+    QueueHead,
+    StoredJob,
+    WorkersLeft,
+    changed,
+    head_of,
+    pack,
+)
+from agi.core.dht.queues import backup
+from agi.core.dht.queues.operations import QueueSteps
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+@in_virtual_time()
+async def test_another_clients_transaction_cannot_complete_a_job(cluster: Cluster) -> None:
+    queue, other = (await cluster.client()).queue("jobs"), await cluster.client()
+    await queue.add(b"job")
+    job = await queue.take()
+    with pytest.raises(InvalidRequest, match="the client that took it"):
+        await other.transact(lambda _: job.done())
+    assert len((await queue.status()).running) == 1
+    await job.done()
+
+
+@in_virtual_time()
+async def test_a_transaction_may_complete_its_job_twice(cluster: Cluster) -> None:
+    client = await cluster.client()
+    queue = client.queue("jobs", tries=1)
+    await queue.add(b"job")
+
+    async def complete(tx: Transaction) -> None:
+        await queue.current_job().done(tx=tx)
+        await queue.current_job().done()
+
+    assert await queue.work(lambda _: client.transact(complete), idle=0) == 1
+    status = await queue.status()
+    assert (status.done, status.dead) == (1, 0)
+
+
+@pytest.mark.parametrize("kind", ["immediate", "delayed", "staggered", "some with keys"])
+def test_the_jobs_of_a_distant_producers_transaction_run_once_and_in_order(kind: str) -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        producer, queue = await cluster.client(host="far"), (await cluster.client()).queue("jobs")
+        cluster.rule(lambda source, *_: [0.1] if source == "far" else None)
+        bodies, ran = [b"%d" % number for number in range(70 if kind == "some with keys" else 40)], list[bytes]()
+
+        async def order(tx: Transaction) -> None:
+            for number, body in enumerate(bodies):
+                delay = {"delayed": 0.5, "staggered": 0.5 + number / 100}.get(kind, 0)
+                key = str(number) if kind == "some with keys" and number % 2 else ""
+                await producer.queue("jobs").add(body, delay=delay, key=key, tx=tx)
+
+        async def function(body: bytes) -> None:
+            ran.append(body)
+
+        working = asyncio.create_task(queue.work(function))
+        await producer.transact(order)
+        await asyncio.sleep(30)
+        queue.stop()
+        await working
+        assert ran == bodies
+
+    run()
+
+
+@in_virtual_time(3)
+async def test_a_client_and_a_node_that_relay_one_entry_store_its_delayed_job_once(cluster: Cluster) -> None:
+    client = await cluster.client()
+    queue = client.queue("jobs")
+    node = QueueSteps(NodeQueueStore(cluster.node(0), 5), queue._keys, 5)
+    with mock.patch.object(queue._adding, "relay", mock.AsyncMock()) as relay:
+        await client.transact(lambda _: queue.add(b"job", delay=3))
+    with mock.patch.object(node.store, "remove", mock.AsyncMock()):
+        await node.relay(*relay.call_args.args)
+    await asyncio.sleep(1)
+    await queue._adding.relay(*relay.call_args.args)
+    assert (await queue.status()).delayed == 1
+    await asyncio.sleep(2.1)
+    assert await run_all(queue) == [b"job"]
+    await node.relay(*relay.call_args.args)
+    assert (await queue.status()).delayed == 0
+
+
+@pytest.mark.parametrize(("timeout", "most_s"), [(0.3, 0.31), (10, 1.1)])
+def test_a_commit_waits_once_for_all_its_jobs_and_within_its_timeout(timeout: float, most_s: float) -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        client = await cluster.client(host="worker")
+        queue = client.queue("jobs")
+        await queue.add_many([b"job"] * 3)
+        jobs = [await queue.take() for _ in range(3)]
+
+        async def lose_the_network() -> None:
+            cut_off(cluster, "worker")
+
+        async def batch(tx: Transaction) -> None:
+            tx._after_commit.append(lose_the_network)
+            for number, job in enumerate(jobs):
+                await job.done()
+                await client.queue(f"next {number}").add(b"job", delay=number)
+
+        began = now()
+        await client.transact(batch, timeout=timeout)
+        assert now() - began <= most_s
+
+    run()
+
+
+@pytest.mark.parametrize("tries", [1, 5])
+@pytest.mark.parametrize("stored", ["before the head is deleted", "after the deletion"])
+def test_a_job_that_fails_during_the_deletion_is_deleted(tries: int, stored: str) -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        client = await cluster.client()
+        queue, operator = client.queue("jobs", tries=tries), (await cluster.client()).queue("jobs")
+        await queue.add(b"job")
+        job = await queue.take()
+        store, name, first = (
+            (queue._patient, "put", operator.delete)
+            if stored == "after the deletion"
+            else (operator._adding.store, "delete", lambda: job.fail("broken", delay=1))
+        )
+        write, pending = getattr(store, name), [first]
+
+        async def overtaken(*arguments: Any) -> None:
+            if pending:
+                await pending.pop()()
+            await write(*arguments)
+
+        with mock.patch.object(store, name, overtaken):
+            await (job.fail("broken", delay=1) if stored == "after the deletion" else operator.delete())
+        assert not pending and await client.scan("queue:jobs:job-") == []
+
+    run()
+
+
+def test_only_a_deletion_looks_like_one() -> None:
+    """A worker that mistook another change for a deletion would delete its job's retry."""
+    value, heads = None, list[QueueHead]()
+    for number in range(2 * ADDED):
+        name = number.to_bytes(8)
+        if number % 10 == 5:
+            value = backup.merged(value, pack(QueueHead(added=[b"dumped %d" % number])), name)
+        else:
+            value, _ = changed(value, AddJobs(name), 0)
+        heads.append(head_of(value))
+        assert not any(map(heads[-1].was_deleted_since, heads))
+    assert all(map(QueueHead(added=[b"new"]).was_deleted_since, heads))
+
+
+@in_virtual_time()
+async def test_a_reported_failure_holds_up_no_other_queue(cluster: Cluster) -> None:
+    client = await cluster.client()
+    queue, other, attempts = client.queue("jobs"), client.queue("other"), list[int]()
+    await queue.add(b"job")
+    await other.add_many([b"job"] * 20)
+
+    async def fail(_: bytes) -> None:
+        attempts.append((job := queue.current_job()).attempt)
+        await asyncio.sleep(1)
+        await job.fail("try again")
+
+    failing, began = asyncio.create_task(queue.work(fail, idle=0)), now()
+    assert await other.work(lambda _: asyncio.sleep(0.1), idle=0) == 20 and now() < began + 2.5
+    assert await failing == 0 and attempts == [1, 2, 3, 4, 5] and (await queue.status()).dead == 1
+
+
+def test_a_job_keeps_its_failures_and_crashes_apart() -> None:
+    value, _ = changed(None, AddJobs(bytes(8), [pack(StoredJob(bytes(8), b"job"))]), 0)
+    tries = crashes = 0
+    for number, event in enumerate(["fails", "fails", "back", "fails", "crashes", "loaded", "leaves", "fails", "ends"]):
+        value, answer = changed(value, NextJobs("worker", [number], skips=2), 0)
+        [job] = answer.taken
+        assert (job.tries, job.crashes, head_of(value).reported) == (tries, crashes, {})
+        tries, crashes = tries + (event in ("fails", "crashes")), crashes + (event == "crashes")
+        if event == "loaded":
+            value = backup.merged(None, value, bytes([1] * 8))
+        elif event in ("crashes", "leaves"):
+            value, _ = changed(value, WorkersLeft(["worker"], died=event == "crashes"), 0)
+        elif event == "fails":
+            value, _ = changed(value, NextJobs("worker", failed=[job.claim]), 0)
+        else:
+            value, _ = changed(value, NextJobs("worker", back=[number]), 0)
+
+
+@in_virtual_time()
+async def test_durations_may_be_timedeltas(cluster: Cluster) -> None:
+    client, second = await cluster.client(), timedelta(seconds=1)
+    queue = client.queue("jobs", lease=2 * second)
+    await queue.add(b"job", delay=second)
+    assert await queue.take(timeout=0.9) is None
+    await (await queue.take(timeout=1)).fail(delay=second)
+    assert (await queue.status()).delayed == 1 and queue._consumer._lease_s == 2
