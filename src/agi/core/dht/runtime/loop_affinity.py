@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 from asyncio import AbstractEventLoop
 from typing import NoReturn, Protocol
 from weakref import WeakSet
@@ -24,11 +26,27 @@ class Connected(Protocol):
 
 
 connected: WeakSet[Connected] = WeakSet()
+_local_sockets: dict[int, os.stat_result] = {}
+"""The identity of the socket that each descriptor had when it connected to a local node. It may have closed since."""
+
+
+def keep_from_forks(descriptor: int) -> None:
+    """Makes forked processes let go of a socket. A daemonized child would otherwise keep its parent's connection alive,
+    and a local-mode node would never close its directory."""
+    with contextlib.suppress(OSError):  # A Windows handle is no descriptor, and Windows does not fork.
+        _local_sockets[descriptor] = os.fstat(descriptor)
 
 
 def _mark_forked() -> None:
     for client in list(connected):
         client.after_fork()
+    while _local_sockets:
+        descriptor, known = _local_sockets.popitem()
+        with contextlib.suppress(OSError):
+            if os.path.samestat(known, os.fstat(descriptor)):
+                null = os.open(os.devnull, os.O_RDWR)  # The number stays taken, since the socket's object may close it.
+                os.dup2(null, descriptor, inheritable=False)
+                os.close(null)
 
 
 system.at_fork(after_in_child=_mark_forked)
