@@ -33,6 +33,7 @@ class ReadingFile(AbstractBufferedFile):
     """One version of a file. A read raises OSError (ESTALE) if it needs chunks that have been deleted since."""
 
     DEFAULT_BLOCK_SIZE = CHUNK_BYTES
+    loc: int
 
     def __init__(self, fs: Any, store: FileStore, path: str, entry: Entry, **caching: Any) -> None:
         self._store, self._entry = store, entry

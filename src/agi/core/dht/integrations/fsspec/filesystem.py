@@ -262,9 +262,15 @@ class DHTFileSystem(AsyncFileSystem):
             yield await self._store.run(path, self._store.read(path, entry, start, size))
 
     async def _upload(self, path: str, blocks: AsyncIterator[bytes], ttl_seconds: _Ttl, version: int | None) -> None:
-        store = self._store
-        writer = await store.run(path, store.writer(path, self._ttl(ttl_seconds), version))
+        store, ttl_seconds = self._store, self._ttl(ttl_seconds)
+        data = await anext(blocks, b"")
+        if len(data) < STEP_BYTES:  # Only the last block is short. A write of the whole file can be retried.
+            data += b"".join([rest async for rest in blocks])
+            await store.run(path, store.write(path, data, ttl_seconds, version))
+            return
+        writer = await store.run(path, store.writer(path, ttl_seconds, version))
         try:
+            await store.run(path, checked(path, version, writer.write(data)))
             async for data in blocks:
                 await store.run(path, checked(path, version, writer.write(data)))
             await store.run(path, checked(path, version, writer.commit()))
