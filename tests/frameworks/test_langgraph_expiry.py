@@ -168,6 +168,20 @@ async def test_a_thread_of_an_older_version(chat: Chat, is_continued: bool) -> N
     assert await chat.seen() == ({}, [])
 
 
+async def test_a_thread_follows_the_ttl_of_the_saver_that_continues_it(chat: Chat) -> None:
+    said = []
+    for ttl_seconds, pause in ((TTL_S, 0.9), (None, 5), (TTL_S, 0.9), (None, 5), (TTL_S, 1.3)):
+        chat.saver = DHTSaver(chat.client, ttl_seconds=ttl_seconds)
+        chat.build(Delta)
+        await chat.say("more", **({} if said else {"allergy": "peanuts"}))
+        said += ["more", "answer"]
+        whole = await chat.seen()
+        await chat.wait(pause)
+        assert await chat.seen() == whole and whole[0] == {"allergy": "peanuts", "said": said}
+    await chat.wait(0.1)
+    assert await chat.seen() == ({}, [])
+
+
 class Touches:
     """Counts a client's touches, and lets a test hold them back or fail them."""
 

@@ -40,6 +40,8 @@ ANCESTORS_FIRST = 64
 PARENTS_MAX = 1000
 """How many ancestors of a checkpoint with missing channel values are checked, to tell a deleted thread from data
 loss."""
+EXPIRING_MAX = 10_000
+"""How many loaded threads with a TTL a saver without one remembers."""
 READS_MAX = 4
 """How many times reading a checkpoint is attempted if its keys are missing, as they are during a concurrent delete."""
 
@@ -104,6 +106,8 @@ class Steps:
         self._keys = keys
         self._writes = WriteLists(keys)
         self._leases = Leases(keys, _drop_uncovered)
+        self._expiring: dict[str, None] = {}
+        """The threads with a TTL that this saver, which has none, loaded last. Continuing one removes its TTL."""
 
     # --- key names
 
@@ -155,6 +159,9 @@ class Steps:
             lease, has_parent = await self._lease_for(place, step.parent, needs_parent)
             step, floor = msgspec.structs.replace(step, lease=lease.id), lease.floor
             values = values if has_parent else all_values()
+        elif place.thread in self._expiring:
+            await self._leases.persist(self._thread(place.thread))
+            self._expiring.pop(place.thread, None)
         await self._keys.put_many(self._items(place, step, values))
         await self._advance(self._head(place.thread, place.namespace), place.id.encode(), floor.encode())
 
@@ -258,6 +265,10 @@ class Steps:
                 place = place._replace(id=newest.decode())
             steps = await self._read([self._step(place)])
             if found := await self._load_values(steps):
+                if found[0].step.lease and not self._keys.ttl_seconds:
+                    self._expiring[thread] = None
+                    if len(self._expiring) > EXPIRING_MAX:
+                        del self._expiring[next(iter(self._expiring))]
                 return found[0]
             if not steps and checkpoint is not None:
                 return None

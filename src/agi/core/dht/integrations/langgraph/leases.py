@@ -20,6 +20,7 @@ import atexit
 import concurrent.futures
 import contextlib
 import logging
+import math
 import os
 import secrets
 from collections.abc import Awaitable, Callable
@@ -127,6 +128,18 @@ class Leases:
         if markers.lease is None and not await self._keys.exists(f"{thread}e"):
             raise Unavailable("the thread expired during the run and could not be renewed; no checkpoint was written")
 
+    async def persist(self, thread: str) -> None:
+        """Removes the TTL of a thread's keys, and last that of its lease. This is for a saver without a TTL."""
+        markers, _ = await read_markers(self._keys, thread, f"{thread}r")
+        lease = markers.lease or markers.intact
+        if lease is None or markers.ends_ms is None:
+            return
+        names = [thread + marker for marker in MARKERS]
+        async for page in self._keys.iterate_stored(thread):
+            await self._keys.renew((each for each in page if each.expires_at and each.key not in names), math.inf)
+        await self._keys.update(f"{thread}e", lambda _: _encode(lease))
+        await self._keys.delete_many(names[1:], whole=False)
+
     def _renewal(self, thread: str, lease: Lease) -> asyncio.Task[None]:
         name = os.getpid(), thread, lease.id
         if name not in self._tasks:
@@ -157,9 +170,13 @@ class Leases:
             return max(0.001, part * ttl_s - (keys.elapsed_s() - began))
 
         now, _ = await read_markers(keys, thread, f"{thread}r")
-        if now.lease == lease != now.intact:  # The writer that started the lease crashed.
-            rest_s = max(1, (now.ends_ms or 0) - min(keys.now_ms())) / 1000
-            await keys.update(f"{thread}r", lambda _: _encode(_Renewals(lease)), min(rest_s, VISIBLE * ttl_s))
+        if now.lease == lease != now.intact:  # The lease's first writer crashed, or its TTL was removed.
+            rest_s = VISIBLE * ttl_s
+            if now.ends_ms is None:
+                await keys.touch(f"{thread}e", rest_s)
+            else:
+                rest_s = min(rest_s, max(1, now.ends_ms - min(keys.now_ms())) / 1000)
+            await keys.update(f"{thread}r", lambda _: _encode(_Renewals(lease)), rest_s)
         await keys.update(f"{thread}r", lambda old: _encode(_Renewals(lease, own(old).unfinished + 1)), keep_ttl=True)
         _, counted = await read_markers(keys, thread, f"{thread}r")
         if counted is None:
