@@ -291,7 +291,8 @@ def _spans_to_compact(runs: Sequence[RecordRun]) -> list[slice]:
         if kept_bytes > HEAD_BYTES // 2:
             break
         end -= 1
-    spans, count, size = [], 0, 0
+    spans: list[slice] = []
+    count = size = 0
     for is_small, group in groupby(range(end), lambda place: runs[place].size < CHUNK_BYTES // 2 or not runs[place].id):
         places = [*group]
         if not is_small or (len(places) == 1 and runs[places[0]].id):

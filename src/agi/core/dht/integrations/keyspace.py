@@ -23,6 +23,7 @@ import contextlib
 import copy
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
+from dataclasses import replace
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -30,13 +31,14 @@ import xxhash
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.base import core_of
+from agi.core.dht.client.api.large_values import LargeValues
 from agi.core.dht.client.api.multi_key import stored_values
 from agi.core.dht.client.api.parts import PartsStore
 from agi.core.dht.client.api.scan import next_entries, next_keys, start_scan
 from agi.core.dht.errors import AccessDenied, BatchError, DHTError, InvalidRequest, InvalidValue, VersionConflict
 from agi.core.dht.parts import parts_of
 from agi.core.dht.parts.escaping import part
-from agi.core.dht.parts.large import MARK
+from agi.core.dht.parts.large import MARK, is_collectable
 from agi.core.dht.parts.reserved import RESERVED_PREFIXES, is_internal, reserved_overlap
 from agi.core.dht.runtime.retry import is_retryable, retry_until_known
 from agi.core.dht.runtime.tasks import all_of
@@ -319,10 +321,15 @@ class OwnKeys:
         return await self._in_slices(keys, lambda client, some, timeout: client.delete_many(some, timeout=timeout))
 
     async def _put_large(self, key: str, value: bytes, ttl_seconds: float | None) -> None:
-        """Stores a large value. Only its manifest has a TTL and is renewed; nodes delete orphaned chunks."""
-        await self.call_with_retries(lambda client, timeout: client.put_large(key, value, timeout=timeout))
-        if ttl_seconds:
-            await self.call_with_retries(lambda client, timeout: client.touch(key, ttl_seconds, timeout=timeout))
+        """Stores a large value. Only its manifest has a TTL, so that renewing it copies nothing. The nodes delete the
+        orphaned chunks."""
+
+        def put(client: DHTClient, timeout: float | None) -> Awaitable[int]:
+            values = LargeValues(client)
+            terms = replace(values.terms(key, ttl_seconds, timeout), lasting_chunks=is_collectable(key))
+            return values.put(key, value, terms)
+
+        await self.call_with_retries(put)
 
     def _to_named_entry(self, entry: Entry) -> Entry:
         """Returns a copy of an entry without the integration's prefix in its key."""

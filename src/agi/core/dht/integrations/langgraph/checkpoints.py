@@ -504,7 +504,7 @@ class Steps:
         head = self._head(some.thread, some.namespace)
         if moved(old := await self._keys.get(head)) != old:
             await self._keys.update(head, moved)
-        unused, needed = set(), set()
+        unused, needed = set[str](), set[str]()
         for name, step in steps.items():
             (unused if _id(name) in gone else needed).update(self._value_names(step).values())
         unused -= needed

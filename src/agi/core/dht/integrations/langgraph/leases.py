@@ -77,9 +77,9 @@ class Markers:
     """
 
     def __init__(self, visible: Entry | None, recent: Entry | None, intact: Entry | None) -> None:
-        renewals = intact and _renewals(intact.value)
-        self.lease = visible and _lease(visible.value)
-        self.intact = renewals and renewals.lease
+        renewals = _renewals(intact.value) if intact else None
+        self.lease = _lease(visible.value) if visible else None
+        self.intact = renewals.lease if renewals else None
         self.is_due = visible is None or recent is None
         self.ends_ms = visible.expires_at if visible else 0
         self.unfinished = renewals.unfinished if renewals else 0
