@@ -6,6 +6,7 @@ import asyncio
 import uuid
 
 import anyio
+import pytest
 from claude_agent_sdk import (
     InMemorySessionStore,
     delete_session_via_store,
@@ -16,6 +17,7 @@ from claude_agent_sdk import (
     tag_session_via_store,
 )
 from claude_agent_sdk.testing import run_session_store_conformance
+from rig import Rig
 
 from agi.core.dht.integrations.claude_agent import DHTSessionStore
 
@@ -66,6 +68,27 @@ async def test_a_call_that_the_sdk_retries_is_deduplicated(client, prefix) -> No
     said = [*entries(session, 4)]
     await asyncio.gather(*(store.append(key, said) for _ in range(3)))
     assert await store.load(key) == said
+
+
+@pytest.mark.parametrize("start", ["with a subagent", "by an older version", "with a shorter TTL"])
+def test_subagents_last_as_long_as_their_session(start: str) -> None:
+    day_s, key = 86_400, {"project_key": "p", "session_id": "s"}
+    sub, said = {**key, "subpath": "sub"}, [{"type": "user"}]
+    with Rig() as rig:
+        client = rig.client()
+        store = DHTSessionStore(client, ttl_seconds=day_s)
+        first = DHTSessionStore(client, ttl_seconds=day_s / 5) if start == "with a shorter TTL" else store
+        for each in [sub] if start == "with a subagent" else [key, sub]:
+            rig.run(first.append(each, said))
+        if start == "by an older version":  # It gives all of a session's keys the plain TTL.
+            for name, _ in rig.run(client.scan("claude-agent:")):
+                rig.run(client.touch(name, day_s))
+        rig.move_clock(0.1 * day_s)
+        rig.run(store.append(key, said))
+        rig.move_clock(0.99 * day_s)
+        assert rig.run(store.load(sub)) == said
+        rig.move_clock(0.02 * day_s)
+        assert rig.run(store.load(sub)) is None and rig.run(store.list_subkeys(key)) == []
 
 
 def test_works_under_trio(nodes, client, prefix) -> None:
