@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import runpy
 from typing import Any
@@ -238,3 +239,47 @@ def test_search_needs_permission_to_read_its_whole_range() -> None:
     definitions = [b"vectors:notes:ada:", b"vectors:notes:", b"vectors:other:", b"vectors:"]
     assert reading(ada, Get(0, 1, 0, definitions)) == [2, 3]
     assert writing(ada, Put(0, 1, 0, definitions, [b""] * 4)) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("size", [1280, 5120])
+async def test_a_listing_takes_as_many_passes_at_any_size(size: int) -> None:
+    """Each pass costs time in proportion to all rows."""
+    index, keys = Index(Definition(1)), [b"c:%05d" % number for number in range(size)]
+    value = record(b"c:", 1, [1.0])
+    index.take(dict.fromkeys(keys, value))
+    listed: list[bytes] = []
+    floor: Any = (0.0, b"c:")
+    with mock.patch.object(index, "begin", wraps=index.begin) as passes:
+        while floor is not None:
+            page, _, floor = await index.page(floor[1], b"", 0, Filter(), 5)
+            listed += page
+            index.forget(page[1:])
+    assert listed == keys and passes.call_count <= 40
+
+
+async def test_pages_that_were_listed_ahead_miss_no_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agi.core.dht.search.index.AHEAD_SHARE", 3)
+    monkeypatch.setattr(columns, "SLICE_ROWS", 16)
+    rng, index, model = random.Random(1), Index(Definition(1)), dict[bytes, int]()
+    start, end, wanted = b"c:", b"", 0
+
+    def write(version: int) -> None:
+        key, number = b"c:%02d" % rng.randrange(100), rng.randrange(3)
+        index.take({key: record(key, version, [1.0], {"n": number})})
+        model[key] = number
+        if rng.random() < 0.2:
+            index.forget([key := rng.choice([*model])])
+            del model[key]
+
+    for step in range(1, 2000):
+        if rng.random() < 0.05:
+            start, end, wanted = rng.choice(((b"c:", end, wanted), (start, b"c:7", wanted), (start, b"", step % 2)))
+        expected = sorted(key for key, n in model.items() if start <= key < (end or b"d") and n >= wanted)
+        listing = asyncio.ensure_future(index.page(start, end, 0, Filter({"n": {"$gte": wanted}}), 3))
+        await asyncio.sleep(0)
+        if rng.random() < 0.5:  # The listing may be evaluating its filter.
+            write(step)
+        keys, _, floor = await listing
+        assert keys == expected[:3]
+        assert floor is not None and floor[1] <= expected[3] if expected[3:] else floor is None or floor[1] > start
+        start = b"c:" if floor is None else floor[1]

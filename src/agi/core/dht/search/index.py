@@ -6,6 +6,7 @@ meantime are reused only after it ends.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import compress, groupby, islice
@@ -34,6 +35,9 @@ VERSION = 16
 key."""
 BULK_KEYS = 32
 """From this many records on, numpy decodes them together."""
+AHEAD_SHARE, AHEAD_PAGES = 32, 32
+"""Finding a page of a listing takes a pass over all rows. So that the cost per item does not grow with their number, a
+pass finds enough keys for one row in AHEAD_SHARE, but for at most AHEAD_PAGES pages."""
 
 _HEADS = np.dtype(
     {
@@ -66,6 +70,17 @@ class Candidates(NamedTuple):
     floor: Rank | None
 
 
+class _ListedAhead(NamedTuple):
+    """The keys from `start` up to `floor` that matched a listing at the time `now_ms`."""
+
+    where: bytes
+    start: bytes
+    end: bytes
+    now_ms: int
+    keys: list[bytes]
+    floor: Rank | None
+
+
 class Index:
     """The vectors, metadata and versions of one collection's items.
 
@@ -92,6 +107,8 @@ class Index:
         self._searches: dict[int, None] = {}
         self._next = 1
         self._vectors_max = 1
+        self._ahead: _ListedAhead | None = None
+        self._fills = 0
 
     def __len__(self) -> int:
         return len(self._rows)
@@ -204,6 +221,11 @@ class Index:
         rows, row_keys = self._allocate(len(keys)), self._keys
         for row, key in zip(rows, keys, strict=True):
             row_keys[row] = key
+        self._fills += 1
+        if (ahead := self._ahead) and any(
+            ahead.start <= key and (not ahead.floor or key < ahead.floor[1]) for key in keys
+        ):
+            self._ahead = None
         places = np.array(rows)
         self._order.invalidate(places)
         self._versions[places], self._expires[places], self._used[places] = versions, expiries, True
@@ -280,9 +302,34 @@ class Index:
 
     def first(self, moment: IndexSnapshot, limit: int) -> Candidates:
         """Returns the lowest keys, all with a score of 0."""
-        keys = [key for key, _ in islice(groupby(self._order.ascending(moment.fitting)), limit + 1)]
-        floor = (0.0, keys.pop()) if len(keys) > limit else None
-        return Candidates(keys, [0.0] * len(keys), floor)
+        keys = [key for key, _ in islice(groupby(self._order.ascending(moment.fitting, limit + 1)), limit + 1)]
+        return _page(keys, limit, None)
+
+    async def page(self, start: bytes, end: bytes, now_ms: int, where: Filter, limit: int) -> Candidates:
+        """Returns the lowest keys with start <= key < end that match a filter. Some may have just expired."""
+        ahead = self._ahead
+        if (
+            ahead
+            and (ahead.where, ahead.end) == (where.packed, end)
+            and ahead.start <= start
+            and ahead.now_ms <= now_ms
+        ):
+            left = filter(self._rows.__contains__, ahead.keys[bisect_left(ahead.keys, start) :])
+            keys = [*islice(left, limit + 1)]
+            if len(keys) > limit:
+                return _page(keys, limit, None)
+            self._ahead = None
+            if ahead.floor is None:
+                return _page(keys, limit, None)
+        fills, moment = self._fills, self.begin(start, end, now_ms)
+        try:
+            most = max(limit, min(moment.rows // AHEAD_SHARE, limit * AHEAD_PAGES))
+            keys, _, floor = self.first(await self.narrow(moment, where), most)
+        finally:
+            self.end(moment)
+        if len(keys) > limit and fills == self._fills:
+            self._ahead = _ListedAhead(where.packed, start, end, now_ms, keys, floor)
+        return _page(keys, limit, floor)
 
     def end(self, moment: IndexSnapshot) -> None:
         """Finishes a search, so that rows freed since it began can be reused."""
@@ -296,6 +343,11 @@ class Index:
             for key, header in zip(keys, headers, strict=True)
             if key in self._rows and (header is None or self._version(self._rows[key]) != header[:VERSION])
         ]
+
+
+def _page(keys: list[bytes], limit: int, floor: Rank | None) -> Candidates:
+    """Returns the first `limit` of these ascending keys. `floor` is the rank that follows the last of them all."""
+    return Candidates(keys[:limit], [0.0] * min(limit, len(keys)), (0.0, keys[limit]) if len(keys) > limit else floor)
 
 
 def vector_of(packed: bytes) -> Array:

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
+from itertools import chain, islice
 
 import numpy as np
 
@@ -47,13 +48,23 @@ class KeyOrder:
                 if len(keys) > SORT_KEYS:
                     await asyncio.sleep(0)
 
-    def ascending(self, mask: Array) -> Iterator[bytes]:
-        """Yields the keys of a mask's rows in order. The blocks are merged lazily, so the rest cost next to nothing."""
+    def ascending(self, mask: Array, count: int) -> Iterator[bytes]:
+        """Yields the keys of a mask's rows in order. They are sorted about `count` at a time, between bounds that a
+        merge of samples finds, so the rest cost next to nothing."""
         chosen = grown(mask, len(self._stale))
         stale = sorted(map(self._keys.__getitem__, np.flatnonzero(chosen & self._stale).tolist()))
         chosen &= ~self._stale
-        runs = [map(keys.__getitem__, chosen.take(rows).nonzero()[0]) for keys, rows in self._blocks.values()]
-        return heapq.merge(stale, *runs)
+        runs = [(keys, chosen.take(rows).nonzero()[0]) for keys, rows in self._blocks.values()]
+        runs = [run for run in (*runs, (stale, np.arange(len(stale)))) if len(run[1])]
+        stride = 1 + count // (2 * len(runs) + 1)
+        samples = heapq.merge(*(map(keys.__getitem__, places[stride - 1 :: stride]) for keys, places in runs))
+        for bound in chain(islice(samples, count // stride, None, count // stride + 1), [None]):
+            found: list[bytes] = []
+            for number, (keys, places) in enumerate(runs):
+                end = len(places) if bound is None else places.searchsorted(bisect_right(keys, bound))
+                found += map(keys.__getitem__, places[:end].tolist())
+                runs[number] = keys, places[end:]
+            yield from sorted(found)
 
     def between(self, start: bytes, end: bytes) -> Array:
         """Returns a mask of the rows with start <= key < end. An empty `end` means no upper bound."""
