@@ -13,15 +13,15 @@ from agi.core.dht.local import LocalCluster
 VERSIONS = ("0.6.1", "0.7.1")
 NEWER = {"DHTVectorStore", "DHTNodeCache"}
 EXPIRED = {"DHTRendezvousBackend"}
-RUNS_AGAIN = ("DHTMemoizer", None)
-"""Version 0.6.1 mixed the results of different applications under the default prefix, so those are never read."""
+RUNS_AGAIN = "DHTMemoizer"
+"""Version 0.6.1 identified an app by its name alone, so its results may be those of other code and are never read."""
 WRITTEN = [
     (version, name, prefix)
     for version in VERSIONS
     for name, case in CASES.items()
     for prefix in PREFIXES
     if case.keeps and name not in EXPIRED and (name, prefix) not in SKIPPED
-    if version != "0.6.1" or (name not in NEWER and (name, prefix) != RUNS_AGAIN)
+    if version != "0.6.1" or name not in NEWER
 ]
 
 
@@ -32,10 +32,11 @@ def cluster(request, tmp_path_factory):
 
 
 @pytest.mark.parametrize(("cluster", "name", "prefix"), WRITTEN, indirect=["cluster"], scope="module")
-def test_integrations_read_the_data_of_released_versions(cluster, name: str, prefix: str | None) -> None:
-    case = CASES[name]
+def test_integrations_read_the_data_of_released_versions(cluster, name: str, prefix: str | None, request) -> None:
+    case, version = CASES[name], request.node.callspec.params["cluster"]
     with case.kind.connect(cluster.addresses[0], prefix=prefix, **case.settings) as made:
-        assert case.find(made, "a") == f"by {name} at {prefix}"
+        expected = None if (version, name) == ("0.6.1", RUNS_AGAIN) else f"by {name} at {prefix}"
+        assert case.find(made, "a") == expected
 
 
 @pytest.mark.parametrize("cluster", VERSIONS, indirect=True)
