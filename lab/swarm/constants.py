@@ -83,6 +83,7 @@ SIZES: dict[str, tuple[float, ...]] = {
     "repair.merkle_index.PAGE_KEYS_MAX": FEW,
     "repair.merkle_index.RECORDS_A_TURN": FEW,
     "protocol.ballots.SHARED_KEYS_MAX": FEW,
+    "protocol.fences.READERS_MAX": (2, 3),
     "repair.leftovers.DROP_KEYS": FEW,
     "repair.reclaim.EXPIRED_MAX": FEW,
     "repair.reclaim.RETIRE_MAX": FEW,
