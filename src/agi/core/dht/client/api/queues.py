@@ -106,7 +106,7 @@ class Job(Unsendable):
         effects.marks.add(mark)
         effects.completed[delivery] = consumer
 
-    async def fail(self, error: object = "", *, delay: float = 0.0) -> None:
+    async def fail(self, error: object = "", *, delay: float | timedelta = 0.0) -> None:
         """Marks this attempt as failed, so that the job is retried after `delay` seconds.
 
         After its last attempt, the job moves to the dead-letter queue with `error`. Raises JobLost if this worker's
@@ -145,7 +145,7 @@ class Queue(Unsendable):
 
     _instead = "a queue cannot be copied or sent to another process: call queue() on a client in that process"
 
-    def __init__(self, manager: QueueManager, name: str, *, lease: float, tries: int) -> None:
+    def __init__(self, manager: QueueManager, name: str, *, lease: float | timedelta, tries: int) -> None:
         lease_s, count = _in_seconds(lease), whole_number(tries)
         if lease_s is None or not LEASE_S_MIN <= lease_s <= LEASE_MS_MAX / 1000:
             raise InvalidTTL(
@@ -178,7 +178,7 @@ class Queue(Unsendable):
         self,
         body: bytes,
         *,
-        delay: float = 0.0,
+        delay: float | timedelta = 0.0,
         key: str = "",
         timeout: float | None = None,
         tx: Transaction | None = None,
@@ -212,7 +212,7 @@ class Queue(Unsendable):
         self,
         bodies: Iterable[bytes],
         *,
-        delay: float = 0.0,
+        delay: float | timedelta = 0.0,
         timeout: float | None = None,
         tx: Transaction | None = None,
     ) -> None:
@@ -443,7 +443,7 @@ class QueueCalls(CallGroup):
 
     _queues: QueueManager
 
-    def queue(self, name: str, *, lease: float = 30.0, tries: int = 5) -> Queue:
+    def queue(self, name: str, *, lease: float | timedelta = 30.0, tries: int = 5) -> Queue:
         """Returns the job queue with this name. Any number of clients can add jobs to it and run them (docs/queue.md).
 
         Args:

@@ -141,7 +141,7 @@ class SyncJob(SyncWrapper[Job]):
         """
         self._call(self._inner.done(tx=_transaction_of(tx)))
 
-    def fail(self, error: object = "", *, delay: float = 0.0) -> None:
+    def fail(self, error: object = "", *, delay: float | timedelta = 0.0) -> None:
         """Marks this attempt as failed, so that the job is retried after `delay` seconds.
 
         After its last attempt, the job moves to the dead-letter queue with `error`. Raises JobLost if this worker's
@@ -164,7 +164,7 @@ class SyncQueue(SyncWrapper[Queue]):
         self,
         body: bytes,
         *,
-        delay: float = 0.0,
+        delay: float | timedelta = 0.0,
         key: str = "",
         timeout: float | None = None,
         tx: SyncTransaction | None = None,
@@ -237,7 +237,7 @@ class SyncQueue(SyncWrapper[Queue]):
         self,
         bodies: Iterable[bytes],
         *,
-        delay: float = 0.0,
+        delay: float | timedelta = 0.0,
         timeout: float | None = None,
         tx: SyncTransaction | None = None,
     ) -> None:

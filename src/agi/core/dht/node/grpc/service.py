@@ -80,7 +80,7 @@ from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.proto.dht_pb2_grpc import DHTServicer, add_DHTServicer_to_server
 from agi.core.dht.protocol import messages, search_messages
 from agi.core.dht.protocol.access import before_reserved
-from agi.core.dht.protocol.catalog import ALL, WRITES, refused
+from agi.core.dht.protocol.catalog import ALL, WRITES, deleted_by, refused
 from agi.core.dht.protocol.consensus import NAME_BYTES, name_of
 from agi.core.dht.protocol.dedup import RequestTable
 from agi.core.dht.protocol.record import HEADER
@@ -215,6 +215,8 @@ class Service:
             self._audit(call, row.level, row.event, lambda: row.keys(request))
             asked = row.to_message(request, call)
             self._authorize(asked, call)
+            if row.event != "delete" and type(asked) is messages.Update and (deleted := deleted_by(asked)):
+                self._audit(call, WRITES, "delete", partial(texts_of, deleted))
             return await row.answer(self, asked, call)
         except DHTError as error:
             failure = "" if isinstance(error, ANSWERS) else type(error).__name__
