@@ -14,6 +14,7 @@ from agi.core.dht.integrations.frameworks import needs
 
 ROOT = Path(__file__).parents[4]
 SHARED = {
+    "application_modules",
     "base",
     "cache_base",
     "collection",

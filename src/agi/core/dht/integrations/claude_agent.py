@@ -82,8 +82,9 @@ class DHTSessionStore(KeepsValues, SessionStore):
         return [note["summary"] async for note in self._run_each(self._notes(f"{part(project_key)}:"))]
 
     async def list_subkeys(self, key: SessionListSubkeysKey) -> list[str]:
-        names = [note["name"] async for note in self._run_each(self._notes(f"{_session(key)}:"))]
-        return [] if names and await self._run(self._has_ended(_session(key))) else names
+        session = _session(key)
+        names: list[str] = [note["name"] async for note in self._run_each(self._notes(f"{session}:"))]
+        return [] if names and await self._run(self._has_ended(session)) else names
 
     async def delete(self, key: SessionKey) -> None:
         if key.get("subpath"):
