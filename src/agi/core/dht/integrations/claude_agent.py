@@ -83,8 +83,9 @@ class DHTSessionStore(KeepsValues, SessionStore):
 
     async def list_subkeys(self, key: SessionListSubkeysKey) -> list[str]:
         session = _session(key)
-        names: list[str] = [note["name"] async for note in self._run_each(self._notes(f"{session}:"))]
-        return [] if names and await self._run(self._has_ended(session)) else names
+        names = [note["name"] async for note in self._run_each(self._notes(f"{session}:"))]
+        has_ended: bool = bool(names) and await self._run(self._has_ended(session))
+        return [] if has_ended else names
 
     async def delete(self, key: SessionKey) -> None:
         if key.get("subpath"):
