@@ -42,6 +42,7 @@ async def plain(client: DHTClient, n: int) -> None:
     keys = [f"plain:{n}:{i}" for i in range(KEYS)]
     await client.put_many({f"cached:{n}:{i}": bytes(100) for i in range(KEYS)}, ttl_seconds=TTL_S)
     await client.put_many(dict.fromkeys(keys, bytes(100)))
+    await client.get(keys[0])
     await client.get_many(keys)
     await client.scan("plain:")
     await client.delete_many(keys[::2])
