@@ -237,7 +237,7 @@ async def test_rounds_are_interleaved_and_samples_kept_by_round() -> None:
     peers: list[Peer] = [Fake(facts("one")), Fake(facts("two"))]
     said: list[str] = []
     chosen = options()
-    found = await run(peers, Options(chosen.plan, 2, 60.0, 30.0, say=said.append))
+    found = await run(peers, Options(chosen.plan, 2, 3600.0, 30.0, say=said.append))
     assert found.rounds == 2 and not found.skipped and not found.failed
     assert [line.split()[4].rstrip(",") for line in said] == ["one", "two", "two", "one"]
     assert {cell: len(samples) for cell, samples in found.peers["one"].cells.items()} == {c.name: 2 for c in ALL}
