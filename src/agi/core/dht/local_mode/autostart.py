@@ -51,7 +51,7 @@ def reach_folder(folder: str, timeout_s: float = START_S, *, again: bool = False
         return [_socket(folder)]
     if again and not Path(folder, "CURRENT").exists():
         raise FolderUnusable(f"{folder} was deleted or moved while it was in use")
-    until = time.monotonic() + timeout_s
+    until = system.boottime() + timeout_s  # freezegun fakes `time.monotonic`, but only for some callers.
     try:
         with _untouched_if_refused(folder) as before, starting(folder, timeout_s) as first:
             if listener(folder) is not None:  # Another client started it first.
@@ -159,7 +159,7 @@ def _spawn(folder: str, python: str, environment: dict[str, str], standby_name: 
 def _read_report(source: int, folder: str, until: float) -> bytes:
     """Reads a node's report and closes the descriptor. The result is empty if the node exited without one."""
     try:
-        report = system.read_report(source, until)
+        report = system.read_report(source, time.monotonic() + until - system.boottime())
     finally:
         os.close(source)
     if report is None:
