@@ -33,7 +33,7 @@ STORAGE ?= memory,rocksdb
 list = $(subst $() ,$(,),$(strip $(subst $(,), ,$1)))
 
 .PHONY: run clean test test-quick test-oldest test-pythons test-macos test-frameworks test-redis test-redis-backlog bench-redis test-containers test-rdma test-wheels test-windows check format sim sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-tls bench-growth bench-load \
-  bench-local bench-overload bench-peers bench-search bench-services bench-watch profile proto lock system-packages help
+  bench-large bench-local bench-overload bench-peers bench-search bench-services bench-watch profile proto lock system-packages help
 
 help:  ## show this list
 	@awk '/^##@ / {printf "\n%s\n", substr($$0, 5)} \
@@ -186,6 +186,10 @@ bench-services: $(STAMP)  ## agent sessions and plans while a node is killed; jo
 bench-local: $(STAMP)  ## local mode against sqlite3 and diskcache: CALLS, DOCS=docs/local-mode.md
 	@$(BIN)/python -c "import diskcache" 2>/dev/null || $(BIN)/pip install -q --disable-pip-version-check diskcache
 	@$(BIN)/python bench/local.py --calls $(or $(CALLS),2000) $(if $(DOCS),--docs $(DOCS))
+
+bench-large:  ## large values against Redis and plain files, and a Zarr array, in the environment of test-frameworks: SIZES (KiB), ROUNDS
+	@dist/frameworks/bin/python bench/large.py $(if $(SIZES),--sizes $(call list,$(SIZES))) $(if $(ROUNDS),--rounds $(ROUNDS))
+	@dist/frameworks/bin/python bench/zarr_array.py
 
 bench-backup: $(STAMP)  ## snapshots and restores against dump and load: KEYS, NODES
 	@$(BIN)/python bench/backup.py --keys $(or $(KEYS),100000) --nodes $(or $(NODES),3)
