@@ -23,7 +23,15 @@ from agi.core.dht.client.api.queue_store import ClientQueueStore
 from agi.core.dht.client.api.queue_transactions import QueueEffects
 from agi.core.dht.client.api.queue_work import CHECK_FIRST_S, CHECK_MAX_S, WorkLoop, check_job_function
 from agi.core.dht.client.api.queue_worker import QueueManager
-from agi.core.dht.client.api.transactions import Transaction, after_commit, belongs_to, current_transaction, is_inside
+from agi.core.dht.client.api.transactions import (
+    Transaction,
+    after_commit,
+    belongs_to,
+    current_transaction,
+    is_inside,
+    pending_action,
+    seconds_left,
+)
 from agi.core.dht.errors import DHTError, InvalidKey, InvalidRequest, InvalidTTL, JobLost, OutcomeUnknown, TimedOut
 from agi.core.dht.protocol.locks import LEASE_MS_MAX
 from agi.core.dht.protocol.queues import NextJobs
@@ -457,10 +465,8 @@ class QueueCalls(CallGroup):
 
 def _effects_of(tx: Transaction) -> QueueEffects:
     """Returns a transaction's queue operations, which are applied if it commits."""
-    effects = next((action for action in tx._after_commit if isinstance(action, QueueEffects)), None)
-    if effects is None:
-        retries = tx._retries
-        after_commit(tx, effects := QueueEffects(lambda: min(RELAY_WAIT_S, retries.left_s)))
+    if (effects := pending_action(tx, QueueEffects)) is None:
+        after_commit(tx, effects := QueueEffects(lambda: min(RELAY_WAIT_S, seconds_left(tx))))
     return effects
 
 
