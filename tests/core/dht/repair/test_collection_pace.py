@@ -147,6 +147,23 @@ async def test_writers_stay_slowed_while_rounds_time_out(monkeypatch: pytest.Mon
         assert not node.reclaimer.pacer.is_behind
 
 
+def test_a_burst_is_collected_soon_after_it_is_old_enough(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(collection_pacer, "GROWTH_LEAST", 100)
+
+    @in_virtual_time(1)
+    async def run(cluster: Cluster) -> None:
+        client, node = await cluster.client(), cluster.node(0)
+        await node.reclaimer._pace()
+        await client.delete_many(f"task:{n}" for n in range(300))
+        await node.antientropy.keeper.fold()
+        await asyncio.sleep(10)
+        assert (node.reclaimer.rounds, node.reclaimer.reclaimed) == (1, 0)
+        await asyncio.sleep(290)
+        assert (node.reclaimer.rounds, node.reclaimer.reclaimed) == (2, 300)
+
+    run()
+
+
 async def test_a_manual_scan_is_complete_or_fails() -> None:
     async with Cluster(3, settings=SETTINGS) as cluster:
         client, reclaimer = await cluster.client(), cluster.node(0).reclaimer
