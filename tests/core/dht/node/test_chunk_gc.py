@@ -42,6 +42,7 @@ async def test_only_orphaned_chunks_are_deleted_and_only_once(monkeypatch: pytes
         kept = await store(client, "kept") | await store(client, "re:placed", number=1)
         kept |= await store(client, "kept", number=1, finished=False) | await store(client, "undecodable")
         foreign = {"large:piece:x", f"large:piece:{'0' * 32}:{'0' * 16}:00000000"}
+        foreign |= {f"large:piece:{'0' * 32}:{'0' * 16}~{rest}" for rest in ("unnumbered", ":00000000")}
         await client.put_many(dict.fromkeys(foreign, b""))
         await client.delete("deleted")
         await client.put("overwritten", b"small")

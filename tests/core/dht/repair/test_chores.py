@@ -154,3 +154,25 @@ async def test_the_scrub_resumes_where_the_last_process_stopped(monkeypatch: pyt
         await cluster.up(0)
         await until(lambda: len(set(seen)) == 400)
         assert len(seen) <= 402
+
+
+@pytest.mark.parametrize("parses", [False, True])
+def test_a_chore_that_parses_stored_data_survives_any_exception(parses: bool) -> None:
+    async def main(sim: Simulation) -> None:
+        runs, tasks = list[int](), list[asyncio.Task[None]]()
+
+        async def run() -> None:
+            runs.append(1)
+            raise ValueError("foreign data")
+
+        directory: Any = Directory(sim)
+        chores = Chores(directory, directory, sim.stream("x"), lambda work, _: tasks.append(asyncio.create_task(work)))
+        chores.add(Chore("c", run, 1.0, 1.0, parses=parses))
+        await asyncio.sleep(10)
+        if parses:
+            assert len(runs) > 5 and not tasks[0].done() and chores.overdue_s()["c"] > 5
+            await cancel_all(tasks)
+        else:
+            assert len(runs) == 1 and isinstance(tasks[0].exception(), ValueError)
+
+    run_simulation(main, seed=1)

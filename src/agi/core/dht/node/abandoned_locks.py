@@ -34,7 +34,7 @@ class AbandonedLocks:
         """The key at which an interrupted sweep continues."""
 
     def chore(self) -> Chore:
-        return Chore("locks", self._sweep, PERIOD_S, RETRY_S, jitter=0, place=lambda: self._start)
+        return Chore("locks", self._sweep, PERIOD_S, RETRY_S, jitter=0, place=lambda: self._start, parses=True)
 
     async def _sweep(self) -> float:
         """Returns the pause before the next sweep. Raises DHTError kinds, TimeoutError."""

@@ -68,7 +68,7 @@ class ChunkCollector:
         with contextlib.suppress(struct.error):  # The orphans are found again.
             saved = _ENTRY.iter_unpack(self._node.chores.place(NAME))
             self._known = {name: (since_ms, version) for name, since_ms, version in saved}
-        self._node.chores.add(Chore(NAME, self.sweep, PERIOD_S, PERIOD_S, 0, self._place))
+        self._node.chores.add(Chore(NAME, self.sweep, PERIOD_S, PERIOD_S, 0, self._place, parses=True))
 
     def _place(self) -> bytes:
         return b"".join(_ENTRY.pack(name, *known) for name, known in itertools.islice(self._known.items(), SAVED_MAX))
@@ -104,7 +104,7 @@ class ChunkCollector:
         owners = {
             CHUNKS.kept_by(chunk): (key, chunks)
             for chunks in values
-            if (key := CHUNKS.head(chunk := chunks[0].decode())) is not None
+            if (key := CHUNKS.head(chunk := chunks[0].decode(errors="replace"))) is not None
         }
         now_ms = self._node.clock.wall_ms()
         finished = [work for work, record in (await self._read(list(owners))).items() if not is_live(record, now_ms)]

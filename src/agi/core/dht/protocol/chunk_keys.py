@@ -1,0 +1,21 @@
+"""Recognizes the keys of a large value's chunks and work records, whose layout parts/large.py describes."""
+
+from __future__ import annotations
+
+import re
+
+WORK_PREFIX, CHUNK_PREFIX = "large:work:", "large:piece:"
+
+_NAME = rb"[0-9a-f]{32}:[0-9a-f]{16}~([^:]+)"
+_PART = re.compile(rb"%b%b:[0-9]{8,}|%b%b" % (CHUNK_PREFIX.encode(), _NAME, WORK_PREFIX.encode(), _NAME))
+
+
+def owner_of(part: bytes) -> bytes | None:
+    """Returns the key of the value that a chunk or work record belongs to, or None if its key does not name one.
+
+    >>> name = b"0" * 32 + b":" + b"0" * 16 + b"~ann%3Aa"
+    >>> owner_of(b"large:work:" + name), owner_of(b"large:piece:%b:00000007" % name), owner_of(b"large:piece:" + name)
+    (b'ann:a', b'ann:a', None)
+    """
+    found = _PART.fullmatch(part)
+    return None if found is None else (found[1] or found[2]).replace(b"%3A", b":").replace(b"%25", b"%")
