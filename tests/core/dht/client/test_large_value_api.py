@@ -7,12 +7,14 @@ import mmap
 import random
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
-from cluster import WAIT_S, Cluster
+from cluster import WAIT_S, Cluster, until
 
 from agi.core.dht import DHTClient, InvalidKey, InvalidTTL, InvalidValue, StorageCorrupt, Unavailable
 from agi.core.dht.client.api import large_values
+from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.api.large_values import LargeValues
 from agi.core.dht.parts.large import WORK_PREFIX
 from agi.core.dht.protocol.messages import Message, Put, ReplicaPut
@@ -221,3 +223,30 @@ async def test_a_put_whose_chunks_were_collected_during_a_stall_keeps_the_old_va
         with pytest.raises(Unavailable, match="garbage-collected"):
             await client.put_large("k", bytes(300))
         assert await client.get_large("k") == b"old"
+
+
+@pytest.mark.parametrize("cleaner", ["delete_large", "put_large", "put_large during the commit"])
+async def test_paused_writers_commit_a_whole_value_or_fail(cleaner: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(1) as cluster:
+        client, other = await cluster.client(), await cluster.client(host="other", coordinated=True)
+        writers = [client.open_writer("k") for _ in range(3)]
+        for writer in writers:
+            await writer.write(some(5000))
+        await client.put_many({f"{WORK_PREFIX}!": b"\xff", f"{WORK_PREFIX}!!": b"", f"{WORK_PREFIX}!!!": b"foreign"})
+        cluster.clocks[0].ahead_ms += 2 * large_values.ABANDONED_MS
+        await until(lambda: core_of(client).nodes_ms() > cluster.clocks[0].wall_ms() - large_values.ABANDONED_MS // 4)
+        if cleaner == "put_large during the commit":
+            commit = writers[0]._values.commit
+
+            async def late(*given: Any) -> int:
+                await other.put_large("other", some(2000))
+                return await commit(*given)
+
+            monkeypatch.setattr(writers[0]._values, "commit", late)
+            await writers.pop(0).commit()
+        else:
+            await (other.delete_large("k") if cleaner == "delete_large" else other.put_large("other", some(2000)))
+        for writer in writers:
+            with pytest.raises(Unavailable, match="garbage-collected"):
+                await writer.commit()
+        assert await client.get("k") == (some(5000) if len(writers) == 2 else None)

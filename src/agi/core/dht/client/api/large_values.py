@@ -5,9 +5,10 @@ The manifest is replaced atomically under consensus, so readers see either the o
 replaces a manifest deletes the old chunks. A reader that finds a chunk missing reads the manifest again.
 
 Each call writes a work record first, which remains if the call is interrupted. A later call that finds an old work
-record deletes that key's orphaned chunks. It lists the chunks first, then the work records, and reads the manifest
-last, so the writer of any listed chunk either still has a work record or has already written its manifest. The nodes
-collect whatever remains (node/orphan_gc.py).
+record deletes that key's orphaned chunks. It lists the chunks first, then deletes the old work records, and reads the
+manifest last. The writer of any listed chunk therefore still has a work record, has already written its manifest, or
+will find its record gone and fail. Old records are renewed and deleted conditionally, so only one of the two succeeds.
+The nodes collect whatever remains (node/orphan_gc.py).
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ from agi.core.dht.errors import (
     AccessDenied,
     BatchError,
     DHTError,
+    InvalidKey,
     InvalidRequest,
     OutcomeUnknown,
     StorageCorrupt,
@@ -424,7 +426,7 @@ class ValueWriter(Unsendable):
             return packed(LargeHead(len(value), self._head.piece_bytes, small=value)) if is_reserved else value
         await self._upload()
         await self._stop_renewing()
-        await self._values.check_not_collected(self._work)
+        await self._values.keep_work_record(self.key, self._head.id, ABANDONED_MS // 2)
         return packed(LargeHead(self._size, self._head.piece_bytes, self._head.id, indexed_part(bytes(self._start))))
 
     async def _upload(self) -> None:
@@ -465,8 +467,7 @@ class ValueWriter(Unsendable):
 
     async def _renew(self) -> None:
         with contextlib.suppress(DHTError):  # `commit` notices if the record has been collected.
-            await self._values.check_not_collected(self._work)  # Renewing would hide it.
-            await self._values.write_work_record(self.key, self._head.id)
+            await self._values.keep_work_record(self.key, self._head.id)
         if self._timer is not None:
             self._renew_later()
 
@@ -607,8 +608,7 @@ class LargeValues:
         _, old = await self._replace(key, None, "", self.terms(key, None, timeout))
         if old is None or not old.startswith(large.MARK):
             with contextlib.suppress(AccessDenied):  # The value is deleted, and the nodes collect orphans too.
-                work, now_ms = await self.write_work_record(key, new_id(key, secrets.token_hex(8)))
-                await self._delete_orphans(key, work, now_ms)
+                await self._delete_orphans(key)
         return old is not None
 
     # --- the steps of a writer
@@ -631,9 +631,19 @@ class LargeValues:
             kind = type(error) if isinstance(error, StorageFull | AccessDenied) else Unavailable
             raise kind(f"a chunk could not be stored, so the old value is unchanged: {error.message}") from None
 
-    async def check_not_collected(self, work: str) -> None:
-        if await self._core.read_entry(work, Consistency.QUORUM, None) is None:
-            raise Unavailable("the call took so long that its chunks were garbage-collected: retry it")
+    async def keep_work_record(self, key: str, name: str, age_ms: int | None = None) -> None:
+        """Renews a work record, unless it is younger than `age_ms`. Raises Unavailable if it has been collected."""
+        record = await self._core.read_entry(f"{work_under(key)}{name}", Consistency.QUORUM, None)
+        if record is not None:
+            try:
+                if age_ms is None or self._core.nodes_ms() - record.updated_at >= age_ms:
+                    await self.write_work_record(key, name, record.version)
+                return
+            except OutcomeUnknown as error:
+                raise Unavailable(f"the old value is unchanged: {error.message}") from None
+            except VersionConflict:
+                pass
+        raise Unavailable("the call took so long that its chunks were garbage-collected: retry it")
 
     async def commit(self, key: str, stored: bytes, work: str, terms: WriteTerms) -> int:
         """Stores a manifest or a small value under its key, and returns the version."""
@@ -721,10 +731,12 @@ class LargeValues:
                 await self._remove(pieces, work)
         return version, old
 
-    async def write_work_record(self, key: str, name: str) -> tuple[str, int]:
+    async def write_work_record(self, key: str, name: str, version: int = 0) -> tuple[str, int]:
         """Writes a work record, which notes that a call is writing or deleting this key's chunks. Returns the record's
-        key and the cluster's time in milliseconds."""
+        key and the cluster's time in milliseconds. A renewal passes the `version` that the record must have."""
         work = f"{work_under(key)}{name}"
+        if version:
+            return work, physical_ms((await self._core.write(work, key.encode(), None, version, None)).version)
         return work, physical_ms((await self._store({work: key.encode()}))[work])
 
     async def _remove(self, pieces: list[str], work: str) -> None:
@@ -745,17 +757,22 @@ class LargeValues:
         cursor = start_scan(self._core, WORK_PREFIX, consistency=Consistency.QUORUM)
         for record in await next_entries(self._core, cursor):
             if now_ms - record.updated_at > ABANDONED_MS:
-                await self._delete_orphans(record.value.decode(), record.key, now_ms)
-                return
+                with contextlib.suppress(UnicodeDecodeError, InvalidKey):  # A user has stored something else there.
+                    if record.key.startswith(work_under(key := record.value.decode())):
+                        await self._delete_orphans(key)
+                        return
 
-    async def _delete_orphans(self, key: str, work: str, now_ms: int) -> None:
-        """Deletes the chunks of a key that its manifest no longer references, and then the record of the interrupted
-        call that left them."""
+    async def _delete_orphans(self, key: str) -> None:
+        """Deletes a key's abandoned work records, and the chunks that neither its manifest nor a running call needs."""
         pieces = [name async for name in self._client.iterate_keys(pieces_under(key), consistency=Consistency.QUORUM)]
+        work, now_ms = await self.write_work_record(key, new_id(key, secrets.token_hex(8)))
         needed = set()
         async for other in self._client.iterate_entries(work_under(key), consistency=Consistency.QUORUM):
-            if now_ms - other.updated_at <= ABANDONED_MS:
-                needed.add(other.key.rpartition(":")[2])
+            if other.key != work and now_ms - other.updated_at > ABANDONED_MS:
+                with contextlib.suppress(VersionConflict):  # Its writer was only paused.
+                    await self._core.write(other.key, None, None, other.version, None)
+                    continue
+            needed.add(other.key.rpartition(":")[2])
         entry = await self._core.read_entry(key, Consistency.LINEARIZABLE, None)
         head = None if entry is None else head_of(entry.value)
         if head is not None:
