@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import gc
 import io
@@ -158,6 +159,41 @@ def test_a_block_that_raises_changes_nothing(path, mode, through_url, fs, option
     assert fs.cat(path) == b"old"
 
 
+@pytest.mark.parametrize("compression", ["gzip", "bz2", "xz", "zip"])
+def test_compressed_files(compression, fs):
+    def content():
+        with fs.open("f", compression=compression) as file:
+            return file.read()
+
+    data = LARGE[: 5 * MIB] if compression == "gzip" else b"data"
+    with fs.open("f", "wb", compression=compression) as file:
+        assert file.write(data) == file.tell() == len(data) and not file.seekable()
+    assert content() == data != fs.cat("f")
+    with fs.open("f", "w", compression=compression) as file:
+        file.write("text")
+    fs.open("f", "wb", compression=compression).write(b"never closed")
+    gc.collect()
+    assert content() == b"text"
+    with fs.transaction:
+        fs.open("f", "wb", compression=compression).write(b"1")
+    assert content() == b"1"
+    if compression != "zip":
+        with fs.open("f", "ab", compression=compression) as file:
+            file.write(b"2")
+        assert content() == b"12"
+
+
+def test_raising_the_handled_exception_again_discards_a_file(root):
+    with pytest.raises(KeyError):
+        try:
+            raise KeyError
+        except KeyError as error:
+            with fsspec.open(f"{root}/f", "wb") as file:
+                file.write(b"half")
+                raise error
+    assert not fsspec.filesystem("dht").exists(f"{root}/f")
+
+
 def test_a_discarded_upload_leaves_nothing(fs, client, prefix):
     with pytest.raises(KeyError), fs.open("f", "wb") as file:
         file.write(LARGE)
@@ -205,6 +241,13 @@ def test_a_transaction_defers_its_files(fs):
         fs.write_text("b", "2")
         assert not fs.find("")
     assert fs.find("") == ["b"]
+    for mode, data in (("r+b", b"3"), ("r+", "4")):
+        before = fs.cat("b")
+        with fs.transaction:
+            with fs.open("b", mode) as file:
+                file.write(data)
+            assert fs.cat("b") == before
+        assert int(fs.cat("b")) == int(data)
 
 
 @pytest.mark.parametrize("size", [10, 2 * MIB])
@@ -233,6 +276,23 @@ def test_an_append_never_loses_another(fs):
     with pytest.raises(OSError, match="replaced or deleted"):
         second.close()
     assert fs.cat("log") == b"12"
+    for data in (b"1", LARGE):
+        first, second = fs.open(f"new{len(data)}", "ab"), fs.open(f"new{len(data)}", "ab")
+        first.close()
+        with pytest.raises(OSError) as raised, second:
+            second.write(data)
+        assert raised.value.errno == errno.ESTALE
+
+
+def test_a_far_write_takes_no_memory(fs):
+    tracemalloc.start()
+    try:
+        for extend in (lambda file: (file.seek(200 * MIB), file.write(b"1")), lambda file: file.truncate(200 * MIB)):
+            extend(file := fs.open("f", "w+b"))
+            file.discard()
+        assert tracemalloc.get_traced_memory()[1] < 50 * MIB
+    finally:
+        tracemalloc.stop()
 
 
 # --- reading
@@ -245,7 +305,7 @@ def test_an_open_file_never_mixes_versions(fs):
         sent = pickle.dumps(small)
         fs.pipe({"large": b"x" * (4 * MIB), "small": b"new"})
         assert small.read() == b"old"
-        for read in (large.read, lambda: large.readinto(bytearray(3 * MIB)), lambda: pickle.loads(sent)):
+        for read in (large.read, lambda: large.readinto(bytearray(3 * MIB)), pickle.loads(sent).read):
             with pytest.raises(OSError, match="replaced or deleted") as raised:
                 read()
             assert raised.value.errno == errno.ESTALE
@@ -334,6 +394,65 @@ def test_a_listing_skips_the_subtrees(fs, client, prefix, monkeypatch):
     assert [each["name"] for each in fs.ls("")] == ["a", "b", "c"] and len(listed) < 100
 
 
+@pytest.mark.parametrize(
+    ("source", "target", "how", "moved"),
+    [
+        ("d", "e", {}, {"d/a": "e/a", "d/a2": "e/a2", "d/s/a": "e/s/a", "d/s/": "e/s/"}),
+        (["d/s"], ["e"], {}, {"d/s/a": "e/a", "d/s/": "e/"}),
+        ("d/s/", "", {}, {"d/s/a": "a", "d/s/": None}),
+        ("d/a*", "d/a-old/", {}, {"d/a": "d/a-old/a", "d/a2": "d/a-old/a2"}),
+        ("d", "e", {"maxdepth": 1}, {"d/a": "e/a", "d/a2": "e/a2"}),
+        ("d/*", "e/", {"recursive": False}, {"d/a": "e/a", "d/a2": "e/a2"}),
+        ("d", "e", {"recursive": False}, None),
+        ("d/*", "d/s/", {}, None),
+        (["d/a", "d/s/a"], "e", {}, None),
+        (["d/a", "d/a2"], ["d/a2", "d/a"], {}, None),
+        ("", "e", {}, None),
+    ],
+)
+def test_a_move_loses_nothing(source, target, how, moved, fs, client, prefix):
+    before = {"d/a": b"1", "d/a2": b"2", "d/s/": b"", "d/s/a": b"3"}
+    client.put_many({prefix + name: value for name, value in before.items()})
+    if moved is None:
+        with pytest.raises(OSError):
+            fs.mv(source, target, **{"recursive": True, **how})
+    else:
+        fs.mv(source, target, **{"recursive": True, **how})
+    after = {new: value for name, value in before.items() if (new := (moved or {}).get(name, name))}
+    assert {entry.key.removeprefix(prefix): entry.value for entry in client.iterate_entries(prefix)} == after
+
+
+def test_a_move_keeps_what_is_written_meanwhile(fs, monkeypatch):
+    fs.pipe("d/a", b"old")
+    upload = fs._upload
+
+    async def then_write(*arguments):
+        await upload(*arguments)
+        await fs._pipe({"d/a": b"new", "d/b": b"added"})
+
+    monkeypatch.setattr(fs, "_upload", then_write)
+    fs.mv("d", "e", recursive=True)
+    assert fs.cat(fs.find("")) == {"d/a": b"new", "d/b": b"added", "e/a": b"old"}
+
+
+def test_put_creates_few_directories_at_a_time(fs, tmp_path, monkeypatch):
+    for number in range(100):
+        (tmp_path / str(number)).mkdir()
+    running, counts, run = set(), [], fs._store.run
+
+    async def counted(path, coroutine):
+        running.add(task := asyncio.current_task())
+        counts.append(len(running))
+        try:
+            return await run(path, coroutine)
+        finally:
+            running.remove(task)
+
+    monkeypatch.setattr(fs._store, "run", counted)
+    fs.put(str(tmp_path), "d", recursive=True)
+    assert max(counts) == 16 and len(fs.ls("d")) == 100
+
+
 def test_refusals_change_nothing(fs, options):
     fs.pipe("d/f", b"v")
     for error, call in (
@@ -379,6 +498,19 @@ def test_ttls(options, client, prefix):
     lives = {each["name"]: each["expires"] and round(each["expires"] - each["mtime"], -2) for each in fs.ls("d")}
     assert lives == {"d/large": 1000, "d/longer": 5000, "d/forever": None}
     assert client.get_entry(f"{prefix}d/").expires_at and client.get_large(f"{prefix}d/large") == LARGE[: 2 * MIB]
+
+
+@pytest.mark.parametrize("size", [1, 9 * MIB])
+def test_updates_and_moves_keep_the_expiry_time(size, fs):
+    fs.pipe("a", LARGE[:size], ttl_seconds=1000)
+    expires = fs.info("a")["expires"]
+    for mode in ("ab", "r+b"):
+        with fs.open("a", mode) as file:
+            file.write(b"1")
+    fs.mv("a", "b")
+    assert fs.find("") == ["b"] and fs.info("b")["expires"] == pytest.approx(expires, abs=60)
+    fs.open("b", "ab", ttl_seconds=0).close()
+    assert fs.info("b")["expires"] is None
 
 
 def test_local_mode(tmp_path):

@@ -9,16 +9,18 @@ import logging
 import os
 import sys
 import tempfile
-from collections.abc import Awaitable, Callable
-from typing import IO, Any, NoReturn, cast
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, NoReturn, TypeVar, cast
 
 from agi.core.dht.client.api.large_values import CHUNK_BYTES, STEP_BYTES, ValueWriter
 from agi.core.dht.integrations.frameworks import needs
-from agi.core.dht.integrations.fsspec.store import FileStore, checked, failure, file_info
+from agi.core.dht.integrations.fsspec.store import Expiry, FileStore, changed, checked, failure
 from agi.core.dht.types import Entry
 
 with needs("fsspec"):
     from fsspec.spec import AbstractBufferedFile
+
+T = TypeVar("T")
 
 _log = logging.getLogger("agi.core.dht.integrations")
 
@@ -30,18 +32,37 @@ LINE_BYTES = 4096
 
 
 class ReadingFile(AbstractBufferedFile):
-    """One version of a file. A read raises OSError (ESTALE) if it needs chunks that have been deleted since."""
+    """One version of a file. A read raises OSError (ESTALE) if it needs content that has been deleted since.
+
+    Args:
+        details: the file's `info`.
+        entry: its stored value. None leaves it to the first read to fetch that.
+    """
 
     DEFAULT_BLOCK_SIZE = CHUNK_BYTES
     loc: int
 
-    def __init__(self, fs: Any, store: FileStore, path: str, entry: Entry, **caching: Any) -> None:
-        self._store, self._entry = store, entry
-        self._details = file_info(path, entry)
-        super().__init__(fs, path, "rb", version=entry.version, **caching)  # A pickled file reopens that version.
+    def __init__(self, fs: Any, details: dict[str, Any], entry: Entry | None, caching: dict[str, Any]) -> None:
+        self._store: FileStore = fs._store
+        self._details, self._entry = details, entry
+        super().__init__(fs, details["name"], "rb", **caching)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Unpickling makes no request, because a pool never answers a task whose arguments raise an error."""
+        kind = self.cache.name if self.cache else "none"
+        caching = {"block_size": self.blocksize, "cache_type": "readahead" if kind == "all" else kind}
+        return ReadingFile, (self.fs, self._details, None, caching), {"loc": self.loc}
+
+    def _stored(self) -> Entry:
+        if self._entry is None:
+            entry = self._store.wait(self.path, self._store.entry(self.path))
+            if entry is None or entry.version != self._details["version"]:
+                raise changed(self.path)
+            self._entry = entry
+        return self._entry
 
     def _fetch_range(self, start: int, end: int) -> bytes:
-        return self._store.wait(self.path, self._store.read(self.path, self._entry, start, end - start))
+        return self._store.wait(self.path, self._store.read(self.path, self._stored(), start, end - start))
 
     def read(self, length: int | None = -1) -> bytes:
         left = max(0, self.size - self.loc)
@@ -55,7 +76,7 @@ class ReadingFile(AbstractBufferedFile):
     def readinto(self, buffer: Any) -> int:
         if self.closed or memoryview(buffer).nbytes < max(self.blocksize, CHUNK_BYTES):
             return cast(int, super().readinto(buffer))
-        count = self._store.wait(self.path, self._store.read_into(self.path, self._entry, self.loc, buffer))
+        count = self._store.wait(self.path, self._store.read_into(self.path, self._stored(), self.loc, buffer))
         self.loc += count
         return count
 
@@ -67,6 +88,24 @@ class ReadingFile(AbstractBufferedFile):
             line += part[: part.find(b"\n") + 1 or None]
         self.loc = start + len(line)
         return bytes(line)
+
+
+class _Output:
+    """Collects what a compressor writes."""
+
+    def __init__(self) -> None:
+        self._parts: list[bytes] = []
+
+    def write(self, data: Any) -> int:
+        self._parts.append(bytes(data))
+        return len(self._parts[-1])
+
+    def flush(self) -> None:
+        """There is nothing to flush."""
+
+    def take(self) -> bytes:
+        parts, self._parts = self._parts, []
+        return b"".join(parts)
 
 
 class WritingFile(io.BufferedIOBase):
@@ -83,14 +122,16 @@ class WritingFile(io.BufferedIOBase):
     """Whether the file has been committed or discarded."""
 
     def __init__(
-        self, store: FileStore, path: str, mode: str, ttl_seconds: float | None, version: int | None, autocommit: bool
+        self, store: FileStore, path: str, mode: str, expiry: Expiry, version: int | None, autocommit: bool
     ) -> None:
         self.path, self.mode, self.autocommit = path, mode, autocommit
-        self._store, self._ttl_seconds, self._version = store, ttl_seconds, version
+        self._store, self._expiry, self._version = store, expiry, version
         self._buffer, self._sent = bytearray(), 0
         self._writer: ValueWriter | None = None
-        self._spool: IO[bytes] | None = None
-        self._pid, self._handled_at_open = os.getpid(), sys.exception()
+        self._spool: tempfile.SpooledTemporaryFile[bytes] | None = None
+        self._compressor: Any = None
+        self._compressed, self._uncompressed_bytes = _Output(), 0
+        self._pid, self._handled_at_open = os.getpid(), sys.exc_info()[1:]
         self._has_failed = self._is_dropped = self._is_ended = False
         if "+" in mode:
             self._local()
@@ -100,6 +141,10 @@ class WritingFile(io.BufferedIOBase):
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a file that is open for writing cannot be pickled: send its URL or file system instead")
+
+    def compress(self, compressor: Callable[..., Any]) -> None:
+        """Compresses all further writes. A compressor around the file would never close it, and so store nothing."""
+        self._compressor = compressor(self._compressed, mode="w")
 
     def writable(self) -> bool:
         return True
@@ -114,22 +159,35 @@ class WritingFile(io.BufferedIOBase):
         self._check_open()
         with memoryview(data) as view:
             try:
-                if self._spool is not None:
-                    self._spool.write(view)
-                elif view.nbytes < BUFFER_BYTES:
-                    self._buffer += view
-                    if len(self._buffer) >= BUFFER_BYTES and not self._is_dropped:
-                        self._send_buffer()
+                if self._compressor is None:
+                    self._write(data, view.nbytes)
                 else:
-                    self._send_buffer()
-                    self._send(data)
+                    for start in range(0, view.nbytes, BUFFER_BYTES):
+                        self._compressor.write(bytes(view.cast("B")[start : start + BUFFER_BYTES]))
+                        self._write(part := self._compressed.take(), len(part))
+                    self._uncompressed_bytes += view.nbytes
             except BaseException:
                 self._has_failed = True
                 raise
             return view.nbytes
 
+    def _write(self, data: Any, size: int) -> None:
+        if self._spool is not None:
+            if self._spool.tell() + size > SPOOL_BYTES:  # Otherwise a write far past the end fills the gap in memory.
+                self._spool.rollover()
+            self._spool.write(data)
+        elif size < BUFFER_BYTES:
+            self._buffer += memoryview(data)
+            if len(self._buffer) >= BUFFER_BYTES and not self._is_dropped:
+                self._send_buffer()
+        else:
+            self._send_buffer()
+            self._send(data)
+
     def tell(self) -> int:
         self._check_open()
+        if self._compressor is not None:
+            return self._uncompressed_bytes
         return self._sent + len(self._buffer) if self._spool is None else self._spool.tell()
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
@@ -147,7 +205,7 @@ class WritingFile(io.BufferedIOBase):
         size = at if size is None else size
         if size > spool.seek(0, os.SEEK_END):  # In memory, truncating does not extend a file.
             spool.seek(size - 1)
-            spool.write(b"\0")
+            self.write(b"\0")
         spool.truncate(size)
         spool.seek(at)
         return size
@@ -159,11 +217,15 @@ class WritingFile(io.BufferedIOBase):
             return
         if self._is_dropped:
             self.__del__()
-        elif (error := sys.exception()) is not None and error is not self._handled_at_open:
+        elif (error := sys.exception()) is not None and not self._was_handled_at_open(error):
             _log.warning("dht://%s is unchanged, because it was closed during %r", self.path, error)
             self.discard()
         else:
             self._finish()
+
+    def _was_handled_at_open(self, error: BaseException) -> bool:
+        """Raising the same exception again extends its traceback, except with a bare `raise`."""
+        return error is self._handled_at_open[0] and error.__traceback__ is self._handled_at_open[1]
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self._finish() if kind is None else self.discard()
@@ -177,14 +239,16 @@ class WritingFile(io.BufferedIOBase):
             if self._has_failed:
                 raise failure(errno.EIO, self.path, "the file was not stored, because an earlier write failed")
             self._check_process()
+            if self._compressor is not None:
+                self._compressor.close()
+                self._buffer += self._compressed.take()
             if self._spool is not None:
                 self._spool.seek(0)
                 while data := self._spool.read(STEP_BYTES):
                     self._send_buffer()
                     self._buffer += data
             if self._writer is None:
-                whole = self._store.write(self.path, bytes(self._buffer), self._ttl_seconds, self._version)
-                self._store.wait(self.path, whole)
+                self._wait(self._store.write(self.path, bytes(self._buffer), self._expiry, self._version))
             else:
                 self._send_buffer()
                 self._call(ValueWriter.commit)
@@ -211,10 +275,12 @@ class WritingFile(io.BufferedIOBase):
 
     def _end(self) -> ValueWriter | None:
         writer, self._writer, self._buffer = self._writer, None, bytearray()
-        self._is_ended, self._handled_at_open = True, None
-        if self._spool is not None:
-            with contextlib.suppress(OSError):  # Its content is no longer needed.
-                self._spool.close()
+        self._is_ended, self._handled_at_open = True, (None, None)
+        for local in (self._spool, self._compressor):
+            if local is not None:
+                with contextlib.suppress(OSError, ValueError):  # Its content is no longer needed.
+                    local.close()
+        self._compressed.take()
         super().close()
         return writer
 
@@ -229,9 +295,11 @@ class WritingFile(io.BufferedIOBase):
         if self._pid != os.getpid():
             raise failure(errno.EBADF, self.path, "a file can be written only by the process that opened it")
 
-    def _local(self) -> IO[bytes]:
+    def _local(self) -> tempfile.SpooledTemporaryFile[bytes]:
         """Switches to random access, which is possible until the upload has begun."""
         self._check_open()
+        if self._compressor is not None:
+            raise io.UnsupportedOperation("a compressed file has no random access while it is written")
         if self._spool is None:
             if self._sent or "a" in self.mode:
                 raise io.UnsupportedOperation(f"random access requires mode 'w+b' or 'r+b'; got {self.mode!r}")
@@ -250,8 +318,16 @@ class WritingFile(io.BufferedIOBase):
 
     def _call(self, step: Callable[[ValueWriter], Awaitable[int]]) -> int:
         async def run() -> int:
-            self._writer = self._writer or await self._store.writer(self.path, self._ttl_seconds, self._version)
+            self._writer = self._writer or await self._store.writer(self.path, self._expiry, self._version)
             return await checked(self.path, self._version, step(self._writer))
 
         self._check_process()
-        return self._store.wait(self.path, run())
+        return self._wait(run())
+
+    def _wait(self, step: Coroutine[Any, Any, T]) -> T:
+        try:
+            return self._store.wait(self.path, step)
+        except FileExistsError:
+            if "a" in self.mode:  # Another writer has created the file.
+                raise changed(self.path) from None
+            raise

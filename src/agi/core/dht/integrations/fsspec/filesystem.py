@@ -7,6 +7,7 @@ import contextlib
 import errno
 import os
 from collections.abc import AsyncIterator
+from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -16,14 +17,26 @@ from agi.core.dht.client.arguments import CONNECT_VARIABLE, addresses_of
 from agi.core.dht.integrations.base import SharedClient, refuse_arguments
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.integrations.fsspec.files import ReadingFile, WritingFile
-from agi.core.dht.integrations.fsspec.store import FileStore, changed, checked, directory_info, failure, normalized
+from agi.core.dht.integrations.fsspec.store import (
+    Expiry,
+    FileStore,
+    changed,
+    checked,
+    directory_info,
+    expiry_of,
+    failure,
+    file_info,
+    normalized,
+)
 from agi.core.dht.parts.large import size_of
 from agi.core.dht.types import Entry, seconds_of, ttl_to_ms
 
 with needs("fsspec"):
     from fsspec import register_implementation
-    from fsspec.asyn import AsyncFileSystem, get_loop
+    from fsspec.asyn import AsyncFileSystem, _run_coros_in_chunks, get_loop, sync
     from fsspec.callbacks import DEFAULT_CALLBACK
+    from fsspec.compression import compr
+    from fsspec.core import get_compression
 
 BATCH_FILES = 16
 """The default number of files that one call transfers concurrently. Each can hold 32 MiB."""
@@ -33,6 +46,8 @@ _Ttl = float | timedelta | None
 
 _clients: dict[str, SharedClient] = {}
 """One client per cluster and identity. fsspec creates a file system for each thread and combination of options."""
+_directory_slots: ContextVar[asyncio.Semaphore | None] = ContextVar("directory_slots", default=None)
+"""Bounds the directories that the current `put` creates concurrently. fsspec starts them all at once."""
 
 
 class _Environment:
@@ -165,7 +180,8 @@ class DHTFileSystem(AsyncFileSystem):
         path = self._strip_protocol(path)
         if not exist_ok and await self._isdir(path):
             raise failure(errno.EEXIST, path)
-        await self._store.run(path, self._store.make_directory(path))
+        async with _directory_slots.get() or contextlib.nullcontext():
+            await self._store.run(path, self._store.make_directory(path))
 
     def rmdir(self, path: str) -> None:
         path = self._strip_protocol(path)
@@ -188,16 +204,63 @@ class DHTFileSystem(AsyncFileSystem):
             if path not in files:
                 await store.run(path, store.remove_directory(path))
 
+    # --- moving
+
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any) -> None:
-        """Copies and then deletes. Each file appears atomically, but a directory does not."""
+        """Copies files with their expiry times, and then deletes the versions that it has copied. Each file appears
+        atomically, but a directory does not."""
         refuse_arguments(options, "mv")
-        if not isinstance(path1, list) and not isinstance(path2, list):
-            source, target = self._strip_protocol(path1), self._strip_protocol(path2)
-            if source == target:
+        if self._strip_protocol(path1) != self._strip_protocol(path2):
+            pairs = sync(self.loop, self._plan_move, path1, path2, recursive, maxdepth)
+            sync(self.loop, self._move, pairs, recursive=recursive)
+
+    async def _mv_file(self, path1: str, path2: str) -> None:
+        await self._move([(self._strip_protocol(path1), self._strip_protocol(path2))], recursive=False)
+
+    async def _plan_move(self, path1: Any, path2: Any, recursive: bool, maxdepth: int | None) -> list[tuple[str, str]]:
+        """Returns the sources and their targets, by the rules of `copy`."""
+        pairs: list[tuple[str, str]] = []
+        if isinstance(path1, list) and isinstance(path2, list):  # `copy` would not enter these directories.
+            for source, target in zip(self._strip_protocol(path1), self._strip_protocol(path2), strict=True):
+                found = await self._find(source, maxdepth, withdirs=True) if recursive else []
+                pairs += [(each, normalized(target + each.removeprefix(source))) for each in found or [source]]
+            return pairs
+        await self._copy(path1, path2, recursive=recursive, maxdepth=maxdepth, on_error="raise", _plan=pairs)
+        if not pairs:
+            raise failure(
+                errno.EISDIR, self._strip_protocol(path1), "moving a directory requires recursive=True and no maxdepth"
+            )
+        return pairs
+
+    async def _move(self, pairs: list[tuple[str, str]], *, recursive: bool) -> None:
+        store, copied = self._store, dict[str, int]()
+
+        async def copy_key(source: str, target: str) -> bool:
+            if (entry := await store.run(source, store.entry(source))) is not None:
+                await self._upload(target, self._blocks(source, entry), expiry_of(entry), None)
+                copied[source] = entry.version
+            return entry is not None
+
+        async def copy(source: str, target: str) -> None:
+            if await copy_key(source, target):
                 return
-            if not source or target.startswith(f"{source}/"):
-                raise failure(errno.EINVAL, source, "a directory cannot be moved into itself")
-        super().mv(path1, path2, recursive=recursive, maxdepth=maxdepth)
+            if not await self._isdir(source):
+                raise failure(errno.ENOENT, source)
+            if not recursive:
+                raise failure(errno.EISDIR, source, "moving a directory requires recursive=True")
+            if await self._isfile(target):
+                raise failure(errno.EEXIST, target)
+            if target:
+                await copy_key(f"{source}/", f"{target}/")
+            elif (marker := await store.run(source, store.entry(f"{source}/"))) is not None:  # The root has no marker.
+                copied[f"{source}/"] = marker.version
+
+        async def delete(name: str) -> None:
+            await store.run(name, store.delete_version(name, copied[name]))
+
+        _refuse_overlaps(pairs)
+        await _run_coros_in_chunks([copy(*pair) for pair in pairs], self.batch_size)
+        await _run_coros_in_chunks([delete(name) for name in copied], self.batch_size)
 
     # --- whole files
 
@@ -209,16 +272,29 @@ class DHTFileSystem(AsyncFileSystem):
         path = self._strip_protocol(path)
         await self._store.run(path, self._store.write(path, value, self._ttl(ttl_seconds), _required_version(mode)))
 
-    async def _cp_file(self, path1: str, path2: str, *, ttl_seconds: _Ttl = None) -> None:
+    async def _cp_file(
+        self, path1: str, path2: str, *, ttl_seconds: _Ttl = None, _plan: list[tuple[str, str]] | None = None
+    ) -> None:
+        """With `_plan`, it only records the paths that `copy` has chosen."""
         source, target = self._strip_protocol(path1), self._strip_protocol(path2)
-        if source == target:  # A move would then delete the only copy.
+        if _plan is not None:
+            _plan.append((source, target))
+            return
+        if source == target:
             raise failure(errno.EINVAL, source, "the source and the target must be different files")
         try:
             entry = await self._store.run(source, self._store.file(source))
         except IsADirectoryError:
             await self._makedirs(target, exist_ok=True)
         else:
-            await self._upload(target, self._blocks(source, entry), ttl_seconds, None)
+            await self._upload(target, self._blocks(source, entry), self._ttl(ttl_seconds), None)
+
+    async def _put(self, *arguments: Any, **options: Any) -> Any:
+        token = _directory_slots.set(asyncio.Semaphore(BATCH_FILES))
+        try:
+            return await super()._put(*arguments, **options)
+        finally:
+            _directory_slots.reset(token)
 
     async def _put_file(
         self,
@@ -239,7 +315,7 @@ class DHTFileSystem(AsyncFileSystem):
             return
         with await asyncio.to_thread(Path(lpath).open, "rb") as file:
             callback.set_size(os.fstat(file.fileno()).st_size)
-            await self._upload(self._strip_protocol(rpath), blocks(), ttl_seconds, _required_version(mode))
+            await self._upload(self._strip_protocol(rpath), blocks(), self._ttl(ttl_seconds), _required_version(mode))
 
     async def _get_file(self, rpath: str, lpath: Any, *, callback: Any = DEFAULT_CALLBACK) -> None:
         path = self._strip_protocol(rpath)
@@ -261,14 +337,14 @@ class DHTFileSystem(AsyncFileSystem):
         for start, size in steps_of(size_of(entry.value), 0, None):
             yield await self._store.run(path, self._store.read(path, entry, start, size))
 
-    async def _upload(self, path: str, blocks: AsyncIterator[bytes], ttl_seconds: _Ttl, version: int | None) -> None:
-        store, ttl_seconds = self._store, self._ttl(ttl_seconds)
+    async def _upload(self, path: str, blocks: AsyncIterator[bytes], expiry: Expiry, version: int | None) -> None:
+        store = self._store
         data = await anext(blocks, b"")
         if len(data) < STEP_BYTES:  # Only the last block is short. A write of the whole file can be retried.
             data += b"".join([rest async for rest in blocks])
-            await store.run(path, store.write(path, data, ttl_seconds, version))
+            await store.run(path, store.write(path, data, expiry, version))
             return
-        writer = await store.run(path, store.writer(path, ttl_seconds, version))
+        writer = await store.run(path, store.writer(path, expiry, version))
         try:
             await store.run(path, checked(path, version, writer.write(data)))
             async for data in blocks:
@@ -283,6 +359,30 @@ class DHTFileSystem(AsyncFileSystem):
         return self._store.ttl_seconds if ttl_seconds is None else seconds_of(ttl_seconds)
 
     # --- open files
+
+    def open(
+        self,
+        path: Any,
+        mode: str = "rb",
+        block_size: int | None = None,
+        cache_options: dict[str, Any] | None = None,
+        compression: str | None = None,
+        **options: Any,
+    ) -> Any:
+        """Opens a file. The inherited method would never commit a compressed file, or an "r+b" one in a transaction."""
+        if "b" not in mode or mode == "rb":  # A text file wraps the result of another call.
+            return super().open(path, mode, block_size, cache_options, compression, **options)
+        if compression := get_compression(self._strip_protocol(path), compression):
+            if "r" in mode:
+                raise ValueError(f"a compressed file cannot be updated in place; got mode {mode!r}")
+            mode = mode.replace("+", "")
+        autocommit = options.pop("autocommit", not self._intrans)
+        file = self._open(path, mode, block_size, autocommit, cache_options, **options)
+        if compression:
+            file.compress(compr[compression])
+        if self._intrans and not autocommit:
+            self.transaction.files.append(file)
+        return file
 
     def _open(
         self,
@@ -311,8 +411,11 @@ class DHTFileSystem(AsyncFileSystem):
         if mode == "rb":
             assert old is not None
             caching = {"block_size": block_size, "cache_type": cache_type, "cache_options": cache_options}
-            return ReadingFile(self, store, path, old, **caching)
-        file = WritingFile(store, path, mode, self._ttl(ttl_seconds), version, autocommit)
+            return ReadingFile(self, file_info(path, old), old, caching)
+        expiry: Expiry = self._ttl(ttl_seconds)
+        if old is not None and ttl_seconds is None and store.ttl_seconds is None:
+            expiry = expiry_of(old)
+        file = WritingFile(store, path, mode, expiry, version, autocommit)
         if old is not None:
             try:
                 for start, count in steps_of(size_of(old.value), 0, None):
@@ -323,6 +426,18 @@ class DHTFileSystem(AsyncFileSystem):
                 file.discard()
                 raise
         return file
+
+
+def _refuse_overlaps(pairs: list[tuple[str, str]]) -> None:
+    """Raises OSError if a move would overwrite or delete content that it is meant to keep."""
+    sources, taken = {source for source, _ in pairs}, dict[str, str]()
+    for source, target in pairs:
+        if not source or target.startswith(f"{source}/"):
+            raise failure(errno.EINVAL, source, "a directory cannot be moved into itself")
+        if target in sources:
+            raise failure(errno.EINVAL, target, "the target of a move must not be one of its sources")
+        if taken.setdefault(target, source) != source:
+            raise failure(errno.EINVAL, target, f"{taken[target]!r} and {source!r} cannot be moved to the same path")
 
 
 def _required_version(mode: str) -> int | None:

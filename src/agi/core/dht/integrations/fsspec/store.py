@@ -13,7 +13,8 @@ import errno
 import os
 import posixpath
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from typing import Any, TypeVar
+from datetime import UTC, datetime
+from typing import Any, TypeAlias, TypeVar
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.base import core_of
@@ -35,6 +36,8 @@ from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.types import SCAN_LIMIT_MAX, Entry
 
 T = TypeVar("T")
+Expiry: TypeAlias = float | datetime | None
+"""When a file expires: after a TTL in seconds, at a time by the nodes' clocks, or never."""
 
 PAGE_KEYS_MIN = 8
 """The smallest page of a listing, which is all that it reads of a large subdirectory."""
@@ -61,6 +64,10 @@ def failure(code: int, path: str, message: str | None = None) -> OSError:
 
 def changed(path: str) -> OSError:
     return failure(errno.ESTALE, path, "the file was replaced or deleted after it was opened")
+
+
+def expiry_of(entry: Entry) -> Expiry:
+    return None if entry.expires_at is None else datetime.fromtimestamp(entry.expires_at / 1000, UTC)
 
 
 def directory_info(path: str) -> dict[str, Any]:
@@ -150,18 +157,20 @@ class FileStore(KeepsValues):
 
     # --- writing
 
-    async def writer(self, path: str, ttl_seconds: float | None, version: int | None) -> ValueWriter:
+    async def writer(self, path: str, expiry: Expiry, version: int | None) -> ValueWriter:
         """Returns a writer that requires the file to have this version: 0 for absent, None for any."""
         if not path:
             raise failure(errno.EISDIR, path)
         key = await self._keys.start() + path
-        return self._dht.open_writer(key, ttl_seconds=ttl_seconds, if_absent=version == 0, if_version=version or None)
+        if isinstance(expiry, datetime):
+            expiry = max(0.001, expiry.timestamp() - core_of(self._dht).nodes_ms() / 1000)
+        return self._dht.open_writer(key, ttl_seconds=expiry, if_absent=version == 0, if_version=version or None)
 
-    async def write(self, path: str, value: bytes, ttl_seconds: float | None, version: int | None) -> None:
+    async def write(self, path: str, value: bytes, expiry: Expiry, version: int | None) -> None:
         """Stores a whole file. Only an unconditional write is retried, because a retry could conflict with itself."""
 
         async def attempt(*_: object) -> None:
-            async with await self.writer(path, ttl_seconds, version) as writer:
+            async with await self.writer(path, expiry, version) as writer:
                 await writer.write(value)
 
         await checked(path, version, self._keys.call_with_retries(attempt) if version is None else attempt())
@@ -173,6 +182,16 @@ class FileStore(KeepsValues):
             some = await self._keys.delete_many(names[first : first + DELETE_KEYS], whole=False)
             existed.update(name for name, was_there in some.items() if was_there)
         return existed
+
+    async def delete_version(self, name: str, version: int) -> None:
+        """Deletes a file or marker, unless it has been replaced."""
+        key = await self._keys.start() + name
+
+        async def attempt(client: DHTClient, timeout: float | None) -> None:
+            with contextlib.suppress(VersionConflict):
+                await client.delete(key, if_version=version, timeout=timeout)
+
+        await self._keys.call_with_retries(attempt)
 
     # --- directories
 
