@@ -8,6 +8,12 @@ WORK_PREFIX, CHUNK_PREFIX = "large:work:", "large:piece:"
 
 _NAME = rb"[0-9a-f]{32}:[0-9a-f]{16}~([^:]+)"
 _PART = re.compile(rb"%b%b:[0-9]{8,}|%b%b" % (CHUNK_PREFIX.encode(), _NAME, WORK_PREFIX.encode(), _NAME))
+_PLACE = re.compile(rb"large:(?:piece|work):[0-9a-f]{32}:")
+
+
+def place_of(part: bytes) -> bytes:
+    """Returns the prefix that the key of a chunk or work record shares with all others of its value's key, or b""."""
+    return found[0] if (found := _PLACE.match(part)) else b""
 
 
 def owner_of(part: bytes) -> bytes | None:

@@ -382,9 +382,11 @@ class ValueWriter(Unsendable):
                 raise
         finally:
             self._is_busy = False
-        if self._work:
-            with contextlib.suppress(DHTError):
+        if self._work and self._core.cleans_up:
+            try:
                 await self._values.clean_up(self._began_ms)
+            except DHTError as error:
+                self._core.cleans_up = not isinstance(error, AccessDenied)
         return self._version
 
     async def abort(self) -> None:
@@ -615,7 +617,9 @@ class LargeValues:
 
     async def check_condition(self, key: str, terms: WriteTerms) -> None:
         """Raises VersionConflict before an upload that could not be committed."""
-        if terms.version is not None:
+        if terms.version is None:
+            return
+        with contextlib.suppress(AccessDenied):  # The user may only write the key.
             entry = await self._core.read_entry(key, Consistency.LINEARIZABLE, terms.timeout)
             if (version := 0 if entry is None else entry.version) != terms.version:
                 found = f"the key is at version {version}" if version else "the key is absent"
@@ -698,10 +702,16 @@ class LargeValues:
 
         The write is conditional on the version that was read, so that exactly one call deletes each value's chunks.
         """
-        core, own_work = self._core, False
+        core, own_work, is_blind = self._core, False, False
         seconds = core.seconds(terms.timeout)
         until, turn = core.clock.monotonic() + seconds, secrets.token_bytes(8) if terms.version is None else b""
-        record = await core.read_quorum(key, seconds)
+        try:
+            record = await core.read_quorum(key, seconds)
+        except AccessDenied:
+            if stored is None:
+                raise
+            # The user may only write the key, so the nodes collect the old chunks.
+            record, is_blind = None, True
         while True:
             found, old = (0, None) if record is None else (hlc_of(record), record[HEADER:])
             if stored is None and old is None and terms.version is None:
@@ -714,7 +724,8 @@ class LargeValues:
                 own_work = True
             try:
                 write = partial(core.write, fence=terms.fence, expires_ms=terms.expires_ms, turn=turn)
-                version = (await write(key, stored, self._left_s(terms), version, seconds)).version
+                required = terms.version if is_blind else version
+                version = (await write(key, stored, self._left_s(terms), required, seconds)).version
                 break
             except DHTError as error:
                 is_race = isinstance(error, VersionConflict) and terms.version is None
