@@ -138,13 +138,13 @@ def _transactions(client: SyncDHTClient) -> None:
 
 @checks("watch copy cache SyncCache.get SyncCache.get_many SyncCache.close")
 def _followers(client: SyncDHTClient) -> None:
-    with client.watch(KEY) as watch, client.copy("v:") as copy, client.cache("v:") as cache:
+    with client.watch(KEY) as watch, client.copy("") as copy, client.cache("") as cache:
         assert same(watch.next(WAIT_S).value, OLD) and watch.next(WAIT_S).complete
         assert same(dict(copy), {KEY: OLD}) and same(cache.get(KEY), OLD)
         version = client.put(KEY, NEW)
         copy.catch_up(WAIT_S)
         assert same(watch.next(WAIT_S), (KEY, NEW, version, False))
-        assert same(copy[KEY], NEW) and same(cache.get_many([KEY]), {KEY: NEW})
+        assert same(dict(copy), {KEY: NEW}) and same(cache.get_many([KEY]), {KEY: NEW})
 
 
 @checks("map")
@@ -153,6 +153,12 @@ def _views(client: SyncDHTClient) -> None:
     assert same(view.setdefault("k", b""), OLD)
     view["k"] = NEW
     assert same(view.popitem(), ("k", NEW)) and not list(client.iterate_keys())
+    view, items = client.map(), {"a": b"1", "large:q": b"2", KEY: OLD}
+    view.update(items)
+    with client.open_writer("unfinished") as writer:
+        writer.write(bytes(17 << 20))
+        assert list(view) == list(items) and same(dict(view.items()), items) and len(client.map("large:")) == 1
+        assert same([view.popitem() for _ in items], list(items.items())) and not view
 
 
 @checks("queue collection drop_collection")
