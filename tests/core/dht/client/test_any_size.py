@@ -24,6 +24,8 @@ from agi.core.dht import (
     SyncCache,
     SyncDHTClient,
     SyncTransaction,
+    TimedOut,
+    Unavailable,
     VersionConflict,
 )
 from agi.core.dht.client.api import large_values, scan
@@ -234,6 +236,26 @@ async def test_concurrent_updates_of_a_chunked_value_are_all_applied(monkeypatch
         value = await clients[0].get(KEY)
         assert value and value.startswith(SHORT) and sorted(value[5000:]) == list(b"012345")
         assert len(await expiries(clients[0])) == 7
+        calls = list[bytes]()
+        await asyncio.gather(*(clients[0].update(KEY, lambda old: calls.append(old) or old + b"x") for _ in range(8)))
+        assert calls == [value + b"x" * n for n in range(8)], "one client's updates must not compete"
+
+
+@pytest.mark.usefixtures("small_chunks")
+async def test_calls_that_wait_for_a_failing_change_time_out_with_it() -> None:
+    async with Cluster(1) as cluster:
+        client = await cluster.client()
+        values, attempts = large_values.LargeValues(client), list[int]()
+
+        async def attempt(*_: object) -> None:
+            attempts.append(1)
+            await asyncio.sleep(0.05)
+            raise Unavailable("no answer")
+
+        first = values._retrying(KEY, values.terms(KEY, None, WAIT_S), attempt)
+        others = [values._retrying(KEY, values.terms(KEY, None, 0.01), attempt) for _ in range(3)]
+        errors = await asyncio.gather(first, *others, return_exceptions=True)
+        assert len(attempts) == 1 and [type(error) for error in errors] == [Unavailable] + [TimedOut] * 3
 
 
 async def test_an_inline_manifest_of_an_older_client_is_a_value_too() -> None:

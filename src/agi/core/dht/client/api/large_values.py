@@ -30,7 +30,7 @@ from agi.core.dht.client.api.base import CallGroup, KeyValueClient, core_of
 from agi.core.dht.client.api.scan import next_entries, start_scan
 from agi.core.dht.client.arguments import byte_view, is_oversized, required_version
 from agi.core.dht.client.batching.state_machine import PUT
-from agi.core.dht.client.core.base import conflicting_record, entry_of, fence_of
+from agi.core.dht.client.core.base import Turn, conflicting_record, entry_of, fence_of
 from agi.core.dht.errors import (
     AccessDenied,
     BatchError,
@@ -575,7 +575,26 @@ class LargeValues:
         self, key: str, terms: WriteTerms, attempt: Callable[[Entry | None, WriteTerms], Awaitable[T]]
     ) -> T:
         """Calls `attempt` with the key's stored entry and with terms that require its version, until the write meets no
-        conflict. However long an attempt takes, at least TRIES are made."""
+        conflict. However long an attempt takes, at least TRIES are made.
+
+        A client's calls on one key take turns, because each would upload the value only for one of them to win.
+        """
+        core = self._core
+        until = core.clock.monotonic() + core.seconds(terms.timeout)
+        turn = core.large_turns.setdefault(key, Turn())
+        async with turn:
+            if turn.has_failed and core.clock.monotonic() >= until:  # Otherwise the timeouts would add up.
+                raise TimedOut("timed out behind an earlier change of this key, which failed; nothing was written")
+            turn.has_failed = False
+            try:
+                return await self._attempts(key, terms, attempt)
+            except (Unavailable, OutcomeUnknown):
+                turn.has_failed = True
+                raise
+
+    async def _attempts(
+        self, key: str, terms: WriteTerms, attempt: Callable[[Entry | None, WriteTerms], Awaitable[T]]
+    ) -> T:
         core, tries = self._core, 0
         until = core.clock.monotonic() + core.seconds(terms.timeout)
         while True:
