@@ -258,6 +258,21 @@ async def test_calls_that_wait_for_a_failing_change_time_out_with_it() -> None:
         assert len(attempts) == 1 and [type(error) for error in errors] == [Unavailable] + [TimedOut] * 3
 
 
+async def test_a_value_may_start_like_a_manifest() -> None:
+    async with Cluster(1) as cluster:
+        client, manifest = await cluster.client(), large.packed(large.LargeHead(5, 1, "0" * 16))
+        for value in (large.MARK, large.MARK + b"x", large.packed(large.LargeHead(5, 0, "0" * 16))):
+            await client.put(KEY, value, ttl_seconds=100)
+            assert await client.touch(KEY, 200) and await client.scan() == [(KEY, value)]
+            assert (reader := await client.open_reader(KEY)) and await reader.read() == value
+            async with client.watch(KEY) as watch:
+                assert (await watch.next(WAIT_S)).value == value
+            await client.compare_and_set(KEY, value, b"plain")
+        for value in (manifest, manifest + b"!", manifest):
+            await client.update(KEY, lambda _, value=value: value)
+            assert await client.get(KEY) == value
+
+
 async def test_an_inline_manifest_of_an_older_client_is_a_value_too() -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client(once=["v:"])

@@ -110,7 +110,7 @@ async def test_missing_parts_are_reported(client: DHTClient, package: Path) -> N
     assert found["album:1"].lacks == "1 of its 2 parts are missing, such as 'photo:1:a'"
     assert [part.key for part in found["album:1"].parts] == ["photo:1:b"]
     assert "cannot determine the parts of 'album:2'" in found["album:2"].lacks
-    assert "cannot decode the manifest of a large value" in found["x"].lacks
+    assert found["x"].entry.value == MARK + b"?" and not found["x"].lacks
     assert await client.delete_prefix("") == 3
 
 

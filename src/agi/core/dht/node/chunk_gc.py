@@ -22,9 +22,8 @@ from typing import Any
 
 import xxhash
 
-from agi.core.dht.errors import StorageCorrupt
 from agi.core.dht.node.components import NodeComponents
-from agi.core.dht.parts.large import CHUNK_PREFIX, CHUNKS, head_of
+from agi.core.dht.parts.large import CHUNK_PREFIX, CHUNKS, MARK, head_of
 from agi.core.dht.protocol.record import HEADER, hlc_of, is_live
 from agi.core.dht.replica.chores import Chore
 from agi.core.dht.runtime.tasks import all_of
@@ -114,10 +113,11 @@ class ChunkCollector:
             records = await self._read([owners[work][0] for work in some])
             for work in some:
                 key, chunks = owners[work]
-                with contextlib.suppress(StorageCorrupt):  # An unreadable manifest keeps its chunks.
-                    head = head_of(record[HEADER:] if (record := records[key]) else None)
-                    if head is None or head.id != work.rpartition(":")[2]:
-                        orphans.append((chunks, hlc_of(record) if record else 0))
+                stored = record[HEADER:] if (record := records[key]) else b""
+                head = head_of(stored)
+                # What only looks like a manifest is left to the general collector.
+                if head.id != work.rpartition(":")[2] if head else not stored.startswith(MARK):
+                    orphans.append((chunks, hlc_of(record) if record else 0))
         return orphans
 
     async def _delete_older(self, chunks: list[bytes], version: int) -> None:

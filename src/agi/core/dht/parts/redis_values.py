@@ -48,9 +48,11 @@ async def reassemble(
     for _ in range(READS_MAX):
         if not value.startswith(MANIFESTS) or key.startswith(large.CHUNK_PREFIX):  # A chunk may start with any bytes.
             return header, value
+        head = large.head_of(value)
+        if head is None and value.startswith(large.MARK):
+            return header, value
         if limited and _is_oversized(value):
             raise Oversized(key)
-        head = large.head_of(value)
         whole = await (
             _collection(read, key, value, known) if head is None else large.read_range(read, key, head, 0, head.size)
         )

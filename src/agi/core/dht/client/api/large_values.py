@@ -38,7 +38,6 @@ from agi.core.dht.errors import (
     InvalidKey,
     InvalidRequest,
     OutcomeUnknown,
-    StorageCorrupt,
     StorageFull,
     TimedOut,
     Unavailable,
@@ -540,7 +539,7 @@ class LargeValues:
                 raise _Refused(error) from None
             if keep_ttl and result is not None:
                 terms = self._keeping_ttl(terms, entry)
-            if is_oversized(result):
+            if result is not None and needs_manifest(result):
                 return await self.put(key, result, terms), result
             return (await self._replace(key, None if result is None else check_value(result), "", terms))[0], result
 
@@ -810,12 +809,15 @@ class LargeValues:
         await self._remove([name for name in pieces if name.split(":")[3] not in needed], work)
 
 
+def needs_manifest(value: object) -> bool:
+    """Returns whether a value is too large for one record, or could be mistaken for a manifest."""
+    return is_oversized(value) or (isinstance(value, bytes | bytearray) and value.startswith(large.MARK))
+
+
 def _pieces_of(key: str, stored: bytes | None) -> list[str]:
-    """Returns the keys of a stored value's chunks. A damaged manifest has none, so that it can be replaced."""
-    with contextlib.suppress(StorageCorrupt):
-        if (head := head_of(stored)) is not None:
-            return head.pieces(key)
-    return []
+    """Returns the keys of a stored value's chunks."""
+    head = head_of(stored)
+    return [] if head is None else head.pieces(key)
 
 
 def _range_of(total: int, offset: object, size: object) -> tuple[int, int]:
