@@ -226,6 +226,20 @@ async def test_chunks_outlive_their_value_whatever_touch_does(key: str) -> None:
 
 
 @pytest.mark.usefixtures("small_chunks")
+async def test_a_value_does_not_expire_while_touch_copies_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(1) as cluster:
+        client, read = await cluster.client(), large.read_range
+        await client.put_large(KEY, SHORT, ttl_seconds=20)
+
+        async def slowly(*given: Any) -> bytes | None:
+            cluster.clocks[0].ahead_ms = 30_000
+            return await read(*given)
+
+        monkeypatch.setattr(large, "read_range", slowly)
+        assert await client.touch(KEY, 3600) and await client.get(KEY) == SHORT
+
+
+@pytest.mark.usefixtures("small_chunks")
 async def test_concurrent_updates_of_a_chunked_value_are_all_applied(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("large_values", "conditional"):
         monkeypatch.setattr(f"agi.core.dht.client.api.{module}.is_oversized", lambda value: len(value or b"") > 1000)

@@ -560,6 +560,13 @@ class LargeValues:
             if not chunks or (first is not None and first.expires_at is None):
                 await self._core.write(key, entry.value, ttl_seconds, entry.version, timeout)
                 return True
+            if first is not None and first.expires_at and entry.expires_at:
+                # The value must not expire during the copy, so first use up most of the chunks' longer life.
+                left_s = (first.expires_at - self._core.nodes_ms()) / 1000 - OUTLIVE_S / 6
+                left_s = min(left_s, self._left_s(terms) or left_s)
+                if self._core.nodes_ms() + 1000 * (left_s - 1) > entry.expires_at:
+                    version = (await self._core.write(key, entry.value, left_s, entry.version, timeout)).version
+                    entry, terms = replace(entry, version=version), replace(terms, version=version)
             reader = ValueReader(self._client, entry, timeout)
             async with ValueWriter(
                 self._client, key, replace(terms, lasting_chunks=large.is_collectable(key))
