@@ -298,7 +298,7 @@ async def test_an_inline_manifest_of_an_older_client_is_a_value_too() -> None:
 
 @pytest.mark.usefixtures("small_chunks")
 async def test_scans_and_watches_hold_few_values_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agi.core.dht.parts.redis_values.BATCH_BYTES_MAX", 4000)
+    monkeypatch.setattr("agi.core.dht.parts.reassembly.BATCH_BYTES_MAX", 4000)
     monkeypatch.setattr("agi.core.dht.watch.inbox.READY_BYTES_MAX", 9000)
     monkeypatch.setattr(scan, "VALUE_BYTES_MAX", 1000)
     monkeypatch.setattr(scan, "LARGE_BYTES_MAX", 12_000)

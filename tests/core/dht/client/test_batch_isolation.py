@@ -12,7 +12,7 @@ from cluster import Cluster, KeptStore
 
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.errors import BatchError, DHTError, StorageCorrupt, StorageFull
-from agi.core.dht.parts.redis_values import MANIFESTS
+from agi.core.dht.parts.reassembly import MANIFESTS
 from agi.core.dht.ring import token_bytes
 
 ROOM = 20_000

@@ -319,7 +319,7 @@ async def test_oversized_input_is_rejected_with_a_redis_error() -> None:
             await run(ask.session, "HSET", [b"HSET", b"h", b"g", 2 * half])
         assert await ask("HLEN h") == 1
         with pytest.raises(RedisError, match="string exceeds maximum allowed size"):
-            await run(ask.session, "SET", [b"SET", b"s", 2 * half + b"x", b"NX"])
+            await run(ask.session, "SET", [b"SET", b"s", 2 * half + b"x", b"GET"])
 
 
 async def test_strings_over_the_limit_of_a_value_are_read_whole() -> None:

@@ -11,8 +11,8 @@ from node.served import serving
 from redis_callers import Caller, pairs, quiet
 
 from agi.core.dht import DHTClient, Transaction, Unavailable, VersionConflict
-from agi.core.dht.parts import redis_values
-from agi.core.dht.parts.redis_values import MANIFESTS
+from agi.core.dht.parts import reassembly as values
+from agi.core.dht.parts.reassembly import MANIFESTS
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.redis import read
 from agi.core.dht.redis.engine import trees
@@ -55,7 +55,7 @@ def decoded(found: Any) -> dict[str, Any]:
 
 
 async def test_native_calls_return_whole_collections(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(redis_values, "BATCH_BYTES_MAX", 100)  # Each collection ends its page.
+    monkeypatch.setattr(values, "BATCH_BYTES_MAX", 100)  # Each collection ends its page.
     async with Cluster(1, factor=1) as cluster:
         ask, client = await filled(cluster)
         entries = await client.get_entries(EXPECTED)
@@ -91,7 +91,7 @@ async def test_a_collection_that_was_read_can_be_replaced_conditionally() -> Non
 async def test_large_value_calls_replace_a_collection_without_reading_it(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1, factor=1) as cluster:
         ask, client = await filled(cluster)
-        monkeypatch.delattr(redis_values, "_read")
+        monkeypatch.delattr(values, "_read")
         await client.put_large("c:hash", b"text")
         assert await client.delete_large("c:list")
         assert await ask("MGET c:hash c:list") == [b"text", None]
@@ -100,7 +100,7 @@ async def test_large_value_calls_replace_a_collection_without_reading_it(monkeyp
 async def test_reads_follow_a_collection_whose_nodes_are_replaced_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1, factor=1) as cluster:
         ask, client = await filled(cluster)
-        read_parts, commands, sizes = redis_values._read, [], iter(range(200, 2000, 50))
+        read_parts, commands, sizes = values._read, [], iter(range(200, 2000, 50))
 
         async def late(*args: Any) -> Any:
             while commands:
@@ -115,7 +115,7 @@ async def test_reads_follow_a_collection_whose_nodes_are_replaced_meanwhile(monk
         async def length(tx: Transaction) -> int:
             return len(read(await tx.get("c:hash")))
 
-        monkeypatch.setattr(redis_values, "_read", late)
+        monkeypatch.setattr(values, "_read", late)
         size, entry = grow(), await client.get_entry("c:hash")
         assert entry and len(read(entry.value)) == size and entry == await client.get_entry("c:hash")
         assert grow() == await client.transact(length)
@@ -134,7 +134,7 @@ async def test_reads_follow_a_collection_whose_nodes_are_replaced_meanwhile(monk
 async def test_a_watch_keeps_its_order_while_parts_are_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1, factor=1) as cluster:
         ask, client = await filled(cluster)
-        read_parts, failures = redis_values._read, []
+        read_parts, failures = values._read, []
 
         async def failing(*args: Any) -> Any:
             if not recovered.is_set():
@@ -146,7 +146,7 @@ async def test_a_watch_keeps_its_order_while_parts_are_unavailable(monkeypatch: 
         async with client.watch(prefix="c:") as watch:
             snapshot = [await watch.next() for _ in range(len(EXPECTED) + 1)]
             assert decoded(event[:2] for event in snapshot[:-1]) == EXPECTED and snapshot[-1].complete
-            monkeypatch.setattr(redis_values, "_read", failing)
+            monkeypatch.setattr(values, "_read", failing)
             monkeypatch.setattr(reassembly, "RETRY_S", 0.01)
             await ask("SREM c:set 7")
             await until(lambda: failures)

@@ -1,166 +1,25 @@
-"""Reassembles the values that span several keys: chunked values (parts/large.py) and Redis collections.
-
-Every read of a native or gRPC client returns such a value whole. A collection then has the format of a small one, which
-`agi.core.dht.redis.read` decodes.
-"""
+"""The names that version 0.8.0 had here, and that are now in parts/reassembly.py."""
 
 from __future__ import annotations
 
-from agi.core.dht.errors import InvalidRequest, StorageCorrupt, Unavailable
-from agi.core.dht.parts import Parts, large, redis_lists, redis_trees
-from agi.core.dht.parts.large import ReadRecords as ReadRecords
-from agi.core.dht.parts.redis_lists import LONG_LIST, MARK
-from agi.core.dht.protocol.chunked_list import PIECE
-from agi.core.dht.protocol.messages import ScanReply
-from agi.core.dht.protocol.record import HEADER
-from agi.core.dht.types import BATCH_BYTES_MAX, VALUE_BYTES_MAX
+from agi.core.dht.parts.reassembly import (
+    MANIFESTS,
+    READ_KEYS,
+    READS_MAX,
+    ReadRecords,
+    reassemble,
+    reassemble_page,
+    reassemble_record,
+    stored_form,
+)
 
-_LIST = MARK + LONG_LIST
-MANIFESTS = (large.MARK, _LIST, *redis_trees.HEADS)
-"""The prefixes of the values that `reassemble` replaces."""
-READS_MAX = 20
-READ_KEYS = 1000
-UNCHUNKED_BYTES_MAX = 1 << 20
-"""No client splits a value of up to this size."""
-
-
-class Oversized(InvalidRequest):
-    """A value is too large for a gRPC message."""
-
-    def __init__(self, key: str) -> None:
-        super().__init__(
-            f"gRPC returns values of at most {VALUE_BYTES_MAX} bytes, and {key[:64]!r} is larger: "
-            "read it with a Python client or `agi-dht get`"
-        )
-
-
-async def reassemble(
-    read: ReadRecords, key: str, manifest: bytes, *, limited: bool = False
-) -> tuple[bytes, bytes | None]:
-    """Returns an empty header, and the value that has this manifest. If the key has changed and the manifest's parts
-    are gone, returns the header and value of its current record instead, or no value if it is absent.
-
-    Raises Unavailable, and StorageCorrupt if parts are missing although the key has not changed. If `limited` is set,
-    raises Oversized for a value over 8 MiB.
-    """
-    known: dict[str, bytes] = {}  # Parts are immutable, so each attempt reads only the new ones.
-    header, value = b"", manifest
-    for _ in range(READS_MAX):
-        if not value.startswith(MANIFESTS) or key.startswith(large.CHUNK_PREFIX):  # A chunk may start with any bytes.
-            return header, value
-        head = large.head_of(value)
-        if head is None and value.startswith(large.MARK):
-            return header, value
-        if limited and _is_oversized(value):
-            raise Oversized(key)
-        whole = await (
-            _collection(read, key, value, known) if head is None else large.read_range(read, key, head, 0, head.size)
-        )
-        if whole is not None:
-            if limited and len(whole) > VALUE_BYTES_MAX:
-                raise Oversized(key)
-            return header, whole
-        (record,) = await read([key.encode()])
-        if record is None:
-            return b"", None
-        if record[HEADER:] == value:
-            if head is not None:
-                raise large.missing_chunks(key)
-            raise StorageCorrupt(f"parts of the Redis collection {key[:64]!r} are missing although it has not changed")
-        header, value = record[:HEADER], record[HEADER:]
-    raise Unavailable(f"other writers changed {key[:64]!r} during all {READS_MAX} attempts to read it")
-
-
-async def reassemble_record(
-    read: ReadRecords, key: str, record: bytes | None, *, limited: bool = False
-) -> bytes | None:
-    """Like `reassemble`, for any record."""
-    if record is None or not record.startswith(MANIFESTS, HEADER):
-        return record
-    header, value = await reassemble(read, key, record[HEADER:], limited=limited)
-    return None if value is None else (header or record[:HEADER]) + value
-
-
-async def reassemble_page(read: ReadRecords, page: ScanReply, *, limited: bool = False) -> set[bytes]:
-    """Reassembles the values in a page of a scan, and ends the page early if they make it too large. Returns the keys
-    whose values are omitted because the page is `limited`.
-
-    A damaged Redis collection stays a manifest, which its decoder refuses, so that it does not hide the keys after it.
-    """
-    omitted: set[bytes] = set()
-    if not any(record.startswith(MANIFESTS, HEADER) for record in page.records):
-        return omitted
-    scanned, size = list(zip(page.keys, page.records, strict=True)), 0
-    page.keys, page.records = [], []
-    for key, stored in scanned:
-        if size > BATCH_BYTES_MAX:
-            page.next = page.keys[-1] if page.reverse else key
-            break
-        record: bytes | None = stored
-        try:
-            record = await reassemble_record(read, key.decode(errors="replace"), stored, limited=limited)
-        except Oversized:
-            record = stored[:HEADER]
-            omitted.add(key)
-        except StorageCorrupt:
-            if stored.startswith(large.MARK, HEADER):
-                raise
-        if record is not None:
-            page.keys.append(key)
-            page.records.append(record)
-            size += len(record)
-    return omitted
-
-
-async def stored_form(read: ReadRecords, key: bytes, expected: bytes | None) -> bytes | None:
-    """Returns what a compare-and-set must expect: the key's manifest if that stands for `expected`."""
-    if expected is None or not (expected.startswith(MARK) or len(expected) > UNCHUNKED_BYTES_MAX):
-        return expected
-    (record,) = await read([key])
-    if record is None:
-        return expected
-    try:
-        is_same = await reassemble(read, key.decode(), record[HEADER:], limited=True) == (b"", expected)
-    except Oversized:
-        return expected
-    return record[HEADER:] if is_same else expected
-
-
-async def _collection(read: ReadRecords, key: str, manifest: bytes, known: dict[str, bytes]) -> bytes | None:
-    """Returns a Redis collection as one value, or None if a part is missing."""
-    is_list = manifest.startswith(_LIST)
-    parts = await _read(read, redis_lists.CHUNKS if is_list else redis_trees.NODES, key, manifest, known)
-    if parts is None:
-        return None
-    return redis_lists.flattened(key, manifest, parts) if is_list else redis_trees.flattened(manifest, parts)
-
-
-def _is_oversized(manifest: bytes) -> bool:
-    """Returns whether the manifest alone shows that its value exceeds the size limit of a record."""
-    if manifest.startswith(large.MARK):
-        return large.size_of(manifest) > VALUE_BYTES_MAX
-    if not manifest.startswith(_LIST):
-        return redis_trees.decode_head(manifest[len(MARK) + 1 :]).size > VALUE_BYTES_MAX
-    # The estimate can be twice the true size, and more for the partly used chunks at the ends.
-    estimate = sum(redis_lists.bytes_of(run) for run in redis_lists.segments_of(manifest) if run.level == PIECE)
-    return estimate > 4 * VALUE_BYTES_MAX
-
-
-async def _read(
-    read: ReadRecords, layout: Parts, key: str, manifest: bytes, known: dict[str, bytes]
-) -> dict[str, bytes] | None:
-    """Returns all parts of a value, or None if any is missing. Adds those that it reads to `known`."""
-    parts: dict[str, bytes] = {}
-    names = list(layout.named(key, manifest))
-    while names:
-        wanted = [name for name in names if name not in known]
-        for first in range(0, len(wanted), READ_KEYS):
-            some = wanted[first : first + READ_KEYS]
-            records = await read([name.encode() for name in some])
-            known.update((name, record[HEADER:]) for name, record in zip(some, records, strict=True) if record)
-            if None in records:
-                return None
-        parts.update((name, known[name]) for name in names)
-        inner = filter(layout.is_inner, names) if layout.is_inner else ()
-        names = [child for name in inner for child in layout.named(name, known[name])]
-    return parts
+__all__ = [
+    "MANIFESTS",
+    "READS_MAX",
+    "READ_KEYS",
+    "ReadRecords",
+    "reassemble",
+    "reassemble_page",
+    "reassemble_record",
+    "stored_form",
+]

@@ -1,4 +1,4 @@
-"""Replaces the manifests in a watch's events with their values (parts/redis_values.py)."""
+"""Replaces the manifests in a watch's events with their values (parts/reassembly.py)."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections import deque
 
 from agi.core.dht.errors import DHTError, StorageCorrupt
 from agi.core.dht.parts import large
-from agi.core.dht.parts.redis_values import MANIFESTS, Oversized, ReadRecords, reassemble
+from agi.core.dht.parts.reassembly import MANIFESTS, Oversized, ReadRecords, reassemble
 from agi.core.dht.protocol.record import hlc_of
 from agi.core.dht.watch.inbox import Events, Inbox, WatchEvent
 from agi.core.dht.watch.subscriptions import WatchManager

@@ -55,7 +55,7 @@ from agi.core.dht.parts.large import (
     pieces_under,
     work_under,
 )
-from agi.core.dht.parts.redis_values import MANIFESTS, reassemble
+from agi.core.dht.parts.reassembly import MANIFESTS, reassemble
 from agi.core.dht.protocol import vectors
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.record import HEADER, hlc_of

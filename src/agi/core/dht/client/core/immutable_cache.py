@@ -13,7 +13,7 @@ from pathlib import Path
 from agi.core.dht.client.arguments import prefixes_of
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.errors import InvalidRequest
-from agi.core.dht.parts.redis_values import MANIFESTS
+from agi.core.dht.parts.reassembly import MANIFESTS
 from agi.core.dht.protocol.record import HEADER, expires_ms_of
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.transport.shm_table import TableReader, run_number

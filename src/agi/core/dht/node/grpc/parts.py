@@ -1,4 +1,4 @@
-"""Reads the parts of chunked values and Redis collections, which gRPC callers receive whole (parts/redis_values.py)."""
+"""Reads the parts of chunked values and Redis collections, which gRPC callers receive whole (parts/reassembly.py)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from agi.core.dht.coordinator.requests import ReplyTo
 from agi.core.dht.errors import from_wire
 from agi.core.dht.node.grpc.messages import ServiceCall
 from agi.core.dht.node.node import ClusterNode
-from agi.core.dht.parts.redis_values import ReadRecords
+from agi.core.dht.parts.reassembly import ReadRecords
 from agi.core.dht.protocol.messages import Get, GetReply
 from agi.core.dht.runtime.tasks import answered
 from agi.core.dht.types import Consistency

@@ -75,7 +75,7 @@ from agi.core.dht.node.handlers.client_requests import keys_in
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.observability.metrics import ANSWERS
 from agi.core.dht.observability.tracing import Parent
-from agi.core.dht.parts.redis_values import MANIFESTS, reassemble_page, reassemble_record, stored_form
+from agi.core.dht.parts.reassembly import MANIFESTS, reassemble_page, reassemble_record, stored_form
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.proto.dht_pb2_grpc import DHTServicer, add_DHTServicer_to_server
 from agi.core.dht.protocol import messages, search_messages
