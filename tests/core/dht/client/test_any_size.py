@@ -388,7 +388,7 @@ async def test_redis_commands_treat_a_chunked_string_like_a_plain_one(command: s
 async def test_redis_commands_fetch_only_the_chunks_that_they_need(monkeypatch: pytest.MonkeyPatch) -> None:
     needed = dict.fromkeys(("TYPE k", "STRLEN k", "EXPIRETIME k", "SETNX k x", "SET k x XX", "SET k x xx keepttl"), 0)
     needed |= {"GETRANGE k 998 1002": 2, "SUBSTR k -3 9999": 1, "GETRANGE k 9000 9001": 0, "GETRANGE k -1 -5": 0}
-    needed |= {"TTL k": 0, "GETRANGE k 1500 7": 0, "SET k x XX get": 5}
+    needed |= {"TTL k": 0, "MEMORY USAGE k": 0, "GETRANGE k 1500 7": 0, "SET k x XX get": 5}
     async with Cluster(1, factor=1) as cluster:
         client, port = await cluster.client(), await cluster.client()
         ask, read, fetched = Caller(port), core_of(port).read_quorum_many, list[bytes]()

@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from unittest import mock
 
 import pytest
 from cluster import Cluster, KeptStore
 
-from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.errors import BatchError, DHTError, StorageCorrupt, StorageFull
-from agi.core.dht.parts.reassembly import MANIFESTS
+from agi.core.dht.parts.large import LargeHead, packed
 from agi.core.dht.ring import token_bytes
 
 ROOM = 20_000
@@ -155,11 +153,10 @@ async def test_a_bad_argument_fails_only_its_own_call():
 
 
 @pytest.mark.parametrize("call", ["get_many", "get_entries"])
-async def test_a_collection_that_lacks_a_part_fails_only_its_own_key(call):
+async def test_a_value_that_lacks_a_part_fails_only_its_own_key(call):
     async with Cluster(1) as cluster:
         client = await cluster.client()
-        await client.put_many({"set": MANIFESTS[0] + b"...", "plain": b"1"})
-        lost = mock.patch.object(ClientCore, "reassembled", side_effect=StorageCorrupt("a part is missing"))
-        with lost, pytest.raises(BatchError) as raised:
+        await client.put_many({"set": packed(LargeHead(5, 1, "0" * 16)), "plain": b"1"})
+        with pytest.raises(BatchError) as raised:
             await getattr(client, call)(["set", "plain"])
         assert list(raised.value.failed) == ["set"]

@@ -663,16 +663,16 @@ class LargeValues:
     async def keep_work_record(self, key: str, name: str, age_ms: int | None = None) -> None:
         """Renews a work record, unless it is younger than `age_ms`. Raises Unavailable if it has been collected."""
         record = await self._core.read_entry(f"{work_under(key)}{name}", Consistency.QUORUM, None)
-        if record is not None:
+        collected = "the call took so long that its chunks were garbage-collected: retry it"
+        if record is None:
+            raise Unavailable(collected)
+        if age_ms is None or self._core.nodes_ms() - record.updated_at >= age_ms:
             try:
-                if age_ms is None or self._core.nodes_ms() - record.updated_at >= age_ms:
-                    await self.write_work_record(key, name, record.version)
-                return
+                await self.write_work_record(key, name, record.version)
+            except VersionConflict:
+                raise Unavailable(collected) from None
             except OutcomeUnknown as error:
                 raise Unavailable(f"the old value is unchanged: {error.message}") from None
-            except VersionConflict:
-                pass
-        raise Unavailable("the call took so long that its chunks were garbage-collected: retry it")
 
     async def commit(self, key: str, stored: bytes, work: str, terms: WriteTerms) -> int:
         """Stores a manifest or a small value under its key, and returns the version."""

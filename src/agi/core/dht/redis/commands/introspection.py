@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from agi.core.dht.parts.large import size_of
 from agi.core.dht.parts.redis_lists import MARK
 from agi.core.dht.parts.redis_trees import HEADS, decode_head
 from agi.core.dht.protocol.hlc import physical_ms
@@ -26,7 +27,7 @@ async def memory(session: Session, what: bytes, *words: bytes) -> Any:
     if stored is None:
         return None
     in_nodes = decode_head(stored[len(MARK) + 1 :]).size if stored.startswith(HEADS) else 0
-    return len(name) + len(stored) + in_nodes + 64
+    return len(name) + size_of(stored) + in_nodes + 64
 
 
 @call(-2, names="OBJECT")
