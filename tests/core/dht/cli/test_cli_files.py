@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from agi.core.dht import system
 from agi.core.dht.cli.transfer import files
 from agi.core.dht.cli.transfer.files import FolderWriter, UnusablePath
-from agi.core.dht.errors import InvalidRequest, InvalidValue
+from agi.core.dht.errors import InvalidRequest
 
 
 def _tree(folder: Path) -> dict[str, bytes]:
@@ -44,7 +44,7 @@ def test_a_key_becomes_its_file_or_is_refused_and_nothing_else_changes(keys: lis
                 except UnusablePath:
                     continue
                 written[key] = b"%d" % number
-        found = {each.name: files.read_value(each.path) for each in files.walk(folder)}
+        found = {each.name: each.path.read_bytes() for each in files.walk(folder)}
         assert found == written
         assert _tree(Path(around)) == {f"in/folder/{name}": value for name, value in written.items()}
         plain = [key for key in keys if key and set(key) <= {"a", "b", "é"}]
@@ -218,7 +218,7 @@ def test_a_walk_finds_files_in_order_and_names_what_it_leaves_out(tmp_path: Path
     skipped = {each.name: each.skipped for each in found if each.skipped}
     assert set(skipped) == {".agi-dht-0f", "l-dir", "l-gone", "l-loop", "l-out", "l-up", "pipe"}
     assert skipped["l-out"] == skipped["l-up"] == "a symlink that leads outside the directory"
-    read = {each.name: files.read_value(each.path, follow=False) for each in found if not each.skipped}
+    read = {each.name: b"".join(files.read_blocks(each.path, 100)) for each in found if not each.skipped}
     assert read == {
         "a.txt": b"a.txt",
         "b/deep/c.txt": b"b/deep/c.txt",
@@ -254,10 +254,9 @@ def test_reading_is_bounded_and_replacing_is_all_or_nothing(tmp_path: Path, monk
     big = tmp_path / "big"
     with big.open("wb") as file:
         file.truncate((8 << 20) + 1)
-    with pytest.raises(InvalidValue, match="this file has more"):
-        files.read_value(big)
+    assert [len(block) for block in files.read_blocks(big, 8 << 20)] == [8 << 20, 1]
     with pytest.raises(InvalidRequest, match="Is a directory"):
-        files.read_value(tmp_path)
+        next(files.read_blocks(tmp_path, 1))
     target = tmp_path / "target"
     target.write_bytes(b"old")
     with pytest.raises(RuntimeError), files.replacing(target) as file:

@@ -17,6 +17,7 @@ from agi.core.dht import InvalidKey, Json, SyncDHTClient, SyncValueReader
 from agi.core.dht.cli.output import exact
 from agi.core.dht.cli.transfer import streams
 from agi.core.dht.cognitive import SyncPlanCache, SyncSessions
+from agi.core.dht.parts.large import pieces_under, work_under
 
 
 def test_put_prints_the_version_and_get_the_bytes(dht: Any) -> None:
@@ -260,7 +261,8 @@ def test_values_of_any_size(dht: Any, tmp_path: Path) -> None:
     assert (tmp_path / "again").read_bytes() == value
     assert dht("put", "d:big", "--large", "--json", stdin=value[:-1]).json == {"key": "d:big", "bytes": len(value) - 1}
     assert dht("delete", "d:big", "--large", "--json").json == {"existed": {"d:big": True}}
-    assert dht("get", "d:big").code == 3 and dht("scan", "large:") == (0, b"", "")
+    assert dht("get", "d:big").code == 3
+    assert dht("scan", pieces_under("d:big")) == dht("scan", work_under("d:big")) == (0, b"", "")
 
 
 def test_a_value_that_is_replaced_during_get(dht: Any, cluster: Any, tmp_path: Path, monkeypatch: Any) -> None:
@@ -449,17 +451,17 @@ def test_an_unknown_command_gets_a_suggestion(dht: Any, typed: str, meant: str) 
     assert dht(typed, "k").err.endswith(f"Error: No such command '{typed}'. Did you mean '{meant}'?\n")
 
 
-def test_cas_and_keep_ttl_refuse_a_large_value_before_it_is_sent(dht: Any, tmp_path: Path) -> None:
-    file = tmp_path / "big"
-    file.write_bytes(bytes((8 << 20) + 1))
-    refused = dht("cas", "d:big", "--absent", "--file", str(file))
-    assert refused.code == 10 and "at most 8388608 bytes; got more" in refused.err
-    assert dht("put", "d:big", "--keep-ttl", stdin=file.read_bytes()).code == 10
-    assert dht("get", "d:big").code == 3
+def test_cas_and_keep_ttl_take_a_large_value(dht: Any, tmp_path: Path) -> None:
+    file, value = tmp_path / "big", bytes(9 << 20)
+    file.write_bytes(value)
+    assert dht("cas", "d:big", "--absent", "--file", str(file), "--ttl", "1000").code == 0
+    assert dht("get", "d:big").out == value
+    assert dht("put", "d:big", "--keep-ttl", stdin=value + b"1").code == 0
+    assert dht("get", "d:big").out == value + b"1" and dht("scan", "d:big", "--json").json["expires_at"]
     file.write_bytes(bytes(8 << 20))
     assert dht("put", "d:big", "--file", str(file)).code == 0
     assert dht("get", "d:big").out == bytes(8 << 20)
-    dht("delete", "d:big")
+    dht("delete", "d:big", "--large")
 
 
 def test_an_unreachable_cluster_is_reported(dht: Any) -> None:

@@ -19,6 +19,7 @@ from agi.core.dht.cli.connection import cluster_options, connected
 from agi.core.dht.cli.transfer import files, streams
 from agi.core.dht.errors import InvalidKey, InvalidRequest, InvalidValue, VersionConflict
 from agi.core.dht.protocol.consensus import COUNTER_MAX, COUNTER_MIN
+from agi.core.dht.protocol.record import LARGE_MARK
 from agi.core.dht.runtime.entry_point import FILE
 from agi.core.dht.types import SCAN_LIMIT_MAX, VALUE_BYTES_MAX, Fence, encode_key, ttl_to_ms
 
@@ -56,6 +57,7 @@ def get(key: str, out: Path | None, fence: str | None) -> None:
     not found.
 
     A value of any size is streamed to a file or pipe. Exit code 27: it was replaced after a pipe had received a part.
+    With --fence or --json, the whole value is held in memory.
 
     With --fence, the read goes through consensus regardless of --consistency, and earlier holders of the lock can no
     longer modify the key. Exit code 28: a later holder has used the key.
@@ -130,8 +132,8 @@ def put(
 
     The value comes from VALUE, --file or stdin, and is stored byte for byte. If VALUE or FILE is -, stdin is read.
 
-    A value over 8 MiB is streamed in chunks, and atomically replaces the old value once it is fully stored. It cannot
-    be combined with --keep-ttl.
+    A value over 8 MiB is streamed in chunks, and atomically replaces the old value once it is fully stored. With
+    --keep-ttl, the whole value is held in memory.
 
     With --if-version, --if-absent, --fence or --keep-ttl, the write goes through consensus regardless of --consistency.
     Exit code 27: the condition failed, and the error gives the key's current version. Exit code 28: a later holder of
@@ -163,12 +165,11 @@ def put(
     _check_version(if_version)
     shown = _fence(fence)
     with _source(value, file) as source:
-        data = _first_bytes(source, file)
+        data = _read(source, file, -1 if keep_ttl else VALUE_BYTES_MAX + 1)
         size = len(data)
-        if keep_ttl and size > VALUE_BYTES_MAX:
-            raise InvalidValue(f"with --keep-ttl, a value must be at most {VALUE_BYTES_MAX} bytes; got more: use --ttl")
         with connected(create=True) as client, _report_conflict(key, if_version):
-            if size > VALUE_BYTES_MAX:
+            # A writer also escapes a value that looks like a manifest.
+            if not keep_ttl and (size > VALUE_BYTES_MAX or data.startswith(LARGE_MARK)):
                 writer = client.open_writer(
                     key, ttl_seconds=ttl, if_version=if_version, if_absent=if_absent, fence=shown
                 )
@@ -249,13 +250,12 @@ def _source(value: str | None, file: Path | None) -> contextlib.AbstractContextM
         return files.open_file(file)
     if sys.stdin.isatty() and value is None and file is None:
         raise click.BadParameter("missing value: pass VALUE or --file, or pipe it to stdin")
-    return contextlib.nullcontext(sys.stdin.buffer)
+    return contextlib.nullcontext(files.stdin())
 
 
-def _first_bytes(source: BinaryIO, file: Path | None) -> bytes:
-    """Reads enough of a value to tell whether it needs chunks."""
+def _read(source: BinaryIO, file: Path | None, size: int = -1) -> bytes:
     try:
-        return source.read(VALUE_BYTES_MAX + 1)
+        return source.read(size)
     except OSError as error:
         if file is None or str(file) == "-":
             raise
@@ -299,7 +299,7 @@ def cas(
 
     The write goes through consensus, so only one of several concurrent callers succeeds. Exit code 27: the current
     value differs from EXPECTED, and nothing was changed. The error gives the key's current version. VALUE is read as in
-    `put`, while EXPECTED is always literal.
+    `put`, but held in memory, while EXPECTED is always literal.
 
     --json prints {"key", "version", "bytes"}, or on a conflict {"key", "conflict": true, "version": the current
     version, 0 if the key is absent}.
@@ -322,9 +322,7 @@ def cas(
     _check_ttl(ttl, keep_ttl)
     wanted = None if expected is None else _argument_bytes(expected)
     with _source(value, file) as source:
-        data = _first_bytes(source, file)
-    if len(data) > VALUE_BYTES_MAX:
-        raise InvalidValue(f"cas requires a value of at most {VALUE_BYTES_MAX} bytes; got more: use put --if-version")
+        data = _read(source, file)
     with connected(create=True) as client, _report_conflict(key):
         version = client.compare_and_set(key, wanted, data, ttl_seconds=ttl, keep_ttl=keep_ttl)
     _print_stored(key, version, len(data))

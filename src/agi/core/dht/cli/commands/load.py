@@ -6,7 +6,6 @@ import contextlib
 import os
 import re
 import secrets
-import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -25,8 +24,8 @@ from agi.core.dht.cli.transfer.json_stream import Broken
 from agi.core.dht.cli.transfer.missing_parts import MissingParts, referenced_parts
 from agi.core.dht.cli.transfer.prefixing import prefixed
 from agi.core.dht.cli.transfer.rows import Columns, LoadItem, joined
-from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, Unavailable
-from agi.core.dht.parts import declared
+from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, InvalidValue, StorageCorrupt, Unavailable
+from agi.core.dht.parts import declared, large
 from agi.core.dht.queues import backup
 from agi.core.dht.queues.operations import KEYS as QUEUES
 from agi.core.dht.queues.operations import QueueKeys
@@ -93,8 +92,9 @@ def load(
     and CSV or TSV with a header. A single JSON object may also map keys to values. Gzip files are decompressed.
     Numbers, lists and objects are stored as JSON.
 
-    Values may have any size. If a multi-key value lacks some parts, as in dumps from older versions, the rest is stored
-    and the value is reported. With --prefix, a large Redis collection that has been renamed is refused.
+    Values may have any size, and large ones are streamed from a directory or a dump. If a multi-key value lacks some
+    parts, as in dumps from older versions, the rest is stored and the value is reported. With --prefix, a large Redis
+    collection that has been renamed is refused.
 
     redis://HOST:PORT imports the keys of a Redis server, or of the whole Redis Cluster that it belongs to. Append
     /DATABASE to import only that database. Redis clients then see the keys on the Redis port with the same names, types
@@ -143,7 +143,7 @@ def load(
             raise click.BadParameter("--glob applies only to directories")
         else:
             total = None
-            stream = sys.stdin.buffer if source == "-" else opened.enter_context(_open(path))
+            stream = files.stdin() if source == "-" else opened.enter_context(files.open_file(path))
             items = _from_file(
                 stream, str(path), Columns(key_field, value_field, prefix, output.note, time.time), encoding
             )
@@ -169,6 +169,9 @@ def _store_atomically(client: SyncDHTClient, items: Iterator[LoadItem]) -> LoadR
     for item in found:
         if item.error or item.skipped:
             raise InvalidRequest(f"{item.source}: {item.error or item.skipped}: nothing was loaded")
+        if _needs_writer(item):
+            limit = f"--atomic requires values of at most {VALUE_BYTES_MAX} bytes that do not start like a manifest"
+            raise InvalidValue(f"{item.source}: {limit}: nothing was loaded")
 
     def put(tx: SyncTransaction) -> None:
         for item in found:
@@ -201,13 +204,6 @@ def _print_report(report: LoadReport) -> None:
         output.note(f"error: the import stopped after {report.loaded + len(report.failed)} items: {report.stopped}")
 
 
-def _open(path: Path) -> BinaryIO:
-    try:
-        return path.open("rb")
-    except OSError as error:
-        raise files.failure(path, error) from None
-
-
 def _from_folder(folder: Path, prefix: str, pattern: str | None) -> Iterator[LoadItem]:
     for found in files.walk(folder, pattern):
         if found.error or found.skipped:
@@ -215,8 +211,13 @@ def _from_folder(folder: Path, prefix: str, pattern: str | None) -> Iterator[Loa
             continue
         try:
             encode_key(prefix + found.name)
-            value = files.read_value(found.path, follow=False, large=True)
-            yield LoadItem(found.name, prefixed(prefix, found.name, value), value)
+            blocks = files.read_blocks(found.path, VALUE_BYTES_MAX + 1)
+            value = next(blocks, b"")
+            key = prefixed(prefix, found.name, value)
+            if len(value) > VALUE_BYTES_MAX:
+                yield LoadItem(found.name, key, blocks=chain([value], blocks))
+            else:
+                yield LoadItem(found.name, key, value)
         except DHTError as error:
             yield LoadItem(found.name, error=error.message.rpartition(f"{found.path}: ")[2])
 
@@ -271,13 +272,13 @@ def _store(
             progress.advance(1)
         elif item.error:
             _record_failure(report, progress, item.source, item.error)
-        elif (queue := _queue_headed_by(item)) is not None:
-            heads[item.key] = queue, item
-        elif len(item.value) > VALUE_BYTES_MAX:
+        elif _needs_writer(item):
             if batch:
                 _send(client, batch, report, progress)
                 batch, size = {}, 0
             _send_large(client, item, report, progress)
+        elif (queue := _queue_headed_by(item)) is not None:
+            heads[item.key] = queue, item
         else:
             # A duplicate key starts a new batch, so that its writes are applied in file order.
             full = len(batch) >= BATCH_KEYS or size + len(item.value) > BATCH_BYTES or item.key in batch
@@ -298,6 +299,18 @@ def _store(
         for source, lacks in report.missing.values(client.get_many).items():
             _record_failure(report, progress, source, lacks)
     return report
+
+
+def _needs_writer(item: LoadItem) -> bool:
+    """Returns whether a value must be chunked, or escaped because it only starts like a manifest. A valid manifest
+    comes from an old dump, and is stored as it is."""
+    if item.blocks is not None or len(item.value) > VALUE_BYTES_MAX:
+        return True
+    try:
+        large.head_of(item.value)
+    except StorageCorrupt:
+        return not item.key.startswith(large.CHUNK_PREFIX)
+    return False
 
 
 def _queue_headed_by(item: LoadItem) -> QueueKeys | None:
@@ -335,9 +348,13 @@ def _readable(items: Iterator[LoadItem], report: LoadReport) -> Iterator[LoadIte
     try:
         yield from items
     except Broken as error:
-        if not report.loaded and not report.failed:
-            raise InvalidRequest(f"{error}: nothing was loaded") from None
-        report.stopped = str(error)
+        _stop(report, error)
+
+
+def _stop(report: LoadReport, error: Broken) -> None:
+    if not report.loaded and not report.failed:
+        raise InvalidRequest(f"{error}: nothing was loaded") from None
+    report.stopped = str(error)
 
 
 def _put_in_order(client: SyncDHTClient, batch: dict[str, LoadItem], lost: set[str]) -> dict[str, DHTError]:
@@ -421,12 +438,17 @@ def _send(client: SyncDHTClient, batch: dict[str, LoadItem], report: LoadReport,
 
 def _send_large(client: SyncDHTClient, item: LoadItem, report: LoadReport, progress: ProgressBar) -> None:
     try:
-        client.put_large(item.key, item.value, ttl_seconds=item.ttl_left())
+        with client.open_writer(item.key, ttl_seconds=item.ttl_left()) as writer:
+            for block in item.blocks or [item.value]:
+                writer.write(block)
+    except Broken as error:
+        _stop(report, error)
+        return
     except DHTError as error:
         _record_failure(report, progress, item.source, str(error))
         return
     report.loaded += 1
-    report.bytes += len(item.value)
+    report.bytes += writer.size
     progress.advance(1)
 
 
