@@ -46,7 +46,8 @@ def test_a_value_may_look_like_a_manifest(value: bytes, dht: Any, client: SyncDH
     assert dht("put", "big:m", stdin=value).code == 0 and dht("get", "big:m").out == value
     dumped = dht("dump", "big:").out
     client.delete("big:m")
-    assert dht("load", "-", "--atomic", stdin=dumped).code == 10 and client.get("big:m") is None
+    atomic = dht("load", "-", "--atomic", stdin=dumped).code, client.get("big:m")
+    assert atomic == ((10, None) if large.head_of(value) else (0, value))
     assert dht("load", "-", stdin=dumped).code == 0 and client.get("big:m") == value
 
 

@@ -24,8 +24,8 @@ from agi.core.dht.cli.transfer.json_stream import Broken
 from agi.core.dht.cli.transfer.missing_parts import MissingParts, referenced_parts
 from agi.core.dht.cli.transfer.prefixing import prefixed
 from agi.core.dht.cli.transfer.rows import Columns, LoadItem, joined
-from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, InvalidValue, StorageCorrupt, Unavailable
-from agi.core.dht.parts import declared, large
+from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, InvalidValue, Unavailable
+from agi.core.dht.parts import declared
 from agi.core.dht.queues import backup
 from agi.core.dht.queues.operations import KEYS as QUEUES
 from agi.core.dht.queues.operations import QueueKeys
@@ -170,7 +170,7 @@ def _store_atomically(client: SyncDHTClient, items: Iterator[LoadItem]) -> LoadR
         if item.error or item.skipped:
             raise InvalidRequest(f"{item.source}: {item.error or item.skipped}: nothing was loaded")
         if _needs_writer(item):
-            limit = f"--atomic requires values of at most {VALUE_BYTES_MAX} bytes that do not start like a manifest"
+            limit = f"--atomic requires values of at most {VALUE_BYTES_MAX} bytes that are not split into pieces"
             raise InvalidValue(f"{item.source}: {limit}: nothing was loaded")
 
     def put(tx: SyncTransaction) -> None:
@@ -302,15 +302,9 @@ def _store(
 
 
 def _needs_writer(item: LoadItem) -> bool:
-    """Returns whether a value must be chunked, or escaped because it only starts like a manifest. A valid manifest
-    comes from an old dump, and is stored as it is."""
-    if item.blocks is not None or len(item.value) > VALUE_BYTES_MAX:
-        return True
-    try:
-        large.head_of(item.value)
-    except StorageCorrupt:
-        return not item.key.startswith(large.CHUNK_PREFIX)
-    return False
+    """Returns whether a value is too large for a batch, or came in pieces. The manifest in an old dump is neither, so
+    it is stored as it is."""
+    return item.blocks is not None or len(item.value) > VALUE_BYTES_MAX
 
 
 def _queue_headed_by(item: LoadItem) -> QueueKeys | None:

@@ -7,7 +7,7 @@ import contextlib
 
 import msgspec
 
-from agi.core.dht.errors import InvalidValue, StorageCorrupt
+from agi.core.dht.errors import InvalidValue
 from agi.core.dht.parts import journals, large, parts_of, redis_lists, redis_trees
 from agi.core.dht.types import KEY_BYTES_MAX
 
@@ -33,7 +33,7 @@ def prefixed(prefix: str, key: str, value: bytes) -> str:
 
 def _immovable_kind(value: bytes) -> str:
     """Describes a manifest whose parts cannot follow it to another key. Returns "" for any other value."""
-    with contextlib.suppress(msgspec.DecodeError, StorageCorrupt):
+    with contextlib.suppress(msgspec.DecodeError):
         if (tree := redis_trees.head_of(value)) is not None and tree.home:
             return "a large Redis collection that has been renamed"  # A copy would share the original's nodes.
         if (head := large.head_of(value)) is not None and head.id:
