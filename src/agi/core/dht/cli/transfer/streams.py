@@ -71,7 +71,7 @@ def scan_sizes(client: SyncDHTClient, prefix: str, preview_bytes: int, **span: A
     from agi.core.dht.client.api.large_values import ValueReader
     from agi.core.dht.client.api.scan import next_entries, start_scan
     from agi.core.dht.client.sync.bridge import runner_of, unwrap
-    from agi.core.dht.parts import large, redis_values
+    from agi.core.dht.parts import large, reassembly
 
     inner, run = unwrap(client), runner_of(client)
     cursor = replace(start_scan(core_of(inner), prefix, **span), wants_manifests=True)
@@ -85,7 +85,7 @@ def scan_sizes(client: SyncDHTClient, prefix: str, preview_bytes: int, **span: A
                     entry, size = replace(stored, value=b""), reader.size
                     if preview_bytes:
                         entry = replace(stored, value=run(reader.read(0, preview_bytes)))
-                elif stored.value.startswith(redis_values.MANIFESTS):
+                elif stored.value.startswith(reassembly.MANIFESTS):
                     entry = client.get_entry(stored.key)
             if entry is not None:
                 yield entry, len(entry.value) if size is None else size
