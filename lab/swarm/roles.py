@@ -60,7 +60,9 @@ async def change_roles(caller: Caller) -> None:
                 await refused("a read of another's key", guest.get_many([own, shared]), errors.DHTError)
                 await refused("a scan of another's keys", guest.scan("k:", 1), errors.AccessDenied)
             await refused("a role command of a user", order(RoleOrder("show"), guest), errors.AccessDenied)
-            await order(RoleOrder("remove", name))
+            # Unlike a real link, a faulty simulated one may deliver the command twice, and the copy finds no role.
+            with contextlib.suppress(*() if world.strict else (errors.InvalidRequest,)):
+                await order(RoleOrder("remove", name))
             await refused("a write without a role", guest.put(own, b""), errors.AccessDenied, certain=settled)
         await order(RoleOrder("revoke", name))
 
