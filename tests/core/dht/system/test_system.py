@@ -173,5 +173,6 @@ def test_a_node_with_a_full_backlog_is_not_taken_for_one_of_another_host(tmp_pat
                 with socket.socket(socket.AF_UNIX) as sock:
                     sock.setblocking(False)
                     sock.connect(path)
-        threading.Timer(0.2, os.kill, [node, signal.SIGCONT]).start()
+        (timer := threading.Timer(0.2, os.kill, [node, signal.SIGCONT])).start()
+        waiting.callback(timer.join)  # The node exits when the client closes.
         assert asyncio.run(local_mode._served_at(str(tmp_path))) == f"unix:{tmp_path / SOCKET}"
