@@ -55,6 +55,7 @@ def test_the_command_line_refuses_what_it_does_not_know() -> None:
     assert done.returncode == 2 and "unknown: nobody; there are ours-memory," in done.stderr
 
 
+@pytest.mark.long
 async def test_a_load_counts_each_key_and_what_follows() -> None:
     said: list[str] = []
     first, second = await load.measure(_peer("ours-memory"), (2000, 5000), said.append)

@@ -130,6 +130,7 @@ async def test_a_holder_frozen_past_its_lease_is_refused(tmp_path: Path, monkeyp
     assert journal.histories[Function.LOCK]["ok"] > 1
 
 
+@pytest.mark.long
 async def test_nodes_that_ignore_fences_are_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "fenceless.py").write_text(WITHOUT_FENCES)
     monkeypatch.setattr(holder_processes, "PROGRAM", ("-c", ALWAYS_LATE))

@@ -306,6 +306,7 @@ async def test_copied_directories_form_a_new_cluster_elsewhere_beside_the_old_on
             assert (await restored.topology())["digest"] != (await client.topology())["digest"]
 
 
+@pytest.mark.long
 async def test_a_node_whose_peers_belong_to_two_clusters_changes_neither(tmp_path: Path) -> None:
     async with (
         node(tmp_path, "--node-id", "a", name="a") as first,

@@ -91,6 +91,7 @@ async def test_a_wildcard_host_is_all_addresses_for_all_ports(tmp_path: Path) ->
         assert await three.dht("get", "k") == "v"
 
 
+@pytest.mark.long
 async def test_a_first_node_that_others_cannot_reach_is_told_how_and_keeps_its_data(tmp_path: Path) -> None:
     """The first node has no peers through which to find its address. It advertises one that leads a joiner to
     itself."""

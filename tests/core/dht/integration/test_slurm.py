@@ -60,6 +60,7 @@ def in_lab(folder: Path, script: str) -> str:
     return done.stdout
 
 
+@pytest.mark.long
 def test_the_example_of_a_batch_job_shares_out_its_work(tmp_path: Path) -> None:
     said = in_lab(
         tmp_path,

@@ -251,7 +251,7 @@ def _expected_series(sizes: list[int]) -> dict[str, dict[str, int]]:
     return expected
 
 
-@pytest.mark.heavy
+@pytest.mark.long
 def test_plots_have_every_series_and_are_reproducible(
     result: scale.ScaleResult, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -298,7 +298,7 @@ def test_invalid_sizes_are_refused(sizes: str) -> None:
         scale.main(["--sizes", sizes])
 
 
-@pytest.mark.heavy
+@pytest.mark.long
 def test_processes_find_what_one_finds(monkeypatch: pytest.MonkeyPatch) -> None:
     parts = scale._works(3, Pace(), Shape(virtual_nodes=5), 1)
     monkeypatch.setattr(scale, "_works", lambda *args: parts[-3:])  # One kind of stall, to end soon.

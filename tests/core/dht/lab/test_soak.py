@@ -22,7 +22,7 @@ def test_a_short_soak_makes_every_call_and_finds_nothing(tmp_path):
     assert all(soak.succeeded[interface] for interface in ("asyncio", "blocking", "redis"))
 
 
-@pytest.mark.heavy
+@pytest.mark.long
 def test_a_wrong_result_fails_the_soak(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(SyncDHTClient, "get_many", lambda self, keys, timeout: dict.fromkeys(keys, b"never written"))
     assert main(["--nodes", "0", "--seconds", "0", "--keys", "60", "--seed", "1", "--folder", f"{tmp_path}/run"]) == 1

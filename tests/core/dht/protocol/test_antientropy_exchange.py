@@ -238,7 +238,7 @@ def test_equal_replicas_cost_two_small_messages_and_no_record_reads() -> None:
     assert mine.lists == other.lists == 0
 
 
-@pytest.mark.heavy
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["stale here", "stale there", "stale anywhere", "missing"])
 def test_one_percent_at_random_costs_at_most_twice_the_difference(kind: str) -> None:
     rng = random.Random(1)

@@ -527,7 +527,7 @@ def two_runs_a_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(command, "run_all", lambda seed, **_: [run_seed(seed), run_formation(seed)])
 
 
-@pytest.mark.heavy
+@pytest.mark.long
 @pytest.mark.usefixtures("two_runs_a_seed")
 def test_many_seeds_print_totals_and_failures_print_a_replay_command(
     capsys: pytest.CaptureFixture[str],
