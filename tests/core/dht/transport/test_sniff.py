@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import socket
 import ssl
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -106,3 +106,23 @@ def test_a_tls_record_whose_length_resembles_a_frame_is_tls() -> None:
     hello = in_records(greeting("h2"), MAGIC)
     assert hello[4] == MAGIC
     assert detect_protocol(hello) == "TLS"
+
+
+@pytest.mark.posix
+@pytest.mark.parametrize("iterations", range(6))
+async def test_closing_a_listener_leaks_no_connection_that_is_just_arriving(iterations):
+    listening, accepted = socket.create_server(("127.0.0.1", 0)), []
+    accept = socket.socket.accept
+
+    def recording(sock):
+        accepted.append(accept(sock))
+        return accepted[-1]
+
+    with patch.object(socket.socket, "accept", recording), socket.socket() as client:
+        listener = SniffingListener([listening], lambda start: None)
+        await asyncio.sleep(0)
+        client.connect(listening.getsockname())
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await listener.close()
+    assert all(sock.fileno() == -1 for sock, _ in accepted)

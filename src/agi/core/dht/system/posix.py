@@ -421,15 +421,31 @@ def allow_rebinding(sock: socket.socket, *, reserved: bool) -> None:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
 
 
-async def peek(loop: asyncio.AbstractEventLoop, sock: socket.socket, least: int, most: int) -> bytes:
-    """Returns a connection's first bytes without consuming them. There are fewer than `least` if it has closed."""
+async def _readable(loop: asyncio.AbstractEventLoop, sock: socket.socket) -> None:
     readable: asyncio.Future[None] = loop.create_future()
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, least)  # The bytes may arrive in several packets.
     loop.add_reader(sock.fileno(), lambda: None if readable.done() else readable.set_result(None))
     try:
         await readable
     finally:
         loop.remove_reader(sock.fileno())
+
+
+async def accept(loop: asyncio.AbstractEventLoop, sock: socket.socket) -> tuple[socket.socket, object]:
+    """Like `loop.sock_accept`, which leaks the connection if it is cancelled just as one arrives."""
+    while True:
+        await _readable(loop, sock)
+        with contextlib.suppress(BlockingIOError):  # The client may have given up meanwhile.
+            taken, address = sock.accept()
+            taken.setblocking(False)
+            return taken, address
+
+
+async def peek(loop: asyncio.AbstractEventLoop, sock: socket.socket, least: int, most: int) -> bytes:
+    """Returns a connection's first bytes without consuming them. There are fewer than `least` if it has closed."""
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, least)  # The bytes may arrive in several packets.
+    try:
+        await _readable(loop, sock)
+    finally:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
     return sock.recv(most, socket.MSG_PEEK)
 

@@ -69,6 +69,10 @@ def allow_rebinding(sock: socket.socket, *, reserved: bool) -> None:
     """A closed port is free at once. SO_REUSEADDR would let a second node take the port of a running one."""
 
 
+async def accept(loop: asyncio.AbstractEventLoop, sock: socket.socket) -> tuple[socket.socket, object]:
+    return await loop.sock_accept(sock)
+
+
 async def peek(loop: asyncio.AbstractEventLoop, sock: socket.socket, least: int, most: int) -> bytes:
     """It polls, because the proactor loop cannot wait for a socket without reading it."""
     import asyncio
