@@ -457,7 +457,7 @@ async def test_purge_skips_keys_with_unsynced_writes(disk: Bench) -> None:
     assert (await disk.scan())[0][0].items == [record(b"k", b"v", 2000)]
 
 
-async def test_reads_do_not_wait_for_plain_writes_that_a_snapshot_holds_back(disk):
+async def test_reads_do_not_wait_for_writes_that_a_snapshot_holds_back(disk):
     old, new = record(b"k", b"old", 1), record(b"k", b"new", 2)
     accepted = register_of(b"counter", ballot(NOW_MS, 1), State(1 << 16, b"1"))
     disk.replica.token_of = len
@@ -471,7 +471,21 @@ async def test_reads_do_not_wait_for_plain_writes_that_a_snapshot_holds_back(dis
     disk.replica.read_batch([b"k", b"other"], lambda records, _: plain.append(records))
     disk.replica.read_batch([b"counter"], lambda records, _: counter.append(records))
     assert plain == [[old[1], None]] and (await disk.scan())[0][0].items == [old]
-    assert not written and not counter and not disk.read(b"k")
+    assert counter == [[None]] and not written and not disk.read(b"k")
     disk.replica.resume()
+    disk.replica.read_batch([b"counter"], lambda records, _: counter.append(records))
+    assert counter == [[None]]
     await disk.land()
-    assert written == [OK] and counter == [[accepted]]
+    assert written == [OK] and counter == [[None], [accepted]]
+
+
+async def test_during_a_snapshot_a_read_waits_only_for_the_sync_that_is_in_flight(disk):
+    first, second = record(b"k", b"first", 1), record(b"k", b"second", 2)
+    disk.write(first)
+    await turn()
+    disk.replica.pause()
+    written, seen = disk.write(second), []
+    disk.replica.read_batch([b"k"], lambda records, _: seen.append(records))
+    assert not seen
+    await disk.land()
+    assert seen == [[first[1]]] and not written

@@ -191,6 +191,36 @@ async def test_writes_resume_and_nothing_remains_if_the_client_dies():
         assert not any(node.snapshots.confirmed_ms for node in cluster.living())
 
 
+@pytest.mark.parametrize("nodes", [1, 3])
+async def test_reads_do_not_wait_for_any_kind_of_write_that_the_pause_holds_back(nodes):
+    async def transfer(tx):
+        tx.put("a", await tx.get("b") + b"0")
+        tx.delete("b")
+
+    async with on_disks(nodes) as (cluster, _, client):
+        before = dict.fromkeys(["a", "b", "counter", "plain"], b"1")
+        await client.put("plain", b"1", consistency="ALL")
+        for key in ("a", "b", "counter", "deleted"):
+            await client.incr(key)
+        await client.delete("deleted")
+        await asyncio.sleep(1)
+        for node in cluster.living():
+            node.replica.pause()
+        writer = await cluster.client()
+        calls = writer.put("plain", b"2"), writer.incr("counter"), writer.incr("deleted"), writer.transact(transfer)
+        writes = asyncio.gather(*calls)
+        await asyncio.sleep(0.05)
+        async with asyncio.timeout(0.1):
+            assert await client.get_many([*before, "deleted"]) == before | {"deleted": None}
+            assert {entry.key: entry.value async for entry in client.iterate_entries()} == before
+        assert not writes.done()
+        for node in cluster.living():
+            node.replica.resume()
+        await writes
+        after = {"a": b"10", "counter": b"2", "deleted": b"1", "plain": b"2"}
+        assert {entry.key: entry.value async for entry in client.iterate_entries()} == after
+
+
 async def test_an_abandoned_or_cancelled_snapshot_does_not_block_the_next():
     async with on_disks(1) as (cluster, _, client):
         dead, cancelled = (f"20300101T000000Z-0000000{number}" for number in (0, 1))
