@@ -12,8 +12,9 @@ from cluster import Cluster
 from agi.core.dht import AccessDenied, OutcomeUnknown, StorageCorrupt, Unavailable
 from agi.core.dht.integrations import journal
 from agi.core.dht.integrations.journal import Journal
-from agi.core.dht.parts import declared, parts_of
-from agi.core.dht.parts.journals import CHUNKS, MARK
+from agi.core.dht.integrations.keyspace import OwnKeys
+from agi.core.dht.parts import declared, parts_below, parts_of
+from agi.core.dht.parts.journals import CHUNKS, MARK, JournalHead, RecordRun, opened, packed, piece
 
 
 @pytest.fixture
@@ -24,6 +25,7 @@ def tiny(monkeypatch: pytest.MonkeyPatch) -> None:
         "HEAD_BYTES": 60,
         "HEAD_SEGMENTS": 6,
         "KEPT_SEGMENTS": 2,
+        "INDEX_SEGMENTS": 3,
         "CHUNK_BYTES": 100,
         "LARGE_BYTES": 150,
     }.items():
@@ -54,7 +56,10 @@ async def test_random_calls(tiny: None) -> None:
             assert await held.since(number) == model[number:]
             pieces = {key async for key in client.iterate_keys("journal:")}
             value = await client.get("team:a%b")
-            assert pieces == set(parts_of("team:a%b", value) if value else [])
+            referenced = parts_of("team:a%b", value) if value else []
+            for part in referenced:
+                referenced += parts_below(part, await client.get(part))
+            assert pieces == set(referenced)
             assert {CHUNKS.head(each) for each in pieces} <= {"team:a%b"}
         assert CHUNKS in declared()
 
@@ -174,6 +179,28 @@ async def test_an_append_costs_what_it_adds(sizes: tuple[int, ...], monkeypatch:
         assert sum(written) < 3 * sum(map(len, records)) + 2000 * len(records)
         assert sum(size > len(record) + 20 for size, record in zip(written, records, strict=True)) <= len(records) / 2
         assert await held.newest() == records
+
+
+@pytest.mark.parametrize("end", ["pop", "clear", "delete"])
+async def test_the_manifest_stays_small_however_many_large_records_there_are(tiny: None, end: str) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client()
+        old = RecordRun(1, 70, "0123456789abcdef")
+        await client.put_many(
+            {"j": packed(JournalHead([old])), piece("j", old.id): msgspec.msgpack.encode([bytes(70)])}
+        )
+        held, records = Journal(client, "j", small_bytes=20), [bytes(70)]
+        for number in range(60):
+            records.append(bytes([number]) * (3, 70, 330)[number % 3])
+            await held.append(records[-1:])
+            runs = opened(await client.get("j")).runs
+            assert len(runs) < 12 and runs[0] == old, "older nodes would collect a chunk of theirs inside an index"
+        assert await held.newest() == records and await held.since(7) == records[7:]
+        if end == "pop":
+            assert [await held.pop() for _ in records] == records[::-1]
+        else:
+            await (held.clear() if end == "clear" else OwnKeys(lambda: client, None).delete_many(["j"]))
+        assert not await client.scan("journal:")
 
 
 async def test_a_failed_compaction_does_not_fail_the_append(tiny: None, monkeypatch: pytest.MonkeyPatch) -> None:

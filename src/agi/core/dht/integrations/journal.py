@@ -3,7 +3,7 @@
 A journal's key holds its manifest (parts/journals.py). Small records are appended inline with one conditional write.
 Large records are first stored as a chunk, which the manifest then references. When the manifest grows too large, its
 older small segments are compacted into larger chunks. Chunks of at least half the full size are never rewritten, so the
-cost of a compaction is bounded.
+cost of a compaction is bounded. Their segments move into a chain of indexes, so that the manifest stays small too.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import msgspec
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import DHTError, StorageCorrupt, Unavailable
 from agi.core.dht.integrations.keyspace import OwnKeys
-from agi.core.dht.parts.journals import JournalHead, RecordRun, named, opened, packed, piece
+from agi.core.dht.parts.journals import INDEX, RECORDS, JournalHead, RecordRun, named, new_id, opened, packed, piece
 from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.types import VALUE_BYTES_MAX
 
@@ -36,6 +36,8 @@ to read. It leaves fewer if they would fill half of the manifest."""
 CHUNK_BYTES = 1024 * 1024
 MERGED_CHUNKS = 2
 """Compaction also starts when the segments that can be merged would fill this many chunks, and then merges no more."""
+INDEX_SEGMENTS = 128
+"""Segments that are never merged move into an index once the manifest lists more than this many."""
 CHUNKS_AT_ONCE = 16
 """How many chunks one request reads."""
 LARGE_BYTES = VALUE_BYTES_MAX - 16
@@ -88,48 +90,67 @@ class Journal:
             head.note = note(head.note) if note else head.note
 
         head = await self._change(added)
-        if spans := _spans_to_compact(head.runs):
-            try:
+        try:
+            if spans := _spans_to_compact(head.runs):
                 await self._compact(head, spans)
-            except DHTError as error:  # The records are stored, so a caller that retried would append them twice.
-                log.warning("failed to compact the journal %.80r; the next append retries: %s", self._key, error)
-        return sum(run.count for run in head.runs)
+            elif span := _span_to_index(head.runs):
+                await self._index(head, span)
+        except DHTError as error:  # The records are stored, so a caller that retried would append them twice.
+            log.warning("failed to compact the journal %.80r; the next append retries: %s", self._key, error)
+        return _count(head.runs)
 
     async def since(self, number: int) -> list[bytes]:
         """Returns the records from this zero-based index on, in order."""
-        retries = _Retries(self._key)
-        while True:
-            runs, known = runs_since(opened(await self._dht.get(self._key)), number)
-            records = await self._read(runs)
-            if records is not None:
-                return records[known:]
-            retries.missed(runs)
+        return await self._last(lambda length: length - number) or []
 
     async def newest(self, count: int | None = None) -> list[bytes] | None:
         """Returns the newest `count` records (default: all) in order, or None if the journal does not exist."""
+        return await self._last(lambda length: length if count is None else count)
+
+    async def _last(self, wanted: Callable[[int], int]) -> list[bytes] | None:
+        """Returns the newest records, or None if the journal does not exist. `wanted` gets the journal's length, and
+        returns how many."""
         retries = _Retries(self._key)
-        while True:
-            value = await self._dht.get(self._key)
-            if value is None:
-                return None
+        while (value := await self._dht.get(self._key)) is not None:
             runs = opened(value).runs
-            first, found = len(runs), 0
-            while first > 0 and (count is None or found < count):
-                first -= 1
-                found += runs[first].count
-            records = await self._read(runs[first:])
-            if records is not None:
-                return records if count is None else records[len(records) - min(count, len(records)) :]
-            retries.missed(runs[first:])
+            count = wanted(_count(runs))
+            last = await self._last_runs(runs, count)
+            if last is not None and (records := await self._read(last)) is not None:
+                return records[max(0, len(records) - count) :]
+            retries.missed([run for run in runs if run.is_index] if last is None else last)
+        return None
+
+    async def _last_runs(self, runs: Sequence[RecordRun], count: int) -> list[RecordRun] | None:
+        """Returns the segments that hold the last `count` records, with indexes replaced by their contents. Returns
+        None if an index is missing."""
+        left, last = [*runs], list[RecordRun]()
+        while left and count > 0:
+            run = left.pop()
+            if not run.is_index:
+                last.append(run)
+                count -= run.count
+            elif (index := await self._dht.get(piece(self._key, run.id))) is not None:
+                left += opened(index).runs
+            else:
+                return None
+        return last[::-1]
 
     async def pop(self) -> bytes | None:
         """Removes and returns the newest record, or returns None if the journal is empty."""
         last: bytes | None = None
         retries = _Retries(self._key)
         while True:
-            seen = opened(await self._dht.get(self._key)).runs
-            if not seen:
+            head = opened(await self._dht.get(self._key))
+            if not (seen := head.runs):
                 return None
+            if seen[-1].is_index:
+                if (index := await self._dht.get(piece(self._key, seen[-1].id))) is None:
+                    retries.missed(seen[-1:])
+                elif await self._replace(head, [slice(len(seen) - 1, len(seen))], [opened(index).runs]):
+                    await self._delete(seen[-1:])
+                else:
+                    retries.conflicted()
+                continue
             records = await self._read(seen[-1:])
             if records is None:
                 retries.missed(seen[-1:])
@@ -150,7 +171,7 @@ class Journal:
                 retries.conflicted()
                 continue
             if seen[-1].count == 1:
-                await self._delete(named(self._key, JournalHead(seen[-1:])))
+                await self._delete(seen[-1:])
             return last
 
     async def clear(self) -> bool:
@@ -163,7 +184,7 @@ class Journal:
 
         await self._dht.update(self._key, gone)
         if last is not None:
-            await self._delete(named(self._key, opened(last)))
+            await self._dht.delete_parts(named(self._key, opened(last)))
         return last is not None
 
     async def _change(self, change: Callable[[JournalHead], None]) -> JournalHead:
@@ -195,7 +216,7 @@ class Journal:
             parts = [group]
             if len(group[0]) > LARGE_BYTES:
                 parts = [[group[0][first : first + CHUNK_BYTES]] for first in range(0, len(group[0]), CHUNK_BYTES)]
-            ids = [secrets.token_hex(8) for _ in parts]
+            ids = [new_id(RECORDS) for _ in parts]
             for id, part in zip(ids, parts, strict=True):
                 await self._dht.put_many({piece(self._key, id): _encode(part)})
             runs.append(RecordRun(len(group), sum(map(len, group)), " ".join(ids)))
@@ -225,23 +246,38 @@ class Journal:
         if None in held:
             return  # Another writer has already compacted them.
         stored = await all_of(self._store(records or ()) for records in held)
+        if await self._replace(head, spans, stored):
+            await self._delete([run for span in spans for run in head.runs[span]])
+        else:
+            await self._delete([run for new in stored for run in new])
+
+    async def _index(self, head: JournalHead, span: slice) -> None:
+        """Moves this span of a stored manifest's segments into an index."""
+        runs = head.runs[span]
+        index = RecordRun(_count(runs), sum(run.size for run in runs), new_id(INDEX))
+        await self._dht.put_many({piece(self._key, index.id): packed(JournalHead(runs))})
+        if not await self._replace(head, [span], [[index]]):
+            await self._delete([index])
+
+    async def _replace(self, head: JournalHead, spans: Sequence[slice], new: Sequence[list[RecordRun]]) -> bool:
+        """Replaces these spans of a stored manifest's segments. Returns False if another writer has changed them."""
         end = spans[-1].stop
 
-        def moved(now: JournalHead) -> None:
+        def replaced(now: JournalHead) -> None:
             if now.runs[:end] != head.runs[:end]:
                 raise _Conflict
-            for span, new in zip(reversed(spans), reversed(stored), strict=True):
-                now.runs[span] = new
+            for span, runs in zip(reversed(spans), reversed(new), strict=True):
+                now.runs[span] = runs
 
-        unused = [run for span in spans for run in head.runs[span]]
         try:
-            await self._change(moved)
+            await self._change(replaced)
         except _Conflict:
-            unused = [run for new in stored for run in new]
-        await self._delete(named(self._key, JournalHead(unused)))
+            return False
+        return True
 
-    async def _delete(self, pieces: Sequence[str]) -> None:
-        await self._dht.delete_many(pieces, whole=False)
+    async def _delete(self, runs: list[RecordRun]) -> None:
+        """Deletes the keys that these segments reference directly."""
+        await self._dht.delete_many(named(self._key, JournalHead(runs)), whole=False)
 
 
 class _Retries:
@@ -282,6 +318,26 @@ class _Conflict(Exception):
     """Another writer changed the manifest concurrently."""
 
 
+def _count(runs: Sequence[RecordRun]) -> int:
+    return sum(run.count for run in runs)
+
+
+def _is_final(run: RecordRun) -> bool:
+    """Whether a segment is a chunk or index that is too large to be merged."""
+    return bool(run.id) and run.size >= CHUNK_BYTES // 2
+
+
+def _span_to_index(runs: Sequence[RecordRun]) -> slice | None:
+    """Returns the older segments up to the last final one, if there are enough of them for an index."""
+    stop = max(0, len(runs) - KEPT_SEGMENTS)
+    while stop and not _is_final(runs[stop - 1]):
+        stop -= 1
+    start = stop
+    while start and runs[start - 1].fits_index:
+        start -= 1
+    return slice(start, stop) if stop - start > INDEX_SEGMENTS else None
+
+
 def _spans_to_compact(runs: Sequence[RecordRun]) -> list[slice]:
     """Returns the spans of consecutive small segments to merge, or none if compaction is not due. A small chunk between
     two large ones is final, because it has nothing to merge with."""
@@ -293,7 +349,7 @@ def _spans_to_compact(runs: Sequence[RecordRun]) -> list[slice]:
         end -= 1
     spans: list[slice] = []
     count = size = 0
-    for is_small, group in groupby(range(end), lambda place: runs[place].size < CHUNK_BYTES // 2 or not runs[place].id):
+    for is_small, group in groupby(range(end), lambda place: not _is_final(runs[place])):
         places = [*group]
         if not is_small or (len(places) == 1 and runs[places[0]].id):
             continue
@@ -309,7 +365,7 @@ def _spans_to_compact(runs: Sequence[RecordRun]) -> list[slice]:
 def runs_since(head: JournalHead, number: int) -> tuple[list[RecordRun], int]:
     """Returns the manifest entries (segments) that hold the records from index `number` on, and how many leading
     records of the first one to skip."""
-    first, begin = len(head.runs), sum(run.count for run in head.runs)
+    first, begin = len(head.runs), _count(head.runs)
     while first > 0 and begin > number:
         first -= 1
         begin -= head.runs[first].count

@@ -36,7 +36,7 @@ from agi.core.dht.client.api.multi_key import stored_values
 from agi.core.dht.client.api.parts import PartsStore
 from agi.core.dht.client.api.scan import next_entries, next_keys, start_scan
 from agi.core.dht.errors import AccessDenied, BatchError, DHTError, InvalidRequest, InvalidValue, VersionConflict
-from agi.core.dht.parts import parts_of
+from agi.core.dht.parts import is_inner, parts_below, parts_of
 from agi.core.dht.parts.escaping import part
 from agi.core.dht.parts.large import MARK, is_collectable
 from agi.core.dht.parts.reserved import RESERVED_PREFIXES, is_internal, reserved_overlap
@@ -264,8 +264,15 @@ class OwnKeys:
             held = await self._in_slices(some if whole else [], stored_values)
             parts = [each for key, value in held.items() for each in _part_keys(key, value)]
             gone |= await self._delete(some)
-            await self._delete(parts)
+            await self.delete_parts(parts)
         return {key[len(start) :]: there for key, there in gone.items()}
+
+    async def delete_parts(self, keys: list[str]) -> None:
+        """Deletes these parts of a deleted value, and all parts below them."""
+        while keys:
+            inner = await self._in_slices([*filter(is_inner, keys)], stored_values)
+            await self._delete(keys)
+            keys = [each for key, value in inner.items() for each in _part_keys(key, value)]
 
     async def delete_prefix(
         self,
@@ -433,7 +440,7 @@ def _part_keys(key: str, value: bytes | None) -> list[str]:
     """Returns the further keys, such as chunks, to delete along with a value. If the value cannot be decoded, the nodes
     garbage-collect them later."""
     try:
-        return [] if value is None else parts_of(key, value)
+        return [] if value is None else parts_below(key, value) or parts_of(key, value)
     except InvalidValue:
         return []
 

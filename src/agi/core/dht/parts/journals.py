@@ -1,7 +1,11 @@
 """Key layout of a journal (integrations/journal.py).
 
 KEY                     the manifest: MARK, then an encoded `JournalHead`. KEY can be any key
-journal:{KEY}:{id}      a chunk: consecutive records, or a portion of one large record
+journal:{KEY}:{id}      a chunk: consecutive records, or a portion of one large record. The id ends with `r`
+journal:{KEY}:{id}      an index: a manifest of older segments, such as the previous index. The id ends with `x`
+
+Versions up to 0.8.3 write and collect only hexadecimal ids. They cannot see into an index, so such chunks are never
+moved into one.
 
 A large record spans several chunks, but versions before 0.7.0 only understand segments with one chunk. The manifest
 therefore stores it as a sentinel segment without a chunk, at which those versions stop, followed by one segment per
@@ -11,6 +15,7 @@ chunk, so that they do not collect the chunks as orphans.
 from __future__ import annotations
 
 import re
+import secrets
 
 import msgspec
 
@@ -23,13 +28,15 @@ CHUNK_PREFIX = "journal:"
 _STOP = "large"
 """The id of a placeholder manifest entry that precedes the entries of a record split across several chunks. No chunk
 has this id, so versions that cannot read such records stop there."""
-_CHUNK = re.compile(r"journal:(?P<key>[^:]+):[0-9a-f]{16}", re.DOTALL)
+RECORDS, INDEX = "r", "x"
+_CHUNK = re.compile(r"journal:(?P<key>[^:]+):[0-9a-f]{15}[0-9a-frx]", re.DOTALL)
 
 
 class RecordRun(msgspec.Struct, array_like=True, frozen=True):
     """A segment of a journal: either the inline `records`, or the first `count` records of the chunk `id`.
 
-    A large record has its own segment, whose `id` lists all of its chunk ids, separated by spaces.
+    A large record has its own segment, whose `id` lists all of its chunk ids, separated by spaces. The segment of an
+    index stands for all the records below it.
     """
 
     count: int
@@ -40,6 +47,14 @@ class RecordRun(msgspec.Struct, array_like=True, frozen=True):
     @property
     def ids(self) -> list[str]:
         return self.id.split()
+
+    @property
+    def is_index(self) -> bool:
+        return self.id.endswith(INDEX)
+
+    @property
+    def fits_index(self) -> bool:
+        return not self.id or self.id.endswith((RECORDS, INDEX))
 
 
 class JournalHead(msgspec.Struct, array_like=True):
@@ -95,18 +110,28 @@ def opened(value: bytes | None) -> JournalHead:
     return head
 
 
+def new_id(kind: str) -> str:
+    return secrets.token_hex(8)[1:] + kind
+
+
 def piece(key: str, id: str) -> str:
     """Returns the key of the chunk with this id in the journal at `key`."""
     return f"{CHUNK_PREFIX}{key.replace('%', '%25').replace(':', '%3A')}:{id}"
 
 
 def named(key: str, head: JournalHead) -> list[str]:
-    """Returns the keys of all chunks that a manifest references."""
+    """Returns the keys of the chunks and indexes that a manifest references directly."""
     return [piece(key, id) for run in head.runs for id in run.ids]
 
 
 def _named(key: str, value: bytes) -> list[str]:
-    return named(key, opened(value)) if value.startswith(MARK) else []
+    if not value.startswith(MARK):
+        return []
+    return named((_is_index(key) and _head(key)) or key, opened(value))
+
+
+def _is_index(part: str) -> bool:
+    return part.endswith(INDEX) and _CHUNK.fullmatch(part) is not None
 
 
 def _head(part: str) -> str | None:
@@ -114,4 +139,4 @@ def _head(part: str) -> str | None:
     return found and found["key"].replace("%3A", ":").replace("%25", "%")
 
 
-CHUNKS = Parts(prefix=CHUNK_PREFIX, heads="", named=_named, head=_head)
+CHUNKS = Parts(prefix=CHUNK_PREFIX, heads="", named=_named, head=_head, is_inner=_is_index)
