@@ -9,12 +9,11 @@ from released.lost import lost
 from released.unpacked import HERE
 
 MEANT = {
-    "agi.core.dht.integrations.joblib: DHTStoreBackend: learn is gone",
     "agi.core.dht.integrations.joblib: Results: key is gone",
     "agi.core.dht.integrations.openai_agents: DHTSession: made by: session_id was '' unless told, is None",
 }
-"""No application can notice these changes: only the joblib integration called `learn` and creates `Results`, and a
-session without an id was always refused."""
+"""No application can notice these changes: only the joblib integration creates `Results`, and a session without an id
+was always refused."""
 
 
 @pytest.mark.parametrize("version", ["0.6.1", "0.7.1"])

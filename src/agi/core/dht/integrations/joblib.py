@@ -152,13 +152,18 @@ class DHTStoreBackend(StoreBackendBase, StoreBackendMixin):
         for path in self._paths(location):
             with contextlib.suppress(FileNotFoundError):
                 value = self._results.read(path)
-                if path.endswith(CODE):
-                    _check_source(path, value)
+                self.learn(path, value)
                 return io.BytesIO(value)
         raise FileNotFoundError(location)
 
     def write(self, location: str, value: bytes) -> None:
         self._results.write(location, value)
+
+    def learn(self, location: str, value: bytes) -> None:
+        """Checks a function's stored source, and raises OSError if it is invalid. Each call hashes its own code, so the
+        backend has nothing to remember."""
+        if location.endswith(CODE):
+            _check_source(location, value)
 
     def _paths(self, location: str) -> list[str]:
         """Returns the paths at which this or an earlier version may have stored a file."""
