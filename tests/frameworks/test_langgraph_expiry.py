@@ -17,7 +17,7 @@ from langgraph.graph import START, StateGraph
 from agi.core.dht import AccessDenied, InvalidRequest
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.integrations import keyspace
-from agi.core.dht.integrations.langgraph import DHTSaver, leases
+from agi.core.dht.integrations.langgraph import DHTSaver, checkpoints, leases
 
 TTL_S = 100_000
 THREAD = {"configurable": {"thread_id": "ada"}}
@@ -168,7 +168,9 @@ async def test_a_thread_of_an_older_version(chat: Chat, is_continued: bool) -> N
     assert await chat.seen() == ({}, [])
 
 
-async def test_a_thread_follows_the_ttl_of_the_saver_that_continues_it(chat: Chat) -> None:
+@pytest.mark.parametrize("remembered", [checkpoints.EXPIRING_MAX, 0])
+async def test_a_thread_follows_the_ttl_of_the_saver_that_continues_it(chat: Chat, remembered, monkeypatch) -> None:
+    monkeypatch.setattr(checkpoints, "EXPIRING_MAX", remembered)
     said = []
     for ttl_seconds, pause in ((TTL_S, 0.9), (None, 5), (TTL_S, 0.9), (None, 5), (TTL_S, 1.3)):
         chat.saver = DHTSaver(chat.client, ttl_seconds=ttl_seconds)

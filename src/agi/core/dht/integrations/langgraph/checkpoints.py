@@ -41,7 +41,7 @@ PARENTS_MAX = 1000
 """How many ancestors of a checkpoint with missing channel values are checked, to tell a deleted thread from data
 loss."""
 EXPIRING_MAX = 10_000
-"""How many loaded threads with a TTL a saver without one remembers."""
+"""How many loaded threads with a TTL a saver without one remembers. Beyond that, it checks the TTL at every save."""
 READS_MAX = 4
 """How many times reading a checkpoint is attempted if its keys are missing, as they are during a concurrent delete."""
 
@@ -106,8 +106,9 @@ class Steps:
         self._keys = keys
         self._writes = WriteLists(keys)
         self._leases = Leases(keys, _drop_uncovered)
-        self._expiring: dict[str, None] = {}
-        """The threads with a TTL that this saver, which has none, loaded last. Continuing one removes its TTL."""
+        self._expiring: set[str] | None = set()
+        """The threads with a TTL that this saver, which has none, has loaded, or None if there were too many.
+        Continuing one removes its TTL."""
 
     # --- key names
 
@@ -159,9 +160,10 @@ class Steps:
             lease, has_parent = await self._lease_for(place, step.parent, needs_parent)
             step, floor = msgspec.structs.replace(step, lease=lease.id), lease.floor
             values = values if has_parent else all_values()
-        elif place.thread in self._expiring:
+        elif (expiring := self._expiring) is None or place.thread in expiring:
             await self._leases.persist(self._thread(place.thread))
-            self._expiring.pop(place.thread, None)
+            if expiring is not None:
+                expiring.discard(place.thread)
         await self._keys.put_many(self._items(place, step, values))
         await self._advance(self._head(place.thread, place.namespace), place.id.encode(), floor.encode())
 
@@ -265,10 +267,10 @@ class Steps:
                 place = place._replace(id=newest.decode())
             steps = await self._read([self._step(place)])
             if found := await self._load_values(steps):
-                if found[0].step.lease and not self._keys.ttl_seconds:
-                    self._expiring[thread] = None
+                if found[0].step.lease and not self._keys.ttl_seconds and self._expiring is not None:
+                    self._expiring.add(thread)
                     if len(self._expiring) > EXPIRING_MAX:
-                        del self._expiring[next(iter(self._expiring))]
+                        self._expiring = None
                 return found[0]
             if not steps and checkpoint is not None:
                 return None
