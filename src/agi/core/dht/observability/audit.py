@@ -263,6 +263,7 @@ class AuditLog:
                 kept += path.stat().st_size
                 if kept > self._keep_bytes:
                     path.unlink()
+                    _log.warning("audit_file_deleted", file=path.name, reason="the log has reached audit.keep_mb")
         except OSError as error:
             raise StorageError(f"the audit log cannot be rotated: {error.strerror}") from error
 

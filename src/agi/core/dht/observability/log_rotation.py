@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import stat
 import time
 from pathlib import Path
+from typing import BinaryIO
 
 from agi.core.dht import system
 
@@ -19,6 +21,10 @@ LOOK_S = 1.0
 logrotate may be about to create it."""
 LOG_BYTES_MAX = 1 << 20
 """The size limit of a log file that no operator rotates, such as that of local mode."""
+FOREIGN_SHARE = 1 / 16
+"""A file counts as another program's if more than this share of its limit is old output that is not a node's log."""
+_COPY_BYTES = 1 << 20
+_LOG_LINE = re.compile(rb'\{.*"level": "\w+", "timestamp": "[-\dT:.]+Z"|(\x1b\[\d+m)*[-\d]{10}T[:\d]{8}Z\S* \[')
 
 
 class MovedFile:
@@ -30,6 +36,7 @@ class MovedFile:
 
     Attributes:
         check_now: set it to check for a rotation on the next write, and to create a missing file immediately.
+        spares_others: whether `trim` keeps all output other than log lines, because programs may share the file.
     """
 
     def __init__(self, descriptor: int, bytes_max: int = 0) -> None:
@@ -37,7 +44,7 @@ class MovedFile:
         self.bytes_max = bytes_max
         self._path: Path | None = None
         self._check_at = 0.0
-        self._missing = self.check_now = False
+        self._missing = self.check_now = self.spares_others = False
         with contextlib.suppress(OSError):  # It is not a file, or the file is deleted.
             path = system.path_of(descriptor)
             if stat.S_ISREG(os.fstat(descriptor).st_mode) and os.path.samestat(path.stat(), os.fstat(descriptor)):
@@ -56,11 +63,29 @@ class MovedFile:
                 return
             with self._path.open("r+b") as file:
                 if os.path.samestat(os.fstat(file.fileno()), written):
-                    file.seek(-(self.bytes_max // 2), os.SEEK_END)
-                    newest = file.read().partition(b"\n")[2]
-                    file.seek(0)
-                    file.write(newest)
-                    file.truncate()
+                    self._drop_lines(file, written.st_size - self.bytes_max // 2)
+
+    def _drop_lines(self, file: BinaryIO, end: int) -> None:
+        """Drops the lines that start up to the offset `end`. Stops trimming if the file is another program's."""
+        spared = bytearray()
+        file.seek(start := 0 if self.spares_others else end)
+        while start <= end and (line := file.readline(_COPY_BYTES)):
+            start += len(line)
+            if self.spares_others and not _LOG_LINE.match(line):
+                spared += line
+                if len(spared) > FOREIGN_SHARE * self.bytes_max:
+                    self.bytes_max = 0
+                    return
+        file.seek(0)
+        kept = file.write(spared)
+        while True:  # Up to the current end, because other processes may be appending.
+            file.seek(start)
+            if not (block := file.read(_COPY_BYTES)):
+                break
+            start += len(block)
+            file.seek(kept)
+            kept += file.write(block)
+        file.truncate(kept)
 
     def follow(self) -> None:
         """Reopens the log file if it has been rotated. The descriptor then refers to the new file, and so do stdout and

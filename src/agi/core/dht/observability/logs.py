@@ -99,9 +99,11 @@ def follow_moved_file() -> None:
         _writer.file.check_now = True
 
 
-def limit_file(bytes_max: int) -> None:
-    """Makes the file to which stderr is redirected lose its oldest lines beyond this size, unless that is 0."""
+def limit_file(bytes_max: int, *, spares_others: bool = False) -> None:
+    """Makes the file to which stderr is redirected lose its oldest lines beyond this size, unless that is 0. With
+    `spares_others`, it loses only log lines."""
     if _writer is not None and bytes_max:
+        _writer.file.spares_others = spares_others
         _writer.file.bytes_max = bytes_max
 
 
