@@ -5,10 +5,12 @@ from __future__ import annotations
 import contextlib
 import itertools
 import threading
-from collections.abc import Iterator, MutableMapping
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -216,3 +218,46 @@ def test_a_loop_survives_the_deletion_of_its_next_keys(client: SyncDHTClient, ki
         client.delete_prefix("m:")
         copy.catch_up(10)
         assert len(list(loop)) <= 2 and len(copy) == 0
+
+
+def updated(view: Mapping[str, bytes]) -> dict[str, bytes]:
+    (target := dict[str, bytes]()).update(view)
+    return target
+
+
+@pytest.mark.parametrize("kind", ["map", "copy"])
+@pytest.mark.parametrize(
+    "duplicate",
+    [dict, OrderedDict, updated, lambda view: {**view}, lambda view: (lambda **named: named)(**view)],
+    ids=["dict", "OrderedDict", "update", "unpacking", "arguments"],
+)
+def test_a_view_is_copied_although_its_keys_are_deleted_after_the_listing(
+    client: SyncDHTClient, kind: str, duplicate: Callable[[Any], Any]
+) -> None:
+    client.put_many(dict.fromkeys(["m:1", "m:2", "m:3"], b"v"))
+    with client.copy("m:") as copy:
+        view = copy if kind == "copy" else client.map("m:")
+        before = dict(view.items())
+
+        def then_deleted(listing: Callable[..., Iterator[Any]]) -> Any:
+            def listed(self: Any) -> Iterator[Any]:
+                yield from listing(self)
+                client.delete_prefix("m:")
+                copy.catch_up(10)
+
+            return mock.patch.object(type(view), listing.__name__, listed)
+
+        with then_deleted(type(view).__iter__), then_deleted(type(view)._pairs):
+            assert duplicate(view) == before
+        assert [view.get(key) for key in before] == [None] * 3 and duplicate(view) == {}
+
+
+def test_a_lookup_after_a_listing_or_a_failed_copy_is_current(client: SyncDHTClient) -> None:
+    client.put_many(dict.fromkeys(["m:a", "m:b", "m:c"], b"old"))
+    view = client.map("m:")
+    keys = list(view.keys())
+    with pytest.raises(TypeError, match="multiple values"):
+        dict(a=b"twice", **view)
+    client.put("m:b", b"new")
+    client.delete("m:c")
+    assert [view[keys[1]], view.get(keys[2])] == [b"new", None]

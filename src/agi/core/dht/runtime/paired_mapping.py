@@ -2,19 +2,62 @@
 
 from __future__ import annotations
 
+import sys
+import threading
 from abc import abstractmethod
-from collections.abc import ItemsView, Iterator, Mapping, ValuesView
-from typing import TypeVar
+from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
+from types import FrameType
+from typing import Any, TypeVar
 
 V = TypeVar("V")
 
 
+class _Copying(threading.local):
+    """The copy that this thread is making: its mapping, its instruction, and the values that it has yet to look up."""
+
+    copy: tuple[object, tuple[FrameType, int] | None, dict[str, Any]] | None = None
+
+
+_copying = _Copying()
+
+
+def _instruction() -> tuple[FrameType, int] | None:
+    """Identifies the bytecode instruction that has called this function's caller."""
+    frame = sys._getframe(1).f_back
+    return None if frame is None else (frame, frame.f_lasti)
+
+
 class PairedMapping(Mapping[str, V]):
-    """A mapping whose `items` and `values` get each key together with its value. Those of `Mapping` list the keys and
-    then look them up, which raises KeyError for a key that was deleted in between."""
+    """A mapping that reads each key together with its value. `Mapping` lists the keys and then looks them up, which
+    raises KeyError for a key that was deleted in between.
+
+    So do `dict(mapping)`, `{**mapping}` and `dict.update`, which cannot be overridden. They are recognised by calling
+    `keys`, iterating over it and looking up the keys within one bytecode instruction. Only those lookups get the values
+    that were read with the keys, so no lookup in Python code is ever stale.
+    """
+
+    @abstractmethod
+    def _lookup(self, key: str) -> V: ...
 
     @abstractmethod
     def _pairs(self) -> Iterator[tuple[str, V]]: ...
+
+    def __getitem__(self, key: str) -> V:
+        if _copying.copy is not None:
+            mapping, instruction, values = _copying.copy
+            is_part = mapping is self and instruction == _instruction() and key in values
+            if not is_part or len(values) == 1:
+                _copying.copy = None
+            if is_part:
+                value: V = values.pop(key)
+                return value
+        return self._lookup(key)
+
+    def keys(self) -> KeysView[str]:
+        """Returns the keys. Concurrent deletions never make `dict(mapping)` fail."""
+        keys = _Keys(self)
+        keys.made_by = hash(_instruction())  # The frame itself would keep its variables alive.
+        return keys
 
     def items(self) -> ItemsView[str, V]:
         """Returns the key-value pairs. Concurrent deletions never make the iteration fail."""
@@ -23,6 +66,18 @@ class PairedMapping(Mapping[str, V]):
     def values(self) -> ValuesView[V]:
         """Returns the values. Concurrent deletions never make the iteration fail."""
         return _Values(self)
+
+
+class _Keys(KeysView[str]):
+    _mapping: PairedMapping[Any]
+    made_by = 0
+
+    def __iter__(self) -> Iterator[str]:
+        if hash(instruction := _instruction()) != self.made_by:
+            return iter(self._mapping)
+        values = dict(self._mapping._pairs())
+        _copying.copy = (self._mapping, instruction, values) if values else None
+        return iter(list(values))
 
 
 class _Items(ItemsView[str, V]):

@@ -466,8 +466,8 @@ class SyncLiveCopy(SyncWrapper[LiveCopy], PairedMapping[bytes]):
         """Ends the watch. Closing twice is harmless."""
         self._call(self._inner.close())
 
-    def __getitem__(self, key: str) -> bytes:
-        return self._inner[key]
+    def _lookup(self, key: str) -> bytes:
+        return self._inner._lookup(key)
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._inner)
