@@ -104,6 +104,102 @@ async def test_a_client_and_a_node_that_relay_one_entry_store_its_delayed_job_on
     assert (await queue.status()).delayed == 0
 
 
+def slowly(store: Any, name: str, seconds: float, *, late_reply: bool = False) -> Any:
+    """Delays each request of one method of a queue's store, or its reply."""
+    call = getattr(store, name)
+
+    async def slow(*arguments: Any) -> Any:
+        await asyncio.sleep(0 if late_reply else seconds)
+        result = await call(*arguments)
+        await asyncio.sleep(seconds if late_reply else 0)
+        return result
+
+    return mock.patch.object(store, name, slow)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("delay", [0, 0.5])
+@pytest.mark.parametrize(("thinks_s", "crashes"), [(0, False), (8, False), (0, True)])
+def test_one_process_at_a_time_relays_an_entry_of_a_busy_queue(delay: float, thinks_s: float, crashes: bool) -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        client, worker = await cluster.client(), (await cluster.client()).queue("jobs")
+        queue, ran = client.queue("jobs"), list[bytes]()
+
+        async def order(_: Transaction) -> None:
+            await queue.add(b"job", delay=delay)
+            await asyncio.sleep(thinks_s)
+
+        async def function(body: bytes) -> None:
+            ran.append(body)
+
+        working = asyncio.create_task(worker.work(function))
+        relay = mock.AsyncMock() if crashes else queue._adding.relay
+        with (
+            mock.patch.object(queue._adding, "relay", relay),
+            slowly(queue._adding.store, "remove", 0 if crashes else 15),
+            slowly(worker._adding.store, "remove", 15),
+        ):
+            await client.transact(order, timeout=20)
+            repairs = []
+            for _ in range(4):
+                await asyncio.sleep(2)
+                for _ in range(ADDED):  # The head record forgets the relay's addition.
+                    await worker._adding.change(AddJobs(worker._adding.store.new_id()))
+                repairs.append(asyncio.create_task(worker.repair()))
+            await asyncio.gather(*repairs)
+            await asyncio.sleep(30)
+        worker.stop()
+        await working
+        assert ran == [b"job"] and await client.scan("queue:jobs:job-") == []
+
+    run()
+
+
+@pytest.mark.parametrize("other", ["take", "repair"])
+@pytest.mark.parametrize("slow_s", [0.5, 8])
+def test_a_job_that_becomes_due_starts_no_second_sweep(other: str, slow_s: float) -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        queue, second = (await cluster.client()).queue("jobs"), (await cluster.client()).queue("jobs")
+        await queue.add(b"first", delay=0.01)
+        await asyncio.sleep(0.1)
+        with slowly(queue._working.store, "delete", slow_s):
+            await (await queue.take()).done()
+            await queue.add(b"second", delay=0.01)
+            await asyncio.sleep(slow_s - 0.3)
+            if other == "repair":
+                await second.repair()
+            began, job = now(), await second.take()
+        assert job.body == b"second" and now() < began + 1
+        await job.done()
+        assert await run_all(second) == []
+
+    run()
+
+
+@pytest.mark.parametrize("body", [b"small", bytes(1000)], ids=["inline", "chunk"])
+@pytest.mark.parametrize("is_reused", [False, True])
+def test_a_sweep_that_stalls_across_the_deletion_brings_no_job_back(body: bytes, is_reused: bool) -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        client = await cluster.client()
+        queue, operator = client.queue("jobs"), (await cluster.client()).queue("jobs")
+        await queue.add(body, delay=0.01)
+        await asyncio.sleep(0.1)
+        with slowly(queue._working.store, "scan", 3, late_reply=True):
+            assert await queue.take(timeout=0) is None
+            await operator.delete()
+            if is_reused:
+                await operator.add(b"new", delay=0.01)
+                await asyncio.sleep(0.1)
+                assert await run_all(operator) == [b"new"]
+            await asyncio.sleep(10)
+        assert await run_all(operator) == [] and await client.scan("queue:jobs:piece:") == []
+
+    run()
+
+
 @pytest.mark.parametrize(("timeout", "most_s"), [(0.3, 0.31), (10, 1.1)])
 def test_a_commit_waits_once_for_all_its_jobs_and_within_its_timeout(timeout: float, most_s: float) -> None:
     @in_virtual_time()

@@ -107,7 +107,8 @@ class QueueHead(msgspec.Struct, array_like=True):
         due_ms: no delayed job is due before this time. 0 if unknown, which makes the next client that delays a job set
             it (Q8).
         looking_until_ms: until this time, one client has the exclusive right to sweep for due jobs.
-        look: the id of that sweep, so that a slow client cannot complete a later client's sweep (Q8).
+        look: the id of that sweep, so that a slow client cannot take part in a later client's sweep (Q8). It derives
+            from the time, so that a queue does not repeat the ids of a deleted one.
         moves, moves_until_ms: the id of the spill to a chunk that is in progress, and until when it is exclusive.
         moves_jobs: the number of inline jobs when it started. At four times as many, another client takes over.
         done: how many jobs have completed.
@@ -154,23 +155,28 @@ class QueueHead(msgspec.Struct, array_like=True):
         self.again[:0] = [RequeuedJob(job.run, job.tries + crashed + failed) for job in jobs]
         self.reported |= {place_of(job.run): job.reported + failed for job in jobs if job.reported or failed}
 
+    def is_swept(self, now_ms: int) -> bool:
+        """Returns whether a client has the right to sweep. A later deadline was set by a clock that was ahead."""
+        return now_ms < self.looking_until_ms <= now_ms + SWEEP_MS
+
     def look_ms(self, now_ms: int) -> int:
-        """Returns the time of the next sweep for delayed jobs, or 0 if none is known. Allows for the current sweeper
-        crashing."""
-        looking_until_ms = self.looking_until_ms
-        if looking_until_ms > now_ms + SWEEP_MS:  # It was set by a clock that was ahead.
-            looking_until_ms = now_ms
-        return min((ms for ms in (self.due_ms, looking_until_ms) if ms), default=0)
+        """Returns the time of the next sweep for delayed jobs, or 0 if none is known. Sweeps do not overlap, but the
+        current sweeper may crash."""
+        if self.is_swept(now_ms):
+            return self.looking_until_ms
+        return min(self.looking_until_ms, now_ms) or self.due_ms
 
 
 class AddJobs(msgspec.Struct, array_like=True, tag="add"):
     """Appends jobs: `jobs` inline, and `runs` in chunks that are already stored. For delayed jobs, `look` is the id of
-    the sweep that found them, whose deadline is then extended."""
+    the sweep that found them, whose deadline is then extended. With `fenced`, any sweep but the latest is refused.
+    Older clients do not set it, because they would delete the refused jobs."""
 
     name: bytes
     jobs: list[bytes] = []
     runs: list[Segment] = []
     look: int = 0
+    fenced: bool = False
 
 
 class NextJobs(msgspec.Struct, array_like=True, tag="next"):
@@ -209,10 +215,11 @@ class WorkersLeft(msgspec.Struct, array_like=True, tag="left"):
 
 class JobsDue(msgspec.Struct, array_like=True, tag="due"):
     """Sets the time at which the next delayed job is due. `look` is the id of a sweep that has enqueued all due
-    jobs."""
+    jobs. With `sweeps`, the caller gets a sweep unless one is in progress."""
 
     ms: int
     look: int = 0
+    sweeps: bool = False
 
 
 class PieceStored(msgspec.Struct, array_like=True, tag="stored"):
@@ -248,6 +255,7 @@ class QueueAnswer(msgspec.Struct, array_like=True):
         now_ms: the time at which the command was applied, by the applying process's clock.
         ready: the number of waiting jobs.
         move: segments that the caller must spill to a chunk, under the id `moves`.
+        refused: the jobs were not added, because their sweep was taken over or its queue was deleted.
     """
 
     taken: list[InFlightJob] = []
@@ -261,6 +269,7 @@ class QueueAnswer(msgspec.Struct, array_like=True):
     move: list[Segment] = []
     moves: bytes = b""
     now_ms: int = 0
+    refused: bool = False
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -313,8 +322,13 @@ def changed(value: bytes | None, command: QueueCommand, now_ms: int) -> tuple[by
 def _add(head: QueueHead, command: AddJobs, now_ms: int, answer: QueueAnswer) -> None:
     if command.name in head.added:
         return
+    if command.fenced and command.look != head.look:
+        answer.refused = True
+        if len(head.added) < ADDED:  # Otherwise this may be a late duplicate, whose chunks are in use.
+            answer.gone += [run.id for run in command.runs]
+        return
     head.added = [*head.added[1 - ADDED :], command.name]
-    if command.look and command.look == head.look:
+    if head.looking_until_ms and command.look and command.look == head.look:
         head.looking_until_ms = now_ms + SWEEP_MS
     if command.jobs:
         # A duplicate too old to be recognised must get a different segment id, or chunks would confuse the two.
@@ -392,8 +406,7 @@ def _next(head: QueueHead, command: NextJobs, now_ms: int, answer: QueueAnswer) 
     elif head.ready and head.waiting and not answer.open:
         _wake(head, 1, answer)  # The worker that was woken for them may be dead (Q9).
     if command.take and 0 < head.look_ms(now_ms) <= now_ms:
-        head.due_ms, head.looking_until_ms = 0, now_ms + SWEEP_MS
-        answer.look = head.look = head.look + 1
+        _start_sweep(head, now_ms, answer)
     answer.gone += _unnamed(head, pieces)
 
 
@@ -438,12 +451,21 @@ def _left(head: QueueHead, command: WorkersLeft, now_ms: int, answer: QueueAnswe
 # --- delayed jobs
 
 
+def _start_sweep(head: QueueHead, now_ms: int, answer: QueueAnswer) -> None:
+    head.due_ms, head.looking_until_ms = 0, now_ms + SWEEP_MS
+    answer.look = head.look = max(head.look + 1, now_ms)
+
+
 def _due(head: QueueHead, command: JobsDue, now_ms: int, answer: QueueAnswer) -> None:
+    before = head.due_ms, head.looking_until_ms
     if command.look and command.look == head.look:
         head.looking_until_ms = 0
     if command.ms and (not head.due_ms or command.ms < head.due_ms):
         head.due_ms = command.ms
-        _wake(head, 1, answer)  # An idle worker must set its timer to the new due time.
+    if head.due_ms and before != (head.due_ms, head.looking_until_ms):
+        _wake(head, 1, answer)  # An idle worker must set its timer to the due time.
+    if command.sweeps and not head.is_swept(now_ms):
+        _start_sweep(head, now_ms, answer)
 
 
 _CHANGES: dict[type[Any], Callable[[QueueHead, Any, int, QueueAnswer], None]] = {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Collection
 from dataclasses import dataclass
 
@@ -9,8 +10,8 @@ import msgspec
 import xxhash
 
 from agi.core.dht.protocol.chunked_list import MEMBERS, PIECE, Segment, decode_index, members_of
-from agi.core.dht.protocol.queues import AddJobs, QueueHead, StoredJob, head_of, job_of, pack
-from agi.core.dht.queues.operations import ID_SIZE, MISSING, QueueSteps, dead_record_of, enqueued_at, lease_of
+from agi.core.dht.protocol.queues import AddJobs, JobsDue, QueueHead, StoredJob, head_of, job_of, pack
+from agi.core.dht.queues.operations import ID_SIZE, MISSING, RELAY_S, QueueSteps, dead_record_of, enqueued_at, lease_of
 
 COUNT_MAX = 10_000
 """Counts of delayed and dead-lettered jobs are capped at this number."""
@@ -200,10 +201,13 @@ async def repair(steps: QueueSteps, older_than_s: float = OLD_S) -> tuple[int, i
     Returns the number of dead workers and of deleted chunks.
     """
     dead = await steps.free_dead(await steps.head())
-    await steps.relay_abandoned(0)
-    now_ms = await steps.now_ms()  # The clock of this machine may be wrong.
-    await steps.look(now_ms)
-    return len(dead), await delete_orphans(steps, now_ms - 1000 * older_than_s)
+    left, until = await steps.relay_abandoned(), steps.store.boottime() + 2 * RELAY_S
+    while left and steps.store.boottime() < until:  # Their clients may still be relaying them.
+        await asyncio.sleep(RELAY_S / 20)
+        left &= await steps.relay_abandoned()
+    answer = await steps.change(JobsDue(0, sweeps=True))  # The clock of this machine may be wrong.
+    await (steps.look(answer.now_ms, answer.look) if answer.look else steps.schedule_sweep())
+    return len(dead), await delete_orphans(steps, answer.now_ms - 1000 * older_than_s)
 
 
 async def delete_orphans(steps: QueueSteps, before_ms: float) -> int:
@@ -272,7 +276,7 @@ async def delete(steps: QueueSteps) -> None:
         await store.delete([keys.head])
     if (named := await _named(steps)) is not None:  # A producer may have started the queue again.
         await _delete_keys(steps, sorted(set(chunks) - named))
-    for prefix in (f"{keys.prefix}job-done:", f"{keys.prefix}job-spared:"):
+    for prefix in (keys.relay, f"{keys.prefix}job-done:", f"{keys.prefix}job-spared:"):
         await _delete_keys(steps, await store.list_keys(prefix))
     if waiting:  # They must register again, or no producer would wake them.
         await steps.wake(waiting)

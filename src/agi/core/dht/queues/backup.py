@@ -76,7 +76,7 @@ class QueueDump:
     @staticmethod
     def covers(keys: QueueKeys, key: str) -> bool:
         """Returns whether a scan must leave this key to the dump, which yields it if the copy needs it."""
-        moving = (keys.later, keys.dead, keys.outbox, keys.piece(b""), keys.worker(""), keys.bell(""))
+        moving = (keys.later, keys.dead, keys.outbox, keys.relay, keys.piece(b""), keys.worker(""), keys.bell(""))
         return key == keys.head or key.startswith(moving)
 
     async def entries(self) -> AsyncIterator[list[tuple[Entry, str]]]:

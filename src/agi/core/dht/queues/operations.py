@@ -8,6 +8,7 @@ A queue uses these keys, where NAME is its escaped name:
     queue:NAME:job-key:KEY           the state of the addition with this idempotency key
     queue:NAME:job-later:TIME:JOB:ID a delayed job; JOB starts with its place among those that were added together
     queue:NAME:job-outbox:TIME:ID    jobs that a transaction has committed, on their way into the queue
+    queue:NAME:job-relay:TIME:ID     the lease of the process that relays a transaction's outbox entries
     queue:NAME:job-retry:TIME:JOB:ID shows that a job is retried at this time, or 0 for `retry_dead` (Q14, Q17)
     queue:NAME:job-spared:PLACE:N    shows that a job was one of several in its Nth worker crash
     queue:NAME:piece:ID              a chunk of jobs, or an index chunk (protocol/chunked_list.py)
@@ -21,10 +22,12 @@ it has left (Q10).
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 from collections import Counter, OrderedDict
-from collections.abc import Collection, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Protocol
 from urllib.parse import quote, unquote
 
@@ -60,6 +63,7 @@ from agi.core.dht.protocol.queues import (
     job_of,
     pack,
 )
+from agi.core.dht.runtime.tasks import all_of, first_of
 from agi.core.dht.types import VALUE_BYTES_MAX, encode_key
 
 _log = logging.getLogger("agi.core.dht.queues")
@@ -90,8 +94,10 @@ REDELIVERY_S = 30 * 86400.0
 """How long the marks that a crashed worker's job needs wait for the next worker."""
 RETRY_MARK_S = 600.0
 """How long the mark of a retry outlives its due time. Two rounds of a dump must fit into it."""
-RELAY_AFTER_MS = 5000
-"""An outbox entry is left to its client for this long after the commit."""
+RELAY_S = 5.0
+"""An outbox entry is left to its client for this long after the commit, and to a relay after each renewal."""
+RENEW_S = 1.0
+"""How often a relay or a sweep renews its lease. Most of them end before the first renewal."""
 MISSING = ":missing"
 """The key suffix of a dead-letter record that stands for jobs whose chunk is missing."""
 WAKE_UP_S = 60.0
@@ -235,6 +241,7 @@ class QueueKeys:
         self.dead = f"{self.prefix}job-dead:"
         self.later = f"{self.prefix}job-later:"
         self.outbox = f"{self.prefix}job-outbox:"
+        self.relay = f"{self.prefix}job-relay:"
         self.retry = f"{self.prefix}job-retry:"
 
     @classmethod
@@ -263,6 +270,10 @@ class QueueKeys:
     def key(self, key: str) -> str:
         return f"{self.prefix}job-key:{key}"
 
+    def relay_lease(self, entry: str) -> str:
+        """Returns the key of an outbox entry's lease, which all entries of a transaction share."""
+        return self.relay + ":".join(entry.removeprefix(self.outbox).split(":")[:2])
+
     def done(self, job: StoredJob) -> str:
         return f"{self.prefix}job-done:{job.id[:ID_SIZE].hex()}"
 
@@ -288,8 +299,8 @@ class QueueSteps:
         self._pieces: OrderedDict[bytes, asyncio.Future[list[bytes] | None]] = OrderedDict()
         self._beats: dict[str, tuple[int, float]] = {}
         """For each other worker, its last heartbeat and when this process first saw it."""
-        self._outbox_seen: dict[str, float] = {}
-        """When this process first saw each outbox entry."""
+        self._outbox_seen: dict[str | bytes, float] = {}
+        """When this process first saw each outbox entry, and each renewal of another process's relay."""
         self._has_commanded = False
 
     # --- producers
@@ -373,19 +384,18 @@ class QueueSteps:
         await self.store.put({key: b""}, delay_s + RETRY_MARK_S)
         return key
 
-    async def append(self, jobs: list[bytes], name: bytes, look: int = 0) -> None:
+    async def append(self, jobs: list[bytes], name: bytes, look: int = 0) -> bool:
         """Appends encoded jobs, deduplicated by the id `name`. For delayed jobs, `look` is the id of the sweep that
-        found them."""
+        found them. Returns False, and adds nothing, if that sweep is over."""
         size = sum(map(len, jobs))
         if 2 * len(jobs) <= INLINE_MEMBERS and 2 * size <= INLINE_BYTES and max(map(len, jobs)) <= INLINE_JOB_BYTES:
-            await self.change(AddJobs(name, jobs, look=look))
-            return
+            return not (await self.change(AddJobs(name, jobs, look=look, fenced=bool(look)))).refused
         if not self._has_commanded:
             await self.head()  # A command needs read permission and a valid queue, and its refusal would orphan chunks.
         pieces = {self.store.new_id(): part for part in _parts(jobs, PIECE_JOBS, PIECE_BYTES)}
         await self.store.put({self.keys.piece(piece): encode_chunk(part) for piece, part in pieces.items()})
         runs = [Segment(len(part), PIECE, piece) for piece, part in pieces.items()]
-        await self.change(AddJobs(name, runs=runs, look=look))
+        return not (await self.change(AddJobs(name, runs=runs, look=look, fenced=bool(look)))).refused
 
     # --- the transactional outbox (Q12)
 
@@ -411,27 +421,84 @@ class QueueSteps:
                 await self._add(part, entry.delay_s, part[0].id, committed_ms)
         await self.store.remove(key, value)  # Unlike a plain delete, this is ordered after the transaction's intent.
 
-    async def relay_in_order(self, entries: Mapping[str, bytes]) -> None:
-        """Relays a transaction's outbox entries, except for those that another process has relayed meanwhile."""
-        for place, (key, value) in enumerate(entries.items()):
-            if not place or (await self.store.get([key]))[key] is not None:
-                await self.relay(key, value)
+    async def relay_committed(self, entries: Mapping[str, OutboxEntry], added_at: float) -> None:
+        """Relays the entries of this client's transaction, whose function added the last one at `added_at`. Until
+        RELAY_S after that, no other process takes them, so a prompt relay needs no lease."""
+        values = {key: entry.encode() for key, entry in entries.items()}
+        ordered = {key: value for key, value in values.items() if not entries[key].delay_s}
+        lease, free_s = self.keys.relay_lease(next(iter(entries))), added_at + RENEW_S - self.store.boottime()
 
-    async def relay_abandoned(self, after_ms: int = RELAY_AFTER_MS) -> None:
-        """Relays the outbox entries whose clients have crashed after the commit."""
+        async def relay_all() -> None:
+            delayed = [self.relay(key, value) for key, value in values.items() if key not in ordered]
+            await all_of([self._relay_in_order(ordered, is_first=free_s > 0), *delayed])
+
+        await self._with_lease(lease, relay_all, free_s=free_s)
+
+    async def _relay_in_order(self, entries: Mapping[str, bytes], *, is_first: bool = False) -> None:
+        """Relays a transaction's outbox entries, except for those that another process has relayed meanwhile."""
+        for key, value in entries.items():
+            if is_first or (await self.store.get([key]))[key] is not None:
+                await self.relay(key, value)
+            is_first = False
+
+    async def _with_lease(
+        self,
+        key: str,
+        relay: Callable[[], Coroutine[Any, Any, None]],
+        *,
+        free_s: float = 0.0,
+        stale: bytes | None = None,
+    ) -> bool:
+        """Runs a relay for as long as it has the lease, and returns False if another process has it. The head record
+        remembers too few additions to deduplicate two relays on a busy queue.
+
+        Args:
+            free_s: how long the relay may run before it needs the lease.
+            stale: the last renewal of a relay that is presumed dead.
+        """
+        held = stale
+
+        async def renew() -> bool:
+            nonlocal held
+            beat = self.store.new_id()
+            held = beat if await self.store.replace(key, held, beat, RELAY_S) == beat else None
+            return held is not None
+
+        async def keep() -> None:
+            for pause_s in itertools.chain([free_s] if free_s > 0 else [], itertools.repeat(RENEW_S)):
+                await asyncio.sleep(pause_s)
+                if not await renew():
+                    return
+
+        if free_s <= 0 and not await renew():
+            return False
+        await first_of(relay(), keep())
+        if held is not None:
+            await self.store.remove(key, held)
+        return True
+
+    async def relay_abandoned(self) -> set[str]:
+        """Relays the outbox entries whose clients have crashed after the commit. Returns the keys of the others."""
         outbox, seen, self._outbox_seen = self.keys.outbox, self._outbox_seen, {}
-        start = outbox
+
+        def is_overdue(what: str | bytes) -> bool:  # The clock that wrote it may have been ahead.
+            self._outbox_seen[what] = since = seen.get(what, self.store.boottime())
+            return self.store.boottime() - since >= RELAY_S
+
+        start, left = outbox, set[str]()
         while found := await self.store.scan(start, f"{outbox}~", SWEEP_JOBS):
             end = found[-1][0] + "\0"
             # An entry is created by the commit, which may be long after the time in its key.
-            old = set(await self.store.older(start, end, await self.now_ms() - after_ms))
-            for key, value in found:
-                since = seen.get(key, self.store.boottime())  # The clock that created it may have been ahead.
-                if key not in old and 1000 * (self.store.boottime() - since) < after_ms:
-                    self._outbox_seen[key] = since
-                elif (await self.store.get([key]))[key] is not None:
-                    await self.relay(key, value)
+            old = set(await self.store.older(start, end, await self.now_ms() - 1000 * RELAY_S))
+            for lease, pairs in itertools.groupby(found, lambda pair: self.keys.relay_lease(pair[0])):
+                entries = dict(pairs)
+                if any(key in old or is_overdue(key) for key in entries):
+                    beat, relay = (await self.store.get([lease]))[lease], partial(self._relay_in_order, entries)
+                    if (beat is None or is_overdue(beat)) and await self._with_lease(lease, relay, stale=beat):
+                        continue
+                left.update(entries)
             start = end
+        return left
 
     # --- workers
 
@@ -667,13 +734,24 @@ class QueueSteps:
 
     async def look(self, now_ms: int, name: int = 0) -> None:
         """Sweeps for delayed jobs and enqueues those that are due. `name` is the sweep's id, if the head record
-        assigned it."""
+        assigned it. The sweep stops if another client has taken it over, or if the queue was deleted."""
         later = self.keys.later
-        while found := await self.store.scan(later, f"{later}{now_ms + 1:013d}", SWEEP_JOBS):
-            addition = xxhash.xxh3_64_digest(" ".join(key for key, _ in found).encode())  # The same in another sweep.
-            await self.append([value for _, value in found], addition, name)
-            await self.store.delete([key for key, _ in found])
-        await self.change(JobsDue(await self._next_due_ms(), name))
+
+        async def sweep() -> None:
+            while found := await self.store.scan(later, f"{later}{now_ms + 1:013d}", SWEEP_JOBS):
+                keys = [key for key, _ in found]
+                addition = xxhash.xxh3_64_digest(" ".join(keys).encode())  # The same in another sweep.
+                if not await self.append([value for _, value in found], addition, name):
+                    return
+                await self.store.delete(keys)
+            await self.change(JobsDue(await self._next_due_ms(), name))
+
+        async def keep() -> None:
+            while True:
+                await asyncio.sleep(RENEW_S)
+                await self.change(AddJobs(self.store.new_id(), look=name, fenced=True))
+
+        await first_of(sweep(), keep())
 
     async def schedule_sweep(self) -> None:
         """Sets the due time in the head record, for a producer that crashed after storing a delayed job."""

@@ -14,10 +14,11 @@ from agi.core.dht.queues.operations import OutboxEntry, QueueSteps
 
 @dataclass
 class _Outbox:
-    """The outbox entries of one queue, by key, in the order of their jobs."""
+    """The outbox entries of one queue, by key, in the order of their jobs, and when the last was added."""
 
     steps: QueueSteps
     entries: dict[str, OutboxEntry] = field(default_factory=dict)
+    added_at: float = 0.0
 
 
 class QueueEffects:
@@ -48,7 +49,8 @@ class QueueEffects:
     ) -> None:
         """Writes jobs to the outbox. Consecutive calls share an entry, because entries are relayed one at a time."""
         name, entry = steps.outbox_entry(bodies, delay_s, key)
-        entries = self._outboxes.setdefault((manager, steps.keys.name), _Outbox(steps)).entries
+        outbox = self._outboxes.setdefault((manager, steps.keys.name), _Outbox(steps))
+        entries, outbox.added_at = outbox.entries, steps.store.boottime()
         if (last := next(reversed(entries), None)) is not None and (joined := entries[last].joined(entry)) is not None:
             name, entry = last, joined
         elif last is not None:  # A process that takes over relays the entries in key order.
@@ -58,12 +60,11 @@ class QueueEffects:
 
     async def __call__(self) -> None:
         """Starts all relays and acknowledgements, and waits briefly for them. They go on in the background."""
-        tasks = []
-        for (manager, _), outbox in self._outboxes.items():
-            ordered = {name: entry.encode() for name, entry in outbox.entries.items() if not entry.delay_s}
-            delayed = {name: entry.encode() for name, entry in outbox.entries.items() if entry.delay_s}
-            tasks.append(manager.later(outbox.steps.relay_in_order(ordered)))
-            tasks += [manager.later(outbox.steps.relay(name, value)) for name, value in delayed.items()]
+        tasks = [
+            manager.later(outbox.steps.relay_committed(outbox.entries, outbox.added_at))
+            for (manager, _), outbox in self._outboxes.items()
+            if outbox.entries
+        ]
         for delivery, consumer in self.completed.items():
             delivery.finishing = delivery.worker.finish(consumer.end_committed(delivery))
             tasks.append(delivery.finishing)
