@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -27,3 +28,17 @@ def test_a_directory_opens_while_the_monotonic_clock_is_faked(tmp_path: Path) ->
         SyncDHTClient.open(str(tmp_path / "store"), timeout=30) as client,
     ):
         assert client.get("key") is None
+
+
+IMPORTED_WHILE_FROZEN = """
+import time
+from unittest import mock
+
+with mock.patch.object(time, "monotonic", lambda: 0.0):
+    from agi.core.dht.runtime.clock import SystemClock
+assert abs(SystemClock.monotonic() - time.monotonic()) < 60 and SystemClock.monotonic() > 0
+"""
+
+
+def test_a_clock_that_is_faked_during_the_import_is_not_kept() -> None:
+    subprocess.run([sys.executable, "-c", IMPORTED_WHILE_FROZEN], check=True, timeout=120)

@@ -7,6 +7,7 @@ from math import inf
 from typing import Protocol
 
 from agi.core.dht import system
+from agi.core.dht.system.clocks import real_time
 
 
 class Clock(Protocol):
@@ -26,7 +27,7 @@ class SystemClock:
         return time.time_ns() // 1_000_000
 
     # These run several times per request, so avoid the cost of a Python frame.
-    monotonic = staticmethod(time.monotonic)
+    monotonic = staticmethod(real_time.monotonic)
     boottime = staticmethod(system.boottime)
     origin = staticmethod(system.boottime_origin)
 

@@ -20,6 +20,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from agi.core.dht.system import windows_api
+from agi.core.dht.system.clocks import real_time
 from agi.core.dht.system.portable import *
 from agi.core.dht.system.windows_files import *
 from agi.core.dht.system.windows_sockets import *
@@ -47,7 +48,8 @@ UNSUPPORTED = {
 }
 ROCKSDB_HINT = " It needs MSVCP140.dll, from the Microsoft Visual C++ Redistributable."
 
-boottime, boottime_ns = time.perf_counter, time.perf_counter_ns  # `monotonic` has steps of 16 ms up to Python 3.12.
+# `monotonic` has steps of 16 ms up to Python 3.12.
+boottime, boottime_ns = real_time.perf_counter, real_time.perf_counter_ns
 
 # --- event loops and signals
 
