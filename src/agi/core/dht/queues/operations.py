@@ -305,12 +305,16 @@ class QueueSteps:
 
     # --- producers
 
-    async def add(self, bodies: Iterable[bytes], delay_s: float) -> None:
-        """Appends jobs to the queue. Raises InvalidValue if a body is too large."""
-        store, now_ms = self.store, self.store.wall_ms()
-        jobs = [StoredJob(store.new_id(), checked_body(body), added_ms=now_ms) for body in bodies]
+    async def add(self, bodies: Iterable[bytes], delay_s: float, name: bytes = b"", since_ms: int = 0) -> None:
+        """Appends jobs to the queue. Raises InvalidValue if a body is too large.
+
+        Calls with the same `name`, and the same `since_ms` as the start of the delay, are one addition (Q2).
+        """
+        store, now_ms, seeds = self.store, since_ms or self.store.wall_ms(), itertools.count()
+        new_id = (lambda: xxhash.xxh3_64_digest(name, next(seeds))) if name else store.new_id
+        jobs = [StoredJob(new_id(), checked_body(body), added_ms=now_ms) for body in bodies]
         for part in _parts(jobs, ADD_JOBS, ADD_BYTES):
-            await self._add(part, delay_s, store.new_id())
+            await self._add(part, delay_s, new_id(), since_ms)
 
     async def add_once(self, body: bytes, delay_s: float, key: str, takeover_s: float = TAKEOVER_S) -> None:
         """Adds a job unless one was already added with this idempotency key (Q11).
