@@ -10,8 +10,8 @@ from cluster import CLOCK, Cluster, until
 from test_locks import die
 
 from agi.core.dht import ClientClosed, DHTClient, LockHeld
-from agi.core.dht.client.api.locks import WATCH_S_MAX
 from agi.core.dht.coordinator.locks import WAKE_S
+from agi.core.dht.locks.acquisition import WATCH_S_MAX
 from agi.core.dht.protocol.messages import LockWait
 
 

@@ -27,6 +27,7 @@ from agi.core.dht import (
     VersionConflict,
 )
 from agi.core.dht.client.api import locks
+from agi.core.dht.locks import acquisition
 from agi.core.dht.protocol.consensus import state_of
 from agi.core.dht.protocol.locks import LockRecord, pack_lock, unpack_lock
 from agi.core.dht.protocol.messages import LockWait, Message, Update, UpdateReply
@@ -217,7 +218,7 @@ async def test_a_timeout_ends_the_wait_with_nothing_changed() -> None:
 
 @pytest.mark.parametrize("late", [False, True])
 async def test_unknown_outcome_of_an_acquire_is_resolved(late: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(locks, "STEP_S_MAX", 0.4)
+    monkeypatch.setattr(acquisition, "STEP_S_MAX", 0.4)
     async with Cluster(3) as cluster:
         clock = Clock()
         client = await cluster.client(host="holder", retry_count=0, timeout=1.0, clock=clock)

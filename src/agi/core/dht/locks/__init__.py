@@ -1,0 +1,1 @@
+"""Distributed locks: the steps that clients and nodes share."""

@@ -1,0 +1,252 @@
+"""Acquires a lock (rules L1 and L2 in docs/protocol.md). A client runs this itself, and a node for gRPC callers.
+
+A waiter joins a wait queue at the key's coordinator (coordinator/locks.py). If the holder stops renewing, the waiter
+counts the lease from when it, or the coordinator, first saw the holder's record. No wall clock is involved.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import NamedTuple, Protocol
+
+from agi.core.dht.errors import DHTError, OutcomeUnknown, Unavailable, VersionConflict
+from agi.core.dht.protocol.fences import KEPT_MS
+from agi.core.dht.protocol.locks import LockRecord, holder_s, pack_lock, unpack_lock
+from agi.core.dht.protocol.messages import LockWait, LockWaitReply
+from agi.core.dht.runtime.clock import Clock
+
+_log = logging.getLogger("agi.core.dht.client")
+
+WATCH_S_MAX = 5.0
+"""A waiter rereads the lock at least this often, because the wait queue may have moved to another node."""
+PAUSE_S = 0.05
+"""The backoff after an error, capped at a twentieth of the lease."""
+ANSWER_S = 0.5
+"""The extra time allowed for the coordinator's reply after a wait times out."""
+TURN_S = 0.5
+"""A waiter that was refused because another one is next checks the lock again after this time at most."""
+STEP_S_MAX = 5.0
+"""The maximum timeout of one read or write of a lock's record."""
+WAIT_S_MAX = 366 * 24 * 3600.0
+
+
+class ObservedLock(NamedTuple):
+    """A lock record as this process last read it.
+
+    Attributes:
+        since: when this process first saw this version, by its own clock.
+        asked: whether `since` has been moved back by the time for which the coordinator has known this version.
+    """
+
+    version: int
+    record: LockRecord
+    since: float
+    asked: bool = False
+
+    @property
+    def token(self) -> int:
+        """The fencing token of the current or last holder."""
+        return self.record.token or self.version
+
+
+def observed(before: ObservedLock | None, version: int, value: bytes | None, now: float) -> ObservedLock:
+    """Returns what is known of a lock after a read. An absent record has version 0. Raises InvalidRequest."""
+    if before is not None and before.version == version:
+        return before
+    return ObservedLock(version, LockRecord("", 0) if value is None else unpack_lock(value), now)
+
+
+class Grant(NamedTuple):
+    """An acquired lock: its fencing token, and the `boottime` from which its lease counts."""
+
+    token: int
+    sent: float
+
+
+class LockStore(Protocol):
+    """Access to the records and wait queues of locks. The calls raise DHTError."""
+
+    clock: Clock
+
+    async def read_record(self, key: str, timeout: float) -> ObservedLock:
+        """Reads a lock's record linearizably."""
+
+    def remember(self, key: str, seen: ObservedLock) -> None:
+        """Sets what `read_record` returns while the version is unchanged."""
+
+    async def write_record(self, key: str, value: bytes, ttl_ms: int, version: int, timeout: float) -> int:
+        """Writes a record at the key's coordinator if the key has this version, and returns the new version."""
+
+    async def ask(self, request: LockWait, timeout: float) -> LockWaitReply:
+        """Sends a request to the key's coordinator."""
+
+
+async def write_free(store: LockStore, key: str, token: int, version: int, timeout: float) -> int:
+    """Releases a lock. Only a free lock may expire (L1). Tokens still increase afterwards, as all versions do (R8)."""
+    return await store.write_record(key, pack_lock(LockRecord("", 0, token)), KEPT_MS, version, timeout)
+
+
+async def pause(lease_ms: int) -> None:
+    await asyncio.sleep(min(PAUSE_S, lease_ms / 20_000))
+
+
+def is_transient(error: BaseException) -> bool:
+    """Returns whether the error is transient, so that a retry may succeed."""
+    return isinstance(error, TimeoutError | OutcomeUnknown) or (isinstance(error, DHTError) and error.retryable)
+
+
+class Acquisition:
+    """One holder's attempts to acquire a lock.
+
+    Attributes:
+        attempt: set while an attempt has an unknown outcome: the record version that its write was conditional on, and
+            when the first such write was sent.
+    """
+
+    def __init__(self, store: LockStore, key: str, holder: str, lease_ms: int) -> None:
+        self._store, self._clock = store, store.clock
+        self._key, self._holder = key, holder
+        self._lease_ms, self._lease_s = lease_ms, lease_ms / 1000
+        self.attempt: tuple[int, float] | None = None
+
+    async def compete(self, timeout: float | None, *, wait: bool, free_at: int = 0) -> Grant | None:
+        """Returns the lock, or None if another holder has it or is next. With `wait`, transient errors are retried
+        until the timeout; otherwise they are raised. `free_at` is a version at which the lock is probably free."""
+        until = None if timeout is None else self._clock.monotonic() + timeout
+        if not wait:
+            until = self._clock.monotonic() + 2 * STEP_S_MAX  # Allow time to resolve an unknown outcome.
+        while True:
+            try:
+                version, free_at = free_at, 0
+                if not version:
+                    seen = await self._store.read_record(self._key, self._step_s(until))
+                    if (grant := self._earlier_grant(seen)) is not None:
+                        self.attempt = None
+                        return grant
+                    left_s = self._held_s(seen)
+                    if left_s > 0 and not seen.asked:
+                        left_s = self._held_s(await self._backdate(seen))
+                    if left_s > 0:
+                        if not wait or self._left_s(until) <= 0:
+                            return None
+                        free_at = await self._wait_for_release(seen.version, min(left_s, self._left_s(until)))
+                        continue
+                    version = seen.version
+                try:
+                    if (grant := await self._write_holder(version, self._step_s(until))) is not None:
+                        return grant
+                except VersionConflict as conflict:
+                    if conflict.version == version:  # The lock is available, but an earlier waiter is next.
+                        if not wait or self._left_s(until) <= 0:
+                            return None
+                        free_at = await self._wait_for_release(version, min(TURN_S, self._left_s(until)))
+            except DHTError as error:
+                if not (isinstance(error, OutcomeUnknown) or (wait and self._outlasts(error))):
+                    raise
+                if self._left_s(until) <= 0:
+                    raise
+                await pause(self._lease_ms)
+
+    def _outlasts(self, error: DHTError) -> bool:
+        """Returns whether a waiter goes on after this error."""
+        return is_transient(error)
+
+    def _left_s(self, until: float | None) -> float:
+        return WAIT_S_MAX if until is None else until - self._clock.monotonic()
+
+    def _step_s(self, until: float | None) -> float:
+        """Returns the timeout for the next read or write: the remaining time, but at least enough for a reply."""
+        return min(STEP_S_MAX, max(self._left_s(until), min(1.0, self._lease_s)))
+
+    def _held_s(self, seen: ObservedLock) -> float:
+        """Returns how long another holder's lease has left, or 0 if there is no other holder."""
+        if not seen.record.holder or seen.record.holder == self._holder:
+            return 0.0
+        return seen.since + seen.record.lease_ms / 1000 - self._clock.boottime()
+
+    def _earlier_grant(self, seen: ObservedLock) -> Grant | None:
+        """Determines from the lock record just read whether an earlier attempt to acquire the lock, whose outcome was
+        unknown, succeeded."""
+        if self.attempt is None:
+            return None
+        bound_to, sent = self.attempt
+        if seen.record.holder == self._holder:
+            if self._clock.boottime() < sent + holder_s(self._lease_ms):
+                return Grant(seen.version, sent)
+        elif seen.version > bound_to:
+            self.attempt = None  # The attempt was conditional on an older version, so it can no longer take effect.
+        return None
+
+    async def _write_holder(self, version: int, timeout: float) -> Grant | None:
+        """Writes this holder's record, conditional on `version`. Raises VersionConflict."""
+        sent = self._clock.boottime()
+        before = self.attempt
+        self.attempt = (version, before[1] if before else sent)
+        value = pack_lock(LockRecord(self._holder, self._lease_ms))
+        try:
+            written = await self._store.write_record(self._key, value, 0, version, timeout)
+        except (VersionConflict, Unavailable):
+            self.attempt = before
+            raise
+        if self._clock.boottime() >= sent + holder_s(self._lease_ms):
+            # The reply arrived after the lease expired. The next attempt overwrites this record.
+            self.attempt = (written, sent)
+            return None
+        self.attempt = None
+        return Grant(written, sent)
+
+    async def _wait_for_release(self, version: int, left_s: float) -> int:
+        """Waits up to `left_s` for a release. Returns the version at which the lock is free, or 0 if the record must be
+        read again."""
+        left_s = min(left_s, WATCH_S_MAX)
+        over = self._clock.monotonic() + left_s
+        try:
+            reply = await self._ask(version, max(1, int(left_s * 1000)), left_s + ANSWER_S)
+        except DHTError as error:
+            if not self._outlasts(error):
+                raise
+            _log.debug("%s cannot be watched: %s", self._key, error)
+            await asyncio.sleep(max(0.0, min(over - self._clock.monotonic(), self._lease_s / 4)))
+            return 0
+        return reply.version if reply.free else 0
+
+    async def _backdate(self, seen: ObservedLock) -> ObservedLock:
+        """Moves back the time at which this process first saw the lock record (`since`) to when the coordinator first
+        saw it. A waiter that starts late can then take over from a crashed holder one lease after its last renewal.
+
+        This is safe because the coordinator learned of the version after the holder started counting, and the reply's
+        latency only adds to the margin.
+        """
+        answer_s = min(max(ANSWER_S, seen.record.lease_ms / 4000), STEP_S_MAX)  # The node may need a Paxos round.
+        try:
+            known_ms = (await self._ask(seen.version, 0, answer_s)).known_ms
+        except DHTError as error:  # Fall back to waiting for a full lease.
+            _log.debug("%s: the age of its record is unknown: %s", self._key, error)
+            return seen
+        since = min(seen.since, self._clock.boottime() - known_ms / 1000)
+        seen = seen._replace(since=since, asked=True)
+        self._store.remember(self._key, seen)
+        return seen
+
+    async def _ask(self, version: int, timeout_ms: int, answer_s: float) -> LockWaitReply:
+        return await self._store.ask(LockWait(0, timeout_ms, self._key.encode(), version, self._holder), answer_s)
+
+    async def withdraw(self) -> None:
+        """Cleans up after the caller gave up while the outcome of its write was unknown. Releases the lock if that
+        write succeeded; otherwise changes the record's version, so that the write can no longer succeed."""
+        assert self.attempt is not None
+        bound_to, sent = self.attempt
+        within_s = min(self._lease_s, STEP_S_MAX)
+        # At worst the attempt takes effect later and blocks the lock for one lease.
+        while self._clock.boottime() < sent + self._lease_s:
+            try:
+                seen = await self._store.read_record(self._key, within_s)
+                if seen.version <= bound_to or seen.record.holder == self._holder:
+                    await write_free(self._store, self._key, seen.token, seen.version, within_s)
+                return
+            except DHTError as error:
+                if not (is_transient(error) or isinstance(error, VersionConflict)):
+                    return
+                _log.debug("an attempt to acquire %s cannot be withdrawn yet: %s", self._key, error)
+            await pause(self._lease_ms)
