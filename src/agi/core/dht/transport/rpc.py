@@ -7,6 +7,7 @@ reply can be routed by its id. Callers must set their own timeout.
 from __future__ import annotations
 
 import asyncio
+import secrets
 
 from agi.core.dht.errors import DHTError, Unavailable, from_wire
 from agi.core.dht.protocol.messages import Reply, Request, WireError
@@ -22,15 +23,17 @@ class Calls:
         self._waiting: dict[int, tuple[str, asyncio.Future[Reply]]] = {}
         self._ids = ID_BASE
 
-    async def call(self, name: str, request: Request, *, in_order: bool = False) -> Reply:
+    async def call(self, name: str, request: Request, *, in_order: bool = False, deduplicated: bool = False) -> Reply:
         """Sends a request, setting `request.id`, and returns the peer's reply. Raises Unavailable if the peer is not
         connected or disconnects, or the error in its reply. With `in_order`, it follows the frames that
-        `Peer.send_in_order` has queued."""
+        `Peer.send_in_order` has queued. A request that the peer deduplicates by its id must be marked
+        `deduplicated`. It gets a random id, because the counter starts again when this node restarts. The id is
+        negative, so that it does not count as a high sequence number there (protocol/dedup.py)."""
         peer = self._peers.usable.get(name)
         if peer is None:
             raise Unavailable(f"{name} is not connected")
         self._ids += 1
-        request.id = number = self._ids
+        request.id = number = -1 - secrets.randbits(62) if deduplicated else self._ids
         future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         self._waiting[number] = (name, future)
         try:
