@@ -16,7 +16,7 @@ from agi.core.dht.protocol.locks import LockRecord, holder_s, pack_lock, unpack_
 from agi.core.dht.protocol.messages import LockWait, LockWaitReply
 from agi.core.dht.runtime.clock import Clock
 
-_log = logging.getLogger("agi.core.dht.client")
+_log = logging.getLogger("agi.core.dht.locks")
 
 WATCH_S_MAX = 5.0
 """A waiter rereads the lock at least this often, because the wait queue may have moved to another node."""
