@@ -60,9 +60,15 @@ async def change_roles(caller: Caller) -> None:
                 await refused("a read of another's key", guest.get_many([own, shared]), errors.DHTError)
                 await refused("a scan of another's keys", guest.scan("k:", 1), errors.AccessDenied)
             await refused("a role command of a user", order(RoleOrder("show"), guest), errors.AccessDenied)
-            # Unlike a real link, a faulty simulated one may deliver the command twice, and the copy finds no role.
-            with contextlib.suppress(*() if world.strict else (errors.InvalidRequest,)):
-                await order(RoleOrder("remove", name))
+            try:
+                table = await order(RoleOrder("remove", name))
+            except errors.InvalidRequest as error:
+                # Unlike a real link, a faulty simulated one may deliver the command twice, and the copy finds no role.
+                if world.strict or "there is no role" not in error.message:
+                    raise
+                table = await order(RoleOrder("meet", name))  # Unlike "show", it reads the table under consensus.
+            if name in table_of(table).roles:
+                world.find("access", f"the role {name} still exists after it was removed")
             await refused("a write without a role", guest.put(own, b""), errors.AccessDenied, certain=settled)
         await order(RoleOrder("revoke", name))
 
