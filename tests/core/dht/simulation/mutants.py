@@ -388,6 +388,14 @@ MUTANTS = (
         seed=5,
     ),
     Mutant(
+        "abandoned-by-wall-clock",
+        "L6: a node counts the lease of a lock that looks abandoned",
+        bugs.abandoned_by_the_wall_clock,
+        Profile.CONSENSUS,
+        seed=5,
+        check="exclusion",
+    ),
+    Mutant(
         "newcomers-unheard",
         "W12: a watch subscribes to new members",
         watches.newcomers_unheard,

@@ -26,6 +26,7 @@ from agi.core.dht.errors import Unavailable
 from agi.core.dht.membership import epochs, joins, migration
 from agi.core.dht.membership.hello import KnownBoots, check_hello
 from agi.core.dht.membership.migration import Migration
+from agi.core.dht.node import abandoned_locks
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.protocol import consensus, operations
 from agi.core.dht.protocol.ballots import Ballots
@@ -688,6 +689,20 @@ def fence_unchecked() -> AbstractContextManager[object]:
 
 def lease_by_the_wall_clock() -> AbstractContextManager[object]:
     return mock.patch.object(SimClock, "boottime", lambda self: self.wall_ms() / 1000)
+
+
+def all_locks_look_abandoned(**patches: Any) -> AbstractContextManager[object]:
+    """Not a bug: frequent sweeps select every lock, as they do once the wall clocks have jumped a day ahead."""
+    return mock.patch.multiple(abandoned_locks, ABANDONED_MS=-86_400_000, PERIOD_S=0.3, RETRY_S=0.3, **patches)
+
+
+def abandoned_by_the_wall_clock() -> AbstractContextManager[object]:
+    lock_in = abandoned_locks.lock_in
+
+    def without_lease(value: bytes | None) -> object:
+        return (lock := lock_in(value)) and msgspec.structs.replace(lock, lease_ms=0)
+
+    return all_locks_look_abandoned(lock_in=without_lease)
 
 
 def age_of_another() -> AbstractContextManager[Any]:

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 from mutants import MUTANTS, RARE_PROFILES, Mutant, hunt
+from mutants_core import all_locks_look_abandoned
 
 from agi.core.dht.errors import LinkClosed
 from agi.core.dht.protocol.consensus import State, ballot, next_ballot, register_of
@@ -132,6 +133,15 @@ def test_a_mutant_is_caught(mutant: Mutant) -> None:
     report = hunt(mutant, range(mutant.seed, mutant.seed + seeds), aimed=True)
     assert report is not None, f"{mutant.rule}: its violation went unnoticed in {seeds} seeds"
     assert _sound(mutant.profile, mutant.turn, report.seed, mutant.watched), "the seed also fails without the mutant"
+
+
+@pytest.mark.long
+@pytest.mark.heavy
+@pytest.mark.parametrize("seed", [4, 5, 7])
+def test_sweeps_that_take_every_lock_for_abandoned_release_none_that_is_held(seed: int) -> None:
+    with all_locks_look_abandoned():
+        report = run_seed(seed, profile=Profile.CONSENSUS)
+    assert not report.findings, str(report)
 
 
 def test_the_document_lists_every_mutant_with_its_rule() -> None:
