@@ -419,9 +419,10 @@ dht:
     # json. (json or console or auto)
     log_format: auto
 
-    # The size limit of the file to which stderr is redirected. Above it, the node drops the older half of the file,
-    # whichever program wrote it. 0: leave the file to a tool such as logrotate. (integer, 0 to 256) [MiB]
-    log_file_mb: 0
+    # The size limit of the file to which stderr is redirected. Above it, the node drops the older half of the file.
+    # At the default size, it drops only log lines, and leaves a file alone if other programs have written over 16 MiB
+    # to it. 0: leave the file to a tool such as logrotate. (integer, 0 to 65536) [MiB]
+    log_file_mb: 256
 
     # A request that took this node at least this long is logged with its correlation id. The node does not see gets
     # and puts that a Python client sends to replicas directly. 0: log none. (integer, 0 to 600000) [ms]

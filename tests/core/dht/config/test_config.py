@@ -138,7 +138,7 @@ TABLE: list[tuple[str, object, tuple[str, object], tuple[str, object], tuple[obj
     ("dht.audit.keep_mb", 1024, ("4", 4), ("100", 100), (5000, 5000)),
     ("dht.observability.log_level", "info", ("debug", "debug"), ("WARNING", "warning"), ("error", "error")),
     ("dht.observability.log_format", "auto", ("json", "json"), ("console", "console"), ("auto", "auto")),
-    ("dht.observability.log_file_mb", 0, ("1", 1), ("0", 0), (256, 256)),
+    ("dht.observability.log_file_mb", 256, ("1", 1), ("0", 0), (256, 256)),
     ("dht.observability.slow_request_ms", 500, ("0", 0), ("1", 1), (600000, 600000)),
     ("dht.observability.export_spans", False, ("true", True), ("false", False), (True, True)),
 ]

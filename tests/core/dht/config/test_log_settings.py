@@ -9,6 +9,7 @@ import pty
 import sys
 from pathlib import Path
 
+import pytest
 from cluster import Cluster
 from effects import effect_of, failure, get, put
 from integration.process_harness import ANY_PORTS, NodeProcess, asking, node
@@ -108,6 +109,19 @@ async def test_a_log_file_keeps_to_its_limit(tmp_path: Path) -> None:
         await _log(tmp_path, f"observability.log_file_mb={limit}")
         kept = log.read_bytes()
         assert b"topology_adopted" in kept and (len(kept) < 1 << 20 if limit else kept.startswith(earlier))
+
+
+@pytest.mark.long
+async def test_a_log_file_is_limited_by_default_and_keeps_other_output(tmp_path: Path) -> None:
+    line = b'{"event": "%b", "level": "info", "timestamp": "2025-01-01T00:00:00.000000Z"}\n' % (b"x" * 8000)
+    with (log := tmp_path / "n.log").open("wb") as file:
+        file.writelines([b"the job has started\n", *[line] * (1 + (256 << 20) // len(line))])
+    async with node(tmp_path), asyncio.timeout(100):
+        while log.stat().st_size > 129 << 20:  # noqa: ASYNC110  # there is no event to wait for
+            await asyncio.sleep(0.05)
+    with log.open("rb") as file:
+        assert [file.readline(), file.readline()] == [b"the job has started\n", line]
+    log.unlink()
 
 
 @effect_of("observability.slow_request_ms")

@@ -583,10 +583,11 @@ class ObservabilityConfig:
         "terminal, otherwise `json`.",
     )
     log_file_mb: int = knob(
-        0,
-        integer(0, 256),
+        256,
+        integer(0, 65_536),
         "The size limit of the file to which stderr is redirected. Above it, the node drops the older half of the "
-        "file, whichever program wrote it. 0: leave the file to a tool such as logrotate.",
+        "file. At the default size, it drops only log lines, and leaves a file alone if other programs have written "
+        "over 16 MiB to it. 0: leave the file to a tool such as logrotate.",
         unit="MiB",
         more="older lines are kept",
         less="the log takes less space",

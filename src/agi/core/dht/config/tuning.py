@@ -95,7 +95,7 @@ CASES = {
     "audit.keep_mb": "The audit log does not retain enough history.",
     "observability.log_level": "The log is too verbose or too terse.",
     "observability.log_format": "A program reads the log from a terminal, or a person from a file.",
-    "observability.log_file_mb": "You redirect the log to a file that nothing rotates.",
+    "observability.log_file_mb": "The log file takes too much space, or loses lines that you need.",
     "observability.slow_request_ms": "You are investigating slow requests.",
     "observability.export_spans": "You have an OpenTelemetry collector.",
 }
