@@ -18,7 +18,7 @@ from agi.core.dht.protocol.messages import REPAIR
 from agi.core.dht.protocol.record import HELD, REGISTER, TOMBSTONE, pack
 from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.ring import token_bytes
-from agi.core.dht.storage.base import Page, RecordStore, WalSync
+from agi.core.dht.storage.base import Page, RecordBatch, RecordStore, WalSync
 from agi.core.dht.storage.encryption import RecordCipher
 from agi.core.dht.storage.key_file import new_key, write_keys
 from agi.core.dht.storage.rocksdb.meta import read_meta
@@ -156,3 +156,52 @@ async def test_saved_trees_are_ignored_after_another_version_has_run() -> None:
         node = await cluster.up(1)
         await built(cluster)
         assert (await node.antientropy.exchange("n0")).sent == 1
+
+
+async def test_a_tree_build_continues_after_a_clean_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agi.core.dht.repair.merkle_index.BUILD_KEYS", 50)
+    monkeypatch.setattr("agi.core.dht.repair.reclaim.CALM_S", 0.01)
+    async with Cluster(2, factor=2, settings=SETTINGS) as cluster:
+        client, store = await cluster.client(0), cluster.stores[1]
+        await client.put_many(dict.fromkeys(KEYS, b"v"), consistency="ALL")
+        await client.delete_many(KEYS[:100], consistency="ALL")
+        keeper = cluster.node(1).antientropy.keeper
+        await built(cluster)
+        scan, before, trees = store.scan_tokens, keeper.built, len(keeper.trees.trees)
+
+        async def only_half(first: int, *rest: Any) -> Page:
+            if first >= 1 << 63:
+                await asyncio.Event().wait()
+            return await scan(first, *rest)
+
+        with mock.patch.object(store, "scan_tokens", only_half):
+            keeper.forget()
+            await until(lambda: keeper.built > before + trees // 4)
+            await client.put_many(dict.fromkeys(KEYS[100::2], b"w"), consistency="ALL")
+            await cluster.down(1)
+        node = await cluster.up(1)
+        await built(cluster)
+        await cluster.connected()
+        assert 0 < node.antientropy.keeper.built == keeper.unknown < trees
+        report = await node.antientropy.exchange("n0")
+        assert report.ranges and not report.unknown and not report.differing
+        await until(lambda: node.reclaimer.dead is not None)
+        assert node.reclaimer.dead == 100
+
+
+@pytest.mark.parametrize("cause", ["another version", "a full disk"])
+async def test_scans_do_not_skip_a_key_that_came_back_unnoticed(cause: str) -> None:
+    async with Cluster(1, factor=1, settings=SETTINGS) as cluster:
+        client, store = await cluster.client(), cluster.stores[0]
+        await client.delete_many(KEYS)
+        assert await client.scan("k", 10) == [] and cluster.node(0).replica.gaps.at(b"k3")
+        if cause == "another version":
+            await cluster.down(0)
+            await store.open()
+            await Ledger(store).open("n0", cluster.config(0), cluster.rng)
+        store.write(RecordBatch({b"k3": pack(b"k3", b"v", 1, 7)}))
+        if cause == "a full disk":
+            store.on_writes_lost()
+            await cluster.down(0)
+        await cluster.up(0)
+        assert await (await cluster.client()).scan("k", 10) == [("k3", b"v")]

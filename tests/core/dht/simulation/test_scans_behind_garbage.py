@@ -63,6 +63,36 @@ def test_the_default_timeout_suffices_and_later_calls_skip_the_garbage(nodes: in
     run(nodes, program)
 
 
+@pytest.mark.parametrize("kind", ["deleted", "counters"])
+def test_short_runs_read_the_garbage_once_and_collect_it_after_the_lag(
+    monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    monkeypatch.setattr("agi.core.dht.repair.saved_trees.SAVE_KEYS", 0)
+
+    async def main(sim: Simulation) -> None:
+        world, live, reads, records = World(sim, 1), list(LAST), list[int](), list[int]()
+
+        async def script(client: DHTClient) -> None:
+            assert await client.scan("k:", 10) == live
+            live.insert(-1, (f"k:{100 * len(live):04}", b"back"))
+            await client.put_many(dict(live))
+            await asyncio.sleep(1)
+            records.append((await world.nodes["n0"].store.count()).records)
+
+        await world.live(lambda client: bury(world, client, kind))
+        world.record_s = 0
+        for pause_s in (1, 1, 1, 1, 60):
+            await asyncio.sleep(pause_s)
+            before = world.scanned
+            await world.live(script)
+            reads.append(world.scanned - before)
+        assert reads[0] > 1200 and max(reads[2:4]) < 200, reads
+        assert records == [1201] * 4 + [len(live)]
+
+    with quiet_logs():
+        run_simulation(main, seed=1)
+
+
 def test_an_explicit_timeout_covers_the_whole_call_and_names_the_garbage() -> None:
     async def program(world: World, client: DHTClient) -> None:
         await bury(world, client, "deleted")

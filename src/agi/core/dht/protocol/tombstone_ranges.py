@@ -1,7 +1,7 @@
 r"""A cache of key ranges without live records, which lets scans skip over tombstones.
 
 A queue keeps deleting its first key, and each tombstone stays for minutes, so every scan would otherwise read all of
-them again. The cache is kept in memory, and the first scan after a restart rebuilds it.
+them again. The cache is kept in memory, and a clean stop saves it (repair/saved_trees.py).
 
 A gap asserts that every record with low <= key < high is dead: deleted, expired, or the register of a deleted key. A
 write that may make a key live splits the gap around it (`touch`).
@@ -16,7 +16,7 @@ write that may make a key live splits the gap around it (`touch`).
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from agi.core.dht.protocol.record import FLAGS, SHRUNK, TOMBSTONE
@@ -62,6 +62,15 @@ class Gaps:
     def __len__(self) -> int:
         return len(self._gaps)
 
+    def __iter__(self) -> Iterator[Gap]:
+        return iter(self._gaps)
+
+    def reset(self, gaps: Iterable[Gap] = ()) -> None:
+        """Replaces the cache with these sorted ranges. What the scans in progress find is not cached."""
+        self._gaps, self._walks = list(gaps), []
+        self._lows = [gap.low for gap in self._gaps]
+        self.awake = bool(self._gaps)
+
     def at(self, key: bytes) -> Gap | None:
         """Returns the cached range of dead keys that contains this key, or None."""
         place = bisect_right(self._lows, key) - 1
@@ -83,6 +92,8 @@ class Gaps:
     def end(self, written: dict[bytes, bytes], found: list[Gap]) -> None:
         """Finishes a scan: caches the ranges of dead keys that it `found`, then splits them around the keys `written`
         meanwhile, which the scan may have missed."""
+        if not any(walk is written for walk in self._walks):
+            return
         self._walks = [walk for walk in self._walks if walk is not written]
         for gap in found:
             self.add(gap)
