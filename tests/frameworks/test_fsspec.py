@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import gc
 import io
@@ -192,6 +193,33 @@ def test_raising_the_handled_exception_again_discards_a_file(root):
                 file.write(b"half")
                 raise error
     assert not fsspec.filesystem("dht").exists(f"{root}/f")
+
+
+@pytest.mark.parametrize(
+    "opened",
+    [
+        lambda fs, url: fsspec.open(url, "wb"),
+        lambda fs, url: fsspec.open(url, "w", compression="gzip"),
+        lambda fs, url: fs.open(url, "w"),
+        lambda fs, url: io.TextIOWrapper(fs.open(url, "wb")),
+        lambda fs, url: contextlib.closing(fs.open(url, "wb")),
+    ],
+)
+def test_a_bare_raise_discards_a_file(opened, root):
+    fs = fsspec.filesystem("dht")
+
+    class SavesOnError(contextlib.AbstractContextManager):
+        def __exit__(self, *_):
+            with opened(fs, f"{root}/saved"):
+                pass
+
+    with pytest.raises(KeyError), SavesOnError():
+        try:
+            raise KeyError
+        except KeyError:
+            with opened(fs, f"{root}/f"):
+                raise
+    assert not fs.exists(f"{root}/f") and fs.exists(f"{root}/saved")
 
 
 def test_a_discarded_upload_leaves_nothing(fs, client, prefix):
@@ -475,6 +503,19 @@ def test_refusals_change_nothing(fs, options):
         with pytest.raises(error):
             call()
     assert fs.find("", withdirs=True) == ["d", "d/f"]
+
+
+@pytest.mark.parametrize("call", ["info", "exists", "ls", "find", "glob", "cat", "cat_file", "rm", "rm_file", "mkdir"])
+def test_only_keywords_that_cannot_change_a_result_are_ignored(call, fs):
+    fs.pipe("f", b"v")
+    path = "new" if call == "mkdir" else "f"
+    for keyword in ("version", "version_id", "ttl_seconds"):
+        with pytest.raises(InvalidRequest, match=keyword):
+            getattr(fs, call)(path, **{keyword: 1})
+    assert fs.find("", withdirs=True) == ["f"]
+    getattr(fs, call)(path, refresh=True, batch_size=4, version_id=None)
+    for _ in range(2):
+        fs.mkdir("d", exist_ok=True, mode=0o777)
 
 
 def test_a_failing_cluster_does_not_look_empty(fs, monkeypatch):

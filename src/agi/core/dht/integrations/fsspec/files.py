@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dis
 import errno
 import io
 import logging
@@ -10,6 +11,7 @@ import os
 import sys
 import tempfile
 from collections.abc import Awaitable, Callable, Coroutine
+from types import FrameType
 from typing import Any, NoReturn, TypeVar, cast
 
 from agi.core.dht.client.api.large_values import CHUNK_BYTES, STEP_BYTES, ValueWriter
@@ -29,6 +31,8 @@ BUFFER_BYTES = 4 << 20
 SPOOL_BYTES = 32 << 20
 """A file with random access moves from memory to a local temporary file at this size."""
 LINE_BYTES = 4096
+_EXIT_AFTER_ERROR = dis.opmap["WITH_EXCEPT_START"]
+"""The instruction with which a `with` statement calls `__exit__` if its block has raised."""
 
 
 class ReadingFile(AbstractBufferedFile):
@@ -108,6 +112,17 @@ class _Output:
         return b"".join(parts)
 
 
+def _failed_blocks() -> set[tuple[int, int]]:
+    """Identifies this thread's `with` statements whose block has raised and whose `__exit__` is running."""
+    frame: FrameType | None = None if sys.exception() is None else sys._getframe()
+    blocks = set()
+    while frame is not None:
+        if frame.f_code.co_code[frame.f_lasti] == _EXIT_AFTER_ERROR:
+            blocks.add((id(frame), frame.f_lasti))
+        frame = frame.f_back
+    return blocks
+
+
 class WritingFile(io.BufferedIOBase):
     """A file that replaces its path atomically when it is closed, unless an exception has interrupted its writer.
 
@@ -132,6 +147,7 @@ class WritingFile(io.BufferedIOBase):
         self._compressor: Any = None
         self._compressed, self._uncompressed_bytes = _Output(), 0
         self._pid, self._handled_at_open = os.getpid(), sys.exc_info()[1:]
+        self._failed_at_open = _failed_blocks()
         self._has_failed = self._is_dropped = self._is_ended = False
         if "+" in mode:
             self._local()
@@ -224,8 +240,10 @@ class WritingFile(io.BufferedIOBase):
             self._finish()
 
     def _was_handled_at_open(self, error: BaseException) -> bool:
-        """Raising the same exception again extends its traceback, except with a bare `raise`."""
-        return error is self._handled_at_open[0] and error.__traceback__ is self._handled_at_open[1]
+        """Raising the same exception again extends its traceback. A bare `raise` does not, so only the `with`
+        statement that it interrupts reveals it."""
+        is_same = error is self._handled_at_open[0] and error.__traceback__ is self._handled_at_open[1]
+        return is_same and _failed_blocks() <= self._failed_at_open
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self._finish() if kind is None else self.discard()

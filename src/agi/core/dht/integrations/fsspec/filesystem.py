@@ -41,6 +41,11 @@ with needs("fsspec"):
 BATCH_FILES = 16
 """The default number of files that one call transfers concurrently. Each can hold 32 MiB."""
 _COMMON_OPTIONS = {"asynchronous", "loop", "use_listings_cache", "listings_expiry_time", "max_paths", "auto_mkdir"}
+_HINTS = {
+    "batch_size", "block_size", "cache_options", "cache_type", "callback", "concurrency", "expand_info",
+    "max_concurrency", "max_gap", "refresh", "size", "sizes",
+}  # fmt: skip
+"""Keywords that tune caching, concurrency or progress reports in some file systems, and never change a result."""
 _MODES = ("rb", "wb", "xb", "ab", "r+b", "w+b", "x+b")
 _Ttl = float | timedelta | None
 
@@ -110,7 +115,8 @@ class DHTFileSystem(AsyncFileSystem):
 
     # --- listing
 
-    async def _info(self, path: str, **_: Any) -> dict[str, Any]:
+    async def _info(self, path: str, **hints: Any) -> dict[str, Any]:
+        _check_hints("info", hints, "detail")
         path = self._strip_protocol(path)
         return await self._store.run(path, self._store.info(path))
 
@@ -123,7 +129,8 @@ class DHTFileSystem(AsyncFileSystem):
         path = self._strip_protocol(path)
         return await self._store.run(path, self._store.is_directory(path))
 
-    async def _ls(self, path: str, detail: bool = True, **_: Any) -> list[Any]:
+    async def _ls(self, path: str, detail: bool = True, **hints: Any) -> list[Any]:
+        _check_hints("ls", hints)
         path = self._strip_protocol(path)
         found = await self._store.run(path, self._store.listing(path, 1, sizes=detail))
         if not found and (info := await self._info(path))["type"] == "file":
@@ -133,6 +140,7 @@ class DHTFileSystem(AsyncFileSystem):
     async def _find(
         self, path: str, maxdepth: int | None = None, withdirs: bool = False, detail: bool = False, **hints: Any
     ) -> Any:
+        _check_hints("find", hints, "prefix", "on_error", "topdown")
         if maxdepth is not None and maxdepth < 1:
             raise ValueError(f"maxdepth must be at least 1; got {maxdepth}")
         path, sizes = self._strip_protocol(path), detail and hints.get("sizes", True)
@@ -171,10 +179,11 @@ class DHTFileSystem(AsyncFileSystem):
 
     # --- directories and deletion
 
-    async def _mkdir(self, path: str, create_parents: bool = True, **_: Any) -> None:
+    async def _mkdir(self, path: str, create_parents: bool = True, *, exist_ok: bool = False, **hints: Any) -> None:
+        _check_hints("mkdir", hints, "mode")  # universal_pathlib always passes POSIX permissions.
         if not create_parents and not await self._isdir(self._parent(path)):
             raise failure(errno.ENOENT, self._parent(path))
-        await self._makedirs(path)
+        await self._makedirs(path, exist_ok)
 
     async def _makedirs(self, path: str, exist_ok: bool = False) -> None:
         path = self._strip_protocol(path)
@@ -187,10 +196,12 @@ class DHTFileSystem(AsyncFileSystem):
         path = self._strip_protocol(path)
         self._store.wait(path, self._store.remove_directory(path))
 
-    async def _rm_file(self, path: str, **_: Any) -> None:
+    async def _rm_file(self, path: str, **hints: Any) -> None:
+        _check_hints("rm_file", hints)
         await self._remove([self._strip_protocol(path)], recursive=False)
 
-    async def _rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any) -> None:
+    async def _rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None, **hints: Any) -> None:
+        _check_hints("rm", hints)
         await self._remove(await self._expand_path(path, recursive=recursive, maxdepth=maxdepth), recursive=recursive)
 
     async def _remove(self, paths: list[str], *, recursive: bool) -> None:
@@ -264,7 +275,8 @@ class DHTFileSystem(AsyncFileSystem):
 
     # --- whole files
 
-    async def _cat_file(self, path: str, start: int | None = None, end: int | None = None, **_: Any) -> bytes:
+    async def _cat_file(self, path: str, start: int | None = None, end: int | None = None, **hints: Any) -> bytes:
+        _check_hints("cat_file", hints)
         path = self._strip_protocol(path)
         return await self._store.run(path, self._store.content(path, start, end))
 
@@ -426,6 +438,11 @@ class DHTFileSystem(AsyncFileSystem):
                 file.discard()
                 raise
         return file
+
+
+def _check_hints(call: str, given: dict[str, Any], *harmless: str) -> None:
+    """Raises InvalidRequest for a keyword that could change the result, such as `version_id`, unless it is None."""
+    refuse_arguments({name for name, value in given.items() if value is not None} - _HINTS - set(harmless), call)
 
 
 def _refuse_overlaps(pairs: list[tuple[str, str]]) -> None:
