@@ -1,4 +1,5 @@
-"""A fenced read protects a key against former holders, whoever else reads it, and never takes it from its owner."""
+"""A fenced read blocks writes by a lock's former holders, even if holders of other locks also read the key. It never
+changes which lock guards the key's writes."""
 
 from __future__ import annotations
 
