@@ -82,3 +82,15 @@ async def test_the_grace_period_continues_across_restarts() -> None:
             await cluster.up(0)
             deleted.append(await sweep(cluster, down_ms))
         assert deleted == [0, 0, 5]
+
+
+async def test_a_short_lived_node_remembers_any_number_of_orphans() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client()
+        heads = {f"k{n}": LargeHead(1, 1, new_id(f"k{n}", "0" * 16)) for n in range(1100)}
+        await client.put_many({head.pieces(key)[0]: b"x" for key, head in heads.items()})
+        await client.put_many(dict.fromkeys(heads, b"small"))
+        assert await sweep(cluster, 0) == 0
+        await cluster.down(0)
+        await cluster.up(0)
+        assert await sweep(cluster, GRACE_MS) == len(heads)

@@ -36,8 +36,6 @@ GRACE_S = 120.0
 IDLE_FACTOR, PAUSE_MAX_S = 100, 1800.0
 """With many large values, the pause is this multiple of the time that the search took."""
 PAGE_KEYS, READ_KEYS, DELETE_KEYS = 1000, 16, 16
-SAVED_MAX = 1000
-"""The number of orphaned values whose age survives a restart."""
 TIMEOUT_S = 10.0
 
 _PREFIX = CHUNK_PREFIX.encode()
@@ -70,7 +68,8 @@ class ChunkCollector:
         self._node.chores.add(Chore(NAME, self.sweep, PERIOD_S, PERIOD_S, 0, self._place, parses=True))
 
     def _place(self) -> bytes:
-        return b"".join(_ENTRY.pack(name, *known) for name, known in itertools.islice(self._known.items(), SAVED_MAX))
+        """Saves all orphans, so that a short-lived node frees them too. Each takes 24 bytes, and holds over 1 MiB."""
+        return b"".join(_ENTRY.pack(name, *known) for name, known in self._known.items())
 
     async def sweep(self) -> float:
         """Checks each value of which this node has chunks, and returns the pause before the next sweep. Raises
