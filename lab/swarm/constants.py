@@ -210,7 +210,6 @@ EXEMPT = {
     "search.index.KEY_BYTES",
     "watch.cache_entries.ENTRY_BYTES",
     # Retry budgets. A smaller one turns contention into errors.
-    "client.api.large_values.READS_MAX",
     "client.api.repair.POLL_FAILURES_MAX",
     "coordinator.writes.RESTAMPS_MAX",
     "protocol.antientropy.STRIKES_MAX",

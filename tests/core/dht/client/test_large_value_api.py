@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import mmap
 import random
 from collections.abc import Iterator
@@ -13,11 +14,13 @@ import pytest
 from cluster import WAIT_S, Cluster, until
 
 from agi.core.dht import DHTClient, InvalidKey, InvalidTTL, InvalidValue, StorageCorrupt, Unavailable
-from agi.core.dht.client.api import large_values
+from agi.core.dht.client.api import chunk_store, large_values
 from agi.core.dht.client.api.base import core_of
-from agi.core.dht.client.api.large_values import LargeValues
+from agi.core.dht.client.api.chunk_store import ChunkStore
 from agi.core.dht.parts.large import WORK_PREFIX
-from agi.core.dht.protocol.messages import Message, Put, ReplicaPut
+from agi.core.dht.protocol.consensus import IF_VERSION, PUT, State, outcome
+from agi.core.dht.protocol.messages import Message, Op, Put, ReplicaPut
+from agi.core.dht.protocol.operations import apply
 from agi.core.dht.types import VALUE_BYTES_MAX
 
 
@@ -78,7 +81,7 @@ async def test_plain_and_large_values_replace_each_other() -> None:
 
 
 async def test_chunks_expire_with_their_manifest(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(large_values, "OUTLIVE_S", 0.2)
+    monkeypatch.setattr(chunk_store, "OUTLIVE_S", 0.2)
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await client.put_large("k", some(5000), ttl_seconds=0.6)
@@ -166,7 +169,7 @@ async def test_a_later_call_deletes_the_chunks_of_a_killed_caller(broken: str, m
             await asyncio.sleep(3600)
 
         with monkeypatch.context() as patched:
-            patched.setattr(LargeValues, "_replace" if broken == "first put" else "_remove", killed)
+            patched.setattr(ChunkStore, "replace" if broken == "first put" else "_remove", killed)
             work = client.delete_large("k") if broken == "deletion" else client.put_large("k", some(4000, 2))
             call = asyncio.create_task(work)
             await asyncio.wait_for(reached.wait(), WAIT_S)
@@ -176,7 +179,7 @@ async def test_a_later_call_deletes_the_chunks_of_a_killed_caller(broken: str, m
         await other.put_large("other", some(2000))
         assert set(left) < set(await keys(other)), "a recent work record may belong to a running call"
         await asyncio.sleep(0.02)
-        monkeypatch.setattr(large_values, "ABANDONED_MS", 10)
+        monkeypatch.setattr(chunk_store, "ABANDONED_MS", 10)
         await other.put_large("other", some(2000))
         value = await other.get_large("k")
         assert value == {"first put": None, "replacement": some(4000, 2), "deletion": None}[broken]
@@ -209,7 +212,7 @@ async def test_a_put_whose_chunks_were_collected_during_a_stall_keeps_the_old_va
     async with Cluster(1) as cluster:
         client = await cluster.client()
         await client.put_large("k", b"old")
-        store = large_values.LargeValues._store
+        store = ChunkStore._store
 
         async def stalling(self, items, *rest):
             stored = await store(self, items, *rest)
@@ -219,7 +222,7 @@ async def test_a_put_whose_chunks_were_collected_during_a_stall_keeps_the_old_va
             return stored
 
         monkeypatch.setattr(large_values, "CHUNK_BYTES", 100)
-        monkeypatch.setattr(large_values.LargeValues, "_store", stalling)
+        monkeypatch.setattr(ChunkStore, "_store", stalling)
         with pytest.raises(Unavailable, match="garbage-collected"):
             await client.put_large("k", bytes(300))
         assert await client.get_large("k") == b"old"
@@ -236,13 +239,13 @@ async def test_paused_writers_commit_a_whole_value_or_fail(cleaner: str, monkeyp
         cluster.clocks[0].ahead_ms += 2 * large_values.ABANDONED_MS
         await until(lambda: core_of(client).nodes_ms() > cluster.clocks[0].wall_ms() - large_values.ABANDONED_MS // 4)
         if cleaner == "put_large during the commit":
-            commit = writers[0]._values.commit
+            commit = writers[0]._store.commit
 
             async def late(*given: Any) -> int:
                 await other.put_large("other", some(2000))
                 return await commit(*given)
 
-            monkeypatch.setattr(writers[0]._values, "commit", late)
+            monkeypatch.setattr(writers[0]._store, "commit", late)
             await writers.pop(0).commit()
         else:
             await (other.delete_large("k") if cleaner == "delete_large" else other.put_large("other", some(2000)))
@@ -250,3 +253,38 @@ async def test_paused_writers_commit_a_whole_value_or_fail(cleaner: str, monkeyp
             with pytest.raises(Unavailable, match="garbage-collected"):
                 await writer.commit()
         assert await client.get("k") == (some(5000) if len(writers) == 2 else None)
+
+
+@pytest.mark.parametrize("old", [None, b"old"])
+@pytest.mark.parametrize("collected", [False, True])
+async def test_a_writer_may_pause_just_before_it_sends_its_manifest(
+    old: bytes | None, collected: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Cluster(1) as cluster:
+        client, other = await cluster.client(), await cluster.client(host="other", coordinated=True)
+        if old:
+            await client.put("k", old)
+        execute = core_of(client).execute
+
+        async def paused(op: Op, *rest: Any) -> Any:
+            monkeypatch.setattr(core_of(client), "execute", execute)
+            cluster.clocks[0].ahead_ms += 2 * chunk_store.ABANDONED_MS
+            if collected:
+                await other.put_large("other", some(2000))
+            return await execute(op, *rest)
+
+        monkeypatch.setattr(core_of(client), "execute", paused)
+        with pytest.raises(Unavailable, match="garbage-collected") if collected else contextlib.nullcontext():
+            await client.put_large("k", some(5000))
+        assert await client.get("k") == (old if collected else some(5000))
+        assert len(await keys(client)) == (3 + bool(old) if collected else 6)
+
+
+def test_a_late_retry_is_refused_for_every_coordinator() -> None:
+    """The coordinator that received it first may have a slower clock."""
+    op = Op(b"n" * 16, b"k", PUT, IF_VERSION, b"new", version=5, retry=True, deadline_ms=100)
+    assert apply(op, b"k", State(5, b"old"), 100, lambda last: last + 1)[0].value == b"new"
+    state, result = apply(op, b"k", State(5, b"old"), 101, lambda last: last + 1)
+    assert state.value == b"old" and result.error
+    first = outcome(op, state, state, None, 0, 0, late=False)
+    assert first is not None and first.error

@@ -172,8 +172,8 @@ async def test_an_idle_writer_renews_its_work_record_until_it_is_dropped(monkeyp
         client = await cluster.client()
         writer, renewals = client.open_writer("k"), []
         await writer.write(some(1000))
-        write = writer._values.write_work_record
-        writer._values.write_work_record = lambda *given: renewals.append(1) or write(*given)  # type: ignore[method-assign]
+        write = writer._store.write_work_record
+        writer._store.write_work_record = lambda *given: renewals.append(1) or write(*given)  # type: ignore[method-assign]
         await until(lambda: len(renewals) >= 2)
         await until(lambda: writer._renewal.done())  # type: ignore[union-attr]  # noqa: F821
         count = len(renewals)

@@ -6,6 +6,8 @@ Every read of a native or gRPC client returns such a value whole. A collection t
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from agi.core.dht.errors import InvalidRequest, StorageCorrupt, Unavailable
 from agi.core.dht.parts import Parts, large, redis_lists, redis_trees
 from agi.core.dht.parts.large import ReadRecords as ReadRecords
@@ -34,6 +36,14 @@ class Oversized(InvalidRequest):
         )
 
 
+def read_attempts(what: str) -> Iterator[None]:
+    """Drives the loop of any reader that must start again when its value is replaced. The reader leaves the loop once
+    it has succeeded, or else this raises Unavailable."""
+    for _ in range(READS_MAX):
+        yield
+    raise Unavailable(f"other writers replaced {what} during all {READS_MAX} attempts to read it")
+
+
 async def reassemble(
     read: ReadRecords, key: str, manifest: bytes, *, limited: bool = False
 ) -> tuple[bytes, bytes | None]:
@@ -45,12 +55,12 @@ async def reassemble(
     """
     known: dict[str, bytes] = {}  # Parts are immutable, so each attempt reads only the new ones.
     header, value = b"", manifest
-    for _ in range(READS_MAX):
+    for _ in read_attempts(repr(key[:64])):
         if not value.startswith(MANIFESTS) or key.startswith(large.CHUNK_PREFIX):  # A chunk may start with any bytes.
-            return header, value
+            break
         head = large.head_of(value)
         if head is None and value.startswith(large.MARK):
-            return header, value
+            break
         if limited and _is_oversized(value):
             raise Oversized(key)
         whole = await (
@@ -68,7 +78,7 @@ async def reassemble(
                 raise large.missing_chunks(key)
             raise StorageCorrupt(f"parts of the Redis collection {key[:64]!r} are missing although it has not changed")
         header, value = record[:HEADER], record[HEADER:]
-    raise Unavailable(f"other writers changed {key[:64]!r} during all {READS_MAX} attempts to read it")
+    return header, value
 
 
 async def reassemble_record(

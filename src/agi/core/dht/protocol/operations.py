@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from agi.core.dht.errors import DHTError, InvalidRequest, NotACounter, VersionConflict
+from agi.core.dht.errors import DHTError, InvalidRequest, NotACounter, Unavailable, VersionConflict
 from agi.core.dht.protocol.consensus import (
     ADD,
     ADD_IN_WINDOW,
@@ -17,6 +17,7 @@ from agi.core.dht.protocol.consensus import (
     IF_EQUALS,
     IF_VERSION,
     LOOK,
+    PAST_DEADLINE,
     PUT,
     QUEUE,
     REMOVE,
@@ -53,8 +54,10 @@ def apply(
         state = State(version, None, 0, now_ms, state.done, state.fence, None, state.marks)
     if op.tx is not None:
         return apply_step(op, op.tx, state, now_ms, tick, now_ms + uncertainty_ms, floor)
-    result_record = None
+    result_record, is_late = None, 0 < op.deadline_ms < now_ms
     try:
+        if is_late:
+            raise Unavailable(f"{PAST_DEADLINE}; nothing was written")
         fence = fence_after(op, state)
         _check(op, state)
         if op.kind == QUEUE:
@@ -66,7 +69,7 @@ def apply(
         is_chunked = op.condition == IF_EQUALS and state.value is not None and state.value.startswith(LARGE_MARK)
         result_record = plain_of(key, state) if op.turn or is_chunked else None
         result = OpResult(state.version if state.value is not None else 0, 0, result_record, error.to_wire())
-        if op.retry and op.kind != LOOK and op.condition != IF_VERSION:
+        if op.retry and op.kind != LOOK and (is_late or op.condition != IF_VERSION):
             done = (*state.done, Done(op.name, -tick(_last(op, state)), error.code))[-WINDOW:]
             state = state._replace(done=done, created_ms=now_ms if state.value is None else state.created_ms)
         return state, result

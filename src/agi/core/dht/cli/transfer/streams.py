@@ -13,14 +13,12 @@ from agi.core.dht.cli import output
 from agi.core.dht.cli.progress import ProgressBar
 from agi.core.dht.cli.transfer import files
 from agi.core.dht.errors import StorageCorrupt, VersionConflict
-from agi.core.dht.types import VALUE_BYTES_MAX, Entry
+from agi.core.dht.types import VALUE_BYTES_MAX, Entry, Fence
 
 if TYPE_CHECKING:
     from agi.core.dht.client import SyncDHTClient, SyncValueWriter
 
 BLOCK_BYTES = 8 << 20
-READS_MAX = 16
-"""The number of attempts to download a value that is being replaced concurrently."""
 
 
 @contextlib.contextmanager
@@ -41,14 +39,17 @@ def upload(writer: SyncValueWriter, start: bytes, rest: BinaryIO, total: int | N
             advance(writer.write(block))
 
 
-def download(client: SyncDHTClient, key: str, out: Path | None) -> bool:
+def download(client: SyncDHTClient, key: str, out: Path | None, fence: Fence | None = None) -> bool:
     """Writes a key's value to a file, or to stdout. Returns False if the key is absent.
 
     If the value is replaced meanwhile, it starts again, unless a pipe has already received a part of the old value.
     """
-    attempts = 0
-    while (reader := client.open_reader(key)) is not None:
-        attempts, written = attempts + 1, 0
+    from agi.core.dht.parts.reassembly import read_attempts  # It is slow to import, and --help has no need.
+
+    for _ in read_attempts(repr(key[:64])):
+        if (reader := client.open_reader(key, fence=fence)) is None:
+            return False
+        written = 0
         try:
             with contextlib.ExitStack() as opened:
                 write = output.write if out is None else opened.enter_context(files.replacing(out)).write
@@ -57,11 +58,11 @@ def download(client: SyncDHTClient, key: str, out: Path | None) -> bool:
                     write(block := reader.read(written, BLOCK_BYTES))
                     written += len(block)
                     advance(len(block))
-            return True
+            break
         except VersionConflict:
-            if attempts == READS_MAX or (written and (out is None or (out.exists() and not out.is_file()))):
+            if written and (out is None or (out.exists() and not out.is_file())):
                 raise
-    return False
+    return True
 
 
 def scan_sizes(client: SyncDHTClient, prefix: str, preview_bytes: int, **span: Any) -> Iterator[tuple[Entry, int]]:

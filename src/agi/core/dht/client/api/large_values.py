@@ -1,15 +1,5 @@
 """Values of any size, stored as chunks plus a manifest that is written last (parts/large.py). `ValueWriter` and
-`ValueReader` stream them in bounded memory.
-
-The manifest is replaced atomically under consensus, so readers see either the old or the new value. The call that
-replaces a manifest deletes the old chunks. A reader that finds a chunk missing reads the manifest again.
-
-Each call writes a work record first, which remains if the call is interrupted. A later call that finds an old work
-record deletes that key's orphaned chunks. It lists the chunks first, then deletes the old work records, and reads the
-manifest last. The writer of any listed chunk therefore still has a work record, has already written its manifest, or
-will find its record gone and fail. Old records are renewed and deleted conditionally, so only one of the two succeeds.
-The nodes collect whatever remains (node/orphan_gc.py).
-"""
+`ValueReader` stream them in bounded memory, and chunk_store.py has the steps of a write."""
 
 from __future__ import annotations
 
@@ -21,24 +11,21 @@ import secrets
 import sys
 import weakref
 from collections.abc import Awaitable, Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, NoReturn, Self, TypeVar
 
 from agi.core.dht.client.api.base import CallGroup, KeyValueClient, core_of
-from agi.core.dht.client.api.scan import next_entries, start_scan
+from agi.core.dht.client.api.chunk_store import ABANDONED_MS, OUTLIVE_S, TRIES, ChunkStore, WriteTerms, pieces_of
 from agi.core.dht.client.arguments import byte_view, is_oversized, required_version
-from agi.core.dht.client.batching.state_machine import PUT
-from agi.core.dht.client.core.base import Turn, conflicting_record, entry_of, fence_of
+from agi.core.dht.client.batching.state_machine import GET, PUT
+from agi.core.dht.client.core.base import Turn, entry_of, fence_of
 from agi.core.dht.errors import (
     AccessDenied,
-    BatchError,
     DHTError,
-    InvalidKey,
     InvalidRequest,
     OutcomeUnknown,
-    StorageFull,
     TimedOut,
     Unavailable,
     VersionConflict,
@@ -46,22 +33,17 @@ from agi.core.dht.errors import (
 from agi.core.dht.parts import large
 from agi.core.dht.parts.large import (
     INDEXED_BYTES_MAX,
-    WORK_PREFIX,
     LargeHead,
     head_of,
     indexed_part,
     new_id,
     packed,
-    pieces_under,
-    work_under,
 )
 from agi.core.dht.parts.reassembly import MANIFESTS, reassemble
 from agi.core.dht.protocol import vectors
-from agi.core.dht.protocol.hlc import physical_ms
-from agi.core.dht.protocol.record import HEADER, hlc_of
 from agi.core.dht.runtime.loop_affinity import Unsendable
 from agi.core.dht.runtime.tasks import in_thread
-from agi.core.dht.types import TTL_MS_MAX, Consistency, Entry, Fencing, check_value, encode_key, ttl_to_ms, whole_number
+from agi.core.dht.types import Consistency, Entry, Fencing, check_value, encode_key, ttl_to_ms, whole_number
 
 if TYPE_CHECKING:
     from _typeshed import SupportsRead, SupportsWrite
@@ -74,19 +56,8 @@ GROUP = 16
 """The number of chunks that a writer collects before it stores them."""
 STEP_BYTES = 8 << 20
 """How much is copied to or from a file at a time."""
-ABANDONED_MS = 3_600_000
-"""The age at which a work record (the key that marks a running write or delete of chunks) counts as abandoned. An open
-writer keeps renewing its record."""
-OUTLIVE_S = 60.0
-"""Chunks expire this much later than their manifest, because a reader may have read the manifest just before it
-expired."""
-TRIES, PAUSE_S = 4, 0.1
-"""The number of attempts to write or delete a large value's chunks and bookkeeping keys, and the base of the linear
-backoff between attempts."""
 CANCELLED_S = 1.0
 """How long a cancelled writer tries to delete its chunks, before it leaves them to garbage collection."""
-READS_MAX = 16
-"""The number of attempts to read a value that is being replaced concurrently."""
 
 
 class _Refused(Exception):  # control flow, not an error
@@ -97,17 +68,27 @@ class LargeValueCalls(CallGroup):
     """The `DHTClient` methods for values of any size."""
 
     async def open_reader(
-        self: KeyValueClient, key: str, *, consistency: Consistency | str | None = None, timeout: float | None = None
+        self: KeyValueClient,
+        key: str,
+        *,
+        consistency: Consistency | str | None = None,
+        timeout: float | None = None,
+        fence: Fencing | None = None,
     ) -> ValueReader | None:
         """Returns a reader of a key's current value, or None if the key is absent.
 
         The reader fetches ranges of the value, or streams it into a buffer or file. `consistency` applies to finding
-        the value, and `timeout` to each request.
+        the value, and `timeout` to each request. `fence` has the same effect as in `get`.
 
         Raises InvalidKey, Unavailable.
         """
         core = core_of(self)
-        entry = await core.read_entry(key, consistency, timeout)
+        if fence is None:
+            entry = await core.read_entry(key, consistency, timeout)
+        else:
+            core.level(GET, consistency)
+            record = await core.read_linearizable(key, timeout, fence)
+            entry = None if record is None else entry_of(key, record)
         if entry is not None and not entry.value.startswith(large.MARK):
             entry = await LargeValues(self).whole(entry, timeout)
         return None if entry is None else ValueReader(self, entry, timeout)
@@ -247,27 +228,6 @@ class ValueReader(Unsendable):
         )
 
 
-@dataclass(frozen=True, slots=True)
-class WriteTerms:
-    """The validated arguments of a write.
-
-    Attributes:
-        until: when the value expires, by the client's monotonic clock, or 0 for never.
-        version: the version that the key must have: 0 for absent, None for any.
-        expires_ms: the exact expiry time that `until` approximates, if it is known.
-        lasting_chunks: whether the chunks get no TTL. The nodes collect them once the manifest has expired.
-        may_put: whether a small value may be written as a plain put, which leaves the old chunks to the nodes.
-    """
-
-    until: float
-    timeout: float | None
-    version: int | None = None
-    fence: Fencing | None = None
-    expires_ms: int = 0
-    lasting_chunks: bool = False
-    may_put: bool = False
-
-
 class ValueWriter(Unsendable):
     """Streams a value into a key, returned by `client.open_writer`. Readers see nothing of it before `commit`.
 
@@ -282,14 +242,14 @@ class ValueWriter(Unsendable):
 
     def __init__(self, client: KeyValueClient, key: str, terms: WriteTerms) -> None:
         self.key, self._size, self._version, self._closed = key, 0, 0, False
-        self._values, self._core, self._terms = LargeValues(client), core_of(client), terms
+        self._store, self._core, self._terms = ChunkStore(client), core_of(client), terms
         self._head = LargeHead(0, CHUNK_BYTES)
         """Describes the chunks that may have been stored. It has an id from the first upload on."""
         self._chunks: list[bytes] = []
         self._rest = bytearray()
         self._start = bytearray()
         """The start of the value if it is a collection's item, whose manifest repeats the metadata and vectors."""
-        self._work, self._began_ms = "", 0
+        self._work, self._began_ms, self._deadline_ms = "", 0, 0
         self._is_busy = self._is_aborted = False
         self._timer: asyncio.TimerHandle | None = None
         self._renewal: asyncio.Task[None] | None = None
@@ -373,7 +333,7 @@ class ValueWriter(Unsendable):
                 raise
             self._closed = True
             try:
-                self._version = await self._values.commit(self.key, stored, self._work, self._terms)
+                self._version = await self._store.commit(self.key, stored, self._work, self._terms, self._deadline_ms)
             except OutcomeUnknown:
                 raise  # The manifest may have been written, so leave the chunks to a later cleanup.
             except DHTError:
@@ -383,7 +343,7 @@ class ValueWriter(Unsendable):
             self._is_busy = False
         if self._work and self._core.cleans_up:
             try:
-                await self._values.clean_up(self._began_ms)
+                await self._store.clean_up(self._began_ms)
             except DHTError as error:
                 self._core.cleans_up = not isinstance(error, AccessDenied)
         return self._version
@@ -427,7 +387,7 @@ class ValueWriter(Unsendable):
             return packed(LargeHead(len(value), self._head.piece_bytes, small=value)) if is_reserved else value
         await self._upload()
         await self._stop_renewing()
-        await self._values.keep_work_record(self.key, self._head.id, ABANDONED_MS // 2)
+        self._deadline_ms = await self._store.keep_work_record(self.key, self._head.id, ABANDONED_MS // 2)
         return packed(LargeHead(self._size, self._head.piece_bytes, self._head.id, indexed_part(bytes(self._start))))
 
     async def _upload(self) -> None:
@@ -436,12 +396,12 @@ class ValueWriter(Unsendable):
             for chunk in chunks:
                 self._start += chunk[: INDEXED_BYTES_MAX - len(self._start)]
         if not head.id:
-            await self._values.check_condition(self.key, self._terms)
+            await self._store.check_condition(self.key, self._terms)
             head = self._head = LargeHead(0, head.piece_bytes, new_id(self.key, secrets.token_hex(8)))
-            self._work, self._began_ms = await self._values.write_work_record(self.key, head.id)
+            self._work, self._began_ms = await self._store.write_work_record(self.key, head.id)
             self._renew_later()
         self._head = LargeHead(head.size + sum(map(len, chunks)), head.piece_bytes, head.id)
-        await self._values.write_chunks(
+        await self._store.write_chunks(
             dict(zip(self._head.pieces(self.key, head.size), chunks, strict=True)), self._terms
         )
 
@@ -454,7 +414,7 @@ class ValueWriter(Unsendable):
             async with asyncio.timeout(CANCELLED_S if isinstance(error, asyncio.CancelledError) else None):
                 await self._stop_renewing()
                 if self._work:
-                    await self._values.discard(self._head.pieces(self.key), self._work)
+                    await self._store.discard(self._head.pieces(self.key), self._work)
 
     def _renew_later(self) -> None:
         """Keeps the work record fresh however slowly the value is written, unless the writer is garbage-collected."""
@@ -468,7 +428,7 @@ class ValueWriter(Unsendable):
 
     async def _renew(self) -> None:
         with contextlib.suppress(DHTError):  # `commit` notices if the record has been collected.
-            await self._values.keep_work_record(self.key, self._head.id)
+            await self._store.keep_work_record(self.key, self._head.id)
         if self._timer is not None:
             self._renew_later()
 
@@ -489,11 +449,12 @@ async def fail(writer: ValueWriter) -> None:
 
 
 class LargeValues:
-    """The steps of reading, writing and deleting chunked values, through a client's key-value methods."""
+    """Reads, changes and deletes whole values of any size, for the client's other calls."""
 
     def __init__(self, client: KeyValueClient) -> None:
         self._client = client
         self._core = core_of(client)
+        self._store = ChunkStore(client)
 
     def terms(
         self,
@@ -541,7 +502,9 @@ class LargeValues:
                 terms = self._keeping_ttl(terms, entry)
             if result is not None and needs_manifest(result):
                 return await self.put(key, result, terms), result
-            return (await self._replace(key, None if result is None else check_value(result), "", terms))[0], result
+            return (await self._store.replace(key, None if result is None else check_value(result), "", terms))[
+                0
+            ], result
 
         try:
             return await self._retrying(key, self.terms(key, ttl_seconds, timeout), attempt)
@@ -555,7 +518,7 @@ class LargeValues:
         async def attempt(entry: Entry | None, terms: WriteTerms) -> bool:
             if entry is None:
                 return False
-            chunks = _pieces_of(key, entry.value)
+            chunks = pieces_of(key, entry.value)
             first = await self._core.read_entry(chunks[0], Consistency.QUORUM, timeout) if chunks else None
             if not chunks or (first is not None and first.expires_at is None):
                 await self._core.write(key, entry.value, ttl_seconds, entry.version, timeout)
@@ -563,7 +526,7 @@ class LargeValues:
             if first is not None and first.expires_at and entry.expires_at:
                 # The value must not expire during the copy, so first use up most of the chunks' longer life.
                 left_s = (first.expires_at - self._core.nodes_ms()) / 1000 - OUTLIVE_S / 6
-                left_s = min(left_s, self._left_s(terms) or left_s)
+                left_s = min(left_s, self._store.left_s(terms) or left_s)
                 if self._core.nodes_ms() + 1000 * (left_s - 1) > entry.expires_at:
                     version = (await self._core.write(key, entry.value, left_s, entry.version, timeout)).version
                     entry, terms = replace(entry, version=version), replace(terms, version=version)
@@ -632,199 +595,16 @@ class LargeValues:
         return None if value is None else replace(entry_of(entry.key, header) if header else entry, value=value)
 
     async def delete(self, key: str, *, timeout: float | None = None) -> bool:
-        _, old = await self._replace(key, None, "", self.terms(key, None, timeout))
+        _, old = await self._store.replace(key, None, "", self.terms(key, None, timeout))
         if old is None or not old.startswith(large.MARK):
             with contextlib.suppress(AccessDenied):  # The value is deleted, and the nodes collect orphans too.
-                await self._delete_orphans(key)
+                await self._store.delete_orphans(key)
         return old is not None
-
-    # --- the steps of a writer
-
-    async def check_condition(self, key: str, terms: WriteTerms) -> None:
-        """Raises VersionConflict before an upload that could not be committed."""
-        if terms.version is None:
-            return
-        with contextlib.suppress(AccessDenied):  # The user may only write the key.
-            entry = await self._core.read_entry(key, Consistency.LINEARIZABLE, terms.timeout)
-            if (version := 0 if entry is None else entry.version) != terms.version:
-                found = f"the key is at version {version}" if version else "the key is absent"
-                message = f"{found}, not at {terms.version}" if terms.version else "the key exists"
-                raise VersionConflict(message, version=version)
-
-    async def write_chunks(self, chunks: dict[str, bytes], terms: WriteTerms) -> None:
-        left_s = self._left_s(terms)
-        ttl_seconds = None if left_s is None or terms.lasting_chunks else min(TTL_MS_MAX / 1000, left_s + OUTLIVE_S)
-        try:
-            await self._store(chunks, ttl_seconds, terms.timeout)
-        except DHTError as error:
-            kind = type(error) if isinstance(error, StorageFull | AccessDenied) else Unavailable
-            raise kind(f"a chunk could not be stored, so the old value is unchanged: {error.message}") from None
-
-    async def keep_work_record(self, key: str, name: str, age_ms: int | None = None) -> None:
-        """Renews a work record, unless it is younger than `age_ms`. Raises Unavailable if it has been collected."""
-        record = await self._core.read_entry(f"{work_under(key)}{name}", Consistency.QUORUM, None)
-        collected = "the call took so long that its chunks were garbage-collected: retry it"
-        if record is None:
-            raise Unavailable(collected)
-        if age_ms is None or self._core.nodes_ms() - record.updated_at >= age_ms:
-            try:
-                await self.write_work_record(key, name, record.version)
-            except VersionConflict:
-                raise Unavailable(collected) from None
-            except OutcomeUnknown as error:
-                raise Unavailable(f"the old value is unchanged: {error.message}") from None
-
-    async def commit(self, key: str, stored: bytes, work: str, terms: WriteTerms) -> int:
-        """Stores a manifest or a small value under its key, and returns the version."""
-        if work or not terms.may_put:
-            return (await self._replace(key, stored, work, terms))[0]
-        left_s = self._left_s(terms)
-        if terms.version is None and terms.fence is None:
-            return await self._client.put(key, stored, left_s, timeout=terms.timeout)
-        return (await self._core.write(key, stored, left_s, terms.version, terms.timeout, terms.fence)).version
-
-    async def discard(self, pieces: list[str], work: str) -> None:
-        """Deletes the chunks of a write that was not committed. If that fails, they are garbage-collected later."""
-        with contextlib.suppress(DHTError):
-            try:
-                await self._remove(pieces, work)
-            except AccessDenied:  # Then it could not write the chunks either.
-                await self._remove([], work)
-
-    async def _store(
-        self, items: dict[str, bytes], ttl_seconds: float | timedelta | None = None, timeout: float | None = None
-    ) -> dict[str, int]:
-        """Writes the items at QUORUM. The writes are idempotent, so they are retried even after OutcomeUnknown."""
-        for tries in range(1, TRIES + 1):
-            try:
-                return await self._client.put_many(
-                    items, ttl_seconds=ttl_seconds, consistency=Consistency.QUORUM, timeout=timeout
-                )
-            except BatchError as error:
-                await self._back_off(error, tries)
-                items = {name: items[name] for name in error.failed}
-        raise AssertionError("unreachable: the last attempt raises")
-
-    async def _back_off(self, error: BatchError, tries: int) -> None:
-        """Backs off before the next attempt, or raises the underlying error if retrying would not help."""
-        reason = next((each for each in error.failed.values() if not _is_transient(each)), _first_error(error))
-        if tries >= TRIES or not _is_transient(reason):
-            raise reason from None
-        await asyncio.sleep(PAUSE_S * tries * (0.5 + self._core.rng.random()))
-
-    def _left_s(self, terms: WriteTerms) -> float | None:
-        """Returns what is left of the TTL, if there is one."""
-        if not terms.until:
-            return None
-        left_s = terms.until - self._core.clock.monotonic()
-        if left_s <= 0:
-            raise Unavailable("the TTL expired before the value was completely stored")
-        return min(TTL_MS_MAX / 1000, left_s)
-
-    async def _replace(self, key: str, stored: bytes | None, work: str, terms: WriteTerms) -> tuple[int, bytes | None]:
-        """Replaces or deletes a key's stored value under consensus, then deletes the old chunks and this call's work
-        record. Returns the new version, and the old stored value.
-
-        The write is conditional on the version that was read, so that exactly one call deletes each value's chunks.
-        """
-        core, own_work, is_blind = self._core, False, False
-        seconds = core.seconds(terms.timeout)
-        until, turn = core.clock.monotonic() + seconds, secrets.token_bytes(8) if terms.version is None else b""
-        try:
-            record = await core.read_quorum(key, seconds)
-        except AccessDenied:
-            if stored is None:
-                raise
-            # The user may only write the key, so the nodes collect the old chunks.
-            record, is_blind = None, True
-        while True:
-            found, old = (0, None) if record is None else (hlc_of(record), record[HEADER:])
-            if stored is None and old is None and terms.version is None:
-                version, pieces = 0, []
-                break
-            version = found if terms.version is None else terms.version
-            pieces = _pieces_of(key, old) if version == found else []
-            if pieces and not work:
-                work, _ = await self.write_work_record(key, new_id(key, secrets.token_hex(8)))
-                own_work = True
-            try:
-                write = partial(core.write, fence=terms.fence, expires_ms=terms.expires_ms, turn=turn)
-                required = terms.version if is_blind else version
-                version = (await write(key, stored, self._left_s(terms), required, seconds)).version
-                break
-            except DHTError as error:
-                is_race = isinstance(error, VersionConflict) and terms.version is None
-                if not is_race or core.clock.monotonic() >= until:
-                    if own_work and not isinstance(error, Unavailable | OutcomeUnknown):
-                        await self.discard([], work)
-                    if is_race:
-                        raise TimedOut("timed out retrying after write conflicts; nothing was written") from None
-                    raise
-                assert isinstance(error, VersionConflict)
-                record = conflicting_record(error) or await core.read_linearizable(key, seconds)
-        if work:
-            with contextlib.suppress(DHTError):  # The value is stored; a later call cleans up the rest.
-                await self._remove(pieces, work)
-        return version, old
-
-    async def write_work_record(self, key: str, name: str, version: int = 0) -> tuple[str, int]:
-        """Writes a work record, which notes that a call is writing or deleting this key's chunks. Returns the record's
-        key and the cluster's time in milliseconds. A renewal passes the `version` that the record must have."""
-        work = f"{work_under(key)}{name}"
-        if version:
-            return work, physical_ms((await self._core.write(work, key.encode(), None, version, None)).version)
-        return work, physical_ms((await self._store({work: key.encode()}))[work])
-
-    async def _remove(self, pieces: list[str], work: str) -> None:
-        for names in (pieces, [work]):
-            left = names
-            for tries in range(1, TRIES + 1):
-                try:
-                    await self._client.delete_many(left, consistency=Consistency.QUORUM)
-                    break
-                except BatchError as error:
-                    await self._back_off(error, tries)
-                    left = list(error.failed)
-
-    # --- cleanup after interrupted calls
-
-    async def clean_up(self, now_ms: int) -> None:
-        """Deletes the chunks that an interrupted write or delete left behind, for at most one such call."""
-        cursor = start_scan(self._core, WORK_PREFIX, consistency=Consistency.QUORUM)
-        for record in await next_entries(self._core, cursor):
-            if now_ms - record.updated_at > ABANDONED_MS:
-                with contextlib.suppress(UnicodeDecodeError, InvalidKey):  # A user has stored something else there.
-                    if record.key.startswith(work_under(key := record.value.decode())):
-                        await self._delete_orphans(key)
-                        return
-
-    async def _delete_orphans(self, key: str) -> None:
-        """Deletes a key's abandoned work records, and the chunks that neither its manifest nor a running call needs."""
-        pieces = [name async for name in self._client.iterate_keys(pieces_under(key), consistency=Consistency.QUORUM)]
-        work, now_ms = await self.write_work_record(key, new_id(key, secrets.token_hex(8)))
-        needed = set()
-        async for other in self._client.iterate_entries(work_under(key), consistency=Consistency.QUORUM):
-            if other.key != work and now_ms - other.updated_at > ABANDONED_MS:
-                with contextlib.suppress(VersionConflict):  # Its writer was only paused.
-                    await self._core.write(other.key, None, None, other.version, None)
-                    continue
-            needed.add(other.key.rpartition(":")[2])
-        entry = await self._core.read_entry(key, Consistency.LINEARIZABLE, None)
-        head = None if entry is None else head_of(entry.value)
-        if head is not None:
-            needed.add(head.id)
-        await self._remove([name for name in pieces if name.split(":")[3] not in needed], work)
 
 
 def needs_manifest(value: object) -> bool:
     """Returns whether a value is too large for one record, or could be mistaken for a manifest."""
     return is_oversized(value) or (isinstance(value, bytes | bytearray) and value.startswith(large.MARK))
-
-
-def _pieces_of(key: str, stored: bytes | None) -> list[str]:
-    """Returns the keys of a stored value's chunks."""
-    head = head_of(stored)
-    return [] if head is None else head.pieces(key)
 
 
 def _range_of(total: int, offset: object, size: object) -> tuple[int, int]:
@@ -854,11 +634,3 @@ def write_all(file: SupportsWrite[bytes], data: bytes) -> None:
         if (count := file.write(rest)) is None:
             raise BlockingIOError(errno.EAGAIN, "the file must be in blocking mode")
         rest = rest[count:]
-
-
-def _is_transient(error: DHTError) -> bool:
-    return error.retryable or isinstance(error, OutcomeUnknown)
-
-
-def _first_error(error: BatchError) -> DHTError:
-    return next(iter(error.failed.values()))

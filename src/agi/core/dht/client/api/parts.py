@@ -3,21 +3,24 @@ and further keys, called its parts, such as the chunks of a large value (parts/)
 
 from __future__ import annotations
 
+import contextlib
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
+from typing import IO
 
 from agi.core.dht.client.api.base import CallGroup, KeyValueClient, core_of
-from agi.core.dht.client.api.large_values import READS_MAX, LargeValues
+from agi.core.dht.client.api.large_values import LargeValues, ValueReader
 from agi.core.dht.client.api.queue_store import ClientQueueStore
 from agi.core.dht.client.api.scan import ScanCursor, next_entries, next_keys, start_scan
-from agi.core.dht.errors import AccessDenied, BatchError, InvalidValue, StorageCorrupt, Unavailable
+from agi.core.dht.errors import AccessDenied, BatchError, InvalidValue, StorageCorrupt, VersionConflict
 from agi.core.dht.parts import claims_on, declared, is_inner, parts_below, parts_of
-from agi.core.dht.parts.large import MARK
+from agi.core.dht.parts.large import MARK, size_of
+from agi.core.dht.parts.reassembly import read_attempts
 from agi.core.dht.queues.backup import EntryStore, QueueDump, queue_of
 from agi.core.dht.queues.operations import QueueKeys
 from agi.core.dht.runtime.retry import TIMEOUT_S
-from agi.core.dht.types import Consistency, Entry, encode_key
+from agi.core.dht.types import VALUE_BYTES_MAX, Consistency, Entry, encode_key
 
 PARTS_AT_ONCE = 64
 """The approximate number of secondary keys (parts) of multi-key values that one request fetches."""
@@ -36,6 +39,19 @@ class EntryWithParts:
     entry: Entry
     parts: list[Entry] = field(default_factory=list)
     lacks: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SpooledEntry(EntryWithParts):
+    """A value over 8 MiB that is in `file` instead of `entry`, until its `PartsStore` reads the next value."""
+
+    file: IO[bytes]
+    size: int
+
+    def blocks(self, size: int) -> Iterator[bytes]:
+        self.file.seek(0)
+        while block := self.file.read(size):
+            yield block
 
 
 @dataclass(slots=True)
@@ -95,9 +111,14 @@ class PartsCalls(CallGroup):
 
 class PartsStore:
     """Scans and deletes multi-key values as a whole (the main key and the parts that it references), through a client's
-    key-value methods."""
+    key-value methods.
+
+    Attributes:
+        spool: a file through which scans pass the values over 8 MiB, as `SpooledEntry`, instead of through memory.
+    """
 
     def __init__(self, client: KeyValueClient) -> None:
+        self.spool: IO[bytes] | None = None
         self._client = client
         self._core = core_of(client)
 
@@ -215,10 +236,23 @@ class PartsStore:
     async def _reassemble(self, entry: Entry, timeout: float | None) -> list[EntryWithParts]:
         """Reassembles a chunked value. Returns an empty list if it was deleted concurrently."""
         try:
-            whole = await LargeValues(self._client).get_entry(entry.key, timeout)
+            for _ in read_attempts(repr(entry.key[:64])):
+                with contextlib.suppress(VersionConflict):
+                    found = await self._read_current(entry.key, timeout)
+                    break
         except StorageCorrupt as error:
             return [EntryWithParts(entry, lacks=error.message)]
-        return [] if whole is None else [EntryWithParts(whole)]
+        return found
+
+    async def _read_current(self, key: str, timeout: float | None) -> list[EntryWithParts]:
+        entry = await self._core.read_entry(key, Consistency.LINEARIZABLE, timeout)
+        if entry is None or self.spool is None or size_of(entry.value) <= VALUE_BYTES_MAX:
+            whole = await LargeValues(self._client).whole(entry, timeout)
+            return [] if whole is None else [EntryWithParts(whole)]
+        self.spool.seek(0)
+        self.spool.truncate()
+        size = await ValueReader(self._client, entry, timeout).write_to(self.spool)
+        return [SpooledEntry(replace(entry, value=b""), file=self.spool, size=size)]
 
     async def _with_parts(self, named: list[tuple[Entry, list[str]]], timeout: float | None) -> list[EntryWithParts]:
         """Fetches the further keys (parts) that these entries' values reference, and returns each entry with its
@@ -251,7 +285,7 @@ class PartsStore:
     ) -> EntryWithParts | None:
         """Rereads a multi-key value of which some keys were missing, which usually means that it was replaced
         concurrently."""
-        for _ in range(READS_MAX):
+        for _ in read_attempts(repr(entry.key[:64])):
             now = await self._core.read_entry(entry.key, Consistency.LINEARIZABLE, timeout)
             if now is None:
                 return None
@@ -260,14 +294,15 @@ class PartsStore:
             held = {name: known[name] for name in names}
             parts = [part for part in held.values() if part is not None]
             if len(parts) == len(names):
-                return EntryWithParts(now, parts)
+                break
             if now.version == entry.version:
                 lacks = next(name for name, part in held.items() if part is None)
                 return EntryWithParts(
                     now, parts, f"{len(names) - len(parts)} of its {len(names)} parts are missing, such as {lacks!r}"
                 )
             entry = now
-        raise Unavailable(f"other writers replaced {entry.key[:64]!r} during all {READS_MAX} attempts to read it")
+        assert now is not None
+        return EntryWithParts(now, parts)
 
     async def _parts(
         self, names: list[str], timeout: float | None, level: Consistency | None = None

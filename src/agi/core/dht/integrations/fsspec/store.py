@@ -18,7 +18,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.base import core_of
-from agi.core.dht.client.api.large_values import READS_MAX, ValueReader, ValueWriter
+from agi.core.dht.client.api.large_values import ValueReader, ValueWriter
 from agi.core.dht.client.api.scan import next_keys, start_scan
 from agi.core.dht.errors import (
     AccessDenied,
@@ -31,6 +31,7 @@ from agi.core.dht.errors import (
 )
 from agi.core.dht.integrations.cache_base import KeepsValues
 from agi.core.dht.parts.large import size_of
+from agi.core.dht.parts.reassembly import read_attempts
 from agi.core.dht.protocol.access import prefix_end
 from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.types import SCAN_LIMIT_MAX, Entry
@@ -144,16 +145,17 @@ class FileStore(KeepsValues):
 
     async def content(self, path: str, start: int | None, end: int | None) -> bytes:
         """Returns a slice of a file's current content."""
-        for _ in range(READS_MAX):
+        for _ in read_attempts("the file"):
             if (entry := await self.entry(path)) is None:  # Zarr asks for many absent chunks, so this saves a scan.
                 raise failure(errno.ENOENT, path)
             first, last, _ = slice(start, end).indices(size_of(entry.value))
             try:
-                return await self.read(path, entry, first, last - first)
+                data = await self.read(path, entry, first, last - first)
+                break
             except OSError as error:
                 if error.errno != errno.ESTALE:
                     raise
-        raise failure(errno.EBUSY, path, f"other writers replaced the file during all {READS_MAX} attempts to read it")
+        return data
 
     # --- writing
 

@@ -1,0 +1,285 @@
+"""The protocol by which a client stores, replaces and deletes the chunks of large values (parts/large.py).
+
+The manifest is replaced atomically under consensus, so readers see either the old or the new value. The call that
+replaces a manifest deletes the old chunks. A reader that finds a chunk missing reads the manifest again.
+
+Each call writes a work record first, which remains if the call is interrupted. A later call that finds an old work
+record deletes that key's orphaned chunks. It lists the chunks first, then deletes the old work records, and reads the
+manifest last. The nodes collect whatever remains (node/orphan_gc.py).
+
+A work record is a lease on the chunks. Old records are renewed and deleted conditionally, so only one of the two
+succeeds. The write of the manifest carries a deadline before the end of the lease, which the key's coordinator checks,
+so a writer may pause at any point.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+from dataclasses import dataclass
+from datetime import timedelta
+
+from agi.core.dht.client.api.base import KeyValueClient, core_of
+from agi.core.dht.client.api.scan import next_entries, start_scan
+from agi.core.dht.client.core.base import conflicting_record, fence_of, new_op
+from agi.core.dht.errors import (
+    AccessDenied,
+    BatchError,
+    DHTError,
+    InvalidKey,
+    OutcomeUnknown,
+    StorageFull,
+    TimedOut,
+    Unavailable,
+    VersionConflict,
+)
+from agi.core.dht.parts.large import WORK_PREFIX, head_of, new_id, pieces_under, work_under
+from agi.core.dht.protocol.consensus import IF_ABSENT, IF_VERSION, PAST_DEADLINE, PUT, REMOVE
+from agi.core.dht.protocol.hlc import physical_ms
+from agi.core.dht.protocol.record import HEADER, hlc_of
+from agi.core.dht.types import TTL_MS_MAX, Consistency, Fencing
+
+ABANDONED_MS = 3_600_000
+"""The age at which a work record (the key that marks a running write or delete of chunks) counts as abandoned. An open
+writer keeps renewing its record."""
+LEASE_MS = ABANDONED_MS * 3 // 4
+"""The age of a work record up to which its manifest may be written. The rest of ABANDONED_MS allows for clock skew."""
+OUTLIVE_S = 60.0
+"""Chunks expire this much later than their manifest, because a reader may have read the manifest just before it
+expired."""
+TRIES, PAUSE_S = 4, 0.1
+"""The number of attempts to write or delete a large value's chunks and bookkeeping keys, and the base of the linear
+backoff between attempts."""
+
+
+@dataclass(frozen=True, slots=True)
+class WriteTerms:
+    """The validated arguments of a write.
+
+    Attributes:
+        until: when the value expires, by the client's monotonic clock, or 0 for never.
+        version: the version that the key must have: 0 for absent, None for any.
+        expires_ms: the exact expiry time that `until` approximates, if it is known.
+        lasting_chunks: whether the chunks get no TTL. The nodes collect them once the manifest has expired.
+        may_put: whether a small value may be written as a plain put, which leaves the old chunks to the nodes.
+    """
+
+    until: float
+    timeout: float | None
+    version: int | None = None
+    fence: Fencing | None = None
+    expires_ms: int = 0
+    lasting_chunks: bool = False
+    may_put: bool = False
+
+
+class ChunkStore:
+    """The steps of writing and deleting chunked values, through a client's key-value methods."""
+
+    def __init__(self, client: KeyValueClient) -> None:
+        self._client = client
+        self._core = core_of(client)
+
+    async def check_condition(self, key: str, terms: WriteTerms) -> None:
+        """Raises VersionConflict before an upload that could not be committed."""
+        if terms.version is None:
+            return
+        with contextlib.suppress(AccessDenied):  # The user may only write the key.
+            entry = await self._core.read_entry(key, Consistency.LINEARIZABLE, terms.timeout)
+            if (version := 0 if entry is None else entry.version) != terms.version:
+                found = f"the key is at version {version}" if version else "the key is absent"
+                message = f"{found}, not at {terms.version}" if terms.version else "the key exists"
+                raise VersionConflict(message, version=version)
+
+    async def write_chunks(self, chunks: dict[str, bytes], terms: WriteTerms) -> None:
+        left_s = self.left_s(terms)
+        ttl_seconds = None if left_s is None or terms.lasting_chunks else min(TTL_MS_MAX / 1000, left_s + OUTLIVE_S)
+        try:
+            await self._store(chunks, ttl_seconds, terms.timeout)
+        except DHTError as error:
+            kind = type(error) if isinstance(error, StorageFull | AccessDenied) else Unavailable
+            raise kind(f"a chunk could not be stored, so the old value is unchanged: {error.message}") from None
+
+    async def keep_work_record(self, key: str, name: str, age_ms: int | None = None) -> int:
+        """Renews a work record, unless it is younger than `age_ms`, and returns the deadline for its manifest. Raises
+        Unavailable if it has been collected."""
+        record = await self._core.read_entry(f"{work_under(key)}{name}", Consistency.QUORUM, None)
+        collected = "the call took so long that its chunks were garbage-collected: retry it"
+        if record is None:
+            raise Unavailable(collected)
+        if age_ms is not None and self._core.nodes_ms() - record.updated_at < age_ms:
+            return record.updated_at + LEASE_MS
+        try:
+            return (await self.write_work_record(key, name, record.version))[1] + LEASE_MS
+        except VersionConflict:
+            raise Unavailable(collected) from None
+        except OutcomeUnknown as error:
+            raise Unavailable(f"the old value is unchanged: {error.message}") from None
+
+    async def commit(self, key: str, stored: bytes, work: str, terms: WriteTerms, deadline_ms: int) -> int:
+        """Stores a manifest or a small value under its key, and returns the version. `deadline_ms` is that of the work
+        record, if there is one."""
+        if work or not terms.may_put:
+            try:
+                return (await self.replace(key, stored, work, terms, deadline_ms))[0]
+            except Unavailable as error:
+                if PAST_DEADLINE not in error.message:
+                    raise
+            deadline_ms = await self.keep_work_record(key, work.removeprefix(work_under(key)))
+            return (await self.replace(key, stored, work, terms, deadline_ms))[0]
+        left_s = self.left_s(terms)
+        if terms.version is None and terms.fence is None:
+            return await self._client.put(key, stored, left_s, timeout=terms.timeout)
+        return (await self._core.write(key, stored, left_s, terms.version, terms.timeout, terms.fence)).version
+
+    async def discard(self, pieces: list[str], work: str) -> None:
+        """Deletes the chunks of a write that was not committed. If that fails, they are garbage-collected later."""
+        with contextlib.suppress(DHTError):
+            try:
+                await self._remove(pieces, work)
+            except AccessDenied:  # Then it could not write the chunks either.
+                await self._remove([], work)
+
+    async def _store(
+        self, items: dict[str, bytes], ttl_seconds: float | timedelta | None = None, timeout: float | None = None
+    ) -> dict[str, int]:
+        """Writes the items at QUORUM. The writes are idempotent, so they are retried even after OutcomeUnknown."""
+        for tries in range(1, TRIES + 1):
+            try:
+                return await self._client.put_many(
+                    items, ttl_seconds=ttl_seconds, consistency=Consistency.QUORUM, timeout=timeout
+                )
+            except BatchError as error:
+                await self._back_off(error, tries)
+                items = {name: items[name] for name in error.failed}
+        raise AssertionError("unreachable: the last attempt raises")
+
+    async def _back_off(self, error: BatchError, tries: int) -> None:
+        """Backs off before the next attempt, or raises the underlying error if retrying would not help."""
+        reason = next((each for each in error.failed.values() if not _is_transient(each)), _first_error(error))
+        if tries >= TRIES or not _is_transient(reason):
+            raise reason from None
+        await asyncio.sleep(PAUSE_S * tries * (0.5 + self._core.rng.random()))
+
+    def left_s(self, terms: WriteTerms) -> float | None:
+        """Returns what is left of the TTL, if there is one."""
+        if not terms.until:
+            return None
+        left_s = terms.until - self._core.clock.monotonic()
+        if left_s <= 0:
+            raise Unavailable("the TTL expired before the value was completely stored")
+        return min(TTL_MS_MAX / 1000, left_s)
+
+    async def replace(
+        self, key: str, stored: bytes | None, work: str, terms: WriteTerms, deadline_ms: int = 0
+    ) -> tuple[int, bytes | None]:
+        """Replaces or deletes a key's stored value under consensus, then deletes the old chunks and this call's work
+        record. Returns the new version, and the old stored value.
+
+        The write is conditional on the version that was read, so that exactly one call deletes each value's chunks.
+        """
+        core, own_work, is_blind = self._core, False, False
+        seconds = core.seconds(terms.timeout)
+        until, turn = core.clock.monotonic() + seconds, secrets.token_bytes(8) if terms.version is None else b""
+        try:
+            record = await core.read_quorum(key, seconds)
+        except AccessDenied:
+            if stored is None:
+                raise
+            # The user may only write the key, so the nodes collect the old chunks.
+            record, is_blind = None, True
+        while True:
+            found, old = (0, None) if record is None else (hlc_of(record), record[HEADER:])
+            if stored is None and old is None and terms.version is None:
+                version, pieces = 0, []
+                break
+            version = found if terms.version is None else terms.version
+            pieces = pieces_of(key, old) if version == found else []
+            if pieces and not work:
+                work, _ = await self.write_work_record(key, new_id(key, secrets.token_hex(8)))
+                own_work = True
+            try:
+                op = new_op(key, REMOVE if stored is None else PUT, self.left_s(terms))
+                op.value, op.fence, op.turn = stored or b"", fence_of(terms.fence), turn
+                op.expires_ms, op.deadline_ms = terms.expires_ms, deadline_ms
+                if (required := terms.version if is_blind else version) is not None:
+                    op.condition, op.version = IF_VERSION if required else IF_ABSENT, required
+                version = (await core.execute(op, seconds)).version
+                break
+            except DHTError as error:
+                is_race = isinstance(error, VersionConflict) and terms.version is None
+                if not is_race or core.clock.monotonic() >= until:
+                    if own_work and not isinstance(error, Unavailable | OutcomeUnknown):
+                        await self.discard([], work)
+                    if is_race:
+                        raise TimedOut("timed out retrying after write conflicts; nothing was written") from None
+                    raise
+                assert isinstance(error, VersionConflict)
+                record = conflicting_record(error) or await core.read_linearizable(key, seconds)
+        if work:
+            with contextlib.suppress(DHTError):  # The value is stored; a later call cleans up the rest.
+                await self._remove(pieces, work)
+        return version, old
+
+    async def write_work_record(self, key: str, name: str, version: int = 0) -> tuple[str, int]:
+        """Writes a work record, which notes that a call is writing or deleting this key's chunks. Returns the record's
+        key and the cluster's time in milliseconds. A renewal passes the `version` that the record must have."""
+        work = f"{work_under(key)}{name}"
+        if version:
+            return work, physical_ms((await self._core.write(work, key.encode(), None, version, None)).version)
+        return work, physical_ms((await self._store({work: key.encode()}))[work])
+
+    async def _remove(self, pieces: list[str], work: str) -> None:
+        for names in (pieces, [work]):
+            left = names
+            for tries in range(1, TRIES + 1):
+                try:
+                    await self._client.delete_many(left, consistency=Consistency.QUORUM)
+                    break
+                except BatchError as error:
+                    await self._back_off(error, tries)
+                    left = list(error.failed)
+
+    # --- cleanup after interrupted calls
+
+    async def clean_up(self, now_ms: int) -> None:
+        """Deletes the chunks that an interrupted write or delete left behind, for at most one such call."""
+        cursor = start_scan(self._core, WORK_PREFIX, consistency=Consistency.QUORUM)
+        for record in await next_entries(self._core, cursor):
+            if now_ms - record.updated_at > ABANDONED_MS:
+                with contextlib.suppress(UnicodeDecodeError, InvalidKey):  # A user has stored something else there.
+                    if record.key.startswith(work_under(key := record.value.decode())):
+                        await self.delete_orphans(key)
+                        return
+
+    async def delete_orphans(self, key: str) -> None:
+        """Deletes a key's abandoned work records, and the chunks that neither its manifest nor a running call needs."""
+        pieces = [name async for name in self._client.iterate_keys(pieces_under(key), consistency=Consistency.QUORUM)]
+        work, now_ms = await self.write_work_record(key, new_id(key, secrets.token_hex(8)))
+        needed = set()
+        async for other in self._client.iterate_entries(work_under(key), consistency=Consistency.QUORUM):
+            if other.key != work and now_ms - other.updated_at > ABANDONED_MS:
+                with contextlib.suppress(VersionConflict):  # Its writer was only paused.
+                    await self._core.write(other.key, None, None, other.version, None)
+                    continue
+            needed.add(other.key.rpartition(":")[2])
+        entry = await self._core.read_entry(key, Consistency.LINEARIZABLE, None)
+        head = None if entry is None else head_of(entry.value)
+        if head is not None:
+            needed.add(head.id)
+        await self._remove([name for name in pieces if name.split(":")[3] not in needed], work)
+
+
+def pieces_of(key: str, stored: bytes | None) -> list[str]:
+    """Returns the keys of a stored value's chunks."""
+    head = head_of(stored)
+    return [] if head is None else head.pieces(key)
+
+
+def _is_transient(error: DHTError) -> bool:
+    return error.retryable or isinstance(error, OutcomeUnknown)
+
+
+def _first_error(error: BatchError) -> DHTError:
+    return next(iter(error.failed.values()))
