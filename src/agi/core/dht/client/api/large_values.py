@@ -1,5 +1,5 @@
 """Values of any size, stored as chunks plus a manifest that is written last (parts/large.py). `ValueWriter` and
-`ValueReader` stream them in bounded memory, and chunk_store.py has the steps of a write."""
+`ValueReader` stream them in bounded memory, and client/api/chunk_store.py has the steps of a write."""
 
 from __future__ import annotations
 
