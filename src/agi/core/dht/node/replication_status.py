@@ -30,12 +30,13 @@ def without_quorum(node: NodeComponents) -> float:
 def lag_s(node: NodeComponents) -> float:
     """Returns the replication lag in seconds: the age of the oldest write that a replica is known to have missed, or 0.
 
-    This covers the writes that this node keeps for other replicas (hints), and the writes that it was told it missed
-    itself.
+    This covers the writes that this node keeps for other replicas (hints), the writes under consensus that it
+    coordinated, and the writes that it was told it missed itself.
     """
+    rounds_ms = None if node.coordinator is None else node.coordinator.registers.missed.since_ms()
+    times = node.handoff.hints.missing_since_ms, rounds_ms, node.antientropy.lacks_since_ms
     now_ms = node.clock.wall_ms()
-    since_ms = min(node.handoff.hints.missing_since_ms or now_ms, node.antientropy.lacks_since_ms or now_ms)
-    return max(0, now_ms - since_ms) / 1000
+    return max(0, now_ms - min(filter(None, times), default=now_ms)) / 1000
 
 
 def _reasons(node: NodeComponents) -> Iterator[str]:

@@ -16,8 +16,8 @@ from agi.core.dht.errors import DHTError
 from agi.core.dht.observability.metrics import ANSWERS, LATENCY_BUCKETS_S
 
 OPERATIONS = ("get", "put", "delete", "update", "scan", "search", "get_many", "put_many", "delete_many")
-"""The kinds of client call that are counted. `update` is one operation that uses consensus, such as a conditional
-write, and `scan` is one page of a scan."""
+"""The kinds of client call that are counted. `update` is a transaction or another call that uses consensus, such as a
+conditional write, and `scan` is one page of a scan. A transaction that only reads counts as `get_many`."""
 
 
 class Counts(msgspec.Struct, array_like=True):

@@ -128,7 +128,7 @@ class HintChanges:
 
 
 class _Queue:
-    __slots__ = ("bytes", "disk", "hints", "node", "tag")
+    __slots__ = ("bytes", "disk", "hints", "node", "replaced", "tag")
 
     def __init__(self, node: str, disk: str) -> None:
         self.node = node
@@ -136,6 +136,14 @@ class _Queue:
         self.tag = target_tag(node, disk)
         self.hints: OrderedDict[bytes, Hint] = OrderedDict()
         self.bytes = 0
+        self.replaced: tuple[int, bytes] | None = None
+        """The time and key of the oldest write whose hint a newer one has replaced, while that one is waiting."""
+
+    @property
+    def missing_since_ms(self) -> int:
+        """The time of the oldest missed write. The queue must not be empty."""
+        first_ms = next(iter(self.hints.values())).since_ms
+        return first_ms if self.replaced is None else min(first_ms, self.replaced[0])
 
 
 class Hints:
@@ -179,6 +187,8 @@ class Hints:
                 if before.record >= record:
                     continue
                 del held[key]
+                if queue.replaced is None or before.since_ms < queue.replaced[0]:
+                    queue.replaced = before.since_ms, key
             number += 1
             name = tag + key
             # A pending removal means that the store still has an older hint.
@@ -280,7 +290,7 @@ class Hints:
     def missing_since_ms(self) -> int | None:
         """The time of the oldest write that any replica is known to have missed, whether or not a hint is kept for it.
         None if there is no such write."""
-        times = [*self.lost_since_ms.values(), *(target.oldest_ms for target in self.pending())]
+        times = [*self.lost_since_ms.values(), *(queue.missing_since_ms for queue in self._queues.values())]
         return min(times, default=None)
 
     def __len__(self) -> int:
@@ -340,7 +350,7 @@ class Hints:
         full: list[Hint] = []
         old: list[Hint] = []
         size = queue.bytes
-        oldest_ms = next(iter(queue.hints.values())).since_ms if queue.hints else 0
+        oldest_ms = queue.missing_since_ms if queue.hints else 0
         for hint in queue.hints.values():
             if size > self._bytes_max:
                 full.append(hint)
@@ -364,6 +374,8 @@ class Hints:
     def _remove(self, queue: _Queue, hint: Hint) -> None:
         del queue.hints[hint.key]
         queue.bytes -= hint.cost
+        if queue.replaced is not None and queue.replaced[1] == hint.key:
+            queue.replaced = None
         name = queue.tag + hint.key
         if hint.saved or name in self._taken:
             self._unsaved[name] = None
