@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from agi.core.dht.errors import Unavailable
 from agi.core.dht.security.dns_and_env_names import IDENTITY_VARIABLE
 
 
@@ -73,6 +75,13 @@ def test_unusable_certificate_files_give_a_clear_error(run_cli: Any, tmp_path: P
     assert done.code == 11 and "ca.crt holds no certificate" in done.err
 
 
+def test_roles_shown_without_a_quorum_are_marked_as_stale(run_cli: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    answers = [Unavailable("too few replicas"), [1, {"agent": [["skill:"], [], []]}]]
+    monkeypatch.setattr("agi.core.dht.cli.node_queries.ask_any", mock.Mock(side_effect=answers))
+    shown = run_cli("access", "show", "--connect", "127.0.0.1:1")
+    assert shown.code == 0 and "skill:" in shown.text and "may be stale: too few replicas" in shown.err
+
+
 def test_commands_show_an_identity_and_admins_define_roles(run_cli: Any, helpers: Any, tmp_path: Path) -> None:
     certs = tmp_path / "certs"
     (tmp_path / "node").mkdir()
@@ -101,5 +110,9 @@ def test_commands_show_an_identity_and_admins_define_roles(run_cli: Any, helpers
         run_cli("certs", "user", "ann", "--role", "agent", "--certs", str(certs))
         assert run_cli("get", "skill:a", *connect, *ann).out == b"1", "at once, and whatever the clocks say"
         assert run_cli("access", "remove", "agent", *connect, *admin, "--json").json["roles"] == {}
+        run_cli("access", "set", "everything", "--read", "", "--write", "", "--lock", "", *connect, *admin)
+        run_cli("access", "set", "nothing", *connect, *admin)
+        rows = [line.split() for line in run_cli("access", "show", *connect, *admin).text.splitlines()]
+        assert rows[1:3] == [["everything", "(all)", "(all)", "(all)"], ["nothing", "-", "-", "-"]]
         status = run_cli("status", *connect, *admin, "--json").json
         assert status["nodes"][0]["security"]["tls"] == "required"

@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import json
 import os
 import shutil
+from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
+from cluster import CLOCK, Cluster
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.local import LocalCluster
+from agi.core.dht.node.http import console, long_poll
+from agi.core.dht.node.http.console_source import NodeSource
+from agi.core.dht.node.http.server import HttpServer
 
 BROWSER = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 FLAGS = (
@@ -21,10 +29,8 @@ FLAGS = (
     "--disable-background-networking",
     "--disable-component-update",
     "--disable-sync",
-    "--enable-logging=stderr",
-    "--virtual-time-budget=5000",
-    "--dump-dom",
 )
+DUMP = ("--enable-logging=stderr", "--virtual-time-budget=5000", "--dump-dom")
 WAIT_S = 60.0
 
 
@@ -36,6 +42,7 @@ async def _seen(page: str, profile: Path) -> tuple[str, str]:
     process = await asyncio.create_subprocess_exec(
         BROWSER,
         *FLAGS,
+        *DUMP,
         *more,
         f"--user-data-dir={profile}",
         page,
@@ -87,3 +94,129 @@ async def test_every_view_shows_its_metrics(tmp_path: Path) -> None:
             assert 'aria-current="page"' in shown and 'role="status"' in shown
             assert str(version) not in shown, "a key's page shows its newest version"
         changes.cancel()
+
+
+class Tab:
+    """A browser tab, driven through the DevTools protocol on the browser's pipes."""
+
+    def __init__(self, process: asyncio.subprocess.Process) -> None:
+        self._process, self._number, self.session = process, 0, {}
+
+    async def call(self, method: str, **params: Any) -> Any:
+        assert self._process.stdin is not None and self._process.stdout is not None
+        self._number += 1
+        request = {"id": self._number, "method": method, "params": params, **self.session}
+        self._process.stdin.write(json.dumps(request).encode() + b"\0")
+        async with asyncio.timeout(WAIT_S):
+            while (reply := json.loads((await self._process.stdout.readuntil(b"\0"))[:-1])).get("id") != self._number:
+                assert reply.get("method") != "Runtime.exceptionThrown", reply
+        return reply.get("result", {})  # A call fails while the page is loading.
+
+    async def run(self, script: str) -> Any:
+        return (await self.call("Runtime.evaluate", expression=script)).get("result", {}).get("value")
+
+    async def shows(self, view: str | None, *texts: str) -> str:
+        """Follows a link to a view, or stays for None. Returns the view's text once it contains all of `texts`."""
+        until, turn = CLOCK.monotonic() + WAIT_S, 0
+        while True:
+            if view is not None and turn % 50 == 0:  # Some views poll rarely.
+                await self.run(f"location.hash = {json.dumps(view)}; dispatchEvent(new Event('hashchange'))")
+            await asyncio.sleep(0.05)
+            shown, turn = await self.run("document.querySelector('main')?.innerText") or "", turn + 1
+            if all(text in shown for text in texts):
+                return shown
+            assert CLOCK.monotonic() < until, f"{view} lacks one of {texts}: {shown}"
+
+
+@contextlib.asynccontextmanager
+async def _tab(cluster: Cluster, profile: Path) -> AsyncIterator[Tab]:
+    """Opens the console of the cluster's first node."""
+    assert BROWSER is not None
+    server = HttpServer({}, pages=console.Console(NodeSource(cluster.node(0)), CLOCK))
+    await server.listen("127.0.0.1", 0)
+    more = ("--no-sandbox",) if os.geteuid() == 0 else ()
+    process = await asyncio.create_subprocess_exec(
+        *("sh", "-c", 'exec "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1', "sh", BROWSER, *FLAGS, *more),
+        *("--remote-debugging-pipe", f"--user-data-dir={profile}"),
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE,
+        limit=1 << 24,
+    )
+    try:
+        tab = Tab(process)
+        target = await tab.call("Target.createTarget", url=f"http://127.0.0.1:{server.port}/")
+        tab.session = await tab.call("Target.attachToTarget", targetId=target["targetId"], flatten=True)
+        await tab.call("Runtime.enable")
+        await tab.shows(None, "reads per second")
+        yield tab
+    finally:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(10):
+                await process.communicate(b"")  # The browser exits when its input ends.
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+        await server.close()
+
+
+ORDER = '{"customer":731904462018837261,"price":10.10,"a":[],"a":"x, \\"y\\""}'
+PANELS = {
+    # view: its text on an empty store, without a quorum, and beyond its page size after the outage
+    "keys": ("There are no keys.", "order:", "more prefixes with fewer keys are not shown"),
+    "list/order%3A": ("There are none.", "Unknown: ", "Next"),
+    "key/order%3A1": ("No replica holds this key.", "Value\n\nUnknown: ", ORDER),
+    "key/other": ("No replica holds this key.", "No other replica holds this key.", "The key has no value."),
+    "locks": ("No locks are held.", "Unknown: ", "More locks may be held."),
+    "queues": ("There are none.", "no data from n1, n2", "2 more queues are not shown"),
+    "search": ("No collections.", "Unknown: ", "notes:"),
+    "slow": ("None since the nodes started.", "no data from n1, n2", "Only the latest 1 are shown."),
+    "replication": ("None in progress.", "n2\tunknown\tunknown\tunknown\tunknown", "n2\tnone\t"),
+    "overview": ("replication lag\n0 s", "These figures do not count n1, n2.", "n2\t✓ ready"),
+}
+
+
+@pytest.mark.long
+@pytest.mark.skipif(BROWSER is None, reason="there is no Chromium")
+@pytest.mark.timeout(300)
+async def test_every_view_tells_none_from_unknown_stale_and_more(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("LOCKS_MAX", "KEYS_MAX", "PREFIXES_MAX", "QUEUES_MAX", "SLOW_MAX"):
+        monkeypatch.setattr(console, name, 1)
+    for name in ("FRESH_S", "PREFIXES_S", "OLD_S"):
+        monkeypatch.setattr(console, name, 0)
+    monkeypatch.setattr(long_poll, "WAIT_S", 0.2)
+    settings = {"dht.observability.slow_request_ms": 60_000}
+    async with Cluster(3, settings=settings) as cluster, _tab(cluster, tmp_path) as tab:
+        client = await cluster.client(timeout=WAIT_S)
+        for node in cluster.living():
+            await node.queue_stats.look()
+        for view, (empty, _, _) in PANELS.items():
+            await tab.shows(view, empty)
+
+        await client.put_many({f"order:{number}": ORDER.encode() for number in range(1, 9)}, consistency="ALL")
+        await client.collection("notes:", dims=2)
+        await tab.shows("locks", "No locks are held.")
+        await cluster.down(1)
+        await cluster.down(2)
+        assert "No locks are held." not in await tab.shows(None, "Stale, from ")
+        for view, (empty, cut_off, _) in PANELS.items():
+            shown = await tab.shows(view, cut_off)
+            assert empty not in shown or view == "replication"  # Each node knows of a membership change.
+
+        await cluster.up(1)
+        await cluster.up(2)
+        for name in "abc":
+            await client.queue(name).add(b"job")
+        cluster.node(0).metrics.slow.extend([(1, "Put", 1, 1, "trace")] * 2)
+        async with client.lock("a", ttl=600), client.lock("b", ttl=600):
+            for node in cluster.living():
+                await node.queue_stats.look()
+            for view, (_, _, more) in PANELS.items():
+                await tab.shows(view, more)
+
+        await tab.shows("key/order%3A1", ORDER)
+        await tab.run("document.querySelector('pre + p button').click()")
+        await tab.shows(
+            None, '{\n  "customer": 731904462018837261,\n  "price": 10.10,\n  "a": [],\n  "a": "x, \\"y\\""\n}'
+        )

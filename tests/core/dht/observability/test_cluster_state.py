@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from agi.core.dht.observability.cluster_state import backlog, headline, remedies, summarize
+from agi.core.dht.cli.commands import top
+from agi.core.dht.observability.cluster_state import backlog, headline, remedies, summarize, verdict_of
 from agi.core.dht.observability.latencies import quantile
 from agi.core.dht.types import NOWHERE
 
@@ -59,6 +60,19 @@ def test_fields_that_older_nodes_omit_are_not_shown() -> None:
     assert found["nodes"][1]["state"] == "ready" and found["nodes"][1]["keys"] == 3
     alone = summarize([_member("old")], {"old": old})
     assert not alone["whole"] and alone["failures_tolerated"] is None
+
+
+def test_top_tells_unknown_figures_from_zero() -> None:
+    members, down = [_member("a"), _member("b")], {"error": "not connected"}
+    full_disk = _answer(disk_free_bytes=0, disk_bytes=100, hints=0, keys=5, keys_exact=False)
+    found = summarize(members, {"a": full_disk, "b": down})
+    assert top._load(found)[-2:] == ["lag 0 s", "not counting b"]
+    known, unknown = (dict(zip(top.COLUMNS, top._cells(row), strict=True)) for row in top._for_terminal(found["nodes"]))
+    assert [known[name] for name in ("disk free", "hints", "keys")] == ["0 B", "0", "~5"]
+    assert [unknown[name] for name in ("disk free", "hints", "keys")] == ["-"] * 3
+    found = summarize(members, {"a": down, "b": down})
+    assert found["reads_s"] is found["lag_s"] is None and top._load(found) == ["load and lag unknown"]
+    assert verdict_of(found).text == "No node answers, so the cluster's state is unknown."
 
 
 def test_a_node_that_waits_or_joins_says_so() -> None:

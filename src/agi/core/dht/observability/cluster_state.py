@@ -23,7 +23,7 @@ Answers = Mapping[str, Mapping[str, Any]]
 """Each node's response to a status or statistics query, by node id. A node that did not respond has {"error": ...}."""
 COPIED_FIELDS = (
     "lag_s", "hints", "hints_for", "last_round_s", "change", "disk_free_bytes", "disk_bytes", "version", "rss_bytes",
-    "keys", "bytes", "reclaim",
+    "keys", "keys_exact", "bytes", "reclaim",
 )  # fmt: skip
 """The fields of a node's statistics that are copied unchanged into its row in `agi-dht top` and the console."""
 NOT_CHECKED = "not checked, since repair.interval_ms is 0: whether replicas miss anything at "
@@ -169,10 +169,10 @@ class ClusterState:
         generation = node.get("generation", 1)
         if people:
             keys = f"{'' if node['keys_exact'] else 'about '}{node['keys']:,}"
-            compared, hints, dead = "-" if age_s is None else f"{span_text(age_s)} ago", hints or "-", dead or "-"
+            compared = "-" if age_s is None else f"{span_text(age_s)} ago"
         else:
             keys = f"{'' if node['keys_exact'] else '~'}{node['keys']}"
-            compared, dead = "-" if age_s is None else span_text(age_s).replace(" ", ""), "-" if dead is None else dead
+            compared = "-" if age_s is None else span_text(age_s).replace(" ", "")
         return known | {
             "state": "ready" if node["ready"] else "waiting",
             "keys": keys,
@@ -180,7 +180,7 @@ class ClusterState:
             "epoch": f"{node['epoch']}{f' of generation {generation}' if generation > 1 else ''}",
             "hints": str(hints),
             "compared": compared,
-            "deleted": str(dead),
+            "deleted": "-" if dead is None else str(dead),
             "peers": f"{sum(peer['connected'] for peer in peers)}/{len(peers)}",
         }
 
@@ -404,7 +404,7 @@ def unchecked(states: Answers) -> list[str]:
 
 def summarize(members: Sequence[Mapping[str, Any]], answers: Answers) -> dict[str, Any]:
     """Combines the nodes' statistics into the cluster's health, request rates and latencies, and a table row per node,
-    for `agi-dht top` and the console."""
+    for `agi-dht top` and the console. The figures lack the part of the nodes in `unanswered`."""
     nodes = [_row(member, answers.get(member["node_id"])) for member in members]
     heard = [answer for answer in answers.values() if "error" not in answer]
     telling = [answer for answer in heard if "missing" in answer]
@@ -425,6 +425,7 @@ def summarize(members: Sequence[Mapping[str, Any]], answers: Answers) -> dict[st
         "lag_s": max((answer["lag_s"] for answer in telling), default=None),
         **{f"{name}_s": _rate(recent, name) for name in ("reads", "writes", "read_keys", "write_keys", "failed")},
         **latencies(recent),
+        "unanswered": [row["node_id"] for row in nodes if "missing" not in answers.get(row["node_id"], ())],
         "nodes": nodes,
     }
 
@@ -432,6 +433,8 @@ def summarize(members: Sequence[Mapping[str, Any]], answers: Answers) -> dict[st
 def verdict_of(summary: Mapping[str, Any]) -> Headline:
     copies, factor = summary["replicas"], summary["factor"]
     tolerated, whole = summary["failures_tolerated"], summary["whole"]
+    if tolerated is None and all(row["state"] == "down" for row in summary["nodes"]):
+        return Headline("No node answers, so the cluster's state is unknown.", "bad")
     cut_off, hosts = summary["without_quorum"] > 0, summary.get("host_failures_tolerated")
     return verdict(copies=copies, factor=factor, tolerated=tolerated, whole=whole, cut_off=cut_off, hosts=hosts)
 
@@ -490,9 +493,9 @@ def _row(member: Mapping[str, Any], answer: Mapping[str, Any] | None) -> dict[st
     return row | {name: answer.get(name) for name in COPIED_FIELDS}
 
 
-def _rate(recent: Sequence[Mapping[str, Any]], name: str) -> float:
+def _rate(recent: Sequence[Mapping[str, Any]], name: str) -> float | None:
     rates: list[float] = [each[name] / each["seconds"] for each in recent]
-    return round(sum(rates), 1)
+    return round(sum(rates), 1) if rates else None
 
 
 REMEDIES_MAX = 8

@@ -25,6 +25,8 @@ TABLE_KEY = RESERVED + b"roles"
 """The internal key that stores the cluster's custom roles and revoked users. Clients cannot access it."""
 TABLE_BYTES_MAX = 64 * 1024
 PLACEHOLDER = "{user}"
+CURRENT = "current"
+"""The `name` of a `show` command that needs a quorum. Otherwise, and up to 0.8.0, a node shows its own copy."""
 T = TypeVar("T")
 _OPEN_END = re.compile(re.escape(PLACEHOLDER) + r"(?:[A-Za-z0-9._-]|$)")
 

@@ -11,6 +11,7 @@ import msgspec
 
 from agi.core.dht.cli import output
 from agi.core.dht.cli.connection import addresses, cluster_options, connection_options
+from agi.core.dht.errors import OutcomeUnknown, Unavailable
 from agi.core.dht.security.dns_and_env_names import IDENTITY_VARIABLE
 
 if TYPE_CHECKING:
@@ -107,6 +108,9 @@ def revoke(user: str) -> None:
 def show() -> None:
     """List the custom roles and the revoked users.
 
+    "(all)" is the empty prefix, which matches everything, and "-" means no access. Without a quorum, this prints one
+    node's copy and warns that it may be stale.
+
     --json prints {"number": count of changes so far, "roles": {name: {"read", "write", "lock": [prefixes]}}, "revoked":
     {user: Unix time in seconds}}.
 
@@ -114,9 +118,23 @@ def show() -> None:
 
         agi-dht access show
     """
-    from agi.core.dht.protocol.roles import RoleOrder
+    from agi.core.dht.protocol.roles import CURRENT, RoleOrder
 
-    _send_command(RoleOrder("show"))
+    try:
+        _send_command(RoleOrder("show", CURRENT))
+    except (Unavailable, OutcomeUnknown) as error:
+        _send_command(RoleOrder("show"))
+        output.note(f"this is one node's copy of the roles, which may be stale: {error}")
+
+
+def _prefix_text(prefix: str) -> str:
+    """Formats a prefix so that it cannot be mistaken for no prefix, all keys or several prefixes.
+
+    >>> print(*map(_prefix_text, ["", "agent:{user}:", "-", "(all)", "my notes/"]))
+    (all) agent:{user}: '-' '(all)' 'my notes/'
+    """
+    is_plain = prefix.isprintable() and " " not in prefix and not prefix.startswith(("-", "(", "'", '"'))
+    return (prefix if is_plain else repr(prefix)) or "(all)"
 
 
 def _send_command(order: RoleOrder) -> Table:
@@ -132,7 +150,7 @@ def _send_command(order: RoleOrder) -> Table:
         output.document({"number": table.number, "roles": roles, "revoked": table.revoked})
         return table
     rows = [
-        [name, *(" ".join(part) or "-" for part in (role.read, role.write, role.lock))]
+        [name, *(" ".join(map(_prefix_text, part)) or "-" for part in (role.read, role.write, role.lock))]
         for name, role in sorted(table.roles.items())
     ]
     if rows:

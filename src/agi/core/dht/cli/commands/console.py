@@ -94,6 +94,9 @@ class ClientBackend:
     def reads(self, who: Principal, key: bytes) -> bool:
         return True
 
+    def readable(self, who: Principal) -> Sequence[bytes]:
+        return (b"",)
+
     def audit_read(self, peer: str, who: Principal | None, what: str, keys: Sequence[bytes]) -> None:
         """Does nothing. The console calls this to audit the keys that it shows, but the nodes already audit this
         client's reads."""

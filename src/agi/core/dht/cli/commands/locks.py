@@ -1,4 +1,4 @@
-"""`agi-dht lock`: runs a command under a distributed lock, or shows the lock's holder."""
+"""`agi-dht lock`: runs a command under a distributed lock, or shows the holders of locks."""
 
 from __future__ import annotations
 
@@ -14,8 +14,10 @@ from agi.core.dht.cli.argument import argument
 from agi.core.dht.cli.commands.keys import NOT_FOUND_EXIT_CODE
 from agi.core.dht.cli.connection import cluster_options, connected, with_early_fallback
 from agi.core.dht.errors import InvalidRequest, LockHeld, LockLost
-from agi.core.dht.protocol.locks import lease_ms_of
-from agi.core.dht.types import lock_key
+from agi.core.dht.protocol.hlc import physical_ms
+from agi.core.dht.protocol.locks import lease_ms_of, lock_in
+from agi.core.dht.runtime.clock import SystemClock
+from agi.core.dht.types import LOCK_PREFIX, Consistency, lock_key
 
 if TYPE_CHECKING:
     from agi.core.dht.client.sync.wrappers import SyncLock
@@ -154,3 +156,36 @@ def lock_status(name: str) -> None:
         output.line(f"held by {status.holder}, token {status.token}, lease {status.lease_seconds:g} s")
     else:
         output.line(f"free, last token {status.token}")
+
+
+@click.command()
+@click.argument("prefix", default="")
+@cluster_options()
+def lock_list(prefix: str) -> None:
+    """List the held locks.
+
+    With PREFIX, this lists only the locks whose names begin with it. Each line has a lock's name, its holder, its
+    token, and its lease. A crashed holder is shown until another process acquires the lock, or for a day, so look at
+    when the lease was last renewed.
+
+    --json prints {"name", "holder", "token", "lease_seconds", "renewed_at": Unix time in ms} per lock.
+
+    Examples:
+
+        agi-dht lock list
+
+        agi-dht lock list nightly: --json
+    """
+    locks = LOCK_PREFIX.decode()
+    with connected() as client:
+        entries = client.iterate_entries(locks + prefix, consistency=Consistency.QUORUM)
+        held = ((entry, record) for entry in entries if (record := lock_in(entry.value)) and record.holder)
+        for entry, record in output.listed(held, "no locks are held"):
+            name, token, lease_s = entry.key.removeprefix(locks), record.token or entry.version, record.lease_ms / 1000
+            renewed_ms = physical_ms(entry.version)
+            if output.as_json():
+                shown = {"holder": record.holder, **output.exact("token", token), "lease_seconds": lease_s}
+                output.document({"name": name, **shown, "renewed_at": renewed_ms})
+            else:
+                age = output.span_text(max(0, SystemClock().wall_ms() - renewed_ms) / 1000)
+                output.row(name, record.holder, f"token {token}", f"lease {lease_s:g} s, renewed {age} ago")

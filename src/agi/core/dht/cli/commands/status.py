@@ -47,8 +47,8 @@ def status() -> None:
     A key count marked ~ or "about" is an estimate that includes deleted keys. "hints" counts the writes that the node
     holds for replicas that missed them. "repaired" is the time since the node last completed anti-entropy repair with
     all its peers. "tombstones" counts deleted and expired keys that still use space, and first appears about a minute
-    after startup. "boot" counts the node's starts. Further lines report garbage collection that has stopped or is
-    behind, and background work that is an hour overdue.
+    after startup. "boot" counts the node's starts. "-" or an empty cell means unknown. Further lines report garbage
+    collection that has stopped or is behind, and background work that is an hour overdue.
 
     --json prints {"ready", "cluster", "epoch", "failures_tolerated": negative if some keys have no quorum now, null
     before the cluster has formed, "host_failures_tolerated", "missing": [reasons for under-replication], "unchecked":
@@ -100,6 +100,8 @@ def show(state: ClusterState) -> None:
     if output.width() >= FOLDERS_FROM and (people or any(node.get("data_folder") for node in state.nodes)):
         columns = columns | {"data directory": "data_folder"}
     rows = [state.cells(node, people=people) for node in state.nodes]
+    if people and all(row.get("hints", "0") == "0" for row in rows):
+        columns = {title: field for title, field in columns.items() if field != "hints"}
     cells = [[row.get(field, "") for field in columns.values()] for row in rows]
     if not people:
         output.table(list(columns), cells)

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from agi.core.dht.client import SyncDHTClient
 
 INTERVAL_S_MIN, INTERVAL_S_MAX = 0.5, 3600.0
-REASONS_MAX = 6
+REASONS_MAX, NAMES_MAX = 6, 3
 KEYS = "s, S: sort by the next or previous column   r: reverse   q: quit"
 COLUMNS = {
     "node": "node_id",
@@ -56,16 +56,18 @@ def top(once: bool, interval: float, sort: str) -> None:
     writes as a replica, `p99 ms` is its own share of the latency, and `lag s` is the age of the oldest write that it
     knows a replica is missing.
 
-    Rates are averaged over the last 10 to 20 seconds.
+    Rates are averaged over the last 10 to 20 seconds. "-" means unknown, or a latency without requests. The summary
+    names the nodes whose part it lacks. On a terminal, ~ marks an estimated key count.
 
     Press s or S to sort by the next or previous column, r to reverse the order, and q to quit. If stdout is not a
     terminal, and on Windows, each refresh prints one line.
 
     --json prints one document per refresh: {"whole", "missing": [reasons], "failures_tolerated",
     "host_failures_tolerated": null unless nodes share hosts, "can_spread", "lag_s", "reads_s", "writes_s",
-    "read_keys_s", "write_keys_s", "failed_s", "read_p50_ms", "read_p99_ms", "write_p50_ms", "write_p99_ms", "nodes":
-    [{"node_id", "address", "state", "error", "operations_s", "p99_ms", "cpu", "rss_bytes", "disk_free_bytes",
-    "disk_bytes", "hints", "lag_s", "keys", "bytes", "version"}]}. Unknown values are null or omitted.
+    "read_keys_s", "write_keys_s", "failed_s", "read_p50_ms", "read_p99_ms", "write_p50_ms", "write_p99_ms",
+    "unanswered": [nodes that these figures lack], "nodes": [{"node_id", "address", "state", "error", "operations_s",
+    "p99_ms", "cpu", "rss_bytes", "disk_free_bytes", "disk_bytes", "hints", "lag_s", "keys", "keys_exact", "bytes",
+    "version"}]}. Unknown values are null or omitted.
 
     Examples:
 
@@ -169,10 +171,12 @@ def _page(found: Mapping[str, Any], column: int, reverse: bool, width: int, heig
     names = [name + (" ^" if reverse else " v") * (place == column) for place, name in enumerate(COLUMNS)]
     tones = ["" if row["state"] == "ready" else "bad" if row["state"] == "down" else "warn" for row in rows[:room]]
     numbers = range(2, len(COLUMNS))
-    table, _ = output.table_lines(names, map(_cells, rows[:room]), tones, kept=[column], numbers=numbers)
+    table, left_out = output.table_lines(names, map(_cells, rows[:room]), tones, kept=[column], numbers=numbers)
     lines += table
     if len(rows) > room:
         lines.append(cut(f"nodes not shown: {len(rows) - room}. Sort, or enlarge the window"))
+    elif left_out:
+        lines.append(cut(f"widen the window to also see: {', '.join(left_out)}"))
     return [*lines, *[""] * (height - len(lines) - 1), KEYS[:width]]
 
 
@@ -199,12 +203,17 @@ def _print(found: Mapping[str, Any], column: int) -> None:
 
 
 def _for_terminal(rows: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-    return [{**row, "state": "stopped"} if row["stopped"] else row for row in rows]
+    return [
+        {**row, "state": "stopped" if row["stopped"] else row["state"], "estimated": row.get("keys_exact") is False}
+        for row in rows
+    ]
 
 
 def _load(found: Mapping[str, Any]) -> list[str]:
     """Formats the cluster's request rates, latencies and replication lag as separate phrases, for the summary line of
     `top`."""
+    if found["reads_s"] is None:
+        return ["load and lag unknown"]
     parts = []
     for name in ("read", "write"):
         median, late = found[f"{name}_p50_ms"], found[f"{name}_p99_ms"]
@@ -212,8 +221,10 @@ def _load(found: Mapping[str, Any]) -> list[str]:
         keys = found[f"{name}_keys_s"]
         many = f" of {keys:,.0f} keys" if keys > 1.01 * found[f"{name}s_s"] + 1 else ""
         parts.append(f"{found[f'{name}s_s']:,.0f} {name}s/s{many}{times}")
-    lag = found["lag_s"]
-    return [*parts, f"{found['failed_s']:,.1f} failed/s", f"lag {'-' if lag is None else _number(lag)} s"]
+    parts += f"{found['failed_s']:,.1f} failed/s", f"lag {_number(found['lag_s'])} s"
+    if names := found["unanswered"]:
+        parts.append(f"not counting {', '.join(names) if len(names) <= NAMES_MAX else f'{len(names)} nodes'}")
+    return parts
 
 
 def _sorted(rows: Sequence[Mapping[str, Any]], column: int, reverse: bool) -> list[Mapping[str, Any]]:
@@ -230,10 +241,12 @@ def _cells(row: Mapping[str, Any]) -> list[str]:
     cells = []
     for field in COLUMNS.values():
         value = row.get(field)
-        if value is None:
+        if value is None or (field == "disk_free_bytes" and not row.get("disk_bytes")):
             cells.append("-")
         elif field.endswith("_bytes"):
-            cells.append(output.size_text(value) if value else "-")
+            cells.append(output.size_text(value))
+        elif field == "keys" and row.get("estimated"):
+            cells.append(f"~{_number(value)}")
         elif field == "cpu":
             cells.append(f"{value:.0%}")
         else:

@@ -20,7 +20,8 @@ KEYS_MAX = 20_000
 this number."""
 PAGE_KEYS = 500
 """Keys read from the store at a time. Requests are served between pages."""
-PREFIXES_MAX = 200
+PREFIXES_MAX = 10_000
+"""Far more than the console shows, because it first adds up the nodes' rows and filters them by permission."""
 _BEGINNING = re.compile(rb"[^:/]{1,64}[:/]")
 
 

@@ -107,7 +107,7 @@ class Queries:
                     {**self.topology(), "calls_counted": self._count(session, request.key)}
                 ), None
             if request.what == "queues" and (permissions := session.permissions) is not None:
-                return msgspec.msgpack.encode(self._queues.readable(permissions.reads)), None
+                return msgspec.msgpack.encode(self._queues.answer(permissions.reads, detailed=bool(request.key))), None
             if request.what == NUMBER and self._node.roles is not None:
                 return self._node.roles.compare(session, request.key), None
             async with asyncio.timeout(min(max(1, request.timeout_ms), TIMEOUT_MS_MAX) / 1000):
@@ -167,7 +167,7 @@ class Queries:
             "indexes": lambda: {"indexes": node.indexes.state()},
             "spans": lambda: node.spans.of(key.decode("ascii", "replace")),
             "slow": lambda: list(node.metrics.slow),
-            "queues": lambda: [msgspec.to_builtins(queue) for queue in self._queues.found],
+            "queues": lambda: self._queues.answer(None, detailed=bool(key)),
             "prefixes": lambda: prefixes(node, key.decode().split("\n")),
             "missed": lambda: node.antientropy.missed(number),
             "repair": lambda: node.antientropy.repair(_bounds(key)),

@@ -11,7 +11,7 @@ import msgspec
 from agi.core.dht.coordinator.coordinator import replied
 from agi.core.dht.errors import DHTError
 from agi.core.dht.node.node import ClusterNode
-from agi.core.dht.protocol.access import Principal
+from agi.core.dht.protocol.access import EVERY, Principal
 from agi.core.dht.protocol.catalog import ALL
 from agi.core.dht.protocol.messages import Query, QueryReply, Scan, ScanReply
 from agi.core.dht.ring.transition import JointRing
@@ -34,6 +34,9 @@ class Source(Protocol):
 
     def reads(self, who: Principal, key: bytes) -> bool:
         """Returns whether a principal may read a key."""
+
+    def readable(self, who: Principal) -> Sequence[bytes]:
+        """Returns the key prefixes that a principal may list."""
 
     def audit_read(self, peer: str, who: Principal | None, what: str, keys: Sequence[bytes]) -> None:
         """Records a console read in the audit log. Raises StorageError if it cannot be logged."""
@@ -73,6 +76,10 @@ class NodeSource:
     def reads(self, who: Principal, key: bytes) -> bool:
         permissions = self._node.guard.permissions_of(who) if self._node.guard is not None else None
         return permissions is None or permissions.reads(key)
+
+    def readable(self, who: Principal) -> Sequence[bytes]:
+        permissions = self._node.guard.permissions_of(who) if self._node.guard is not None else None
+        return EVERY if permissions is None else permissions.readable
 
     def audit_read(self, peer: str, who: Principal | None, what: str, keys: Sequence[bytes]) -> None:
         auditor = self._node.auditor

@@ -78,9 +78,8 @@ def _routes(node: ClusterNode) -> dict[str, Route]:
 
 async def _metrics(node: ClusterNode, request: PageRequest) -> Answer:
     """Returns the node's metrics, as OpenMetrics if the scraper accepts it. Only that format has trace exemplars."""
-    samples = NodeSamples(node, await node.store_stats())
-    if request.who is not None:
-        samples.queues = node.queue_stats.readable(partial(NodeSource(node).reads, request.who))
+    reads = None if request.who is None else partial(NodeSource(node).reads, request.who)
+    samples = NodeSamples(node, await node.store_stats(), reads)
     if "application/openmetrics-text" in request.headers.get("accept", ""):
         return Answer(_openmetrics(samples), openmetrics.CONTENT_TYPE_LATEST)
     return Answer(generate_latest(samples), METRICS_TYPE)

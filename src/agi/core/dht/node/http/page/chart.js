@@ -34,7 +34,7 @@ export function Chart({ title, unit, at, lines, query }) {
   }
   const shown = place >= 0 && place <= last ? place : last;
   const top = ceiling(Math.max(...lines.flatMap((line) => line.values.map((value) => value ?? 0))));
-  const say = (value) => (value === null ? "none" : `${number(value)} ${unit}`);
+  const say = (value) => (value === null ? "no data" : `${number(value)} ${unit}`);
   const words = lines.map((line) => `${line.name} now ${say(line.values[last])}, highest ${say(highest(line.values))}`);
   const follow = (event) => {
     const box = event.currentTarget.getBoundingClientRect();

@@ -1,9 +1,9 @@
 // The cluster console. It polls the node that serves it every 2 s, but only while the page is visible.
 import { html, render, useEffect, useRef, useState } from "./preact-htm.js";
 import { Chart } from "./chart.js";
-import { ms, number, percent, size, span, time } from "./words.js";
+import { UNKNOWN, indented, ms, nodes, number, percent, size, span, time } from "./words.js";
 
-const ASK_MS = 2000, HOUR_MS = 10000, PATIENCE_MS = 8000, PAUSE_MS = 200;
+const ASK_MS = 2000, HOUR_MS = 10000, PATIENCE_MS = 8000, PAUSE_MS = 200, PREVIEW_BYTES = 65536;
 
 /** Fetches JSON from the node. Throws an Error with the node's message on failure. */
 async function ask(path) {
@@ -15,10 +15,11 @@ async function ask(path) {
 
 /**
  * Polls while the page is visible. Returns the last response, its time, and any error since.
- * `then` maps a response to the next path and the delay before requesting it.
+ * `then` maps a response to the next path and the delay before requesting it. A change of `version` polls at once.
  */
-function useAnswers(path, everyMs, then = () => [path, everyMs]) {
-  const [known, setKnown] = useState({ found: null, error: "", at: 0 });
+function useAnswers(path, everyMs, then = () => [path, everyMs], version = "") {
+  const nothing = { path, found: null, error: "", at: 0 };
+  const [known, setKnown] = useState(nothing);
   useEffect(() => {
     let timer = 0, over = !path, busy = false, next = [path, everyMs];
     const look = async () => {
@@ -28,10 +29,10 @@ function useAnswers(path, everyMs, then = () => [path, everyMs]) {
       try {
         const found = await ask(next[0]);
         next = then(found);
-        if (!over) setKnown({ found, error: "", at: Date.now() });
+        if (!over) setKnown({ path, found, error: "", at: Date.now() });
       } catch (error) {
         next = [path, everyMs];
-        if (!over) setKnown((before) => ({ ...before, error: said(error) }));
+        if (!over) setKnown((before) => ({ ...(before.path === path ? before : nothing), error: said(error) }));
       }
       busy = false;
       if (!over) timer = setTimeout(look, next[1]);
@@ -39,8 +40,20 @@ function useAnswers(path, everyMs, then = () => [path, everyMs]) {
     look();
     document.addEventListener("visibilitychange", look);
     return () => { over = true; clearTimeout(timer); document.removeEventListener("visibilitychange", look); };
-  }, [path, everyMs]);
-  return known;
+  }, [path, everyMs, version]);
+  return known.path === path ? known : nothing;
+}
+
+/**
+ * Shows the result of `useAnswers`, and says whether it is unknown, stale or incomplete. `show` renders a response, and
+ * `none` is the text if `rows` finds nothing in it. `gap` returns why more may exist than the response has.
+ */
+function Answer({ known: { found, error, at }, show, rows = () => [1], none = "", gap = () => "" }) {
+  if (!found) return html`<p class=${error ? "bad" : "soft"}>${error ? `Unknown: ${error}` : "Loading."}</p>`;
+  const gaps = [found.unanswered && `May be incomplete: no data from ${nodes(found.unanswered)}.`, gap(found)].filter(Boolean);
+  return html`${error && html`<p class="bad">Stale, from ${time(at / 1000)}: ${error}</p>`}
+    ${gaps.map((text) => html`<p class="warn">${text}</p>`)}
+    <div class=${error ? "stale" : ""}>${rows(found).length ? show(found) : html`<p>${error || gaps.length ? "None are known." : none}</p>`}</div>`;
 }
 
 function said(error) {
@@ -75,19 +88,23 @@ const MARKS = { ready: ["✓", "good"], down: ["✕", "bad"], alive: ["✓", "go
 
 function State({ row }) {
   const [mark, style] = row.stopped ? ["■", "warn"] : MARKS[row.state] ?? ["…", "warn"];
-  return html`<span class=${style}><span aria-hidden="true">${mark} </span>${row.stopped ? "stopped" : row.state}</span>${row.error && ` ${row.error}`}`;
+  return html`<span class=${style}><span aria-hidden="true">${mark} </span>${row.stopped ? "stopped" : row.state}</span>${row.error && ` ${row.error}`}
+    ${row.age_s !== undefined && html` <span class="soft">as of ${span(row.age_s)} ago</span>`}`;
 }
+
+/** Formats a latency. It is missing if there were no requests to measure, or if their `rate` is unknown too. */
+const latency = (value, rate, format) => (value == null && rate != null ? "-" : format(value));
 
 const NODES = [
   ["node", (row) => row.node_id],
   ["state", (row) => row.state, (row) => html`<${State} row=${row} />`, "wrap"],
   ["ops/s", (row) => row.operations_s, (row) => number(row.operations_s), "n"],
-  ["p99 ms", (row) => row.p99_ms, (row) => number(row.p99_ms), "n"],
+  ["p99 ms", (row) => row.p99_ms, (row) => latency(row.p99_ms, row.operations_s, number), "n"],
   ["CPU", (row) => row.cpu, (row) => percent(row.cpu), "n"],
   ["memory", (row) => row.rss_bytes, (row) => size(row.rss_bytes), "n"],
-  ["disk free", (row) => row.disk_free_bytes, (row) => size(row.disk_free_bytes), "n"],
-  ["keys", (row) => row.keys, (row) => number(row.keys), "n"],
-  ["version", (row) => row.version, (row) => row.version ?? "-"],
+  ["disk free", (row) => row.disk_free_bytes, (row) => (row.disk_bytes === 0 ? "no disk" : size(row.disk_free_bytes)), "n"],
+  ["keys", (row) => row.keys, (row) => (row.keys_exact === false ? "about " : "") + number(row.keys), "n"],
+  ["version", (row) => row.version, (row) => row.version ?? UNKNOWN],
 ];
 
 function Overview({ state, now }) {
@@ -104,13 +121,14 @@ function Overview({ state, now }) {
     <dl class="figures">
       <div><dt>reads per second</dt><dd>${number(state.reads_s)}</dd></div>
       <div><dt>writes per second</dt><dd>${number(state.writes_s)}</dd></div>
-      <div><dt>read, p99</dt><dd>${ms(state.read_p99_ms)}</dd></div>
-      <div><dt>write, p99</dt><dd>${ms(state.write_p99_ms)}</dd></div>
+      <div><dt>read, p99</dt><dd>${latency(state.read_p99_ms, state.reads_s, ms)}</dd></div>
+      <div><dt>write, p99</dt><dd>${latency(state.write_p99_ms, state.writes_s, ms)}</dd></div>
       <div><dt>failures per second</dt><dd class=${state.failed_s > 0 ? "bad" : ""}>${number(state.failed_s)}</dd></div>
-      <div><dt>replication lag</dt><dd class=${state.lag_s > 0 ? "warn" : ""}>${span(state.lag_s)}</dd></div>
+      <div><dt>replication lag</dt><dd class=${state.lag_s > 0 ? "warn" : ""}>${!state.unanswered.length ? span(state.lag_s)
+        : state.lag_s ? `at least ${span(state.lag_s)}` : UNKNOWN}</dd></div>
     </dl>
-    ${hour.error && !past && html`<section><p class="soft">The last hour cannot be shown: ${hour.error}</p></section>`}
-    ${past && html`<div class="charts">
+    ${state.unanswered.length > 0 && html`<p class="warn">These figures do not count ${nodes(state.unanswered)}.</p>`}
+    <${Answer} known=${hour} show=${() => html`<div class="charts">
       <${Chart} title="Calls per second" unit="/s" at=${at_s} lines=${[line("reads", "reads_s"), line("writes", "writes_s")]}
         query=${rate(`dht_client_operations_total{operation=~"${reads}"}`)} />
       <${Chart} title="Read latency (ms)" unit="ms" at=${at_s} lines=${[line("p50", "read_p50_ms"), line("p99", "read_p99_ms")]}
@@ -119,19 +137,25 @@ function Overview({ state, now }) {
         query=${late(0.99, "put|delete|update")} />
       <${Chart} title="Failed calls per second" unit="/s" at=${at_s} lines=${[line("failed", "failed_s")]}
         query=${rate("dht_client_failures_total")} />
-    </div>`}
+    </div>`} />
     <section><h2>Nodes</h2><${Table} sorts caption="ops/s counts the keys that the node reads and writes as a replica. p99 is its local latency."
       columns=${NODES} rows=${state.nodes} name=${(row) => row.node_id} /></section>`;
 }
 
+/** A node's hints by target. The node lists only the first targets. */
+function hints(row) {
+  const targets = Object.entries(row.hints_for), rest = targets.reduce((left, [, count]) => left - count, row.hints);
+  if (rest > 0) targets.push(["other nodes", rest]);
+  return targets.map(([name, count]) => `${number(count)} writes for ${name}`).join(", ") || "none";
+}
+
 const REPLICAS = [
   ["node", (row) => row.node_id],
-  ["pending hints", (row) => row.hints, (row) => !row.hints_for ? "-"
-    : Object.entries(row.hints_for).map(([name, count]) => `${number(count)} writes for ${name}`).join(", ") || "none", "wrap"],
+  ["pending hints", (row) => row.hints, (row) => (row.hints_for ? hints(row) : UNKNOWN), "wrap"],
   ["lag", (row) => row.lag_s, (row) => span(row.lag_s), "n"],
-  ["last full repair", (row) => row.last_round_s, (row) => (row.last_round_s === null ? "not yet" : row.last_round_s === undefined ? "-" : `${span(row.last_round_s)} ago`), "n"],
+  ["last full repair", (row) => row.last_round_s, (row) => (row.last_round_s === null ? "not yet" : row.last_round_s === undefined ? UNKNOWN : `${span(row.last_round_s)} ago`), "n"],
   ["rebalancing progress", (row) => row.change?.arcs_done ?? 0, (row) => row.change?.note
-    ? html`<progress max=${row.change.arcs || 1} value=${row.change.arcs_done} aria-label="token ranges received" /> ${row.change.arcs_done} of ${row.change.arcs}` : "-"],
+    ? html`<progress max=${row.change.arcs || 1} value=${row.change.arcs_done} aria-label="token ranges received" /> ${row.change.arcs_done} of ${row.change.arcs}` : row.change ? "none" : UNKNOWN],
 ];
 
 /** The background task that is furthest behind, as [name, seconds]. A minute is normal. */
@@ -141,15 +165,15 @@ function Collection({ row }) {
   const { stopped_by, slowing_writers } = row.reclaim ?? {};
   if (stopped_by?.length) return html`<span class="warn">waiting for ${stopped_by.join(", ")}</span>`;
   if (slowing_writers) return html`<span class="warn">behind, and slowing writers</span>`;
-  return stopped_by ? "normal" : "-";
+  return stopped_by ? "normal" : UNKNOWN;
 }
 
 const GARBAGE = [
   ["node", (row) => row.node_id],
   ["collection", (row) => row.reclaim?.stopped_by?.length, (row) => html`<${Collection} row=${row} />`, "wrap"],
   ["backlog", (row) => row.reclaim?.tombstones, (row) => number(row.reclaim?.tombstones), "n"],
-  ["collected up to", (row) => row.reclaim?.floor_age_s, (row) => (row.reclaim?.floor_age_s ? `${span(row.reclaim.floor_age_s)} ago` : "-"), "n"],
-  ["overdue work", (row) => latest(row)[1], (row) => (latest(row)[0] ? `${latest(row)[0]}, by ${span(latest(row)[1])}` : row.reclaim?.overdue_s ? "none" : "-")],
+  ["collected up to", (row) => row.reclaim?.floor_age_s, (row) => (row.reclaim?.floor_age_s ? `${span(row.reclaim.floor_age_s)} ago` : row.reclaim ? "not yet" : UNKNOWN), "n"],
+  ["overdue work", (row) => latest(row)[1], (row) => (latest(row)[0] ? `${latest(row)[0]}, by ${span(latest(row)[1])}` : row.reclaim?.overdue_s ? "none" : UNKNOWN)],
 ];
 
 function Replication({ state }) {
@@ -189,72 +213,73 @@ function Key() {
     setAsked(key);
     history.replaceState(null, "", `#key/${encodeURIComponent(key)}`);
   };
-  const found = known.found?.key === asked ? known.found : null;
+  const found = known.found;
   const [kinds, away] = found ? compared(found) : [new Set(), 0];
   return html`<section><h2>One key and its replicas</h2>
     <form onSubmit=${look}><label>Key<input value=${key} required maxlength="1024" autocomplete="off" spellcheck=${false}
       onInput=${(event) => setKey(event.target.value)} /></label><button>Inspect</button></form>
-    <div aria-live="polite">${known.error && html`<p class="bad">${known.error}</p>`}
-    ${found && html`<p class=${kinds.size > 1 || away ? "warn" : ""}>${away > 0 && `${away} of ${found.replicas.length} replicas cannot be reached. `}
+    <div aria-live="polite">${asked && html`<${Answer} known=${known} show=${() => html`<p class=${kinds.size > 1 || away ? "warn" : ""}>${away > 0 && `${away} of ${found.replicas.length} replicas cannot be reached. `}
         ${kinds.size > 1 ? "The replicas differ. A QUORUM read will repair them." : kinds.size === 0 ? ""
-          : [...kinds][0].startsWith("absent") ? "No replica holds this key." : away ? "The others agree." : "All replicas agree."}</p>
+          : [...kinds][0].startsWith("absent") ? `No ${away ? "other " : ""}replica holds this key.` : away ? "The others agree." : "All replicas agree."}</p>
       <${Table} caption=${`${found.key} has token ${found.token}. This view updates automatically.`} rows=${found.replicas} columns=${[
         ["replica", (held) => held.node_id],
         ["state", (held) => held.state, (held) => (held.error ? `${held.state}: ${held.error}` : held.state), "wrap"],
-        ["version", (held) => held.version ?? "-"],
-        ["record", (held) => held.bytes, (held) => size(held.bytes), "n"],
-        ["expires", (held) => (held.expires_at ? new Date(held.expires_at).toLocaleString("en-GB") : held.version ? "never" : "-")],
+        ["version", (held) => held.version ?? (held.error ? UNKNOWN : "-")],
+        ["record", (held) => held.bytes, (held) => (held.state === "absent" ? "-" : size(held.bytes)), "n"],
+        ["expires", (held) => (held.expires_at ? new Date(held.expires_at).toLocaleString("en-GB") : held.version ? "never" : held.error ? UNKNOWN : "-")],
       ]} />
-      <${Value} name=${found.key} version=${[...kinds].join()} />`}</div></section>`;
+      <${Value} name=${found.key} version=${[...kinds].join()} />`} />`}</div></section>`;
 }
 
 function Value({ name, version }) {
-  // Including the version triggers a refetch when the key changes.
-  const { found, error } = useAnswers(`console/value?key=${encodeURIComponent(name)}&version=${version}`, HOUR_MS);
-  if (!found || found.value === null) return error && html`<p class="bad">${error}</p>`;
-  let text = found.value;
-  try { text = JSON.stringify(JSON.parse(text), null, 2); } catch { /* Not JSON. */ }
-  return html`<h2>Value</h2><pre>${text}</pre>
-    ${found.bytes > text.length && found.bytes > 65536 && html`<p class="soft">Truncated. The full value is ${size(found.bytes)}.</p>`}`;
+  const known = useAnswers(`console/value?key=${encodeURIComponent(name)}`, HOUR_MS, undefined, version);
+  const [indents, setIndents] = useState(false);
+  const show = ({ value, escaped }) => {
+    const json = indented(value);
+    return html`${value === "" ? html`<p>The value is empty.</p>` : html`<pre>${(indents && json) || value}</pre>`}
+      ${escaped && html`<p class="soft">Bytes that are not UTF-8 are shown as hexadecimal escapes.</p>`}
+      ${json && json !== value && html`<p><button type="button" onClick=${() => setIndents(!indents)}>${indents ? "Show as stored" : "Indent"}</button></p>`}`;
+  };
+  return html`<h2>Value</h2><${Answer} known=${known} show=${show} rows=${(found) => (found.value === null ? [] : [1])} none="The key has no value."
+    gap=${(found) => found.bytes > PREVIEW_BYTES && `Truncated. The full value is ${size(found.bytes)}.`} />`;
 }
 
 /** The keys with a prefix, a page at a time. */
 function List() {
   const prefix = named();
   const [pages, setPages] = useState([""]);
-  const after = pages.at(-1);
-  const { found, error } = useAnswers(`console/keys?prefix=${encodeURIComponent(prefix)}&after=${encodeURIComponent(after)}`, HOUR_MS);
-  useEffect(() => setPages([""]), [prefix]);
+  const known = useAnswers(`console/keys?prefix=${encodeURIComponent(prefix)}&after=${encodeURIComponent(pages.at(-1))}`, HOUR_MS);
   return html`<section><h2>Keys${prefix && html` that begin with <code>${prefix}</code>`}</h2>
-    ${error && html`<p class="bad">${error}</p>`}
-    ${found && html`<${Table} caption=${found.keys.length ? "Select a key to see its value and replicas." : "There are none."} rows=${found.keys} name=${(key) => key}
-      columns=${[["key", (key) => key, (key) => html`<a href=${`#key/${encodeURIComponent(key)}`}>${key}</a>`, "wrap"]]} />
+    <${Answer} known=${known} rows=${(found) => found.keys} none=${pages.length > 1 ? "There are no more." : "There are none."}
+      gap=${(found) => found.next && !found.keys.length && "The search is not finished: continue with the next page."}
+      show=${(found) => html`<${Table} caption="Select a key to see its value and replicas." rows=${found.keys} name=${(key) => key}
+        columns=${[["key", (key) => key, (key) => html`<a href=${`#key/${encodeURIComponent(key)}`}>${key}</a>`, "wrap"]]} />`} />
     <p>${pages.length > 1 && html`<button type="button" onClick=${() => setPages(pages.slice(0, -1))}>Previous</button> `}
-      ${found.next && html`<button type="button" onClick=${() => setPages([...pages, found.next])}>Next</button>`}</p>`}</section>`;
+      ${known.found?.next && html`<button type="button" onClick=${() => setPages([...pages, known.found.next])}>Next</button>`}</p></section>`;
 }
 
 function Kinds() {
-  const { found, error } = useAnswers("console/prefixes", 3 * HOUR_MS);
-  if (!found) return html`<section><h2>Keys</h2><p class=${error ? "bad" : "soft"}>${error || "Counting the keys."}</p></section>`;
-  const about = found.estimated ? "about " : "";
-  return html`<section><h2>Keys by prefix</h2>
-    ${found.prefixes.length === 0 && html`<p>There are no keys.</p>`}
-    ${found.prefixes.length > 0 && html`<${Table} sorts caption=${found.estimated ? "Estimated from a sample of the keys." : "Each key counts once, not once per replica."}
+  const known = useAnswers("console/prefixes", 3 * HOUR_MS);
+  const about = known.found?.estimated ? "about " : "";
+  return html`<section><h2>Keys by prefix</h2><${Answer} known=${known} rows=${(found) => found.prefixes} none="There are no keys."
+    gap=${(found) => (found.more ? `At least ${number(found.more)} more prefixes with fewer keys are not shown.`
+      : found.restricted ? html`Prefixes that you may read only in part are not shown. <a href="#list/">List your keys.</a>`
+      : found.estimated && !found.prefixes.length && "Only a sample of the keys was read.")}
+    show=${(found) => html`<${Table} sorts caption=${`${found.estimated ? "Estimated from a sample of the keys, which may miss rare prefixes." : "Each key counts once, not once per replica."} Updated every 30 s.`}
       rows=${found.prefixes} name=${(row) => row.prefix} columns=${[
         ["prefix", (row) => row.prefix, (row) => html`<a href=${`#list/${encodeURIComponent(row.prefix)}`}>${row.prefix
           ? html`<code>${row.prefix}</code>` : "no colon or slash"}</a>`, "wrap"],
         ["last modified", (row) => row.newest_ms, (row) => `${span(Math.max(0, Math.round((Date.now() - row.newest_ms) / 1000)))} ago`],
         ["keys", (row) => row.keys, (row) => about + number(row.keys), "n"],
         ["size", (row) => row.bytes, (row) => about + size(row.bytes), "n"],
-      ]} />`}</section>`;
+      ]} />`} /></section>`;
 }
 
 function Slow() {
-  const { found, error } = useAnswers("console/slow", ASK_MS);
-  if (!found) return html`<section><h2>Slow requests</h2><p class="soft">${error || "Loading."}</p></section>`;
-  return html`<section><h2>Slow requests</h2>
-    ${found.slow.length === 0 && html`<p>None since the nodes started.</p>`}
-    ${found.slow.length > 0 && html`<${Table} caption="The last 100 requests slower than observability.slow_request_ms. Search the logs for the correlation id."
+  const known = useAnswers("console/slow", ASK_MS);
+  return html`<section><h2>Slow requests</h2><${Answer} known=${known} rows=${(found) => found.slow} none="None since the nodes started."
+    gap=${(found) => found.more && `Only the latest ${found.slow.length} are shown.`}
+    show=${(found) => html`<${Table} caption="Requests slower than observability.slow_request_ms. Search the logs for the correlation id."
       rows=${found.slow} columns=${[
         ["time", (row) => time(row.at_ms / 1000)],
         ["node", (row) => row.node_id],
@@ -262,75 +287,74 @@ function Slow() {
         ["keys", (row) => row.keys, (row) => number(row.keys), "n"],
         ["duration", (row) => row.ms, (row) => ms(row.ms), "n"],
         ["correlation id", (row) => row.trace, (row) => html`<code>${row.trace}</code>`, "wrap"],
-      ]} />`}</section>`;
+      ]} />`} /></section>`;
 }
 
 function Locks() {
-  const { found, error } = useAnswers("console/locks", ASK_MS);
-  if (!found) return html`<section><h2>Locks</h2><p class=${error ? "bad" : "soft"}>${error || "Loading."}</p></section>`;
+  const known = useAnswers("console/locks", ASK_MS);
   const over = (lock) => lock.renewed_s > lock.lease_s;
-  return html`<section><h2>Locks</h2>
-    ${found.locks.length === 0 && html`<p>No locks are held.</p>`}
-    ${!found.all && html`<p class="warn">There are more. These are the first by name.</p>`}
-    ${found.locks.length > 0 && html`<${Table} sorts caption="A holder must keep renewing its lease. Once it expires, another client can take the lock."
+  return html`<section><h2>Locks</h2><${Answer} known=${known} rows=${(found) => found.locks} none="No locks are held."
+    gap=${(found) => !found.all && "More locks may be held. agi-dht lock list shows them all."}
+    show=${(found) => html`<${Table} sorts caption="A holder must keep renewing its lease. Once it expires, another client can take the lock."
       rows=${found.locks} name=${(lock) => lock.name} columns=${[
         ["lock", (lock) => lock.name, null, "wrap"],
         ["holder", (lock) => lock.holder, null, "wrap"],
         ["renewed", (lock) => lock.renewed_s, (lock) => html`<span class=${over(lock) ? "warn" : ""}>${span(Math.round(lock.renewed_s))} ago${over(lock) ? ", lease expired" : ""}</span>`],
         ["lease", (lock) => lock.lease_s, (lock) => span(lock.lease_s), "n"],
-        ["waiting", (lock) => lock.waiting.length, (lock) => lock.waiting.join(", ") || "none", "wrap"],
+        ["waiting", (lock) => lock.waiting.length, (lock) => lock.waiting.join(", ") || (found.unanswered ? UNKNOWN : "none"), "wrap"],
         ["token", (lock) => lock.token],
-      ]} />`}</section>`;
+      ]} />`} /></section>`;
 }
 
 function Search() {
-  const { found, error } = useAnswers("console/search", ASK_MS);
-  if (!found) return html`<section><h2>Search</h2><p class=${error ? "bad" : "soft"}>${error || "Loading."}</p></section>`;
-  const state = (row) => row.refused ? "out of memory" : row.ready ? "ready" : row.node_id ? "loading" : "not loaded";
-  return html`<section><h2>Search</h2>
-    ${found.indexes.length === 0 && html`<p>No collections.</p>`}
-    ${found.indexes.length > 0 && html`<${Table} sorts caption="Each node keeps a collection's vectors in memory while it is being searched."
+  const known = useAnswers("console/search", ASK_MS);
+  const state = (row) => row.refused ? "out of memory" : row.ready ? "ready" : row.node_id ? "loading" : known.found.unanswered ? UNKNOWN : "not loaded";
+  return html`<section><h2>Search</h2><${Answer} known=${known} rows=${(found) => found.indexes} none="No collections."
+    show=${(found) => html`<${Table} sorts caption="Each node keeps a collection's vectors in memory while it is being searched."
       rows=${found.indexes} name=${(row) => `${row.collection} ${row.dims} ${row.node_id}`} columns=${[
         ["collection", (row) => row.collection, null, "wrap"],
         ["node", (row) => row.node_id],
         ["state", state, (row) => html`<span class=${row.refused ? "bad" : row.ready || !row.node_id ? "" : "warn"}>${state(row)}</span>`],
         ["items", (row) => row.items, (row) => row.node_id ? number(row.items) : "", "n"],
         ["dimensions", (row) => row.dims, null, "n"],
-        ["memory", (row) => row.bytes, (row) => size(row.bytes), "n"],
+        ["memory", (row) => row.bytes, (row) => row.node_id ? size(row.bytes) : "", "n"],
         ["engine", (row) => row.faiss ? "faiss" : row.node_id ? "numpy" : ""],
-        ["skipped", (row) => row.skipped, (row) => html`<span class=${row.skipped ? "warn" : ""}>${number(row.skipped)}</span>`, "n"],
-      ]} />`}</section>`;
+        ["skipped", (row) => row.skipped, (row) => row.node_id && html`<span class=${row.skipped ? "warn" : ""}>${number(row.skipped)}</span>`, "n"],
+      ]} />`} /></section>`;
 }
 
 function Queues() {
-  const { found, error } = useAnswers("console/queues", ASK_MS);
-  if (!found) return html`<section><h2>Queues</h2><p class=${error ? "bad" : "soft"}>${error || "Loading."}</p></section>`;
-  return html`<section><h2>Job queues</h2>
-    ${found.queues.length === 0 && html`<p>There are none.</p>`}
-    ${found.queues.length > 0 && html`<${Table} sorts caption="Updated every 10 s. agi-dht queue NAME lists running jobs and why jobs were dead-lettered."
+  const known = useAnswers("console/queues", ASK_MS);
+  const capped = (count) => `${count >= known.found.count_max ? "at least " : ""}${number(count)}`;
+  const polled = (queue) => queue.waiting === undefined ? html`<span class="warn">not yet</span>` : queue.age_s === undefined ? UNKNOWN
+    : queue.age_s > known.found.stale_s ? html`<span class="warn">stale: ${span(Math.round(queue.age_s))} ago</span>` : `${span(Math.round(queue.age_s))} ago`;
+  return html`<section><h2>Job queues</h2><${Answer} known=${known} rows=${(found) => found.queues} none="There are none."
+    gap=${(found) => (found.more ? `${number(found.more)} more queues are not shown. These have waited longest. agi-dht queue lists them all.`
+      : !found.complete && "The nodes have not found all of their queues yet.")}
+    show=${(found) => html`<${Table} sorts caption="agi-dht queue NAME lists running jobs and why jobs were dead-lettered."
       rows=${found.queues} name=${(queue) => queue.name} columns=${[
         ["queue", (queue) => queue.name, null, "wrap"],
         ["waiting", (queue) => queue.waiting, (queue) => number(queue.waiting), "n"],
-        ["next job waiting for", (queue) => queue.oldest_s, (queue) => queue.waiting ? span(Math.round(queue.oldest_s)) : "-", "n"],
+        ["next job waiting for", (queue) => queue.oldest_s, (queue) => queue.waiting ? span(Math.round(queue.oldest_s)) : queue.waiting === 0 ? "-" : UNKNOWN, "n"],
         ["running", (queue) => queue.running, (queue) => number(queue.running), "n"],
-        ["delayed", (queue) => queue.delayed, (queue) => number(queue.delayed), "n"],
-        ["dead", (queue) => queue.dead, (queue) => html`<span class=${queue.dead ? "warn" : ""}>${number(queue.dead)}</span>`, "n"],
+        ["delayed", (queue) => queue.delayed, (queue) => capped(queue.delayed), "n"],
+        ["dead", (queue) => queue.dead, (queue) => html`<span class=${queue.dead ? "warn" : ""}>${capped(queue.dead)}</span>`, "n"],
         ["idle workers", (queue) => queue.workers_waiting, (queue) => number(queue.workers_waiting), "n"],
-      ]} />`}</section>`;
+        ["updated", (queue) => queue.age_s, polled, "n"],
+      ]} />`} /></section>`;
 }
 
 function Ring() {
-  const { found, error } = useAnswers("console/ring", HOUR_MS);
-  if (!found) return html`<section><h2>Ring</h2><p class="soft">${error || "Loading."}</p></section>`;
-  const most = Math.max(...found.ring.map((row) => row.held));
+  const known = useAnswers("console/ring", HOUR_MS);
+  const most = Math.max(...(known.found?.ring ?? []).map((row) => row.held));
   const part = (share) => `${(share * 100).toFixed(1)} %`;
-  return html`<section><h2>Ring</h2><${Table} sorts caption="Each node's share of the ring. With few keys, its share of the data may differ."
+  return html`<section><h2>Ring</h2><${Answer} known=${known} show=${(found) => html`<${Table} sorts caption="Each node's share of the ring. With few keys, its share of the data may differ."
     rows=${found.ring} name=${(row) => row.node_id} columns=${[
       ["node", (row) => row.node_id],
       ["as first replica", (row) => row.first, (row) => part(row.first), "n"],
       ["as any replica", (row) => row.held, (row) => part(row.held), "n"],
       ["relative share", (row) => row.held, (row) => html`<span class="bar" style=${{ width: `${(row.held / most) * 100}%` }}></span>`, "bar-cell"],
-    ]} /></section>`;
+    ]} />`} /></section>`;
 }
 
 const VIEWS = { overview: ["Overview", Overview], replication: ["Replication", Replication], keys: ["Keys", Kinds], list: ["", List], key: ["One key", Key], slow: ["Slow requests", Slow],
@@ -342,10 +366,11 @@ const view = () => {
 
 function App() {
   const { found: state, error, at } = useAnswers("console/state", ASK_MS);
-  const [here, setHere] = useState(view());
+  // Each link starts its view afresh, because a view reads its key or prefix from the URL.
+  const [visit, setVisit] = useState(0), here = view();
   const main = useRef(null);
   useEffect(() => {
-    const go = () => { setHere(view()); main.current?.focus(); };
+    const go = () => { setVisit((count) => count + 1); main.current?.focus(); };
     addEventListener("hashchange", go);
     return () => removeEventListener("hashchange", go);
   }, []);
@@ -366,7 +391,7 @@ function App() {
     </header>
     <nav aria-label="Views">${Object.entries(VIEWS).filter(([, [title]]) => title).map(([name, [title]]) =>
       html`<a href=${`#${name}`} aria-current=${name === (here === "list" ? "keys" : here) ? "page" : null}>${title}</a>`)}</nav>
-    <main ref=${main} tabindex="-1" class=${error ? "stale" : ""}><${View} state=${state} now=${at} /></main>`;
+    <main ref=${main} tabindex="-1" class=${error ? "stale" : ""}><${View} key=${visit} state=${state} now=${at} /></main>`;
 }
 
 const place = document.getElementById("app");
