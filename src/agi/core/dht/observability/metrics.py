@@ -61,6 +61,7 @@ class Metrics:
         """The number of keys whose request failed, by operation. Normal outcomes such as a version conflict are not
         counted."""
         self.hedges = self.read_repairs = self.restamps = self.rounds = self.rounds_preempted = 0
+        self.fence_checks = 0
         self.retries_deduplicated = self.overloads = self.frames_received = 0
         self.read_latency = Histogram()
         self.write_latency = Histogram()

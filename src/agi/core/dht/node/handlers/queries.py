@@ -318,6 +318,7 @@ class Queries:
             "scans": metrics.operations["scan"],
             "searches": metrics.operations["search"],
             "read_repairs": metrics.read_repairs,
+            "fence_checks": metrics.fence_checks,
             "failures": sum(metrics.failures.values()),
             "keys": stats.records,
             "keys_exact": stats.exact,
