@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import dataclasses
 import logging
 import pickle
 
@@ -34,6 +35,29 @@ def test_an_entry_is_a_pair() -> None:
     assert (key, value, entry.version, entry.ttl_seconds, entry.created_at) == ("k", b"v", 3, 5, 0)
     for twin in (copy.copy(entry), copy.deepcopy(entry), pickle.loads(pickle.dumps(entry))):
         assert twin == entry and twin.version == 3
+
+
+def test_an_entry_is_a_dataclass() -> None:
+    entry = dataclasses.replace(DHTEntry("k", b"v", 3), ttl_seconds=5)
+    expected = {"key": "k", "value": b"v", "version": 3, "ttl_seconds": 5, "created_at": 0, "updated_at": 0}
+    assert dataclasses.asdict(entry) == vars(entry) == expected and DHTEntry(**expected) == entry
+
+
+async def test_an_edited_entry_is_the_new_pair() -> None:
+    async with Cluster(1) as cluster:
+        client = await cluster.client()
+        version = await client.put("k", b"v")
+        [scanned], [untouched] = await client.scan(), await client.scan()
+    assert not dataclasses.is_dataclass(untouched)  # pandas 2 would make six columns of it, instead of two.
+    assert dataclasses.asdict(copy.copy(untouched))["version"] == version
+    for entry in (scanned, DHTEntry("k", b"v", version)):
+        entry.ttl_seconds = 5
+        entry.key, entry.value = "l", b"w"
+        pair = "l", b"w"
+        assert (*entry,) == entry[:] == entry + () == tuple(reversed(entry))[::-1] == pair == entry  # noqa: RUF005
+        assert dict([entry]) == dict([pair]) and hash(entry) == hash(pair) and b"w" in entry and entry > ("k", b"z")
+        twin = pickle.loads(pickle.dumps(entry))
+        assert twin == entry and (twin.version, twin.ttl_seconds) == (version, 5)
 
 
 async def test_a_mismatch_with_the_cluster_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:

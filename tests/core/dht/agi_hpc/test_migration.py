@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-import pytest
+import itertools
 
-from agi.core.dht.errors import InvalidRequest
-from agi.core.dht.migration import DataMigrator
+import pytest
+from cluster import Cluster
+
+from agi.core.dht.errors import InvalidRequest, StorageError
+from agi.core.dht.migration import ClusterBackend, DataMigrator
 from agi.core.dht.ring import HashRing, Node
 from agi.core.dht.storage import DHTEntry, MemoryBackend, StorageBackend
 
@@ -127,3 +130,175 @@ async def test_wrong_calls() -> None:
         await DataMigrator(HashRing([NODES["a"]]), Plain()).on_node_leave(NODES["a"])
     with pytest.raises(InvalidRequest, match="batch_size must be at least 1"):
         DataMigrator(HashRing(), Plain(), 0)
+
+
+class Interrupted(Exception):
+    pass
+
+
+class Steps:
+    """Numbers the moments before and after each call that a migration makes to a store, and acts at chosen ones."""
+
+    def __init__(self, *stores: StorageBackend) -> None:
+        self.actions, self.count, self.active = {}, 0, False
+        for store, name in itertools.product(stores, ("get", "put", "delete", "scan")):
+            setattr(store, name, self._counted(getattr(store, name), name, store is stores[0]))
+
+    def _counted(self, call, name: str, of_source: bool):
+        async def counted(*arguments):
+            # A store without a conditional delete cannot protect a write that comes just before a delete.
+            await self._step(unsafe=of_source and name == "delete")
+            result = await call(*arguments)
+            await self._step(unsafe=of_source and name == "get")
+            return result
+
+        return counted
+
+    async def _step(self, *, unsafe: bool) -> None:
+        if self.active:
+            self.count += 1
+            action = self.actions.get(self.count)
+            if action is Interrupted:
+                raise Interrupted
+            if action is not None and not unsafe:
+                self.active = False
+                await action()
+                self.active = True
+
+    async def migrate(self, source, target, actions) -> bool:
+        """Runs a new migrator, as after a crash. Returns whether it finished."""
+        self.actions, self.count, self.active = actions, 0, True
+        try:
+            await DataMigrator(HashRing([NODES["b"]]), source, stores={"b": target}).on_node_leave(NODES["a"])
+        except Interrupted:
+            return False
+        finally:
+            self.active = False
+        return True
+
+
+class Stamping(ClusterBackend, Plain):
+    """Assigns its own versions and timestamps, as a cluster does."""
+
+    get, delete, scan, count = Plain.get, Plain.delete, Plain.scan, Plain.count
+
+    def __init__(self, now) -> None:
+        Plain.__init__(self)
+        self._now = now
+
+    async def put(self, entry):
+        at = self._now()
+        return await Plain.put(self, DHTEntry(entry.key, entry.value, at << 26, 0, at, at))
+
+
+class Application:
+    """The model: the value that the application wrote last must end up in the target."""
+
+    def __init__(self, edits: bool, clustered: bool) -> None:
+        self._edits, self._now = edits, itertools.count(1_800_000_000).__next__
+        self.source, self.target = Plain(), Stamping(self._now) if clustered else Plain()
+        self.steps = Steps(self.source, self.target)
+        self.last, self._version = b"", 0
+
+    async def write(self, store=None) -> None:
+        store = store or self.source
+        self._version += 1
+        self.last, at = b"%d" % self._version, self._now()
+        if self._edits and (entry := await store.get("k")) is not None:
+            entry.value = self.last  # The version and timestamps stay.
+        else:
+            entry = DHTEntry("k", self.last, self._version, 0, at, at)
+        await store.put(entry)
+
+    async def migrate(self, actions) -> bool:
+        return await self.steps.migrate(self.source, self.target, actions)
+
+    async def check(self, case) -> None:
+        assert await self.migrate({})
+        assert {key: entry.value for key, entry in self.target.entries.items()} == {"k": self.last}, case
+        assert self.source.entries == {}, case
+
+
+STEPS = range(1, 18)
+
+
+@pytest.mark.parametrize("clustered", [False, True])
+@pytest.mark.parametrize("between", ["", "s", "t", "st", "ts"])
+async def test_a_twice_interrupted_migration_keeps_the_last_write(clustered: bool, between: str) -> None:
+    """After each interruption, the application writes to the source (s) or the target (t)."""
+    finished = False
+    for first, second in itertools.product(STEPS, STEPS):
+        application = Application(False, clustered)
+        await application.write(application.target)
+        await application.write()
+        for step in (first, second):
+            finished |= await application.migrate({step: Interrupted})
+            for side in between:
+                await application.write(application.source if side == "s" else application.target)
+        await application.check((first, second))
+    assert finished  # The steps cover a whole migration.
+
+
+@pytest.mark.parametrize("clustered", [False, True])
+@pytest.mark.parametrize("edits", [False, True])
+async def test_a_write_during_an_interrupted_migration_survives(clustered: bool, edits: bool) -> None:
+    for (write, stop), again in itertools.product(itertools.combinations(range(27), 2), (False, True)):
+        application = Application(edits, clustered)
+        await application.write()
+        await application.migrate({write: application.write, stop: Interrupted})
+        if again:
+            await application.write()
+        await application.check((write, stop, again))
+
+
+async def test_a_migration_into_a_cluster_and_back_resumes_at_every_step() -> None:
+    async with Cluster(1) as cluster:
+        client = await cluster.client()
+        for step in STEPS:
+            own, theirs = Plain(), ClusterBackend(client)
+            for source, target in (own, theirs), (theirs, own):
+                steps = Steps(source, target)
+                if source is own:
+                    await source.put(DHTEntry("k", b"old"))
+                await steps.migrate(source, target, {step: Interrupted})
+                if (entry := await source.get("k")) is not None:
+                    entry.value += b" and new"
+                    await source.put(entry)
+                expected = (entry or await target.get("k")).value
+                assert await steps.migrate(source, target, {})
+                assert await target.scan("", 9) == [("k", expected)] and await source.scan("", 9) == []
+
+
+async def test_a_write_over_the_copy_wins_whatever_its_version() -> None:
+    overwritten = 0
+    for step in STEPS:
+        application = Application(False, False)
+        await application.write()
+        await application.migrate({step: Interrupted})
+        if "k" in application.target.entries:
+            overwritten += 1
+            application.last = b"later"
+            await application.target.put(DHTEntry("k", b"later", version=0))
+        await application.check(step)
+    assert overwritten
+
+
+async def test_an_entry_that_the_target_refuses_stays() -> None:
+    class Refusing(Plain):
+        async def put(self, entry):
+            return False
+
+    source = Plain()
+    await source.put(DHTEntry("k", b"v"))
+    with pytest.raises(StorageError, match="must store 'k'"):
+        await DataMigrator(HashRing([NODES["b"]]), source, stores={"b": Refusing()}).on_node_leave(NODES["a"])
+    assert (await source.get("k")).value == b"v"
+
+
+async def test_a_stale_entry_that_expires_does_not_delete_the_newer_one() -> None:
+    source, target = Plain(), Plain()
+    await source.put(DHTEntry("k", b"old", 1))
+    await target.put(DHTEntry("k", b"new", 2))
+    source.on_get = lambda key: source.entries.pop(key, None)
+    await DataMigrator(HashRing([NODES["b"]]), source, stores={"b": target}).on_node_leave(NODES["a"])
+    assert (await target.get("k")).value == b"new"

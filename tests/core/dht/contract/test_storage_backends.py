@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import dataclasses
 import pickle
 import random
 import time
@@ -12,7 +13,7 @@ import pytest
 
 from agi.core.dht import storage
 from agi.core.dht.config import load_config
-from agi.core.dht.errors import DHTError, FolderMismatch, InvalidKey, InvalidRequest, StorageError
+from agi.core.dht.errors import DHTError, FolderMismatch, InvalidKey, InvalidRequest, StorageClosed, StorageError
 from agi.core.dht.node.lifecycle.process import _store
 from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.storage import DHTEntry, MemoryBackend, RedisBackend, RocksDBBackend, StorageBackend, base
@@ -94,6 +95,51 @@ async def test_wrong_entries_are_refused(store) -> None:
     with pytest.raises(InvalidRequest):
         await store.put(DHTEntry("k", "text"))
     assert await store.count() == 0
+
+
+async def test_a_store_opens_itself_and_its_entries_can_be_edited(made) -> None:
+    store, _ = made
+    await asyncio.gather(store.put(DHTEntry("edited", b"old")), store.count())
+    entry = await store.get("edited")
+    assert isinstance(entry, DHTEntry)
+    entry.value = b"new"
+    entry.version += 1
+    await store.put(entry)
+    await store.open()
+    assert await store.scan("edited", 9) == [entry] == [("edited", b"new")]
+    assert await store.delete("edited")
+    await store.close()
+    if isinstance(store, MemoryBackend):
+        assert await store.count() == 0
+    else:
+        with pytest.raises(StorageClosed):
+            await store.get("edited")
+
+
+async def test_a_migration_deletes_only_what_it_copied(store) -> None:
+    await store.put(DHTEntry("k", b"old"))
+    old = await store.get("k")
+    new = dataclasses.replace(old, value=b"new")
+    await asyncio.gather(store._delete_unchanged(old), store.put(new))
+    assert not await store._delete_unchanged(old) and await store.get("k") == new
+    assert await store._delete_unchanged(new) and not await store._delete_unchanged(new)
+
+
+def test_subclasses_may_take_their_own_arguments() -> None:
+    class Named(MemoryBackend):
+        def __init__(self, name: str) -> None:
+            super().__init__()
+            self.name = name
+
+    @dataclasses.dataclass
+    class Tagged(DHTEntry):
+        tag: str = ""
+
+    assert Named("a").name == "a"
+    entry = dataclasses.replace(Tagged("k", b"v", tag="t"), value=b"w")
+    assert (*entry, entry.tag, entry.version) == ("k", b"w", "t", 1) and entry.created_at > 0
+    with pytest.raises(TypeError, match="got also"):
+        DHTEntry("k", b"v", tag="t")
 
 
 def test_an_entry_knows_when_it_was_made() -> None:

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NoReturn
 
+from agi.core.dht.agi_hpc.entries import copy_of
 from agi.core.dht.agi_hpc.storage_backends import StoredEntries
 from agi.core.dht.config import load_config
 from agi.core.dht.errors import ConfigError, InvalidRequest, StorageClosed
@@ -150,6 +151,9 @@ class LocalEntries(StoredEntries):
     async def open(self) -> None:
         """Does nothing, because the node opens its own store."""
 
+    async def _ensure_open(self) -> None:
+        """Does nothing, so that a stopped node's store stays closed."""
+
     async def close(self) -> None:
         """Does nothing, because the node closes its own store."""
 
@@ -164,7 +168,7 @@ class LocalEntries(StoredEntries):
 
     def _entry(self, key: bytes, record: bytes) -> DHTEntry | None:
         plain = as_plain(key, record) if record[FLAGS] & REGISTER else record
-        return found(key, plain) if plain is not None and is_live(plain, self._clock.wall_ms()) else None
+        return copy_of(found(key, plain)) if plain is not None and is_live(plain, self._clock.wall_ms()) else None
 
 
 def _read_only_error() -> InvalidRequest:

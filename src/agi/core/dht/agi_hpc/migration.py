@@ -11,12 +11,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
+import hashlib
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 
+import msgspec
+
+from agi.core.dht.agi_hpc.entries import NewEntry, copy_of
 from agi.core.dht.agi_hpc.storage_backends import StorageBackend
 from agi.core.dht.client import DHTClient
-from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.errors import InvalidRequest, StorageError, VersionConflict
 from agi.core.dht.protocol.entry import DHTEntry
 from agi.core.dht.ring import HashRing, Node
 from agi.core.dht.runtime.clock import SystemClock
@@ -25,6 +30,20 @@ __all__ = ["ClusterBackend", "DataMigrator", "MigrationPlan"]
 
 STORE_TIMEOUT_S = 30.0
 """The timeout for moving one entry. Exceeding it aborts the migration, which another call can resume."""
+INTENT_PREFIX = "agi-dht-migration:"
+"""The prefix of the intent records in a source store. Only an interrupted migration leaves one behind."""
+
+
+class _Intent(msgspec.Struct, array_like=True):
+    """A write-ahead record of a copy, with the digests of the value that is sent and of the value that it replaces.
+
+    It lets a resumed migration tell its own copy from an application's write. Versions and timestamps cannot, because a
+    cluster assigns its own, and an application may change a value without changing either.
+    """
+
+    key: str
+    sent: bytes
+    replaced: bytes
 
 
 @dataclass
@@ -60,20 +79,26 @@ class ClusterBackend(StorageBackend):
             return None
         ttl_seconds = (found.expires_at - found.updated_at) / 1000 if found.expires_at else 0
         times = found.created_at / 1000, found.updated_at / 1000
-        return DHTEntry(key, found.value, found.version, ttl_seconds, *times)
+        return NewEntry(key, found.value, found.version, ttl_seconds, *times)
 
     async def put(self, entry: DHTEntry) -> bool:
         """Stores the value with its remaining TTL. Returns False if the entry has already expired."""
-        left_s = entry.ttl_seconds and entry.updated_at + entry.ttl_seconds - SystemClock().wall_ms() / 1000
-        if left_s >= 0:
-            await self._client.put(entry.key, entry.value, left_s)
-        return left_s >= 0
+        left_s = _seconds_left(entry)
+        if left_s != 0:
+            await self._client.put(entry.key, entry.value, left_s or 0)
+        return left_s != 0
 
     async def delete(self, key: str) -> bool:
         return await self._client.delete(key)
 
+    async def _delete_unchanged(self, entry: DHTEntry) -> bool:
+        try:
+            return await self._client.delete(entry.key, if_version=entry.version)
+        except VersionConflict:
+            return False
+
     async def scan(self, prefix: str, limit: int) -> list[DHTEntry]:
-        return await self._client.scan(prefix, limit)
+        return [copy_of(entry) for entry in await self._client.scan(prefix, limit)]
 
     async def count(self) -> int:
         return sum([1 async for _ in self._client.iterate_keys("")])
@@ -81,7 +106,7 @@ class ClusterBackend(StorageBackend):
     async def pages(self, size: int) -> AsyncIterator[list[DHTEntry]]:
         page: list[DHTEntry] = []
         async for entry in self._client.iterate(""):
-            page.append(entry)
+            page.append(copy_of(entry))
             if len(page) == size:
                 yield page
                 page = []
@@ -92,7 +117,8 @@ class DataMigrator:
     """Moves exactly the entries whose owner changes, preserving their versions, timestamps and TTLs.
 
     An entry is deleted from the source once the target has it. If the application modifies it in the meantime, it is
-    copied again. After an error, repeat the call to resume.
+    copied again. After an error or a crash, repeat the call to resume. docs/agi-hpc.md says which value wins if both
+    stores have one.
 
     Args:
         ring: determines which node owns a key. It may or may not include the joining or leaving node.
@@ -115,7 +141,7 @@ class DataMigrator:
         self.ring = ring
         self.storage = storage
         self.batch_size = batch_size
-        self.stores = stores or {}
+        self.stores = {} if stores is None else stores
 
     async def on_node_join(self, new_node: Node) -> int:
         """Moves the entries that the new node now owns, and returns their number."""
@@ -158,7 +184,7 @@ class DataMigrator:
         async for page in self.storage.pages(self.batch_size):
             for entry in page:
                 pair = before.get_node(entry.key).node_id, after.get_node(entry.key).node_id
-                if pair in plans:
+                if pair in plans and not entry.key.startswith(INTENT_PREFIX):
                     plans[pair].estimated_keys += 1
         return list(plans.values())
 
@@ -172,10 +198,13 @@ class DataMigrator:
             opened: dict[str, StorageBackend] = {}
             async for page in source.pages(self.batch_size):
                 for entry in page:
+                    if entry.key.startswith(INTENT_PREFIX):
+                        await _drop_finished(entry, source)
+                        continue
                     node = after.get_node(entry.key)
                     if taker not in (None, node.node_id):
                         continue
-                    target = self.stores.get(node.node_id) or opened.get(node.node_id)
+                    target = self.stores.get(node.node_id, opened.get(node.node_id))
                     if target is None:
                         client = await clients.enter_async_context(DHTClient())
                         await client.connect([node.endpoint])
@@ -187,13 +216,66 @@ class DataMigrator:
 
 
 async def _move_one(entry: DHTEntry, source: StorageBackend, target: StorageBackend) -> None:
+    """Copies an entry until the source's stays unchanged, and then deletes it there. It may stop at any step."""
+    key = entry.key
+    intent_key = INTENT_PREFIX + _digest(key.encode()).hex()
+    clustered = isinstance(source, ClusterBackend) or isinstance(target, ClusterBackend)
     async with asyncio.timeout(STORE_TIMEOUT_S):
-        there = await target.get(entry.key)
-        if there is None or (there.version, there.updated_at) < (entry.version, entry.updated_at):
-            await target.put(entry)
-        while (now := await source.get(entry.key)) is not None and now != entry:  # Modified during the copy.
-            await target.put(entry := now)
-        if now is None:
-            await target.delete(entry.key)  # It was deleted, or has expired.
-        else:
-            await source.delete(entry.key)
+        now: DHTEntry | None = entry
+        stored = await source.get(intent_key)
+        intent = None if stored is None else msgspec.msgpack.decode(stored.value, type=_Intent)
+        while now is not None:
+            entry = copy.copy(now)  # A store may return its own object, which the application can edit.
+            there = await target.get(key)
+            if there is None or _supersedes(entry, there, intent, by_time=clustered):
+                intent = _Intent(key, _digest(entry.value), b"" if there is None else _digest(there.value))
+                await _put(source, NewEntry(intent_key, msgspec.msgpack.encode(intent)))
+                await _put(target, copy.copy(entry))
+            if await source._delete_unchanged(entry):
+                break
+            now = await source.get(key)
+        else:  # The entry was deleted or has expired, so its copy must go too.
+            there = await target.get(key)
+            if there is not None and intent is not None and _digest(there.value) == intent.sent:
+                await target.delete(key)
+        if intent is not None:
+            await source.delete(intent_key)
+
+
+def _supersedes(entry: DHTEntry, there: DHTEntry, intent: _Intent | None, *, by_time: bool) -> bool:
+    """Whether the source's entry is newer than the target's. `by_time` means that their versions are not comparable."""
+    if intent is not None:
+        if _digest(there.value) in (intent.sent, intent.replaced):
+            return True  # The application has not written to the target since the last copy.
+        if _digest(entry.value) == intent.sent:
+            return False  # It has written only to the target.
+    if by_time:
+        return there.updated_at < entry.updated_at
+    return (there.version, there.updated_at) < (entry.version, entry.updated_at)
+
+
+async def _put(store: StorageBackend, entry: DHTEntry) -> None:
+    if await store.put(entry) is not False:
+        return
+    if _seconds_left(entry) != 0:
+        raise StorageError(f"{type(store).__name__}.put must store {entry.key!r:.80}; got False")
+    await store.delete(entry.key)  # An older value must not outlive the expired one.
+
+
+async def _drop_finished(record: DHTEntry, source: StorageBackend) -> None:
+    """Deletes an intent record whose entry has left the source."""
+    async with asyncio.timeout(STORE_TIMEOUT_S):
+        if await source.get(msgspec.msgpack.decode(record.value, type=_Intent).key) is None:
+            await source.delete(record.key)
+
+
+def _seconds_left(entry: DHTEntry) -> float | None:
+    """Returns an entry's remaining TTL: 0 if it has expired, and None if it never does."""
+    if not entry.ttl_seconds:
+        return None
+    now = SystemClock().wall_ms() / 1000
+    return max(0.0, (entry.updated_at or now) + entry.ttl_seconds - now)
+
+
+def _digest(data: bytes) -> bytes:
+    return hashlib.sha256(data).digest()[:16]

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from agi.core.dht.agi_hpc.entries import NewEntry
 from agi.core.dht.agi_hpc.storage_backends import StorageBackend, complete
 from agi.core.dht.errors import ConfigError, StorageClosed, StorageError
 from agi.core.dht.protocol.entry import DHTEntry
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
 PREFIX = b"agi-dht-entry:"
 TIMEOUT_S = 5.0
 PAGE_KEYS = 1000
+_DELETE_IF_EQUAL = "return redis.call('GET', KEYS[1]) == ARGV[1] and redis.call('DEL', KEYS[1]) or 0"
 _SPECIAL = {ord(character): f"\\{character}" for character in "*?[]\\"}
 
 
@@ -41,19 +43,11 @@ class RedisBackend(StorageBackend):
         self.url = url
         self._clock = clock or SystemClock()
         self._client: Redis | None = None
+        self._closed = False
 
     async def open(self) -> None:
         """Connects to the server. Raises ConfigError, StorageError."""
-        if self._client is not None:
-            return
-        try:
-            from redis.asyncio import Redis
-        except ImportError:
-            raise ConfigError("RedisBackend requires the redis package: pip install 'agi-hpc[redis]'") from None
-        try:
-            self._client = Redis.from_url(self.url, socket_timeout=TIMEOUT_S, socket_connect_timeout=TIMEOUT_S)
-        except ValueError as error:
-            raise ConfigError(f"invalid Redis URL: {error}") from None
+        self._closed = False
         try:
             async with self._call() as client:
                 await client.ping()
@@ -62,16 +56,24 @@ class RedisBackend(StorageBackend):
             raise
 
     async def close(self) -> None:
-        client, self._client = self._client, None
+        client, self._client, self._closed = self._client, None, True
         if client is not None:
             await client.aclose()
 
     @asynccontextmanager
     async def _call(self) -> AsyncIterator[Redis]:
-        from redis.exceptions import RedisError
-
-        if self._client is None:
+        try:
+            from redis.asyncio import Redis
+            from redis.exceptions import RedisError
+        except ImportError:
+            raise ConfigError("RedisBackend requires the redis package: pip install 'agi-hpc[redis]'") from None
+        if self._closed:
             raise StorageClosed("the store is not open")
+        if self._client is None:
+            try:
+                self._client = Redis.from_url(self.url, socket_timeout=TIMEOUT_S, socket_connect_timeout=TIMEOUT_S)
+            except ValueError as error:
+                raise ConfigError(f"invalid Redis URL: {error}") from None
         try:
             yield self._client
         except (RedisError, OSError) as error:
@@ -93,6 +95,14 @@ class RedisBackend(StorageBackend):
     async def delete(self, key: str) -> bool:
         async with self._call() as client:
             return bool(await client.delete(PREFIX + encode_key(key)))
+
+    async def _delete_unchanged(self, entry: DHTEntry) -> bool:
+        name = PREFIX + encode_key(entry.key)
+        async with self._call() as client:
+            stored = await client.get(name)
+            if stored is None or _entry(entry.key, stored) != entry:
+                return False
+            return bool(await client.eval(_DELETE_IF_EQUAL, 1, name, stored))
 
     async def scan(self, prefix: str, limit: int) -> list[DHTEntry]:
         found: list[DHTEntry] = []
@@ -116,4 +126,4 @@ class RedisBackend(StorageBackend):
 
 def _entry(key: str, stored: Any) -> DHTEntry:
     value, version, ttl_seconds, created_ms, updated_ms = msgspec.msgpack.decode(stored)
-    return DHTEntry(key, value, version, ttl_seconds, created_ms / 1000, updated_ms / 1000)
+    return NewEntry(key, value, version, ttl_seconds, created_ms / 1000, updated_ms / 1000)

@@ -1,4 +1,5 @@
-"""Standalone storage backends that an application uses without a node. They store one `DHTEntry` per key.
+"""Standalone storage backends that an application uses without a node. They store one `DHTEntry` per key, and
+open themselves on first use.
 
 `MemoryBackend` and `RocksDBBackend` wrap the nodes' stores (storage/). `RedisBackend` is in agi_hpc/redis_backend.py.
 """
@@ -9,11 +10,14 @@ import abc
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from agi.core.dht.agi_hpc.entries import NewEntry
 from agi.core.dht.errors import FolderMismatch, InvalidRequest
 from agi.core.dht.protocol.entry import DHTEntry
 from agi.core.dht.protocol.record import HEADER, REGISTERED, created_ms_of, expires_ms_of, hlc_of, is_live, pack
@@ -28,6 +32,7 @@ _OWNER = "(entries of a program)"
 that directory."""
 PAGE_BYTES = 4 << 20
 """The size limit of one scan page."""
+_LOCKED: ContextVar[object] = ContextVar("locked store", default=None)
 
 
 class StorageBackend(abc.ABC):
@@ -68,6 +73,14 @@ class StorageBackend(abc.ABC):
         for first in range(0, len(entries), size):
             yield entries[first : first + size]
 
+    async def _delete_unchanged(self, entry: DHTEntry) -> bool:
+        """Deletes an entry unless it has changed or is gone, and returns whether it did. This package's backends do
+        that atomically."""
+        if await self.get(entry.key) != entry:
+            return False
+        await self.delete(entry.key)
+        return True
+
 
 # This name used to refer to the nodes' stores, so `isinstance` must still accept them.
 StorageBackend.register(base.RecordStore)  # type: ignore[type-abstract]  # Abstract classes are allowed.
@@ -90,16 +103,45 @@ class StoredEntries(StorageBackend):
     def __init__(self, store: base.RecordStore, clock: Clock | None = None) -> None:
         self._store = store
         self._clock = clock or SystemClock()
-        self._changing = asyncio.Lock()
+        self._lock = asyncio.Lock()
+        self._opens_itself = True
 
     async def open(self) -> None:
+        await self._open()
+
+    async def _open(self) -> None:
         await self._store.open()
+        self._opens_itself = False
 
     async def close(self) -> None:
+        self._opens_itself = not self._store.persistent  # A closed directory must not be locked again by accident.
         await self._store.close()
+
+    async def _ensure_open(self) -> None:
+        if self._opens_itself:
+            await self._open()
+
+    @asynccontextmanager
+    async def _changing(self) -> AsyncIterator[None]:
+        """Excludes other writers. It is reentrant, so that a conditional delete can call a subclass's `delete`."""
+        await self._ensure_open()
+        if _LOCKED.get() is self:
+            yield
+            return
+        async with self._lock:
+            token = _LOCKED.set(self)
+            try:
+                yield
+            finally:
+                _LOCKED.reset(token)
+
+    async def _delete_unchanged(self, entry: DHTEntry) -> bool:
+        async with self._changing():
+            return await super()._delete_unchanged(entry)
 
     async def get(self, key: str) -> DHTEntry | None:
         raw = encode_key(key)
+        await self._ensure_open()
         record = await self._store.get(raw)
         return None if record is None else self._entry(raw, record)
 
@@ -108,7 +150,7 @@ class StoredEntries(StorageBackend):
         now_ms = self._clock.wall_ms()
         created_ms, updated_ms, expires_ms = complete(entry, now_ms)
         record = pack(key, value, entry.version, updated_ms, created_ms, expires_ms)
-        async with self._changing:
+        async with self._changing():
             if expires_ms:  # Each write with a TTL purges two expired entries, so they cannot accumulate.
                 await self._clear(now_ms, 2)
             inserts = [key] if await self._store.get(key) is None else []
@@ -117,7 +159,7 @@ class StoredEntries(StorageBackend):
 
     async def delete(self, key: str) -> bool:
         raw = encode_key(key)
-        async with self._changing:
+        async with self._changing():
             record = await self._store.get(raw)
             if record is not None:
                 await self._store.apply(base.RecordBatch(purges=[raw]))
@@ -142,6 +184,7 @@ class StoredEntries(StorageBackend):
 
     async def _pages(self, at: bytes, size: Callable[[], int]) -> AsyncIterator[list[tuple[bytes, bytes]]]:
         """Yields the records from this key on."""
+        await self._ensure_open()
         complete = False
         while not complete:
             page = await self._store.scan(at, None, size(), PAGE_BYTES)
@@ -156,10 +199,10 @@ class StoredEntries(StorageBackend):
         updated_ms, expires_ms = int.from_bytes(record[8:16], "big"), expires_ms_of(record)
         ttl_seconds = (expires_ms - updated_ms) / 1000 if expires_ms else 0
         times = created_ms_of(record) / 1000, updated_ms / 1000
-        return DHTEntry(key.decode(), record[HEADER:], hlc_of(record), ttl_seconds, *times)
+        return NewEntry(key.decode(), record[HEADER:], hlc_of(record), ttl_seconds, *times)
 
     async def count(self) -> int:
-        async with self._changing:
+        async with self._changing():
             while await self._clear(self._clock.wall_ms(), 1000):
                 pass
         counted = await self._store.count()
@@ -182,7 +225,7 @@ class MemoryBackend(StoredEntries):
     def __new__(cls, token_of: Callable[[bytes], bytes] | None = None, **settings: Any) -> Any:
         from agi.core.dht.storage.memory import MemoryStore
 
-        return super().__new__(cls) if token_of is None else MemoryStore(token_of, **settings)
+        return MemoryStore(token_of, **settings) if callable(token_of) else super().__new__(cls)
 
     def __init__(self, *, clock: Clock | None = None) -> None:
         from agi.core.dht.storage.memory import MemoryStore
@@ -202,7 +245,7 @@ class RocksDBBackend(StoredEntries):
     ) -> Any:
         from agi.core.dht.storage.rocksdb.store import RocksStore
 
-        return super().__new__(cls) if token_of is None else RocksStore(path, token_of, **settings)
+        return RocksStore(path, token_of, **settings) if callable(token_of) else super().__new__(cls)
 
     def __init__(self, path: str | os.PathLike[str], *, clock: Clock | None = None) -> None:
         from agi.core.dht.storage.rocksdb.store import RocksStore
@@ -212,7 +255,10 @@ class RocksDBBackend(StoredEntries):
 
     async def open(self) -> None:
         """Opens the directory. Raises FolderMismatch if it belongs to a node, or a StorageError."""
-        await super().open()
+        await self._open()
+
+    async def _open(self) -> None:
+        await self._store.open()
         try:
             raw = await self._store.get_meta("identity")
             if raw is None:
@@ -221,5 +267,6 @@ class RocksDBBackend(StoredEntries):
             elif msgspec.msgpack.decode(raw)["node_id"] != _OWNER:
                 raise FolderMismatch(f"{self.path} is the data directory of a node: choose a different directory")
         except BaseException:
-            await self.close()
+            await self._store.close()
             raise
+        self._opens_itself = False

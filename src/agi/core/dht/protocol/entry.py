@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
-from operator import itemgetter
-from typing import Any, Self
+import operator
+from collections.abc import Callable
+from dataclasses import dataclass, fields
+from functools import cached_property
+from typing import Any, NoReturn, Self
 
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.record import HEADER, created_ms_of, expires_ms_of, hlc_of
 
 
+def _on_pair(function: Callable[..., Any]) -> Any:
+    """Returns a tuple method that sees an entry's current key and value, instead of those it was created with."""
+    return lambda entry, *arguments: function((entry.key, entry.value), *arguments)
+
+
+@dataclass(init=False, repr=False, eq=False)
 class DHTEntry(tuple[str, bytes]):
-    """A (key, value) tuple with metadata attributes. Times are seconds since the Unix epoch.
+    """A mutable dataclass that is also a (key, value) tuple. Times are seconds since the Unix epoch.
 
     Attributes:
         version: as in `Entry`.
@@ -19,13 +28,12 @@ class DHTEntry(tuple[str, bytes]):
         updated_at: when this value was written.
     """
 
-    version: int
-    ttl_seconds: float
-    created_at: float
-    updated_at: float
-
-    key = property(itemgetter(0))
-    value = property(itemgetter(1))
+    key: str
+    value: bytes
+    version: int = 0
+    ttl_seconds: float = 0
+    created_at: float = 0
+    updated_at: float = 0
 
     def __new__(
         cls,
@@ -35,49 +43,94 @@ class DHTEntry(tuple[str, bytes]):
         ttl_seconds: float = 0,
         created_at: float = 0,
         updated_at: float = 0,
+        *more: object,
+        **named: object,
     ) -> Self:
+        if (more or named) and cls.__init__ is tuple.__init__:  # Otherwise they are the fields of a subclass.
+            raise TypeError(f"a DHTEntry has the fields {', '.join(_FIELDS)}; got also {[*more, *named]!r:.80}")
         entry = tuple.__new__(cls, (key, value))
-        entry.version, entry.ttl_seconds = version, ttl_seconds
-        entry.created_at, entry.updated_at = created_at, updated_at
+        vars(entry).update(zip(_FIELDS, (key, value, version, ttl_seconds, created_at, updated_at), strict=True))
         return entry
 
     def __eq__(self, other: object) -> bool:
         """Compares all fields with another entry, and key and value with any other pair."""
         if isinstance(other, DHTEntry):
-            return tuple.__eq__(self, other) and self._facts == other._facts
-        return tuple.__eq__(self, other)
+            return bool(_fields_of(self) == _fields_of(other))
+        return (self.key, self.value) == other
 
     def __ne__(self, other: object) -> bool:
         return not self == other
 
-    __hash__ = tuple.__hash__
-
     def __repr__(self) -> str:
-        names = "version", "ttl_seconds", "created_at", "updated_at"
-        facts = "".join(f", {name}={fact!r}" for name, fact in zip(names, self._facts, strict=True))
-        return f"DHTEntry(key={self.key!r}, value={self.value!r}{facts})"
-
-    @property
-    def _facts(self) -> tuple[float, ...]:
-        return self.version, self.ttl_seconds, self.created_at, self.updated_at
+        return f"DHTEntry({', '.join(f'{name}={getattr(self, name)!r}' for name in _FIELDS)})"
 
     def __getnewargs__(self) -> tuple[Any, ...]:
-        return tuple(self)
+        return self.key, self.value
 
-    def __getattr__(self, name: str) -> Any:
-        """Decodes a scanned entry's metadata on first access, because most callers never use it."""
-        header = self.__dict__.pop("_header", None)
-        if header is None:
-            raise AttributeError(f"a DHTEntry has no attribute {name!r}", name=name, obj=self)
-        self.version = hlc_of(header)
-        written_ms, expires_ms = physical_ms(self.version), expires_ms_of(header)
-        self.ttl_seconds = (expires_ms - written_ms) / 1000 if expires_ms else 0
-        self.created_at, self.updated_at = created_ms_of(header) / 1000, written_ms / 1000
-        return getattr(self, name)
+
+_FIELDS = tuple(field.name for field in fields(DHTEntry))
+_fields_of = operator.attrgetter(*_FIELDS)
+_PAIR_METHODS = {
+    **{
+        f"__{name}__": getattr(operator, name) for name in ("getitem", "contains", "add", "mul", "lt", "le", "gt", "ge")
+    },
+    "__iter__": iter,
+    "__hash__": hash,
+    "index": tuple.index,
+    "count": tuple.count,
+}
+
+
+class _Hidden:
+    """Hides an inherited class attribute."""
+
+    def __get__(self, instance: object, owner: type) -> NoReturn:
+        raise AttributeError("an entry from a client's scan is not a dataclass")
+
+
+def _item(index: int, name: str) -> Any:
+    def assign(entry: Any, new: object) -> None:
+        state = dict(zip(_FIELDS, _fields_of(entry), strict=True))
+        del entry._header
+        entry.__class__ = DHTEntry
+        vars(entry).update(state, **{name: new})
+
+    return property(operator.itemgetter(index), assign)
+
+
+class ScannedEntry(DHTEntry):
+    """An entry from a client's scan. It unpacks as fast as a tuple, and decodes its metadata on first use. Assigning
+    its key or value turns it into a plain `DHTEntry`.
+
+    It is not a dataclass, because libraries such as pandas 2 would then stop treating the results of a scan as pairs.
+    """
+
+    _header: bytes
+    __dataclass_fields__: Any = _Hidden()  # type: ignore[misc]  # a class variable of every dataclass
+    key = _item(0, "key")
+    value = _item(1, "value")
+    version: Any = cached_property(lambda entry: hlc_of(entry._header))
+    created_at: Any = cached_property(lambda entry: created_ms_of(entry._header) / 1000)
+    updated_at: Any = cached_property(lambda entry: physical_ms(hlc_of(entry._header)) / 1000)
+    ttl_seconds: Any = cached_property(lambda entry: _ttl_seconds_of(entry._header))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Copies and pickles as a plain `DHTEntry`, which earlier versions can load too."""
+        return DHTEntry, _fields_of(self)
+
+
+for _name, _function in _PAIR_METHODS.items():
+    setattr(DHTEntry, _name, _on_pair(_function))
+    setattr(ScannedEntry, _name, getattr(tuple, _name))
+
+
+def _ttl_seconds_of(header: bytes) -> float:
+    expires_ms = expires_ms_of(header)
+    return (expires_ms - physical_ms(hlc_of(header))) / 1000 if expires_ms else 0
 
 
 def found(key: bytes, record: bytes, new: Any = tuple.__new__) -> DHTEntry:
     """Builds an entry from a scanned key and its record."""
-    entry: DHTEntry = new(DHTEntry, (key.decode(), record[HEADER:]))
-    entry._header = record[:HEADER]  # type: ignore[attr-defined]  # `__getattr__` replaces it
+    entry: ScannedEntry = new(ScannedEntry, (key.decode(), record[HEADER:]))
+    entry._header = record[:HEADER]
     return entry
