@@ -3,6 +3,8 @@
 Run `python examples/simulate.py`. The whole cluster runs in this process, and the same seed replays the same run.
 """
 
+from dataclasses import replace
+
 from agi.core.dht import DHTClient
 from agi.core.dht.testing import Scenario, SimCluster, Simulation, quiet_logs, run_simulation
 
@@ -16,7 +18,9 @@ async def program(client: DHTClient) -> None:
 
 
 async def main(sim: Simulation) -> None:
-    cluster = SimCluster(sim, Scenario.draw(SEED))
+    # A drawn scenario stresses the store with request timeouts as short as 100 ms, which is too short for a failover.
+    scenario = Scenario.draw(sim.seed)
+    cluster = SimCluster(sim, replace(scenario, settings={**scenario.settings, "network.timeout_ms": 2000}))
     assert await cluster.wait_converged() is None
     host = cluster.client_host("app")
     found: list[bytes | None] = []

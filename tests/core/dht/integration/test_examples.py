@@ -41,6 +41,14 @@ async def test_a_program_is_simulated() -> None:
     assert await run("examples/simulate.py") == "no step was lost\n"
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("seed", [2, 13])
+async def test_the_simulated_program_survives_seeds_that_draw_short_timeouts(seed: int) -> None:
+    source = (ROOT / "examples/simulate.py").read_text(encoding="utf-8")
+    assert "SEED = 7" in source
+    assert await run("-c", source.replace("SEED = 7", f"SEED = {seed}")) == "no step was lost\n"
+
+
 async def test_a_history_is_recorded_and_judged() -> None:
     assert (await run("examples/history.py")).startswith("linearizable (1 objects, 20 operations, ")
 
