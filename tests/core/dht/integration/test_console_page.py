@@ -215,6 +215,8 @@ async def test_every_view_tells_none_from_unknown_stale_and_more(
             for view, (_, _, more) in PANELS.items():
                 await tab.shows(view, more)
 
+        shown = await tab.shows("overview", "Calls per second")
+        assert shown.index("reads per second") < shown.index("Calls per second") < shown.index("Nodes")
         await tab.shows("key/order%3A1", ORDER)
         await tab.run("document.querySelector('pre + p button').click()")
         await tab.shows(

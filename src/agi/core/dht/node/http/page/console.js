@@ -49,11 +49,11 @@ function useAnswers(path, everyMs, then = () => [path, everyMs], version = "") {
  * `none` is the text if `rows` finds nothing in it. `gap` returns why more may exist than the response has.
  */
 function Answer({ known: { found, error, at }, show, rows = () => [1], none = "", gap = () => "" }) {
-  if (!found) return html`<p class=${error ? "bad" : "soft"}>${error ? `Unknown: ${error}` : "Loading."}</p>`;
+  if (!found) return html`<div><p class=${error ? "bad" : "soft"}>${error ? `Unknown: ${error}` : "Loading."}</p></div>`;
   const gaps = [found.unanswered && `May be incomplete: no data from ${nodes(found.unanswered)}.`, gap(found)].filter(Boolean);
-  return html`${error && html`<p class="bad">Stale, from ${time(at / 1000)}: ${error}</p>`}
+  return html`<div>${error && html`<p class="bad">Stale, from ${time(at / 1000)}: ${error}</p>`}
     ${gaps.map((text) => html`<p class="warn">${text}</p>`)}
-    <div class=${error ? "stale" : ""}>${rows(found).length ? show(found) : html`<p>${error || gaps.length ? "None are known." : none}</p>`}</div>`;
+    <div class=${error ? "stale" : ""}>${rows(found).length ? show(found) : html`<p>${error || gaps.length ? "None are known." : none}</p>`}</div></div>`;
 }
 
 function said(error) {
@@ -125,7 +125,7 @@ function Overview({ state, now }) {
       <div><dt>write, p99</dt><dd>${latency(state.write_p99_ms, state.writes_s, ms)}</dd></div>
       <div><dt>failures per second</dt><dd class=${state.failed_s > 0 ? "bad" : ""}>${number(state.failed_s)}</dd></div>
       <div><dt>replication lag</dt><dd class=${state.lag_s > 0 ? "warn" : ""}>${!state.unanswered.length ? span(state.lag_s)
-        : state.lag_s ? `at least ${span(state.lag_s)}` : UNKNOWN}</dd></div>
+        : state.lag_s ? `≥ ${span(state.lag_s)}` : UNKNOWN}</dd></div>
     </dl>
     ${state.unanswered.length > 0 && html`<p class="warn">These figures do not count ${nodes(state.unanswered)}.</p>`}
     <${Answer} known=${hour} show=${() => html`<div class="charts">
@@ -391,7 +391,7 @@ function App() {
     </header>
     <nav aria-label="Views">${Object.entries(VIEWS).filter(([, [title]]) => title).map(([name, [title]]) =>
       html`<a href=${`#${name}`} aria-current=${name === (here === "list" ? "keys" : here) ? "page" : null}>${title}</a>`)}</nav>
-    <main ref=${main} tabindex="-1" class=${error ? "stale" : ""}><${View} key=${visit} state=${state} now=${at} /></main>`;
+    <main ref=${main} tabindex="-1" class=${error ? "stale" : ""}><div key=${visit}><${View} state=${state} now=${at} /></div></main>`;
 }
 
 const place = document.getElementById("app");
