@@ -280,6 +280,21 @@ async def test_a_writer_may_pause_just_before_it_sends_its_manifest(
         assert len(await keys(client)) == (3 + bool(old) if collected else 6)
 
 
+async def test_a_pause_does_not_let_a_manifest_outlive_its_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(1) as cluster:
+        client = await cluster.client()
+        execute = core_of(client).execute
+
+        async def paused(*given: Any) -> Any:
+            cluster.clocks[0].ahead_ms = 600_000
+            return await execute(*given)
+
+        monkeypatch.setattr(core_of(client), "execute", paused)
+        await client.put_large("k", some(5000), ttl_seconds=3600)
+        manifest, *chunks = [entry.expires_at or 0 async for entry in client.iterate_entries()]
+        assert len(chunks) == 5 and 0 < min(chunks) - manifest < 2000 * chunk_store.OUTLIVE_S
+
+
 def test_a_late_retry_is_refused_for_every_coordinator() -> None:
     """The coordinator that received it first may have a slower clock."""
     op = Op(b"n" * 16, b"k", PUT, IF_VERSION, b"new", version=5, retry=True, deadline_ms=100)

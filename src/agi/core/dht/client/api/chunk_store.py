@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import secrets
 from dataclasses import dataclass
 from datetime import timedelta
@@ -74,6 +75,19 @@ class WriteTerms:
     may_put: bool = False
 
 
+@dataclass(slots=True)
+class Lease:
+    """The times, by the nodes' clocks, within which a writer's chunks are safe.
+
+    Attributes:
+        deadline_ms: when the manifest must have been written, because the chunks may be collected afterwards.
+        expires_ms: when the manifest must expire, because the chunks expire soon afterwards. 0 if they do not.
+    """
+
+    deadline_ms: int = 0
+    expires_ms: int = 0
+
+
 class ChunkStore:
     """The steps of writing and deleting chunked values, through a client's key-value methods."""
 
@@ -92,14 +106,16 @@ class ChunkStore:
                 message = f"{found}, not at {terms.version}" if terms.version else "the key exists"
                 raise VersionConflict(message, version=version)
 
-    async def write_chunks(self, chunks: dict[str, bytes], terms: WriteTerms) -> None:
+    async def write_chunks(self, chunks: dict[str, bytes], terms: WriteTerms) -> int:
+        """Returns the latest time at which the value may expire for these chunks to outlive it, or 0 for any."""
         left_s = self.left_s(terms)
         ttl_seconds = None if left_s is None or terms.lasting_chunks else min(TTL_MS_MAX / 1000, left_s + OUTLIVE_S)
         try:
-            await self._store(chunks, ttl_seconds, terms.timeout)
+            versions = await self._store(chunks, ttl_seconds, terms.timeout)
         except DHTError as error:
             kind = type(error) if isinstance(error, StorageFull | AccessDenied) else Unavailable
             raise kind(f"a chunk could not be stored, so the old value is unchanged: {error.message}") from None
+        return physical_ms(min(versions.values())) + int(left_s * 1000) if left_s and ttl_seconds else 0
 
     async def keep_work_record(self, key: str, name: str, age_ms: int | None = None) -> int:
         """Renews a work record, unless it is younger than `age_ms`, and returns the deadline for its manifest. Raises
@@ -117,17 +133,24 @@ class ChunkStore:
         except OutcomeUnknown as error:
             raise Unavailable(f"the old value is unchanged: {error.message}") from None
 
-    async def commit(self, key: str, stored: bytes, work: str, terms: WriteTerms, deadline_ms: int) -> int:
-        """Stores a manifest or a small value under its key, and returns the version. `deadline_ms` is that of the work
-        record, if there is one."""
-        if work or not terms.may_put:
-            try:
-                return (await self.replace(key, stored, work, terms, deadline_ms))[0]
-            except Unavailable as error:
-                if PAST_DEADLINE not in error.message:
-                    raise
-            deadline_ms = await self.keep_work_record(key, work.removeprefix(work_under(key)))
-            return (await self.replace(key, stored, work, terms, deadline_ms))[0]
+    async def commit(self, key: str, manifest: bytes, work: str, terms: WriteTerms, lease: Lease) -> int:
+        """Stores a manifest under its key while its chunks still exist, and returns the version."""
+        deadline_ms = lease.deadline_ms
+        if lease.expires_ms and (left_s := self.left_s(terms)):  # The TTL counts from the write's arrival.
+            deadline_ms = min(deadline_ms, lease.expires_ms + int((OUTLIVE_S / 2 - left_s) * 1000))
+        try:
+            return (await self.replace(key, manifest, work, terms, deadline_ms))[0]
+        except Unavailable as error:
+            if PAST_DEADLINE not in error.message:
+                raise
+        deadline_ms = await self.keep_work_record(key, work.removeprefix(work_under(key)))
+        terms = dataclasses.replace(terms, expires_ms=terms.expires_ms or lease.expires_ms)
+        return (await self.replace(key, manifest, work, terms, deadline_ms))[0]
+
+    async def commit_small(self, key: str, stored: bytes, terms: WriteTerms) -> int:
+        """Stores a value that has no chunks, and returns the version."""
+        if not terms.may_put:
+            return (await self.replace(key, stored, "", terms))[0]
         left_s = self.left_s(terms)
         if terms.version is None and terms.fence is None:
             return await self._client.put(key, stored, left_s, timeout=terms.timeout)

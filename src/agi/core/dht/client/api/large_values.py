@@ -17,7 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NoReturn, Self, TypeVar
 
 from agi.core.dht.client.api.base import CallGroup, KeyValueClient, core_of
-from agi.core.dht.client.api.chunk_store import ABANDONED_MS, OUTLIVE_S, TRIES, ChunkStore, WriteTerms, pieces_of
+from agi.core.dht.client.api.chunk_store import ABANDONED_MS, OUTLIVE_S, TRIES, ChunkStore, Lease, WriteTerms, pieces_of
 from agi.core.dht.client.arguments import byte_view, is_oversized, required_version
 from agi.core.dht.client.batching.state_machine import GET, PUT
 from agi.core.dht.client.core.base import Turn, entry_of, fence_of
@@ -249,7 +249,7 @@ class ValueWriter(Unsendable):
         self._rest = bytearray()
         self._start = bytearray()
         """The start of the value if it is a collection's item, whose manifest repeats the metadata and vectors."""
-        self._work, self._began_ms, self._deadline_ms = "", 0, 0
+        self._work, self._began_ms, self._lease = "", 0, Lease()
         self._is_busy = self._is_aborted = False
         self._timer: asyncio.TimerHandle | None = None
         self._renewal: asyncio.Task[None] | None = None
@@ -333,7 +333,10 @@ class ValueWriter(Unsendable):
                 raise
             self._closed = True
             try:
-                self._version = await self._store.commit(self.key, stored, self._work, self._terms, self._deadline_ms)
+                if self._work:
+                    self._version = await self._store.commit(self.key, stored, self._work, self._terms, self._lease)
+                else:
+                    self._version = await self._store.commit_small(self.key, stored, self._terms)
             except OutcomeUnknown:
                 raise  # The manifest may have been written, so leave the chunks to a later cleanup.
             except DHTError:
@@ -387,7 +390,7 @@ class ValueWriter(Unsendable):
             return packed(LargeHead(len(value), self._head.piece_bytes, small=value)) if is_reserved else value
         await self._upload()
         await self._stop_renewing()
-        self._deadline_ms = await self._store.keep_work_record(self.key, self._head.id, ABANDONED_MS // 2)
+        self._lease.deadline_ms = await self._store.keep_work_record(self.key, self._head.id, ABANDONED_MS // 2)
         return packed(LargeHead(self._size, self._head.piece_bytes, self._head.id, indexed_part(bytes(self._start))))
 
     async def _upload(self) -> None:
@@ -401,9 +404,9 @@ class ValueWriter(Unsendable):
             self._work, self._began_ms = await self._store.write_work_record(self.key, head.id)
             self._renew_later()
         self._head = LargeHead(head.size + sum(map(len, chunks)), head.piece_bytes, head.id)
-        await self._store.write_chunks(
-            dict(zip(self._head.pieces(self.key, head.size), chunks, strict=True)), self._terms
-        )
+        named = dict(zip(self._head.pieces(self.key, head.size), chunks, strict=True))
+        expires_ms = await self._store.write_chunks(named, self._terms)
+        self._lease.expires_ms = min(expires_ms, self._lease.expires_ms or expires_ms)
 
     async def _discard(self) -> None:
         self._closed, self._chunks, self._rest = True, [], bytearray()
