@@ -20,20 +20,22 @@ Times: milliseconds since the Unix epoch, by the clock of the write's coordinato
 Deadline: the gRPC deadline of the call. A call without one gets the server's default.
 
 Errors: a call that fails as a whole returns a non-OK gRPC status, with an ErrorDetail in the trailing metadata
-`dht-error-bin`. "Not found" is a normal response, not an error. Batches report errors per key.
+`dht-error-bin`. "Not found" is a normal response, not an error. Batches report errors per key. A status without an
+ErrorDetail comes from the gRPC library or a proxy, and the write may have taken effect, even after UNAVAILABLE.
+docs/grpc.md lists the statuses that prove that nothing was written.
 
-Retries: a write may carry an idempotency key, the pair (client_id, sequence). A node that has already executed that
-pair returns the same response, unless the whole write failed and stored nothing, in which case it tries again. After
-OUTCOME_UNKNOWN (code 40), never blindly retry a write without the pair, because an older value could overwrite a
-newer one.
+Retries: give each write a random `idempotency_key`. If the call fails without an ErrorDetail, or with `retryable`,
+send the same request again, to any node, within 10 minutes. The write takes effect once, and every retry returns its
+result. Never blindly retry a write without a key, because an older value could overwrite a newer one.
+
+The older pair (client_id, sequence) is cheaper, but only the node that received the write remembers it. That node
+returns the same response, unless the whole write failed and stored nothing, in which case it tries again. A
+conditional write or counter update with a pair may also be repeated at another node, with `retry`, at least a second
+after the first call. That fails with code 40 if the key has had 16 other such operations.
 
 Conditions: conditional writes, CompareAndSet and Increment are linearizable per key, despite any failures. The key
 is under consensus from then on, and plain writes to it are ordered with them. If the condition is not met, nothing
 changes, and the call fails with code 43 (FAILED_PRECONDITION) and the key's `current_version`.
-
-Such a call takes effect only once when retried with the same pair, at any node and even after OUTCOME_UNKNOWN. Set
-`retry` if the call may have been made before. If another node received the first call and has not responded, wait at
-least a second after the first call before retrying. Codes 30 to 33 then describe only the last attempt.
 
 Fencing: a Get, Put or Delete may carry the fencing token of a lock. It is then linearizable too, and may also have a
 condition. The key remembers the lock and the highest token that it has seen. It rejects a lower token with code 44
@@ -152,7 +154,7 @@ class ErrorDetail(_message.Message):
     answered: _builtins.int
     """How many replicas had responded when the call failed."""
     retryable: _builtins.bool
-    """Whether retrying the same call can succeed."""
+    """Whether retrying the same request is safe and can succeed."""
     current_version: _builtins.int
     """With code 43: the key's version, or 0 if the key is absent."""
     def __init__(
@@ -305,13 +307,14 @@ class PutRequest(_message.Message):
     RETRY_FIELD_NUMBER: _builtins.int
     FENCE_FIELD_NUMBER: _builtins.int
     KEEP_TTL_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     value: _builtins.bytes
     consistency: Global___Consistency.ValueType
     ttl_ms: _builtins.int
     """The time to live from now, or 0 for none. The coordinator turns it into `expires_at_ms` once."""
     client_id: _builtins.str
-    """A random client id, the same for all of a client's calls. Leave it empty if you never retry."""
+    """A random client id, the same for all of a client's calls. Prefer `idempotency_key`."""
     sequence: _builtins.int
     """This write's sequence number, starting at 1 and unique per client_id. A retry reuses it."""
     if_version: _builtins.int
@@ -328,6 +331,10 @@ class PutRequest(_message.Message):
     keep_ttl: _builtins.bool
     """Keep the old value's expiry time, using consensus. `ttl_ms` must be 0. Nodes before 0.5.0 ignore this field, and
     the value then never expires.
+    """
+    idempotency_key: _builtins.str
+    """A random id of this write, such as a UUID, of up to 128 bytes. See "Retries" at the top. `consistency` is then
+    ignored, and `sequence` and `retry` must be unset.
     """
     @_builtins.property
     def fence(self) -> Global___Fence:
@@ -347,10 +354,11 @@ class PutRequest(_message.Message):
         retry: _builtins.bool = ...,
         fence: Global___Fence | None = ...,
         keep_ttl: _builtins.bool = ...,
+        idempotency_key: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "fence", b"fence", "if_version", b"if_version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "client_id", b"client_id", "consistency", b"consistency", "fence", b"fence", "if_absent", b"if_absent", "if_version", b"if_version", "keep_ttl", b"keep_ttl", "key", b"key", "retry", b"retry", "sequence", b"sequence", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "client_id", b"client_id", "consistency", b"consistency", "fence", b"fence", "idempotency_key", b"idempotency_key", "if_absent", b"if_absent", "if_version", b"if_version", "keep_ttl", b"keep_ttl", "key", b"key", "retry", b"retry", "sequence", b"sequence", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__if_version: _TypeAlias = _typing.Literal["if_version"]  # noqa: Y015
     _WhichOneofArgType__if_version: _TypeAlias = _typing.Literal["_if_version", b"_if_version"]  # noqa: Y015
@@ -389,6 +397,7 @@ class DeleteRequest(_message.Message):
     IF_VERSION_FIELD_NUMBER: _builtins.int
     RETRY_FIELD_NUMBER: _builtins.int
     FENCE_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     consistency: Global___Consistency.ValueType
     client_id: _builtins.str
@@ -398,6 +407,8 @@ class DeleteRequest(_message.Message):
     if_version: _builtins.int
     """Delete only this version."""
     retry: _builtins.bool
+    """As in PutRequest."""
+    idempotency_key: _builtins.str
     """As in PutRequest."""
     @_builtins.property
     def fence(self) -> Global___Fence:
@@ -413,10 +424,11 @@ class DeleteRequest(_message.Message):
         if_version: _builtins.int | None = ...,
         retry: _builtins.bool = ...,
         fence: Global___Fence | None = ...,
+        idempotency_key: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "fence", b"fence", "if_version", b"if_version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "client_id", b"client_id", "consistency", b"consistency", "fence", b"fence", "if_version", b"if_version", "key", b"key", "retry", b"retry", "sequence", b"sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "client_id", b"client_id", "consistency", b"consistency", "fence", b"fence", "idempotency_key", b"idempotency_key", "if_version", b"if_version", "key", b"key", "retry", b"retry", "sequence", b"sequence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__if_version: _TypeAlias = _typing.Literal["if_version"]  # noqa: Y015
     _WhichOneofArgType__if_version: _TypeAlias = _typing.Literal["_if_version", b"_if_version"]  # noqa: Y015
@@ -456,6 +468,7 @@ class CompareAndSetRequest(_message.Message):
     SEQUENCE_FIELD_NUMBER: _builtins.int
     RETRY_FIELD_NUMBER: _builtins.int
     KEEP_TTL_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     expected: _builtins.bytes
     """The expected current value. If unset, the key must be absent. An empty value is not the same as absent."""
@@ -471,6 +484,8 @@ class CompareAndSetRequest(_message.Message):
     """As in PutRequest."""
     keep_ttl: _builtins.bool
     """As in PutRequest."""
+    idempotency_key: _builtins.str
+    """As in PutRequest."""
     def __init__(
         self,
         *,
@@ -482,10 +497,11 @@ class CompareAndSetRequest(_message.Message):
         sequence: _builtins.int = ...,
         retry: _builtins.bool = ...,
         keep_ttl: _builtins.bool = ...,
+        idempotency_key: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected", b"_expected", "_value", b"_value", "expected", b"expected", "value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected", b"_expected", "_value", b"_value", "client_id", b"client_id", "expected", b"expected", "keep_ttl", b"keep_ttl", "key", b"key", "retry", b"retry", "sequence", b"sequence", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected", b"_expected", "_value", b"_value", "client_id", b"client_id", "expected", b"expected", "idempotency_key", b"idempotency_key", "keep_ttl", b"keep_ttl", "key", b"key", "retry", b"retry", "sequence", b"sequence", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected: _TypeAlias = _typing.Literal["expected"]  # noqa: Y015
     _WhichOneofArgType__expected: _TypeAlias = _typing.Literal["_expected", b"_expected"]  # noqa: Y015
@@ -528,6 +544,7 @@ class IncrementRequest(_message.Message):
     CLIENT_ID_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
     RETRY_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     delta: _builtins.int
     """The amount to add. An absent key counts as 0."""
@@ -539,6 +556,8 @@ class IncrementRequest(_message.Message):
     """As in PutRequest."""
     retry: _builtins.bool
     """As in PutRequest."""
+    idempotency_key: _builtins.str
+    """As in PutRequest."""
     def __init__(
         self,
         *,
@@ -548,10 +567,11 @@ class IncrementRequest(_message.Message):
         client_id: _builtins.str = ...,
         sequence: _builtins.int = ...,
         retry: _builtins.bool = ...,
+        idempotency_key: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_id", b"client_id", "delta", b"delta", "key", b"key", "retry", b"retry", "sequence", b"sequence", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_id", b"client_id", "delta", b"delta", "idempotency_key", b"idempotency_key", "key", b"key", "retry", b"retry", "sequence", b"sequence", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -636,6 +656,9 @@ class TransactRequest(_message.Message):
     READS_FIELD_NUMBER: _builtins.int
     WRITES_FIELD_NUMBER: _builtins.int
     FENCE_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    idempotency_key: _builtins.str
+    """As in PutRequest. It counts as one of the transaction's 128 keys."""
     @_builtins.property
     def reads(self) -> _containers.RepeatedCompositeFieldContainer[Global___TransactRequest.Read]:
         """The read set. Nothing is written if any of these keys has changed. They need not be among the writes."""
@@ -652,10 +675,11 @@ class TransactRequest(_message.Message):
         reads: _abc.Iterable[Global___TransactRequest.Read] | None = ...,
         writes: _abc.Iterable[Global___TransactRequest.Write] | None = ...,
         fence: Global___Fence | None = ...,
+        idempotency_key: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["fence", b"fence"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fence", b"fence", "reads", b"reads", "writes", b"writes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fence", b"fence", "idempotency_key", b"idempotency_key", "reads", b"reads", "writes", b"writes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -774,6 +798,7 @@ class PutItemsRequest(_message.Message):
     TTL_MS_FIELD_NUMBER: _builtins.int
     CLIENT_ID_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     collection: _builtins.str
     consistency: Global___Consistency.ValueType
     ttl_ms: _builtins.int
@@ -781,6 +806,8 @@ class PutItemsRequest(_message.Message):
     client_id: _builtins.str
     """As in PutRequest. One pair covers all items."""
     sequence: _builtins.int
+    """As in PutRequest."""
+    idempotency_key: _builtins.str
     """As in PutRequest."""
     @_builtins.property
     def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___PutItemsRequest.Item]: ...
@@ -793,10 +820,11 @@ class PutItemsRequest(_message.Message):
         ttl_ms: _builtins.int = ...,
         client_id: _builtins.str = ...,
         sequence: _builtins.int = ...,
+        idempotency_key: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_id", b"client_id", "collection", b"collection", "consistency", b"consistency", "items", b"items", "sequence", b"sequence", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_id", b"client_id", "collection", b"collection", "consistency", b"consistency", "idempotency_key", b"idempotency_key", "items", b"items", "sequence", b"sequence", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1021,20 +1049,24 @@ class DeleteItemsRequest(_message.Message):
     COLLECTION_FIELD_NUMBER: _builtins.int
     WHERE_FIELD_NUMBER: _builtins.int
     UNDER_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     collection: _builtins.str
     where: _builtins.str
     """As in SearchRequest. A request with neither a condition nor `under` is refused."""
     under: _builtins.str
+    idempotency_key: _builtins.str
+    """As in PutRequest."""
     def __init__(
         self,
         *,
         collection: _builtins.str = ...,
         where: _builtins.str = ...,
         under: _builtins.str = ...,
+        idempotency_key: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "under", b"under", "where", b"where"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "idempotency_key", b"idempotency_key", "under", b"under", "where", b"where"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1067,11 +1099,14 @@ class AddJobsRequest(_message.Message):
     BODIES_FIELD_NUMBER: _builtins.int
     DELAY_MS_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     queue: _builtins.str
     delay_ms: _builtins.int
     """The jobs are appended to the queue after this delay."""
     key: _builtins.str
-    """An idempotency key: for one day, retries add the job only once. Requires a single body."""
+    """The job's own key: for one day, calls with the same key add the job only once. Requires a single body."""
+    idempotency_key: _builtins.str
+    """As in PutRequest. Unlike `key`, it covers any number of bodies."""
     @_builtins.property
     def bodies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The job payloads, in delivery order."""
@@ -1083,10 +1118,11 @@ class AddJobsRequest(_message.Message):
         bodies: _abc.Iterable[_builtins.bytes] | None = ...,
         delay_ms: _builtins.int = ...,
         key: _builtins.str = ...,
+        idempotency_key: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bodies", b"bodies", "delay_ms", b"delay_ms", "key", b"key", "queue", b"queue"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bodies", b"bodies", "delay_ms", b"delay_ms", "idempotency_key", b"idempotency_key", "key", b"key", "queue", b"queue"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1234,6 +1270,7 @@ class TouchRequest(_message.Message):
     CLIENT_ID_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
     RETRY_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     ttl_ms: _builtins.int
     """The time to live from now, or 0 for no expiry."""
@@ -1243,6 +1280,8 @@ class TouchRequest(_message.Message):
     """As in PutRequest."""
     retry: _builtins.bool
     """As in PutRequest."""
+    idempotency_key: _builtins.str
+    """As in PutRequest."""
     def __init__(
         self,
         *,
@@ -1251,10 +1290,11 @@ class TouchRequest(_message.Message):
         client_id: _builtins.str = ...,
         sequence: _builtins.int = ...,
         retry: _builtins.bool = ...,
+        idempotency_key: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_id", b"client_id", "key", b"key", "retry", b"retry", "sequence", b"sequence", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_id", b"client_id", "idempotency_key", b"idempotency_key", "key", b"key", "retry", b"retry", "sequence", b"sequence", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1556,12 +1596,15 @@ class BatchPutRequest(_message.Message):
     TTL_MS_FIELD_NUMBER: _builtins.int
     CLIENT_ID_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     consistency: Global___Consistency.ValueType
     ttl_ms: _builtins.int
     """The time to live of every entry, or 0 for none."""
     client_id: _builtins.str
     """As in PutRequest. The whole batch has one pair."""
     sequence: _builtins.int
+    """As in PutRequest."""
+    idempotency_key: _builtins.str
     """As in PutRequest."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___BatchPutRequest.Entry]: ...
@@ -1573,10 +1616,11 @@ class BatchPutRequest(_message.Message):
         ttl_ms: _builtins.int = ...,
         client_id: _builtins.str = ...,
         sequence: _builtins.int = ...,
+        idempotency_key: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_id", b"client_id", "consistency", b"consistency", "entries", b"entries", "sequence", b"sequence", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_id", b"client_id", "consistency", b"consistency", "entries", b"entries", "idempotency_key", b"idempotency_key", "sequence", b"sequence", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1636,10 +1680,13 @@ class BatchDeleteRequest(_message.Message):
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     CLIENT_ID_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     consistency: Global___Consistency.ValueType
     client_id: _builtins.str
     """As in PutRequest. The whole batch has one pair."""
     sequence: _builtins.int
+    """As in PutRequest."""
+    idempotency_key: _builtins.str
     """As in PutRequest."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -1650,10 +1697,11 @@ class BatchDeleteRequest(_message.Message):
         consistency: Global___Consistency.ValueType = ...,
         client_id: _builtins.str = ...,
         sequence: _builtins.int = ...,
+        idempotency_key: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_id", b"client_id", "consistency", b"consistency", "keys", b"keys", "sequence", b"sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_id", b"client_id", "consistency", b"consistency", "idempotency_key", b"idempotency_key", "keys", b"keys", "sequence", b"sequence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -20,20 +20,22 @@ Times: milliseconds since the Unix epoch, by the clock of the write's coordinato
 Deadline: the gRPC deadline of the call. A call without one gets the server's default.
 
 Errors: a call that fails as a whole returns a non-OK gRPC status, with an ErrorDetail in the trailing metadata
-`dht-error-bin`. "Not found" is a normal response, not an error. Batches report errors per key.
+`dht-error-bin`. "Not found" is a normal response, not an error. Batches report errors per key. A status without an
+ErrorDetail comes from the gRPC library or a proxy, and the write may have taken effect, even after UNAVAILABLE.
+docs/grpc.md lists the statuses that prove that nothing was written.
 
-Retries: a write may carry an idempotency key, the pair (client_id, sequence). A node that has already executed that
-pair returns the same response, unless the whole write failed and stored nothing, in which case it tries again. After
-OUTCOME_UNKNOWN (code 40), never blindly retry a write without the pair, because an older value could overwrite a
-newer one.
+Retries: give each write a random `idempotency_key`. If the call fails without an ErrorDetail, or with `retryable`,
+send the same request again, to any node, within 10 minutes. The write takes effect once, and every retry returns its
+result. Never blindly retry a write without a key, because an older value could overwrite a newer one.
+
+The older pair (client_id, sequence) is cheaper, but only the node that received the write remembers it. That node
+returns the same response, unless the whole write failed and stored nothing, in which case it tries again. A
+conditional write or counter update with a pair may also be repeated at another node, with `retry`, at least a second
+after the first call. That fails with code 40 if the key has had 16 other such operations.
 
 Conditions: conditional writes, CompareAndSet and Increment are linearizable per key, despite any failures. The key
 is under consensus from then on, and plain writes to it are ordered with them. If the condition is not met, nothing
 changes, and the call fails with code 43 (FAILED_PRECONDITION) and the key's `current_version`.
-
-Such a call takes effect only once when retried with the same pair, at any node and even after OUTCOME_UNKNOWN. Set
-`retry` if the call may have been made before. If another node received the first call and has not responded, wait at
-least a second after the first call before retrying. Codes 30 to 33 then describe only the last attempt.
 
 Fencing: a Get, Put or Delete may carry the fencing token of a lock. It is then linearizable too, and may also have a
 condition. The key remembers the lock and the highest token that it has seen. It rejects a lower token with code 44

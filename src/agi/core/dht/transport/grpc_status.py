@@ -51,15 +51,15 @@ _STATUS: tuple[tuple[type[DHTError], grpc.StatusCode], ...] = (  # The first mat
 )
 
 
-def error_detail(error: DHTError) -> ErrorDetail:
-    """Converts an error to its gRPC message."""
+def error_detail(error: DHTError, *, retryable: bool = False) -> ErrorDetail:
+    """Converts an error to its gRPC message. `retryable` marks it so even if its class is not."""
     code, message, needed, answered = error.to_wire()
     return ErrorDetail(
         code=code,
         message=_cut(message),
         needed=needed,
         answered=answered,
-        retryable=error.retryable,
+        retryable=retryable or error.retryable,
         current_version=error.version if isinstance(error, errors.VersionConflict) else 0,
     )
 
@@ -69,14 +69,15 @@ def status_of(kind: type[DHTError]) -> grpc.StatusCode:
     return next(status for known, status in _STATUS if issubclass(kind, known))
 
 
-def to_status(error: DHTError) -> tuple[grpc.StatusCode, tuple[tuple[str, bytes], ...]]:
+def to_status(error: DHTError, *, retryable: bool = False) -> tuple[grpc.StatusCode, tuple[tuple[str, bytes], ...]]:
     """Returns the status code and trailing metadata for a failed call."""
-    return status_of(type(error)), ((ERROR_METADATA_KEY, error_detail(error).SerializeToString()),)
+    detail = error_detail(error, retryable=retryable)
+    return status_of(type(error)), ((ERROR_METADATA_KEY, detail.SerializeToString()),)
 
 
-async def abort(context: aio.ServicerContext[Any, Any], error: DHTError) -> NoReturn:
+async def abort(context: aio.ServicerContext[Any, Any], error: DHTError, *, retryable: bool = False) -> NoReturn:
     """Aborts the call with this error."""
-    status, metadata = to_status(error)
+    status, metadata = to_status(error, retryable=retryable)
     await context.abort(status, _cut_for_status(str(error)), metadata)
 
 

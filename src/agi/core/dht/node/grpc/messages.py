@@ -12,7 +12,17 @@ from google.protobuf.message import DecodeError, Message
 from grpc import aio
 
 from agi.core.dht.config.schema import ReplicationConfig
-from agi.core.dht.errors import InvalidConsistency, InvalidRequest, InvalidTTL, from_wire
+from agi.core.dht.errors import (
+    DHTError,
+    InvalidConsistency,
+    InvalidRequest,
+    InvalidTTL,
+    OutcomeUnknown,
+    StorageError,
+    Unavailable,
+    from_wire,
+)
+from agi.core.dht.node.grpc.receipts import Claim, is_hidden
 from agi.core.dht.observability.tracing import Parent
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.access import Permissions, Principal
@@ -68,6 +78,8 @@ class CheckedKeys:
         self.values: list[bytes] = []
         self.places: list[int] = []
         self.details: dict[int, pb.ErrorDetail] = {}
+        self.repeatable = False
+        """Whether the batch has an idempotency key, so that an unknown outcome is retryable."""
         self._known: dict[WireError, pb.ErrorDetail] = {}
         for place, key in enumerate(keys):
             try:
@@ -100,7 +112,8 @@ class CheckedKeys:
         if known is None:
             code, message, needed, answered = wire
             error = from_wire(code, message[:KEY_ERROR_CHARS_MAX], needed, answered)
-            known = self._known[wire] = error_detail(error)
+            error, retryable = reported(error, wrote=False, resent=self.repeatable, repeatable=self.repeatable)
+            known = self._known[wire] = error_detail(error, retryable=retryable)
         return known
 
 
@@ -114,20 +127,27 @@ class ServiceCall:
         peer: returns the caller's address, as gRPC reports it.
         who: the authenticated caller, or None without TLS.
         permissions: what the caller may do, or None if it is unrestricted.
+        claim: the call's hold on its idempotency key, if it has one.
+        wrote: whether a step of the call, or an earlier attempt, may have changed something. Any error after that is
+            reported as OutcomeUnknown.
+        repeatable: whether the caller may safely send the same request again after OutcomeUnknown.
     """
 
     __slots__ = (
         "batch",
+        "claim",
         "levels",
         "number",
         "patience_s",
         "peer",
         "permissions",
+        "repeatable",
         "request",
         "timeout_ms",
         "trace",
         "who",
         "write",
+        "wrote",
     )
 
     def __init__(self, request: Any, number: int, left_ms: float, trace: str, levels: ReplicationConfig) -> None:
@@ -142,6 +162,29 @@ class ServiceCall:
         self.peer: Callable[[], str]
         self.who: Principal | None = None
         self.permissions: Permissions | None = None
+        self.claim: Claim | None = None
+        self.wrote = False
+        self.repeatable = False
+
+
+def may_be_resent(request: Any) -> bool:
+    """Whether an earlier call may have carried the same write."""
+    return bool(getattr(request, "idempotency_key", "") or getattr(request, "retry", False))
+
+
+def reported(error: DHTError, *, wrote: bool, resent: bool, repeatable: bool) -> tuple[DHTError, bool]:
+    """Returns the error to report for a failed write, and whether to call it retryable.
+
+    All errors but OutcomeUnknown tell the caller that nothing was written. That is false after an earlier step `wrote`,
+    and a node that cannot serve a `resent` write does not know what became of its earlier attempts.
+    """
+    if isinstance(error, OutcomeUnknown):
+        return error, repeatable and not is_hidden(error)
+    if wrote or (resent and (error.retryable or isinstance(error, Unavailable | StorageError))):
+        cause = error.message.removesuffix("; nothing was written").removeprefix("nothing was written: ")
+        what = f"{cause}; an earlier step or attempt may have taken effect"
+        return OutcomeUnknown(what, needed=error.needed, answered=error.answered), repeatable and error.retryable
+    return error, False
 
 
 class TolerantServer:

@@ -57,10 +57,13 @@ class Definitions(DefinitionStore):
             start = page.next
 
     async def create(self, prefix: str, value: bytes) -> int:
-        return await self._operate(prefix, PUT, IF_ABSENT, value)
+        version = await self._operate(prefix, PUT, IF_ABSENT, value)
+        self._call.wrote = True
+        return version
 
     async def withdraw(self, prefix: str, version: int) -> None:
         await self._operate(prefix, REMOVE, IF_VERSION, version=version)
+        self._call.wrote = False
 
     async def _operate(self, prefix: str, *arguments: Any, **named: Any) -> int:
         op = Op(secrets.token_bytes(NAME_BYTES), DEFINITIONS + encode_key(prefix), *arguments, **named)

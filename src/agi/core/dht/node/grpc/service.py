@@ -4,9 +4,11 @@ This thin layer validates a request, passes the equivalent native message to the
 converts the reply to protobuf. Each call costs one future. The internal deadline is slightly before the gRPC deadline,
 so our more detailed error arrives before gRPC's own.
 
-Every write has an id in the coordinator's deduplication table (protocol/dedup.py): the caller's (client_id, sequence),
-or a locally generated number. gRPC callers do not flag retries, so a call with a known id joins the in-flight write or
-receives its result. The write runs again only if it failed entirely and stored nothing.
+A write with an idempotency key runs under a receipt that every node can read (node/grpc/receipts.py).
+
+Any other write has an id in the coordinator's deduplication table (protocol/dedup.py): the caller's (client_id,
+sequence), or a locally generated number. gRPC callers do not flag retries, so a call with a known id joins the
+in-flight write or receives its result. The write runs again only if it failed entirely and stored nothing.
 
 Conditional writes, fenced writes and counters go to the coordinator as consensus operations, whose ids every node
 recognizes. This service also caches the results of those that succeeded, and marks an attempt as a retry if the
@@ -23,12 +25,12 @@ import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from operator import attrgetter
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, NoReturn, TypeVar, cast
 
 import msgspec
 import structlog
 import xxhash
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 from grpc import aio
 from grpc_health.v1 import health
 from grpc_health.v1.health_pb2_grpc import add_HealthServicer_to_server
@@ -62,14 +64,17 @@ from agi.core.dht.node.grpc.messages import (
     TolerantServer,
     client_name,
     cursor_of,
+    may_be_resent,
     parent_of,
     raise_first,
     record_of,
+    reported,
     result_of,
     resume_at,
     trace_of,
 )
 from agi.core.dht.node.grpc.parts import parts_reader
+from agi.core.dht.node.grpc.receipts import Claim
 from agi.core.dht.node.grpc.transactions import NodeSteps, transact
 from agi.core.dht.node.handlers.client_requests import keys_in
 from agi.core.dht.node.node import ClusterNode
@@ -81,7 +86,7 @@ from agi.core.dht.proto.dht_pb2_grpc import DHTServicer, add_DHTServicer_to_serv
 from agi.core.dht.protocol import messages, search_messages
 from agi.core.dht.protocol.access import before_reserved
 from agi.core.dht.protocol.catalog import ALL, WRITES, deleted_by, refused
-from agi.core.dht.protocol.consensus import NAME_BYTES, name_of
+from agi.core.dht.protocol.consensus import LOOK, NAME_BYTES, PUT, REMOVE, name_of
 from agi.core.dht.protocol.dedup import RequestTable
 from agi.core.dht.protocol.record import HEADER
 from agi.core.dht.runtime.tasks import resolve
@@ -201,11 +206,13 @@ class Service:
     async def _serve(self, row: CallRow, request: Any, context: Context) -> Any:
         """Runs a call and returns its response, or aborts it with a typed error."""
         if self._in_flight >= CALLS_MAX:
-            await abort(context, Overloaded(f"{CALLS_MAX} calls are already in flight at {self._node.node_id}"))
+            busy = Overloaded(f"{CALLS_MAX} calls are already in flight at {self._node.node_id}")
+            await _fail(context, busy, request)
         self._in_flight += 1
         operation = "" if isinstance(request, DecodeError) else row.counted
         calls, began, parent = self._node.client_calls, self._node.clock.monotonic(), parent_of(context)
         own, failure = None if parent is None else Parent.new(parent.trace_id), ""
+        call = None
         try:
             if isinstance(request, DecodeError):
                 raise InvalidRequest(f"the request cannot be decoded: {request}")
@@ -217,12 +224,15 @@ class Service:
             self._authorize(asked, call)
             if row.event != "delete" and type(asked) is messages.Update and (deleted := deleted_by(asked)):
                 self._audit(call, WRITES, "delete", partial(texts_of, deleted))
+            if getattr(request, "idempotency_key", "") and self._changes_keys(asked, call):
+                content = request.DESCRIPTOR.name.encode() + request.SerializeToString(deterministic=True)
+                return await self._once(call, xxhash.xxh3_128_digest(content), partial(row.answer, self, asked, call))
             return await row.answer(self, asked, call)
         except DHTError as error:
             failure = "" if isinstance(error, ANSWERS) else type(error).__name__
             if operation:
                 calls.failed(operation, error)
-            await abort(context, error)
+            await _fail(context, error, request, call)
         finally:
             self._in_flight -= 1
             if operation:
@@ -263,6 +273,72 @@ class Service:
                 raise denial
             batch.refuse(denials, denial.to_wire())
 
+    # --- idempotency keys
+
+    def _changes_keys(self, asked: messages.Message, call: ServiceCall) -> bool:
+        """Whether a call needs a receipt. Only a caller who may write some key can make the cluster store one."""
+        if isinstance(asked, messages.Put | messages.Delete):
+            return bool(asked.keys)
+        if isinstance(asked, messages.Update):
+            return any(op.kind != LOOK for op in asked.ops)
+        assert isinstance(asked, search_messages.Nearest)
+        self._authorize_delete(asked, call)
+        return True
+
+    async def _once(self, call: ServiceCall, digest: bytes, write: Callable[[], Awaitable[Message]]) -> Message:
+        """Runs a write under its idempotency key, or returns the result of an earlier attempt. `digest` identifies the
+        request."""
+        request = call.request
+        if getattr(request, "sequence", 0) or getattr(request, "retry", False):
+            raise InvalidRequest("a write with an idempotency_key must not set `sequence` or `retry`")
+        claim = Claim(self._node, author_of(call.who, ""), request.idempotency_key, digest, call.timeout_ms)
+        await claim.take()
+        if claim.receipt.is_final:
+            self._node.metrics.retries_deduplicated += 1
+            return claim.receipt.replay()
+        call.patience_s -= (call.timeout_ms - claim.left_ms) / 1000
+        call.claim, call.timeout_ms, call.wrote = claim, claim.left_ms, claim.resumed
+        try:
+            response = await write()
+        except DHTError as error:
+            if error.code in _DECIDED:  # Unless the receipt says so, another attempt may find the condition true.
+                if not await claim.finish(claim.refused(error)):
+                    raise OutcomeUnknown(f"this attempt was refused, but another may succeed: {error}") from None
+                call.wrote = False
+            raise
+        if not any(result.error.retryable for result in getattr(response, "results", ())):
+            await claim.finish(claim.succeeded(response))  # If this fails, a retry finds the result at the keys.
+        return response
+
+    async def _run(self, call: ServiceCall, ops: list[messages.Op]) -> list[messages.OpResult]:
+        """Runs consensus operations of a call that has claimed its idempotency key."""
+        assert call.claim is not None
+        self._numbers += 1
+        asked = messages.Update(self._numbers, call.claim.left_ms, ops, asked_us=call.claim.began_us)
+        for op in ops:
+            op.trace = call.trace or f"{self._name}:{call.number}"
+        future: asyncio.Future[messages.UpdateReply] = asyncio.get_running_loop().create_future()
+        self._node.ready_coordinator().update(asked, partial(resolve, future, error=None), self._name)
+        reply = await self._answer(future, OutcomeUnknown, call)
+        if reply.error is not None:
+            raise from_wire(*reply.error)
+        return reply.results
+
+    async def _write_once(
+        self, write: messages.Put | messages.Delete, call: ServiceCall, claim: Claim
+    ) -> tuple[Sequence[int], list[messages.KeyError_] | None]:
+        """Runs puts or deletes through consensus, because only a register remembers which writes it has applied."""
+        if isinstance(write, messages.Put):
+            pairs = zip(write.keys, write.values, strict=True)
+            ops = [messages.Op(b"", key, PUT, value=value, ttl_ms=write.ttl_ms) for key, value in pairs]
+        else:
+            ops = [messages.Op(b"", key, REMOVE) for key in write.keys]
+        if hasattr(call, "batch"):
+            call.batch.repeatable = True
+        results = await claim.apply(ops, partial(self._run, call))
+        errors = [(place, result.error) for place, result in enumerate(results) if result.error is not None]
+        return [each.version if isinstance(write, messages.Put) else each.number for each in results], errors
+
     # --- single keys
 
     async def _get(self, asked: messages.Get | messages.Update, call: ServiceCall) -> pb.GetResponse:
@@ -270,6 +346,7 @@ class Service:
             asked.ops[0].name = secrets.token_bytes(NAME_BYTES)
             trace = call.trace or f"{self._name}:{call.number}"
             record = (await self._operate(asked, OperationState(b""), trace, call)).record
+            call.wrote = True  # The fence is raised, even if the value cannot be returned.
         else:
             reply = await self._read(asked, call)
             raise_first(reply.errors)
@@ -304,15 +381,18 @@ class Service:
 
     async def _transact(self, asked: messages.Update, call: ServiceCall) -> pb.TransactResponse:
         node = self._node
-        await transact(NodeSteps(node), asked, node.hlc.tick(node.clock.wall_ms()))
+        asked.timeout_ms = call.timeout_ms
+        await transact(NodeSteps(node, call.claim), asked, node.hlc.tick(node.clock.wall_ms()), call.claim)
         return pb.TransactResponse()
 
     async def _add_jobs(self, asked: messages.Update, call: ServiceCall) -> pb.AddJobsResponse:
+        call.repeatable = bool(call.request.key)
         self._node.ready_coordinator()
         await queues.add(self._node, call)
         return pb.AddJobsResponse()
 
     async def _next_job(self, asked: messages.Update, call: ServiceCall) -> pb.NextJobResponse:
+        call.repeatable = True
         self._node.ready_coordinator()
         return await queues.next_job(self._node, call)
 
@@ -400,6 +480,7 @@ class Service:
         return search.Definitions(self._node, call, self._request)
 
     async def _collection(self, asked: messages.Message, call: ServiceCall) -> pb.CollectionResponse:
+        call.repeatable = True
         return await search.define(call, self._definitions(call))
 
     async def _put_items(self, asked: messages.Put, call: ServiceCall) -> pb.BatchPutResponse:
@@ -417,16 +498,21 @@ class Service:
         return pb.CountItemsResponse(count=sum([len(keys) async for keys in pages]))
 
     async def _delete_items(self, asked: search_messages.Nearest, call: ServiceCall) -> pb.DeleteItemsResponse:
-        level, deleted = call.levels.write_consistency, 0
-        self._authorize(messages.Delete(0, level, call.timeout_ms, [asked.start]), call)  # Even if nothing matches.
+        level, deleted, call.repeatable = call.levels.write_consistency, 0, True
+        self._authorize_delete(asked, call)
         async for keys in search.matching_keys(asked, call, self._definitions(call), self._find):
             self._authorize(write := messages.Delete(0, level, call.timeout_ms, keys), call)
             self._audit(call, WRITES, "delete", partial(texts_of, keys))
             call.number = self._numbers = self._numbers + 1  # Otherwise the page would count as a retry of the last.
-            existed, errors = await self._write(write, call)
+            existed, errors = await self._write_plain(write, call)
+            call.wrote |= len(errors or ()) < len(keys) or any(e[0] == OutcomeUnknown.code for _, e in errors or ())
             raise_first(errors)
             deleted += sum(map(bool, existed))
         return pb.DeleteItemsResponse(deleted=deleted)
+
+    def _authorize_delete(self, asked: search_messages.Nearest, call: ServiceCall) -> None:
+        """Raises AccessDenied unless the caller may delete the listed items, even if none match."""
+        self._authorize(messages.Delete(0, call.levels.write_consistency, call.timeout_ms, [asked.start]), call)
 
     # --- watches
 
@@ -505,8 +591,15 @@ class Service:
     async def _write(
         self, write: messages.Put | messages.Delete, call: ServiceCall
     ) -> tuple[Sequence[int], list[messages.KeyError_] | None]:
-        """Runs an unconditional put or delete under an id that deduplicates retries, and returns the per-key results
-        and errors."""
+        """Runs an unconditional put or delete, and returns the per-key results and errors."""
+        if call.claim is not None:
+            return await self._write_once(write, call, call.claim)
+        return await self._write_plain(write, call)
+
+    async def _write_plain(
+        self, write: messages.Put | messages.Delete, call: ServiceCall
+    ) -> tuple[Sequence[int], list[messages.KeyError_] | None]:
+        """Runs a quorum write under an id that deduplicates retries at this node."""
         if getattr(call.request, "retry", False):
             raise InvalidRequest("retry is only for writes with a condition or a fence: omit it from a plain write")
         client, write.id = self._write_id(call)
@@ -552,6 +645,9 @@ class Service:
         """Runs a conditional write or counter update through consensus, under an id that deduplicates retries. Returns
         its result or raises its error."""
         op, request = asked.ops[0], call.request
+        if call.claim is not None:
+            op.expected = await stored_form(parts_reader(self._node, call), op.key, op.expected)
+            return decided((await call.claim.apply([op], partial(self._run, call)))[0])
         client, number = self._write_id(call)
         if request.retry and not request.client_id:
             raise InvalidRequest("a retry needs the client_id and the sequence of the first call")
@@ -564,8 +660,12 @@ class Service:
             op.name = secrets.token_bytes(NAME_BYTES)
         if tried.result is not None:
             return tried.result
+        call.wrote = call.repeatable = tried.unknown or tried.in_flight
         op.expected = await stored_form(parts_reader(self._node, call), op.key, op.expected)
-        return await self._operate(asked, tried, call.trace or f"{client}:{number}", call)
+        try:
+            return await self._operate(asked, tried, call.trace or f"{client}:{number}", call)
+        finally:
+            call.wrote &= tried.unknown or tried.in_flight
 
     async def _operate(
         self, asked: messages.Update, tried: OperationState, trace: str, call: ServiceCall
@@ -639,6 +739,16 @@ class Service:
             if not future.done():
                 effect = ": the operation may have taken effect" if kind is OutcomeUnknown else ""
                 future.set_exception(kind(f"the replicas did not answer by the deadline{effect}"))
+
+
+async def _fail(context: Context, error: DHTError, request: Any, call: ServiceCall | None = None) -> NoReturn:
+    """Aborts a call with a status that says truthfully whether anything was written."""
+    resent = may_be_resent(request)
+    wrote, repeatable = (False, False) if call is None else (call.wrote, call.repeatable)
+    # An attempt that has claimed its idempotency key knows whether it is the first.
+    unsure = resent and (call is None or call.claim is None)
+    error, retryable = reported(error, wrote=wrote, resent=unsure, repeatable=repeatable or resent)
+    await abort(context, error, retryable=retryable)
 
 
 class CallRow(NamedTuple):

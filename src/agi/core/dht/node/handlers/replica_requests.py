@@ -353,7 +353,9 @@ class ReplicaRequests:
         def answer(
             records: list[bytes | None], refusals: list[tuple[int, bytes]] | None, error: WireError | None
         ) -> None:
-            self._answer_vote(session, link, request, began, RegisterPromises(request.id, records, refusals, error))
+            sealed = int.from_bytes(self._replica.watermarks.mark)
+            reply = RegisterPromises(request.id, records, refusals, error, sealed)
+            self._answer_vote(session, link, request, began, reply)
 
         self._node.acceptor.prepare(request.keys, request.ballots, answer)
 

@@ -1,0 +1,195 @@
+"""Idempotency keys, with which a gRPC caller may repeat a write at any node.
+
+The cluster keeps a *receipt* for each key: a register under a reserved key, which expires. An attempt claims the
+receipt before it writes, and stores its result there before it replies. A retry therefore finds one of three states:
+
+- No receipt. Nothing has run, so this is the first attempt.
+- A result, which it returns.
+- A claim. It takes the receipt over, so that the earlier attempt can no longer store a result, and resumes the write.
+
+A resumed write must not take effect twice. Operations on keys have the same ids in each attempt, and the receipt keeps
+their lower version bound (R4). A transaction writes the receipt's result as one of its keys.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Awaitable, Callable
+
+import msgspec
+import xxhash
+from google.protobuf.message import Message
+
+from agi.core.dht.coordinator.consensus import decided
+from agi.core.dht.errors import DHTError, InvalidRequest, OutcomeUnknown, TimedOut, VersionConflict
+from agi.core.dht.node.node import ClusterNode
+from agi.core.dht.proto import dht_pb2 as pb
+from agi.core.dht.protocol.access import RESERVED
+from agi.core.dht.protocol.consensus import (
+    IF_ABSENT,
+    IF_VERSION,
+    LOOK,
+    LOOK_NAME,
+    MOVE_AFTER_S,
+    NAME_BYTES,
+    PUT,
+    name_of,
+)
+from agi.core.dht.protocol.hlc import physical_ms
+from agi.core.dht.protocol.messages import Op, OpResult, WireError
+from agi.core.dht.protocol.record import HEADER
+
+PREFIX = RESERVED + b"receipt:"
+KEPT_MS = 600_000
+"""For how long after an attempt a retry is recognized."""
+IDEMPOTENCY_KEY_BYTES_MAX = 128
+PROBE_S = 0.01
+"""The pause between a resumed write's probes. Fewer than WINDOW other operations on a key must fit into it."""
+_NO_VERSION = 1
+"""A version that no key has."""
+
+
+class Receipt(msgspec.Struct, array_like=True):
+    """The stored state of an idempotency key.
+
+    Attributes:
+        digest: a hash of the request, to detect a key that is reused for another.
+        since: the version that all writes of the request exceed.
+        response: the type name and the bytes of the response, once the write has succeeded.
+        refusal: the error and the key's version, once the write has been refused for good.
+    """
+
+    digest: bytes
+    since: int
+    response: tuple[str, bytes] | None = None
+    refusal: tuple[WireError, int] | None = None
+
+    @property
+    def is_final(self) -> bool:
+        return self.response is not None or self.refusal is not None
+
+    def replay(self) -> Message:
+        """Returns the stored response, or raises the stored error."""
+        if self.refusal is not None:
+            decided(OpResult(self.refusal[1], error=self.refusal[0]))
+        assert self.response is not None
+        response: Message = getattr(pb, self.response[0]).FromString(self.response[1])
+        return response
+
+
+_decode = msgspec.msgpack.Decoder(Receipt).decode
+
+
+class Claim:
+    """One attempt's hold on a receipt.
+
+    Attributes:
+        version: the receipt's version when this attempt claimed it.
+        resumed: whether an earlier attempt had claimed it, and so may have written.
+        began_us: a time before the claim, on the node's `boottime_us` clock.
+    """
+
+    def __init__(self, node: ClusterNode, user: str, idempotency_key: str, digest: bytes, timeout_ms: int) -> None:
+        if (size := len(idempotency_key.encode())) > IDEMPOTENCY_KEY_BYTES_MAX:
+            raise InvalidRequest(f"idempotency_key must be at most {IDEMPOTENCY_KEY_BYTES_MAX} bytes; got {size}")
+        self._node = node
+        self._id = xxhash.xxh3_128_hexdigest(msgspec.msgpack.encode((user, idempotency_key)))
+        self._until = node.clock.monotonic() + timeout_ms / 1000
+        self.key = PREFIX + self._id.encode()
+        self.receipt = Receipt(digest, node.hlc.tick(node.clock.wall_ms()))
+        self.version = 0
+        self.resumed = False
+        self.began_us = int(node.clock.boottime() * 1e6)
+
+    @property
+    def left_ms(self) -> int:
+        return max(1, int(1000 * (self._until - self._node.clock.monotonic())))
+
+    def name(self, place: int) -> bytes:
+        """Returns an operation id that is the same in every attempt. It differs once the receipt has expired."""
+        return name_of(self._id, self.receipt.since, place)
+
+    async def take(self) -> None:
+        """Claims the receipt, unless it is final. Raises InvalidRequest if it belongs to another request."""
+        new = self.receipt
+        while self._node.clock.monotonic() < self._until:
+            try:
+                self.version = await self._store(self.receipt, KEPT_MS + self.left_ms)
+                return
+            except VersionConflict:
+                found = await self._operate(Op(LOOK_NAME, self.key, LOOK))
+            self.resumed = found.record is not None
+            self.receipt, self.version = (_decode(found.record[HEADER:]), found.version) if found.record else (new, 0)
+            if self.receipt.digest != new.digest:
+                raise InvalidRequest("this idempotency_key belongs to another request: use a new key for each write")
+            if self.receipt.is_final:
+                return
+        raise TimedOut("timed out claiming the idempotency key")
+
+    def succeeded(self, response: Message) -> Receipt:
+        """Returns the final receipt for this response."""
+        return msgspec.structs.replace(self.receipt, response=(response.DESCRIPTOR.name, response.SerializeToString()))
+
+    def refused(self, error: DHTError) -> Receipt:
+        """Returns the final receipt for an error which proves that no attempt has written."""
+        version = error.version if isinstance(error, VersionConflict) else 0
+        return msgspec.structs.replace(self.receipt, refusal=(error.to_wire(), version))
+
+    async def finish(self, final: Receipt) -> bool:
+        """Stores the result. Returns False if that failed, or if a later attempt has taken over."""
+        if not self.receipt.is_final:
+            try:
+                await self._store(final, KEPT_MS)
+            except DHTError:
+                return False
+        return True
+
+    async def apply(self, ops: list[Op], run: Callable[[list[Op]], Awaitable[list[OpResult]]]) -> list[OpResult]:
+        """Runs operations so that each takes effect at most once in all attempts, and returns their results."""
+        for place, op in enumerate(ops):
+            op.name, op.since, op.retry = self.name(place), self.receipt.since, self.resumed
+        results = await self._outwait_first_attempt(ops, run) if self.resumed else {}
+        if left := [op for op in ops if op.name not in results]:
+            results.update(zip([op.name for op in left], await run(left), strict=True))
+        return [results[op.name] for op in ops]
+
+    async def _outwait_first_attempt(
+        self, ops: list[Op], run: Callable[[list[Op]], Awaitable[list[OpResult]]]
+    ) -> dict[bytes, OpResult]:
+        """Waits until the first attempt can no longer start its operations unchecked (MOVE_AFTER_S). Returns the
+        results of those that it has executed, by id.
+
+        A probe has an operation's id and a false condition, so it returns either the recorded result or the key's
+        version. In the second case the operation can only take effect above that version, so raising `since` keeps
+        the writes that arrive during the wait from hiding its outcome.
+        """
+        node, results = self._node, dict[bytes, OpResult]()
+        age_ms = node.clock.wall_ms() - physical_ms(self.receipt.since) - node.config.versions.max_clock_skew_ms
+        until = node.clock.boottime() + MOVE_AFTER_S - max(0, age_ms) / 1000
+        while ops and node.clock.boottime() < until:
+            if node.clock.monotonic() >= self._until:
+                raise TimedOut("timed out waiting for an earlier attempt")
+            probes = [Op(op.name, op.key, PUT, IF_VERSION, b"", _NO_VERSION, retry=True, since=op.since) for op in ops]
+            for op, result in zip(ops, await run(probes), strict=True):
+                if result.error is not None and result.error[1].endswith(f", not at {_NO_VERSION}"):
+                    op.since = max(op.since, result.version)
+                else:
+                    results[op.name] = result
+            if ops := [op for op in ops if op.name not in results]:
+                await asyncio.sleep(PROBE_S)
+        return results
+
+    async def _store(self, receipt: Receipt, ttl_ms: int) -> int:
+        condition, value = IF_VERSION if self.version else IF_ABSENT, msgspec.msgpack.encode(receipt)
+        op = Op(secrets.token_bytes(NAME_BYTES), self.key, PUT, condition, value, self.version, ttl_ms=ttl_ms)
+        return (await self._operate(op)).version
+
+    async def _operate(self, op: Op) -> OpResult:
+        return decided(await self._node.ready_coordinator().registers.operate(op, self.left_ms / 1000))
+
+
+def is_hidden(error: DHTError) -> bool:
+    """Whether later operations have displaced the operation from its key's history, so that no retry can tell its
+    outcome (R4)."""
+    return isinstance(error, OutcomeUnknown) and "hidden its result" in error.message
