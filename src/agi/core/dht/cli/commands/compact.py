@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import aclosing
 from dataclasses import asdict, dataclass
 from typing import Any
 
@@ -12,6 +13,7 @@ import click
 from agi.core.dht.cli import output
 from agi.core.dht.cli.connection import cluster_options, connected
 from agi.core.dht.client.api.base import core_of
+from agi.core.dht.client.api.repair import states_of
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.client.core.session import ClientSession
 from agi.core.dht.client.sync.bridge import runner_of, unwrap
@@ -24,10 +26,8 @@ STEPS = {
     "files": "rewriting files",
 }
 """The steps of node/compaction.py, in order."""
-POLL_S, PROGRESS_S = 0.1, 2.0
-"""The interval between polls, and the minimum interval between progress lines."""
-POLL_FAILURES_MAX = 20
-"""The command gives up on a node after this many consecutive failed polls."""
+PROGRESS_S = 2.0
+"""The minimum interval between progress lines."""
 
 
 @dataclass(slots=True)
@@ -119,21 +119,16 @@ class _Run:
         return True
 
     async def _step(self, row: _Row, step: str) -> None:
-        name, failures = row.node_id, 0
-        state = await self._session.query(name, "compact", step.encode())
-        while state["running"] and state["step"] == step:
-            if time.monotonic() >= self._show_at.setdefault(name, time.monotonic() + PROGRESS_S):
-                del self._show_at[name]
-                output.note(f"{name}: {STEPS[step]}; {output.keys_text(row.removed)} removed so far")
-            await asyncio.sleep(POLL_S)
-            try:
-                state, failures = await self._session.query(name, "compact_state"), 0
-            except DHTError:
-                if (failures := failures + 1) >= POLL_FAILURES_MAX:
-                    raise
-            self._note(row, state)
-        if state["step"] != step:
-            raise Overloaded("the node has restarted, or another compaction is running")
+        name = row.node_id
+        async with aclosing(states_of(self._session, name, "compact", step.encode(), "compact_state")) as states:
+            async for state in states:
+                if state["step"] != step:
+                    raise Overloaded("the node has restarted, or another compaction is running")
+                self._note(row, state)
+                now = time.monotonic()
+                if state["running"] and now >= self._show_at.setdefault(name, now + PROGRESS_S):
+                    del self._show_at[name]
+                    output.note(f"{name}: {STEPS[step]}; {output.keys_text(row.removed)} removed so far")
         row.error = row.error or state["error"] or None
 
     def _note(self, row: _Row, state: dict[str, Any]) -> None:

@@ -15,7 +15,7 @@ A progress report (repair/antientropy.py) has these fields:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Any
 
 from agi.core.dht.client.core.session import ClientSession
@@ -60,14 +60,24 @@ async def _repair(
     key: bytes,
     on_progress: Callable[[str, dict[str, Any]], object] | None,
 ) -> dict[str, Any]:
-    state: dict[str, Any] = await session.query(name, what, key)
-    failures = 0
-    while state["running"]:
+    async for state in states_of(session, name, what, key, "repair_state"):
         if on_progress is not None:
             on_progress(name, state)
+    return state
+
+
+async def states_of(
+    session: ClientSession, name: str, what: str, key: bytes, poll: str
+) -> AsyncGenerator[dict[str, Any]]:
+    """Starts a long job on a node with the query `what`, and yields its state, and the replies to the query `poll`,
+    until it is no longer "running". Raises DHTError."""
+    state: dict[str, Any] = await session.query(name, what, key)
+    yield state
+    failures = 0
+    while state["running"]:
         await asyncio.sleep(POLL_S)
         try:
-            state = await session.query(name, "repair_state")
+            state = await session.query(name, poll)
         except Overloaded:
             continue
         except DHTError:
@@ -76,6 +86,4 @@ async def _repair(
                 raise
         else:
             failures = 0
-    if on_progress is not None:
-        on_progress(name, state)
-    return state
+            yield state
