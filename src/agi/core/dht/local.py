@@ -128,7 +128,9 @@ class LocalCluster:
         others = [address for j, address in enumerate(self.addresses) if j != i]
         arguments = ["--port", self.addresses[i].rpartition(":")[2], "--node-id", f"n{i}"]
         arguments += ["--peers", ",".join(others)] if others else []
-        arguments += ["--storage", self._storage, "--path", str(self.folder / f"n{i}"), "--stop-with-stdin"]
+        arguments += ["--storage", self._storage, "--stop-with-stdin"]
+        if settings.get("storage.backend", settings.get("dht.storage.backend", self._storage)) == "rocksdb":
+            arguments += ["--path", str(self.folder / f"n{i}")]
         for key, value in settings.items():
             arguments += ["--set", f"{key}={value}"]
         return [sys.executable, "-m", "agi.core.dht.server", *arguments]
@@ -136,6 +138,7 @@ class LocalCluster:
     async def start_node(self, i: int) -> NodeProcess:
         """Starts or restarts a node, and waits until it is listening. Raises DHTError with the tail of its log."""
         environment = {name: value for name, value in os.environ.items() if not name.startswith("DHT_")}
+        environment["DHT_STORAGE_PATH"] = str(self.folder / f"n{i}")  # A node without RocksDB has its audit log there.
         system.hand_over_port(self._held[i])
         with self.log(i).open("ab") as log:
             process = await asyncio.create_subprocess_exec(

@@ -141,8 +141,9 @@ async def node(
     folder: Path, *arguments: object, name: str = "n", storage: str = "memory"
 ) -> AsyncIterator[NodeProcess]:
     """A node on free ports with the memory store. Later arguments override these."""
-    first = ["--port", "0", "--storage", storage, "--path", folder / name, *ANY_PORTS]
-    started = await start(folder, *first, *arguments, log=folder / f"{name}.log")
+    first = ["--port", "0", "--storage", storage, *ANY_PORTS]
+    environ = environment(DHT_STORAGE_PATH=str(folder / name))
+    started = await start(folder, *first, *arguments, environ=environ, log=folder / f"{name}.log")
     try:
         yield started
     finally:

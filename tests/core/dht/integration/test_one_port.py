@@ -170,7 +170,7 @@ async def test_the_ports_of_earlier_versions_lead_to_the_same(tmp_path: Path) ->
                 break
         taken.bind(("127.0.0.1", port + 1000))
         taken.listen()
-        running = await start(tmp_path, "--port", port, "--storage", "memory", "--path", tmp_path / "n")
+        running = await start(tmp_path, "--port", port, "--storage", "memory")
         try:
             for each in (port, port + 2000):
                 await serves_everything(running, format_address("127.0.0.1", each))
