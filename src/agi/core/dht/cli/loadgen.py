@@ -30,19 +30,25 @@ BATCHES = ("batch_put", "batch_get")
 CAS = "cas"
 NAMES = (*WORKLOADS, *BATCHES, CAS)
 CALLERS_MAX = 4096
+SECONDS_MIN, SECONDS_MAX = 0.01, 86_400
 PRELOAD_BATCH_BYTES = 1 << 20
 
 
 class Load(msgspec.Struct, frozen=True):
-    """The benchmark's data set. `batch` is the number of keys per call in the batch workloads."""
+    """The benchmark's data set. `batch` is the number of keys per call in the batch workloads, and `run` a
+    part of every key that sets it apart from the keys of others."""
 
     keys: int = 10_000
     value_bytes: int = 100
     batch: int = 1000
     seed: int = 0
+    run: str = ""
 
     def key(self, number: int) -> str:
-        return f"bench:{number:08d}"
+        return f"bench:{self.run}{number:08d}"
+
+    def cas_key(self, seed: int) -> str:
+        return f"bench-cas:{self.run}{seed:08d}"
 
     def check(self) -> None:
         """Raises ConfigError if a parameter is out of range."""
@@ -90,19 +96,16 @@ async def clear(client: DHTClient, load: Load, callers: int) -> None:
     the compare-and-swap workload."""
     for first in range(0, load.keys, load.batch):
         await client.delete_many(load.key(i) for i in range(first, min(first + load.batch, load.keys)))
-    await client.delete_many(_cas_key(load.seed + i) for i in range(callers))
-
-
-def _cas_key(seed: int) -> str:
-    return f"bench-cas:{seed:08d}"
+    await client.delete_many(load.cas_key(load.seed + i) for i in range(callers))
 
 
 async def measure(client: DHTClient, load: Load, workload: str, callers: int, seconds: float) -> Sample:
     """Runs the named benchmark workload with `callers` concurrent tasks for `seconds`, and returns its throughput and
     latency. Raises ConfigError for an unknown workload or an argument out of range."""
-    if not (1 <= callers <= CALLERS_MAX and 0.01 <= seconds <= 86_400):
+    if not (1 <= callers <= CALLERS_MAX and SECONDS_MIN <= seconds <= SECONDS_MAX):
         raise ConfigError(
-            f"--callers must be 1 to {CALLERS_MAX} and --seconds 0.01 to 86400; got {callers} and {seconds:g}"
+            f"--callers must be 1 to {CALLERS_MAX} and --seconds {SECONDS_MIN} to {SECONDS_MAX}; "
+            f"got {callers} and {seconds:g}"
         )
     make = _caller(client, load, workload)
     latencies: list[float] = []
@@ -178,7 +181,7 @@ def _caller(client: DHTClient, load: Load, workload: str) -> Caller:
         return count
 
     async def conditional(seed: int, until: float, latencies: list[float], errors: Counter[str]) -> int:
-        key, count = _cas_key(seed), 0
+        key, count = load.cas_key(seed), 0
         version = await put(key, value, consistency=Consistency.LINEARIZABLE)
         while (start := clock()) < until:
             try:

@@ -19,12 +19,27 @@ from agi.core.dht import system
 from agi.core.dht.errors import DHTError, OutcomeUnknown, Unavailable, printable
 from agi.core.dht.runtime.stdio import occupy_streams
 
-FILE = click.Path(path_type=Path)
+
+class _Path(click.Path):
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if value == "":  # It would mean the working directory.
+            self.fail("the path is empty; is a shell variable unset?", param, ctx)
+        return super().convert(value, param, ctx)
+
+
+FILE = _Path(path_type=Path)
 """The click type for options that take a file path."""
 INTERRUPTED_EXIT_CODE = 130
 """128 + SIGINT, as in shells."""
 _EXTRA_ADDRESSES = re.compile(r"Got unexpected extra arguments? \((\S+:\d+,? ?)+\)")
 """Matches click's error for extra arguments that look like node addresses."""
+_HELP: dict[str, Any] = {"help_option_names": ["-h", "--help"], "show_default": True}
+_OVERRIDABLE = frozenset(
+    {"--connect", "--identity", "--consistency", "--certs", "--cluster", "--sort"}
+    | {"--port", "--host", "--advertise", "--node-id", "--per-host", "--storage", "--path"}
+)
+"""Text options that hold one setting, so that a later value overrides an earlier one, such as that of an alias. Numbers
+do so too."""
 
 
 def run(command: click.Command, arguments: Sequence[str] | None = None, *, name: str) -> int:
@@ -36,12 +51,10 @@ def run(command: click.Command, arguments: Sequence[str] | None = None, *, name:
     """
     open_streams()
     environment = dict(os.environ)
-    help_settings: dict[str, Any] = {"help_option_names": ["-h", "--help"], "show_default": True}
     try:
+        refuse_repeats(command, sys.argv[1:] if arguments is None else arguments, name)
         # On Windows, click would expand `*`, `~` and `%NAME%` even in quoted keys and values.
-        ended = command.main(
-            arguments, prog_name=name, standalone_mode=False, windows_expand_args=False, **help_settings
-        )
+        ended = command.main(arguments, prog_name=name, standalone_mode=False, windows_expand_args=False, **_HELP)
     except SystemExit as end:
         return end.code if isinstance(end.code, int) else 0
     except click.Abort:
@@ -62,6 +75,25 @@ def run(command: click.Command, arguments: Sequence[str] | None = None, *, name:
             del os.environ[variable]
         os.environ.update(environment)
     return ended if isinstance(ended, int) else 0
+
+
+def refuse_repeats(command: click.Command, arguments: Sequence[str], name: str) -> None:
+    """Raises UsageError if a later option would silently cancel an earlier one, as in `--prefix a --prefix b`."""
+    context = click.Context(command, info_name=name, resilient_parsing=True, **_HELP, **command.context_settings)
+    _, rest, order = command.make_parser(context).parse_args(list(arguments))
+    seen: dict[str | None, click.Option] = {}
+    for option in (param for param in order if isinstance(param, click.Option)):
+        first, earlier = option.opts[0], seen.get(option.name)
+        seen[option.name] = option
+        if earlier is None or option.multiple:
+            continue
+        if earlier is not option:
+            context.fail(f"{earlier.opts[0]} cannot be combined with {first}")
+        is_number = isinstance(option.type, click.types.IntParamType | click.types.FloatParamType)
+        if not (option.is_flag or is_number or first in _OVERRIDABLE):
+            context.fail(f"{first} may be given only once")
+    if isinstance(command, click.Group) and rest and rest[0] in command.commands:
+        refuse_repeats(command.commands[rest[0]], rest[1:], f"{name} {rest[0]}")
 
 
 def open_streams() -> None:

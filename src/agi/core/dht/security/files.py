@@ -51,12 +51,22 @@ def _reach(mode: int, path: Path) -> int:
     return mode if folder.st_mode & 0o001 else (mode | mode << 3) & 0o070
 
 
-def write_file(path: Path, content: bytes, mode: int, *, lasting: bool = True) -> None:
-    """Replaces a file atomically. With `lasting`, the content is synced to survive a power loss. Raises OSError."""
+def rewrite_file(path: Path, content: bytes, mode: int) -> None:
+    """Like `write_file`, for a file that the user manages: it keeps its mode and owner, and a symlink is followed."""
+    write_file(Path(os.path.realpath(path)), content, mode, like=path.stat() if path.exists() else None)
+
+
+def write_file(
+    path: Path, content: bytes, mode: int, *, lasting: bool = True, like: os.stat_result | None = None
+) -> None:
+    """Replaces a file atomically. With `lasting`, the content is synced to survive a power loss. With `like`, it gets
+    that file's mode and owner. Raises OSError."""
     fresh = path.with_name(f".{secrets.token_hex(8)}")
     descriptor = system.open_file(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     try:
         with os.fdopen(descriptor, "wb") as file:
+            if like is not None:
+                system.copy_access(descriptor, like)
             file.write(content)
             file.flush()
             if lasting:

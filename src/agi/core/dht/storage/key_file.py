@@ -68,13 +68,17 @@ def _secrets(path: Path, content: bytes) -> Iterator[bytes]:
         yield secret
 
 
+def text_of(keys: list[Key]) -> str:
+    """Returns the content of a key file."""
+    return _HEAD + "".join(f"{key.secret.hex()}\n" for key in keys)
+
+
 def write_keys(path: Path, keys: list[Key]) -> None:
     """Writes a key file atomically. Raises KeyFileUnusable.
 
     A new file is readable only by its owner. An existing file keeps its owner and permissions.
     """
     path = path.resolve()  # Preserve a symlink by replacing its target.
-    text = _HEAD + "".join(f"{key.secret.hex()}\n" for key in keys)
     unfinished = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
         try:
@@ -82,7 +86,7 @@ def write_keys(path: Path, keys: list[Key]) -> None:
             with os.fdopen(descriptor, "w") as file:
                 if path.exists():
                     system.copy_access(descriptor, path.stat())
-                file.write(text)
+                file.write(text_of(keys))
                 file.flush()
                 system.sync_file(descriptor)
             system.despite_conflicts(lambda: unfinished.replace(path))

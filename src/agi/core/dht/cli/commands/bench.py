@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
+import os
+import secrets
 import shutil
 import signal
 import tempfile
@@ -16,17 +17,32 @@ import click
 import msgspec
 
 from agi.core.dht import system
-from agi.core.dht.cli import output
-from agi.core.dht.cli.connection import addresses, json_option
-from agi.core.dht.cli.loadgen import BATCHES, CALLERS_MAX, CAS, NAMES, Load, Sample, clear, measure, preload
+from agi.core.dht.cli import options, output
+from agi.core.dht.cli.connection import addresses, identity_option, json_option, with_early_fallback
+from agi.core.dht.cli.loadgen import (
+    BATCHES,
+    CALLERS_MAX,
+    CAS,
+    NAMES,
+    SECONDS_MAX,
+    SECONDS_MIN,
+    Load,
+    Sample,
+    clear,
+    measure,
+    preload,
+)
 from agi.core.dht.client import DHTClient
 from agi.core.dht.config import pairs_of
 from agi.core.dht.errors import ConfigError
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.runtime.tasks import until_sigterm
+from agi.core.dht.security.dns_and_env_names import IDENTITY_VARIABLE
 
 CONNECT_TIMEOUT_S = 10.0
 ROUNDS_MAX = 1000
+OWN_NODES = "--nodes", "--storage", "--set"
+"""The options that describe a temporary cluster."""
 
 
 @click.command()
@@ -35,8 +51,10 @@ ROUNDS_MAX = 1000
     metavar="HOST:PORT,...",
     envvar="AGI_DHT_CONNECT",
     show_envvar=True,
-    help="Use a running cluster, temporarily storing bench:* keys in it. Default: start a temporary cluster.",
+    callback=with_early_fallback,
+    help="Use a running cluster, temporarily storing new keys in it. Default: start a temporary cluster.",
 )
+@identity_option
 @click.option("--nodes", type=int, default=3, help="Number of nodes to start.")
 @click.option("--storage", default="rocksdb", help="Storage of these nodes: rocksdb or memory.")
 @click.option(
@@ -54,7 +72,9 @@ ROUNDS_MAX = 1000
 @click.option("--callers", default="1,32,256", help="Concurrent callers. Batch workloads have one.")
 @click.option("--keys", type=int, default=10_000, help="Number of keys, written beforehand.")
 @click.option("--value-bytes", type=int, default=100, help="Size of each value.")
-@click.option("--batch", type=int, default=1000, help="Keys per call in the batch workloads.")
+@click.option(
+    "--batch", type=int, default=1000, help="Keys per call in the batch workloads, and when writing beforehand."
+)
 @click.option("--seconds", type=float, default=3.0, help="Length of each measurement.")
 @click.option("--rounds", type=int, default=1, help="Repeat everything, and show the medians.")
 @click.option("--unix", is_flag=True, help="Use the Unix sockets of nodes on this machine.")
@@ -77,19 +97,30 @@ def bench(
 
     Each operation is one awaited client call, issued from a single event loop without a cache.
 
+    --nodes, --storage and --set start a temporary cluster, even if AGI_DHT_CONNECT is set. In a running cluster, the
+    benchmark uses only keys below bench:ID: and bench-cas:ID:, with a random ID, and deletes them afterwards.
+
     Examples:
 
         agi-dht bench --storage memory --workload a --callers 1,32
 
         agi-dht bench --connect localhost:7000 --value-bytes 1024 --json
     """
-    load = Load(keys=keys, value_bytes=value_bytes, batch=batch)
+    if options.given("--connect"):
+        options.refuse(*OWN_NODES, why="describes a temporary cluster, so it cannot be combined with --connect")
+    elif connect is None or options.given(*OWN_NODES):
+        options.refuse("--identity", why="applies only to a running cluster")
+        os.environ.pop(IDENTITY_VARIABLE, None)  # The temporary nodes have no certificates.
+        connect = None
+    load = Load(keys, value_bytes, batch, run="" if connect is None else f"{secrets.token_hex(6)}:")
     load.check()
     plan = _plan(workload, callers)
+    if all(name in BATCHES for name, _ in plan) and callers != "1":
+        options.refuse("--callers", why="does not apply to the batch workloads, which have one caller")
     if not 1 <= rounds <= ROUNDS_MAX:
         raise ConfigError(f"--rounds must be 1 to {ROUNDS_MAX}; got {rounds}")
-    if not 0 < seconds < math.inf:
-        raise ConfigError(f"--seconds must be a positive number; got {seconds:g}")
+    if not SECONDS_MIN <= seconds <= SECONDS_MAX:
+        raise ConfigError(f"--seconds must be {SECONDS_MIN} to {SECONDS_MAX}; got {seconds:g}")
     chosen = pairs_of(settings)
     try:
         work = _run(connect, nodes, storage, chosen, load, plan, seconds, rounds, unix)
@@ -149,6 +180,8 @@ async def _run(
     samples = []
     async with _cluster(connect, nodes, storage, settings) as known, DHTClient(unix=unix) as client:
         await client.connect(known, timeout=CONNECT_TIMEOUT_S)
+        if connect is not None:
+            output.note(f"measuring the running cluster at {connect}, with keys below bench:{load.run}")
         try:
             await preload(client, load)
             for _ in range(rounds):

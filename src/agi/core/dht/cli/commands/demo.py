@@ -22,6 +22,7 @@ from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import DHTError
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.runtime.tasks import until_sigterm
+from agi.core.dht.security.dns_and_env_names import IDENTITY_VARIABLE
 
 PREFIX = "file:"
 CALLERS = 32
@@ -46,6 +47,7 @@ def demo() -> None:
     SIGKILL. Writes continue at QUORUM, and the node is restarted. Every file is then read back and checked against its
     SHA-256. The exit code is 0 only if all match. The demo cleans up after itself.
     """
+    os.environ.pop(IDENTITY_VARIABLE, None)  # The demo's nodes have no certificates.
     folder = Path(tempfile.mkdtemp(prefix="agi-dht-demo-"))
     try:
         report = system.run(until_sigterm(_run(folder)))

@@ -8,6 +8,7 @@ import click
 
 from agi.core.dht.cli import output
 from agi.core.dht.cli.connection import json_option
+from agi.core.dht.cli.transfer import files
 from agi.core.dht.runtime.entry_point import FILE
 
 
@@ -20,7 +21,7 @@ def key_file(file: Path, rotate: bool, drop_old: bool) -> None:
     """Create or rotate the keys for encryption at rest.
 
     FILE is the path in `storage.key_file`. Without options, the command creates it with one key. Keep a copy elsewhere:
-    the data cannot be recovered without its keys.
+    the data cannot be recovered without its keys. A new key may also be written to a pipe, or to /dev/stdout.
 
     A running node reloads a changed file within 10 seconds, after which `agi-dht status --json` shows the new key under
     "sealed". Drop the old keys only once every node that uses the file shows the new one. A stopped node still needs
@@ -36,18 +37,29 @@ def key_file(file: Path, rotate: bool, drop_old: bool) -> None:
 
         agi-dht key-file node.key --rotate
     """
-    from agi.core.dht.storage.key_file import new_key, read_keys, write_keys
+    from agi.core.dht.storage.key_file import new_key, read_keys, text_of, write_keys
 
     if rotate and drop_old:
         raise click.UsageError("use --rotate now and --drop-old later, once every node has loaded the new key")
+    is_stream = files.is_stream(file)
+    if is_stream and (rotate or drop_old):
+        raise click.UsageError(f"--rotate and --drop-old require a regular file; got {file}")
+    if files.is_stdout(file) and output.as_json():
+        raise click.UsageError("--json cannot be combined with a key file on stdout")
     if rotate or drop_old:
         before = read_keys(file)
         keys = [new_key(), *before] if rotate else before[:1]
-    elif file.exists():
+    elif file.exists() and not is_stream:
         raise click.UsageError(f"{file} already exists: use --rotate to add a new key")
     else:
         keys = [new_key()]
-    write_keys(file, keys)
+    if is_stream:
+        with files.replacing(file) as stream:
+            stream.write(text_of(keys).encode())
+        if files.is_stdout(file):
+            return
+    else:
+        write_keys(file, keys)
     if drop_old and before[1:]:
         dropped = ", ".join(key.id for key in before[1:])
         output.note(f"snapshots from before the rotation need {dropped}: keep a copy of the old file for them")

@@ -13,9 +13,9 @@ from typing import Any, BinaryIO
 
 import click
 
-from agi.core.dht.cli import output
+from agi.core.dht.cli import options, output
 from agi.core.dht.cli.argument import argument
-from agi.core.dht.cli.connection import cluster_options, connected
+from agi.core.dht.cli.connection import cluster_options, connected, connection_options
 from agi.core.dht.cli.transfer import files, streams
 from agi.core.dht.errors import InvalidKey, InvalidRequest, InvalidValue, VersionConflict
 from agi.core.dht.protocol.consensus import COUNTER_MAX, COUNTER_MIN
@@ -47,7 +47,7 @@ fence_option = click.option(
 
 @click.command()
 @click.argument("key")
-@click.option("--out", type=FILE, metavar="FILE", help="Write the value to a file, atomically.")
+@click.option("--out", type=FILE, metavar="FILE", help="Write the value to a file, atomically. - is stdout.")
 @fence_option
 @cluster_options(level=True)
 def get(key: str, out: Path | None, fence: str | None) -> None:
@@ -75,8 +75,11 @@ def get(key: str, out: Path | None, fence: str | None) -> None:
     """
     if out is not None and output.as_json():
         raise click.BadParameter("--out cannot be combined with --json")
+    if out is not None and (str(out) == "-" or files.is_stdout(out)):
+        out = None
     encode_key(key)
     parsed_fence = _fence(fence)
+    _warn_about_all(fence is not None)
     with connected() as client:
         if parsed_fence is not None or output.as_json() or (out is None and sys.stdout.isatty()):
             entry = client.get_entry(key, fence=parsed_fence)
@@ -164,6 +167,7 @@ def put(
     encode_key(key)
     _check_version(if_version)
     shown = _fence(fence)
+    _warn_about_all(if_version is not None or if_absent or fence is not None or keep_ttl)
     with _source(value, file) as source:
         data = _read(source, file, -1 if keep_ttl else VALUE_BYTES_MAX + 1)
         size = len(data)
@@ -191,6 +195,12 @@ def put(
         _print_stored(key, version, size)
     elif output.as_json():
         output.document({"key": key, "bytes": size})
+
+
+def _warn_about_all(uses_consensus: bool) -> None:
+    """Consensus satisfies every consistency level but ALL."""
+    if uses_consensus and (connection_options().consistency or "").upper() == "ALL":
+        options.warn_unused("--consistency", when="on a request that uses consensus, which waits for a majority")
 
 
 def _check_ttl(ttl: float | None, keep_ttl: bool) -> None:
@@ -432,6 +442,7 @@ def delete(keys: tuple[str, ...], prefix: str | None, large: bool, if_version: i
         encode_key(key)
     _check_version(if_version)
     shown = _fence(fence)
+    _warn_about_all(if_version is not None or fence is not None)
     with connected(create=True) as client:
         if large:
             existed = {key: client.delete_large(key) for key in dict.fromkeys(keys)}

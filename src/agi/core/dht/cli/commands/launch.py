@@ -19,6 +19,7 @@ from agi.core.dht import system
 from agi.core.dht.cli import output, subprocesses
 from agi.core.dht.cli.argument import argument
 from agi.core.dht.cli.connection import json_option
+from agi.core.dht.cli.options import warn_unused
 from agi.core.dht.client.arguments import TRANSPORT_VARIABLE
 from agi.core.dht.config import Config, load_config, pairs_of
 from agi.core.dht.errors import ConfigError, DHTError
@@ -174,6 +175,8 @@ def launch(
         key: str(config.value(f"dht.{key}")) for key in (each.removeprefix("dht.") for each in pairs_of(settings))
     }
     _check_settings(chosen, path, bool(certs or is_open))
+    if network and "network.host" in chosen:
+        raise ConfigError("--set network.host cannot be combined with --network")
     private = not (certs or is_open or "security.certs" in chosen)
     if private and config.network.transport == "ucx":
         output.note("other users of the hosts can reach the nodes: network.transport=ucx does not support certificates")
@@ -204,6 +207,7 @@ def launch(
     with LaunchClaim(name, order.path, wait) as claim:
         if claim.found is not None:
             claim.check_reuse(options)
+            warn_unused("--hosts", "--rsh", when="on a cluster that is already running")
             output.note(f"reusing the cluster {name}, which is running {claim.found.where}")
             _use_cluster(claim.found, program, [])
             return

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, BinaryIO
 
 import click
 
-from agi.core.dht.cli import output
+from agi.core.dht.cli import options, output
 from agi.core.dht.cli.connection import cluster_options, connected
 from agi.core.dht.cli.progress import ProgressBar
-from agi.core.dht.cli.transfer import decoding, files, formats
+from agi.core.dht.cli.transfer import decoding, files, formats, input_kinds
 from agi.core.dht.cli.transfer.json_stream import Broken
 from agi.core.dht.cli.transfer.missing_parts import MissingParts, referenced_parts
 from agi.core.dht.cli.transfer.prefixing import prefixed
@@ -103,6 +103,9 @@ def load(
     Keys that start with lock: are skipped and listed, because another process may hold those locks. The jobs of a
     job queue are added to those that it already has.
 
+    A backup, a snapshot or a data directory is refused, with the command that reads it. So is a directory that contains
+    one, unless --glob selects the files.
+
     Exit code 10: the format is not recognised, and nothing was stored. Exit code 26: some files, rows or keys failed;
     they are listed, and the rest are stored. The import stops early, and reports how far it got, if the input becomes
     unreadable, if a whole batch fails, or after 1000 failed files or rows. It is safe to run again, because it
@@ -123,8 +126,14 @@ def load(
     """
     if prefix:
         encode_key(prefix)
+    if not source:  # It would mean the working directory.
+        raise click.BadParameter("the source is empty; is a shell variable unset?")
     path = Path(source)
     from_redis = bool(_URL.match(source)) and not os.path.exists(source)  # noqa: PTH110  # Path raises for long names.
+    if source != "-" and not from_redis:
+        _refuse_stored_data(path)
+    if atomic:
+        options.warn_unused("--consistency", when="with --atomic, which uses consensus")
     with contextlib.ExitStack() as opened:
         if from_redis:
             if glob is not None or encoding or (key_field, value_field) != ("key", "value"):
@@ -137,7 +146,7 @@ def load(
         elif source != "-" and path.is_dir():
             if encoding or (key_field, value_field) != ("key", "value"):
                 raise click.BadParameter("--key-field, --value-field and --encoding apply only to files with rows")
-            total = sum(1 for _ in files.walk(path, glob))
+            total = _count_files(path, glob)
             items = _from_folder(path, prefix, glob)
         elif glob is not None:
             raise click.BadParameter("--glob applies only to directories")
@@ -161,6 +170,21 @@ def load(
     _print_report(report)
     if report.failed or report.stopped or (from_redis and report.skipped):
         raise click.exceptions.Exit(BatchError.exit_code)
+
+
+def _refuse_stored_data(path: Path) -> None:
+    if advice := input_kinds.stored_data(path):
+        raise InvalidRequest(f"nothing was loaded, because {advice}")
+
+
+def _count_files(folder: Path, pattern: str | None) -> int:
+    """Raises InvalidRequest if there is no pattern, and the directory contains a backup or a data directory."""
+    count = 0
+    for found in files.walk(folder, pattern):
+        count += 1
+        if pattern is None and found.path.name in input_kinds.MARKERS:
+            _refuse_stored_data((folder / found.name).parent)
+    return count
 
 
 def _store_atomically(client: SyncDHTClient, items: Iterator[LoadItem]) -> LoadReport:

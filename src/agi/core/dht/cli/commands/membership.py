@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from agi.core.dht.cli import output
+from agi.core.dht.cli import options, output
 from agi.core.dht.cli.argument import argument
 from agi.core.dht.cli.connection import cluster_options, connected, with_early_fallback
 from agi.core.dht.cli.node_names import node_id
@@ -386,6 +386,8 @@ class ChangeProgress:
 
 
 def show_plan(plan: dict[str, Any]) -> None:
+    if options.given("--dry-run"):
+        options.warn_unused("--wait", when="with --dry-run")
     if output.as_json():
         output.document(plan)
         return

@@ -11,11 +11,13 @@ import click
 
 from agi.core.dht.cli import output
 from agi.core.dht.cli.connection import json_option
+from agi.core.dht.cli.transfer.input_kinds import dump_advice
 from agi.core.dht.errors import FolderMismatch
+from agi.core.dht.runtime.entry_point import FILE
 
 
 @click.command()
-@click.argument("folder", type=click.Path(file_okay=False, path_type=Path))
+@click.argument("folder", type=FILE)
 @json_option
 def restore_folder(folder: Path) -> None:
     """Prepare a copied data directory for a new cluster.
@@ -47,8 +49,10 @@ def restore_folder(folder: Path) -> None:
     check_data_directory(folder)
     if not folder.exists():
         raise click.BadParameter(f"Directory '{folder}' does not exist.", param_hint="'FOLDER'")
+    if not folder.is_dir():
+        raise click.BadParameter(f"Directory '{folder}' is a file. {dump_advice(folder)}", param_hint="'FOLDER'")
     if not has_store(folder):
-        raise FolderMismatch(NO_CLUSTER_DATA)
+        raise FolderMismatch(f"{NO_CLUSTER_DATA}. {dump_advice(folder)}")
 
     async def restore() -> tuple[str, Topology]:
         await Ledger(StoredMetadata(folder)).restorable()  # Opening the store would change its files.

@@ -6,9 +6,8 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 import click
 import msgspec
-from click.core import ParameterSource
 
-from agi.core.dht.cli import output
+from agi.core.dht.cli import options, output
 from agi.core.dht.cli.connection import cluster_options, connected
 from agi.core.dht.errors import UNREADABLE, InvalidRequest, NotFound
 
@@ -88,7 +87,7 @@ def search(
     """
     finding = {"--like": like is not None, "--vector": vector is not None, "--list": listing}
     action = _action(finding | {"--count": count, "--delete": delete, "--drop": drop, "--update": update is not None})
-    defining = dims is not None or metric != "cosine" or model
+    defining = dims is not None or options.given("--metric") or model
     if not collection and (action or defining):
         raise click.UsageError("a collection name is required, such as notes:")
     _check_options(action)
@@ -109,6 +108,8 @@ def search(
         if dims is not None:
             _check_arguments(action, dims, conditions, under, limit, changes, near)
         items = client.collection(collection, dims=dims, metric=metric, model=model)
+        if options.given("--metric") and items.definition.metric != metric:  # To the client, cosine stands for any.
+            raise InvalidRequest(f"{collection!r:.80} has the metric {items.definition.metric}; got --metric {metric}")
         if not action:
             _describe(collection, items.definition)
         elif update is not None:
@@ -136,10 +137,9 @@ def _action(asked: dict[str, bool]) -> str:
 
 def _check_options(action: str) -> None:
     """Refuses options that the action would ignore."""
-    context = click.get_current_context()
     for name, actions in NEEDS.items():
-        if action not in actions and context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
-            raise click.UsageError(f"--{name} requires {' or '.join(actions)}")
+        if action not in actions:
+            options.refuse(f"--{name}", why=f"requires {' or '.join(actions)}")
 
 
 def _check_arguments(

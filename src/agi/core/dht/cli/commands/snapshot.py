@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from agi.core.dht.backup.directory import BackupDirectory, BackupFile
-from agi.core.dht.cli import output
+from agi.core.dht.cli import options, output
 from agi.core.dht.cli.argument import argument
-from agi.core.dht.cli.connection import cluster_options, connected, connection_options, json_option
+from agi.core.dht.cli.connection import EARLY, cluster_options, connected, connection_options, json_option
 from agi.core.dht.cli.progress import ProgressBar
+from agi.core.dht.cli.transfer.input_kinds import check_backup
 from agi.core.dht.client.api import snapshots
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.api.restore import ClusterRestore, batches
@@ -35,7 +36,7 @@ def _path(context: click.Context, parameter: click.Parameter, value: str | None)
 
 
 _DIRECTORY: dict[str, Any] = {"type": click.Path(file_okay=False), "callback": _path, "metavar": "DIR"}
-_backup_argument = argument("backup", help="The directory that `snapshot --to` wrote.", **_DIRECTORY)
+_backup_argument = argument("backup", help="The directory that `snapshot --to` wrote.", type=FILE, metavar="DIR")
 _key_file_option = click.option(
     "--key-file", "key_files", type=FILE, multiple=True, help="A key file of an encrypted snapshot. May be repeated."
 )
@@ -80,6 +81,8 @@ def snapshot(
         raise click.UsageError("--keep and --max-pause apply only when a snapshot is taken")
     if copy is not None and to is None:
         raise click.UsageError("--copy needs --to")
+    if modes and copy is None and to is not None:
+        options.warn_unused(*EARLY, when="on a backup directory")
     if listing:
         _list(to)
     elif delete is not None:
@@ -191,6 +194,7 @@ def verify_backup(backup: Path, name: str | None, key_files: tuple[Path, ...]) -
     """
     from agi.core.dht.backup.reader import open_snapshot
 
+    check_backup(backup)
     with contextlib.closing(BackupDirectory(backup).open()) as directory:
         names = directory.names() if name is None else [name]
         if not names:
@@ -207,6 +211,8 @@ def verify_backup(backup: Path, name: str | None, key_files: tuple[Path, ...]) -
         with open_snapshot(directory, max(manifests, key=lambda manifest: manifest.info.rank)) as latest:
             latest.leave_out_damaged()
             count = None
+            if not latest.encrypted:
+                options.warn_unused("--key-file", when="on a snapshot that is not encrypted")
             if key_files or not latest.encrypted:
                 latest.unlock(key_files)
                 with ProgressBar("verified", None) as progress:
@@ -249,13 +255,11 @@ def restore(backup: Path, into: Path | None, name: str | None, key_files: tuple[
     from agi.core.dht.backup.restore import check_target, restore_directory
 
     if into is not None:
-        context = click.get_current_context()
-        if (
-            "--connect" in context.meta
-            or context.get_parameter_source("connect") is click.core.ParameterSource.COMMANDLINE
-        ):
+        if options.given("--connect"):
             raise click.UsageError("use either --into or --connect")
+        options.warn_unused("--timeout", "--identity", when="with --into")
         check_target(into)
+    check_backup(backup)
     with contextlib.closing(BackupDirectory(backup).open()) as directory:
         manifest = directory.choose(name)
         directory.check_files(manifest, set())
@@ -266,6 +270,8 @@ def restore(backup: Path, into: Path | None, name: str | None, key_files: tuple[
                 progress.advance(max(0, count - progress.done))
 
             if into is None:
+                if not opened.encrypted:
+                    options.warn_unused("--key-file", when="here: a cluster encrypts with its own storage.key_file")
                 opened.leave_out_damaged()  # Records that were sent could not be taken back.
                 _restore_cluster(opened, show)
             else:

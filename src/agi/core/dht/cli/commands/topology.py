@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from agi.core.dht.cli import output
+from agi.core.dht.cli import options, output
 from agi.core.dht.cli.commands.membership import ChangeProgress, show_moves, show_topology, wait_option
 from agi.core.dht.cli.connection import FIND_TIMEOUT_S, cluster_options, connected, connection_options
 from agi.core.dht.cli.node_names import node_ids
@@ -114,6 +114,7 @@ def recover(lost: str, confirm: str | None, wait: float) -> None:
             show_topology(after)
             return
         plan = client.plan("recover", lost=names)
+    options.warn_unused("--wait", when="without --confirm")
     if output.as_json():
         output.document(plan)
     else:

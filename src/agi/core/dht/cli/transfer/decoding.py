@@ -82,6 +82,8 @@ def text_of(stream: BinaryIO, encoding: str | None = None) -> TextIO:
     for magic, what in _UNSUPPORTED_FORMATS.items():
         if begun.startswith(magic):
             raise InvalidRequest(what)
+    if begun.startswith((b"ustar\x0000", b"ustar  \x00"), 257):
+        raise InvalidRequest("is a tar archive: unpack it first. If it holds a backup, use `agi-dht restore`")
     if encoding is None:
         encoding = json.detect_encoding(begun)
         if encoding.startswith("utf-8"):

@@ -59,9 +59,11 @@ class FieldNames(Protocol):
 
     Attributes:
         decimal_comma: whether numbers may use a decimal comma, with points as thousands separators.
+        usual: whether the user has left the names of the key and value fields at their defaults.
     """
 
     decimal_comma: bool
+    usual: bool
 
     def lacking(self, names: Sequence[str]) -> list[str]:
         """Returns the names of the required columns, those for the key and the value, that are missing from `names`."""
@@ -159,6 +161,8 @@ def _objects(values: JsonCursor, columns: FieldNames) -> Iterator[FieldRow | Pai
         no_row = len(fields) > 0 and "key" not in fields and len(columns.lacking(list(fields))) == 2
         if no_row and not (whole and (not single or values.next())):
             _check_flat(fields, columns)
+            if not columns.usual:  # A map has no fields to select.
+                raise InvalidRequest(columns.explain(list(fields)))
             columns.notify("the input is a single object, so each of its names becomes a key")
             yield from (Pair(line, name, value) for name, value in fields.items())
             yield from (Pair(values.line, name, value) for name, value in rest)

@@ -1,0 +1,279 @@
+"""Commands act on what the user named: the right cluster and kind of input, and files as their owner left them."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import stat
+import tarfile
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from agi.core.dht import SyncDHTClient, system
+from agi.core.dht.security.dns_and_env_names import IDENTITY_VARIABLE
+
+pytestmark = pytest.mark.posix
+
+
+@pytest.fixture(autouse=True)
+def here(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def tree():
+    return {path: path.is_file() and path.read_bytes() for path in Path().rglob("*")}
+
+
+@pytest.mark.parametrize(
+    ("command", "said"),
+    [
+        ("delete --prefix io:a --prefix io:b", "--prefix may be given only once"),
+        ("queue io --retry-dead --delete", "--retry-dead cannot be combined with --delete"),
+        ("topology recover --lost a --lost b", "--lost may be given only once"),
+        ("serve --peers 127.0.0.1:1 --peers 127.0.0.1:2 --port none", "--peers may be given only once"),
+        ("--connect ./new bench --storage memory", "--storage describes a temporary cluster"),
+        ("bench --workload batch --callers 4", "--callers does not apply"),
+        ("load ''", "is a shell variable unset?"),
+        ("dump io: --to ''", "is a shell variable unset?"),
+        ("certs user ann --role reader --certs ''", "is a shell variable unset?"),
+        (f"certs node n3 --host {'ü' * 70}", "is not a valid host name"),
+    ],
+)
+def test_a_refusal_names_its_cause_and_leaves_nothing(command, said, dht):
+    done = dht(*shlex.split(command))
+    assert done.code and said in done.err and not tree()
+
+
+def test_a_later_setting_overrides_an_earlier_one(dht, cluster):
+    assert dht("put", "io:later", "v", "--connect", "no:port", "--connect", cluster.connect).code == 0
+
+
+def test_a_subcommand_uses_the_options_of_its_group(dht):
+    done = dht("topology", "--connect", "no:port", "recover", "--lost", "n0")
+    assert done.code and "no:port" in done.err
+
+
+BENCH = "bench", "--workload", "a,cas", "--callers", "1", "--seconds", "0.01", "--keys", "10", "--batch", "10"
+
+
+def test_bench_changes_no_key_of_others(dht):
+    for key in ("bench:00000007", "bench-cas:00000000"):
+        dht("put", key, "mine")
+    before = dht("scan", "bench", "--json").lines
+    done = dht(*BENCH)
+    assert done.code == 0 and "measuring the running cluster" in done.err
+    assert dht("scan", "bench", "--json").lines == before and len(before) == 2
+
+
+@pytest.mark.heavy
+def test_bench_starts_the_nodes_that_it_was_asked_for(run_cli, monkeypatch):
+    monkeypatch.setenv("AGI_DHT_CONNECT", "no:port")
+    monkeypatch.setenv(IDENTITY_VARIABLE, "of-another-cluster.pem")
+    done = run_cli(*BENCH, "--storage", "memory", "--nodes", "1", "--json")
+    assert done.code == 0 and [list(row["nodes"]) for row in done.json] == [["n0"]] * 2
+
+
+@pytest.mark.parametrize(
+    ("arguments", "environment", "outcome"),
+    [
+        ("--storage memory --path data", {}, "refused"),
+        ("--storage memory --set storage.path=data", {}, "refused"),
+        ("--path data", {"DHT_STORAGE_BACKEND": "memory"}, "refused"),
+        ("--storage memory", {"DHT_STORAGE_PATH": "data"}, "started"),
+        ("--config both.yaml", {}, "started"),
+        ("--storage memory --path data --set audit.level=all", {}, "started"),
+        ("--node-id a --set node.id=b", {}, "warned"),
+        ("--set storage.redis_url=redis://127.0.0.1:1", {}, "warned"),
+    ],
+)
+def test_serve_ignores_no_option_in_silence(arguments, environment, outcome, run_cli):
+    Path("both.yaml").write_text("dht:\n  storage:\n    backend: memory\n    path: data\n")
+    process = ("configure", "log_level", "faulthandler", "keep_freed_memory", "return_freed_memory_if_short", "_log")
+    with (
+        mock.patch.dict(os.environ, environment),
+        mock.patch.multiple("agi.core.dht.server", run_node=mock.DEFAULT, **dict.fromkeys(process, mock.DEFAULT)) as of,
+    ):
+        done = run_cli("serve", *arguments.split())
+    assert outcome == ("warned" if of["_log"].warning.called else "started" if of["run_node"].called else "refused")
+    assert (done.code == 11 and "keeps no data in a directory" in done.err) == (outcome == "refused")
+
+
+@pytest.fixture(scope="module")
+def stored(tmp_path_factory):
+    """A directory with one of each kind of input."""
+    root = tmp_path_factory.mktemp("kinds")
+    with SyncDHTClient.open(root / "outer/data") as client:
+        client.put("io:stored", b"v")
+        name = client.snapshot(max_pause=5)["name"]
+        (root / "backups").mkdir()
+        client.snapshot(root / "backups/one", max_pause=5)
+    (root / "snapshot").symlink_to(root / "outer/data/snapshots" / name)
+    (root / "manifest").symlink_to(next(root.glob("backups/one/snapshots/*.json")))
+    shutil.copytree(root / "outer/data", root / "launched/dht-0")
+    with tarfile.open(root / "backup.tgz", "w:gz") as archive:
+        archive.add(root / "backups/one", "one")
+    (root / "dump.jsonl").write_text('{"key": "k", "value": "v"}\n')
+    (root / "dumped").mkdir()
+    (root / "dumped/CURRENT").write_text("a key like any other")
+    (root / "dumped/SNAPSHOTS").write_text("")
+    return root
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize(
+    ("command", "kind", "advice"),
+    [
+        ("load", "backups/one", "`agi-dht restore "),
+        ("load", "backups", "`agi-dht restore "),
+        ("load", "backups/one/files", "`agi-dht restore "),
+        ("load", "manifest", "`agi-dht restore "),
+        ("load", "backup.tgz", "`agi-dht restore`"),
+        ("load", "snapshot", "`agi-dht snapshot --copy "),
+        ("load", "outer/data/snapshots", "`agi-dht snapshot --copy "),
+        ("load", "outer/data", "`agi-dht serve --path "),
+        ("load", "outer", "`agi-dht serve --path "),
+        ("load", "launched", "`agi-dht launch --path "),
+        *(
+            (command, kind, advice)
+            for command in ("restore", "verify-backup")
+            for kind, advice in {
+                "dump.jsonl": "`agi-dht load ",
+                "dumped": "`agi-dht load ",
+                "backups": "backups/one is one",
+                "manifest": "`agi-dht restore ",
+                "snapshot": "`agi-dht snapshot --copy ",
+                "outer/data": "`agi-dht serve --path ",
+            }.items()
+        ),
+        ("restore-folder", "dump.jsonl", "`agi-dht load "),
+        ("restore-folder", "backups", "no cluster data"),
+        ("dump --overwrite --to", "outer/data", "is a data directory"),
+    ],
+)
+def test_the_wrong_kind_of_input_is_refused_with_the_right_command(command, kind, advice, stored, run_cli, monkeypatch):
+    monkeypatch.setenv("AGI_DHT_CONNECT", "./new")
+    done = run_cli(*command.split(), str(stored / kind))
+    assert done.code and advice in done.err and not tree()
+
+
+@pytest.mark.heavy
+def test_files_that_only_resemble_a_store_or_are_selected_are_loaded(stored, dht):
+    assert dht("load", str(stored / "dumped"), "--prefix", "io:like:", "--json").json["loaded"] == 2
+    assert dht("load", str(stored), "--prefix", "io:glob:", "--glob", "*.jsonl", "--json").json["loaded"] == 1
+
+
+WRITERS = {
+    "get io:out/file --out {}": "out/file",
+    "get io:out/file --fence io:1 --out {}": "out/file",
+    "dump io:out/ --to {}": "out/file",
+    "dump io:out/ --to out --overwrite": "out/file",
+    "key-file {} --rotate": "out/key",
+    "certs user ann --role reader --certs out": "out/ann.pem",
+    "certs node n3 --certs out": "out/n3.pem",
+    "certs rotate --certs out": "out/ca.crt",
+    "certs rotate --certs out --json": "out/ca.key",
+}
+"""Each command that replaces a file, and that file."""
+
+
+@pytest.mark.parametrize("linked", [False, True])
+@pytest.mark.parametrize(("command", "name"), WRITERS.items())
+def test_a_replaced_file_keeps_its_mode_and_owner(command, name, linked, dht):
+    dht("put", "io:out/file", "secret")
+    path = real = Path(name)
+    system.make_private_directory(path.parent)
+    if command.startswith("certs"):
+        assert dht(*command.split(), *["--days", "1"] * name.endswith(".pem")).code == 0
+        if name == "out/ca.crt":
+            assert dht(*command.split()).code == 0
+            command += " --drop-old"
+    elif command.startswith("key-file"):
+        dht("key-file", name)
+    else:
+        path.write_text("old")
+    if linked:
+        real = path.rename("out/real")
+        path.symlink_to("real")
+    real.chmod(0o400 if name.endswith("key") else 0o640)
+    if os.geteuid() == 0:
+        os.chown(real, 12345, 54321)
+    before, old = real.stat(), real.read_bytes()
+    assert dht(*command.format(name).split()).code == 0
+    after = real.stat()
+    assert (after.st_mode, after.st_uid, after.st_gid) == (before.st_mode, before.st_uid, before.st_gid)
+    if "--overwrite" not in command or not linked:  # A dump into a directory follows no symlink.
+        assert real.read_bytes() != old and path.is_symlink() == linked
+
+
+@pytest.mark.parametrize("command", [command for command in WRITERS if "io:" in command])
+def test_a_file_whose_owner_cannot_be_copied_is_overwritten_in_place(command, dht, monkeypatch):
+    dht("put", "io:out/file", "secret")
+    path = Path("out/file")
+    path.parent.mkdir()
+    path.write_text("old" * 100)
+    inode = path.stat().st_ino
+    monkeypatch.setattr(system, "copy_access", mock.Mock(side_effect=PermissionError))
+    assert dht(*command.format(path).split()).code == 0
+    assert path.stat().st_ino == inode and "secret" in path.read_text() and "old" not in path.read_text()
+    assert [*path.parent.iterdir()] == [path]
+
+
+STREAMS = {"get io:out/file --out": b"secret", "dump io:out/ --to": b'{"key":"io:out/file","value":"secret"}\n'}
+
+
+@pytest.mark.parametrize("command", [*STREAMS, "key-file"])
+def test_an_output_may_be_a_fifo_or_an_inherited_descriptor(command, dht):
+    dht("put", "io:out/file", "secret")
+    expected = STREAMS.get(command, b"# Encryption keys")
+    os.mkfifo("fifo")
+    reader = os.open("fifo", os.O_RDONLY | os.O_NONBLOCK)
+    try:
+        assert dht(*command.split(), "fifo").code == 0
+        assert os.read(reader, 4096).startswith(expected) and stat.S_ISFIFO(Path("fifo").stat().st_mode)
+    finally:
+        os.close(reader)
+    with Path("log").open("ab", buffering=0) as log:
+        log.write(b"kept ")
+        assert dht(*command.split(), f"/dev/fd/{log.fileno()}").code == 0
+    assert Path("log").read_bytes().startswith(b"kept " + expected)
+
+
+@pytest.mark.parametrize("name", ["-", "/dev/stdout", "link"])
+@pytest.mark.parametrize(("command", "expected"), STREAMS.items())
+def test_stdout_gets_only_the_content(command, expected, name, dht):
+    dht("put", "io:out/file", "secret")
+    Path("link").symlink_to("/dev/stdout")
+    assert dht(*command.split(), name)[:2] == (0, expected)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "user admin --role reader",
+        "node admin",
+        "user n_3 --role reader",
+        "node n/3 --host a",
+        "node n_3",
+        "node n_3 --host a --cluster other",
+        "user foreign --role reader",
+    ],
+)
+def test_only_a_renewal_replaces_an_identity_unasked(command, run_cli):
+    assert run_cli("certs", "node", "n_3", "--host", "a").code == 0
+    assert run_cli("certs", "node", "n_3", "--host", "a").code == 0
+    Path("certs/foreign.pem").write_text("the key of another system")
+    before = tree()
+    done = run_cli("certs", *command.split())
+    assert done.code == 10 and "--overwrite" in done.err and tree() == before
+    assert run_cli("certs", *command.split(), "--overwrite").code == 0 and tree() != before
+
+
+def test_a_new_ca_replaces_no_identity(run_cli):
+    Path("certs").mkdir()
+    Path("certs/admin.pem").write_text("a copy from the cluster")
+    before = tree()
+    done = run_cli("certs", "user", "ann", "--role", "reader")
+    assert done.code == 11 and "admin.pem" in done.err and tree() == before
