@@ -54,6 +54,7 @@ GROUPS = {
         "queue": CommandEntry("cli.commands.queues", "Inspect a job queue, add jobs, and manage dead-lettered jobs."),
         "lock": CommandEntry("cli.commands.locks", "Run a command while holding a lock."),
         "lock status": CommandEntry("cli.commands.locks", "Show who holds a lock."),
+        "lock list": CommandEntry("cli.commands.locks", "List the held locks."),
         "search": CommandEntry("cli.commands.search", "Run a vector search, or manage collections."),
         "record": CommandEntry("cli.commands.record", "Print an agent state record as JSON."),
     },
@@ -142,8 +143,8 @@ class _LazyGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if args[:2] == ["lock", "status"] and "--" not in args:  # With `--`, "status" is the name of a lock.
-            args = ["lock status", *args[2:]]
+        if args[:2] in (["lock", "status"], ["lock", "list"]) and "--" not in args:  # With `--`, it names a lock.
+            args = [" ".join(args[:2]), *args[2:]]
         if args[0] in FOREIGN_NAMES:
             ctx.fail(f"No such command {args[0]!r}. Did you mean {FOREIGN_NAMES[args[0]]!r}?")
         stub = self.commands.get(args[0])
@@ -156,7 +157,7 @@ class _LazyGroup(click.Group):
         return found
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
-        """Returns shell completions for command names. Omits `lock status`, because shells complete one word at a
+        """Returns shell completions for command names. Omits names of two words, because shells complete one word at a
         time."""
         return [item for item in super().shell_complete(ctx, incomplete) if " " not in item.value]
 
