@@ -57,7 +57,7 @@ def get(key: str, out: Path | None, fence: str | None) -> None:
     not found.
 
     A value of any size is streamed to a file or pipe. Exit code 27: it was replaced after a pipe had received a part.
-    With --fence or --json, the whole value is held in memory.
+    With --json, the whole value is held in memory.
 
     With --fence, the read goes through consensus regardless of --consistency, and earlier holders of the lock can no
     longer modify the key. Exit code 28: a later holder has used the key.
@@ -81,9 +81,9 @@ def get(key: str, out: Path | None, fence: str | None) -> None:
     parsed_fence = _fence(fence)
     _warn_about_all(fence is not None)
     with connected() as client:
-        if parsed_fence is not None or output.as_json() or (out is None and sys.stdout.isatty()):
+        if output.as_json() or (out is None and sys.stdout.isatty()):
             entry = client.get_entry(key, fence=parsed_fence)
-        elif streams.download(client, key, out):
+        elif streams.download(client, key, out, parsed_fence):
             return
         else:
             entry = None
@@ -96,17 +96,12 @@ def get(key: str, out: Path | None, fence: str | None) -> None:
         shown = {"key": key, "found": True, **output.value_field(entry.value), **output.exact("version", entry.version)}
         times = {"expires_at": entry.expires_at, "created_at": entry.created_at, "updated_at": entry.updated_at}
         output.document({**shown, **times})
-    elif out is not None:
-        with files.replacing(out) as file:
-            file.write(entry.value)
-    elif sys.stdout.isatty():
+    else:
         shown_value = output.paragraphs(entry.value)
         output.write(shown_value)
         if shown_value and not shown_value.endswith(b"\n"):
             output.flush()
             output.note("")  # Start the shell prompt on a new line.
-    else:
-        output.write(entry.value)
 
 
 @click.command()

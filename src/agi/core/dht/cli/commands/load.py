@@ -21,7 +21,7 @@ from agi.core.dht.cli.connection import cluster_options, connected
 from agi.core.dht.cli.progress import ProgressBar
 from agi.core.dht.cli.transfer import decoding, files, formats, input_kinds
 from agi.core.dht.cli.transfer.json_stream import Broken
-from agi.core.dht.cli.transfer.missing_parts import MissingParts, referenced_parts
+from agi.core.dht.cli.transfer.missing_parts import MissingParts, referenced_parts, without_manifests
 from agi.core.dht.cli.transfer.prefixing import prefixed
 from agi.core.dht.cli.transfer.rows import Columns, LoadItem, joined
 from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, InvalidValue, Unavailable
@@ -166,7 +166,8 @@ def load(
             report = _store_atomically(client, joined(items))
         else:
             # Many bad rows suggest the wrong file, but many bad Redis keys say nothing about the others.
-            report = _store(client, joined(items), progress, None if from_redis else FAILURES_MAX)
+            items = without_manifests(client, joined(items))
+            report = _store(client, items, progress, None if from_redis else FAILURES_MAX)
     _print_report(report)
     if report.failed or report.stopped or (from_redis and report.skipped):
         raise click.exceptions.Exit(BatchError.exit_code)
@@ -326,8 +327,7 @@ def _store(
 
 
 def _needs_writer(item: LoadItem) -> bool:
-    """Returns whether a value is too large for a batch, or came in pieces. The manifest in an old dump is neither, so
-    it is stored as it is."""
+    """Returns whether a value is too large for a batch, or came in pieces."""
     return item.blocks is not None or len(item.value) > VALUE_BYTES_MAX
 
 
