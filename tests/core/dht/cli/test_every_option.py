@@ -50,6 +50,7 @@ MODES = {
     "queue": ["", "q", "q --add rows.csv", "q --dead", "q --retry-dead", "q --repair", "other --delete"],
     "lock": ["l -- true"],
     "lock status": ["l"],
+    "lock list": [""],
     "search": ["", "v:", "v: --like a", "v: --list", "v: --count", "v: --delete --under z", "v: --update a --remove g"],
     "record": ["agent:a"],
     "load": ["rows.csv", "map.json", "tree", "rows.csv --atomic"],
@@ -167,7 +168,8 @@ def world(tmp_path_factory):
         shutil.copytree(taken["folders"]["n0"], template / "data")
         backup = client.snapshot(template / "backup", max_pause=5)
         names = {"address": cluster.addresses[0], "snapshot": backup["name"], "audit": folder / "n0/audit"}
-        yield SimpleNamespace(template=template, names=names, taken=taken | backup, client=client)
+        with client.lock("held", ttl=600):
+            yield SimpleNamespace(template=template, names=names, taken=taken | backup, client=client)
 
 
 class Listening(click.exceptions.Exit):

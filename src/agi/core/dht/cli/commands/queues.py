@@ -49,7 +49,8 @@ def queue(name: str, add: BinaryIO | None, encoding: str | None, wait: bool, wha
 
     --json prints {"waiting", "delayed", "dead", "done", "oldest_seconds", "idle_workers", "running": [{"worker",
     "seconds", "tries"}]}. Without NAME it prints {"name"} per queue, and with --dead {"id", "value", "key", "tries",
-    "error", "died_at"} per job. Other options print {"jobs"}, {"workers", "pieces"} or {"deleted"}.
+    "error", "died_at"} per job. Other options print {"jobs"}, {"workers", "pieces"} or {"deleted"}. "delayed" and
+    "dead" are counted up to 10000.
 
     Examples:
 
@@ -107,8 +108,8 @@ def _wait(jobs: SyncQueue) -> None:
 
     def report(status: QueueStatus) -> None:
         nonlocal shown
-        counts = f"{status.waiting} waiting, {len(status.running)} running, {status.delayed} delayed"
-        if (line := f"{counts}, {status.dead} dead, {status.done} done") != shown:
+        counts = f"{status.waiting} waiting, {len(status.running)} running, {_counted(status.delayed)} delayed"
+        if (line := f"{counts}, {_counted(status.dead)} dead, {status.done} done") != shown:
             output.note(shown := line)
 
     status = jobs.join(progress=report)
@@ -148,6 +149,17 @@ def _tries(count: int) -> str:
     return "1 attempt" if count == 1 else f"{count} attempts"
 
 
+def _counted(count: int) -> str:
+    """Formats a number of jobs whose counting stops at COUNT_MAX.
+
+    >>> _counted(3), _counted(10_000)
+    ('3', 'at least 10000')
+    """
+    from agi.core.dht.queues.admin import COUNT_MAX
+
+    return f"at least {count}" if count >= COUNT_MAX else str(count)
+
+
 def _show(status: QueueStatus) -> None:
     if output.as_json():
         output.document(
@@ -166,7 +178,7 @@ def _show(status: QueueStatus) -> None:
         return
     waits = "1 job waiting" if status.waiting == 1 else f"{status.waiting} jobs waiting"
     since = f", the next one for {output.span_text(status.oldest_s)}" if status.waiting else ""
-    output.line(f"{waits}{since}; {status.delayed} delayed, {status.dead} dead, {status.done} done")
+    output.line(f"{waits}{since}; {_counted(status.delayed)} delayed, {_counted(status.dead)} dead, {status.done} done")
     for job in status.running:
         again = f", after {_tries(job.tries)} failed" if job.tries else ""
         output.line(f"{job.worker} has been running a job for {output.span_text(job.seconds)}{again}")
