@@ -60,7 +60,7 @@ def download(client: SyncDHTClient, key: str, out: Path | None, fence: Fence | N
                     advance(len(block))
             break
         except VersionConflict:
-            if written and (out is None or (out.exists() and not out.is_file())):
+            if written and (out is None or files.is_stream(out)):
                 raise
     return True
 
