@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from agi.core.dht import system
-from agi.core.dht.cli import output
+from agi.core.dht.cli import options, output
 from agi.core.dht.cli.connection import cluster_options, connected
 from agi.core.dht.errors import DHTError, InvalidRequest
 from agi.core.dht.observability.cluster_state import headline, summarize, verdict_of
@@ -78,8 +78,15 @@ def top(once: bool, interval: float, sort: str) -> None:
     if not INTERVAL_S_MIN <= interval <= INTERVAL_S_MAX:
         raise InvalidRequest(f"--interval must be {INTERVAL_S_MIN:g} to {INTERVAL_S_MAX:g} seconds; got {interval:g}")
     column = list(COLUMNS).index(sort.replace("-", " "))
+    is_full_screen = (
+        not (once or output.as_json()) and _is_terminal() and "the full-screen view" not in system.UNSUPPORTED
+    )
+    if once:
+        options.warn_unused("--interval", when="with --once")
+    if output.as_json() or not (once or is_full_screen):
+        options.warn_unused("--sort", when="without a table")
     with connected() as client:
-        if once or output.as_json() or not _is_terminal() or "the full-screen view" in system.UNSUPPORTED:
+        if not is_full_screen:
             for found in _poll(client, interval, 1 if once else None):
                 if output.as_json():
                     output.document(found)
