@@ -123,6 +123,20 @@ def test_status_is_a_lock_only_where_a_command_follows(dht: Any) -> None:
     assert dht("lock", "status").code == 2
 
 
+def test_list_shows_only_the_held_locks(dht: Any, cluster: Any) -> None:
+    with SyncDHTClient() as client:
+        client.connect(cluster.cluster.addresses)
+        client.put("lock:listed:foreign", b"not a lock")
+        with client.lock("listed:free"):
+            pass
+        with client.lock("listed:held", ttl=600) as held, client.lock("unlisted", ttl=600):
+            (row,) = dht("lock", "list", "listed:", "--json").lines
+            assert (row["name"], row["token_text"], row["lease_seconds"]) == ("listed:held", str(held.token), 600)
+            assert f"listed:held\t{row['holder']}\ttoken {held.token}\tlease 600 s" in dht("lock", "list").text
+    assert dht("lock", "list", "listed:") == (0, b"", "")
+    assert dht("lock", "list", "--", "false").code == 1, "with a command, it is the name of a lock"
+
+
 @pytest.mark.parametrize(
     "arguments",
     [["NAME", "touch", "MADE"], ["NAME", "touch", "--", "MADE"], ["NAME", "--ttl", "5", "touch", "MADE"],

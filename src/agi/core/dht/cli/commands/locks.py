@@ -41,7 +41,10 @@ class _UnderLock(click.Command):
 
 
 @click.command(cls=_UnderLock)
-@click.argument("name", shell_complete=lambda context, argument, begun: ["status"])
+@click.argument(
+    "name",
+    shell_complete=lambda context, argument, begun: [word for word in ("status", "list") if word.startswith(begun)],
+)
 @argument("command", nargs=-1, required=True, metavar="-- COMMAND...", help="The command to run under the lock.")
 @click.option(
     "--ttl", type=float, default=10, metavar="SECONDS", help="Length of the lease. It is renewed as the command runs."
