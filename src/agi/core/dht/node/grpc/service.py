@@ -346,7 +346,7 @@ class Service:
             asked.ops[0].name = secrets.token_bytes(NAME_BYTES)
             trace = call.trace or f"{self._name}:{call.number}"
             record = (await self._operate(asked, OperationState(b""), trace, call)).record
-            call.wrote = True  # The fence is raised, even if the value cannot be returned.
+            call.wrote = call.repeatable = True  # The fence is raised, even if the value cannot be returned.
         else:
             reply = await self._read(asked, call)
             raise_first(reply.errors)

@@ -1,0 +1,349 @@
+"""Every gRPC write, interrupted at each of its messages: retries take effect once, and statuses tell the truth.
+
+The calls go straight to the service, without sockets, so they run in virtual time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import re
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any, NoReturn
+from unittest import mock
+
+import grpc
+import pytest
+from cluster import LOST, Cluster
+
+from agi.core.dht import errors
+from agi.core.dht.client import DHTClient
+from agi.core.dht.node.grpc import receipts, search
+from agi.core.dht.node.grpc.service import CALLS, Service
+from agi.core.dht.proto import dht_pb2 as pb
+from agi.core.dht.protocol.catalog import WRITES as AUDITED_AS_WRITE
+from agi.core.dht.protocol.consensus import WINDOW
+from agi.core.dht.protocol.messages import Message, RegisterAccept, RegisterPrepare, ReplicaRead, ReplicaWrite
+from agi.core.dht.transport.grpc_status import status_of
+from agi.core.dht.types import Consistency
+
+PAGE = (Path(__file__).parents[4] / "docs/grpc.md").read_text(encoding="utf-8")
+WRITTEN = {
+    grpc.StatusCode[name]: answer
+    for names, answer in re.findall(r"^\| ([A-Z_, ]+) \| (no|maybe) \|", PAGE, re.MULTILINE)
+    for name in names.split(", ")
+}
+"""The page's table: whether anything may have been written after each status."""
+FENCE = pb.Fence(lock="l", token=5)
+HOUR_MS = 3_600_000
+COLLECTS = {"dht.reclaim.interval_ms": 0, "dht.reclaim.lag_ms": 0}
+
+
+def _both(p: str, **more: Any) -> list[dict[str, Any]]:
+    return [{"key": p + key, **more} for key in ("a", "new")]
+
+
+WRITES: dict[str, Callable[[str], Any]] = {
+    "Put": lambda p: pb.PutRequest(key=p + "a", value=b"7"),
+    "Put if absent": lambda p: pb.PutRequest(key=p + "new", value=b"7", if_absent=True),
+    "Put with a fence": lambda p: pb.PutRequest(key=p + "a", value=b"7", fence=FENCE),
+    "Delete": lambda p: pb.DeleteRequest(key=p + "a"),
+    "CompareAndSet": lambda p: pb.CompareAndSetRequest(key=p + "a", expected=b"20", value=b"7"),
+    "Increment": lambda p: pb.IncrementRequest(key=p + "a", delta=100),
+    "Touch": lambda p: pb.TouchRequest(key=p + "a", ttl_ms=HOUR_MS),
+    "Transact": lambda p: pb.TransactRequest(reads=[{"key": p + "new"}], writes=_both(p, value=b"7")),
+    "Transact with a fence": lambda p: pb.TransactRequest(writes=_both(p, value=b"7"), fence=FENCE),
+    "BatchPut": lambda p: pb.BatchPutRequest(entries=_both(p, value=b"7")),
+    "BatchDelete": lambda p: pb.BatchDeleteRequest(keys=[p + "a", p + "new"]),
+    "Collection": lambda p: pb.CollectionRequest(collection=p + "other:", dims=2),
+    "PutItems": lambda p: pb.PutItemsRequest(collection=p + "c:", items=_both("", vector=[1, 0], value=b"7")),
+    "DeleteItems": lambda p: pb.DeleteItemsRequest(collection=p + "c:", under="old"),
+    "AddJobs": lambda p: pb.AddJobsRequest(queue=p, bodies=[b"1", b"2"]),
+    "AddJobs in a chunk": lambda p: pb.AddJobsRequest(queue=p, bodies=[bytes(1000)]),
+    "AddJobs with a delay": lambda p: pb.AddJobsRequest(queue=p, bodies=[b"1", b"2"], delay_ms=HOUR_MS),
+    "AddJobs with a key": lambda p: pb.AddJobsRequest(queue=p, bodies=[b"1"], key="k"),
+    "NextJob": lambda p: pb.NextJobRequest(queue=p, worker="w", number=2, lease_ms=HOUR_MS),
+}
+"""Requests by method and variant, given a prefix that `prepare` has filled."""
+EVERY_WRITE = [
+    name if name in ("Increment", "Transact") else pytest.param(name, marks=pytest.mark.long) for name in WRITES
+]
+
+
+class Failed(Exception):
+    def __init__(self, status: grpc.StatusCode, detail: pb.ErrorDetail) -> None:
+        super().__init__(status, detail)
+        self.status, self.detail = status, detail
+
+
+class Context:
+    """The parts of gRPC's servicer context that a unary call uses."""
+
+    write = peer = None
+
+    def time_remaining(self) -> float:
+        return 3.0
+
+    def invocation_metadata(self) -> None:
+        return None
+
+    async def abort(self, status: grpc.StatusCode, text: str, metadata: Any) -> NoReturn:
+        raise Failed(status, pb.ErrorDetail.FromString(dict(metadata)["dht-error-bin"]))
+
+
+async def call(service: Service, request: Any) -> Any:
+    """Returns the response, or the failure."""
+    try:
+        return await getattr(service, request.DESCRIPTOR.name.removesuffix("Request"))(request, Context())
+    except Failed as failed:
+        return failed
+
+
+def services(cluster: Cluster) -> list[Service]:
+    return [Service(node, cluster.fatal.append) for node in cluster.living()]
+
+
+def keyed(request: Any, key: str = "id") -> Any:
+    if hasattr(request, "idempotency_key"):
+        request.idempotency_key = key
+    return request
+
+
+class Cut:
+    """Lets n0 send this many requests to replicas. Then it loses the others, or stops serving, until `heal`."""
+
+    def __init__(self, cluster: Cluster, after: int, *, stops: bool = False) -> None:
+        self._left, self._node, self._stops = after, cluster.node(0), stops
+        self.happened = False
+        self._remove = cluster.rule(self._rule)
+
+    def _rule(self, src: str, dst: str, message: Message) -> Any:
+        if src != "n0" or not isinstance(message, RegisterPrepare | RegisterAccept | ReplicaWrite | ReplicaRead):
+            return None
+        self._left -= 1
+        self.happened = self._left < 0
+        self._node._leaving = self.happened and self._stops
+        return LOST if self.happened and not self._stops else None
+
+    def heal(self) -> None:
+        self._node._leaving = False
+        self._remove()
+
+
+async def prepare(client: DHTClient, service: Service, name: str, p: str) -> None:
+    """Gives the key `a` more history than it remembers, and fills a collection or a queue."""
+    await asyncio.gather(*(client.incr(p + "a") for _ in range(20)))
+    if "Items" in name:
+        items = await client.collection(p + "c:", dims=2)
+        await asyncio.gather(*(items.put(key, [0, 1], b"") for key in ("old1", "old2")))
+    if name == "NextJob":
+        await client.queue(p).add_many([b"1", b"2"])
+        await call(service, pb.NextJobRequest(queue=p, worker="w", number=1, lease_ms=HOUR_MS))
+
+
+async def contents(client: DHTClient, name: str, p: str) -> Any:
+    """Returns what users can see under a prefix."""
+    if "Job" in name:
+        status = await client.queue(p).status()
+        waiting = min(status.waiting, 1) if "key" in name else status.waiting  # Workers discard the copies (Q11).
+        return waiting, status.delayed, len(status.running)
+    keys = [p + key for key in ("a", "new", "c:a", "c:new", "c:old1", "c:old2")] + [f"vectors:{p}other:"]
+    entries = await asyncio.gather(*(client.get_entry(key, consistency=Consistency.LINEARIZABLE) for key in keys))
+    return [entry and (entry.value, entry.expires_at is None) for entry in entries]
+
+
+async def collect(cluster: Cluster, key: bytes) -> None:
+    """Runs garbage collection until no node stores the key."""
+    for _, node in itertools.product(range(3), cluster.living()):
+        await asyncio.sleep(0.01)
+        await node.reclaimer.round()
+        await node.reclaimer.clear()
+    assert all(store.read([key]) == [None] for store in cluster.stores)
+
+
+def details_of(result: Any) -> list[pb.ErrorDetail]:
+    if isinstance(result, Failed):
+        return [result.detail]
+    return [each.error for each in getattr(result, "results", ()) if each.HasField("error")]
+
+
+def without_versions(response: Any) -> str:
+    return re.sub(r"(version|id|deleted): .*\n", "", str(response))
+
+
+def test_every_write_is_in_the_table_and_on_the_page() -> None:
+    writes = {name for name, row in CALLS.items() if row.level == AUDITED_AS_WRITE}
+    assert writes == {name.split()[0] for name in WRITES}
+    for methods, how in re.findall(r"^\| (`.*`) \| (with an `idempotency_key`|as it is) \|", PAGE, re.MULTILINE):
+        for method in re.findall(r"\w+", methods):
+            writes.remove(method)
+            assert hasattr(WRITES[method]("p"), "idempotency_key") == (how != "as it is")
+    assert not writes
+
+
+def test_the_page_has_every_status() -> None:
+    kinds = [kind for kind in map(vars(errors).get, errors.__all__) if isinstance(kind, type)]
+    assert {status_of(kind) for kind in kinds} == WRITTEN.keys()
+    assert WRITTEN[status_of(errors.OutcomeUnknown)] == "maybe"
+
+
+@pytest.mark.parametrize("name", EVERY_WRITE)
+async def test_a_retry_at_any_node_takes_effect_once(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With four nodes, some retries reach a node that is no replica of the key."""
+    monkeypatch.setattr(receipts, "PROBE_S", 0.4)
+    async with Cluster(4) as cluster:
+        client, (first, *others) = await cluster.client(), services(cluster)
+        await prepare(client, first, name, "control:")
+        expected = without_versions(await call(first, WRITES[name]("control:")))
+        effect = await contents(client, name, "control:")
+        for after in itertools.count(0, 2):
+            p = f"{after}:"
+            await prepare(client, first, name, p)
+            await asyncio.sleep(0.01)
+            request, cut = keyed(WRITES[name](p), p), Cut(cluster, after)
+            stalled = asyncio.ensure_future(call(first, request))
+            await asyncio.sleep(0.02)
+            response = await call(others[after % 3], request)
+            assert without_versions(response) == expected, after
+            cut.heal()
+            assert await contents(client, name, p) == effect, after
+            await asyncio.gather(*(client.put(p + "a", b"20", consistency="linearizable") for _ in range(WINDOW + 1)))
+            await client.delete(p + "new")
+            later = await contents(client, name, p)
+            late = await stalled
+            assert all(detail.code == 40 or detail.retryable for detail in details_of(late)), after
+            assert await call(others[(after + 1) % 3], request) == response, after
+            assert await contents(client, name, p) == later, after
+            if not cut.happened:
+                break
+        assert after
+
+
+@pytest.mark.parametrize("name", EVERY_WRITE)
+@pytest.mark.parametrize("stops", [False, True])
+async def test_a_status_that_denies_a_write_is_true(name: str, stops: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(search, "nearest_of", partial(search.nearest_of, limit=1))  # DeleteItems needs several pages.
+    async with Cluster(3) as cluster:
+        client, first = await cluster.client(), services(cluster)[0]
+        for after in itertools.count(0, 2):
+            p = f"{after}:"
+            await prepare(client, first, name, p)
+            before, cut = await contents(client, name, p), Cut(cluster, after, stops=stops)
+            details = details_of(await call(first, WRITES[name](p)))
+            cut.heal()
+            if details and all(WRITTEN[status_of(type(errors.from_wire(each.code, "")))] == "no" for each in details):
+                assert await contents(client, name, p) == before, (after, details)
+            if not cut.happened:
+                break
+        assert after and not details
+
+
+async def test_a_node_that_cannot_read_the_receipt_does_not_deny_the_write() -> None:
+    async with Cluster(1) as cluster:
+        (service,) = services(cluster)
+        paired = pb.IncrementRequest(key="n", delta=1, client_id="c", sequence=1, retry=True)
+        cluster.node(0)._leaving = True
+        for request in (keyed(pb.IncrementRequest(key="n", delta=1)), paired):
+            failed = await call(service, request)
+            assert (failed.status, failed.detail.retryable) == (grpc.StatusCode.UNKNOWN, True)
+        assert (await call(service, pb.IncrementRequest(key="n"))).status == grpc.StatusCode.UNAVAILABLE
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        pb.PutRequest(key="k", value=b"new", if_absent=True),
+        pb.TransactRequest(reads=[{"key": "k"}], writes=[{"key": "k", "value": b"new"}]),
+    ],
+    ids=["Put", "Transact"],
+)
+async def test_a_failed_condition_is_final(request_: Any) -> None:
+    async with Cluster(3) as cluster:
+        client, (first, second, _) = await cluster.client(), services(cluster)
+        await client.put("k", b"old")
+        refused = await call(first, keyed(request_))
+        await client.delete("k")
+        assert refused.detail.code == 43 and (await call(second, request_)).detail == refused.detail
+        assert await client.get("k") is None
+
+
+async def test_a_key_belongs_to_one_request_until_its_receipt_expires() -> None:
+    async with Cluster(1) as cluster:
+        (service,), request = services(cluster), keyed(pb.IncrementRequest(key="n", delta=1))
+        assert (await call(service, request)).value == 1
+        for invalid, why in (
+            (keyed(pb.IncrementRequest(key="n", delta=2)), "another request"),
+            (keyed(pb.IncrementRequest(key="n", client_id="c", sequence=1)), "must not set"),
+            (keyed(pb.IncrementRequest(key="n"), "x" * 129), "at most 128 bytes"),
+        ):
+            failed = await call(service, invalid)
+            assert failed.status == grpc.StatusCode.INVALID_ARGUMENT and why in failed.detail.message
+        assert [entry.key for entry in (await call(service, pb.ScanRequest())).entries] == ["n"]
+        cluster.pass_time(receipts.KEPT_MS - 5000)
+        assert (await call(service, request)).value == 1
+        cluster.pass_time(10_000)
+        assert (await call(service, request)).value == 2
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+async def test_the_receipt_of_a_fenced_transaction_can_be_collected(nodes: int) -> None:
+    async with Cluster(nodes, settings=COLLECTS) as cluster:
+        request = keyed(WRITES["Transact with a fence"](""))
+        assert await call(services(cluster)[0], request) == pb.TransactResponse()
+        await asyncio.sleep(1)
+        key = receipts.Claim(cluster.node(0), "", "id", b"", 1).key
+        assert cluster.stores[0].read([key]) != [None]
+        cluster.pass_time(receipts.KEPT_MS + 60_000)
+        await collect(cluster, key)
+
+
+async def test_a_node_that_is_no_replica_can_create_a_key_in_a_transaction() -> None:
+    async with Cluster(4) as cluster:
+        cluster.rule(lambda src, dst, message: (0.002,))
+        key = next(key for key in map(str, itertools.count()) if 0 not in cluster.holders(key))
+        request = pb.TransactRequest(reads=[{"key": key}], writes=[{"key": key, "value": b"v"}])
+        service = services(cluster)[0]
+        remove = cluster.rule(lambda src, dst, message: LOST if isinstance(message, RegisterPrepare) else None)
+        asyncio.get_running_loop().call_later(0.1, remove)  # The next ballot is later than the transaction's start.
+        assert await call(service, request) == pb.TransactResponse()
+
+
+@pytest.mark.parametrize("collected", [False, True])
+async def test_a_node_that_is_no_replica_tells_a_new_key_from_a_collected_one(collected: bool) -> None:
+    async with Cluster(4, settings=COLLECTS) as cluster:
+        client, (first, second, *_) = await cluster.client(), services(cluster)
+        key = next(key for key in map(str, itertools.count()) if 1 not in cluster.holders(key))
+        request = keyed(pb.IncrementRequest(key=key, delta=1))
+        with mock.patch.object(receipts.Claim, "finish" if collected else "apply", side_effect=errors.NotReady):
+            await call(first, request)
+        if collected:
+            assert await client.delete(key)
+            await collect(cluster, key.encode())
+        await asyncio.sleep(0.01)
+        result = await call(second, request)
+        assert result.detail.code == 40 if collected else result.value == 1
+
+
+@pytest.mark.parametrize("others", [WINDOW - 4, WINDOW + 1])
+async def test_only_writes_before_the_retry_can_hide_an_outcome(others: int) -> None:
+    """The key stays busy while the retry waits for the first attempt, which then resumes and must not apply again."""
+    async with Cluster(3) as cluster:
+        client, (first, second, _) = await cluster.client(), services(cluster)
+        key = next(key for key in map(str, itertools.count()) if cluster.holders(key)[0] == 1)
+        request, cut = keyed(pb.IncrementRequest(key=key, delta=1000)), Cut(cluster, 4)
+        stalled = asyncio.ensure_future(call(first, request))
+        await asyncio.sleep(0.01)
+        await asyncio.gather(*(client.incr(key) for _ in range(others)))
+        retry = asyncio.ensure_future(call(second, request))
+        for _ in range(2 * WINDOW):
+            await asyncio.sleep(0.02)
+            await client.incr(key)
+        result = await retry
+        cut.heal()
+        await stalled
+        if others > WINDOW:
+            assert (result.status, result.detail.retryable) == (grpc.StatusCode.UNKNOWN, False)
+        else:
+            assert result.value == await client.incr(key, 0) == 1000 + others + 2 * WINDOW
