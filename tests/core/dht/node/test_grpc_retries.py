@@ -175,11 +175,12 @@ def without_versions(response: Any) -> str:
 
 def test_every_write_is_in_the_table_and_on_the_page() -> None:
     writes = {name for name, row in CALLS.items() if row.level == AUDITED_AS_WRITE}
-    assert writes == {name.split()[0] for name in WRITES}
+    elsewhere = {"AcquireLock", "RenewLock", "ReleaseLock", "PutStream"}  # test_grpc_locks.py, test_grpc_streams.py
+    assert writes == {name.split()[0] for name in WRITES} | elsewhere
     for methods, how in re.findall(r"^\| (`.*`) \| (with an `idempotency_key`|as it is) \|", PAGE, re.MULTILINE):
         for method in re.findall(r"\w+", methods):
             writes.remove(method)
-            assert hasattr(WRITES[method]("p"), "idempotency_key") == (how != "as it is")
+            assert method in elsewhere or hasattr(WRITES[method]("p"), "idempotency_key") == (how != "as it is")
     assert not writes
 
 

@@ -12,8 +12,8 @@ and a scan returns a shorter page. A batch is limited to 10000 keys.
 Values over 4 MiB: Get, BatchGet and Scan return them, but the client library rejects such a response unless its
 receive limit is raised (17 MiB covers every case). A `keys_only` scan does not need that. Watch omits such values.
 
-Values over 8 MiB, which Python clients store in chunks: Get and BatchGet refuse them, Scan sets `large`, and Watch
-sets `left_out`. Touch refuses to extend the time to live of a chunked value.
+Values over 8 MiB are stored in chunks: use PutStream and GetStream. Get and BatchGet refuse them, Scan sets `large`,
+and Watch sets `left_out`. Touch refuses to extend the time to live of a chunked value.
 
 Times: milliseconds since the Unix epoch, by the clock of the write's coordinator. 0 means "never" or "none".
 
@@ -699,6 +699,251 @@ class TransactResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TransactResponse: _TypeAlias = TransactResponse  # noqa: Y015
+
+@_typing.final
+class AcquireLockRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOCK_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    LEASE_MS_FIELD_NUMBER: _builtins.int
+    WAIT_MS_FIELD_NUMBER: _builtins.int
+    lock: _builtins.str
+    """The lock's name: 1 to 1019 bytes."""
+    holder: _builtins.str
+    """A random id of this acquisition, such as a UUID: 16 to 256 bytes. Only retries may reuse it."""
+    lease_ms: _builtins.int
+    """If the holder stops renewing, the lock becomes free after this time: 100 ms to a day, or 0 for 10 seconds."""
+    wait_ms: _builtins.int
+    """How long to wait for the lock, within the call's deadline. 0 does not wait."""
+    def __init__(
+        self,
+        *,
+        lock: _builtins.str = ...,
+        holder: _builtins.str = ...,
+        lease_ms: _builtins.int = ...,
+        wait_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["holder", b"holder", "lease_ms", b"lease_ms", "lock", b"lock", "wait_ms", b"wait_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AcquireLockRequest: _TypeAlias = AcquireLockRequest  # noqa: Y015
+
+@_typing.final
+class RenewLockRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOCK_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    lock: _builtins.str
+    """As in AcquireLockRequest."""
+    holder: _builtins.str
+    def __init__(
+        self,
+        *,
+        lock: _builtins.str = ...,
+        holder: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["holder", b"holder", "lock", b"lock"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RenewLockRequest: _TypeAlias = RenewLockRequest  # noqa: Y015
+
+@_typing.final
+class LockLease(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FENCE_FIELD_NUMBER: _builtins.int
+    HELD_MS_FIELD_NUMBER: _builtins.int
+    held_ms: _builtins.int
+    """Nobody else can have the lock until this long after the caller SENT the request. Renew well before then."""
+    @_builtins.property
+    def fence(self) -> Global___Fence:
+        """Pass it to Get, Put, Delete, Transact and the streams. Renewals keep the token."""
+
+    def __init__(
+        self,
+        *,
+        fence: Global___Fence | None = ...,
+        held_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["fence", b"fence"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fence", b"fence", "held_ms", b"held_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LockLease: _TypeAlias = LockLease  # noqa: Y015
+
+@_typing.final
+class ReleaseLockRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOCK_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    lock: _builtins.str
+    """As in AcquireLockRequest."""
+    holder: _builtins.str
+    def __init__(
+        self,
+        *,
+        lock: _builtins.str = ...,
+        holder: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["holder", b"holder", "lock", b"lock"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleaseLockRequest: _TypeAlias = ReleaseLockRequest  # noqa: Y015
+
+@_typing.final
+class ReleaseLockResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WAS_HELD_FIELD_NUMBER: _builtins.int
+    was_held: _builtins.bool
+    """Whether this call found the holder with the lock. False if it lost the lock, or an earlier call released it."""
+    def __init__(
+        self,
+        *,
+        was_held: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["was_held", b"was_held"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleaseLockResponse: _TypeAlias = ReleaseLockResponse  # noqa: Y015
+
+@_typing.final
+class GetStreamRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    LENGTH_FIELD_NUMBER: _builtins.int
+    IF_VERSION_FIELD_NUMBER: _builtins.int
+    FENCE_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    consistency: Global___Consistency.ValueType
+    offset: _builtins.int
+    """The first byte to read. A range is cut off at the end of the value."""
+    length: _builtins.int
+    """How many bytes to read. If unset, reads to the end."""
+    if_version: _builtins.int
+    """Fail with code 43 unless the value has this version. Set it to resume a broken stream at an `offset`."""
+    @_builtins.property
+    def fence(self) -> Global___Fence:
+        """As in GetRequest."""
+
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        consistency: Global___Consistency.ValueType = ...,
+        offset: _builtins.int = ...,
+        length: _builtins.int | None = ...,
+        if_version: _builtins.int | None = ...,
+        fence: Global___Fence | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "_length", b"_length", "fence", b"fence", "if_version", b"if_version", "length", b"length"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "_length", b"_length", "consistency", b"consistency", "fence", b"fence", "if_version", b"if_version", "key", b"key", "length", b"length", "offset", b"offset"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__if_version: _TypeAlias = _typing.Literal["if_version"]  # noqa: Y015
+    _WhichOneofArgType__if_version: _TypeAlias = _typing.Literal["_if_version", b"_if_version"]  # noqa: Y015
+    _WhichOneofReturnType__length: _TypeAlias = _typing.Literal["length"]  # noqa: Y015
+    _WhichOneofArgType__length: _TypeAlias = _typing.Literal["_length", b"_length"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__if_version) -> _WhichOneofReturnType__if_version | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__length) -> _WhichOneofReturnType__length | None: ...
+
+Global___GetStreamRequest: _TypeAlias = GetStreamRequest  # noqa: Y015
+
+@_typing.final
+class GetStreamResponse(_message.Message):
+    """The first message describes the value and has no data. The others have only data."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FOUND_FIELD_NUMBER: _builtins.int
+    RECORD_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    found: _builtins.bool
+    """As in GetResponse."""
+    size: _builtins.int
+    """The size of the whole value."""
+    data: _builtins.bytes
+    """The next bytes of the range, at most 1 MiB."""
+    @_builtins.property
+    def record(self) -> Global___Record:
+        """The version and timestamps, without `value`."""
+
+    def __init__(
+        self,
+        *,
+        found: _builtins.bool = ...,
+        record: Global___Record | None = ...,
+        size: _builtins.int = ...,
+        data: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["record", b"record"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "found", b"found", "record", b"record", "size", b"size"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetStreamResponse: _TypeAlias = GetStreamResponse  # noqa: Y015
+
+@_typing.final
+class PutStreamRequest(_message.Message):
+    """Send `put`, then any number of `data` messages, then `size`. A stream that ends earlier, or pauses for a minute,
+    writes nothing.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PUT_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    data: _builtins.bytes
+    """The next bytes. About 1 MiB per message is best."""
+    size: _builtins.int
+    """Commits the value, which must have this many bytes."""
+    @_builtins.property
+    def put(self) -> Global___PutRequest:
+        """The key, conditions and idempotency key. `value` is the start of the value, and may be empty. `consistency` is
+        ignored, and `ttl_ms` counts from this message.
+        """
+
+    def __init__(
+        self,
+        *,
+        put: Global___PutRequest | None = ...,
+        data: _builtins.bytes = ...,
+        size: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "part", b"part", "put", b"put", "size", b"size"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "part", b"part", "put", b"put", "size", b"size"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_part: _TypeAlias = _typing.Literal["put", "data", "size"]  # noqa: Y015
+    _WhichOneofArgType_part: _TypeAlias = _typing.Literal["part", b"part"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_part) -> _WhichOneofReturnType_part | None: ...
+
+Global___PutStreamRequest: _TypeAlias = PutStreamRequest  # noqa: Y015
 
 @_typing.final
 class CollectionRequest(_message.Message):

@@ -119,6 +119,31 @@ class DHTStub(object):
                 request_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.DeleteItemsRequest.SerializeToString,
                 response_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.DeleteItemsResponse.FromString,
                 _registered_method=True)
+        self.AcquireLock = channel.unary_unary(
+                '/agi.core.dht.v1.DHT/AcquireLock',
+                request_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.AcquireLockRequest.SerializeToString,
+                response_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.LockLease.FromString,
+                _registered_method=True)
+        self.RenewLock = channel.unary_unary(
+                '/agi.core.dht.v1.DHT/RenewLock',
+                request_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.RenewLockRequest.SerializeToString,
+                response_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.LockLease.FromString,
+                _registered_method=True)
+        self.ReleaseLock = channel.unary_unary(
+                '/agi.core.dht.v1.DHT/ReleaseLock',
+                request_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.ReleaseLockRequest.SerializeToString,
+                response_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.ReleaseLockResponse.FromString,
+                _registered_method=True)
+        self.GetStream = channel.unary_stream(
+                '/agi.core.dht.v1.DHT/GetStream',
+                request_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.GetStreamRequest.SerializeToString,
+                response_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.GetStreamResponse.FromString,
+                _registered_method=True)
+        self.PutStream = channel.stream_unary(
+                '/agi.core.dht.v1.DHT/PutStream',
+                request_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.PutStreamRequest.SerializeToString,
+                response_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.PutResponse.FromString,
+                _registered_method=True)
         self.BatchGet = channel.unary_unary(
                 '/agi.core.dht.v1.DHT/BatchGet',
                 request_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.BatchGetRequest.SerializeToString,
@@ -284,6 +309,43 @@ class DHTServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AcquireLock(self, request, context):
+        """Acquires a lock, and waits for it in FIFO order. Fails with code 46 (ABORTED) if the wait ends first. The lock
+        calls are idempotent: after any failure, repeat the same request at any node.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RenewLock(self, request, context):
+        """Extends a lock's lease. Fails with code 45 (ABORTED) if the holder no longer has the lock.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReleaseLock(self, request, context):
+        """Releases a lock, if the holder has it. Also call it when you give up an AcquireLock whose outcome is unknown.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetStream(self, request, context):
+        """Reads a value of any size, or a range of it. It never mixes two versions: if the value is replaced meanwhile, the
+        call may fail with code 43.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PutStream(self, request_iterator, context):
+        """Writes a value of any size, atomically and through consensus. To retry, send the whole stream again.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def BatchGet(self, request, context):
         """Reads many keys. Each key succeeds or fails independently.
         """
@@ -424,6 +486,31 @@ def add_DHTServicer_to_server(servicer, server):
                     servicer.DeleteItems,
                     request_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.DeleteItemsRequest.FromString,
                     response_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.DeleteItemsResponse.SerializeToString,
+            ),
+            'AcquireLock': grpc.unary_unary_rpc_method_handler(
+                    servicer.AcquireLock,
+                    request_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.AcquireLockRequest.FromString,
+                    response_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.LockLease.SerializeToString,
+            ),
+            'RenewLock': grpc.unary_unary_rpc_method_handler(
+                    servicer.RenewLock,
+                    request_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.RenewLockRequest.FromString,
+                    response_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.LockLease.SerializeToString,
+            ),
+            'ReleaseLock': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReleaseLock,
+                    request_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.ReleaseLockRequest.FromString,
+                    response_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.ReleaseLockResponse.SerializeToString,
+            ),
+            'GetStream': grpc.unary_stream_rpc_method_handler(
+                    servicer.GetStream,
+                    request_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.GetStreamRequest.FromString,
+                    response_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.GetStreamResponse.SerializeToString,
+            ),
+            'PutStream': grpc.stream_unary_rpc_method_handler(
+                    servicer.PutStream,
+                    request_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.PutStreamRequest.FromString,
+                    response_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.PutResponse.SerializeToString,
             ),
             'BatchGet': grpc.unary_unary_rpc_method_handler(
                     servicer.BatchGet,
@@ -920,6 +1007,141 @@ class DHT(object):
             '/agi.core.dht.v1.DHT/DeleteItems',
             agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.DeleteItemsRequest.SerializeToString,
             agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.DeleteItemsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AcquireLock(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/agi.core.dht.v1.DHT/AcquireLock',
+            agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.AcquireLockRequest.SerializeToString,
+            agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.LockLease.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RenewLock(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/agi.core.dht.v1.DHT/RenewLock',
+            agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.RenewLockRequest.SerializeToString,
+            agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.LockLease.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReleaseLock(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/agi.core.dht.v1.DHT/ReleaseLock',
+            agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.ReleaseLockRequest.SerializeToString,
+            agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.ReleaseLockResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetStream(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/agi.core.dht.v1.DHT/GetStream',
+            agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.GetStreamRequest.SerializeToString,
+            agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.GetStreamResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PutStream(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_unary(
+            request_iterator,
+            target,
+            '/agi.core.dht.v1.DHT/PutStream',
+            agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.PutStreamRequest.SerializeToString,
+            agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.PutResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -12,8 +12,8 @@ and a scan returns a shorter page. A batch is limited to 10000 keys.
 Values over 4 MiB: Get, BatchGet and Scan return them, but the client library rejects such a response unless its
 receive limit is raised (17 MiB covers every case). A `keys_only` scan does not need that. Watch omits such values.
 
-Values over 8 MiB, which Python clients store in chunks: Get and BatchGet refuse them, Scan sets `large`, and Watch
-sets `left_out`. Touch refuses to extend the time to live of a chunked value.
+Values over 8 MiB are stored in chunks: use PutStream and GetStream. Get and BatchGet refuse them, Scan sets `large`,
+and Watch sets `left_out`. Touch refuses to extend the time to live of a chunked value.
 
 Times: milliseconds since the Unix epoch, by the clock of the write's coordinator. 0 means "never" or "none".
 
@@ -120,6 +120,20 @@ class DHTStub:
     """Deletes the items that match a filter. Not atomic: it lists and deletes a page at a time, so an item that is
     written meanwhile may be judged by its old metadata. After an error, repeat the call to delete the rest.
     """
+    AcquireLock: _grpc.UnaryUnaryMultiCallable[_dht_pb2.AcquireLockRequest, _dht_pb2.LockLease]
+    """Acquires a lock, and waits for it in FIFO order. Fails with code 46 (ABORTED) if the wait ends first. The lock
+    calls are idempotent: after any failure, repeat the same request at any node.
+    """
+    RenewLock: _grpc.UnaryUnaryMultiCallable[_dht_pb2.RenewLockRequest, _dht_pb2.LockLease]
+    """Extends a lock's lease. Fails with code 45 (ABORTED) if the holder no longer has the lock."""
+    ReleaseLock: _grpc.UnaryUnaryMultiCallable[_dht_pb2.ReleaseLockRequest, _dht_pb2.ReleaseLockResponse]
+    """Releases a lock, if the holder has it. Also call it when you give up an AcquireLock whose outcome is unknown."""
+    GetStream: _grpc.UnaryStreamMultiCallable[_dht_pb2.GetStreamRequest, _dht_pb2.GetStreamResponse]
+    """Reads a value of any size, or a range of it. It never mixes two versions: if the value is replaced meanwhile, the
+    call may fail with code 43.
+    """
+    PutStream: _grpc.StreamUnaryMultiCallable[_dht_pb2.PutStreamRequest, _dht_pb2.PutResponse]
+    """Writes a value of any size, atomically and through consensus. To retry, send the whole stream again."""
     BatchGet: _grpc.UnaryUnaryMultiCallable[_dht_pb2.BatchGetRequest, _dht_pb2.BatchGetResponse]
     """Reads many keys. Each key succeeds or fails independently."""
     BatchPut: _grpc.UnaryUnaryMultiCallable[_dht_pb2.BatchPutRequest, _dht_pb2.BatchPutResponse]
@@ -187,6 +201,20 @@ class DHTAsyncStub(DHTStub):
     """Deletes the items that match a filter. Not atomic: it lists and deletes a page at a time, so an item that is
     written meanwhile may be judged by its old metadata. After an error, repeat the call to delete the rest.
     """
+    AcquireLock: _aio.UnaryUnaryMultiCallable[_dht_pb2.AcquireLockRequest, _dht_pb2.LockLease]  # type: ignore[assignment]
+    """Acquires a lock, and waits for it in FIFO order. Fails with code 46 (ABORTED) if the wait ends first. The lock
+    calls are idempotent: after any failure, repeat the same request at any node.
+    """
+    RenewLock: _aio.UnaryUnaryMultiCallable[_dht_pb2.RenewLockRequest, _dht_pb2.LockLease]  # type: ignore[assignment]
+    """Extends a lock's lease. Fails with code 45 (ABORTED) if the holder no longer has the lock."""
+    ReleaseLock: _aio.UnaryUnaryMultiCallable[_dht_pb2.ReleaseLockRequest, _dht_pb2.ReleaseLockResponse]  # type: ignore[assignment]
+    """Releases a lock, if the holder has it. Also call it when you give up an AcquireLock whose outcome is unknown."""
+    GetStream: _aio.UnaryStreamMultiCallable[_dht_pb2.GetStreamRequest, _dht_pb2.GetStreamResponse]  # type: ignore[assignment]
+    """Reads a value of any size, or a range of it. It never mixes two versions: if the value is replaced meanwhile, the
+    call may fail with code 43.
+    """
+    PutStream: _aio.StreamUnaryMultiCallable[_dht_pb2.PutStreamRequest, _dht_pb2.PutResponse]  # type: ignore[assignment]
+    """Writes a value of any size, atomically and through consensus. To retry, send the whole stream again."""
     BatchGet: _aio.UnaryUnaryMultiCallable[_dht_pb2.BatchGetRequest, _dht_pb2.BatchGetResponse]  # type: ignore[assignment]
     """Reads many keys. Each key succeeds or fails independently."""
     BatchPut: _aio.UnaryUnaryMultiCallable[_dht_pb2.BatchPutRequest, _dht_pb2.BatchPutResponse]  # type: ignore[assignment]
@@ -353,6 +381,50 @@ class DHTServicer(metaclass=_abc_1.ABCMeta):
         """Deletes the items that match a filter. Not atomic: it lists and deletes a page at a time, so an item that is
         written meanwhile may be judged by its old metadata. After an error, repeat the call to delete the rest.
         """
+
+    @_abc_1.abstractmethod
+    def AcquireLock(
+        self,
+        request: _dht_pb2.AcquireLockRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_dht_pb2.LockLease, _abc.Awaitable[_dht_pb2.LockLease]]:
+        """Acquires a lock, and waits for it in FIFO order. Fails with code 46 (ABORTED) if the wait ends first. The lock
+        calls are idempotent: after any failure, repeat the same request at any node.
+        """
+
+    @_abc_1.abstractmethod
+    def RenewLock(
+        self,
+        request: _dht_pb2.RenewLockRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_dht_pb2.LockLease, _abc.Awaitable[_dht_pb2.LockLease]]:
+        """Extends a lock's lease. Fails with code 45 (ABORTED) if the holder no longer has the lock."""
+
+    @_abc_1.abstractmethod
+    def ReleaseLock(
+        self,
+        request: _dht_pb2.ReleaseLockRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_dht_pb2.ReleaseLockResponse, _abc.Awaitable[_dht_pb2.ReleaseLockResponse]]:
+        """Releases a lock, if the holder has it. Also call it when you give up an AcquireLock whose outcome is unknown."""
+
+    @_abc_1.abstractmethod
+    def GetStream(
+        self,
+        request: _dht_pb2.GetStreamRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_dht_pb2.GetStreamResponse], _abc.AsyncIterator[_dht_pb2.GetStreamResponse]]:
+        """Reads a value of any size, or a range of it. It never mixes two versions: if the value is replaced meanwhile, the
+        call may fail with code 43.
+        """
+
+    @_abc_1.abstractmethod
+    def PutStream(
+        self,
+        request_iterator: _MaybeAsyncIterator[_dht_pb2.PutStreamRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_dht_pb2.PutResponse, _abc.Awaitable[_dht_pb2.PutResponse]]:
+        """Writes a value of any size, atomically and through consensus. To retry, send the whole stream again."""
 
     @_abc_1.abstractmethod
     def BatchGet(

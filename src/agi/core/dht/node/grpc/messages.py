@@ -123,6 +123,7 @@ class ServiceCall:
     Attributes:
         levels: the cluster's default consistency levels.
         batch: the validated keys, if this is a batch call.
+        context: gRPC's context of the call.
         write: sends one response of a streaming call.
         peer: returns the caller's address, as gRPC reports it.
         who: the authenticated caller, or None without TLS.
@@ -136,6 +137,7 @@ class ServiceCall:
     __slots__ = (
         "batch",
         "claim",
+        "context",
         "levels",
         "number",
         "patience_s",
@@ -158,6 +160,7 @@ class ServiceCall:
         self.trace = trace
         self.levels = levels
         self.batch: CheckedKeys
+        self.context: Context
         self.write: Callable[[Any], Awaitable[None]]
         self.peer: Callable[[], str]
         self.who: Principal | None = None
@@ -204,7 +207,7 @@ class TolerantServer:
         tolerant = {
             name: method._replace(request_deserializer=partial(_decoded, method.request_deserializer))
             for name, method in methods.items()
-            if not method.request_streaming
+            if name != "Exchange"
         }
         handler = grpc.method_handlers_generic_handler(service, {**methods, **tolerant})
         self._server.add_generic_rpc_handlers((handler,))

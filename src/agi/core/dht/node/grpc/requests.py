@@ -34,6 +34,13 @@ def get(request: pb.GetRequest, call: ServiceCall) -> messages.Get | messages.Up
     return messages.Get(call.number, level, call.timeout_ms, keys)
 
 
+def get_stream(request: pb.GetStreamRequest, call: ServiceCall) -> messages.Get | messages.Update:
+    if request.HasField("if_version") and not 0 < request.if_version < 1 << 63:
+        raise InvalidRequest(f"if_version must be a version returned by a read or write; got {request.if_version}")
+    fence = request.fence if request.HasField("fence") else None
+    return get(pb.GetRequest(key=request.key, consistency=request.consistency, fence=fence), call)
+
+
 def put(request: pb.PutRequest, call: ServiceCall) -> messages.Put | messages.Update:
     keys, values = [encode_key(request.key)], [check_value(request.value)]
     level, ttl_ms = level_of(request.consistency) or call.levels.write_consistency, ttl_ms_of(request.ttl_ms)

@@ -21,8 +21,10 @@ If a caller cancels a call, its write continues and may still take effect.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from operator import attrgetter
 from typing import Any, NamedTuple, NoReturn, TypeVar, cast
@@ -55,7 +57,7 @@ from agi.core.dht.errors import (
 )
 from agi.core.dht.node.auth.audit import texts_of
 from agi.core.dht.node.auth.guard import denied
-from agi.core.dht.node.grpc import cluster_info, queues, requests, search
+from agi.core.dht.node.grpc import cluster_info, locks, queues, requests, search, streams
 from agi.core.dht.node.grpc.health import Health
 from agi.core.dht.node.grpc.messages import (
     REPLY_BYTES_MAX,
@@ -96,6 +98,7 @@ from agi.core.dht.transport.grpc_status import abort
 from agi.core.dht.transport.legacy_grpc_tunnel import serve_exchange
 from agi.core.dht.transport.native import NativeTransport
 from agi.core.dht.transport.sessions import author_of
+from agi.core.dht.types import LOCK_PREFIX
 from agi.core.dht.watch.inbox import Events
 from agi.core.dht.watch.reassembly import OmittedValue, Reassembler
 
@@ -143,6 +146,7 @@ class Service:
 
     def __init__(self, node: ClusterNode, on_failed: Callable[[DHTError], None]) -> None:
         vars(self).update({name: partial(self._serve, row) for name, row in CALLS.items()})
+        self.PutStream = self._serve_upload
         self._node = node
         self._on_failed = on_failed
         self._started_at_ms = node.clock.wall_ms()
@@ -151,6 +155,7 @@ class Service:
         self._tunnels = NativeTransport(identity=None if node.guard is None else node.guard.identity)
         """Serves clients that tunnel the native protocol through the streaming gRPC call `Exchange`."""
         self._in_flight = 0
+        self._lasting: Counter[str] = Counter()
         self._numbers = 0
         self._waiting: dict[asyncio.Future[Any], type[DHTError]] = {}
         self._writes: dict[tuple[str, int], list[asyncio.Future[Any]]] = {}
@@ -224,7 +229,7 @@ class Service:
             self._authorize(asked, call)
             if row.event != "delete" and type(asked) is messages.Update and (deleted := deleted_by(asked)):
                 self._audit(call, WRITES, "delete", partial(texts_of, deleted))
-            if getattr(request, "idempotency_key", "") and self._changes_keys(asked, call):
+            if getattr(request, "idempotency_key", "") and not row.uploads and self._changes_keys(asked, call):
                 content = request.DESCRIPTOR.name.encode() + request.SerializeToString(deterministic=True)
                 return await self._once(call, xxhash.xxh3_128_digest(content), partial(row.answer, self, asked, call))
             return await row.answer(self, asked, call)
@@ -243,12 +248,34 @@ class Service:
                     name = f"coordinate {operation}"
                     self._node.spans.ended(parent, name, took_s, len(batch), own.span_id, error=failure)
 
+    async def _serve_upload(self, messages: object, context: Context) -> Any:
+        """Runs a PutStream call, whose first message is its request."""
+        context = cast(Context, streams.UploadContext(context))
+        try:
+            first = await streams.receive(context, "put")
+        except DHTError as error:
+            await abort(context, error)
+        return await self._serve(CALLS["PutStream"], first.put, context)
+
+    @contextlib.contextmanager
+    def _long_call(self, what: str, most: int) -> Iterator[None]:
+        """Counts a call towards its own limit instead of CALLS_MAX, so that it cannot crowd out short calls."""
+        if self._lasting[what] >= most:
+            raise Overloaded(f"{most} calls are already {what} at {self._node.node_id}")
+        self._lasting[what] += 1
+        self._in_flight -= 1
+        try:
+            yield
+        finally:
+            self._lasting[what] -= 1
+            self._in_flight += 1
+
     def _call(self, request: Any, context: Context) -> ServiceCall:
         left_s = context.time_remaining()
         left_ms = self._node.config.network.timeout_ms if left_s is None else min(left_s * 1000, TIMEOUT_MS_MAX)
         self._numbers += 1
         call = ServiceCall(request, self._numbers, left_ms, trace_of(context), self._node.config.replication)
-        call.write, call.peer = context.write, context.peer
+        call.context, call.write, call.peer = context, context.write, context.peer
         guard = self._node.guard
         if guard is not None:
             call.who = guard.check(caller_of(context))
@@ -341,16 +368,20 @@ class Service:
 
     # --- single keys
 
-    async def _get(self, asked: messages.Get | messages.Update, call: ServiceCall) -> pb.GetResponse:
+    async def _stored(self, asked: messages.Get | messages.Update, call: ServiceCall) -> bytes | None:
+        """Returns a key's record, which may be a manifest."""
         if isinstance(asked, messages.Update):
             asked.ops[0].name = secrets.token_bytes(NAME_BYTES)
             trace = call.trace or f"{self._name}:{call.number}"
-            record = (await self._operate(asked, OperationState(b""), trace, call)).record
-            call.wrote = call.repeatable = True  # The fence is raised, even if the value cannot be returned.
-        else:
-            reply = await self._read(asked, call)
-            raise_first(reply.errors)
-            record = reply.records[0]
+            return (await self._operate(asked, OperationState(b""), trace, call)).record
+        reply = await self._read(asked, call)
+        raise_first(reply.errors)
+        return reply.records[0]
+
+    async def _get(self, asked: messages.Get | messages.Update, call: ServiceCall) -> pb.GetResponse:
+        record = await self._stored(asked, call)
+        # A fence is raised even if the value cannot be returned.
+        call.wrote = call.repeatable = isinstance(asked, messages.Update)
         record = await reassemble_record(parts_reader(self._node, call), call.request.key, record, limited=True)
         return pb.GetResponse() if record is None else pb.GetResponse(found=True, record=record_of(record))
 
@@ -395,6 +426,39 @@ class Service:
         call.repeatable = True
         self._node.ready_coordinator()
         return await queues.next_job(self._node, call)
+
+    # --- locks and streams
+
+    async def _acquire_lock(self, asked: messages.Update, call: ServiceCall) -> pb.LockLease:
+        with self._long_call("acquiring locks", locks.WAITERS_MAX):
+            return await locks.LockCall(self._node, call).acquire()
+
+    async def _renew_lock(self, asked: messages.Update, call: ServiceCall) -> pb.LockLease:
+        return await locks.LockCall(self._node, call).renew()
+
+    async def _release_lock(self, asked: messages.Update, call: ServiceCall) -> pb.ReleaseLockResponse:
+        return await locks.LockCall(self._node, call).release()
+
+    async def _get_stream(self, asked: messages.Get | messages.Update, call: ServiceCall) -> None:
+        with self._long_call("streaming values", streams.STREAMS_MAX):
+            await streams.send(self._node, call, await self._stored(asked, call))
+
+    async def _put_stream(self, asked: messages.Update, call: ServiceCall) -> pb.PutResponse:
+        async def write(content: bytes) -> pb.PutResponse:
+            return pb.PutResponse(version=(await self._update(asked, call, content)).version)
+
+        async def commit(content: bytes) -> int:
+            now = self._call(call.request, call.context)  # Time has passed, and the roles may have changed.
+            self._authorize(asked, now)
+            asked.timeout_ms = call.timeout_ms = min(now.timeout_ms, int(streams.STEP_S * 1000))
+            call.patience_s = now.patience_s
+            if not call.request.idempotency_key:
+                return (await write(content)).version
+            return cast(pb.PutResponse, await self._once(call, content, partial(write, content))).version
+
+        self._node.ready_coordinator()
+        with self._long_call("streaming values", streams.STREAMS_MAX):
+            return pb.PutResponse(version=await streams.Upload(self._node, call, asked.ops[0]).run(commit))
 
     # --- batches
 
@@ -641,7 +705,7 @@ class Service:
             raise InvalidRequest("a write with a client_id needs a unique sequence of at least 1; got 0")
         return author_of(call.who, client_name(request.client_id)), request.sequence
 
-    async def _update(self, asked: messages.Update, call: ServiceCall) -> messages.OpResult:
+    async def _update(self, asked: messages.Update, call: ServiceCall, content: bytes = b"") -> messages.OpResult:
         """Runs a conditional write or counter update through consensus, under an id that deduplicates retries. Returns
         its result or raises its error."""
         op, request = asked.ops[0], call.request
@@ -653,7 +717,7 @@ class Service:
             raise InvalidRequest("a retry needs the client_id and the sequence of the first call")
         tried = OperationState(b"")
         if request.client_id:
-            tried = self._known(client, number, xxhash.xxh3_128_digest(msgspec.msgpack.encode(op)))
+            tried = self._known(client, number, content or xxhash.xxh3_128_digest(msgspec.msgpack.encode(op)))
             op.name = name_of(client, number)
             op.retry = request.retry or tried.unknown
         else:
@@ -760,6 +824,7 @@ class CallRow(NamedTuple):
         answer: executes that message.
         counted: the operation label in metrics and traces, or empty if the call is not counted.
         level, event, keys: the lowest audit level that logs the call, and the content of its audit entry.
+        uploads: whether more messages follow the request. `answer` then claims the idempotency key, once it has them.
     """
 
     to_message: Callable[[Any, ServiceCall], messages.Message]
@@ -768,10 +833,15 @@ class CallRow(NamedTuple):
     level: int
     event: str
     keys: Callable[[Any], Iterable[str]]
+    uploads: bool = False
 
 
 def _key(request: Any) -> list[str]:
     return [request.key]
+
+
+def _lock(request: Any) -> list[str]:
+    return [LOCK_PREFIX.decode() + request.lock]
 
 
 def _collection(request: Any) -> list[str]:
@@ -802,6 +872,11 @@ CALLS = {
     ),
     "AddJobs": CallRow(requests.queue, Service._add_jobs, "update", WRITES, "queue", lambda asked: [asked.queue]),
     "NextJob": CallRow(requests.queue, Service._next_job, "", WRITES, "queue", lambda asked: [asked.queue]),
+    "AcquireLock": CallRow(locks.checked, Service._acquire_lock, "", WRITES, "put", _lock),
+    "RenewLock": CallRow(locks.checked, Service._renew_lock, "update", WRITES, "put", _lock),
+    "ReleaseLock": CallRow(locks.checked, Service._release_lock, "update", WRITES, "put", _lock),
+    "GetStream": CallRow(requests.get_stream, Service._get_stream, "", ALL, "get", _key),
+    "PutStream": CallRow(requests.update, Service._put_stream, "", WRITES, "put", _key, uploads=True),
     "Touch": CallRow(requests.update, Service._touch, "update", WRITES, "touch", _key),
     "Scan": CallRow(
         requests.scan, Service._scan, "scan", ALL, "scan", lambda asked: [asked.prefix + asked.start, asked.end]

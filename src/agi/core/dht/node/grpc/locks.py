@@ -1,0 +1,293 @@
+"""Locks over gRPC. The node runs the client side of the protocol, and keeps nothing between calls: the caller names its
+acquisition (`holder`), and every call starts from the lock's record. Any call can therefore be repeated at any node.
+
+For the same reason a node never withdraws an attempt whose outcome is unknown, as a Python client does. A retry at
+another node may already have told the caller that it has the lock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import secrets
+from collections.abc import AsyncIterator
+from functools import partial
+from typing import Any, TypeAlias
+
+from agi.core.dht.coordinator.consensus import decided
+from agi.core.dht.coordinator.coordinator import replied
+from agi.core.dht.errors import (
+    DHTError,
+    InvalidRequest,
+    InvalidTTL,
+    LockHeld,
+    LockLost,
+    OutcomeUnknown,
+    Overloaded,
+    TransportError,
+    Unavailable,
+    VersionConflict,
+    from_wire,
+)
+from agi.core.dht.locks.acquisition import (
+    STEP_S_MAX,
+    WAIT_S_MAX,
+    Acquisition,
+    Grant,
+    ObservedLock,
+    observed,
+    pause,
+    write_free,
+)
+from agi.core.dht.node.grpc.messages import ServiceCall, result_of
+from agi.core.dht.node.node import ClusterNode
+from agi.core.dht.proto import dht_pb2 as pb
+from agi.core.dht.protocol.consensus import IF_ABSENT, IF_VERSION, NAME_BYTES, PUT
+from agi.core.dht.protocol.locks import (
+    HOLDER_BYTES_MAX,
+    LEASE_MS_MAX,
+    LEASE_MS_MIN,
+    LEAVE,
+    MARGIN,
+    LockRecord,
+    holder_s,
+    pack_lock,
+)
+from agi.core.dht.protocol.messages import Get, GetReply, LockWait, LockWaitReply, Op, Update, UpdateReply
+from agi.core.dht.protocol.record import HEADER, hlc_of
+from agi.core.dht.runtime.clock import Clock
+from agi.core.dht.runtime.tasks import answered
+from agi.core.dht.transport.codec import encode
+from agi.core.dht.types import Consistency, lock_key
+
+LEASE_MS = 10_000
+WAITERS_MAX = 4096
+"""How many AcquireLock calls a node serves at a time. Further ones fail with Overloaded."""
+HOLDER_BYTES_MIN = 16
+"""Rules out names such as "worker-1". Two callers with the same holder would both have the lock."""
+FORWARD_S = 1.0
+"""How long a node waits for the key's coordinator to write a record, before it turns to the next node."""
+AVOID_S = 5.0
+"""How long a call avoids a coordinator that has failed it."""
+LAST_STEPS_S = 1.0
+"""A wait ends this long before the call's deadline, so that a last attempt can finish."""
+
+LockRequest: TypeAlias = "pb.AcquireLockRequest | pb.RenewLockRequest | pb.ReleaseLockRequest"
+
+
+def checked(request: LockRequest, call: ServiceCall) -> Update:
+    """Validates a request. Returns a native message that writes the lock's record, on which permissions are checked."""
+    key = lock_key(request.lock)
+    if not HOLDER_BYTES_MIN <= len(request.holder.encode()) <= HOLDER_BYTES_MAX:
+        raise InvalidRequest(
+            f"holder must be a random id of {HOLDER_BYTES_MIN} to {HOLDER_BYTES_MAX} bytes, such as a UUID; "
+            f"got {request.holder!r:.40}"
+        )
+    if isinstance(request, pb.AcquireLockRequest):
+        if not LEASE_MS_MIN <= (request.lease_ms or LEASE_MS) <= LEASE_MS_MAX:
+            raise InvalidTTL(f"lease_ms must be between {LEASE_MS_MIN} and {LEASE_MS_MAX}; got {request.lease_ms}")
+        if request.wait_ms > WAIT_S_MAX * 1000:
+            raise InvalidRequest(f"wait_ms must be at most {WAIT_S_MAX * 1000:.0f}; got {request.wait_ms}")
+    return Update(call.number, call.timeout_ms, [Op(b"", key, PUT, IF_VERSION)])
+
+
+class _NodeLockStore:
+    """One call's `LockStore`. It forwards writes and waits to the node that Python clients choose for the key, because
+    that node has the wait queue.
+
+    Attributes:
+        is_unsure: whether a write had an unknown outcome.
+    """
+
+    def __init__(self, node: ClusterNode, trace: str) -> None:
+        self.clock: Clock = node.clock
+        self.is_unsure = False
+        self._node, self._trace = node, trace
+        self._seen: ObservedLock | None = None
+        self._avoided: dict[str, float] = {}
+        self._queued_at = ""
+
+    async def read_record(self, key: str, timeout: float) -> ObservedLock:
+        asked = Get(0, Consistency.LINEARIZABLE, math.ceil(timeout * 1000), [key.encode()])
+        reply: GetReply = await replied(self._node.ready_coordinator().get, asked, self._trace)
+        (record,) = reply.records
+        version, value = (0, None) if record is None else (hlc_of(record), record[HEADER:])
+        self._seen = observed(self._seen, version, value, self.clock.boottime())
+        return self._seen
+
+    def remember(self, key: str, seen: ObservedLock) -> None:
+        self._seen = seen
+
+    async def write_record(self, key: str, value: bytes, ttl_ms: int, version: int, timeout: float) -> int:
+        condition = IF_VERSION if version else IF_ABSENT
+        op = Op(secrets.token_bytes(NAME_BYTES), key.encode(), PUT, condition, value, version, ttl_ms=ttl_ms)
+        op.trace = self._trace
+        was_unsure, self.is_unsure = self.is_unsure, True
+        try:
+            if (name := self._coordinator(op.key)) == self._node.node_id:
+                result = await self._node.ready_coordinator().registers.operate(op, timeout)
+            else:
+                request = Update(0, math.ceil(timeout * 1000), [op])
+                reply = await self._forward(name, request, min(timeout, FORWARD_S))
+                if not isinstance(reply, UpdateReply):
+                    raise OutcomeUnknown(f"{name} did not confirm the write of {key}")
+                result = result_of(reply)
+            return decided(result).version
+        except DHTError as error:
+            self.is_unsure = was_unsure or isinstance(error, OutcomeUnknown)
+            raise
+
+    async def ask(self, request: LockWait, timeout: float) -> LockWaitReply:
+        name = self._coordinator(request.key)
+        if request.timeout_ms:
+            self._queued_at = name
+        if name != self._node.node_id:
+            return await self._forward(name, request, timeout) or LockWaitReply(0)  # The waiter then reads again.
+        reply: LockWaitReply = await answered(partial(self._node.ready_coordinator().registers.lines.start, request))
+        if reply.error is not None:
+            raise from_wire(*reply.error)
+        return reply
+
+    def leave_queue(self, key: str, holder: str) -> None:
+        request = LockWait(0, LEAVE, key.encode(), 0, holder)
+        if self._queued_at == self._node.node_id and self._node.coordinator is not None:
+            self._node.coordinator.registers.lines.start(request, lambda reply: None)
+        elif (peer := self._node.peers.usable.get(self._queued_at)) is not None:
+            with contextlib.suppress(TransportError, Overloaded):  # The waiter is then skipped when its turn comes.
+                peer.send(encode(request))
+
+    def _coordinator(self, key: bytes) -> str:
+        node, now = self._node, self.clock.monotonic()
+        for name in node.known_topology.deciders(key):
+            if name == node.node_id or (name in node.peers.usable and self._avoided.get(name, now) <= now):
+                return name
+        return node.node_id
+
+    async def _forward(self, name: str, request: Update | LockWait, timeout: float) -> Any:
+        """Returns a peer's reply, or None if it is not serving or does not answer."""
+        try:
+            async with asyncio.timeout(timeout):
+                return await self._node.calls.call(name, request, deduplicated=True)
+        except Overloaded:
+            raise
+        except (TimeoutError, Unavailable, TransportError):
+            self._avoided[name] = self.clock.monotonic() + AVOID_S
+            return None
+
+
+class _RepeatableAcquisition(Acquisition):
+    """An acquisition whose holder may have other attempts at other nodes."""
+
+    def _earlier_grant(self, seen: ObservedLock) -> Grant | None:
+        if seen.record.holder != self._holder:
+            return super()._earlier_grant(seen)
+        if seen.record.lease_ms != self._lease_ms:
+            raise InvalidRequest(
+                f"this holder has the lock with a lease_ms of {seen.record.lease_ms}; got {self._lease_ms}"
+            )
+        return Grant(seen.token, -math.inf)  # The record may be older than this call, so it needs a renewal.
+
+    def _outlasts(self, error: DHTError) -> bool:
+        """If this node is stopping or has no quorum, the caller should wait at another one."""
+        return isinstance(error, OutcomeUnknown)
+
+
+class LockCall:
+    """Runs one lock RPC. Its methods raise Unavailable if they have written nothing, and OutcomeUnknown otherwise."""
+
+    def __init__(self, node: ClusterNode, call: ServiceCall) -> None:
+        node.ready_coordinator()
+        call.repeatable = True
+        self._call, self._clock = call, node.clock
+        self._store = _NodeLockStore(node, call.trace)
+        self._name, self._holder = call.request.lock, call.request.holder
+        self._key = lock_key(self._name).decode()
+        self._began = node.clock.boottime()
+
+    async def acquire(self) -> pb.LockLease:
+        """Also raises LockHeld."""
+        request: pb.AcquireLockRequest = self._call.request
+        wait_s, within_s = request.wait_ms / 1000, self._call.patience_s
+        if (left_s := self._call.context.time_remaining()) is None:
+            within_s += wait_s
+        else:
+            within_s = max(within_s, left_s - LAST_STEPS_S)  # `patience_s` is at most an hour.
+            wait_s = min(wait_s, max(within_s / 2, within_s - LAST_STEPS_S))
+        lease_ms, until = request.lease_ms or LEASE_MS, self._clock.monotonic() + wait_s
+        acquisition = _RepeatableAcquisition(self._store, self._key, self._holder, lease_ms)
+        try:
+            async with self._bounded(within_s):
+                while grant := await acquisition.compete(until - self._clock.monotonic(), wait=wait_s > 0):
+                    if grant.sent > -math.inf:
+                        return self._lease(grant, lease_ms)
+                    with contextlib.suppress(LockLost):
+                        return await self._renewed()
+        except asyncio.CancelledError:
+            self._store.leave_queue(self._key, self._holder)
+            raise
+        # After an error, the caller keeps its place for its retry.
+        self._store.leave_queue(self._key, self._holder)
+        if acquisition.attempt is not None:
+            raise OutcomeUnknown(f"an attempt to acquire the lock {self._name!r} may still take effect")
+        raise LockHeld(f"the lock {self._name!r} was held by another client for {wait_s:.3g} s")
+
+    async def renew(self) -> pb.LockLease:
+        """Also raises LockLost."""
+        async with self._bounded(self._call.patience_s):
+            return await self._renewed()
+
+    async def release(self) -> pb.ReleaseLockResponse:
+        was_held = False
+        async with self._bounded(self._call.patience_s):
+            while (seen := await self._store.read_record(self._key, self._step_s)).record.holder == self._holder:
+                was_held = True
+                async with _or_read_again(seen):
+                    await write_free(self._store, self._key, seen.token, seen.version, self._step_s)
+                    break
+        return pb.ReleaseLockResponse(was_held=was_held)
+
+    async def _renewed(self) -> pb.LockLease:
+        """Renews the lease. That is safe even after it has expired, as long as nobody has taken over."""
+        while (seen := await self._store.read_record(self._key, self._step_s)).record.holder == self._holder:
+            lease_ms, sent = seen.record.lease_ms, self._clock.boottime()
+            value = pack_lock(LockRecord(self._holder, lease_ms, seen.token))
+            async with _or_read_again(seen):
+                await self._store.write_record(self._key, value, 0, seen.version, self._step_s)
+                return self._lease(Grant(seen.token, sent), lease_ms)
+        why = "is held by another client" if seen.record.holder else "is not held"
+        raise LockLost(f"the lock {self._name!r} {why}")
+
+    @property
+    def _step_s(self) -> float:
+        return min(STEP_S_MAX, self._call.timeout_ms / 1000)
+
+    def _lease(self, grant: Grant, lease_ms: int) -> pb.LockLease:
+        """The caller counts from before this call began, by its own clock. So the margin applies to the wait too."""
+        held_s = (grant.sent - self._began) * (1 - MARGIN) + holder_s(lease_ms)
+        return pb.LockLease(fence=pb.Fence(lock=self._name, token=grant.token), held_ms=int(held_s * 1000))
+
+    @contextlib.asynccontextmanager
+    async def _bounded(self, seconds: float) -> AsyncIterator[None]:
+        """Ends the call before its deadline, with an error that says whether it may have written."""
+        try:
+            async with asyncio.timeout(seconds):
+                yield
+        except OutcomeUnknown:
+            raise
+        except (Unavailable, TimeoutError) as late:
+            error = late if isinstance(late, Unavailable) else Unavailable("the replicas did not answer in time")
+            if self._store.is_unsure:
+                raise OutcomeUnknown(f"{error.message}: the operation may have taken effect") from None
+            raise error from None
+
+
+@contextlib.asynccontextmanager
+async def _or_read_again(seen: ObservedLock) -> AsyncIterator[None]:
+    """Suppresses the errors of a write after which the lock's record shows how to go on."""
+    try:
+        yield
+    except VersionConflict:
+        return
+    except OutcomeUnknown:
+        await pause(seen.record.lease_ms)

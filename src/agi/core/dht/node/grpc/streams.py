@@ -1,0 +1,274 @@
+"""Streams values of any size over gRPC, in the layout of parts/large.py and with a few chunks in memory at a time.
+
+An upload takes the steps of a Python client's `ValueWriter`: a work record, the chunks, and last the manifest. Every
+attempt has its own chunks, so a retry cannot damage the value of an earlier attempt. The manifest decides whose chunks
+are kept.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any
+
+import msgspec
+import xxhash
+from google.protobuf.message import DecodeError
+from grpc import aio
+
+from agi.core.dht.coordinator.consensus import decided
+from agi.core.dht.coordinator.coordinator import replied
+from agi.core.dht.errors import DHTError, InvalidRequest, InvalidTTL, OutcomeUnknown, Unavailable, VersionConflict
+from agi.core.dht.node.grpc.messages import Context, ServiceCall, record_of
+from agi.core.dht.node.grpc.parts import parts_reader
+from agi.core.dht.node.node import ClusterNode
+from agi.core.dht.node.queue_store import NodeQueueStore
+from agi.core.dht.parts import large
+from agi.core.dht.parts.large import LargeHead
+from agi.core.dht.parts.reassembly import UNCHUNKED_BYTES_MAX, reassemble_record
+from agi.core.dht.proto import dht_pb2 as pb
+from agi.core.dht.protocol import vectors
+from agi.core.dht.protocol.consensus import EDIT, IF_VERSION, NAME_BYTES, PUT
+from agi.core.dht.protocol.hlc import physical_ms
+from agi.core.dht.protocol.messages import Get, GetReply, Op
+from agi.core.dht.protocol.record import HEADER, hlc_of
+from agi.core.dht.types import TTL_MS_MAX, Consistency
+
+STREAMS_MAX = 64
+"""How many values a node streams at a time. Further calls fail with Overloaded."""
+CHUNK_BYTES = UNCHUNKED_BYTES_MAX
+GROUP = 4
+"""The number of chunks that a stream reads or stores at a time."""
+IDLE_S = 60.0
+"""How long a caller may take to send or accept a message."""
+STEP_S = 15.0
+"""The maximum timeout of one read or write, however distant the call's deadline is."""
+RENEW_S = 900.0
+"""How often an upload renews its work record. Python clients take the record for abandoned after an hour."""
+LEASE_MS = 2_700_000
+"""The age of a work record up to which its manifest may be written, however long this node has paused."""
+OUTLIVE_S = 60.0
+"""Chunks expire this much later than their manifest, which a reader may have read just before it expired."""
+DRAIN_S = 1.0
+"""How long a failed upload is read and discarded before the error is sent."""
+DELETE_KEYS = 1000
+
+
+async def send(node: ClusterNode, call: ServiceCall, record: bytes | None) -> None:
+    """Sends the requested range of the value that a key's record stands for."""
+    request: pb.GetStreamRequest = call.request
+    key, call.timeout_ms = request.key, min(call.timeout_ms, int(STEP_S * 1000))
+    read = parts_reader(node, call)
+    head = None if record is None or key.startswith(large.CHUNK_PREFIX) else large.head_of(record[HEADER:])
+    if head is None:  # A Redis collection can only be reassembled whole, so it keeps the limit of Get.
+        record = await reassemble_record(read, key, record, limited=True)
+    version = 0 if record is None else hlc_of(record)
+    if request.HasField("if_version") and version != request.if_version:
+        found = f"the key is at version {version}" if version else "the key is absent"
+        raise VersionConflict(f"{found}, not at {request.if_version}", version=version)
+    if record is None:
+        await _send(call, pb.GetStreamResponse())
+        return
+    head = head or LargeHead(len(record) - HEADER, CHUNK_BYTES, small=record[HEADER:])
+    await _send(call, pb.GetStreamResponse(found=True, record=record_of(record, keys_only=True), size=head.size))
+    at, end = request.offset, head.size
+    if request.HasField("length"):
+        end = min(end, at + request.length)
+    while at < end:
+        size = min(end, (at // CHUNK_BYTES + GROUP) * CHUNK_BYTES) - at
+        data = await large.read_range(read, key, head, at, size)
+        if data is None:
+            current = await _record(node, call, key)
+            if current is not None and large.head_of(current[HEADER:]) == head:
+                raise large.missing_chunks(key)
+            what = "deleted or has expired" if current is None else "replaced"
+            raise VersionConflict(f"{key[:64]!r} was {what} during the read", version=hlc_of(current) if current else 0)
+        for start in range(0, size, CHUNK_BYTES):
+            await _send(call, pb.GetStreamResponse(data=data[start : start + CHUNK_BYTES]))
+        at += size
+
+
+async def _send(call: ServiceCall, response: pb.GetStreamResponse) -> None:
+    try:
+        async with asyncio.timeout(IDLE_S):
+            await call.write(response)
+    except TimeoutError:
+        raise Unavailable(f"the caller read nothing for {IDLE_S:g} s") from None
+
+
+async def _record(node: ClusterNode, call: ServiceCall, key: str) -> bytes | None:
+    asked = Get(0, Consistency.LINEARIZABLE, min(call.timeout_ms, int(STEP_S * 1000)), [key.encode()])
+    reply: GetReply = await replied(node.ready_coordinator().get, asked, call.trace)
+    return reply.records[0]
+
+
+async def receive(context: Context, *parts: str) -> pb.PutStreamRequest:
+    """Returns an upload's next message, which must have one of these fields. Raises InvalidRequest, Unavailable."""
+    try:
+        async with asyncio.timeout(IDLE_S):
+            message = await context.read()
+    except TimeoutError:
+        raise Unavailable(f"the caller sent nothing for {IDLE_S:g} s; nothing was written") from None
+    if isinstance(message, DecodeError):
+        raise InvalidRequest(f"the request cannot be decoded: {message}")
+    # A cancelled call may look like the end of its stream, which is why only `size` commits.
+    found = "the end of the stream" if message is aio.EOF else message.WhichOneof("part") or "an empty message"
+    if found not in parts:
+        raise InvalidRequest(f"the next message must have `{'` or `'.join(parts)}`; got {found}. Nothing was written")
+    assert isinstance(message, pb.PutStreamRequest)
+    return message
+
+
+class UploadContext:
+    """The gRPC context of an upload. It lets the caller finish sending before it aborts, because Python's asyncio
+    client replaces a status that arrives during a write with INTERNAL."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._is_reading = False
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._context, name)
+
+    async def read(self) -> Any:
+        self._is_reading = True  # It stays set if the read times out, because gRPC allows no other one then.
+        message = await self._context.read()
+        self._is_reading = False
+        return message
+
+    async def abort(self, *status: Any) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(DRAIN_S):
+                while not self._is_reading and await self.read() is not aio.EOF:
+                    pass
+        await self._context.abort(*status)
+
+
+class Upload:
+    """Stores the value of one PutStream call.
+
+    Args:
+        op: the write of the key, which has the start of the value.
+    """
+
+    def __init__(self, node: ClusterNode, call: ServiceCall, op: Op) -> None:
+        self._node, self._call, self._op = node, call, op
+        self._key: str = call.request.key
+        self._store = NodeQueueStore(node, min(STEP_S, call.timeout_ms / 1000))
+        self._expires = node.clock.monotonic() + op.ttl_ms / 1000 if op.ttl_ms else None
+        self._head = LargeHead(0, CHUNK_BYTES)
+        """Describes the chunks that may have been stored. It has an id from the first of them on."""
+        self._start = bytearray()
+        """The start of the value if it is a collection's item, whose manifest repeats the metadata and vectors."""
+        self._renew_at = 0.0
+
+    async def run(self, commit: Callable[[bytes], Awaitable[int]]) -> int:
+        """Receives the value, and returns its version.
+
+        Args:
+            commit: executes `op`, given a digest of the request that is the same for all attempts.
+        """
+        try:
+            digest = await self._receive()
+            before = await _record(self._node, self._call, self._key)
+            if self._head.id:
+                self._op.deadline_ms = physical_ms(await self._keep_work_record()) + LEASE_MS
+            if self._expires is not None:
+                # An absolute time, so that a delayed manifest cannot outlive its chunks.
+                self._op.expires_ms = self._node.clock.wall_ms() + max(1, int(self._left_s() * 1000))
+        except BaseException as error:
+            self._store.later(self._remove([self._head]))
+            if isinstance(error, OutcomeUnknown):
+                raise Unavailable(f"a chunk could not be stored, so the key is unchanged: {error.message}") from None
+            raise
+        try:
+            version = await commit(digest)
+        except OutcomeUnknown:
+            raise  # The manifest may still be written, so leave the chunks to garbage collection.
+        except DHTError:
+            self._store.later(self._remove([self._head]))
+            raise
+        self._store.later(self._remove_unused(None if before is None else large.head_of(before[HEADER:])))
+        return version
+
+    async def _receive(self) -> bytes:
+        """Stores the chunks, and puts the manifest or a small value into `op`. Returns the request's digest."""
+        op, group = self._op, GROUP * CHUNK_BYTES
+        rest, op.value = bytearray(op.value), b""
+        terms, content = msgspec.msgpack.encode(op), xxhash.xxh3_128(rest)
+        while (message := await receive(self._call.context, "data", "size")).HasField("data"):
+            if self._head.id and self._node.clock.boottime() >= self._renew_at:
+                await self._keep_work_record()
+            content.update(data := message.data)
+            rest += data
+            while len(rest) > group:
+                await self._store_chunks(rest[:group])
+                del rest[:group]
+        if (size := self._head.size + len(rest)) != message.size:
+            raise InvalidRequest(f"size must be the {size} bytes that were sent; got {message.size}")
+        if size > CHUNK_BYTES:
+            for at in range(0, len(rest), group):
+                await self._store_chunks(rest[at : at + group])
+            op.value = large.packed(LargeHead(size, CHUNK_BYTES, self._head.id, large.indexed_part(bytes(self._start))))
+        elif rest.startswith(large.MARK):  # It would be mistaken for a manifest.
+            op.value = large.packed(LargeHead(size, CHUNK_BYTES, small=bytes(rest)))
+        else:
+            op.value = bytes(rest)
+        return xxhash.xxh3_128_digest(terms + content.digest())
+
+    async def _store_chunks(self, data: bytearray) -> None:
+        head = self._head
+        if self._start or (not head.size and data.startswith(vectors.MARK)):
+            self._start += data[: large.INDEXED_BYTES_MAX - len(self._start)]
+        if not head.id:
+            if self._op.kind == EDIT and not large.is_collectable(self._key):
+                raise InvalidRequest("this key is too long for keep_ttl with a value over 1 MiB: set ttl_ms instead")
+            head = self._head = LargeHead(0, CHUNK_BYTES, large.new_id(self._key, secrets.token_hex(8)))
+            self._renew_at = self._node.clock.boottime() + RENEW_S
+            await self._store.put({self._work: self._key.encode()})
+        self._head = LargeHead(head.size + len(data), CHUNK_BYTES, head.id)
+        chunks = (bytes(data[at : at + CHUNK_BYTES]) for at in range(0, len(data), CHUNK_BYTES))
+        ttl_s = None if self._expires is None else min(TTL_MS_MAX / 1000, self._left_s() + OUTLIVE_S)
+        await self._store.put(dict(zip(self._head.pieces(self._key, head.size), chunks, strict=True)), ttl_s)
+
+    @property
+    def _work(self) -> str:
+        return large.work_under(self._key) + self._head.id
+
+    def _left_s(self) -> float:
+        assert self._expires is not None
+        left_s = self._expires - self._node.clock.monotonic()
+        if left_s <= 0 and self._head.id:
+            raise InvalidTTL(f"ttl_ms must be longer than the upload; got {self._call.request.ttl_ms}")
+        return left_s
+
+    async def _keep_work_record(self) -> int:
+        """Renews the work record if that is due, and returns its version. Raises Unavailable if it is gone."""
+        record, now = await _record(self._node, self._call, self._work), self._node.clock.boottime()
+        if record is not None and now < self._renew_at:
+            return hlc_of(record)
+        if record is not None:
+            op = Op(secrets.token_bytes(NAME_BYTES), self._work.encode(), PUT, IF_VERSION, record[HEADER:])
+            op.version, self._renew_at = hlc_of(record), now + RENEW_S
+            with contextlib.suppress(VersionConflict):
+                return decided(await self._node.ready_coordinator().registers.operate(op, STEP_S)).version
+        raise Unavailable("the upload took so long that its chunks were garbage-collected: retry it")
+
+    async def _remove_unused(self, old: LargeHead | None) -> None:
+        """Deletes the old value's chunks, and this attempt's too if an earlier attempt or a later write has the key."""
+        heads = [head for head in (old, self._head) if head is not None and head.id]
+        if heads:
+            record = await _record(self._node, self._call, self._key)
+            current = None if record is None else large.head_of(record[HEADER:])
+            await self._remove(head for head in heads if current is None or head.id != current.id)
+
+    async def _remove(self, heads: Iterable[LargeHead]) -> None:
+        """Deletes the chunks of these values, and then the work record."""
+        for head in heads:
+            chunks = head.pieces(self._key)
+            for first in range(0, len(chunks), DELETE_KEYS):
+                await self._store.delete(chunks[first : first + DELETE_KEYS])
+        if self._head.id:
+            await self._store.delete([self._work])

@@ -1,0 +1,215 @@
+"""Values of any size over gRPC, which are interchangeable with Python's."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Iterator
+from contextlib import ExitStack
+from typing import Any
+from unittest import mock
+
+import pytest
+from cluster import Cluster
+from served import EXHAUSTED, FAILED, INVALID, PATIENT_S, UNAVAILABLE, Served, failure, serving
+
+from agi.core.dht.client import DHTClient
+from agi.core.dht.client.api import chunk_store, large_values
+from agi.core.dht.errors import FenceRejected, StorageCorrupt
+from agi.core.dht.node.grpc import streams
+from agi.core.dht.node.grpc.receipts import Claim
+from agi.core.dht.parts import large
+from agi.core.dht.proto import dht_pb2 as pb
+
+Part = pb.PutStreamRequest
+CHUNK = 1000
+VALUE = random.Random(1).randbytes(10 * CHUNK + 7)
+
+
+@pytest.fixture(autouse=True)
+def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(streams, "CHUNK_BYTES", CHUNK)
+    monkeypatch.setattr(streams, "DRAIN_S", 30.0)
+    monkeypatch.setattr(large_values, "CHUNK_BYTES", 700)
+
+
+def parts(value: bytes, step: int = 1500, key: str = "k", **fields: Any) -> Iterator[Part]:
+    yield Part(put=pb.PutRequest(key=key, value=value[:3], **fields))
+    for at in range(3, len(value), step):
+        yield Part(data=value[at : at + step])
+    yield Part(size=len(value))
+
+
+async def upload(served: Served, value: bytes, **fields: Any) -> int:
+    return await send(served, *parts(value, **fields))
+
+
+async def send(served: Served, *messages: Part) -> int:
+    return int((await served.stub.PutStream(iter(messages), timeout=60)).version)
+
+
+async def download(served: Served, key: str = "k", **fields: Any) -> tuple[Any, bytes]:
+    first, *rest = [each async for each in served.stub.GetStream(pb.GetStreamRequest(key=key, **fields), timeout=60)]
+    assert all(0 < len(each.data) <= streams.CHUNK_BYTES for each in rest) and not first.data
+    return first, b"".join(each.data for each in rest)
+
+
+async def left(client: DHTClient, count: int) -> None:
+    """Waits until this many chunks and work records exist."""
+    async with asyncio.timeout(PATIENT_S):
+        while len([key async for key in client.iterate_keys("large:")]) != count:  # noqa: ASYNC110  # polled
+            await asyncio.sleep(0.005)
+
+
+async def test_streams_and_python_read_each_others_values() -> None:
+    rng = random.Random(2)
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        client = await cluster.client()
+        assert await download(served) == (pb.GetStreamResponse(), b"")
+        manifest = large.packed(large.LargeHead(5, 1, "none"))
+        for value in (manifest, b"", *(VALUE[:size] for size in (CHUNK, CHUNK + 1, 4 * CHUNK, 8 * CHUNK + 1)), VALUE):
+            await client.put_large("k", value[::-1])
+            assert (await download(served))[1] == value[::-1]
+            version = await upload(served, value, step=rng.choice([333, CHUNK, 20 * CHUNK]))
+            entry = await client.get_entry("k")
+            assert entry is not None and (entry.value, entry.version) == (value, version)
+            assert (await served.get("k")).record.value == value
+            for offset, length in [(0, None), (0, 0), (1 << 63, 1 << 63), (rng.randint(0, len(value)), 4321)]:
+                first, data = await download(served, offset=offset, length=length, if_version=version)
+                assert (first.found, first.size, first.record.version) == (True, len(value), version)
+                assert data == value[offset:][:length]
+            await left(client, -(-len(value) // CHUNK) if len(value) > CHUNK else 0)
+
+
+async def test_a_value_over_the_limits_of_grpc_is_streamed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.undo()
+    value = random.Random(3).randbytes(1 << 16) * 290
+    async with Cluster(1) as cluster, serving(cluster.node(0), options=()) as served:
+        await upload(served, value, step=1 << 20)
+        assert (await download(served))[1] == value == await (await cluster.client()).get("k")
+
+
+async def test_a_streamed_item_is_found_by_searches() -> None:
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        client = await cluster.client()
+        items = await client.collection("c:", dims=2)
+        await items.put("a", [1, 0], VALUE)
+        await upload(served, (await download(served, "c:a"))[1], key="c:b")
+        assert [(hit.key, hit.value) for hit in await items.search([1, 0])] == [("a", VALUE), ("b", VALUE)]
+
+
+async def test_an_unfinished_upload_leaves_nothing() -> None:
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        client, (first, *data, size) = await cluster.client(), parts(VALUE)
+        await client.put("k", b"old")
+        for wrong in ([], data[:1], [first, *data], [first, *data, first], [first, *data[1:], size], [first, Part()]):
+            assert (await failure(send(served, *wrong)))[0] == INVALID
+            await left(client, 0)
+        undecodable = served.channel.stream_unary("/agi.core.dht.v1.DHT/PutStream")
+        assert (await failure(undecodable(iter([b"\xff"]))))[0] == INVALID
+
+        call = served.stub.PutStream()
+        for message in (first, *data):
+            await call.write(message)
+        await left(client, 8 + 1)  # The node stores the chunks as they come.
+        with mock.patch.object(streams, "STREAMS_MAX", 1):
+            assert (await failure(download(served)))[0] == EXHAUSTED
+        call.cancel()
+        await left(client, 0)
+
+        with mock.patch.object(streams, "IDLE_S", 0.05):
+            call = served.stub.PutStream()
+            assert (await failure(call))[0] == UNAVAILABLE
+        assert await client.get("k") == b"old"
+
+
+async def test_a_manifest_is_not_written_after_the_lease_on_its_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert (streams.LEASE_MS, streams.OUTLIVE_S) == (chunk_store.LEASE_MS, chunk_store.OUTLIVE_S)
+    monkeypatch.setattr(streams, "LEASE_MS", -60_000)
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        assert (await failure(upload(served, VALUE)))[0] == UNAVAILABLE and not (await served.get("k")).found
+        await left(await cluster.client(), 0)
+
+
+async def test_conditions_fences_and_ttls_apply() -> None:
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        client = await cluster.client()
+        version = await upload(served, VALUE, if_absent=True, ttl_ms=3_600_000)
+        first, _ = await download(served, fence=pb.Fence(lock="l", token=2))
+        assert 3_500_000 < first.record.expires_at_ms - first.record.updated_at_ms < 3_700_000
+        async for chunk in client.iterate_entries(large.CHUNK_PREFIX):
+            assert first.record.expires_at_ms < (chunk.expires_at or 0) < first.record.expires_at_ms + 120_000
+        for fields in ({"if_absent": True}, {"if_version": version + 1}):
+            status, detail = await failure(upload(served, VALUE[1:], **fields))
+            assert (status, detail.current_version) == (FAILED, version)
+        assert (await failure(download(served, if_version=version + 1)))[1].current_version == version
+        stale = pb.Fence(lock="l", token=1)
+        assert (await failure(upload(served, VALUE[1:], fence=stale)))[1].code == FenceRejected.code
+        assert (await failure(upload(served, VALUE, key="k" * 1000, keep_ttl=True)))[0] == INVALID
+        await left(client, 11)
+        await upload(served, VALUE[::-1], if_version=version, keep_ttl=True)
+        second, data = await download(served)
+        assert (data, second.record.expires_at_ms) == (VALUE[::-1], first.record.expires_at_ms)
+        await left(client, 11)
+
+
+@pytest.mark.parametrize("reply_lost", ["of the call", "of the commit"])
+async def test_a_retry_at_another_node_takes_effect_once(reply_lost: str) -> None:
+    async with Cluster(3) as cluster, serving(cluster.node(0)) as first, serving(cluster.node(1)) as second:
+        client, fields = await cluster.client(), {"idempotency_key": "once", "if_absent": True}
+        with ExitStack() as faults:
+            if reply_lost == "of the commit":  # The node dies before it can store the receipt's result.
+                faults.enter_context(mock.patch.object(Claim, "finish", mock.AsyncMock()))
+            version = await upload(first, VALUE, **fields)
+        await left(client, 11)
+        assert await upload(second, VALUE, step=777, **fields) == version
+        assert (await failure(upload(second, VALUE[:-1], **fields)))[0] == INVALID
+        await left(client, 11)
+        assert await client.get("k") == VALUE
+        await client.put_large("k", b"later")
+        assert await upload(first, VALUE, **fields) == version and await client.get("k") == b"later"
+        await left(client, 0)
+
+
+async def test_a_retry_with_a_sequence_is_recognized() -> None:
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        client, fields = await cluster.client(), {"client_id": "c", "sequence": 1}
+        assert await upload(served, VALUE, **fields) == await upload(served, VALUE, **fields)
+        await left(client, 11)
+        assert await client.get("k") == VALUE
+
+
+async def test_a_read_never_mixes_versions() -> None:
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        client, read_range = await cluster.client(), large.read_range
+        await upload(served, VALUE)
+
+        async def replaced_meanwhile(read: Any, key: str, head: Any, offset: int, size: int) -> bytes | None:
+            if offset:
+                await client.put_large("k", VALUE[::-1])
+            return await read_range(read, key, head, offset, size)
+
+        with mock.patch.object(large, "read_range", replaced_meanwhile):
+            status, detail = await failure(download(served))
+        assert (status, detail.current_version) == (FAILED, (await served.get("k")).record.version)
+        await client.delete([key async for key in client.iterate_keys(large.CHUNK_PREFIX)][-1])
+        assert (await failure(download(served)))[1].code == StorageCorrupt.code
+
+
+@pytest.mark.parametrize("collected", [False, True])
+async def test_a_slow_upload_keeps_its_work_record(collected: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(streams, "RENEW_S", 0.0)
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        client, (*start, size), call = await cluster.client(), parts(VALUE), served.stub.PutStream()
+        for message in start:
+            await call.write(message)
+        await left(client, 8 + 1)
+        (work,) = [entry async for entry in client.iterate_entries(large.WORK_PREFIX)]
+        assert work.version > min([entry.version async for entry in client.iterate_entries(large.CHUNK_PREFIX)])
+        if collected:
+            await client.delete(work.key, consistency="linearizable")
+        await call.write(size)
+        await call.done_writing()
+        assert (await failure(call))[0] == UNAVAILABLE if collected else await call
+        assert await client.get("k") == (None if collected else VALUE)
+        await left(client, 0 if collected else 11)
