@@ -32,7 +32,7 @@ STORAGE ?= memory,rocksdb
 , := ,
 list = $(subst $() ,$(,),$(strip $(subst $(,), ,$1)))
 
-.PHONY: run clean test test-quick test-oldest test-pythons test-macos test-frameworks test-redis test-redis-backlog bench-redis test-containers test-rdma test-wheels test-windows check format sim sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-tls bench-growth bench-load \
+.PHONY: run clean test test-quick test-oldest test-pythons test-macos test-frameworks test-nodejs test-redis test-redis-backlog bench-redis test-containers test-rdma test-wheels test-windows check format sim sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-tls bench-growth bench-load \
   bench-large bench-local bench-overload bench-peers bench-search bench-services bench-watch profile proto lock system-packages help
 
 help:  ## show this list
@@ -94,6 +94,12 @@ endif
 test-frameworks:  ## the integrations, with their frameworks' public test suites, in a separate environment: ONLY=langgraph
 	@scripts/system_packages frameworks
 	@scripts/test_frameworks "$(PYTHON)" dist/frameworks $(if $(ONLY),-k $(ONLY))
+
+test-nodejs: $(STAMP)  ## the Node.js example over gRPC, while its node is killed
+	@scripts/system_packages nodejs
+	@mkdir -p dist/nodejs && cp examples/nodejs/package*.json dist/nodejs
+	@npm ci --loglevel error --ignore-scripts --no-audit --no-fund --prefix dist/nodejs
+	@NODE_PATH=$(abspath dist/nodejs/node_modules) $(BIN)/python -m pytest -n 0 tests/nodejs
 
 test-redis:  ## Redis applications and the redis-py and Django test suites against the Redis port, in a separate environment
 	@scripts/test_redis "$(PYTHON)" dist/redis $(if $(ONLY),-k $(ONLY))

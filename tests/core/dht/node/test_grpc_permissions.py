@@ -23,6 +23,8 @@ from agi.core.dht.protocol.roles import Role, RoleOrder, pack
 
 ENTRY = pb.BatchPutRequest.Entry(key="k", value=b"v")
 ITEM = pb.PutItemsRequest.Item(key="k", vector=[1, 0])
+HELD: dict[str, Any] = {"lock": "l", "holder": "h" * 16}
+UPLOAD = [pb.PutStreamRequest(put={"key": "s", "value": b"v"}), pb.PutStreamRequest(size=1)]
 CALLS: dict[str, tuple[str, Callable[[Any], Awaitable[Any]]]] = {
     "Get": ("read", lambda stub: stub.Get(pb.GetRequest(key="k"))),
     "Put": ("write", lambda stub: stub.Put(pb.PutRequest(key="k", value=b"v"))),
@@ -32,6 +34,11 @@ CALLS: dict[str, tuple[str, Callable[[Any], Awaitable[Any]]]] = {
     "Transact": ("write", lambda stub: stub.Transact(pb.TransactRequest(writes=[{"key": "t", "value": b"v"}]))),
     "AddJobs": ("write", lambda stub: stub.AddJobs(pb.AddJobsRequest(queue="q", bodies=[b"job"]))),
     "NextJob": ("write", lambda stub: stub.NextJob(pb.NextJobRequest(queue="q", worker="w", number=1))),
+    "AcquireLock": ("write", lambda stub: stub.AcquireLock(pb.AcquireLockRequest(**HELD))),
+    "RenewLock": ("write", lambda stub: stub.RenewLock(pb.RenewLockRequest(**HELD))),
+    "ReleaseLock": ("write", lambda stub: stub.ReleaseLock(pb.ReleaseLockRequest(**HELD))),
+    "PutStream": ("write", lambda stub: stub.PutStream(iter(UPLOAD))),
+    "GetStream": ("read", lambda stub: last_of(stub.GetStream(pb.GetStreamRequest(key="s")))),
     "Collection": ("write", lambda stub: stub.Collection(pb.CollectionRequest(collection="c", dims=2))),
     "PutItems": ("write", lambda stub: stub.PutItems(pb.PutItemsRequest(collection="c", items=[ITEM]))),
     "Search": ("read", lambda stub: stub.Search(pb.SearchRequest(collection="c", vector=[1, 0]))),
@@ -51,12 +58,17 @@ CALLS: dict[str, tuple[str, Callable[[Any], Awaitable[Any]]]] = {
 MAY = {"admin": {"", "read", "write"}, "writer": {"", "read", "write"}, "reader": {"", "read"}, "unheard-of": {""}}
 
 
+async def last_of(stream: Any) -> Any:
+    return [message async for message in stream][-1]
+
+
 def test_every_method_is_in_the_table() -> None:
     offered = {method.name for method in pb.DESCRIPTOR.services_by_name["DHT"].methods}
     assert offered - {"Exchange"} == CALLS.keys(), "Exchange carries messages, which are judged one by one"
 
 
 @pytest.mark.parametrize("role", MAY)
+@patch("agi.core.dht.node.grpc.streams.DRAIN_S", 30.0)
 async def test_each_role_may_call_what_it_may_do(role: str, tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     certificates.make("ann", role)
