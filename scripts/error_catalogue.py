@@ -44,7 +44,8 @@ _REMEDIES = {
     "DHTError": "See the message.",
     "InvalidRequest": "Fix the argument that the message names.",
     "InvalidKey": "Use 1 to 1,024 bytes of UTF-8. Lock names and record ids have [lower limits](limits.md).",
-    "InvalidValue": "Pass bytes, or use a codec. Transactions, jobs and gRPC take up to 8 MiB, and `put` any size. "
+    "InvalidValue": "Pass bytes, or use a codec. Transactions, jobs and gRPC's `Put` take up to 8 MiB, and "
+    "`put` and `PutStream` any size. "
     "In a [service](services.md): the wrong message type, an unknown, invalid or oversized field, or a skill "
     "with a different hash.",
     "InvalidTTL": "Pass seconds, or 0 for no expiry. A lock's `ttl` is 0.1 s to a day.",

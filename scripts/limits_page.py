@@ -16,7 +16,8 @@ from agi.core.dht.coordinator import consensus, requests, scan, search, writes
 from agi.core.dht.coordinator import locks as lock_lines
 from agi.core.dht.membership import joins, migration
 from agi.core.dht.node import chunk_gc, node
-from agi.core.dht.node.grpc import health, messages, service
+from agi.core.dht.node.grpc import health, messages, receipts, service, streams
+from agi.core.dht.node.grpc import locks as grpc_locks
 from agi.core.dht.node.handlers import queries, replica_requests
 from agi.core.dht.node.http import server
 from agi.core.dht.node.lifecycle import limits
@@ -65,7 +66,7 @@ described in [configuration.md](configuration.md).
 | resource | limit | when exceeded |
 |---|---|---|
 | Length of a key | 1 to {types.KEY_BYTES_MAX:,} bytes of UTF-8 | `InvalidKey` |
-| Size of a value | none: one over {size(types.VALUE_BYTES_MAX)} is stored in chunks of {size(large_values.CHUNK_BYTES)}. Transactions and gRPC take up to {size(types.VALUE_BYTES_MAX)} | `InvalidValue` |
+| Size of a value | none: one over {size(types.VALUE_BYTES_MAX)} is stored in chunks of {size(large_values.CHUNK_BYTES)}. Transactions and gRPC calls other than streams take up to {size(types.VALUE_BYTES_MAX)} | `InvalidValue` |
 | Time to live (TTL) | at most {types.TTL_MS_MAX // YEAR_MS} years; 0 for no expiry | `InvalidTTL` |
 | Results of a vector search | 1 to {vectors.HITS_MAX:,} per page | `InvalidRequest` |
 | Metadata filter | {filters.CONDITIONS_MAX} conditions, {filters.VALUES_MAX:,} values in lists, {filters.DEPTH_MAX} levels, {filters.FILTER_BYTES_MAX >> 20} MiB | `InvalidRequest` |
@@ -85,6 +86,7 @@ described in [configuration.md](configuration.md).
 | Frame of the native protocol | {size(types.FRAME_BYTES_MAX)} | `FrameTooLarge`, and the link is closed |
 | gRPC message | {size(grpc.MESSAGE_BYTES_MAX)}; {size(legacy_grpc_tunnel.CHUNK_BYTES_MAX)} for a chunk of `Exchange` | RESOURCE_EXHAUSTED |
 | Keys of one gRPC batch | {messages.BATCH_KEYS_MAX:,} | `InvalidRequest` |
+| Idempotency key of a gRPC write | {receipts.IDEMPOTENCY_KEY_BYTES_MAX} bytes, remembered for {receipts.KEPT_MS // 60_000} minutes | `InvalidRequest`; a later retry writes again |
 | Reply to a gRPC `BatchGet` | about {size(service.REPLY_BYTES_MAX)}, as gRPC clients accept 4 MiB by default | `Truncated` for the other keys, which a second call can read |
 
 Values of {size(types.BULK_VALUE_BYTES)} or more use a separate connection (`network.connection_pool_size`), so they do not delay small ones.
@@ -119,7 +121,7 @@ Values of {size(types.BULK_VALUE_BYTES)} or more use a separate connection (`net
 | Time until a new native link sends its handshake | {base.HELLO_TIMEOUT_S:g} s | the link is closed |
 | Partial handshakes of all new links | {size(native.HELLOS_BYTES_MAX)} | the link is closed |
 | Unsent bytes of a link | 64 MiB | `Overloaded` for the next message |
-| Concurrent gRPC calls | {service.CALLS_MAX:,}, and {health.WATCHERS_MAX} health watchers | `Overloaded` |
+| Concurrent gRPC calls | {service.CALLS_MAX:,}, plus {grpc_locks.WAITERS_MAX:,} of `AcquireLock`, {streams.STREAMS_MAX} streamed values and {health.WATCHERS_MAX} health watchers | `Overloaded` |
 | HTTP connections | {server.CONNECTIONS_MAX} connections, {size(server.REQUEST_BYTES_MAX)} for a request, {server.IDLE_TIMEOUT_S:g} s of silence | a closed connection. A new one replaces the one that has waited longest for its client. |
 | Wait of a stopping node for its clients | {node.GOODBYE_S:g} s, and at most `network.drain_timeout_ms` | closed links |
 
