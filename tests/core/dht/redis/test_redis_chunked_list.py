@@ -5,15 +5,18 @@ from __future__ import annotations
 import asyncio
 import random
 
+import pytest
 from cluster import Cluster
-from redis_callers import Caller, quiet
+from redis_callers import Caller, empty_cache, quiet
 
 from agi.core.dht.node.orphan_gc import OrphanCollector
 from agi.core.dht.parts import parts_of
 from agi.core.dht.parts.redis_lists import CHUNK_PREFIX
 from agi.core.dht.protocol.chunked_list import MEMBERS
 from agi.core.dht.redis.commands.dispatch import run
-from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, NewChunks, Sequence, too_large
+from agi.core.dht.redis.datatypes import stream_pending
+from agi.core.dht.redis.model import chunked_list
+from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, FRAGMENTS_MAX, RUNS, NewChunks, Sequence, too_large
 from agi.core.dht.redis.resp.replies import NO_LIST
 
 
@@ -121,6 +124,53 @@ def test_chunk_replaces_its_members_despite_concurrent_writes() -> None:
         expected = held[:]
         assert new.put_in([held.runs]) and held[:] == expected
         assert sum(run.count for run in held.runs if run.level == MEMBERS) < 100 or kinds == 3
+
+
+@pytest.mark.parametrize("edit", ["remove", "replace", "insert"])
+def test_many_edits_in_one_transaction_leave_few_segments(edit: str) -> None:
+    """Every command passes over all segments, so a segment per edit would make the transaction quadratic."""
+    rng, model = random.Random(4), [b"%d" % number for number in range(20_000)]
+    held = Sequence.of(model[:])
+    CHUNK_CACHE.add((new := NewChunks(held.runs, 0)).packed)
+    new.put_in([held.runs])
+    for _ in range(1000):
+        at = rng.randrange(len(model))
+        if edit == "remove":
+            held.remove([at])
+            del model[at]
+        else:
+            places = slice(at, at + (edit == "replace"))
+            held[places] = model[places] = [b"new"]
+        assert len(held.runs) < FRAGMENTS_MAX + 2 * RUNS
+    assert held[:] == model
+
+
+async def test_a_transaction_delivers_claims_and_deletes_many_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(chunked_list, "FRAGMENTS_MAX", 16)
+    monkeypatch.setattr(stream_pending, "TAIL_MAX", 50)
+    async with Cluster(1, factor=1) as cluster:
+        ask, ids = Caller(await cluster.client(timeout=60)), range(1, 401)
+
+        async def transact(*commands: str) -> list[object]:
+            for command in ("MULTI", *commands):
+                await ask(command)
+            replies = await ask("EXEC")
+            await quiet(ask)
+            empty_cache()
+            return list(replies)
+
+        for key in "st":
+            await transact(f"XGROUP CREATE {key} g 0 MKSTREAM", *(f"XADD {key} {each} f v" for each in ids))
+        await transact(*["XREADGROUP GROUP g ann COUNT 1 STREAMS s t > >"] * len(ids))
+        some = random.Random(1).sample(ids, 300)
+        deleted, acknowledged, claimed = some[:100], some[100:200], some[200:]
+        await transact(*(f"XCLAIM s g bob 0 {each}" for each in claimed))
+        assert await transact(*(f"XACK s g {each}" for each in acknowledged)) == [1] * 100
+        await transact(*(f"XDEL s {each}" for each in deleted), "RENAME s u", "RENAME u s")
+        assert [name for name, _ in await ask("XRANGE s - +")] == [b"%d-0" % n for n in ids if n not in deleted]
+        assert [(name, who, times) for name, who, _, times in await ask("XPENDING s g - + 1000")] == [
+            (b"%d-0" % n, *((b"bob", 2) if n in claimed else (b"ann", 1))) for n in ids if n not in acknowledged
+        ]
 
 
 async def test_deleting_a_list_removes_only_its_own_chunks() -> None:

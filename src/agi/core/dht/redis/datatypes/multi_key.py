@@ -21,6 +21,7 @@ from agi.core.dht.redis.model.large_collections import LargeCollection, preload
 from agi.core.dht.redis.model.values import (
     DATABASES,
     LARGE_FORMS,
+    STRINGS,
     Scores,
     dump,
     load,
@@ -93,7 +94,12 @@ _register_mset("MSETNX", 1, replaces=False)
 
 def _put_copy(held: LoadedKeys, item: Item, key: bytes, how: int = RENAMED) -> None:
     (old,) = held.of(key)
-    value = None if old.value is None else load(dump(old.value))  # Deep copy: later commands may modify either key.
+    value = old.value
+    has_chunks = any(run.level == PIECE for runs in sequences_in(value) for run in runs)
+    if how == RENAMED and not has_chunks and not isinstance(value, (LargeCollection, *STRINGS)):
+        item.put(value, Until(old.expires))  # A transaction may rename a large value many times.
+        return
+    value = load(dump(value))  # Deep copy: later commands may modify either key.
     if isinstance(value, LargeCollection):  # Its nodes are claimed or copied before the commit (redis/engine/trees.py).
         head = value.tree.head
         head.home, head.pending = head.home or name_of(key, held.prefix), max(head.pending, how)

@@ -28,7 +28,7 @@ from agi.core.dht.redis.datatypes.streams import (
 from agi.core.dht.redis.model.chunked_list import ChunksMissing
 from agi.core.dht.redis.model.item import Item, command, integer, options
 from agi.core.dht.redis.model.keyset import LoadedKeys, multi_key_command
-from agi.core.dht.redis.model.values import Stream, StreamConsumer, StreamGroup, dump, load
+from agi.core.dht.redis.model.values import Stream, StreamConsumer, StreamGroup
 from agi.core.dht.redis.resp.replies import (
     NO_KEY,
     NO_LIST,
@@ -55,14 +55,20 @@ def xreadgroup(held: LoadedKeys, *words: bytes) -> Any:
         _group(held_stream(item), reading.group, key, "XREADGROUP")
     if len(items) == 1:
         return answered(reading, [_deliver(items[0], held.now, reading, reading.ids[0])])
-    before = [(item, dump(item.value), item.changed) for item in items]
+    before = [(item, _copied(held_stream(item).groups[reading.group]), item.changed) for item in items]
     try:
         found = [_deliver(item, held.now, reading, word) for item, word in zip(items, reading.ids, strict=True)]
     except ChunksMissing:  # The command will be re-run, so roll back its changes to all streams.
-        for item, stored, changed in before:
-            item.value, item.changed = load(stored), changed
+        for item, group, changed in before:
+            held_stream(item).groups[reading.group], item.changed = group, changed
         raise
     return answered(reading, found)
+
+
+def _copied(group: StreamGroup) -> StreamGroup:
+    """Copies what a delivery changes. It replaces a consumer's pending list, so those can be shared."""
+    consumers = {who: StreamConsumer(one.seen, one.runs) for who, one in group.consumers.items()}
+    return StreamGroup(group.last, group.read, consumers)
 
 
 def _deliver(item: Item, now: int, reading: StreamReadArgs, word: bytes) -> Any:

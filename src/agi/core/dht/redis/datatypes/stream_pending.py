@@ -14,13 +14,15 @@ from typing import NamedTuple
 
 import msgspec
 
-from agi.core.dht.protocol.chunked_list import Segment
+from agi.core.dht.protocol.chunked_list import MEMBERS, Segment
 from agi.core.dht.redis.datatypes.streams import FIRST, ID_BYTES, LAST, found_in, newest_of, place_of, take_out
 from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, ChunksMissing, Sequence
 from agi.core.dht.redis.model.values import StreamConsumer, StreamGroup
 
 MERGED_MIN = 256
 """More entries than this are merged into a pending list in one pass, because each single insertion adds segments."""
+TAIL_MAX = 1024
+"""A delivery copies the last segment of a pending list, so it starts a new one at this many entries."""
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(tuple[int, int]).decode
 
@@ -115,10 +117,16 @@ def give(group: StreamGroup, given: list[PendingEntry]) -> None:
         return
     owner = given[0].consumer
     before = _by_consumer(find(group, [each.name for each in given]).values())
+    runs, members = group.consumers[owner].runs, [each.name + _encode((each.since, each.times)) for each in given]
+    if runs and not before and newest_of(runs[-1]) < members[0]:
+        kept = len(runs) - (runs[-1].level == MEMBERS and runs[-1].count < TAIL_MAX)
+        _insert(tail := Sequence(_copied(runs[kept:])), members)
+        group.consumers[owner].runs = runs[:kept] + tail.runs
+        return
     changed = {who: Sequence(_copied(group.consumers[who].runs)) for who in {owner, *before}}
     for who, names in before.items():
         take_out(changed[who], names)
-    _insert(changed[owner], [each.name + _encode((each.since, each.times)) for each in given])
+    _insert(changed[owner], members)
     for who, entries in changed.items():
         group.consumers[who].runs = entries.runs
 

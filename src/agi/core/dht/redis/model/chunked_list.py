@@ -10,7 +10,7 @@ import bisect
 import os
 from collections import OrderedDict
 from collections.abc import Collection, Iterable, Iterator
-from itertools import accumulate, pairwise
+from itertools import accumulate, groupby, pairwise
 
 from agi.core.dht.parts.redis_lists import LEGACY_BYTES, bytes_of
 from agi.core.dht.protocol.chunked_list import (
@@ -37,6 +37,9 @@ REMOVED = 128
 search skips members that other clients removed while the chunk was being stored."""
 SPLITS_MAX = 64
 """A removal that would split a chunk into more segments than this copies the chunk's other members instead."""
+FRAGMENTS_MAX, FRAGMENT_BYTES = 5 * RUNS, 64 * 1024
+"""Each edit in the middle of a chunk adds segments, and every command passes over all segments. A transaction cannot
+wait for the background merge, so it joins the fragments, of up to FRAGMENT_BYTES each, once there are too many."""
 _ID_BYTES = 8
 _OBJECT_BYTES = 40
 """The memory that Python needs for a decoded member, in addition to its bytes."""
@@ -148,18 +151,46 @@ class Sequence:
                     del self.runs[number]
                 return
             before += run.count
-        first, last = self._split(begin), self._split(end)
+        had, first, last = len(self.runs), self._split(begin), self._split(end)
         self.runs[first:last] = [_new_run(new)] if new else []
+        self._join_fragments(had)
 
     def remove(self, places: list[int]) -> None:
         """Removes the members at these ascending indexes, which must have been read. Raises ChunksMissing."""
-        runs: list[Segment] = []
-        before = at = 0
-        for run in self.runs:
-            first, at = at, bisect.bisect_left(places, before + run.count, at)
-            runs += _without(run, [place - before for place in places[first:at]]) if first < at else [run]
+        changes: list[tuple[int, list[int], list[Segment] | None]] = []
+        had, before, at = len(self.runs), 0, 0
+        for number, run in enumerate(self.runs):
+            if at == len(places):
+                break
+            if places[at] < before + run.count:
+                first, at = at, bisect.bisect_left(places, before + run.count, at)
+                own = [place - before for place in places[first:at]]
+                is_in_place = run.level == MEMBERS and len(own) < min(run.count, SPLITS_MAX)
+                changes.append((number, own, None if is_in_place else _without(run, own)))
             before += run.count
-        self.runs[:] = runs
+        for number, own, parts in reversed(changes):
+            if parts is not None:
+                self.runs[number : number + 1] = parts
+                continue
+            for place in reversed(own):
+                del self.runs[number].members[place]
+            self.runs[number].count -= len(own)
+        self._join_fragments(had)
+
+    def _join_fragments(self, had: int) -> None:
+        """Replaces adjacent small segments with inline ones if there are too many. It counts them only when the number
+        of segments, which was `had`, has passed a multiple of RUNS."""
+        if len(self.runs) <= FRAGMENTS_MAX or len(self.runs) // RUNS <= had // RUNS:
+            return
+        pairs = [(run, _fragment(run)) for run in self.runs]
+        groups = [(joins, [*group]) for joins, group in groupby(pairs, lambda pair: pair[1] is not None)]
+        if sum(len(group) - 1 for joins, group in groups if joins) > FRAGMENTS_MAX:
+            self.runs.clear()
+            for joins, group in groups:
+                if joins and len(group) > 1:
+                    self.runs.append(_new_run([member for _, members in group for member in members or ()]))
+                else:
+                    self.runs += [run for run, _ in group]
 
     def _split(self, at: int) -> int:
         """Makes list index `at` the start of a segment (a consecutive part of the list), splitting one in two if
@@ -174,6 +205,14 @@ class Sequence:
                 return number + 1
             at -= run.count
         return len(self.runs)
+
+
+def _fragment(run: Segment) -> list[bytes] | None:
+    """Returns the members of a segment that is inline, or small and cached."""
+    if run.level == MEMBERS:
+        return run.members
+    members = CHUNK_CACHE.get(run.id) if bytes_of(run) <= FRAGMENT_BYTES else None
+    return None if members is None else members[run.start : run.start + run.count]
 
 
 def _without(run: Segment, places: list[int]) -> list[Segment]:
