@@ -311,7 +311,7 @@ class QueueSteps:
         Calls with the same `name`, and the same `since_ms` as the start of the delay, are one addition (Q2).
         """
         store, now_ms, seeds = self.store, since_ms or self.store.wall_ms(), itertools.count()
-        new_id = (lambda: xxhash.xxh3_64_digest(name, next(seeds))) if name else store.new_id
+        new_id: Callable[[], bytes] = (lambda: xxhash.xxh3_64_digest(name, next(seeds))) if name else store.new_id
         jobs = [StoredJob(new_id(), checked_body(body), added_ms=now_ms) for body in bodies]
         for part in _parts(jobs, ADD_JOBS, ADD_BYTES):
             await self._add(part, delay_s, new_id(), since_ms)
