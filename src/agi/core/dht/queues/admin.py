@@ -201,10 +201,11 @@ async def repair(steps: QueueSteps, older_than_s: float = OLD_S) -> tuple[int, i
     Returns the number of dead workers and of deleted chunks.
     """
     dead = await steps.free_dead(await steps.head())
-    left, until = await steps.relay_abandoned(), steps.store.boottime() + 2 * RELAY_S
-    while left and steps.store.boottime() < until:  # Their clients may still be relaying them.
-        await asyncio.sleep(RELAY_S / 20)
-        left &= await steps.relay_abandoned()
+    left, until = set(await steps.store.list_keys(steps.keys.outbox)), steps.store.boottime() + 2 * RELAY_S
+    while left and steps.store.boottime() < until:
+        await steps.relay_abandoned()
+        left &= set(await steps.store.list_keys(steps.keys.outbox))
+        await asyncio.sleep(RELAY_S / 20 if left else 0)  # Their clients may still be relaying them.
     answer = await steps.change(JobsDue(0, sweeps=True))  # The clock of this machine may be wrong.
     await (steps.look(answer.now_ms, answer.look) if answer.look else steps.schedule_sweep())
     return len(dead), await delete_orphans(steps, answer.now_ms - 1000 * older_than_s)

@@ -452,9 +452,9 @@ class QueueSteps:
         *,
         free_s: float = 0.0,
         stale: bytes | None = None,
-    ) -> bool:
-        """Runs a relay for as long as it has the lease, and returns False if another process has it. The head record
-        remembers too few additions to deduplicate two relays on a busy queue.
+    ) -> None:
+        """Runs a relay unless another process has the lease, and for as long as it keeps it. The head record remembers
+        too few additions to deduplicate two relays on a busy queue.
 
         Args:
             free_s: how long the relay may run before it needs the lease.
@@ -475,21 +475,20 @@ class QueueSteps:
                     return
 
         if free_s <= 0 and not await renew():
-            return False
+            return
         await first_of(relay(), keep())
         if held is not None:
             await self.store.remove(key, held)
-        return True
 
-    async def relay_abandoned(self) -> set[str]:
-        """Relays the outbox entries whose clients have crashed after the commit. Returns the keys of the others."""
+    async def relay_abandoned(self) -> None:
+        """Relays the outbox entries whose clients have crashed after the commit."""
         outbox, seen, self._outbox_seen = self.keys.outbox, self._outbox_seen, {}
 
         def is_overdue(what: str | bytes) -> bool:  # The clock that wrote it may have been ahead.
             self._outbox_seen[what] = since = seen.get(what, self.store.boottime())
             return self.store.boottime() - since >= RELAY_S
 
-        start, left = outbox, set[str]()
+        start = outbox
         while found := await self.store.scan(start, f"{outbox}~", SWEEP_JOBS):
             end = found[-1][0] + "\0"
             # An entry is created by the commit, which may be long after the time in its key.
@@ -498,11 +497,9 @@ class QueueSteps:
                 entries = dict(pairs)
                 if any(key in old or is_overdue(key) for key in entries):
                     beat, relay = (await self.store.get([lease]))[lease], partial(self._relay_in_order, entries)
-                    if (beat is None or is_overdue(beat)) and await self._with_lease(lease, relay, stale=beat):
-                        continue
-                left.update(entries)
+                    if beat is None or is_overdue(beat):
+                        await self._with_lease(lease, relay, stale=beat)
             start = end
-        return left
 
     # --- workers
 
