@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from unittest import mock
 
 import pytest
 
 from agi.core.dht import DHTClient, Unavailable
 from agi.core.dht.coordinator.scan import Scanner
+from agi.core.dht.repair.reclaim import Reclaimer
 from agi.core.dht.replica import live_scan
 from agi.core.dht.testing import Simulation, quiet_logs, run_simulation
 from lab.aging.simulated import World
@@ -90,6 +92,28 @@ def test_short_runs_read_the_garbage_once_and_collect_it_after_the_lag(
         assert records == [1201] * 4 + [len(live)]
 
     with quiet_logs():
+        run_simulation(main, seed=1)
+
+
+def test_a_resumed_collection_returns_to_what_was_too_recent_before() -> None:
+    async def main(sim: Simulation) -> None:
+        world = World(sim, 1)
+
+        async def interrupted(client: DHTClient) -> None:
+            await bury(world, client, "deleted")
+            world.nodes["n0"].chores.wake("rounds")  # As after a burst, whose tombstones are younger than the lag.
+            await asyncio.sleep(3)
+
+        async def resumed(client: DHTClient) -> None:
+            await asyncio.sleep(2)
+            assert (await world.nodes["n0"].store.count()).records == len(LAST)
+
+        await world.live(interrupted)
+        world.record_s = 0
+        await asyncio.sleep(62)
+        await world.live(resumed)
+
+    with quiet_logs(), mock.patch.object(Reclaimer, "plan_next_run"):
         run_simulation(main, seed=1)
 
 
