@@ -5,29 +5,155 @@ Nothing is imported until a test requests a fixture.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import TYPE_CHECKING
+import contextlib
+import shutil
+from collections.abc import Generator, Iterator
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
 if TYPE_CHECKING:
     from agi.core.dht.client import SyncDHTClient
-    from agi.core.dht.local import ClusterOfThreads
+    from agi.core.dht.local import ClusterOfThreads, LocalCluster
+
+NODES = 3
+TIMEOUT_S = 20.0
+RESET_TIMEOUT_S = 2.0
+"""How long a node may take to answer during a reset. After that, it is quicker to replace the nodes."""
+DELETE_ROUNDS_MAX = 3
+
+
+class _SharedCluster:
+    """Returns the session's cluster to its initial state between tests.
+
+    Deleting the keys is usually enough. Anything else, such as a fence or a stopped node, costs a restart with
+    empty directories.
+
+    Attributes:
+        used: whether a test or fixture may have used the cluster since the last reset.
+        owners: the active fixtures of a wider scope that have changed the cluster. A reset would undo their work.
+    """
+
+    def __init__(self, local: LocalCluster, threads: ClusterOfThreads) -> None:
+        self._local, self._threads = local, threads
+        self.used = False
+        self._kept = 0
+        self.owners: set[object] = set()
+        self._initial, _ = self.inspect()
+
+    def inspect(self, *, delete: bool = False) -> tuple[object, list[str]]:
+        """Returns a summary of what deleting keys cannot undo, or None if a node does not answer, and the keys."""
+        return self._threads._wait(self._inspect(delete))
+
+    def keep_clients(self) -> None:
+        """Lets the clients that are open now outlive the next test."""
+        self._kept = len(self._threads._clients)
+
+    def end_test(self) -> None:
+        """Closes the test's clients, whose queue workers would otherwise go on renewing their leases."""
+        self.used = True
+        while len(self._threads._clients) > self._kept:
+            self._threads._clients.pop().close()
+
+    def end_fixture(self, fixture: object) -> None:
+        self.used = True  # Its teardown may write too.
+        self.owners.discard(fixture)
+
+    def reset(self) -> None:
+        if not self.used or self.owners:
+            return
+        state, keys = self.inspect(delete=True)
+        if state is None or state != self._initial or keys:
+            self._threads._wait(self._restart_empty())
+            self._initial, _ = self.inspect()
+        self.used = False
+
+    async def _inspect(self, delete: bool) -> tuple[object, list[str]]:
+        from agi.core.dht.client import DHTClient
+        from agi.core.dht.client.api.base import core_of
+        from agi.core.dht.errors import DHTError
+
+        timeout_s = RESET_TIMEOUT_S if delete else TIMEOUT_S
+        try:
+            processes = [self._local.node(i).process for i in range(len(self._local.nodes))]
+            async with DHTClient(timeout=timeout_s) as client:
+                await client.connect(self._local.addresses, timeout=timeout_s)
+                session = core_of(client).live()
+                for left in reversed(range(DELETE_ROUNDS_MAX + 1)):
+                    stats = [await session.query(name, "stats", b"", timeout_s) for name in session.cluster.nodes]
+                    keys = [key async for key in client.iterate_keys(consistency="all")]
+                    if not (keys and delete and left):
+                        break
+                    await client.delete_many(keys)
+                fence_checks = sum(each["fence_checks"] for each in stats)
+                return (processes, session.cluster.epoch, fence_checks), keys
+        except DHTError:
+            return None, []
+
+    async def _restart_empty(self) -> None:
+        """Replaces the nodes with empty ones at the same addresses, so that open clients reconnect."""
+        local = self._local
+        for i, node in enumerate(local.nodes):
+            if node is not None and node.alive:
+                await local.kill(i)
+            with contextlib.suppress(FileNotFoundError):
+                shutil.rmtree(local.folder / f"n{i}")
+        for held in local._held[NODES:]:
+            held.close()
+        del local.nodes[NODES:], local.addresses[NODES:], local._held[NODES:]
+        await local.__aenter__()
+
+
+_SHARED: dict[pytest.Config, _SharedCluster] = {}
 
 
 @pytest.fixture(scope="session")
-def dht_cluster() -> Iterator[ClusterOfThreads]:
-    """A real three-node cluster, shared by the whole test session. A test that kills a node must restart it."""
+def dht_cluster(pytestconfig: pytest.Config) -> Iterator[ClusterOfThreads]:
+    """A real three-node cluster, shared by the whole test session. Each test finds it healthy and empty."""
     from agi.core.dht.local import LocalCluster
 
-    with LocalCluster(3, settings={"storage.wal_sync": "none"}) as cluster:
+    local = LocalCluster(NODES, settings={"storage.wal_sync": "none"})
+    with local as cluster:
+        _SHARED[pytestconfig] = _SharedCluster(local, cluster)
         yield cluster
+        del _SHARED[pytestconfig]
 
 
 @pytest.fixture
-def dht_client(dht_cluster: ClusterOfThreads) -> Iterator[SyncDHTClient]:
+def dht_client(dht_cluster: ClusterOfThreads, pytestconfig: pytest.Config) -> Iterator[SyncDHTClient]:
     """A connected client. Each test starts with an empty store, and its keys are deleted afterwards."""
     client = dht_cluster.client()
     yield client
-    client.delete_many(list(client.iterate_keys()))
     client.close()
+    shared = _SHARED.get(pytestconfig)
+    if shared is None or shared.owners:  # There will be no reset. An application may have overridden `dht_cluster`.
+        with dht_cluster.client() as cleaner:  # The test may have closed its own client.
+            cleaner.delete_many(list(cleaner.iterate_keys()))
+
+
+@pytest.fixture(autouse=True)
+def _dht_isolation(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Resets the cluster before a test. It is automatic because `dht_cluster` itself is set up only once."""
+    shared = _SHARED.get(request.config)
+    if shared is not None:
+        shared.reset()
+    yield
+    shared = _SHARED.get(request.config)
+    if shared is not None and "dht_cluster" in request.fixturenames:
+        shared.end_test()
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Generator[None, object, None]:
+    """Notices when a fixture that outlives a test changes the cluster, for example to load test data."""
+    shared = _SHARED.get(request.config)
+    if shared is None or request.scope == "function":
+        yield
+        return
+    shared.reset()
+    before = shared.inspect()
+    yield
+    shared.keep_clients()
+    if shared.inspect() != before:
+        shared.owners.add(fixturedef)
+    request.addfinalizer(lambda: shared.end_fixture(fixturedef))

@@ -22,24 +22,26 @@ def test_each_test_begins_without_keys(dht_client):
 """
 
 
+def run_tests(folder: Path, source: str) -> str:
+    (folder / "test_program.py").write_text(source, encoding="utf-8")
+    options = ["-q", "-p", "no:cacheprovider", "-p", "no:asyncio"]
+    run = [sys.executable, "-W", "error", "-m", "pytest", *options, str(folder)]
+    done = subprocess.run(run, cwd=folder, capture_output=True, text=True, timeout=280)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
 def test_the_fixtures_as_documented(tmp_path: Path) -> None:
     example = PAGE.read_text(encoding="utf-8").split("```python\n")[1].split("```")[0]
-    (tmp_path / "test_program.py").write_text(example + AGAIN, encoding="utf-8")
-    run = [
-        sys.executable,
-        "-W",
-        "error",
-        "-m",
-        "pytest",
-        "-q",
-        "-p",
-        "no:cacheprovider",
-        "-p",
-        "no:asyncio",
-        str(tmp_path),
-    ]
-    done = subprocess.run(run, cwd=tmp_path, capture_output=True, text=True, timeout=100)
-    assert "3 passed" in done.stdout, done.stdout + done.stderr
+    assert "3 passed" in run_tests(tmp_path, example + AGAIN)
+
+
+@pytest.mark.long
+@pytest.mark.posix
+@pytest.mark.timeout(300)
+def test_the_fixtures_isolate_tests(tmp_path: Path) -> None:
+    source = Path(__file__).with_name("untidy_application.py").read_text(encoding="utf-8")
+    assert "15 passed" in run_tests(tmp_path, source)
 
 
 @pytest.mark.long

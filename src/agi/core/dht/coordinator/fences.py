@@ -55,6 +55,7 @@ class TokenChecks:
         fail: Callable[[PendingOp, DHTError], None],
     ) -> None:
         self._clock, self._ledger = node.clock, node.ledger
+        self._metrics = node.metrics
         self._run, self._again, self._fail = run, again, fail
         self._verdicts: OrderedDict[tuple[bytes, int], _Verdict] = OrderedDict()
         self._waiting: dict[tuple[bytes, int], list[PendingOp]] = {}
@@ -64,6 +65,7 @@ class TokenChecks:
     def objection(self, fence: tuple[bytes, int], state: State, floor: int) -> OpResult | None:
         """Returns None if a fenced operation may be applied to this state, and otherwise its refusal or UNVERIFIED.
         `floor` is the version up to which the key may have been reclaimed."""
+        self._metrics.fence_checks += 1
         if state.fence is not None and (state.fence[0] == fence[0] or not isinstance(state.fence, ReadFence)):
             return None  # The key's own fence decides.
         self._now_ms = max(self._now_ms, self._clock.wall_ms(), self._ledger.stored_ms, physical_ms(floor))
