@@ -32,7 +32,7 @@ class Oversized(InvalidRequest):
     def __init__(self, key: str) -> None:
         super().__init__(
             f"gRPC returns values of at most {VALUE_BYTES_MAX} bytes, and {key[:64]!r} is larger: "
-            "read it with a Python client or `agi-dht get`"
+            "read it with a Python client, `agi-dht get` or, unless it is a Redis collection, GetStream"
         )
 
 
