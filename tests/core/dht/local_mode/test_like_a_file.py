@@ -13,6 +13,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -218,6 +219,13 @@ def test_the_node_finds_the_modules_that_the_client_finds(tmp_path: Path, monkey
     assert environment["PYTHONPATH"].split(os.pathsep)[3:] == [str(tmp_path / "vendor"), "/opt/python3-packages"]
     assert environment["PYTHONPYCACHEPREFIX"] == "/var/cache/python"
     assert "PYTHONINSPECT" not in environment
+
+
+@pytest.mark.parametrize("is_ignored", [False, True])
+def test_the_node_ignores_the_users_packages_if_the_client_does(is_ignored: bool) -> None:
+    interpreter = mock.Mock(path=sys.path, modules={}, flags=mock.Mock(no_user_site=is_ignored))
+    with mock.patch.object(autostart, "sys", interpreter):
+        assert ("PYTHONNOUSERSITE" in autostart._environment()) is is_ignored
 
 
 async def test_a_reader_keeps_its_snapshot_beside_a_writer(store: Path) -> None:

@@ -33,8 +33,8 @@ from agi.core.dht.local_mode.sharing import share
 from agi.core.dht.runtime.native_threads import start_native_thread
 from agi.core.dht.storage.directory_kinds import check_data_directory
 
-_PYTHON_SETTINGS = ("PYTHONHOME", "PYTHONPYCACHEPREFIX")
-"""The interpreter settings that the node inherits. They locate the standard library and the compiled modules."""
+_PYTHON_SETTINGS = ("PYTHONHOME", "PYTHONPYCACHEPREFIX", "PYTHONUSERBASE")
+"""The interpreter settings that the node inherits. They locate libraries and compiled modules."""
 
 
 def reach_folder(folder: str, timeout_s: float = START_S, *, again: bool = False) -> list[str]:
@@ -207,6 +207,8 @@ def _environment() -> dict[str, str]:
         for name, value in os.environ.items()
         if (name in _PYTHON_SETTINGS and Path(value).is_absolute()) or not name.startswith(("DHT_", "PYTHON"))
     }
+    if sys.flags.no_user_site:  # The user's .pth files would otherwise run in the node.
+        kept["PYTHONNOUSERSITE"] = "1"
     return {
         **kept,
         "PYTHONPATH": os.pathsep.join(dict.fromkeys([standard, str(Path(standard, "lib-dynload")), root, *installed])),
