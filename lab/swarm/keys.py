@@ -269,7 +269,7 @@ async def copy(caller: Caller) -> None:
     async with caller.patience(), caller.client.copy(prefix) as live:
         for number in range(3):
             world.check_read(f"copy {number}", dict(live.items()), world.under(prefix), began)
-            assert None not in live.values()
+            assert None not in live.values() and dict(live) == dict(live.items())
             with contextlib.suppress(errors.TimedOut):
                 await live.changed(caller.rng.choice((0.01, 0.3)))
             began = world.now()

@@ -7,7 +7,6 @@ from math import inf
 from typing import Protocol
 
 from agi.core.dht import system
-from agi.core.dht.system.clocks import real_time
 
 
 class Clock(Protocol):
@@ -27,7 +26,7 @@ class SystemClock:
         return time.time_ns() // 1_000_000
 
     # These run several times per request, so avoid the cost of a Python frame.
-    monotonic = staticmethod(real_time.monotonic)
+    monotonic = staticmethod(system.real_time.monotonic)
     boottime = staticmethod(system.boottime)
     origin = staticmethod(system.boottime_origin)
 

@@ -17,6 +17,7 @@ import sys
 from pathlib import Path
 
 from agi.core.dht.errors import ConfigError
+from agi.core.dht.system.clocks import real_time as real_time
 
 if sys.platform == "linux":
     from agi.core.dht.system.linux import *
