@@ -271,6 +271,11 @@ def test_only_a_renewal_replaces_an_identity_unasked(command, run_cli):
     assert run_cli("certs", *command.split(), "--overwrite").code == 0 and tree() != before
 
 
+def test_a_key_file_that_appears_meanwhile_is_not_replaced(run_cli, monkeypatch):
+    monkeypatch.setattr(system, "sync_file", lambda descriptor: Path("node.key").write_text("the other key"))
+    assert run_cli("key-file", "node.key").code == 31 and tree() == {Path("node.key"): b"the other key"}
+
+
 def test_a_new_ca_replaces_no_identity(run_cli):
     Path("certs").mkdir()
     Path("certs/admin.pem").write_text("a copy from the cluster")

@@ -115,7 +115,6 @@ ALREADY_TRUE = {
     ("certs user ann --role reader", "--overwrite"): "there is no such file",
     ("certs node n3", "--overwrite"): "there is no such file",
     ("search v: --update a --remove g", "--json"): "there is no output",
-    ("top --once", "--interval"): "there is no refresh",
     ("top --once", "--sort"): "there is one node",
 }
 """The options that ask for what the command does anyway."""
@@ -254,6 +253,13 @@ class Outcome(NamedTuple):
 def steady(text):
     """Removes what differs between two runs: times, versions and random names."""
     return re.sub(r"[0-9a-f]{8,}", "", text)
+
+
+@pytest.mark.long
+@pytest.mark.heavy
+def test_audit_verify_names_a_directory_without_logs(world, run_cli):
+    done = run_cli("audit", "verify", str(world.names["audit"]), str(world.template / "tree"))
+    assert done.code == 0 and "tree has no audit log" in done.err
 
 
 @pytest.mark.long

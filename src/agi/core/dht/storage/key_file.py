@@ -73,10 +73,11 @@ def text_of(keys: list[Key]) -> str:
     return _HEAD + "".join(f"{key.secret.hex()}\n" for key in keys)
 
 
-def write_keys(path: Path, keys: list[Key]) -> None:
+def write_keys(path: Path, keys: list[Key], *, new: bool = False) -> None:
     """Writes a key file atomically. Raises KeyFileUnusable.
 
-    A new file is readable only by its owner. An existing file keeps its owner and permissions.
+    A new file is readable only by its owner. An existing file keeps its owner and permissions, or is refused if
+    the file must be `new`.
     """
     path = path.resolve()  # Preserve a symlink by replacing its target.
     unfinished = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
@@ -89,6 +90,8 @@ def write_keys(path: Path, keys: list[Key]) -> None:
                 file.write(text_of(keys))
                 file.flush()
                 system.sync_file(descriptor)
+            if new:  # Of two processes that create the file at once, only one may succeed.
+                os.close(system.open_file(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
             system.despite_conflicts(lambda: unfinished.replace(path))
             system.sync_path(path.parent)  # The new key must be durable before it encrypts data.
         finally:

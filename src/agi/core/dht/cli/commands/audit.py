@@ -42,6 +42,9 @@ def verify(context: click.Context, files: tuple[Path, ...], certs: Path | None) 
     found = find_files(files)
     if not found:
         raise click.UsageError("no audit log found in these directories")
+    for path in files:
+        if not find_files([path]):
+            output.note(f"warning: {path} has no audit log, so nothing in it was verified")
     logs = check(found, _authorities(certs / "ca.crt") if certs is not None else b"")
     if output.as_json():
         output.document(

@@ -59,7 +59,7 @@ def key_file(file: Path, rotate: bool, drop_old: bool) -> None:
         if files.is_stdout(file):
             return
     else:
-        write_keys(file, keys)
+        write_keys(file, keys, new=not (rotate or drop_old))
     if drop_old and before[1:]:
         dropped = ", ".join(key.id for key in before[1:])
         output.note(f"snapshots from before the rotation need {dropped}: keep a copy of the old file for them")
