@@ -207,7 +207,7 @@ class ReplicaRequests:
             self._failed(request, error)
         if request.headers:
             records = [record and record[:HEADER] for record in records]
-        session.answer(link, ReplicaReadReply(request.id, records, error))
+        session.answer(link, ReplicaReadReply(request.id, records, error, self._node.clock.wall_ms()))
 
     def put(self, session: PeerSession, link: Link, request: ReplicaPut) -> None:
         """Stores a put that a client sent directly to every replica, without a coordinator.
