@@ -2,7 +2,8 @@
 
 While an operator takes snapshots, clients transfer money in transactions and extend chains of plain puts, in which each
 link is written after the previous one was acknowledged. A merged snapshot must have the right total, and of each chain
-a prefix that ends during the call. The operator crashes and stalls, and some of its messages are late.
+a prefix that ends during the call. The operator crashes and stalls, and some of its messages are late. Reads
+go on during the pause, so the clients also check that a counter never goes back.
 """
 
 from __future__ import annotations
@@ -83,6 +84,8 @@ class SnapshotRun(ProgramsRun):
         super().__init__(sim, scenario, report)
         self.operator = self.cluster.client_host("operator")
         self.chains: dict[str, list[ChainLink]] = {"c0": [], "c1": []}
+        self.highest = 0
+        """The highest value of the counter that any client has seen."""
         self.programs = {self.cluster.client_host(name): self._write for name in self.chains}
         self.programs[self.operator] = self._operate
         self.cluster.network.policy = partial(self._delay, self.cluster.network.policy, sim.stream("late orders"))
@@ -103,6 +106,8 @@ class SnapshotRun(ProgramsRun):
         async with asyncio.TaskGroup() as group:
             group.create_task(self._extend(client, host.name, rng))
             group.create_task(self._transfer(client, rng))
+            for increments in (True, False):
+                group.create_task(self._count(client, rng, increments=increments))
         await client.close()
 
     async def _extend(self, client: DHTClient, name: str, rng: random.Random) -> None:
@@ -123,6 +128,19 @@ class SnapshotRun(ProgramsRun):
             if not deletes and not failures:  # A failed put might still arrive after the delete.
                 deletable.append(link.key)
             await asyncio.sleep(rng.uniform(0.0, 0.02))
+
+    async def _count(self, client: DHTClient, rng: random.Random, *, increments: bool) -> None:
+        while not self.stop:
+            before = self.highest
+            with contextlib.suppress(DHTError):
+                if increments:
+                    count = await client.incr("count", timeout=TIMEOUT_S)
+                else:
+                    count = int(await client.get("count", consistency="QUORUM", timeout=TIMEOUT_S) or 0)
+                if count < before:
+                    self.report.findings.append(Finding("stale read", f"the counter was {before}, and then {count}"))
+                self.highest = max(self.highest, count)
+            await asyncio.sleep(rng.uniform(0.0, 0.2 if increments else 0.05))
 
     async def _transfer(self, client: DHTClient, rng: random.Random) -> None:
         async def move(tx: Transaction) -> None:
