@@ -33,8 +33,9 @@ PERIOD_S = 50.0
 """Below `chores.STORED_FROM_S`, so that an idle node writes nothing to its disk."""
 GRACE_S = 120.0
 """How long orphaned chunks are kept, so that open readers can finish."""
-IDLE_FACTOR, PAUSE_MAX_S = 100, 1800.0
-"""With many large values, the pause is this multiple of the time that the search took."""
+IDLE_FACTOR, PAUSE_MAX_S = 10, 300.0
+"""With many large values, the pause is this multiple of the time that the search took. It is kept short, because a
+sweep must see a deleted key's tombstone before that is reclaimed."""
 PAGE_KEYS, READ_KEYS, DELETE_KEYS = 1000, 16, 16
 TIMEOUT_S = 10.0
 
