@@ -90,7 +90,7 @@ def foreign_arcs():
     return mock.patch.object(SnapshotMerge, "_owners", lambda self, replicas: list(self._sources))
 
 
-FIRST_SEEDS = {expired_pause: 1, intents_discarded: 2}
+FIRST_SEEDS = {expired_pause: 1, intents_discarded: 5}
 """Mutants that seeds catch, each with the first seed to try. The others have scenarios."""
 
 
