@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import itertools
 import random
 
 import msgspec
@@ -15,6 +17,7 @@ from agi.core.dht.integrations.journal import Journal
 from agi.core.dht.integrations.keyspace import OwnKeys
 from agi.core.dht.parts import declared, parts_below, parts_of
 from agi.core.dht.parts.journals import CHUNKS, MARK, JournalHead, RecordRun, opened, packed, piece
+from agi.core.dht.parts.reserved import is_internal
 
 
 @pytest.fixture
@@ -98,6 +101,34 @@ async def test_a_retry_after_an_unknown_outcome_applies_once(monkeypatch: pytest
         failures.append(1)
         assert await held.pop() == b"b"
         assert await held.newest() == [b"a"]
+
+
+@pytest.mark.parametrize("writers", [1, 4])
+@pytest.mark.parametrize("lost", [1, 5, 6, 7, 8])
+@pytest.mark.parametrize("size", [15, 70])
+async def test_others_write_much_before_the_retry(tiny: None, monkeypatch, size: int, lost: int, writers: int) -> None:
+    """The lost reply is that of an append, a compaction or an index."""
+    monkeypatch.setattr(journal, "DONE_MAX", 4)
+    async with Cluster(1, factor=1) as cluster:
+        client, other = await cluster.client(), Journal(await cluster.client(), "j", small_bytes=20)
+        held, update, calls, sent = Journal(client, "j", small_bytes=20), client.update, itertools.count(1), []
+
+        async def reply_lost(*arguments, **named):
+            result = await update(*arguments, **named)
+            if next(calls) != lost:
+                return result
+            for number in range(5):
+                sent.extend(records := [b"%d:%d" % (number, writer) for writer in range(writers)])
+                await asyncio.gather(*(other.append([record]) for record in records))
+            raise OutcomeUnknown("the reply was lost")
+
+        monkeypatch.setattr(client, "update", reply_lost)
+        for number in range(9):
+            sent.append(bytes([number]) * size)
+            with contextlib.suppress(OutcomeUnknown) if writers > 1 else contextlib.nullcontext():
+                await held.append(sent[-1:])
+        assert sorted(await held.newest()) == sorted(sent) and len(sent) > 9
+        assert all(is_internal(key) for key in [key async for key in client.iterate_keys("journal:")])
 
 
 @pytest.mark.parametrize("size", [2, 30], ids=["in the head", "in pieces"])

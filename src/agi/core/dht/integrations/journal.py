@@ -16,8 +16,9 @@ from itertools import groupby
 
 import msgspec
 
+from agi.core.dht import system
 from agi.core.dht.client import DHTClient
-from agi.core.dht.errors import DHTError, StorageCorrupt, Unavailable
+from agi.core.dht.errors import DHTError, OutcomeUnknown, StorageCorrupt, Unavailable
 from agi.core.dht.integrations.keyspace import OwnKeys
 from agi.core.dht.parts.journals import INDEX, RECORDS, JournalHead, RecordRun, named, new_id, opened, packed, piece
 from agi.core.dht.runtime.tasks import all_of
@@ -42,8 +43,8 @@ CHUNKS_AT_ONCE = 16
 """How many chunks one request reads."""
 LARGE_BYTES = VALUE_BYTES_MAX - 16
 """A journal record larger than this is split across several keys."""
-DONE_MAX = 64
-"""How many recent update ids the manifest keeps to deduplicate retries, which follow within seconds."""
+DONE_MAX = 256
+"""For how many writers the manifest keeps the id of the last update, to deduplicate retries."""
 READS_MAX = 8
 """A chunk counts as lost once this many reads have missed it while the manifest still references it."""
 CONTENDED_S = 30.0
@@ -51,6 +52,10 @@ CONTENDED_S = 30.0
 
 _encode = msgspec.msgpack.Encoder().encode
 _records = msgspec.msgpack.Decoder(list[bytes]).decode
+
+_idle_writers: list[bytes] = []
+"""The ids of this process's writers that have no update in flight. An update's id begins with its writer's."""
+system.at_fork(after_in_child=_idle_writers.clear)
 
 
 class Journal:
@@ -188,18 +193,40 @@ class Journal:
         return last is not None
 
     async def _change(self, change: Callable[[JournalHead], None]) -> JournalHead:
-        """Applies `change` to the manifest exactly once, even across retries. Returns the new manifest."""
-        id = secrets.token_bytes(8)
+        """Applies `change` to the manifest exactly once, even across retries. Returns the new manifest. Raises
+        OutcomeUnknown if a reply was lost, and so many others have written since that the manifest cannot tell."""
+        try:
+            writer = _idle_writers.pop()
+        except IndexError:
+            writer = secrets.token_bytes(7)
+        id = writer + secrets.token_bytes(5)
+        older: list[bytes] = []
+        in_doubt: list[list[bytes]] = []  # For each attempt whose reply was lost, the updates before it.
 
         def changed(value: bytes | None) -> bytes | None:
+            nonlocal older
             head = opened(value)
             if id in head.done:
                 return value
+            if len(head.done) >= DONE_MAX and any(head.done[0] not in before for before in in_doubt):
+                raise _Forgotten  # Ids are dropped oldest first, so ours may have been.
             change(head)
-            head.done = [*head.done[1 - DONE_MAX :], id]
+            older = head.done
+            head.done = [*(each for each in older if not each.startswith(writer)), id][-DONE_MAX:]
             return packed(head)
 
-        return opened(await self._dht.update(self._key, changed, self._ttl_seconds))
+        try:
+            value = await self._dht.update(
+                self._key, changed, self._ttl_seconds, on_unknown=lambda: in_doubt.append(older)
+            )
+        except _Forgotten:
+            raise OutcomeUnknown(
+                f"a write to {self._key!r:.80} may have succeeded: its reply was lost, and {DONE_MAX} other writers "
+                "have written since"
+            ) from None
+        finally:
+            _idle_writers.append(writer)
+        return opened(value)
 
     async def _store(self, records: Sequence[bytes]) -> list[RecordRun]:
         """Writes records to separate chunk keys, and returns the manifest entries (segments) that reference them."""
@@ -316,6 +343,10 @@ class _Retries:
 
 class _Conflict(Exception):
     """Another writer changed the manifest concurrently."""
+
+
+class _Forgotten(Exception):
+    """The manifest no longer shows whether an earlier attempt has succeeded."""
 
 
 def _count(runs: Sequence[RecordRun]) -> int:

@@ -35,7 +35,15 @@ from agi.core.dht.client.api.large_values import LargeValues
 from agi.core.dht.client.api.multi_key import stored_values
 from agi.core.dht.client.api.parts import PartsStore
 from agi.core.dht.client.api.scan import next_entries, next_keys, start_scan
-from agi.core.dht.errors import AccessDenied, BatchError, DHTError, InvalidRequest, InvalidValue, VersionConflict
+from agi.core.dht.errors import (
+    AccessDenied,
+    BatchError,
+    DHTError,
+    InvalidRequest,
+    InvalidValue,
+    OutcomeUnknown,
+    VersionConflict,
+)
 from agi.core.dht.parts import is_inner, parts_below, parts_of
 from agi.core.dht.parts.escaping import part
 from agi.core.dht.parts.large import MARK, is_collectable
@@ -233,13 +241,19 @@ class OwnKeys:
         ttl_seconds: float | None = None,
         *,
         keep_ttl: bool = False,
+        on_unknown: Callable[[], None] = lambda: None,
     ) -> bytes | None:
+        """Applies `change` to a value. `on_unknown` is called after an attempt that may or may not have written."""
         key, ttl_seconds = await self.start() + name, None if keep_ttl else ttl_seconds or self.ttl_seconds
-        return await self.call_with_retries(
-            lambda client, timeout: client.update(
-                key, change, ttl_seconds=ttl_seconds, timeout=timeout, keep_ttl=keep_ttl
-            )
-        )
+
+        async def attempt(client: DHTClient, timeout: float | None) -> bytes | None:
+            try:
+                return await client.update(key, change, ttl_seconds=ttl_seconds, timeout=timeout, keep_ttl=keep_ttl)
+            except OutcomeUnknown:
+                on_unknown()
+                raise
+
+        return await self.call_with_retries(attempt)
 
     async def touch(self, name: str, ttl_seconds: float | None) -> None:
         """Resets a value's TTL."""

@@ -62,7 +62,7 @@ class JournalHead(msgspec.Struct, array_like=True):
 
     Attributes:
         runs: the segments that hold all records, oldest first.
-        done: the ids of the most recent updates, which make retries idempotent.
+        done: the id of each recent writer's last update, which makes retries idempotent.
         note: opaque metadata that the journal's owner stores with it.
     """
 

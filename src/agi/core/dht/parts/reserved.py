@@ -18,7 +18,7 @@ RESERVED_PREFIXES = {
     "vectors:": "the definitions of collections",
 }
 _INTERNAL_NAME = re.compile(
-    r"journal:(?::|[^:]+:[0-9a-f]{16}$)"
+    r"journal:(?::|[^:]+:[0-9a-f]{15}[0-9a-frx]$)"
     r"|large:(?:piece|work):"
     r"|queue:[^:]*:(?:head$|(?:job-[a-z]+|piece|worker|worker-bell):)"
     r"|resp:(?:db[0-9]+|node|piece|port|port-knows-pieces|scan):"
