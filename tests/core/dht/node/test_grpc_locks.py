@@ -15,7 +15,7 @@ import pytest
 from cluster import LOST, Cluster, until
 from served import FAILED, INVALID, PATIENT_S, UNAVAILABLE, UNKNOWN, Served, failure, serving
 
-from agi.core.dht.errors import FenceRejected, LockHeld, LockLost
+from agi.core.dht.errors import FenceRejected, LockHeld, LockLost, VersionConflict
 from agi.core.dht.node.grpc import locks, service
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.messages import ReplicaRead, Update, UpdateReply
@@ -116,6 +116,46 @@ async def test_waiters_at_all_nodes_share_one_queue_with_pythons(factor: int, mo
         await release(b, "first")
         await asyncio.gather(*(task for task in tasks if not task.cancelled()))
         assert turns == [0, 1, 3, 5, 6, 7] and not waiters(cluster, order[0])
+
+
+@pytest.mark.parametrize(("first", "second"), [(0, 1), (1, 0), (1, 2)])
+async def test_a_retry_or_a_release_ends_the_earlier_wait(first: int, second: int) -> None:
+    """The first attempt's node has not noticed that its caller has gone."""
+    async with three() as (cluster, order, nodes):
+        await acquire(nodes[0], "x")
+        earlier = {}
+        for name in ("gives up", "retries", "z"):
+            earlier[name] = asyncio.create_task(acquire(nodes[first], name, wait_ms=50_000))
+            await until(lambda: len(waiters(cluster, order[0])) == len(earlier))
+        assert not await release(nodes[second], "gives up")
+        retry = asyncio.create_task(acquire(nodes[second], "retries", wait_ms=50_000))
+        for name in ("gives up", "retries"):
+            status, detail = await failure(earlier[name])
+            assert (status, detail.retryable) == (UNAVAILABLE, True)
+        assert waiters(cluster, order[0]) == [holder("retries"), holder("z")]
+        earlier["z"].cancel()
+        await until(lambda: len(waiters(cluster, order[0])) == 1)
+        await release(nodes[0], "x")
+        await retry
+
+
+async def test_a_release_defeats_an_acquisition_in_flight() -> None:
+    async with three() as (_, _, (a, b, c)):
+        write, reached, go_on = locks._NodeLockStore.write_record, asyncio.Queue[Any](), asyncio.Event()
+
+        async def stall(*arguments: Any) -> None:
+            reached.put_nowait(arguments)
+            await go_on.wait()
+
+        for name in "xy":  # The lock has no record at first, and then a free one.
+            with mock.patch.object(locks._NodeLockStore, "write_record", stall):
+                attempt = asyncio.create_task(acquire(b, name))
+                arguments = await reached.get()
+            attempt.cancel()
+            assert not await release(c, name)
+            with pytest.raises(VersionConflict):
+                await write(*arguments)
+        await acquire(a, "z")
 
 
 async def test_a_lock_outlives_its_coordinator() -> None:

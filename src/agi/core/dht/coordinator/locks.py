@@ -49,6 +49,12 @@ class _LockWaiter:
         self.reply: ReplyTo | None = None
         self.serial = 0
 
+    def end_request(self, *, dismissed: bool) -> None:
+        """Answers the current wait request, if there is one, without any news of the lock."""
+        reply, self.reply = self.reply, None
+        if reply is not None:
+            deliver(reply, LockWaitReply(self.id, dismissed=dismissed))
+
 
 class _LockQueue:
     """The wait queue of one key.
@@ -115,7 +121,7 @@ class LockWaitQueues:
             reply(LockWaitReply(request.id, error=error.to_wire()))
             return
         if request.timeout_ms == LEAVE:
-            self._leave(request.key, request.waiter)
+            self._leave(request.key, request.waiter, dismissed=True)
         elif only_asks:
             self._report_age(request, reply)
         else:
@@ -170,9 +176,7 @@ class LockWaitQueues:
         change."""
         for key, line in list(self._lines.items()):
             line.offered = False
-            for waiter, place in list(line.places.items()):
-                if place.reply is not None:
-                    self._answer(key, waiter, place, 0, free=False)
+            for waiter in list(line.places):
                 self._leave(key, waiter)
 
     # --- internals
@@ -202,6 +206,7 @@ class LockWaitQueues:
         if place is None:
             place = line.places[waiter] = _LockWaiter()
             self._places += 1
+        place.end_request(dismissed=True)
         place.id, place.reply = request.id, reply
         place.serial = self._timer(key, waiter, min(request.timeout_ms, WAIT_MS_MAX) / 1000)
         if request.version <= (state := self._state(key)).version > 0:
@@ -251,11 +256,12 @@ class LockWaitQueues:
         place.serial = self._timer(key, waiter, PLACE_S)
         return True
 
-    def _leave(self, key: bytes, waiter: str) -> None:
+    def _leave(self, key: bytes, waiter: str, *, dismissed: bool = False) -> None:
         line = self._lines.get(key)
         if line is None or (place := line.places.pop(waiter, None)) is None:
             return
         self._places -= 1
+        place.end_request(dismissed=dismissed)
         if not line.places:
             del self._lines[key]
         elif place.admitted and line.offered:

@@ -2,7 +2,7 @@
 acquisition (`holder`), and every call starts from the lock's record. Any call can therefore be repeated at any node.
 
 For the same reason a node never withdraws an attempt whose outcome is unknown, as a Python client does. A retry at
-another node may already have told the caller that it has the lock.
+another node may already have told the caller that it has the lock. Only ReleaseLock says that the caller has given up.
 """
 
 from __future__ import annotations
@@ -142,18 +142,24 @@ class _NodeLockStore:
         name = self._coordinator(request.key)
         if request.timeout_ms:
             self._queued_at = name
+        reply: LockWaitReply
         if name != self._node.node_id:
-            return await self._forward(name, request, timeout) or LockWaitReply(0)  # The waiter then reads again.
-        reply: LockWaitReply = await answered(partial(self._node.ready_coordinator().registers.lines.start, request))
+            reply = await self._forward(name, request, timeout) or LockWaitReply(0)  # The waiter then reads again.
+        else:
+            reply = await answered(partial(self._node.ready_coordinator().registers.lines.start, request))
         if reply.error is not None:
             raise from_wire(*reply.error)
+        if reply.dismissed:  # Its caller has probably gone, and then nobody would release the lock.
+            raise Unavailable("another call with this holder has ended the wait")
         return reply
 
-    def leave_queue(self, key: str, holder: str) -> None:
+    def leave_queue(self, key: str, holder: str, *, any_attempt: bool = False) -> None:
+        """Gives up the holder's place if this call has waited, or with `any_attempt`, if any call has."""
         request = LockWait(0, LEAVE, key.encode(), 0, holder)
-        if self._queued_at == self._node.node_id and self._node.coordinator is not None:
+        name = self._coordinator(request.key) if any_attempt else self._queued_at
+        if name == self._node.node_id and self._node.coordinator is not None:
             self._node.coordinator.registers.lines.start(request, lambda reply: None)
-        elif (peer := self._node.peers.usable.get(self._queued_at)) is not None:
+        elif (peer := self._node.peers.usable.get(name)) is not None:
             with contextlib.suppress(TransportError, Overloaded):  # The waiter is then skipped when its turn comes.
                 peer.send(encode(request))
 
@@ -206,7 +212,7 @@ class LockCall:
         self._began = node.clock.boottime()
 
     async def acquire(self) -> pb.LockLease:
-        """Also raises LockHeld."""
+        """Also raises LockHeld, or LockLost if an earlier attempt had the lock until just now."""
         request: pb.AcquireLockRequest = self._call.request
         wait_s, within_s = request.wait_ms / 1000, self._call.patience_s
         if (left_s := self._call.context.time_remaining()) is None:
@@ -218,11 +224,8 @@ class LockCall:
         acquisition = _RepeatableAcquisition(self._store, self._key, self._holder, lease_ms)
         try:
             async with self._bounded(within_s):
-                while grant := await acquisition.compete(until - self._clock.monotonic(), wait=wait_s > 0):
-                    if grant.sent > -math.inf:
-                        return self._lease(grant, lease_ms)
-                    with contextlib.suppress(LockLost):
-                        return await self._renewed()
+                if grant := await acquisition.compete(until - self._clock.monotonic(), wait=wait_s > 0):
+                    return self._lease(grant, lease_ms) if grant.sent > -math.inf else await self._renewed()
         except asyncio.CancelledError:
             self._store.leave_queue(self._key, self._holder)
             raise
@@ -238,13 +241,17 @@ class LockCall:
             return await self._renewed()
 
     async def release(self) -> pb.ReleaseLockResponse:
+        """Also ends the holder's attempts. A write of theirs may be in flight, so a free lock gets a new version."""
         was_held = False
+        self._store.leave_queue(self._key, self._holder, any_attempt=True)
         async with self._bounded(self._call.patience_s):
-            while (seen := await self._store.read_record(self._key, self._step_s)).record.holder == self._holder:
-                was_held = True
+            seen = first = await self._store.read_record(self._key, self._step_s)
+            while seen.record.holder == self._holder or (not seen.record.holder and seen.version == first.version):
+                was_held |= bool(seen.record.holder)
                 async with _or_read_again(seen):
                     await write_free(self._store, self._key, seen.token, seen.version, self._step_s)
                     break
+                seen = await self._store.read_record(self._key, self._step_s)
         return pb.ReleaseLockResponse(was_held=was_held)
 
     async def _renewed(self) -> pb.LockLease:
