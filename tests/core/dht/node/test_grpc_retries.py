@@ -222,6 +222,37 @@ async def test_a_retry_at_any_node_takes_effect_once(name: str, monkeypatch: pyt
         assert after
 
 
+@pytest.mark.parametrize(
+    "request_",
+    [
+        pb.TouchRequest(key="c:k", ttl_ms=HOUR_MS),
+        pb.DeleteRequest(key="c:k"),
+        pb.DeleteItemsRequest(collection="c:", under="k"),
+    ],
+    ids=["Touch", "Delete", "DeleteItems"],
+)
+async def test_a_stalled_attempt_spares_what_is_stored_after_its_retry(request_: Any) -> None:
+    """The retry finds nothing to change."""
+    async with Cluster(3) as cluster:
+        (first, second, _), client = services(cluster), await cluster.client()
+        items = await client.collection("c:", dims=2)
+        store = pb.PutItemsRequest(collection="c:", items=[{"key": "k", "vector": [1, 0]}])
+        take, go_on = receipts.Claim.take, asyncio.Event()
+
+        async def stall(claim: receipts.Claim) -> None:
+            await take(claim)
+            await go_on.wait()
+
+        with mock.patch.object(receipts.Claim, "take", stall):
+            stalled = asyncio.ensure_future(call(first, keyed(request_)))
+            await asyncio.sleep(0.1)
+        assert not details_of(await call(second, request_)) and not details_of(await call(second, store))
+        go_on.set()
+        await stalled
+        entry = await client.get_entry("c:k", consistency=Consistency.LINEARIZABLE)
+        assert entry is not None and entry.expires_at is None and await items.count() == 1
+
+
 @pytest.mark.parametrize("name", EVERY_WRITE)
 @pytest.mark.parametrize("stops", [False, True])
 async def test_a_status_that_denies_a_write_is_true(name: str, stops: bool, monkeypatch: pytest.MonkeyPatch) -> None:

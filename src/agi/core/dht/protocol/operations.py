@@ -46,8 +46,9 @@ def apply(
     time may be; an absolute expiry time is used unchanged.
 
     A failed operation changes nothing, unless another coordinator received it first. The refusal is then recorded,
-    because that coordinator might otherwise apply the operation once its condition is true again. A fenced operation
-    raises the key's fence, and with it the version, even if the value is unchanged.
+    because that coordinator might otherwise apply the operation once its condition is true again. So is a write that
+    finds no value to change. A fenced operation raises the key's fence, and with it the version, even if the value is
+    unchanged.
     """
     if state.expires_ms and state.value is not None and state.expires_ms <= now_ms and state.hold is None:
         version = tick(max(state.version, state.abort_marker))
@@ -79,6 +80,9 @@ def apply(
             # A tombstone's age counts from the last update of its fence.
             created_ms = now_ms if state.value is None else state.created_ms
             state = state._replace(fence=fence, created_ms=created_ms)
+        if op.retry and op.kind != LOOK:
+            done = (*state.done, Done(op.name, tick(_last(op, state)), 0))[-WINDOW:]
+            state = state._replace(done=done, created_ms=now_ms)
         return state, OpResult(state.version, 0, result_record)
     version = tick(_last(op, state))
     done = (*state.done, Done(op.name, version, number))[-WINDOW:]

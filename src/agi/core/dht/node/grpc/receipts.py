@@ -22,7 +22,7 @@ import xxhash
 from google.protobuf.message import Message
 
 from agi.core.dht.coordinator.consensus import decided
-from agi.core.dht.errors import DHTError, InvalidRequest, OutcomeUnknown, TimedOut, VersionConflict
+from agi.core.dht.errors import DHTError, InvalidRequest, OutcomeUnknown, TimedOut, Unavailable, VersionConflict
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.access import RESERVED
@@ -34,6 +34,7 @@ from agi.core.dht.protocol.consensus import (
     MOVE_AFTER_S,
     NAME_BYTES,
     PUT,
+    REMOVE,
     name_of,
 )
 from agi.core.dht.protocol.hlc import physical_ms
@@ -153,6 +154,31 @@ class Claim:
         if left := [op for op in ops if op.name not in results]:
             results.update(zip([op.name for op in left], await run(left), strict=True))
         return [results[op.name] for op in ops]
+
+    async def remove(self, keys: list[bytes], timeout_ms: int) -> int:
+        """Deletes keys that this attempt has listed, and returns how many existed. Raises DHTError.
+
+        A retry may list other keys, so operation ids would not help. Instead, each delete is conditional on a version
+        that the key had while this attempt still had the claim. It therefore cannot hit what is stored after a retry.
+        """
+        registers, versions, removed = self._node.ready_coordinator().registers, dict.fromkeys(keys, _NO_VERSION), 0
+        self._until = self._node.clock.monotonic() + timeout_ms / 1000
+        while True:
+            ops = [
+                Op(secrets.token_bytes(NAME_BYTES), key, REMOVE, IF_VERSION, b"", at) for key, at in versions.items()
+            ]
+            results = await asyncio.gather(*(registers.operate(op, self.left_ms / 1000) for op in ops))
+            versions = {}
+            for op, result in zip(ops, results, strict=True):
+                try:
+                    removed += decided(result).number
+                except VersionConflict as conflict:
+                    if conflict.version:
+                        versions[op.key] = conflict.version
+            if not versions:
+                return removed
+            if (await self._operate(Op(LOOK_NAME, self.key, LOOK))).version != self.version:
+                raise Unavailable("a later attempt has taken over")
 
     async def _outwait_first_attempt(
         self, ops: list[Op], run: Callable[[list[Op]], Awaitable[list[OpResult]]]

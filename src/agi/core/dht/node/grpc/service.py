@@ -567,6 +567,10 @@ class Service:
         async for keys in search.matching_keys(asked, call, self._definitions(call), self._find):
             self._authorize(write := messages.Delete(0, level, call.timeout_ms, keys), call)
             self._audit(call, WRITES, "delete", partial(texts_of, keys))
+            if call.claim is not None:
+                call.wrote = True
+                deleted += await call.claim.remove(keys, call.timeout_ms)
+                continue
             call.number = self._numbers = self._numbers + 1  # Otherwise the page would count as a retry of the last.
             existed, errors = await self._write_plain(write, call)
             call.wrote |= len(errors or ()) < len(keys) or any(e[0] == OutcomeUnknown.code for _, e in errors or ())
