@@ -278,6 +278,15 @@ def test_a_transaction_defers_its_files(fs):
         assert int(fs.cat("b")) == int(data)
 
 
+@pytest.mark.parametrize(("mode", "data"), [("w", "new"), ("wb", b"new"), ("r+", "new")])
+def test_a_transaction_refuses_a_file_that_is_still_open(mode, data, fs):
+    fs.pipe("f", b"old")
+    with pytest.raises(OSError, match="close it before"), fs.transaction:
+        file = fs.open("f", mode)
+        file.write(data)
+    assert file.closed and fs.cat("f") == b"old"
+
+
 @pytest.mark.parametrize("size", [10, 2 * MIB])
 def test_exclusive_creation_has_one_winner(size, fs):
     all_open = threading.Barrier(6)

@@ -349,3 +349,17 @@ class WritingFile(io.BufferedIOBase):
             if "a" in self.mode:  # Another writer has created the file.
                 raise changed(self.path) from None
             raise
+
+
+class DeferredFile:
+    """A file as an fsspec transaction holds it."""
+
+    def __init__(self, file: WritingFile) -> None:
+        self._file, self.discard = file, file.discard
+
+    def commit(self) -> None:
+        """Raises OSError if the file is still open, because a text wrapper may hold the end of its content."""
+        if not self._file.closed:
+            self.discard()
+            raise failure(errno.EBUSY, self._file.path, "the file was not stored: close it before its transaction ends")
+        self._file.commit()

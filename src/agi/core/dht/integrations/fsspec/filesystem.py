@@ -16,7 +16,7 @@ from agi.core.dht.client.api.large_values import STEP_BYTES, steps_of, write_all
 from agi.core.dht.client.arguments import CONNECT_VARIABLE, addresses_of
 from agi.core.dht.integrations.base import SharedClient, refuse_arguments
 from agi.core.dht.integrations.frameworks import needs
-from agi.core.dht.integrations.fsspec.files import ReadingFile, WritingFile
+from agi.core.dht.integrations.fsspec.files import DeferredFile, ReadingFile, WritingFile
 from agi.core.dht.integrations.fsspec.store import (
     Expiry,
     FileStore,
@@ -393,7 +393,7 @@ class DHTFileSystem(AsyncFileSystem):
         if compression:
             file.compress(compr[compression])
         if self._intrans and not autocommit:
-            self.transaction.files.append(file)
+            self.transaction.files.append(DeferredFile(file))
         return file
 
     def _open(
