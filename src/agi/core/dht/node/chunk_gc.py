@@ -4,7 +4,8 @@ The general collector (node/orphan_gc.py) waits for hours, because it cannot tel
 is still to be written. This one takes only chunks that meet three conditions, and leaves the rest to it:
 
     - They have no work record, which a writer keeps until it has stored the manifest (parts/large.py).
-    - The key's value, read after the work record, does not reference them.
+    - The key's value, read after the work record, does not reference them. The last such read is a consensus round,
+      because a quorum read misses an unfinished write that may still take effect.
     - The key was written or deleted after they were stored. That spares a copy of raw records, as from `agi-dht load`,
       which has no work record and whose manifest may follow much later.
 
@@ -42,22 +43,26 @@ TIMEOUT_S = 10.0
 _PREFIX = CHUNK_PREFIX.encode()
 _ENTRY = struct.Struct(">QqQ")
 
+ReadKeys = Callable[[list[str]], Awaitable[dict[str, bytes | None]]]
+
 
 class ChunkCollector:
     """Deletes the orphaned chunks for which this node is the first live replica.
 
     Args:
         read: reads the records of keys at QUORUM, including tombstones.
+        decide: reads the records of keys in consensus rounds.
         delete: deletes a key if it still has this version.
     """
 
     def __init__(
         self,
         node: NodeComponents,
-        read: Callable[[list[str]], Awaitable[dict[str, bytes | None]]],
+        read: ReadKeys,
+        decide: ReadKeys,
         delete: Callable[[bytes, int], Coroutine[Any, Any, None]],
     ) -> None:
-        self._node, self._read, self._delete = node, read, delete
+        self._node, self._read, self._decide, self._delete = node, read, decide, delete
         self._known: dict[int, tuple[int, int]] = {}
         """By the hash of a value's chunk prefix: when it was first found orphaned, and its key's latest version, which
         a tombstone does not keep for long. A wrong clock only changes the grace period."""
@@ -83,7 +88,8 @@ class ChunkCollector:
                 keys = await self._node.store.list_keys(start, _PREFIX + b"\xff", PAGE_KEYS)
             start = keys[-1] + b"\0" if len(keys) == PAGE_KEYS else b""
             values = [list(chunks) for _, chunks in itertools.groupby(keys, _prefix_of)]
-            orphans = await self._orphans([chunks for chunks in values if any(map(self._node.leads, chunks))])
+            led = [chunks for chunks in values if any(map(self._node.leads, chunks))]
+            orphans = await self._orphans(led, self._read)
             searched_s += clock.monotonic() - began
             for chunks, found in orphans:
                 seen.add(name := xxhash.xxh3_64_intdigest(_prefix_of(chunks[0])))
@@ -96,7 +102,7 @@ class ChunkCollector:
         self._known = {name: known for name, known in self._known.items() if name in seen}
         return min(PAUSE_MAX_S, max(PERIOD_S, IDLE_FACTOR * searched_s))
 
-    async def _orphans(self, values: list[list[bytes]]) -> list[tuple[list[bytes], int]]:
+    async def _orphans(self, values: list[list[bytes]], read_heads: ReadKeys) -> list[tuple[list[bytes], int]]:
         """Takes the chunks of several values, and returns those of the values that have no writer and no manifest,
         each with its key's version, or 0."""
         assert CHUNKS.kept_by is not None
@@ -110,7 +116,7 @@ class ChunkCollector:
         orphans = []
         for first in range(0, len(finished), READ_KEYS):
             some = finished[first : first + READ_KEYS]
-            records = await self._read([owners[work][0] for work in some])
+            records = await read_heads([owners[work][0] for work in some])
             for work in some:
                 key, chunks = owners[work]
                 stored = record[HEADER:] if (record := records[key]) else b""
@@ -122,13 +128,17 @@ class ChunkCollector:
 
     async def _delete_older(self, chunks: list[bytes], version: int) -> None:
         """Deletes those of these chunks that were stored before this version of their key."""
+        is_certain = False
         for first in range(0, len(chunks), DELETE_KEYS):
             some, now_ms = chunks[first : first + DELETE_KEYS], self._node.clock.wall_ms()
-            await all_of(
-                self._delete(key, hlc_of(header))
+            older = {
+                key: hlc_of(header)
                 for key, header in zip(some, self._node.replica.headers(some), strict=True)
                 if header and is_live(header, now_ms) and hlc_of(header) < version  # The store lists tombstones too.
-            )
+            }
+            if older and not is_certain and not (is_certain := bool(await self._orphans([chunks], self._decide))):
+                return
+            await all_of(itertools.starmap(self._delete, older.items()))
             await asyncio.sleep(0)
 
 

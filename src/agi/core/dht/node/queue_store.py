@@ -17,7 +17,18 @@ from agi.core.dht.coordinator.coordinator import replied
 from agi.core.dht.errors import DHTError, VersionConflict
 from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.protocol import messages as m
-from agi.core.dht.protocol.consensus import EDIT, IF_ABSENT, IF_EQUALS, NAME_BYTES, PUT, QUEUE, REMOVE, UNCONDITIONAL
+from agi.core.dht.protocol.consensus import (
+    EDIT,
+    IF_ABSENT,
+    IF_EQUALS,
+    LOOK,
+    LOOK_NAME,
+    NAME_BYTES,
+    PUT,
+    QUEUE,
+    REMOVE,
+    UNCONDITIONAL,
+)
 from agi.core.dht.protocol.queues import QueueAnswer, QueueCommand, answer_of, pack
 from agi.core.dht.protocol.record import HEADER, created_ms_of, expires_ms_of
 from agi.core.dht.runtime.retry import retry_until_known
@@ -152,6 +163,9 @@ class NodeQueueStore:
                 await self._operate(op, timeout)
 
         await self._known(attempt)
+
+    async def settle(self, key: str) -> None:
+        await self._known(partial(self._operate, m.Op(LOOK_NAME, key.encode(), LOOK)))
 
     def later(self, steps: Coroutine[Any, Any, None]) -> None:
         self._node.own(_quietly(steps), "queue")

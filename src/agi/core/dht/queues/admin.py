@@ -213,17 +213,21 @@ async def repair(steps: QueueSteps, older_than_s: float = OLD_S) -> tuple[int, i
 
 async def delete_orphans(steps: QueueSteps, before_ms: float) -> int:
     """Deletes the unreferenced chunks that were created before this time, and returns their number."""
-    chunks, count = set(await steps.store.list_keys(steps.keys.piece(b""))), 0
+    chunks = set(await steps.store.list_keys(steps.keys.piece(b"")))
     named = await _named(steps) if chunks else None
     if named is None or chunks <= named:
         return 0
     if any(key.endswith(MISSING) for key in await steps.store.list_keys(steps.keys.dead)):
         return 0  # A missing index may be restored, and needs its children then.
-    for key in sorted(chunks - named):
-        if await steps.store.older(key, f"{key}\0", before_ms):
-            await steps.store.delete([key])
-            count += 1
-    return count
+    old = {key for key in sorted(chunks - named) if await steps.store.older(key, f"{key}\0", before_ms)}
+    if not old:
+        return 0
+    await steps.store.settle(steps.keys.head)  # A node that is down may have accepted a command that references them.
+    if (named := await _named(steps)) is None:
+        return 0
+    for key in sorted(old - named):
+        await steps.store.delete([key])
+    return len(old - named)
 
 
 def is_finished(head: QueueHead, now_ms: int) -> bool:

@@ -148,6 +148,9 @@ class QueueStore(Protocol):
     async def remove(self, key: str, expected: bytes) -> None:
         """Compare-and-delete: deletes the key if it contains `expected`."""
 
+    async def settle(self, key: str) -> None:
+        """Runs a consensus round on the key, after which no unfinished write of it can take effect."""
+
     def later(self, steps: Coroutine[Any, Any, None]) -> None:
         """Runs follow-up work in the background. If it fails, other clients complete it."""
 

@@ -175,7 +175,8 @@ class ChunkStore:
                 )
             except BatchError as error:
                 await self._back_off(error, tries)
-                items = {name: items[name] for name in error.failed}
+                if ttl_seconds is None:  # Otherwise all are resent, because only their versions tell when they expire.
+                    items = {name: items[name] for name in error.failed}
         raise AssertionError("unreachable: the last attempt raises")
 
     async def _back_off(self, error: BatchError, tries: int) -> None:
@@ -287,8 +288,9 @@ class ChunkStore:
                     await self._core.write(other.key, None, None, other.version, None)
                     continue
             needed.add(other.key.rpartition(":")[2])
-        entry = await self._core.read_entry(key, Consistency.LINEARIZABLE, None)
-        head = None if entry is None else head_of(entry.value)
+        # A consensus round, because a read would miss a manifest that a failed node has accepted, and that may yet win.
+        record = await self._core.read_linearizable(key, None)
+        head = None if record is None else head_of(record[HEADER:])
         if head is not None:
             needed.add(head.id)
         await self._remove([name for name in pieces if name.split(":")[3] not in needed], work)
