@@ -24,6 +24,7 @@ from agi.core.dht.node.grpc import receipts, search
 from agi.core.dht.node.grpc.service import CALLS, Service
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.catalog import WRITES as AUDITED_AS_WRITE
+from agi.core.dht.protocol.collection_pacer import slowed_keys
 from agi.core.dht.protocol.consensus import WINDOW
 from agi.core.dht.protocol.messages import Message, RegisterAccept, RegisterPrepare, ReplicaRead, ReplicaWrite
 from agi.core.dht.transport.grpc_status import status_of
@@ -317,6 +318,43 @@ async def test_a_key_belongs_to_one_request_until_its_receipt_expires() -> None:
         assert (await call(service, request)).value == 1
         cluster.pass_time(10_000)
         assert (await call(service, request)).value == 2
+
+
+@pytest.mark.parametrize("name", ["Delete", "BatchDelete", "DeleteItems"])
+async def test_a_full_store_accepts_the_receipts_of_deletes_only(name: str) -> None:
+    async with Cluster(1) as cluster:
+        client, (service,) = await cluster.client(), services(cluster)
+        await prepare(client, service, name, "")
+        with mock.patch.object(cluster.stores[0], "_bytes_max", 1):
+            response = await call(service, keyed(WRITES[name]("")))
+            assert re.search("existed: true|deleted: 2", str(response))
+            assert await call(service, keyed(WRITES[name](""))) == response
+            assert "full" in (await call(service, keyed(WRITES["Put"](""), "put"))).detail.message
+        assert cluster.stores[0].read([receipts.Claim(cluster.node(0), "", "put", b"", 1).key]) == [None]
+
+
+@pytest.mark.parametrize("name", ["Delete", "Transact"])
+async def test_receipts_are_slowed_down_while_garbage_collection_is_behind(name: str) -> None:
+    async with Cluster(1) as cluster:
+        node = cluster.node(0)
+        node.ready_coordinator().registers.delay_s = lambda ops, longest_s: float(slowed_keys(ops))
+        began = node.clock.monotonic()
+        assert not details_of(await call(services(cluster)[0], keyed(WRITES[name](""))))
+        assert node.clock.monotonic() >= began + 1
+
+
+async def test_delete_items_also_deletes_an_item_that_changes_after_the_listing() -> None:
+    async with Cluster(3) as cluster:
+        items, remove = await (await cluster.client()).collection("c:", dims=2), receipts.Claim.remove
+        await items.put("old", [0, 1], b"listed")
+
+        async def later(*arguments: Any) -> int:
+            await items.put("old", [0, 1], b"changed")
+            return await remove(*arguments)
+
+        with mock.patch.object(receipts.Claim, "remove", later):
+            assert (await call(services(cluster)[0], keyed(WRITES["DeleteItems"]("")))).deleted == 1
+        assert await items.count() == 0
 
 
 @pytest.mark.parametrize("nodes", [1, 3])

@@ -25,7 +25,6 @@ from agi.core.dht.coordinator.consensus import decided
 from agi.core.dht.errors import DHTError, InvalidRequest, OutcomeUnknown, TimedOut, Unavailable, VersionConflict
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.proto import dht_pb2 as pb
-from agi.core.dht.protocol.access import RESERVED
 from agi.core.dht.protocol.consensus import (
     IF_ABSENT,
     IF_VERSION,
@@ -39,9 +38,8 @@ from agi.core.dht.protocol.consensus import (
 )
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.messages import Op, OpResult, WireError
-from agi.core.dht.protocol.record import HEADER
+from agi.core.dht.protocol.record import DELETE_MARK, HEADER, RECEIPT_PREFIX
 
-PREFIX = RESERVED + b"receipt:"
 KEPT_MS = 600_000
 """For how long after an attempt a retry is recognized."""
 IDEMPOTENCY_KEY_BYTES_MAX = 128
@@ -59,12 +57,14 @@ class Receipt(msgspec.Struct, array_like=True):
         since: the version that all writes of the request exceed.
         response: the type name and the bytes of the response, once the write has succeeded.
         refusal: the error and the key's version, once the write has been refused for good.
+        mark: DELETE_MARK if the request only deletes, so that a full store accepts the receipt.
     """
 
     digest: bytes
     since: int
     response: tuple[str, bytes] | None = None
     refusal: tuple[WireError, int] | None = None
+    mark: bytes = b""
 
     @property
     def is_final(self) -> bool:
@@ -91,14 +91,23 @@ class Claim:
         began_us: a time before the claim, on the node's `boottime_us` clock.
     """
 
-    def __init__(self, node: ClusterNode, user: str, idempotency_key: str, digest: bytes, timeout_ms: int) -> None:
+    def __init__(
+        self,
+        node: ClusterNode,
+        user: str,
+        idempotency_key: str,
+        digest: bytes,
+        timeout_ms: int,
+        *,
+        deletes: bool = False,
+    ) -> None:
         if (size := len(idempotency_key.encode())) > IDEMPOTENCY_KEY_BYTES_MAX:
             raise InvalidRequest(f"idempotency_key must be at most {IDEMPOTENCY_KEY_BYTES_MAX} bytes; got {size}")
         self._node = node
         self._id = xxhash.xxh3_128_hexdigest(msgspec.msgpack.encode((user, idempotency_key)))
         self._until = node.clock.monotonic() + timeout_ms / 1000
-        self.key = PREFIX + self._id.encode()
-        self.receipt = Receipt(digest, node.hlc.tick(node.clock.wall_ms()))
+        self.key = RECEIPT_PREFIX + self._id.encode()
+        self.receipt = Receipt(digest, node.hlc.tick(node.clock.wall_ms()), mark=DELETE_MARK if deletes else b"")
         self.version = 0
         self.resumed = False
         self.began_us = int(node.clock.boottime() * 1e6)
@@ -144,6 +153,8 @@ class Claim:
                 await self._store(final, KEPT_MS)
             except DHTError:
                 return False
+        if (coordinator := self._node.coordinator) is not None:  # Receipts must not outpace garbage collection.
+            await asyncio.sleep(coordinator.registers.delay_s([Op(b"", self.key, PUT)], self.left_ms / 2000))
         return True
 
     async def apply(self, ops: list[Op], run: Callable[[list[Op]], Awaitable[list[OpResult]]]) -> list[OpResult]:
@@ -155,15 +166,17 @@ class Claim:
             results.update(zip([op.name for op in left], await run(left), strict=True))
         return [results[op.name] for op in ops]
 
-    async def remove(self, keys: list[bytes], timeout_ms: int) -> int:
-        """Deletes keys that this attempt has listed, and returns how many existed. Raises DHTError.
+    async def remove(self, versions: dict[bytes, int], timeout_ms: int) -> int:
+        """Deletes keys that this attempt has listed with these versions, and returns how many existed. Raises DHTError.
 
         A retry may list other keys, so operation ids would not help. Instead, each delete is conditional on a version
         that the key had while this attempt still had the claim. It therefore cannot hit what is stored after a retry.
         """
-        registers, versions, removed = self._node.ready_coordinator().registers, dict.fromkeys(keys, _NO_VERSION), 0
+        registers, removed = self._node.ready_coordinator().registers, 0
         self._until = self._node.clock.monotonic() + timeout_ms / 1000
-        while True:
+        while versions:
+            if (await self._operate(Op(LOOK_NAME, self.key, LOOK))).version != self.version:
+                raise Unavailable("a later attempt has taken over")
             ops = [
                 Op(secrets.token_bytes(NAME_BYTES), key, REMOVE, IF_VERSION, b"", at) for key, at in versions.items()
             ]
@@ -175,10 +188,7 @@ class Claim:
                 except VersionConflict as conflict:
                     if conflict.version:
                         versions[op.key] = conflict.version
-            if not versions:
-                return removed
-            if (await self._operate(Op(LOOK_NAME, self.key, LOOK))).version != self.version:
-                raise Unavailable("a later attempt has taken over")
+        return removed
 
     async def _outwait_first_attempt(
         self, ops: list[Op], run: Callable[[list[Op]], Awaitable[list[OpResult]]]

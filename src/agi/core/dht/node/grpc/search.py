@@ -111,15 +111,15 @@ async def list_items(asked: Nearest, call: ServiceCall, definitions: Definitions
     return pb.ListItemsResponse(items=items, more=answer.more or len(items) < len(answer.keys))
 
 
-async def matching_keys(
+async def matching_pages(
     asked: Nearest, call: ServiceCall, definitions: Definitions, find: Find
-) -> AsyncIterator[list[bytes]]:
-    """Yields the keys of all matching items, a page at a time. Raises NotFound, Unavailable."""
+) -> AsyncIterator[NearestReply]:
+    """Yields all matching items. Only a call with a claim gets their records. Raises NotFound, Unavailable."""
     await _set_definition(asked, call, definitions)
-    asked.keys_only = True
+    asked.keys_only = call.claim is None
     while True:
         if (page := await find(asked, call)).keys:
-            yield page.keys
+            yield page
         if not page.more:
             return
         page.advance(asked)

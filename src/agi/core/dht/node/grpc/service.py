@@ -90,7 +90,7 @@ from agi.core.dht.protocol.access import before_reserved
 from agi.core.dht.protocol.catalog import ALL, WRITES, deleted_by, refused
 from agi.core.dht.protocol.consensus import LOOK, NAME_BYTES, PUT, REMOVE, name_of
 from agi.core.dht.protocol.dedup import RequestTable
-from agi.core.dht.protocol.record import HEADER
+from agi.core.dht.protocol.record import HEADER, hlc_of
 from agi.core.dht.runtime.tasks import resolve
 from agi.core.dht.transport.grpc import SERVICE_NAME, caller_of
 from agi.core.dht.transport.grpc_proxy import caller_address
@@ -318,7 +318,9 @@ class Service:
         request = call.request
         if getattr(request, "sequence", 0) or getattr(request, "retry", False):
             raise InvalidRequest("a write with an idempotency_key must not set `sequence` or `retry`")
-        claim = Claim(self._node, author_of(call.who, ""), request.idempotency_key, digest, call.timeout_ms)
+        user = author_of(call.who, "")
+        deletes = isinstance(request, pb.DeleteRequest | pb.BatchDeleteRequest | pb.DeleteItemsRequest)
+        claim = Claim(self._node, user, request.idempotency_key, digest, call.timeout_ms, deletes=deletes)
         await claim.take()
         if claim.receipt.is_final:
             self._node.metrics.retries_deduplicated += 1
@@ -558,18 +560,20 @@ class Service:
         return await search.list_items(asked, call, self._definitions(call), self._find)
 
     async def _count_items(self, asked: search_messages.Nearest, call: ServiceCall) -> pb.CountItemsResponse:
-        pages = search.matching_keys(asked, call, self._definitions(call), self._find)
-        return pb.CountItemsResponse(count=sum([len(keys) async for keys in pages]))
+        pages = search.matching_pages(asked, call, self._definitions(call), self._find)
+        return pb.CountItemsResponse(count=sum([len(page.keys) async for page in pages]))
 
     async def _delete_items(self, asked: search_messages.Nearest, call: ServiceCall) -> pb.DeleteItemsResponse:
         level, deleted, call.repeatable = call.levels.write_consistency, 0, True
         self._authorize_delete(asked, call)
-        async for keys in search.matching_keys(asked, call, self._definitions(call), self._find):
+        async for page in search.matching_pages(asked, call, self._definitions(call), self._find):
+            keys = page.keys
             self._authorize(write := messages.Delete(0, level, call.timeout_ms, keys), call)
             self._audit(call, WRITES, "delete", partial(texts_of, keys))
             if call.claim is not None:
                 call.wrote = True
-                deleted += await call.claim.remove(keys, call.timeout_ms)
+                versions = dict(zip(keys, map(hlc_of, page.records), strict=True))
+                deleted += await call.claim.remove(versions, call.timeout_ms)
                 continue
             call.number = self._numbers = self._numbers + 1  # Otherwise the page would count as a retry of the last.
             existed, errors = await self._write_plain(write, call)
