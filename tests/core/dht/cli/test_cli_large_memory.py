@@ -13,7 +13,10 @@ import pytest
 
 from agi.core.dht import SyncDHTClient
 from agi.core.dht.cli.commands import dump
-from agi.core.dht.parts import large
+from agi.core.dht.client.api import parts
+from agi.core.dht.client.sync.bridge import runner_of, unwrap
+from agi.core.dht.integrations.journal import Journal
+from agi.core.dht.parts import journals, large
 
 KEY = "spooled:k"
 
@@ -67,3 +70,49 @@ def test_a_manifest_is_loaded_only_with_all_of_its_chunks(name: str, dht: Any, c
     assert client.exists(first[0]) == (name != "0" * 16), "the nodes collect only chunks that name their key"
     client.delete_many([first[0], last[0]])  # A collector had already chosen them.
     assert client.get(KEY) == b"abc"
+
+
+def test_values_that_look_like_manifests_are_copied_exactly_or_refused(
+    dht: Any, client: SyncDHTClient, tmp_path: Path
+) -> None:
+    values = {
+        "chunked": large.packed(large.LargeHead(3, 2, large.new_id("x", "0" * 16))),
+        "inline": large.packed(large.LargeHead(2, 2, small=b"hi")),
+    }
+    for name, value in values.items():
+        client.put_large(f"marked:{name}", value)
+    assert dht("load", "-", "--prefix", "marked:rows:", stdin=dht("dump", "marked:").out).code == 0
+    assert {name: client.get(f"marked:rows:marked:{name}") for name in values} == values
+    client.delete_prefix("marked:rows:")
+    dumped = dht("dump", "marked:", "--to", str(tmp_path))
+    assert dumped.code == 26 and "refused: 'marked:inline'" in dumped.err
+    assert dht("load", str(tmp_path), "--prefix", "marked:files:").code == 0
+    assert dict(client.iterate("marked:files:")) == {"marked:files:chunked": values["chunked"]}
+    client.delete_prefix("marked:")
+
+
+def test_journals_are_exported_in_parts_and_reported_if_one_is_missing(
+    dht: Any, client: SyncDHTClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    wait, records, held = runner_of(client), [bytes([number]) * 9000 for number in range(5)], list[int]()
+    chats = [Journal(unwrap(client), f"chats:{name}", ttl_seconds=3600) for name in "ab"]
+    for number, chat in enumerate(chats):
+        for record in records[number:]:
+            wait(chat.append([record]))
+
+    def entries_of(whole: parts.EntryWithParts) -> Any:
+        held.extend(len(part.value) for part in whole.parts)
+        return parts.entries_of(whole)
+
+    monkeypatch.setattr(dump, "entries_of", entries_of)
+    monkeypatch.setattr(dump, "SPOOL_BYTES", 10_000)
+    monkeypatch.setattr(parts, "PARTS_AT_ONCE", 2)
+    rows = dht("dump", "chats:").out
+    assert held == [0] * 9
+    client.delete_prefix("chats:")
+    assert dht("load", "-", stdin=rows).code == 0
+    assert [wait(chat.newest()) for chat in chats] == [records, records[1:]]
+    client.delete(next(iter(client.iterate_keys(journals.piece("chats:a", "")))))
+    dumped = dht("dump", "chats:")
+    assert dumped.code == dht("load", "-", stdin=dumped.out).code == 26
+    client.delete_prefix("chats:")

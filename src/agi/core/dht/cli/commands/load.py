@@ -21,7 +21,12 @@ from agi.core.dht.cli.connection import cluster_options, connected
 from agi.core.dht.cli.progress import ProgressBar
 from agi.core.dht.cli.transfer import decoding, files, formats, input_kinds
 from agi.core.dht.cli.transfer.json_stream import Broken
-from agi.core.dht.cli.transfer.missing_parts import MissingParts, referenced_parts, without_manifests
+from agi.core.dht.cli.transfer.missing_parts import (
+    MissingParts,
+    referenced_parts,
+    resembles_manifest,
+    without_manifests,
+)
 from agi.core.dht.cli.transfer.prefixing import prefixed
 from agi.core.dht.cli.transfer.rows import Columns, LoadItem, joined
 from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, InvalidValue, Unavailable
@@ -238,8 +243,9 @@ def _from_folder(folder: Path, prefix: str, pattern: str | None) -> Iterator[Loa
             encode_key(prefix + found.name)
             blocks = files.read_blocks(found.path, VALUE_BYTES_MAX + 1)
             value = next(blocks, b"")
-            key = prefixed(prefix, found.name, value)
-            if len(value) > VALUE_BYTES_MAX:
+            is_streamed = len(value) > VALUE_BYTES_MAX or resembles_manifest(found.name, value)
+            key = prefixed(prefix, found.name, b"" if is_streamed else value)
+            if is_streamed:
                 yield LoadItem(found.name, key, blocks=chain([value], blocks))
             else:
                 yield LoadItem(found.name, key, value)

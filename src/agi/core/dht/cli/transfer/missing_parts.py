@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from agi.core.dht.cli.transfer.rows import LoadItem
 from agi.core.dht.errors import DHTError, InvalidValue
-from agi.core.dht.parts import declared, large, parts_below, parts_of, redis_lists
+from agi.core.dht.parts import declared, journals, large, parts_below, parts_of, redis_lists
 from agi.core.dht.types import Consistency
 
 if TYPE_CHECKING:
@@ -20,6 +20,9 @@ if TYPE_CHECKING:
 LOOKUP_BATCH = 32
 """How many keys to fetch per request when checking that the chunks referenced by imported values exist in the
 cluster."""
+LASTING_MARKS = (redis_lists.MARK, journals.MARK)
+"""How the manifests begin whose parts have no TTL. Other values with a TTL, such as sessions of versions up to 0.8.0,
+may outlive their older parts."""
 
 
 class MissingParts:
@@ -38,8 +41,7 @@ class MissingParts:
         must be imported too."""
         if item.key.startswith(self._prefixes) and self._referenced.pop(item.key, None) is None:
             self._stored.add(item.key)
-        # Older parts of a session or journal that expires may have expired before it.
-        if item.ttl_seconds is None or item.value.startswith(redis_lists.MARK):
+        if item.ttl_seconds is None or item.value.startswith(LASTING_MARKS):
             for part in referenced_parts(item):
                 if part in self._stored:
                     self._stored.discard(part)
@@ -59,6 +61,13 @@ class MissingParts:
 
 def _lacks(count: int) -> str:
     return f"{count} of its parts are neither in the file nor in the cluster"
+
+
+def resembles_manifest(name: str, content: bytes) -> bool:
+    """Returns whether a file looks like the manifest of a large value, but cannot be one from an old dump. The versions
+    that dumped manifests did not put the key into their ids."""
+    head = None if name.startswith(large.CHUNK_PREFIX) else large.head_of(content)
+    return head is not None and "~" in head.id
 
 
 def without_manifests(client: SyncDHTClient, items: Iterable[LoadItem]) -> Iterator[LoadItem]:

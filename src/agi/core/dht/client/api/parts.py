@@ -4,6 +4,7 @@ and further keys, called its parts, such as the chunks of a large value (parts/)
 from __future__ import annotations
 
 import contextlib
+import os
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
@@ -52,6 +53,36 @@ class SpooledEntry(EntryWithParts):
         self.file.seek(0)
         while block := self.file.read(size):
             yield block
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SpooledParts(EntryWithParts):
+    """A value whose parts have their content in `file`, until its `PartsStore` reads the next values.
+
+    Attributes:
+        places: the offset and size in `file`, by key. Inner parts are not there, and keep their content.
+    """
+
+    file: IO[bytes]
+    places: dict[str, tuple[int, int]]
+
+
+def entries_of(whole: EntryWithParts) -> Iterator[Entry]:
+    """Yields a value's parts with their content, one at a time, and then its main entry."""
+    for part in whole.parts:
+        if isinstance(whole, SpooledParts) and (place := whole.places.get(part.key)):
+            whole.file.seek(place[0])
+            yield replace(part, value=whole.file.read(place[1]))
+        else:
+            yield part
+    yield whole.entry
+
+
+def size_with_parts(whole: EntryWithParts) -> int:
+    size = sum(len(entry.value) for entry in (*whole.parts, whole.entry))
+    if isinstance(whole, SpooledParts):
+        return size + sum(whole.places.get(part.key, (0, 0))[1] for part in whole.parts)
+    return size + whole.size if isinstance(whole, SpooledEntry) else size
 
 
 @dataclass(slots=True)
@@ -114,11 +145,13 @@ class PartsStore:
     key-value methods.
 
     Attributes:
-        spool: a file through which scans pass the values over 8 MiB, as `SpooledEntry`, instead of through memory.
+        spool: a file through which scans pass the values over 8 MiB (`SpooledEntry`) and the parts of other values
+            (`SpooledParts`), instead of through memory.
     """
 
     def __init__(self, client: KeyValueClient) -> None:
         self.spool: IO[bytes] | None = None
+        self._places: dict[str, tuple[int, int]] = {}
         self._client = client
         self._core = core_of(client)
 
@@ -257,7 +290,11 @@ class PartsStore:
     async def _with_parts(self, named: list[tuple[Entry, list[str]]], timeout: float | None) -> list[EntryWithParts]:
         """Fetches the further keys (parts) that these entries' values reference, and returns each entry with its
         parts."""
-        held = await self._parts([part for _, names in named for part in names], timeout)
+        if self.spool is not None and self._places:
+            self.spool.seek(0)
+            self.spool.truncate()
+            self._places = {}
+        held = await self._fetch([part for _, names in named for part in names], timeout)
         found = []
         for entry, own in named:
             below = _below(held[name] for name in own)
@@ -265,8 +302,26 @@ class PartsStore:
             parts = [part for name in names if (part := held[name]) is not None]
             is_whole = len(parts) == len(names)
             whole = EntryWithParts(entry, parts) if is_whole else await self._reread(entry, held, timeout)
+            if whole is not None and whole.parts and self.spool is not None:
+                whole = SpooledParts(whole.entry, whole.parts, whole.lacks, file=self.spool, places=self._places)
             if whole is not None:
                 found.append(whole)
+        return found
+
+    async def _fetch(
+        self, names: list[str], timeout: float | None, level: Consistency | None = None
+    ) -> dict[str, Entry | None]:
+        """Reads parts, and moves their content to the spool if there is one."""
+        if self.spool is None:
+            return await self._parts(names, timeout, level)
+        found: dict[str, Entry | None] = {}
+        for first in range(0, len(names), PARTS_AT_ONCE):
+            for name, part in (await self._parts(names[first : first + PARTS_AT_ONCE], timeout, level)).items():
+                if part is None or is_inner(name):
+                    found[name] = part
+                else:
+                    self._places[name] = self.spool.seek(0, os.SEEK_END), self.spool.write(part.value)
+                    found[name] = replace(part, value=b"")
         return found
 
     async def _descend(
@@ -276,7 +331,7 @@ class PartsStore:
         immutable, so it skips those that it has."""
         found: list[str] = []
         while names:
-            known |= await self._parts([name for name in names if known.get(name) is None], timeout, level)
+            known |= await self._fetch([name for name in names if known.get(name) is None], timeout, level)
             found, names = names + found, _below(known[name] for name in names)
         return found
 
