@@ -169,48 +169,48 @@ test-pythons:  ## the quick tests on other Python versions, each in its own envi
 ##@ Benchmark
 
 bench: $(STAMP)  ## throughput with the memory store and RocksDB; BARE=bench/bare_quorum.py to compare, ROUNDS, SECONDS, STORAGE, JSON=file
-	@$(BIN)/python bench/limit.py $(if $(BARE),--bare $(BARE)) --rounds $(or $(ROUNDS),7) \
+	@$(BIN)/python -m bench.limit $(if $(BARE),--bare $(BARE)) --rounds $(or $(ROUNDS),7) \
 	  --seconds $(or $(SECONDS),3) --storage $(call list,$(STORAGE)) $(if $(JSON),--json $(JSON))
 
-bench-peers: $(STAMP)  ## compare with Redis, etcd, NATS, ...: QUICK=1, PEERS=a,b, ROUNDS, SECONDS, BARE=program, JSON, DOCS=file
-	@scripts/bench_peers "$(VENV)"
-	@$(BIN)/python -m bench.peers $(if $(QUICK),--quick) $(if $(PEERS),--peers $(call list,$(PEERS))) $(if $(ROUNDS),--rounds $(ROUNDS)) \
+bench-peers: $(STAMP)  ## compare with Redis, Tarantool, etcd, NATS, ...: QUICK=1, PEERS=a,b, ROUNDS, SECONDS, BARE=program, JSON, DOCS=file
+	@scripts/bench_peers "$(VENV)" dist/peers
+	@dist/peers/bin/python -m bench.peers $(if $(QUICK),--quick) $(if $(PEERS),--peers $(call list,$(PEERS))) $(if $(ROUNDS),--rounds $(ROUNDS)) \
 	  $(if $(SECONDS),--seconds $(SECONDS)) $(if $(BARE),--bare $(BARE)) $(if $(JSON),--json $(JSON)) \
 	  $(if $(DOCS),--docs $(DOCS)) $(if $(FROM),--from $(FROM))
 
 bench-consensus: $(STAMP) system-packages  ## compare-and-set, counters, locks and transactions against puts; a partitioned node: ROUNDS, SECONDS, JSON
-	@PYTHONPATH=. $(BIN)/python bench/consensus.py --rounds $(or $(ROUNDS),5) --seconds $(or $(SECONDS),2) $(if $(JSON),--json $(JSON))
+	@$(BIN)/python -m bench.consensus --rounds $(or $(ROUNDS),5) --seconds $(or $(SECONDS),2) $(if $(JSON),--json $(JSON))
 
 bench-overload: $(STAMP)  ## load at three times capacity, then at half: SECONDS, JSON
-	@$(BIN)/python bench/overload.py --seconds $(or $(SECONDS),15) $(if $(JSON),--json $(JSON))
+	@$(BIN)/python -m bench.overload --seconds $(or $(SECONDS),15) $(if $(JSON),--json $(JSON))
 
 bench-services: $(STAMP)  ## agent sessions and plans while a node is killed; job queues against Redis and RQ: ROUNDS, SECONDS, CLIENTS, WORKERS, JSON
-	@$(BIN)/python bench/services.py --rounds $(or $(ROUNDS),5) --seconds $(or $(SECONDS),5) --clients $(or $(CLIENTS),1) \
+	@$(BIN)/python -m bench.services --rounds $(or $(ROUNDS),5) --seconds $(or $(SECONDS),5) --clients $(or $(CLIENTS),1) \
 	  $(if $(JSON),--json $(JSON))
-	@$(BIN)/python bench/queues.py --workers $(or $(WORKERS),1,8,32) --seconds $(or $(SECONDS),5)
+	@$(BIN)/python -m bench.queues --workers $(or $(WORKERS),1,8,32) --seconds $(or $(SECONDS),5)
 
 bench-local: $(STAMP)  ## local mode against sqlite3 and diskcache: CALLS, DOCS=docs/local-mode.md
-	@$(BIN)/python -c "import diskcache" 2>/dev/null || $(BIN)/pip install -q --disable-pip-version-check diskcache
-	@$(BIN)/python bench/local.py --calls $(or $(CALLS),2000) $(if $(DOCS),--docs $(DOCS))
+	@[ -d dist/diskcache ] || $(BIN)/python -m pip install -q --disable-pip-version-check --target dist/diskcache diskcache
+	@PYTHONPATH=$(abspath dist/diskcache) $(BIN)/python -m bench.local --calls $(or $(CALLS),2000) $(if $(DOCS),--docs $(DOCS))
 
 bench-large:  ## large values against Redis and plain files, and a Zarr array, in the environment of test-frameworks: SIZES (KiB), ROUNDS
-	@dist/frameworks/bin/python bench/large.py $(if $(SIZES),--sizes $(call list,$(SIZES))) $(if $(ROUNDS),--rounds $(ROUNDS))
-	@dist/frameworks/bin/python bench/zarr_array.py
+	@dist/frameworks/bin/python -m bench.large $(if $(SIZES),--sizes $(call list,$(SIZES))) $(if $(ROUNDS),--rounds $(ROUNDS))
+	@dist/frameworks/bin/python -m bench.zarr_array
 
 bench-backup: $(STAMP)  ## snapshots and restores against dump and load: KEYS, NODES
-	@$(BIN)/python bench/backup.py --keys $(or $(KEYS),100000) --nodes $(or $(NODES),3)
+	@$(BIN)/python -m bench.backup --keys $(or $(KEYS),100000) --nodes $(or $(NODES),3)
 
 bench-redis:  ## server CPU per job of Redis task queues, and per command by collection size, in the environment of test-redis-backlog
-	@NODE_PATH=$(abspath dist/redis/node_modules) dist/redis/bin/python bench/redis_port.py
+	@NODE_PATH=$(abspath dist/redis/node_modules) dist/redis/bin/python -m bench.redis_port
 
 bench-watch: $(STAMP)  ## notification latency and CPU time with many watchers: WATCHERS, PUTS
-	@$(BIN)/python bench/watching.py --watchers $(or $(WATCHERS),100) --puts $(or $(PUTS),200)
+	@$(BIN)/python -m bench.watching --watchers $(or $(WATCHERS),100) --puts $(or $(PUTS),200)
 
 bench-search: $(STAMP)  ## vector search against Chroma, pgvector and Redis: SERVERS=directory of their binaries, ITEMS, DOCS=docs/search.md
-	@$(BIN)/python bench/search.py --items $(or $(ITEMS),8000) $(if $(SERVERS),--servers $(SERVERS)) $(if $(DOCS),--docs $(DOCS))
+	@$(BIN)/python -m bench.search --items $(or $(ITEMS),8000) $(if $(SERVERS),--servers $(SERVERS)) $(if $(DOCS),--docs $(DOCS))
 
 bench-tls: $(STAMP)  ## throughput with and without TLS, and the cost of authorization: ROUNDS, SECONDS, JSON
-	@$(BIN)/python bench/tls.py $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(SECONDS),--seconds $(SECONDS)) \
+	@$(BIN)/python -m bench.tls $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(SECONDS),--seconds $(SECONDS)) \
 	  $(if $(JSON),--json $(JSON))
 
 bench-growth: $(STAMP)  ## scalability: DIMENSIONS=nodes,keys, KEYS_MAX=10000000, QUICK=1, JSON=file, DOCS=docs/growth/results.md
@@ -220,13 +220,13 @@ bench-growth: $(STAMP)  ## scalability: DIMENSIONS=nodes,keys, KEYS_MAX=10000000
 	  $(if $(READ),--read $(READ))
 
 bench-load: $(STAMP)  ## cost per key in bulk loads of up to 3,000,000 keys, against Redis Cluster and etcd: KEYS_MAX, PEERS, JSON, DOCS=docs/growth.md
-	@scripts/bench_peers "$(VENV)"
-	@$(BIN)/python -m bench.load $(if $(KEYS_MAX),--keys-max $(KEYS_MAX)) $(if $(PEERS),--peers $(call list,$(PEERS))) \
+	@scripts/bench_peers "$(VENV)" dist/peers
+	@dist/peers/bin/python -m bench.load $(if $(KEYS_MAX),--keys-max $(KEYS_MAX)) $(if $(PEERS),--peers $(call list,$(PEERS))) \
 	  $(if $(JSON),--json $(JSON)) $(if $(DOCS),--docs $(DOCS))
 
 profile: $(STAMP)  ## CPU profile of an operation, with py-spy: STORAGE, SECONDS, DOCS=docs/benchmarks.md, JSON
-	@$(BIN)/py-spy --version >/dev/null 2>&1 || $(BIN)/pip install -q --disable-pip-version-check "py-spy>=0.4"
-	@$(BIN)/python bench/where.py --storage $(call list,$(STORAGE)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(DOCS),--docs $(DOCS)) \
+	@[ -d dist/py-spy ] || $(BIN)/python -m pip install -q --disable-pip-version-check --target dist/py-spy "py-spy>=0.4"
+	@PATH="$(abspath dist/py-spy/bin):$$PATH" $(BIN)/python -m bench.where --storage $(call list,$(STORAGE)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(DOCS),--docs $(DOCS)) \
 	  $(if $(JSON),--json $(JSON))
 
 sim-scale: $(STAMP)  ## failure detection and the ring at 10 to 5000 members: SIZES, PRESET, JOBS, RESULT=file, PLOTS=folder

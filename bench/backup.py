@@ -1,4 +1,4 @@
-"""Snapshots and restores against `dump` and `load`, on real nodes: python bench/backup.py --keys 1000000 --nodes 3
+"""Snapshots and restores against `dump` and `load`, on real nodes: python -m bench.backup --keys 1000000 --nodes 3
 
 CPU time is that of the command and the nodes together.
 """
@@ -16,6 +16,8 @@ import tempfile
 import time
 from pathlib import Path
 from typing import Any
+
+from bench.machine import provenance
 
 from agi.core.dht import DHTClient
 from agi.core.dht.local import LocalCluster
@@ -77,5 +79,6 @@ if __name__ == "__main__":
     parser.add_argument("--keys", type=int, default=100_000, help="keys with values of 100 bytes (default 100000)")
     parser.add_argument("--nodes", type=int, default=3, help="nodes in each cluster (default 3)")
     given = parser.parse_args()
+    print(provenance(), flush=True)
     with tempfile.TemporaryDirectory(prefix="dht-backup-") as temporary:
         asyncio.run(main(given.keys, given.nodes, Path(temporary)))

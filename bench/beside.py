@@ -1,6 +1,6 @@
 """Compares the cluster with another store by interleaving measurements, for use on a busy machine.
 
-    python -m bench.beside [--peer redis-cluster-everysec] [--rounds 30] [--seconds 0.5]
+    python -m bench.beside [--peer redis-cluster-pipelined-everysec] [--rounds 30] [--seconds 0.5]
 
 Both stores run throughout and alternate in each workload, so each pair of measurements sees nearly the same background
 load. Results are medians over the pairs, with a 90% confidence interval for the median ratio. `make bench-peers` runs
@@ -20,6 +20,7 @@ from pathlib import Path
 from statistics import median
 
 import uvloop
+from bench.machine import provenance
 from bench.peers.base import Peer, Running
 from bench.peers.loads import LARGE, SMALL, Cell, Plan, Sample, fill, measure
 from bench.peers.report import table
@@ -69,7 +70,7 @@ def row(cell: Cell, pairs: Sequence[tuple[Sample, Sample]]) -> list[str]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Compares the cluster with another store while both run.")
-    parser.add_argument("--peer", default="redis-cluster-everysec", help="a name of `make bench-peers`")
+    parser.add_argument("--peer", default="redis-cluster-pipelined-everysec", help="a name of `make bench-peers`")
     parser.add_argument("--rounds", type=int, default=30)
     parser.add_argument("--seconds", type=float, default=0.5, help="of each measurement")
     options = parser.parse_args()
@@ -83,6 +84,7 @@ def main() -> None:
         *(f"{name}, calls per second" for name in names),
         *(f"{name}, us of CPU a call" for name in names),
     ]
+    print(provenance(), flush=True)
     print(table(head, [row(cell, found) for cell, found in pairs.items()]))
 
 

@@ -1,6 +1,6 @@
 """Measures client latency during membership changes, and the cost of repair, on real processes.
 
-    python bench/changes.py [--keys 100000] [--value-bytes 1000] [--callers 16] [--json FILE]
+    python -m bench.changes [--keys 100000] [--value-bytes 1000] [--callers 16] [--json FILE]
 
 Three RocksDB nodes (N=3, QUORUM) are loaded with data. While callers read and write:
 
@@ -21,10 +21,7 @@ import argparse
 import asyncio
 import contextlib
 import json
-import os
-import platform
 import random
-import sys
 import tempfile
 import time
 from collections import Counter
@@ -32,6 +29,7 @@ from pathlib import Path
 from typing import Any
 
 import uvloop
+from bench.machine import provenance
 
 from agi.core.dht.cli.loadgen import Load, preload
 from agi.core.dht.client import DHTClient
@@ -283,7 +281,7 @@ def main() -> None:
     given = parser.parse_args()
     load = Load(keys=given.keys, value_bytes=given.value_bytes)
     load.check()
-    print(f"{os.cpu_count()} CPUs, {platform.platform()}, Python {platform.python_version()}", file=sys.stderr)
+    print(provenance(), flush=True)
     found = uvloop.run(measure(load, given.callers))
     found["join without load"] = uvloop.run(stream(load))
     found["repair"] = uvloop.run(repair(load))

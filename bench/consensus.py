@@ -1,6 +1,6 @@
 """Compares compare-and-set, increments and locks with plain puts, and measures their waits when a node is cut off.
 
-    PYTHONPATH=. python bench/consensus.py [--storage rocksdb] [--rounds 5] [--seconds 2] [--json FILE] ...
+    python -m bench.consensus [--storage rocksdb] [--rounds 5] [--seconds 2] [--json FILE] ...
 
 Speed: there are three nodes with N=3. The same callers first put, each to its own key. Then they compare and set,
 increment, acquire and release a lock, and move something between two keys in one transaction. Each caller has its own
@@ -32,6 +32,7 @@ from statistics import median
 from typing import Any
 
 import uvloop
+from bench.machine import provenance
 from bench.peers.base import importable, program
 from bench.peers.processes import HOST
 from bench.peers.systems.etcd import leader
@@ -355,13 +356,14 @@ def main() -> None:
     options = parser.parse_args()
     why = obstacle() if options.isolations else "--isolations is 0"
     if not why and not options.came_from:
-        words = [*unshare(), sys.executable, *sys.argv, "--came-from", namespace()]
+        words = [*unshare(), sys.executable, *sys.orig_argv[1:], "--came-from", namespace()]
         os.execvp(words[0], words)
     found: dict[str, Any] = {"command": sys.argv, "isolation": f"not measured: {why}"}
     if not why:
         found["isolation"] = uvloop.run(isolation(options.isolations, options.came_from))
     found["speed"] = uvloop.run(speed(options.storage, options.rounds, options.seconds))
     found["etcd"] = uvloop.run(beside(options.rounds, options.seconds))
+    print(provenance(), flush=True)
     show(found)
     if options.json is not None:
         options.json.write_text(json.dumps(found, indent=1))

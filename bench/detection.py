@@ -1,6 +1,6 @@
 """Measures failure detection on real processes, for deaths and for nodes with too little CPU.
 
-    python bench/detection.py [--nodes 8] [--kills 20] [--minutes 30] [--starved 0.8] [--longest 2] [--json FILE]
+    python -m bench.detection [--nodes 8] [--kills 20] [--minutes 30] [--starved 0.8] [--longest 2] [--json FILE]
 
 First it kills one node of eight with SIGKILL, repeatedly, each time after that node has come back. It measures how long
 all others take to declare the node dead.
@@ -17,11 +17,9 @@ import asyncio
 import contextlib
 import json
 import os
-import platform
 import random
 import re
 import signal
-import sys
 import tempfile
 import time
 import urllib.request
@@ -29,6 +27,7 @@ from pathlib import Path
 from typing import Any
 
 import uvloop
+from bench.machine import provenance
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import DHTError
@@ -147,7 +146,7 @@ def main() -> None:
     parser.add_argument("--longest", type=float, default=2.0, help="longest pause of that node, in seconds")
     parser.add_argument("--json", type=Path, help="write the results to this file")
     given = parser.parse_args()
-    print(f"{os.cpu_count()} CPUs, {platform.platform()}, Python {platform.python_version()}", file=sys.stderr)
+    print(provenance(), flush=True)
     found: dict[str, Any] = {}
     if given.kills:
         found["kills"] = uvloop.run(kills(given.nodes, given.kills))

@@ -1,6 +1,6 @@
 """Measures CPU time and peak memory for large values in local mode, beside Redis and plain files. Linux only.
 
-    python bench/large.py [--sizes 64,1024,8192,131072] [--rounds 3] [--stream 2048]
+    python -m bench.large [--sizes 64,1024,8192,131072] [--rounds 3] [--stream 2048]
 
 Each store has its own client process with one blocking caller, and they take turns. Keys are new, and every write is
 synced. Redis gets values over 8 MiB in pieces of that size. "array" reads into a buffer that exists already, and "part"
@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import redis
+from bench.machine import provenance
 
 from agi.core.dht import SyncDHTClient
 
@@ -195,6 +196,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--stream", type=int, default=2048, help="in MiB; 0 skips it")
     options = parser.parse_args()
+    print(provenance(), flush=True)
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         port, redis_pid = stack.enter_context(redis_server(folder))

@@ -1,6 +1,6 @@
 """Compares a three-node cluster with a reference program, at the same time on the same machine.
 
-    python bench/limit.py [--bare PROGRAM] [--rounds 7] [--seconds 3] [--storage memory,rocksdb] [--json FILE]
+    python -m bench.limit [--bare PROGRAM] [--rounds 7] [--seconds 3] [--storage memory,rocksdb] [--json FILE]
 
 The reference is any program that takes `--store memory|rocksdb-fsync --seconds S --json` and prints one JSON object.
 That object has `ops_per_s` for "1", "32", "256" callers (half puts, half gets), "batch_put" and "batch_get". The rounds
@@ -14,7 +14,6 @@ import argparse
 import asyncio
 import json
 import os
-import platform
 import subprocess
 import sys
 import tempfile
@@ -23,6 +22,7 @@ from statistics import median
 from typing import Any
 
 import uvloop
+from bench.machine import provenance
 
 from agi.core.dht.cli.loadgen import Load, measure, preload
 from agi.core.dht.client import DHTClient
@@ -137,20 +137,6 @@ def show(storage: str, mine: LimitResults, theirs: LimitResults | None) -> None:
     print(f"largest node: {rss:.0f} MiB")
 
 
-def hardware() -> str:
-    model = next(
-        (
-            line.partition(":")[2].strip()
-            for line in Path("/proc/cpuinfo").read_text().splitlines()
-            if "model name" in line
-        ),
-        platform.machine(),
-    )
-    return (
-        f"{os.cpu_count()} x {model}, Linux {platform.release()}, Python {platform.python_version()} ({sys.executable})"
-    )
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--bare", type=Path)
@@ -161,10 +147,10 @@ def main() -> None:
     options = parser.parse_args()
     if options.bare is not None and not options.bare.is_file():
         parser.error(f"{options.bare} is not a file")
-    print(hardware())
+    print(measured := provenance())
     load = f"{LOAD.keys} keys of {LOAD.value_bytes} bytes"
     print(f"3 nodes, N=3, QUORUM, {load}, TCP, {options.rounds} rounds of {options.seconds:g} s")
-    everything: dict[str, Any] = {"hardware": hardware(), "command": sys.argv}
+    everything: dict[str, Any] = {"provenance": measured, "command": sys.argv}
     for storage in options.storage.split(","):
         mine, theirs = uvloop.run(compare(storage, options.bare, options.rounds, options.seconds))
         show(storage, mine, theirs)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import datetime
 import logging
 import random
 import resource
@@ -22,8 +21,8 @@ from pathlib import Path
 
 import msgspec
 import uvloop
+from bench.machine import busy_share, provenance
 from bench.peers.base import Calls, Peer, PeerFailed, missing
-from bench.peers.machine import busy_share, hardware
 from bench.peers.processes import cost
 from bench.peers.report import replace, table
 from bench.peers.systems import chosen
@@ -32,7 +31,7 @@ from agi.core.dht.runtime.tasks import until_sigterm
 
 MARKS = "<!-- loads: begin, written by `make bench-load DOCS=...` -->", "<!-- loads: end -->"
 STAGES = (100_000, 300_000, 1_000_000, 3_000_000)
-CHOSEN = ("ours-group", "redis-cluster-everysec", "etcd")
+CHOSEN = ("ours-group", "redis-cluster-glide-everysec", "etcd")
 CALLERS, BATCH_KEYS, VALUE_BYTES = 4, 1000, 100
 REST_S, REST_SHARE = 2.0, 0.04
 """Servers count as idle once they average less than this fraction of a core each, for this long."""
@@ -65,8 +64,7 @@ class Loads(msgspec.Struct):
     """The results of a run."""
 
     command: str
-    date: str
-    hardware: list[str]
+    provenance: str
     busy: float
     """The busy share of the processors before the run."""
     peers: dict[str, list[Stage]]
@@ -165,7 +163,7 @@ def text(loads: Loads) -> str:
     absent = "".join(f"\n{name} was not measured: {why}.\n" for name, why in loads.absent.items())
     return (
         "CPU time for each new key, in us, of all servers and the client."
-        f" Measured {loads.date} by `{loads.command}` on {', '.join(loads.hardware)}."
+        f" `{loads.command}` wrote the table. {loads.provenance}"
         f" The processors were {loads.busy:.0%} busy before.\n\n{table(head, rows)}{absent}"
     )
 
@@ -173,8 +171,7 @@ def text(loads: Loads) -> str:
 async def _run(peers: Sequence[Peer], stages: tuple[int, ...], command: str) -> Loads:
     loads = Loads(
         command=command,
-        date=datetime.datetime.now(datetime.UTC).date().isoformat(),
-        hardware=await asyncio.to_thread(hardware),
+        provenance=await asyncio.to_thread(provenance),
         busy=round(await busy_share(), 2),
         peers={},
         durability={peer.facts.title: peer.facts.durability for peer in peers},

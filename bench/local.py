@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import diskcache
+from bench.machine import provenance
 
 from agi.core.dht import SyncDHTClient
 from agi.core.dht.local_mode.lock_files import listener
@@ -114,7 +115,7 @@ def main() -> None:
             columns.append(measure(open_store, Path(top), options.calls))
     rows = [["", *STORES], ["---"] * (len(STORES) + 1)]
     rows += [[name, *(column[name] for column in columns)] for name in columns[0]]
-    table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
+    table = "".join(f"| {' | '.join(row)} |\n" for row in rows) + f"\n{provenance()}\n"
     print(table, end="")
     if options.docs:
         options.docs.write_text(TABLE.sub(table, options.docs.read_text()))

@@ -1,6 +1,6 @@
 """Measures how a cluster behaves under overload.
 
-    python bench/overload.py [--storage rocksdb] [--seconds 15] [--times 3] [--keys-per-call 1] [--json FILE]
+    python -m bench.overload [--storage rocksdb] [--seconds 15] [--times 3] [--keys-per-call 1] [--json FILE]
 
 Three nodes share one core, and the load generator has another. The load is open-loop: calls start at a fixed rate
 whether or not earlier ones have finished, as with many independent users. First the rate is stepped up until throughput
@@ -28,6 +28,7 @@ from typing import Any
 
 import msgspec
 import uvloop
+from bench.machine import provenance
 
 from agi.core.dht.cli.loadgen import Load, preload
 from agi.core.dht.client import DHTClient
@@ -259,6 +260,7 @@ def main() -> None:
     parser.add_argument("--timeout", type=float, default=5.0)
     parser.add_argument("--json", type=Path)
     options = parser.parse_args()
+    print(provenance(), flush=True)
     found = uvloop.run(run(options))
     print(json.dumps(found, indent=1))
     if options.json is not None:

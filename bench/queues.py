@@ -1,7 +1,7 @@
 """Measures job queue throughput, compared with a Redis list (BLMOVE) and RQ.
 
-    python bench/queues.py [--workers 1,8,32] [--seconds 5] [--json FILE]
-    python bench/queues.py --waiting 1000,1000000
+    python -m bench.queues [--workers 1,8,32] [--seconds 5] [--json FILE]
+    python -m bench.queues --waiting 1000,1000000
 
 The second form reports the CPU time per job, for the nodes and the worker together, with a backlog of that many jobs.
 
@@ -29,6 +29,8 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from socket import create_server
 from typing import Any
+
+from bench.machine import provenance
 
 from agi.core.dht import DHTClient
 from agi.core.dht.local import LocalCluster
@@ -84,7 +86,9 @@ def workers(kind: str, address: str, count: int) -> Iterator[None]:
     processes = count if kind == "rq" else min(count, PROCESSES)
     shares = [count // processes + (place < count % processes) for place in range(processes)]
     started = [
-        subprocess.Popen([sys.executable, __file__, "--as", kind, address, str(share)], stderr=subprocess.DEVNULL)
+        subprocess.Popen(
+            [sys.executable, "-m", "bench.queues", "--as", kind, address, str(share)], stderr=subprocess.DEVNULL
+        )
         for share in shares
     ]
     try:
@@ -237,9 +241,11 @@ if __name__ == "__main__":
         else:
             asyncio.run((dht_workers if kind == "dht" else redis_workers)(address, int(count)))
     elif given.waiting:
+        print(provenance(), flush=True)
         for waiting in map(int, given.waiting.split(",")):
             print(f"{waiting:,} jobs wait: {asyncio.run(cpu_ms(waiting))} ms of CPU a job", flush=True)
     else:
+        print(provenance(), flush=True)
         result = asyncio.run(main([int(count) for count in given.workers.split(",")], given.seconds))
         if given.json:
             given.json.write_text(json.dumps(result, indent=1) + "\n")

@@ -1,7 +1,7 @@
 """Measures the server CPU time of the Redis port: per job of each task queue, and per command in pipelines and by
 collection size.
 
-    python bench/redis_port.py [--jobs 200] [--programs rq,celery] [--sizes 1000,1000000] [--beside OTHER/src]
+    python -m bench.redis_port [--jobs 200] [--programs rq,celery] [--sizes 1000,1000000] [--beside OTHER/src]
 
 Each job is enqueued and then run, and does no work. Our time is that of three RocksDB nodes and one port, above their
 idle time. Redis is one server that syncs each write, like the nodes. BullMQ needs NODE_PATH. `--beside` also runs the
@@ -30,6 +30,7 @@ from typing import Any
 from unittest import mock
 
 import redis
+from bench.machine import provenance
 from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 
@@ -257,6 +258,7 @@ def main() -> None:
     parser.add_argument("--sizes", default="1000,1000000")
     parser.add_argument("--beside", type=Path)
     options = parser.parse_args()
+    print(provenance(), flush=True)
     logging.disable(logging.WARNING)
     with our_port() as (ours, native), real_redis() as real, contextlib.ExitStack() as stack:
         servers = {"port": ours, "Redis": real}

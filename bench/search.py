@@ -32,8 +32,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import search_filters
-import search_start
+from bench import search_filters, search_start
+from bench.machine import provenance
 
 from agi.core.dht import DHTClient, NewItem
 from agi.core.dht.local import LocalCluster
@@ -326,7 +326,7 @@ def _memory_bytes(pid: int) -> int:
 def _write(page: Path, name: str, lines: list[str]) -> None:
     text, (begin, end) = page.read_text(), (mark.format(name) for mark in MARKS)
     before, after = text.index(begin) + len(begin), text.index(end)
-    page.write_text(f"{text[:before]}\n\n{chr(10).join(lines)}\n\n{text[after:]}")
+    page.write_text(f"{text[:before]}\n\n{chr(10).join(lines)}\n\n{provenance()}\n\n{text[after:]}")
 
 
 def main() -> None:
@@ -338,6 +338,7 @@ def main() -> None:
     parser.add_argument("--stores", default=",".join(STORES))
     parser.add_argument("--docs", type=Path, help="writes the table into this page")
     given = parser.parse_args()
+    print(provenance(), flush=True)
 
     def show(name: str, table: list[str]) -> None:
         print(*table, "", sep="\n", flush=True)

@@ -15,7 +15,7 @@ from typing import Any
 from unittest import mock
 
 import numpy as np
-from search_start import process_cpu_s
+from bench.search_start import process_cpu_s
 
 from agi.core.dht.protocol.record import pack
 from agi.core.dht.protocol.vectors import Definition, pack_item

@@ -1,6 +1,6 @@
 """Measures the `agi.core.dht.cognitive` services on three nodes, one of which is killed.
 
-    python bench/services.py [--rounds 5] [--seconds 5] [--clients 1] [--json FILE]
+    python -m bench.services [--rounds 5] [--seconds 5] [--clients 1] [--json FILE]
 
 One caller: session appends are interleaved with 100-byte compare-and-sets, and reads of the latest 20 turns with plain
 reads, so that all see the same machine load. The report shows the medians, and the medians of the per-round ratios.
@@ -26,6 +26,7 @@ from statistics import median
 from typing import Any
 
 import uvloop
+from bench.machine import provenance
 
 from agi.core.dht import DHTClient
 from agi.core.dht.cognitive import PlanCache, PlanGraph, Sessions
@@ -137,6 +138,7 @@ if __name__ == "__main__":
     parser.add_argument("--clients", type=int, default=1)
     parser.add_argument("--json", type=Path)
     options = parser.parse_args()
+    print(provenance(), flush=True)
     report: dict[str, Any] = uvloop.run(main(options.rounds, options.seconds, options.clients))
     for part, figures in report.items():
         print(part)

@@ -1,6 +1,6 @@
 """Measures what it costs to restart, grow, shrink, heal, scan and empty a cluster, on real processes.
 
-    python bench/streaming.py [--keys 1000000] [--steps join,leave] [--baseline OLD/src] [--callers 4] [--folder DIR]
+    python -m bench.streaming [--keys 1000000] [--steps join,leave] [--baseline OLD/src] [--callers 4] [--folder DIR]
 
 Each line has a step's wall time until the cluster is healthy, the CPU time of all nodes per key that the step concerns,
 and the bytes that they read through system calls. CPU time includes the work that follows, such as compactions and
@@ -29,6 +29,7 @@ from pathlib import Path
 from unittest import mock
 
 import uvloop
+from bench.machine import provenance
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import DHTError
@@ -275,4 +276,6 @@ if __name__ == "__main__":
     parser.add_argument(
         "--callers", type=int, default=0, help="callers during each step, up to 100 calls a second each"
     )
-    uvloop.run(main(parser.parse_args()))
+    given = parser.parse_args()
+    print(provenance(), flush=True)
+    uvloop.run(main(given))

@@ -1,6 +1,6 @@
 """Measures the cost of mutual TLS (throughput with and without it) and of permission checks.
 
-    python bench/tls.py [--rounds 5] [--seconds 1] [--json FILE]
+    python -m bench.tls [--rounds 5] [--seconds 1] [--json FILE]
 
 Two three-node clusters run concurrently, and rounds alternate between them because the speed of a shared machine
 drifts. Clients use TCP. The calls are half puts and half gets of 100 bytes.
@@ -16,6 +16,7 @@ from pathlib import Path
 from statistics import median
 
 import uvloop
+from bench.machine import provenance
 
 from agi.core.dht.cli.loadgen import Load, measure, preload
 from agi.core.dht.client import DHTClient
@@ -92,6 +93,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=1.0)
     parser.add_argument("--json", type=Path, metavar="FILE")
     given = parser.parse_args()
+    print(provenance(), flush=True)
     found = {"calls_per_s": uvloop.run(compare(given.rounds, given.seconds)), "judging_us": judging_us()}
     for count, row in found["calls_per_s"].items():
         print(f"{count:>4} callers: {row['plain']:9,.0f} plain, {row['tls']:9,.0f} with TLS, ratio {row['ratio']:.2f}")

@@ -1,6 +1,6 @@
 """Compares the time per Optuna trial with the journal in a cluster and in a local file, alternating between the two.
 
-It needs the `optuna` extra: python bench/trials.py [--rounds 10] [--trials 20]
+It needs the `optuna` extra: python -m bench.trials [--rounds 10] [--trials 20]
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import time
 from pathlib import Path
 
 import optuna
+from bench.machine import provenance
 from optuna.storages import JournalStorage
 from optuna.storages.journal import JournalFileBackend
 
@@ -52,6 +53,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument("--trials", type=int, default=20)
     arguments = parser.parse_args()
+    print(provenance(), flush=True)
     with LocalCluster(3) as cluster, tempfile.TemporaryDirectory() as folder:
         measure(cluster.addresses[0], Path(folder), arguments.rounds, arguments.trials)
 

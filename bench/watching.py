@@ -15,6 +15,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import uvloop
+from bench.machine import provenance
 
 from agi.core.dht import DHTClient
 from agi.core.dht.local import LocalCluster
@@ -69,7 +70,7 @@ async def main(watchers: int, processes: int, puts: int) -> None:
             each = watchers // processes
             programs = [
                 await asyncio.create_subprocess_exec(
-                    sys.executable, __file__, "--watch", str(each), str(puts), *cluster.addresses,
+                    sys.executable, "-m", "bench.watching", "--watch", str(each), str(puts), *cluster.addresses,
                     stdout=asyncio.subprocess.PIPE, limit=1 << 26,
                 )
                 for _ in range(processes)
@@ -108,4 +109,5 @@ if __name__ == "__main__":
         parser.add_argument("--processes", type=int, default=4)
         parser.add_argument("--puts", type=int, default=200)
         given = parser.parse_args()
+        print(provenance(), flush=True)
         uvloop.run(main(given.watchers, given.processes, given.puts))

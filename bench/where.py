@@ -1,6 +1,6 @@
 """Measures the CPU time of an operation, by part of the code, for a client and its nodes.
 
-    python bench/where.py [--storage memory,rocksdb] [--seconds 6] [--docs docs/benchmarks.md] [--json FILE]
+    python -m bench.where [--storage memory,rocksdb] [--seconds 6] [--docs docs/benchmarks.md] [--json FILE]
 
 There are three nodes with N=3, QUORUM and 100-byte values, over TCP on loopback. The workloads are half puts and half
 gets, and conditional puts. During each, py-spy samples the client and one node, since the nodes share the work
@@ -17,7 +17,6 @@ import argparse
 import asyncio
 import json
 import os
-import platform
 import shutil
 import sys
 import tempfile
@@ -26,6 +25,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 import uvloop
+from bench.machine import provenance
 
 from agi.core.dht.cli.loadgen import Load, measure, preload
 from agi.core.dht.client import DHTClient
@@ -167,8 +167,7 @@ def main() -> None:
     parser.add_argument("--json", type=Path)
     given = parser.parse_args()
     found = {storage: uvloop.run(profile(storage, given.seconds)) for storage in given.storage.split(",")}
-    machine = f"{os.cpu_count()} CPUs, {platform.platform()}, Python {platform.python_version()}"
-    lines = [f"`make profile` on {machine}; three nodes and their client share the processors.", ""]
+    lines = [provenance(), "", "`make profile` runs three nodes and their client, which share the processors.", ""]
     for storage, rows in found.items():
         lines += [f"### {'RocksDB, `wal_sync: group`' if storage == 'rocksdb' else 'Memory'}", "", *table(rows), ""]
     text = "\n".join(lines)
@@ -181,7 +180,7 @@ def main() -> None:
         given.docs.write_text(f"{before}{BEGIN}\n\n{text}\n{END}{after}")
     if given.json is not None:
         plain = {storage: {title: asdict(row) for title, row in rows.items()} for storage, rows in found.items()}
-        given.json.write_text(json.dumps({"machine": machine, "found": plain}, indent=1))
+        given.json.write_text(json.dumps({"provenance": lines[0], "found": plain}, indent=1))
 
 
 if __name__ == "__main__":

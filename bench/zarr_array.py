@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy
 import zarr
+from bench.machine import provenance
 
 from agi.core.dht.integrations.fsspec import DHTFileSystem
 from agi.core.dht.local_mode.lock_files import listener
@@ -38,6 +39,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--chunks", type=int, default=10_000, help="the number of chunks, of 4 KiB each")
     data = numpy.random.default_rng(1).random((parser.parse_args().chunks, CHUNK_FLOATS))
+    print(provenance(), flush=True)
     print(f"| {len(data):,} chunks | write, CPU s | read, CPU s | files and directories |\n|---|---|---|---|")
     for name in ("local mode", "local directory"):
         with tempfile.TemporaryDirectory() as top:

@@ -144,7 +144,7 @@ def text(results: Results, plots: str = "results") -> str:
     """Returns the generated part of the document. It links to plots in the sibling directory `plots`."""
     base = base_of(results)
     lines = [
-        f"{results.hardware[0]}, {', '.join(results.hardware[1:])}; {results.date}, load {results.load} at the start.",
+        f"{results.provenance} The load average was {results.load} at the start.",
         f"Medians of {results.rounds} round{'s' if results.rounds != 1 else ''} of {results.seconds:g} s per point"
         f"{', a quick run' if results.quick else ''}; the run took {results.took_s / 60:.0f} minutes. Baseline: "
         f"{base.nodes} nodes, {base.factor} replicas, {base.value_bytes} B values, {base.callers} callers, "

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import datetime
 import os
 import shlex
 import sys
@@ -17,7 +16,7 @@ import msgspec
 from bench.growth.measure import GET, PUT, Sample, measure
 from bench.growth.plan import DIMENSIONS, Scope, Site
 from bench.growth.site import Cluster, Filled, Start, rss_bytes
-from bench.peers.machine import hardware
+from bench.machine import provenance
 
 
 class Point(msgspec.Struct):
@@ -43,9 +42,8 @@ class Point(msgspec.Struct):
 class Results(msgspec.Struct):
     """The stored results of a run."""
 
-    hardware: list[str]
+    provenance: str
     command: str
-    date: str
     load: float
     """The machine's load average over one minute when the run began."""
     quick: bool
@@ -74,9 +72,8 @@ async def run(
     began = time.monotonic()
     base = scope.base
     results = Results(
-        hardware=await asyncio.to_thread(hardware),
+        provenance=await asyncio.to_thread(provenance),
         command=shlex.join(["python", "-m", "bench.growth", *sys.argv[1:]]),
-        date=datetime.datetime.now(datetime.UTC).date().isoformat(),
         load=round(os.getloadavg()[0], 1),
         quick=scope.quick,
         seconds=scope.seconds,

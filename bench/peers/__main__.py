@@ -22,7 +22,11 @@ QUICK_BUDGET_S = 6.5 * 60
 """The last turn's end, the bare loop and the report take the rest of 8 minutes."""
 FULL_BUDGET_S = 6 * 3600.0
 QUICK_TURN_S, FULL_TURN_S = 40.0, 900.0
-QUICK_SKIPS = ("redis-standalone-always", "redis-cluster-always", "redis-cluster-wait-always", "etcd-rust", "dragon")
+QUICK_SKIPS = (
+    *(peer.facts.name for peer in PEERS if peer.facts.name.endswith(("-always", "-fsync"))),
+    "etcd-rust",
+    "dragon",
+)
 """Peers that a quick run leaves out unless asked: second variants, and those that poll with too many processes."""
 QUICK_ROUNDS, QUICK_SECONDS, QUICK_KEYS = 3, 0.4, BATCH_KEYS
 FULL_ROUNDS, FULL_SECONDS, FULL_KEYS = 5, 1.5, 10_000

@@ -41,6 +41,8 @@ class Facts:
     durability: str
     against: str
     """Our variant with the closest guarantees: ours-memory, ours-interval or ours-group."""
+    replicated: bool = True
+    """Whether it keeps several copies. Only such a peer can be named as the fastest."""
     modules: tuple[str, ...] = ()
     """Modules that must be importable."""
     distributions: tuple[str, ...] = ()

@@ -82,8 +82,8 @@ class Sample(msgspec.Struct, frozen=True):
 
 
 FULL = tuple(
-    [Cell(load, size, callers) for size in (SMALL, MEDIUM, LARGE) for load in "abc" for callers in (1, 32, 256)]
-    + [Cell(load, SMALL, callers) for load in ("put", "cas", "lock") for callers in (1, 32, 256)]
+    [Cell("a", size, callers) for size in (SMALL, MEDIUM, LARGE) for callers in (1, 32, 256)]
+    + [Cell(load, SMALL, callers) for load in ("b", "c", "put", "cas", "lock") for callers in (1, 32, 256)]
     + [Cell(load, SMALL, 1) for load in ("batch_put", "batch_get", "scan")]
 )
 QUICK = tuple(

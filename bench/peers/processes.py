@@ -9,6 +9,7 @@ import secrets
 import shutil
 import signal
 import socket
+import time
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -207,17 +208,25 @@ def cost(pids: tuple[int, ...]) -> Cost:
         if entry.name.isdigit() and (fields := _stat(entry)):
             stats[int(entry.name)] = fields
             children[int(fields[1])].append(int(entry.name))
-    ticks = pages = 0
+    cpu_s, pages = 0.0, 0
     todo, seen = [pid for pid in pids if pid in stats], {own}
     while todo:
         if (pid := todo.pop()) in seen:
             continue
         seen.add(pid)
         # This includes children that have ended, because redis forks to save.
-        ticks += sum(int(field) for field in stats[pid][11:15])
+        cpu_s += _cpu_s(pid, stats[pid]) + sum(map(int, stats[pid][13:15])) / os.sysconf("SC_CLK_TCK")
         pages += int(stats[pid][21])
         todo += children[pid]
-    return Cost(ticks / os.sysconf("SC_CLK_TCK"), pages * os.sysconf("SC_PAGE_SIZE"))
+    return Cost(cpu_s, pages * os.sysconf("SC_PAGE_SIZE"))
+
+
+def _cpu_s(pid: int, stat: list[str]) -> float:
+    """Reads a process's CPU clock, because ticks of 10 ms are too coarse for a nearly idle server."""
+    try:
+        return time.clock_gettime(~pid << 3 | 2)  # The id that clock_getcpuclockid(3) returns on Linux.
+    except OSError:  # The process has just ended.
+        return sum(map(int, stat[11:13])) / os.sysconf("SC_CLK_TCK")
 
 
 def _stat(entry: Path) -> list[str]:

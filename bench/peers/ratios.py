@@ -6,7 +6,7 @@ Each peer is compared with our variant that has the closest guarantees (`Facts.a
 from __future__ import annotations
 
 from bench.peers.loads import SMALL
-from bench.peers.results import Results, values
+from bench.peers.results import Named, Results, values
 from bench.peers.stats import ratio
 
 COLUMNS = {
@@ -26,6 +26,19 @@ def ratios(results: Results, name: str) -> list[float | None]:
     if ours is None:
         return [None] * len(COLUMNS)
     return [ratio(values(ours, cell, "ops_per_s"), values(peer, cell, "ops_per_s")) for cell in COLUMNS]
+
+
+def fastest(results: Results, ours: str, cell: str) -> tuple[Named, float] | None:
+    """Returns the replicated peer with the highest throughput among those that are compared with one of our variants,
+    and our throughput divided by its own."""
+    mine = values(results.peers[ours], cell, "ops_per_s")
+    found = [
+        (peer, value)
+        for name, peer in results.peers.items()
+        if name != ours and peer.against == ours and peer.replicated
+        if (value := ratio(mine, values(peer, cell, "ops_per_s"))) is not None
+    ]
+    return min(found, key=lambda each: each[1], default=None)
 
 
 def wins(results: Results, name: str) -> dict[str, float]:

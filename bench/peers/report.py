@@ -11,13 +11,16 @@ from pathlib import Path
 
 from bench.peers import bare, plots
 from bench.peers.loads import SHARES, SMALL
-from bench.peers.ratios import COLUMNS, ratios, wins
+from bench.peers.ratios import COLUMNS, fastest, ratios, wins
 from bench.peers.results import Named, Results, values
 from bench.peers.stats import number, ratio, spread
 
 BEGIN, END = "<!-- peers: begin, written by `make bench-peers DOCS=...` -->", "<!-- peers: end -->"
 NONE = "-"
 COST_CELL = f"a/{SMALL}/32"
+MIXED = tuple(f"a/{SMALL}/{callers}" for callers in (1, 32, 256))
+HEADLINE = {"ours-interval": "fsync every 100 ms", "ours-group": "fsync before every acknowledgement"}
+FASTEST, CPU = "### The fastest peer", f"### CPU time per operation, half reads, {SMALL} B"
 LOAD_PER_CORE_MAX = 0.2
 """Beyond this load a report says that it cannot be trusted."""
 CELLS_NAMED_MAX = 3
@@ -60,8 +63,8 @@ def replace(document: Path, generated: str | None, marks: tuple[str, str] = (BEG
 
 def text(results: Results) -> str:
     """Returns the whole report without plots."""
-    parts = [_head(results), _peers(results), *_workloads(results), _others(results), _ratios(results)]
-    parts += [_wins(results), _ceiling(results), _bounds(results), _absent(results)]
+    parts = [_head(results), _fastest(results), _peers(results), _cpu(results), *_workloads(results), _others(results)]
+    parts += [_ratios(results), _wins(results), _ceiling(results), _bounds(results), _absent(results)]
     return "\n".join(part for part in parts if part)
 
 
@@ -86,11 +89,37 @@ def _size(value_bytes: str) -> str:
 
 def _head(results: Results) -> str:
     return (
-        f"Measured {results.date} by `{results.command}`: up to {results.rounds} rounds, {results.seconds:g} s a cell,"
-        f" {results.keys:,} keys of each size (fewer of 64 KiB), {results.took_s / 60:.0f} minutes in all.\n\n"
-        + "".join(f"- {line}\n" for line in results.hardware)
+        f"{results.provenance}\n\n`{results.command}`: up to {results.rounds} rounds, {results.seconds:g} s a cell,"
+        f" {results.keys:,} keys of each size (fewer of 64 KiB), {results.took_s / 60:.0f} minutes in all.\n"
         + _warning(results)
     )
+
+
+def _fastest(results: Results) -> str:
+    """Returns the headline: our throughput relative to the fastest replicated peer, and what that peer promises."""
+    rows, named = [], {}
+    for ours, durability in HEADLINE.items():
+        found = [fastest(results, ours, cell) for cell in MIXED] if ours in results.peers else []
+        if any(found):
+            rows.append([durability, *(f"{each[1]:.2f} ({each[0].title})" if each else NONE for each in found)])
+            named.update({each[0].title: each[0] for each in found if each})
+    if not rows:
+        return ""
+    return (
+        f"{FASTEST}\n\nOur throughput divided by that of the fastest replicated peer. Below 1 the peer is faster.\n\n"
+        + table(["our durability", *map(_callers, MIXED)], rows)
+        + "\nWe acknowledge a write once two of three replicas have it. These peers promise:\n\n"
+        + "".join(f"- {title}: {peer.guarantee} ({peer.durability}).\n" for title, peer in named.items())
+    )
+
+
+def _cpu(results: Results) -> str:
+    rows = [
+        [_title(peer), *(_both(peer, cell, "server_cpu_us", "client_cpu_us", " + ") for cell in MIXED)]
+        for peer in results.peers.values()
+        if any(peer.cells.get(cell) for cell in MIXED)
+    ]
+    return f"{CPU}\n\n" + table(["us, servers + client", *map(_callers, MIXED)], rows) if rows else ""
 
 
 def _warning(results: Results) -> str:
@@ -108,7 +137,7 @@ def _title(peer: Named) -> str:
 
 def _peers(results: Results) -> str:
     rows = [
-        [_title(peer), peer.guarantee, peer.durability, ", ".join(peer.versions), peer.note or NONE]
+        [_title(peer), peer.guarantee, peer.durability, ", ".join(peer.versions) or NONE, peer.note or NONE]
         for peer in results.peers.values()
     ]
     return (
@@ -157,7 +186,7 @@ def _workloads(results: Results) -> list[str]:
             head = ["operations per second", *(_callers(cell) for cell in cells)]
             costly = COST_CELL in cells
             if costly:
-                head += ["p50 / p99 ms at 32", "CPU us per operation, servers + client", "MiB, servers + client"]
+                head += ["p50 / p99 ms at 32", "MiB, servers + client"]
             rows = []
             for peer in results.peers.values():
                 if any(peer.cells.get(cell) for cell in cells):
@@ -173,16 +202,14 @@ def _callers(cell: str) -> str:
     return f"{callers} callers" if callers != "1" else "1 caller"
 
 
-def _cost(peer: Named) -> list[str]:
-    def both(first: str, second: str, join: str) -> str:
-        return f"{_median(peer, COST_CELL, first)}{join}{_median(peer, COST_CELL, second)}"
+def _both(peer: Named, cell: str, first: str, second: str, join: str) -> str:
+    return f"{_median(peer, cell, first)}{join}{_median(peer, cell, second)}" if peer.cells.get(cell) else NONE
 
-    if not peer.cells.get(COST_CELL):
-        return [NONE] * 3
+
+def _cost(peer: Named) -> list[str]:
     return [
-        both("p50_ms", "p99_ms", " / "),
-        both("server_cpu_us", "client_cpu_us", " + "),
-        both("server_rss_mib", "client_rss_mib", " + "),
+        _both(peer, COST_CELL, "p50_ms", "p99_ms", " / "),
+        _both(peer, COST_CELL, "server_rss_mib", "client_rss_mib", " + "),
     ]
 
 

@@ -20,16 +20,17 @@ class Named(msgspec.Struct):
     """One sample a round for each cell."""
     lacks: dict[str, str] = {}
     """The reason for each missing cell."""
+    replicated: bool = True
 
 
 class Results(msgspec.Struct):
     """A run."""
 
-    hardware: list[str]
+    provenance: str
+    """Our version, the date and the machine."""
     load_per_core: float
     """The load of other programs before the run."""
     command: str
-    date: str
     rounds: int
     seconds: float
     keys: int

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import datetime
 import tempfile
 import time
 from collections.abc import Callable, Sequence
@@ -12,10 +11,10 @@ from dataclasses import dataclass, replace
 from importlib import metadata
 from pathlib import Path
 
+from bench.machine import busy_share, package_version, provenance
 from bench.peers import bare
 from bench.peers.base import Facts, Peer, PeerFailed, Running, missing
 from bench.peers.loads import Cell, Plan, Sample, fill, measure, refusal
-from bench.peers.machine import busy_share, hardware, package_version
 from bench.peers.results import Named, Results
 
 START_TIMEOUT_S = 120.0
@@ -50,10 +49,9 @@ async def run(peers: Sequence[Peer], options: Options) -> Results:
     reason."""
     plan, began = options.plan, time.monotonic()
     results = Results(
-        hardware=await asyncio.to_thread(hardware),
+        provenance=await asyncio.to_thread(provenance),
         load_per_core=round(await busy_share(), 2),
         command=options.command,
-        date=datetime.datetime.now(datetime.UTC).date().isoformat(),
         rounds=0,
         seconds=plan.seconds,
         keys=plan.keys,
@@ -161,6 +159,7 @@ def _named(facts: Facts) -> Named:
         facts.threads,
         facts.note,
         versions,
+        replicated=facts.replicated,
     )
 
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from bench.peers.base import Peer
-from bench.peers.systems import dragon, etcd, kademlia, memcached, nats, ours, pysyncobj, redis, zookeeper
+from bench.peers.systems import dragon, etcd, kademlia, memcached, nats, ours, pysyncobj, redis, tarantool, zookeeper
 
 PEERS: tuple[Peer, ...] = (
     *ours.PEERS,
     *redis.PEERS,
+    *tarantool.PEERS,
     *etcd.PEERS,
     *nats.PEERS,
     *zookeeper.PEERS,

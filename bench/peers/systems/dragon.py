@@ -131,6 +131,7 @@ PEERS = (
             guarantee="one copy, by hash on one of 3 managers",
             durability="shared memory of one machine",
             against="ours-memory",
+            replicated=False,
             modules=("dragon",),
             distributions=("dragonhpc",),
             threads=True,

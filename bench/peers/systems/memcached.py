@@ -89,6 +89,7 @@ PEERS = (
             guarantee="one server, no replica",
             durability="memory of 1 node",
             against="ours-memory",
+            replicated=False,
             modules=("emcache",),
             distributions=("emcache",),
             programs=("memcached",),

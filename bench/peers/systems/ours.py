@@ -71,7 +71,6 @@ def _facts(name: str, title: str, durability: str) -> Facts:
         guarantee="QUORUM writes and reads of 3 replicas; cas and locks by consensus; ordered scan",
         durability=durability,
         against=name,
-        distributions=("agi-hpc",),
     )
 
 

@@ -1,5 +1,7 @@
 """Redis: one server, and a cluster of three primaries with a replica each, with and without WAIT.
 
+Each is measured through redis-py with a connection per caller, and through the faster clients of `redis_clients`.
+
 In a cluster only the primary acknowledges a write. If it dies, writes that it has not sent yet are lost. WAIT 1 after
 each write, on the same connection, waits until a replica has the write in memory. There is no ordered scan: SCAN walks
 and filters every key of every primary, then the values are read.
@@ -12,12 +14,14 @@ import subprocess
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from bench.peers.base import CALL_TIMEOUT_S, CALLERS_MAX, Calls, Facts, PeerFailed, Running, program
 from bench.peers.loads import BATCH_KEYS
 from bench.peers.processes import HOST, START_TIMEOUT_S, Servers, free_ports
+from bench.peers.systems.redis_clients import Command, Pipelines, glide_calls
 
 PRIMARIES, REPLICAS = 3, 1
 BUS_ABOVE = 10_000
@@ -28,6 +32,8 @@ LOCK_TTL_S = 10.0
 CONNECTIONS_MAX = 2 * CALLERS_MAX
 """Connections to each node of a cluster. redis-py raises if a pool is used up."""
 POLL_S = 0.1
+PLAIN, PIPELINED, GLIDE = "", "pipelined", "glide"
+"""The clients, as they appear in the names of peers."""
 SWAP = "if redis.call('GET', KEYS[1]) == ARGV[1] then redis.call('SET', KEYS[1], ARGV[2]) return 1 end return 0"
 """Compare-and-set as a script, as Redis documents it, because there is no command for it."""
 
@@ -46,6 +52,7 @@ class Standalone:
 
     facts: Facts
     fsync: str
+    client: str
 
     @asynccontextmanager
     async def running(self, folder: Path) -> AsyncIterator[Running]:
@@ -63,7 +70,8 @@ class Standalone:
                 socket_timeout=CALL_TIMEOUT_S,
             )
             async with client_library.Redis(connection_pool=pool) as client:
-                yield Running(_standalone_calls(client, await client.script_load(SWAP)), servers.pids)
+                calls = _standalone_calls(client, await client.script_load(SWAP))
+                yield Running(_pipelined(client, calls) if self.client == PIPELINED else calls, servers.pids)
             await pool.aclose()
 
 
@@ -103,6 +111,7 @@ class Cluster:
 
     facts: Facts
     fsync: str
+    client: str
     wait: bool
 
     @asynccontextmanager
@@ -122,7 +131,40 @@ class Cluster:
             )
             async with client:
                 await _replicating(client)
-                yield Running(await (_waiting_calls if self.wait else _cluster_calls)(client), servers.pids)
+                if self.client == GLIDE:
+                    async with glide_calls(ports[0]) as calls:
+                        yield Running(calls, servers.pids)
+                    return
+                calls = await (_waiting_calls if self.wait else _cluster_calls)(client)
+                if self.client == PIPELINED:
+                    calls = _pipelined(client, calls, wait=self.wait)
+                yield Running(calls, servers.pids)
+
+
+def _pipelined(client: Any, plain: Calls, *, wait: bool = False) -> Calls:
+    """Combines concurrent gets and puts. With `wait`, one WAIT for each primary covers all of a pipeline's writes."""
+
+    async def send(commands: list[Command]) -> list[Any]:
+        pipe = client.pipeline(transaction=False)
+        for command in commands:
+            pipe.execute_command(*command)
+        written = [client.get_node_from_key(key) for name, key, *_ in commands if name == "SET"] if wait else []
+        return await _confirmed(pipe, list({node.name: node for node in written}.values()))
+
+    call = Pipelines(send).call
+    return replace(plain, get=partial(call, "GET"), put=partial(call, "SET"))
+
+
+async def _confirmed(pipe: Any, nodes: list[Any]) -> list[Any]:
+    """Executes a pipeline, followed by WAIT on these primaries. A pipeline uses one connection to a node, so WAIT
+    covers the commands before it."""
+    for node in nodes:
+        pipe.execute_command("WAIT", REPLICAS, WAIT_MS, target_nodes=[node])
+    results = list(await pipe.execute())
+    own = len(results) - len(nodes)
+    if any(copies < REPLICAS for copies in results[own:]):
+        raise NotReplicated
+    return results[:own]
 
 
 async def _cluster_calls(client: Any) -> Calls:
@@ -136,20 +178,12 @@ async def _cluster_calls(client: Any) -> Calls:
 
 
 async def _waiting_calls(client: Any) -> Calls:
-    """Adds WAIT to each write. A pipeline uses one connection to a node, so WAIT covers the commands before it."""
-
-    async def confirmed(pipe: Any, nodes: list[Any]) -> list[Any]:
-        for node in nodes:
-            pipe.execute_command("WAIT", REPLICAS, WAIT_MS, target_nodes=[node])
-        results = list(await pipe.execute())
-        if any(copies < REPLICAS for copies in results[-len(nodes) :]):
-            raise NotReplicated
-        return results
+    """Adds WAIT to each write."""
 
     async def put(key: str, value: bytes) -> None:
         pipe = client.pipeline()
         pipe.set(key, value)
-        await confirmed(pipe, [client.get_node_from_key(key)])
+        await _confirmed(pipe, [client.get_node_from_key(key)])
 
     async def put_many(items: dict[str, bytes]) -> None:
         slots: dict[int, list[str | bytes]] = {}
@@ -158,7 +192,7 @@ async def _waiting_calls(client: Any) -> Calls:
         pipe = client.pipeline()
         for pairs in slots.values():  # mset_nonatomic does the same, but without WAIT.
             pipe.execute_command("MSET", *pairs, target_nodes=[client.get_node_from_key(pairs[0])])
-        await confirmed(pipe, client.get_primaries())
+        await _confirmed(pipe, client.get_primaries())
 
     async def create(key: str, value: bytes) -> int:
         await put(key, _state(0, value))
@@ -167,7 +201,7 @@ async def _waiting_calls(client: Any) -> Calls:
     async def swap(key: str, expected: int, value: bytes) -> int:
         pipe = client.pipeline()  # It supports EVAL, but not EVALSHA.
         pipe.eval(SWAP, 1, key, _state(expected, value), _state(expected + 1, value))
-        if not (await confirmed(pipe, [client.get_node_from_key(key)]))[0]:
+        if not (await _confirmed(pipe, [client.get_node_from_key(key)]))[0]:
             raise Overtaken(key)
         return expected + 1
 
@@ -223,39 +257,47 @@ def _in_step(state: dict[str, Any]) -> bool:
 FSYNC = {"everysec": "fsync within a second", "always": "fsync before the answer"}
 AGAINST = {"everysec": "ours-interval", "always": "ours-group"}
 NO_LOCK = {"lock": "redis-py's Lock does not WAIT"}
+AS_PLAIN = dict.fromkeys(("cas", "lock", "scan"), "measured with plain redis-py")
+NOTES = {
+    PLAIN: "redis-py with a connection per caller; cas is a script; scan is SCAN over all keys, unordered, then MGET",
+    PIPELINED: "redis-py with one pipeline per event loop iteration",
+    GLIDE: "valkey-glide, which multiplexes its callers in Rust",
+}
+KINDS = {
+    "standalone": ("Redis", "one server, no replica", "1 node"),
+    "cluster": ("Redis Cluster 3+3", "asynchronous replication: a failover loses acknowledged writes", "1 primary"),
+    "cluster-wait": (
+        "Redis Cluster 3+3, WAIT 1",
+        "WAIT 1 after each write: a replica has it too, though a failover may still lose it; reads of the primary",
+        "1 primary and its replica's memory",
+    ),
+}
+"""The title, the guarantee, and where an acknowledged write is."""
 
 
-def _facts(kind: str, title: str, guarantee: str, fsync: str, where: str, *, wait: bool) -> Facts:
-    return Facts(
-        name=f"redis-{kind}-{fsync}",
-        title=f"{title}, {fsync}",
+def _peer(kind: str, client: str, fsync: str) -> Standalone | Cluster:
+    title, guarantee, where = KINDS[kind]
+    alone, wait = kind == "standalone", kind == "cluster-wait"
+    facts = Facts(
+        name="-".join(filter(None, ("redis", kind, client, fsync))),
+        title=", ".join(filter(None, (title, client, fsync))),
         guarantee=guarantee,
         durability=f"{where}; {FSYNC[fsync]}",
         against=AGAINST[fsync],
-        modules=("redis", "hiredis"),
-        distributions=("redis", "hiredis"),
+        replicated=not alone,
+        modules=("redis", "glide" if client == GLIDE else "hiredis"),
+        distributions=("valkey-glide",) if client == GLIDE else ("redis", "hiredis"),
         programs=("redis-server", "redis-cli"),
         packages=("redis-server", "redis-tools"),
-        lacks=NO_LOCK if wait else {},
-        note="cas is a script; scan is SCAN over all keys, unordered, then MGET",
+        lacks=AS_PLAIN if client != PLAIN else NO_LOCK if wait else {},
+        note=NOTES[client],
     )
+    return Standalone(facts, fsync, client) if alone else Cluster(facts, fsync, client, wait)
 
 
-def _peers() -> tuple[Standalone | Cluster, ...]:
-    one = "one server, no replica"
-    loose = "asynchronous replication: a failover loses acknowledged writes"
-    waited = "WAIT 1 after each write: a replica has it too, though a failover may still lose it; reads of the primary"
-    peers: list[Standalone | Cluster] = []
-    for fsync in FSYNC:
-        peers.append(Standalone(_facts("standalone", "Redis", one, fsync, "1 node", wait=False), fsync))
-        plain = _facts("cluster", "Redis Cluster 3+3", loose, fsync, "1 primary", wait=False)
-        peers.append(Cluster(plain, fsync, wait=False))
-        both = _facts(
-            "cluster-wait", "Redis Cluster 3+3, WAIT 1", waited, fsync, "1 primary and its replica's memory",
-            wait=True,
-        )  # fmt: skip
-        peers.append(Cluster(both, fsync, wait=True))
-    return tuple(peers)
-
-
-PEERS = _peers()
+PEERS = tuple(
+    _peer(kind, client, fsync)
+    for fsync in FSYNC
+    for kind in KINDS
+    for client in ((PLAIN, PIPELINED, GLIDE) if kind == "cluster" else (PLAIN, PIPELINED))
+)

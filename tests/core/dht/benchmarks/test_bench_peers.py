@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -14,6 +15,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from bench.machine import provenance
 from bench.peers import bare, ratios, report, stats, summary
 from bench.peers.base import Calls, Facts, Peer, PeerFailed, Running, missing
 from bench.peers.loads import BATCH_KEYS, FULL, LARGE, QUICK, SMALL, Cell, Plan, Sample, fill, measure, refusal
@@ -21,8 +23,10 @@ from bench.peers.processes import Servers, cost, free_ports, marked
 from bench.peers.results import Named, Results, values
 from bench.peers.runner import Options, run
 from bench.peers.systems import PEERS, chosen
+from bench.peers.systems.redis_clients import Command, Pipelines
 
 SHORT_S = 0.02
+MEASURED = "Measured with version 1.2.3 on 2026-11-30: 2 x a processor."
 ALL = tuple(Cell(load, SMALL, 1) for load in ("a", "b", "c", "put", "batch_put", "batch_get", "cas", "lock", "scan"))
 
 
@@ -97,9 +101,7 @@ def sample(ops_per_s: float, p50_ms: float = 1.0, p99_ms: float = 2.0, **errors:
 
 
 def results(**peers: Named) -> Results:
-    return Results(
-        ["2 x a processor"], 0.1, "make", "2026-11-30", 3, 0.4, 1000, [cell.name for cell in QUICK], peers=peers
-    )
+    return Results(MEASURED, 0.1, "make", 3, 0.4, 1000, [cell.name for cell in QUICK], peers=peers)
 
 
 def named(title: str, against: str, cells: dict[str, list[Sample]]) -> Named:
@@ -424,6 +426,61 @@ def test_the_readme_and_the_page_of_benchmarks_show_the_results_of_the_last_run(
     summary.write(summary.RESULTS.read_text(), tmp_path)
     for page in pages:
         assert (tmp_path / page).read_text() == (summary.ROOT / page).read_text(), "python -m bench.peers.summary"
+
+
+def test_the_headline_names_the_fastest_replicated_peer_and_what_it_promises() -> None:
+    def peer(title: str, against: str, *speeds: float) -> Named:
+        return named(title, against, {cell: [sample(ops)] for cell, ops in zip(report.MIXED, speeds, strict=True)})
+
+    found = results(
+        **{
+            "ours-interval": peer("ours, interval", "ours-interval", 100, 1000, 9000),
+            "tarantool": peer("Tarantool 1+2, write", "ours-interval", 400, 1250, 3000),
+            "glide": peer("Redis Cluster 3+3, glide, everysec", "ours-interval", 200, 900, 4500),
+            "alone": peer("one server", "ours-interval", 9999, 9999, 9999),
+            "volatile": peer("in memory", "ours-memory", 9999, 9999, 9999),
+        }
+    )
+    found.peers["alone"].replicated = False
+    found.peers["tarantool"].guarantee = "may lose writes"
+    pages = summary.summaries(report.text(found))
+    for page in pages.values():
+        assert (
+            "| fsync every 100 ms | 0.25 (Tarantool 1+2, write) | 0.80 (Tarantool 1+2, write)"
+            " | 2.00 (Redis Cluster 3+3, glide, everysec) |"
+        ) in page
+        assert "- Tarantool 1+2, write: may lose writes (some)." in page and MEASURED in page
+    details = pages["docs/benchmarks.md"]
+    assert "| Tarantool with two replicas, asynctnt | 0.2 | 0.8 | 3.0 | - | - | may lose writes; some |" in details
+    assert "| Redis Cluster 3+3, valkey-glide | 10 + 5 | 10 + 5 | 10 + 5 |" in details
+
+
+def test_the_summary_names_peers_that_exist() -> None:
+    titles = {peer.facts.title + (" (threads)" if peer.facts.threads else "") for peer in PEERS}
+    assert {*summary.PEERS, *summary.STORES} <= titles
+
+
+def test_every_benchmark_states_its_version_and_machine() -> None:
+    assert re.fullmatch(r"Measured with version \d+\.\d+\.\d+\S* on [\d-]+: \d+ x .*Python 3.*ms\.", provenance())
+    parts = {"machine", "bare_quorum", "search_filters", "search_start"}
+    programs = [path for path in (summary.ROOT / "bench").glob("*.py") if path.stem not in parts]
+    programs += (summary.ROOT / "bench").glob("*/runner.py")
+    assert [path.name for path in programs if not re.search(r"provenance[()]", path.read_text())] == []
+
+
+async def test_concurrent_calls_share_a_pipeline_and_its_failure() -> None:
+    sent: list[list[Command]] = []
+
+    async def send(commands: list[Command]) -> list[str]:
+        sent.append(commands)
+        if len(sent) > 1:
+            raise ConnectionError("closed")
+        return [key.upper() for _, key in commands]
+
+    call = Pipelines(send).call
+    assert await asyncio.gather(call("GET", "a"), call("GET", "b")) == ["A", "B"]
+    failed = await asyncio.gather(call("GET", "c"), call("GET", "d"), return_exceptions=True)
+    assert [type(each) for each in failed] == [ConnectionError] * 2 and [len(each) for each in sent] == [2, 2]
 
 
 def test_results_survive_their_file() -> None:

@@ -212,9 +212,8 @@ def _results(put_us: float = 100.0) -> Results:
             dimensions.setdefault(cell.dimension, []).append(point)
     base = scoped.base
     return Results(
-        ["2 x a processor", "4 GiB of memory"],
+        "Measured with version 1.2.3 on 2026-01-01: 2 x a processor; 4 GiB of memory.",
         "python -m bench.growth",
-        "2026-01-01",
         0.5,
         True,
         0.4,

@@ -66,8 +66,9 @@ async def test_a_load_counts_each_key_and_what_follows() -> None:
 def test_the_table_of_loads_shows_growth_and_the_absent() -> None:
     stages = [load.Stage(1000, 20.0, 5.0, 1.0, 90), load.Stage(3000, 30.0, 20.0, 2.0, 1100)]
     loads = load.Loads(
-        "make bench-load", "2026-01-01", ["2 x processor"], 0.5, {"a": stages}, {"a": "synced"}, {"b": "no program"}
+        "make bench-load", "Measured on a machine.", 0.5, {"a": stages}, {"a": "synced"}, {"b": "no program"}
     )
     said = load.text(loads)
     assert "| a | synced | 25 | 50 | 2.00 | 1,100 |" in said
+    assert "Measured on a machine." in said
     assert "b was not measured: no program." in said

@@ -1,8 +1,9 @@
-"""Describes the machine of the run."""
+"""Describes the version and the machine of a run. Every benchmark prints `provenance()` with its results."""
 
 from __future__ import annotations
 
 import asyncio
+import datetime
 import os
 import platform
 import shutil
@@ -10,20 +11,30 @@ import subprocess
 import sys
 import tempfile
 import time
+import tomllib
 from pathlib import Path
 from statistics import median
 
 QUERY_TIMEOUT_S = 10.0
 SYNCS = 50
 LOOK_S = 2.0
+PROJECT = Path(__file__).parents[1] / "pyproject.toml"
+MEASURED = "Measured with version "
 
 
-def hardware() -> list[str]:
-    """Returns lines for a reader: processor, memory, kernel, interpreter, and the time of one fdatasync."""
+def provenance() -> str:
+    """Returns the line that accompanies a published table. The version is the checkout's, because the metadata of an
+    editable installation may be older."""
+    version = tomllib.loads(PROJECT.read_text(encoding="utf-8"))["project"]["version"]
+    return f"{MEASURED}{version} on {datetime.datetime.now(datetime.UTC).date()}: {'; '.join(_hardware())}."
+
+
+def _hardware() -> list[str]:
+    """Returns the processor, memory, kernel, interpreter, and the time of one fdatasync."""
     return [
         f"{os.cpu_count()} x {_field('/proc/cpuinfo', 'model name') or platform.machine()}",
-        f"{int(_field('/proc/meminfo', 'MemTotal').split()[0]) / (1 << 20):.0f} GiB of memory",
-        f"Linux {platform.release().partition('-')[0]}, {_system()}",
+        f"{os.sysconf('SC_PHYS_PAGES') * os.sysconf('SC_PAGE_SIZE') / (1 << 30):.0f} GiB of memory",
+        f"{platform.system()} {platform.release().partition('-')[0]}, {_system()}",
         f"Python {platform.python_version()}, {'the distribution' if sys.base_prefix == '/usr' else 'another'}'s build",
         f"fdatasync of 4 KiB: {_sync_ms():.2f} ms",
     ]
@@ -45,7 +56,7 @@ def _cpu_ticks() -> tuple[int, int]:
 
 
 def _field(path: str, name: str) -> str:
-    for line in Path(path).read_text().splitlines():
+    for line in Path(path).read_text().splitlines() if Path(path).exists() else ():
         key, _, value = line.partition(":")
         if key.strip() == name:
             return value.strip()
@@ -67,7 +78,7 @@ def _sync_ms() -> float:
             file.write(block)
             file.flush()
             start = time.perf_counter()
-            os.fdatasync(file.fileno())
+            getattr(os, "fdatasync", os.fsync)(file.fileno())
             times.append((time.perf_counter() - start) * 1000)
     return median(times)
 
