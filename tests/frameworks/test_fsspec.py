@@ -278,12 +278,12 @@ def test_a_transaction_defers_its_files(fs):
         assert int(fs.cat("b")) == int(data)
 
 
-@pytest.mark.parametrize(("mode", "data"), [("w", "new"), ("wb", b"new"), ("r+", "new")])
-def test_a_transaction_refuses_a_file_that_is_still_open(mode, data, fs):
+@pytest.mark.parametrize("mode", ["w", "a", "r+"])
+def test_a_transaction_refuses_a_text_file_that_is_still_open(mode, fs):
     fs.pipe("f", b"old")
     with pytest.raises(OSError, match="close it before"), fs.transaction:
         file = fs.open("f", mode)
-        file.write(data)
+        file.write("new")
     assert file.closed and fs.cat("f") == b"old"
 
 

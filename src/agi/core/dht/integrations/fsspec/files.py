@@ -135,6 +135,8 @@ class WritingFile(io.BufferedIOBase):
 
     _is_ended = True
     """Whether the file has been committed or discarded."""
+    is_text = False
+    """Whether it was opened in text mode, and so is written through a buffering wrapper."""
 
     def __init__(
         self, store: FileStore, path: str, mode: str, expiry: Expiry, version: int | None, autocommit: bool
@@ -358,8 +360,8 @@ class DeferredFile:
         self._file, self.discard = file, file.discard
 
     def commit(self) -> None:
-        """Raises OSError if the file is still open, because a text wrapper may hold the end of its content."""
-        if not self._file.closed:
+        """Raises OSError if a text file is still open, because its wrapper may hold the end of its content."""
+        if self._file.is_text and not self._file.closed:
             self.discard()
             raise failure(errno.EBUSY, self._file.path, "the file was not stored: close it before its transaction ends")
         self._file.commit()

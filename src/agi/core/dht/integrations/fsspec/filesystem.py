@@ -383,7 +383,10 @@ class DHTFileSystem(AsyncFileSystem):
     ) -> Any:
         """Opens a file. The inherited method would never commit a compressed file, or an "r+b" one in a transaction."""
         if "b" not in mode or mode == "rb":  # A text file wraps the result of another call.
-            return super().open(path, mode, block_size, cache_options, compression, **options)
+            opened = super().open(path, mode, block_size, cache_options, compression, **options)
+            if "b" not in mode and isinstance(opened.buffer, WritingFile):
+                opened.buffer.is_text = True
+            return opened
         if compression := get_compression(self._strip_protocol(path), compression):
             if "r" in mode:
                 raise ValueError(f"a compressed file cannot be updated in place; got mode {mode!r}")
