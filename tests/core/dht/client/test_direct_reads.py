@@ -10,7 +10,7 @@ import pytest
 from cluster import LOST, Cluster, until
 
 from agi.core.dht.client.batching.batch import Batch, Futures
-from agi.core.dht.client.batching.direct_reads import LARGE_BYTES, DirectRead
+from agi.core.dht.client.batching.direct_reads import LARGE_BYTES, DirectRead, DirectReads
 from agi.core.dht.client.batching.state_machine import BatchKind
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.client.cluster.view import readers
@@ -137,15 +137,69 @@ async def test_single_read_that_fails_becomes_a_batch() -> None:
                 end()
 
 
-async def test_only_keys_with_a_ttl_go_to_a_coordinator() -> None:
+async def test_only_expired_keys_go_to_a_coordinator() -> None:
     async with Cluster(5) as cluster:
         client = await cluster.client()
         await client.put_many(ITEMS, consistency="ALL")
         await client.put("k7", b"short", ttl_seconds=60, consistency="ALL")
+        await client.put("k8", b"long", ttl_seconds=3600, consistency="ALL")
         await client.delete("k9", consistency="ALL")
         seen = asked(cluster)
-        assert await client.get_many(NAMES) == {**ITEMS, "k7": b"short", "k9": None}
+        assert await client.get_many(NAMES) == {**ITEMS, "k7": b"short", "k8": b"long", "k9": None}
+        assert not any(isinstance(message, Get) for _, message in seen)
+        cluster.pass_time(61_000)
+        assert await client.get_many(NAMES) == {**ITEMS, "k7": None, "k8": b"long", "k9": None}
         assert [message.keys for _, message in seen if isinstance(message, Get)] == [[b"k7"]]
+
+
+@pytest.mark.parametrize("conditional", [False, True])
+@pytest.mark.parametrize("value", [b"v", b"v" * 2 * LARGE_BYTES], ids=["small", "large"])
+@pytest.mark.parametrize("fast", range(3))
+@pytest.mark.parametrize("older", [False, True])
+async def test_a_value_is_read_directly_only_if_it_is_live_by_the_clock_of_every_replica_asked(
+    monkeypatch: pytest.MonkeyPatch, conditional: bool, value: bytes, fast: int, older: bool
+) -> None:
+    """The value has expired by one node's clock, or that node is of an older release and does not report its clock."""
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        await client.put("k", value, ttl_seconds=3600, if_absent=conditional)
+        await until(lambda: None not in cluster.held("k"))
+        await client.get("k", consistency="ALL")
+        seen = asked(cluster)
+        assert await client.get("k") == value
+        assert not any(isinstance(message, Get) for _, message in seen)
+        take_reply = DirectReads.take_reply
+
+        def alter(self: DirectReads, node: Remote, reply: ReplicaReadReply) -> None:
+            if node.node_id == cluster.names[fast] and older:
+                reply = ReplicaReadReply(reply.id, reply.records, reply.error)
+            elif node.node_id == cluster.names[fast]:
+                reply.now_ms += 3_700_000
+            take_reply(self, node, reply)
+
+        monkeypatch.setattr(DirectReads, "take_reply", alter)
+        for level in ["ONE"] * 3 + ["QUORUM"] * 3:
+            seen.clear()
+            assert await client.get("k", consistency=level) == value
+            replicas = [dst for dst, message in seen if isinstance(message, ReplicaRead)]
+            assert replicas and any(isinstance(message, Get) for _, message in seen) == (
+                cluster.names[fast] in replicas
+            )
+
+
+@pytest.mark.parametrize("ahead_ms", [-7_200_000, 7_200_000])
+@pytest.mark.parametrize("wrong", range(3))
+async def test_one_wrong_clock_neither_hides_nor_prolongs_a_value(wrong: int, ahead_ms: int) -> None:
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        await client.put("plain", b"v", ttl_seconds=3600, consistency="ALL")
+        await client.put("register", b"v", ttl_seconds=3600, if_absent=True)
+        await until(lambda: None not in cluster.held("register"))
+        cluster.clocks[wrong].ahead_ms = ahead_ms
+        for expected in b"v", None:
+            for level in ("ONE", "QUORUM") * 3:
+                assert [await client.get(key, consistency=level) for key in ("plain", "register")] == [expected] * 2
+            cluster.pass_time(4_500_000)
 
 
 async def test_a_node_that_is_lost_or_late_costs_only_its_own_keys() -> None:

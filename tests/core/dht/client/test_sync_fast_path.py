@@ -85,6 +85,7 @@ def test_single_thread_needs_no_event_loop(client: SyncDHTClient, monkeypatch: p
     version = client.put("k", b"1")
     assert client.get("k") == b"1" and client.get("none") is None
     assert client.put("short", b"2", ttl_seconds=60) > version
+    assert client.get("short") == b"2"
     assert not calls
     entry = client.get_entry("k")
     assert entry is not None and (entry.value, entry.version) == (b"1", version)

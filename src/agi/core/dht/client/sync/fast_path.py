@@ -231,7 +231,7 @@ class BlockingCalls:
             if is_large:
                 frame = encode(ReplicaRead(number, self._cluster.epoch, f"{self._trace}:{number}", [key], headers=True))
         answers: dict[Remote, bytes | None] = {}
-        until = SystemClock.monotonic() + PATIENCE_S
+        until, now_ms = SystemClock.monotonic() + PATIENCE_S, 0
         while len(answers) < len(wires):
             heard = self._wires.receive(_PATIENCE_MS)
             for node, message in heard:
@@ -241,6 +241,7 @@ class BlockingCalls:
                     if message.error is not None or len(message.records) != 1:
                         return _AT_ONCE
                     answers[node] = message.records[0]
+                    now_ms = message.now_ms if message.now_ms > now_ms else now_ms
             if not heard:
                 if not nodes.keys() <= self._wires.by_node.keys():
                     return _AT_ONCE
@@ -256,7 +257,7 @@ class BlockingCalls:
         if is_large or (record and len(record) >= LARGE_BYTES):
             self._sizes.learn([record])
         if record and record[FLAGS]:
-            clear, record = settled(key, record)
+            clear, record = settled(key, record, now_ms)
             return record if clear else _AT_ONCE
         return record
 
