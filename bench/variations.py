@@ -1,0 +1,231 @@
+"""Measures the CPU time of gets and puts across ordinary variations, to find the ones that leave the fast path.
+
+    python -m bench.variations [--rounds 7] [--calls 300] [--only TTL,TLS] [--docs FILE]
+
+A cell is the CPU time of the client and all nodes per call. Each variation alternates with the plain case (three nodes
+on RocksDB, TCP, 100-byte values), because the speed of a machine drifts. Linux only.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import itertools
+import re
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+import uvloop
+from bench.peers.machine import hardware
+
+from agi.core.dht import DHTClient, SyncDHTClient, Transaction
+from agi.core.dht.local import LocalCluster
+from agi.core.dht.local_mode.lock_files import listener
+from agi.core.dht.runtime.version import program_version
+
+VALUE = bytes(range(100))
+CALLERS = 32
+CROWD_FACTOR = 8
+"""The asyncio callers make this many times as many calls as the blocking one, since their calls are cheaper."""
+KEYS = 256
+COLUMNS = list(itertools.product(("get", "put"), ("blocking", f"{CALLERS} asyncio callers")))
+TABLE = re.compile(r"(?<=<!-- bench-variations -->\n).*?(?=<!-- end -->)", re.DOTALL)
+_fresh = itertools.count()
+
+
+@dataclass(frozen=True)
+class Case:
+    """A store and the keys to use. Without `keys`, every call uses a key that does not exist."""
+
+    blocking: SyncDHTClient
+    client: DHTClient
+    pids: list[int]
+    keys: list[str]
+    ttl_s: float | None = None
+
+    def cpu_s(self) -> float:
+        # The id of a process's CPU-time clock, as in clock_getcpuclockid(3).
+        return time.process_time() + sum(time.clock_gettime((~pid << 3) | 2) for pid in self.pids)
+
+    async def cost_us(self, operation: str, callers: str, calls: int) -> float:
+        alone = callers == "blocking"
+        count = calls if alone else calls * CROWD_FACTOR
+        names = itertools.cycle(self.keys) if self.keys else (f"bench:new:{number}" for number in _fresh)
+        keys = list(itertools.islice(names, count))
+        client: Any = self.blocking if alone else self.client
+        call = client.get if operation == "get" else partial(client.put, value=VALUE, ttl_seconds=self.ttl_s)
+        expected = VALUE if self.keys else None
+
+        async def caller(own: list[str]) -> list[object]:
+            return [await call(key) for key in own]
+
+        began = self.cpu_s()
+        if alone:
+            results = [await asyncio.to_thread(lambda: [call(key) for key in keys])]
+        else:
+            results = await asyncio.gather(*(caller(keys[first::CALLERS]) for first in range(CALLERS)))
+        used_s = self.cpu_s() - began
+        if operation == "get" and any(found != expected for found in itertools.chain(*results)):
+            raise AssertionError("a get returned a wrong value")
+        return used_s / count * 1e6
+
+
+def _keys(name: str) -> list[str]:
+    return [f"bench:{name}:{number}" for number in range(KEYS)]
+
+
+async def _command(*words: object) -> None:
+    command = [sys.executable, "-m", "agi.core.dht.cli", *map(str, words)]
+    await asyncio.to_thread(subprocess.run, command, check=True, capture_output=True, timeout=60)
+
+
+@asynccontextmanager
+async def _connected(place: str, pids: Callable[[], list[int]], **settings: Any) -> AsyncIterator[Case]:
+    async with await DHTClient.open(place, timeout=30, **settings) as client:
+        with await asyncio.to_thread(SyncDHTClient.open, place, timeout=30, **settings) as blocking:
+            await client.put_many(dict.fromkeys(_keys("plain"), VALUE))
+            yield Case(blocking, client, pids(), _keys("plain"))
+
+
+@asynccontextmanager
+async def cluster(
+    nodes: int = 3, *, down: bool = False, role: str = "", encrypted: bool = False
+) -> AsyncIterator[Case]:
+    """Starts a cluster. With a `role` it uses TLS, and the role "agent" is restricted to the benchmark's keys."""
+    async with AsyncExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        settings, certs = {}, folder / "certs"
+        if encrypted:
+            await _command("key-file", folder / "key")
+            settings["storage.key_file"] = str(folder / "key")
+        if role:
+            settings["security.certs"] = str(certs)
+        admin = certs / "admin.pem" if role else None
+        running = await stack.enter_async_context(LocalCluster(nodes, folder, settings=settings, identity=admin))
+        place, options = ",".join(running.addresses), dict[str, Any](unix=False)
+        if role == "agent":
+            permissions = "--read", "bench:", "--write", "bench:"
+            await _command("access", "set", role, *permissions, "--connect", place, "--identity", admin)
+        if role:
+            await _command("certs", "user", "ann", "--role", role, "--certs", certs)
+            options["identity"] = certs / "ann.pem"
+        if down:
+            await running.kill(0)
+        pids = [node.process.pid for node in running.nodes if node is not None and node.alive]
+        yield await stack.enter_async_context(_connected(place, lambda: pids, **options))
+
+
+@asynccontextmanager
+async def local_mode() -> AsyncIterator[Case]:
+    with tempfile.TemporaryDirectory() as folder:
+        async with _connected(folder, lambda: [listener(folder)]) as case:
+            yield case
+
+
+@asynccontextmanager
+async def written(
+    plain: Case, name: str, write: Callable[[str], Awaitable[object]], ttl_s: float | None = None
+) -> AsyncIterator[Case]:
+    await asyncio.gather(*map(write, _keys(name)))
+    yield replace(plain, keys=_keys(name), ttl_s=ttl_s)
+
+
+@asynccontextmanager
+async def absent(plain: Case) -> AsyncIterator[Case]:
+    yield replace(plain, keys=[])
+
+
+@asynccontextmanager
+async def watched() -> AsyncIterator[Case]:
+    """Uses a cluster of its own, so that the watch costs the plain case nothing."""
+    async with cluster() as case, case.client.watch(prefix="bench:") as watch:
+
+        async def follow() -> None:
+            async for _ in watch:
+                pass
+
+        following = asyncio.create_task(follow())
+        yield case
+        if not following.cancel():
+            following.result()
+
+
+def variations(plain: Case) -> dict[str, Callable[[], AbstractAsyncContextManager[Case]]]:
+    put = partial(plain.client.put, value=VALUE)
+
+    async def write_pair(key: str, tx: Transaction) -> None:
+        tx.put(key, VALUE)
+        tx.put(f"{key}:other", VALUE)
+
+    return {
+        "plain": partial(written, plain, "control", put),
+        "TTL": partial(written, plain, "ttl", partial(put, ttl_seconds=3600), 3600),
+        "absent key": partial(absent, plain),
+        "after a conditional write": partial(written, plain, "conditional", partial(put, if_absent=True)),
+        "after a transaction": partial(
+            written, plain, "tx", lambda key: plain.client.transact(partial(write_pair, key))
+        ),
+        "TLS": partial(cluster, role="writer"),
+        "TLS and a restricted role": partial(cluster, role="agent"),
+        "encryption at rest": partial(cluster, encrypted=True),
+        "an active watch": watched,
+        "five nodes": partial(cluster, 5),
+        "one node down": partial(cluster, down=True),
+        "local mode": local_mode,
+    }
+
+
+async def compare(plain: Case, case: Case, rounds: int, calls: int) -> list[str]:
+    cells = []
+    for column in COLUMNS:
+        pairs = [(await plain.cost_us(*column, calls), await case.cost_us(*column, calls)) for _ in range(rounds + 1)]
+        del pairs[0]  # The first round opens connections.
+        cells.append(f"{median(us for _, us in pairs):.0f} ({median(us / base for base, us in pairs):.1f})")
+    return cells
+
+
+async def measure(rounds: int, calls: int, only: list[str]) -> str:
+    rows = [["", *map(", ".join, COLUMNS)], ["---", *["--:"] * len(COLUMNS)]]
+    async with cluster() as plain:
+        known = variations(plain)
+        if unknown := set(only) - set(known):
+            raise SystemExit(f"--only must name some of {list(known)}; got {sorted(unknown)}")
+        for name in only or known:
+            async with known[name]() as case:
+                rows.append([name, *await compare(plain, case, rounds, calls)])
+            print(*rows[-1], sep="  ", file=sys.stderr)
+    table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
+    return (
+        f"{table}\nCPU time of the client and all nodes per call in us, and in parentheses the ratio to plain.\n"
+        f"Medians of {rounds} rounds with version {program_version()} on {'; '.join(hardware())}.\n"
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0])
+    parser.add_argument("--rounds", type=int, default=7)
+    parser.add_argument("--calls", type=int, default=300, help="the blocking caller's calls per round")
+    parser.add_argument("--only", type=lambda text: text.split(","), default=[], help="the rows to measure")
+    parser.add_argument("--docs", type=Path, help="a page whose table to replace")
+    given = parser.parse_args()
+    if min(given.rounds, given.calls) < 1:
+        parser.error(f"--rounds and --calls must be at least 1; got {given.rounds} and {given.calls}")
+    if given.docs and not TABLE.search(given.docs.read_text()):
+        parser.error(f"{given.docs} must have the lines <!-- bench-variations --> and <!-- end -->")
+    text = uvloop.run(measure(given.rounds, given.calls, given.only))
+    print(text, end="")
+    if given.docs:
+        given.docs.write_text(TABLE.sub(lambda _: text, given.docs.read_text()))
+
+
+if __name__ == "__main__":
+    main()
