@@ -37,7 +37,7 @@ from bench.machine import provenance
 
 from agi.core.dht import DHTClient, NewItem
 from agi.core.dht.local import LocalCluster
-from agi.core.dht.protocol.vectors import Definition
+from agi.core.dht.protocol.formats.vectors import Definition
 from agi.core.dht.search.faiss_index import FaissVectors, has_faiss
 
 K, DIMS, BATCH, QUERIES = 10, 384, 500, 200

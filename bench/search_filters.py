@@ -17,8 +17,8 @@ from unittest import mock
 import numpy as np
 from bench.search_start import process_cpu_s
 
-from agi.core.dht.protocol.record import pack
-from agi.core.dht.protocol.vectors import Definition, pack_item
+from agi.core.dht.protocol.formats.record import pack
+from agi.core.dht.protocol.formats.vectors import Definition, pack_item
 from agi.core.dht.search import faiss_index
 from agi.core.dht.search.filters import Filter
 from agi.core.dht.search.index import Index

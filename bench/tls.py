@@ -23,7 +23,7 @@ from agi.core.dht.client import DHTClient
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.protocol.access import BUILT_IN, Permissions
 from agi.core.dht.protocol.catalog import refused
-from agi.core.dht.protocol.messages import Get, Message, ReplicaPut
+from agi.core.dht.protocol.wire.messages import Get, Message, ReplicaPut
 
 CALLERS = (1, 32, 256)
 LOAD = Load(keys=10_000, value_bytes=100, batch=1000)

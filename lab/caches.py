@@ -15,7 +15,7 @@ from typing import Any
 
 from agi.core.dht.client import Cache, DHTClient
 from agi.core.dht.errors import DHTError
-from agi.core.dht.protocol.record import hlc_of
+from agi.core.dht.protocol.formats.record import hlc_of
 from agi.core.dht.testing.checks import Action
 from agi.core.dht.testing.cluster import SimCluster
 from agi.core.dht.testing.host import Host

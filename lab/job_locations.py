@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from agi.core.dht.protocol.chunked_list import MEMBERS, PIECE, Segment, decode_index, members_of
-from agi.core.dht.protocol.queues import head_of, job_of
+from agi.core.dht.protocol.formats.chunked_list import MEMBERS, PIECE, Segment, decode_index, members_of
+from agi.core.dht.protocol.registers.queues import head_of, job_of
 from agi.core.dht.queues.admin import dead_jobs
 from agi.core.dht.queues.operations import QueueKeys, QueueSteps, dead_record_of, outbox_entry_of
 

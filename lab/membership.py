@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from heapq import heappop, heappush
 
-from agi.core.dht.protocol.messages import Message
 from agi.core.dht.protocol.swim.detector import Effect, Membership, Pace, Roster, Send, StatusChange
+from agi.core.dht.protocol.wire.messages import Message
 from agi.core.dht.transport.codec import encode
 from agi.core.dht.types import MemberStatus
 

@@ -21,7 +21,7 @@ from typing import Any
 
 from agi.core.dht.client import DHTClient, Queue, Transaction
 from agi.core.dht.errors import DHTError, OutcomeUnknown
-from agi.core.dht.protocol.queues import head_of
+from agi.core.dht.protocol.registers.queues import head_of
 from agi.core.dht.queues.operations import QueueSteps
 from agi.core.dht.testing.checks import Finding
 from agi.core.dht.testing.host import Host

@@ -17,8 +17,8 @@ from unittest import mock
 from agi.core.dht.client import Collection, DHTClient, Hit
 from agi.core.dht.errors import ClockSkew, DHTError, InvalidRequest, NotReady, Unavailable
 from agi.core.dht.node.node import ClusterNode
-from agi.core.dht.protocol.search_messages import ReplicaNearest
-from agi.core.dht.protocol.vectors import COSINE, HITS_MAX, Definition, pack_item, vectors_of
+from agi.core.dht.protocol.formats.vectors import COSINE, HITS_MAX, Definition, pack_item, vectors_of
+from agi.core.dht.protocol.wire.search_messages import ReplicaNearest
 from agi.core.dht.search import loading
 from agi.core.dht.search.index import Index, vector_of
 from agi.core.dht.testing.checks import Finding

@@ -23,7 +23,7 @@ from unittest.mock import patch
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.membership import joins
-from agi.core.dht.protocol.record import EXPIRES, FLAGS, HEADER, TOMBSTONE
+from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS, HEADER, TOMBSTONE
 from agi.core.dht.testing.check_reclaim import unreclaimed_record
 from agi.core.dht.testing.checks import Call, Finding, History, Outcome, check_history, check_scan
 from agi.core.dht.testing.cluster import CONVERGE_S, SimCluster

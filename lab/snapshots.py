@@ -21,10 +21,10 @@ import msgspec
 from agi.core.dht.backup.merge import SnapshotMerge
 from agi.core.dht.client import DHTClient, Transaction
 from agi.core.dht.errors import DHTError
-from agi.core.dht.protocol.consensus import state_of
-from agi.core.dht.protocol.messages import Message, Query
-from agi.core.dht.protocol.record import FLAGS, HELD
-from agi.core.dht.protocol.snapshots import SNAPSHOT, SnapshotInfo
+from agi.core.dht.protocol.formats.record import FLAGS, HELD
+from agi.core.dht.protocol.registers.consensus import state_of
+from agi.core.dht.protocol.wire.messages import Message, Query
+from agi.core.dht.protocol.wire.snapshots import SNAPSHOT, SnapshotInfo
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.ring.topology import Topology, unpack
 from agi.core.dht.testing.checks import Finding

@@ -17,8 +17,8 @@ from typing import TypeVar
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.transactions import UNCOMMITTED, Transaction, read_committed
 from agi.core.dht.errors import ClockSkew, DHTError, InvalidRequest, Unavailable, VersionConflict
-from agi.core.dht.protocol.messages import Op, OpResult
-from agi.core.dht.protocol.record import FLAGS, HELD
+from agi.core.dht.protocol.formats.record import FLAGS, HELD
+from agi.core.dht.protocol.wire.messages import Op, OpResult
 from agi.core.dht.testing.checks import Finding, Outcome
 from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.process import context_of

@@ -25,7 +25,7 @@ from itertools import chain
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.errors import DHTError, TimedOut, Unavailable
-from agi.core.dht.protocol.consensus import state_of
+from agi.core.dht.protocol.registers.consensus import state_of
 from agi.core.dht.testing.checks import Action, Call, Finding, Outcome
 from agi.core.dht.testing.cluster import SimCluster
 from agi.core.dht.testing.host import Host

@@ -22,7 +22,12 @@ from agi.core.dht.node.handlers import queries, replica_requests
 from agi.core.dht.node.http import server
 from agi.core.dht.node.lifecycle import limits
 from agi.core.dht.observability import background_writer, rendering
-from agi.core.dht.protocol import admission, group_commit, locks, merkle, queues, vectors
+from agi.core.dht.protocol import admission
+from agi.core.dht.protocol.replication import group_commit
+from agi.core.dht.protocol.registers import locks
+from agi.core.dht.protocol.replication import merkle
+from agi.core.dht.protocol.registers import queues
+from agi.core.dht.protocol.formats import vectors
 from agi.core.dht.queues import operations
 from agi.core.dht.repair import handoff, merkle_responder
 from agi.core.dht.ring import consistent

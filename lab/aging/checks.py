@@ -7,7 +7,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean
 
-from agi.core.dht.protocol.consensus import is_register, state_of
+from agi.core.dht.protocol.registers.consensus import is_register, state_of
 from agi.core.dht.testing.disk import SimDisk
 
 Sample = Mapping[str, float]

@@ -17,8 +17,8 @@ from agi.core.dht import errors
 from agi.core.dht.client import NewItem
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.core.base import new_op
-from agi.core.dht.protocol import metadata
-from agi.core.dht.protocol.consensus import ADD, COUNTER_MAX, IF_VERSION, PUT, WRITE_INTENT
+from agi.core.dht.protocol.formats import metadata
+from agi.core.dht.protocol.registers.consensus import ADD, COUNTER_MAX, IF_VERSION, PUT, WRITE_INTENT
 from lab.swarm.caller import Caller
 
 SCALARS = (None, True, False, 0, -7, 1 << 63, 2.5, "", "tea", "thé", date(2026, 3, 1), datetime(2026, 3, 1, tzinfo=UTC))

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from agi.core.dht.errors import StorageCorrupt
-from agi.core.dht.protocol.hints import pack_hint, unpack_hint
-from agi.core.dht.protocol.record import HEADER
+from agi.core.dht.protocol.formats.record import HEADER
+from agi.core.dht.protocol.replication.hints import pack_hint, unpack_hint
 from agi.core.dht.storage.base import HintPage, Listing, Page, RecordBatch
 from agi.core.dht.storage.tables import Pace, RewriteHooks, TableFiles
 from agi.core.dht.testing.disk import SimDisk, SimStore

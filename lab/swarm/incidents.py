@@ -13,7 +13,7 @@ from typing import Any
 from agi.core.dht.config import load_config
 from agi.core.dht.errors import DHTError, FolderMismatch, StorageFull
 from agi.core.dht.node.node import ClusterNode
-from agi.core.dht.protocol.merkle import MASK, contribution
+from agi.core.dht.protocol.replication.merkle import MASK, contribution
 from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.ring.topology import JOINING
 from agi.core.dht.testing.cluster import SimCluster

@@ -12,7 +12,7 @@ import msgspec
 from agi.core.dht import errors, types
 from agi.core.dht.client import Transaction
 from agi.core.dht.parts import redis_lists
-from agi.core.dht.protocol.chunked_list import PIECE, Segment, encode_chunk
+from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment, encode_chunk
 from agi.core.dht.replica import acceptor
 from lab.swarm.caller import Caller
 

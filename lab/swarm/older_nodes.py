@@ -17,8 +17,8 @@ from msgspec.structs import replace
 from agi.core.dht.coordinator.consensus import Registers
 from agi.core.dht.coordinator.pending_ops import Answer
 from agi.core.dht.membership import migration
-from agi.core.dht.protocol.consensus import COMMIT_ALL, TRY_ABORT
-from agi.core.dht.protocol.messages import Op, Update
+from agi.core.dht.protocol.registers.consensus import COMMIT_ALL, TRY_ABORT
+from agi.core.dht.protocol.wire.messages import Op, Update
 from agi.core.dht.repair import antientropy, streaming
 from agi.core.dht.replica.node_state import NodeBase
 

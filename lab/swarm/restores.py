@@ -11,7 +11,7 @@ from agi.core.dht.backup.merge import SnapshotMerge
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.api.restore import ClusterRestore, batches
-from agi.core.dht.protocol.consensus import state_of
+from agi.core.dht.protocol.registers.consensus import state_of
 from agi.core.dht.protocol.roles import TABLE_KEY
 from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.storage.base import RecordBatch

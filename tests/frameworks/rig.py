@@ -16,7 +16,7 @@ from cluster import LOST, Cluster, KeptStore
 
 from agi.core.dht import DHTClient
 from agi.core.dht.client.api.base import core_of
-from agi.core.dht.protocol.messages import Message, Ping, Pong
+from agi.core.dht.protocol.wire.messages import Message, Ping, Pong
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.storage.base import RecordBatch

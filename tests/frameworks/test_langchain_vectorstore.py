@@ -20,8 +20,8 @@ from langchain_tests.integration_tests.vectorstores import VectorStoreIntegratio
 from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.integrations.langchain import DHTCache, DHTVectorStore
 from agi.core.dht.parts.large import pieces_under
-from agi.core.dht.protocol.metadata import is_scalar
-from agi.core.dht.protocol.vectors import pack_item, vectors_of
+from agi.core.dht.protocol.formats.metadata import is_scalar
+from agi.core.dht.protocol.formats.vectors import pack_item, vectors_of
 
 MODEL = DeterministicFakeEmbedding(size=8)
 

@@ -16,7 +16,7 @@ import pytest
 from agi.core.dht import DHTClient
 from agi.core.dht.client.api.search import NewItem
 from agi.core.dht.local import LocalCluster
-from agi.core.dht.protocol.vectors import METRICS, Definition
+from agi.core.dht.protocol.formats.vectors import METRICS, Definition
 from agi.core.dht.search import dense, faiss_index
 from agi.core.dht.search.dense import DenseVectors, compared, unit
 from agi.core.dht.search.faiss_index import FaissVectors

@@ -10,7 +10,7 @@ import msgspec
 from samples import SAMPLES
 
 from agi.core.dht.errors import UNREADABLE
-from agi.core.dht.protocol.messages import Goodbye, Hello, Message, Ping, Pong
+from agi.core.dht.protocol.wire.messages import Goodbye, Hello, Message, Ping, Pong
 
 NUMBERS = (-(1 << 63), -1, 0, 1, 2, 7, 64, 65, 1 << 20, 1 << 32, 1 << 62, (1 << 63) - 1, 1 << 63, (1 << 64) - 1)
 TEXTS = ("", "n0", "n1", "n2", "status", "locate", "repair", "change", "room", "\x00", "x" * 3000)

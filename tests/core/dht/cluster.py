@@ -32,9 +32,9 @@ from agi.core.dht.config import Config, load_config
 from agi.core.dht.errors import DHTError
 from agi.core.dht.node.auth.audit import Auditor
 from agi.core.dht.node.node import ClusterNode
+from agi.core.dht.protocol.formats.record import pack
 from agi.core.dht.protocol.hlc import from_ms, writer_id
-from agi.core.dht.protocol.messages import Hello, Message
-from agi.core.dht.protocol.record import pack
+from agi.core.dht.protocol.wire.messages import Hello, Message
 from agi.core.dht.repair.pacing import Demand
 from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.ring import token_bytes

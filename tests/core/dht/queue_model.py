@@ -4,9 +4,17 @@ from __future__ import annotations
 
 import random
 
-from agi.core.dht.protocol import queues
-from agi.core.dht.protocol.chunked_list import MEMBERS, PIECE, Segment, decode_index, encode_chunk, members_of, packed
-from agi.core.dht.protocol.queues import (
+from agi.core.dht.protocol.formats.chunked_list import (
+    MEMBERS,
+    PIECE,
+    Segment,
+    decode_index,
+    encode_chunk,
+    members_of,
+    packed,
+)
+from agi.core.dht.protocol.registers import queues
+from agi.core.dht.protocol.registers.queues import (
     AddJobs,
     IndexRead,
     InFlightJob,

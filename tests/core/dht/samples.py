@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from agi.core.dht import types
-from agi.core.dht.protocol import messages, node_messages, search_messages
-from agi.core.dht.protocol.messages import Message
-from agi.core.dht.protocol.record import pack
+from agi.core.dht.protocol.formats.record import pack
+from agi.core.dht.protocol.wire import messages, node_messages, search_messages
+from agi.core.dht.protocol.wire.messages import Message
 
 RECORD = pack(b"k", b"v", 1 << 60, 7)
 CLAIM = node_messages.Claim(node="n1", disk=7, boot=3, incarnation=2, status=types.MemberStatus.SUSPECT, by="n2")

@@ -21,9 +21,9 @@ from agi.core.dht.backup.directory import BackupDirectory
 from agi.core.dht.client import Transaction
 from agi.core.dht.errors import FolderUnusable, StorageFull
 from agi.core.dht.node.lifecycle import local_mode
-from agi.core.dht.protocol.collection_pacer import CollectionPacer
-from agi.core.dht.protocol.consensus import is_register
-from agi.core.dht.protocol.messages import Query, RegisterAccept, ReplicaPut, ReplicaWrite, Update
+from agi.core.dht.protocol.garbage.collection_pacer import CollectionPacer
+from agi.core.dht.protocol.registers.consensus import is_register
+from agi.core.dht.protocol.wire.messages import Query, RegisterAccept, ReplicaPut, ReplicaWrite, Update
 from agi.core.dht.repair.reclaim import Reclaimer
 from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.ring import token_bytes

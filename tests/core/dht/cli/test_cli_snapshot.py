@@ -32,8 +32,8 @@ from agi.core.dht.node.handlers.queries import Queries
 from agi.core.dht.node.http.prometheus import NodeSamples
 from agi.core.dht.parts.redis_trees import NODE_PREFIX
 from agi.core.dht.protocol.catalog import ACCESS, ROW_OF, WRITES
-from agi.core.dht.protocol.messages import Query
 from agi.core.dht.protocol.roles import Role, RoleOrder, pack, unpack_table
+from agi.core.dht.protocol.wire.messages import Query
 from agi.core.dht.redis.engine import endpoints
 from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE
 from agi.core.dht.ring import token_bytes

@@ -28,7 +28,7 @@ from agi.core.dht import (
 from agi.core.dht.client.batching import direct_reads, dispatcher
 from agi.core.dht.client.batching.batch import Batch
 from agi.core.dht.client.cluster.member_states import MemberStates
-from agi.core.dht.protocol.messages import Message, ReplicaPut, ReplicaPutReply, ReplicaRead, ReplicaReadReply
+from agi.core.dht.protocol.wire.messages import Message, ReplicaPut, ReplicaPutReply, ReplicaRead, ReplicaReadReply
 
 
 class Text(str):

@@ -33,7 +33,7 @@ from agi.core.dht.errors import (
     Truncated,
     Unavailable,
 )
-from agi.core.dht.protocol.consensus import MOVE_AFTER_S
+from agi.core.dht.protocol.registers.consensus import MOVE_AFTER_S
 
 WAYS = """
     waiting:      replicas_asked -> direct: await        coordinator_asked -> coordinated: await

@@ -12,7 +12,7 @@ from agi.core.dht.client.batching.batch import BATCH_KEYS_MAX, Batch
 from agi.core.dht.client.batching.bulk import PARTS_MAX, in_parts
 from agi.core.dht.client.batching.state_machine import BatchEvent, BatchKind
 from agi.core.dht.errors import DHTError
-from agi.core.dht.protocol.messages import Delete, Get, Message, Put, ReplicaPut, ReplicaRead
+from agi.core.dht.protocol.wire.messages import Delete, Get, Message, Put, ReplicaPut, ReplicaRead
 from agi.core.dht.types import Consistency
 
 KEYS = [f"k{i}" for i in range(12 * BATCH_KEYS_MAX + 5)]

@@ -12,7 +12,7 @@ from cluster import LOST, Cluster, ThreadedCluster, until
 
 from agi.core.dht import Cache, ClientClosed, InvalidKey, InvalidRequest
 from agi.core.dht.node.node import ClusterNode
-from agi.core.dht.protocol.messages import Follow, Get, Message, ReplicaPut, ReplicaRead, ReplicaWrite
+from agi.core.dht.protocol.wire.messages import Follow, Get, Message, ReplicaPut, ReplicaRead, ReplicaWrite
 from agi.core.dht.watch.cache_entries import CacheEntries
 from agi.core.dht.watch.feeds import FeedPace
 

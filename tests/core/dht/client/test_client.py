@@ -31,7 +31,8 @@ from agi.core.dht.client.cluster.view import spread
 from agi.core.dht.coordinator.requests import ReplyTo
 from agi.core.dht.errors import Overloaded, from_wire
 from agi.core.dht.node.handlers.queries import QUERIES_MAX
-from agi.core.dht.protocol.messages import (
+from agi.core.dht.protocol.formats.record import TOMBSTONE
+from agi.core.dht.protocol.wire.messages import (
     Delete,
     Get,
     Message,
@@ -46,7 +47,6 @@ from agi.core.dht.protocol.messages import (
     ReplicaWrite,
     ReplicaWriteReply,
 )
-from agi.core.dht.protocol.record import TOMBSTONE
 from agi.core.dht.ring import Ring
 from agi.core.dht.types import BATCH_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, Node
 

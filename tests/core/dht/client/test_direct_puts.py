@@ -11,9 +11,9 @@ from cluster import CLOCK, LOST, Cluster, until
 
 from agi.core.dht.client.batching.direct_puts import APART, BYTES_MAX, LATE_S
 from agi.core.dht.errors import ClockSkew, DHTError, InvalidKey, InvalidRequest, OutcomeUnknown, StaleEpoch, from_wire
+from agi.core.dht.protocol.formats.record import HEADER, REGISTERED, created_ms_of, expires_ms_of, hlc_of
 from agi.core.dht.protocol.hlc import from_ms, physical_ms
-from agi.core.dht.protocol.messages import Message, Put, ReplicaDelete, ReplicaPut, ReplicaPutReply, Update
-from agi.core.dht.protocol.record import HEADER, REGISTERED, created_ms_of, expires_ms_of, hlc_of
+from agi.core.dht.protocol.wire.messages import Message, Put, ReplicaDelete, ReplicaPut, ReplicaPutReply, Update
 from agi.core.dht.types import BATCH_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 
 SOON_S = LATE_S / 2

@@ -16,8 +16,8 @@ from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.client.cluster.view import readers
 from agi.core.dht.errors import ClientClosed
 from agi.core.dht.observability.client_stats import ClientCalls
-from agi.core.dht.protocol.messages import Get, Message, ReplicaRead, ReplicaReadReply
-from agi.core.dht.protocol.record import HEADER, pack
+from agi.core.dht.protocol.formats.record import HEADER, pack
+from agi.core.dht.protocol.wire.messages import Get, Message, ReplicaRead, ReplicaReadReply
 from agi.core.dht.ring import Ring
 from agi.core.dht.types import Consistency, Node
 

@@ -14,8 +14,8 @@ from agi.core.dht.client.batching.batch import Batch
 from agi.core.dht.client.batching.flow_control import PACED_BYTES, PART_BYTES, WINDOW_BYTES, Pacing
 from agi.core.dht.client.batching.state_machine import BatchEvent, BatchKind
 from agi.core.dht.errors import DHTError, Overloaded, Unavailable, from_wire
-from agi.core.dht.protocol.messages import Get, GetReply, Message, ReplicaRead, ReplicaReadReply
-from agi.core.dht.protocol.record import pack
+from agi.core.dht.protocol.formats.record import pack
+from agi.core.dht.protocol.wire.messages import Get, GetReply, Message, ReplicaRead, ReplicaReadReply
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.base import RecordBatch as Stored
 from agi.core.dht.storage.rocksdb.store import RocksStore

@@ -12,8 +12,8 @@ from cluster import Cluster, ThreadedCluster
 
 from agi.core.dht import ClientClosed, Consistency, DHTClient, InvalidKey, InvalidRequest, SyncDHTClient
 from agi.core.dht.client.core.immutable_cache import WriteOnceCache
-from agi.core.dht.protocol.messages import Get, Message, ReplicaRead
-from agi.core.dht.protocol.record import pack
+from agi.core.dht.protocol.formats.record import pack
+from agi.core.dht.protocol.wire.messages import Get, Message, ReplicaRead
 from agi.core.dht.runtime.clock import SystemClock
 
 

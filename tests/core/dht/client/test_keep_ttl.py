@@ -11,8 +11,8 @@ from cluster import LOST, Cluster
 
 from agi.core.dht import DHTClient, Entry, InvalidRequest, OutcomeUnknown, VersionConflict
 from agi.core.dht.coordinator import consensus
-from agi.core.dht.protocol.consensus import EDIT, TOUCH
-from agi.core.dht.protocol.messages import Message, Op, Update, UpdateReply
+from agi.core.dht.protocol.registers.consensus import EDIT, TOUCH
+from agi.core.dht.protocol.wire.messages import Message, Op, Update, UpdateReply
 
 WRITES: list[Callable[[DHTClient, int], Any]] = [
     lambda client, version: client.put("k", b"2", keep_ttl=True),

@@ -18,9 +18,9 @@ from agi.core.dht.client.api import chunk_store, large_values
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.api.chunk_store import ChunkStore
 from agi.core.dht.parts.large import WORK_PREFIX
-from agi.core.dht.protocol.consensus import IF_VERSION, PUT, State, outcome
-from agi.core.dht.protocol.messages import Message, Op, Put, ReplicaPut
-from agi.core.dht.protocol.operations import apply
+from agi.core.dht.protocol.registers.consensus import IF_VERSION, PUT, State, outcome
+from agi.core.dht.protocol.registers.operations import apply
+from agi.core.dht.protocol.wire.messages import Message, Op, Put, ReplicaPut
 from agi.core.dht.types import VALUE_BYTES_MAX
 
 

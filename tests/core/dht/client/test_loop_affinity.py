@@ -17,7 +17,7 @@ import pytest
 from cluster import LOST, WAIT_S, Cluster, ThreadedCluster, until
 
 from agi.core.dht import ClientClosed, DHTClient, InvalidRequest, MemberStatus, SyncDHTClient, TimedOut
-from agi.core.dht.protocol.messages import GetReply, ReplicaReadReply
+from agi.core.dht.protocol.wire.messages import GetReply, ReplicaReadReply
 from agi.core.dht.transport.native import NativeTransport
 
 CALLS: dict[str, Callable[[DHTClient], Any]] = {

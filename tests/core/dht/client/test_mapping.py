@@ -17,7 +17,7 @@ import pytest
 from cluster import ThreadedCluster
 
 from agi.core.dht import RAW, TEXT, Codec, InvalidKey, InvalidValue, Json, MessagePack, SyncDHTClient
-from agi.core.dht.protocol.messages import Scan
+from agi.core.dht.protocol.wire.messages import Scan
 
 
 class Agent(msgspec.Struct):

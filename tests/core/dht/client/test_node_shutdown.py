@@ -8,7 +8,7 @@ import pytest
 from cluster import Cluster, until
 
 from agi.core.dht.errors import DHTError, NotReady
-from agi.core.dht.protocol.messages import Get, Goodbye, Hello
+from agi.core.dht.protocol.wire.messages import Get, Goodbye, Hello
 from agi.core.dht.transport.handshake import greet
 from agi.core.dht.types import PROTOCOL_VERSION, Consistency
 

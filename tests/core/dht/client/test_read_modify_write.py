@@ -12,8 +12,8 @@ from cluster import LOST, WAIT_S, Cluster, until
 from agi.core.dht import DHTClient, InvalidTTL, InvalidValue, OutcomeUnknown, Unavailable
 from agi.core.dht.client.core import read_modify_write
 from agi.core.dht.client.core.base import ClientCore
-from agi.core.dht.protocol.consensus import PUT
-from agi.core.dht.protocol.messages import Get, Message, ReplicaRead, Update, UpdateReply
+from agi.core.dht.protocol.registers.consensus import PUT
+from agi.core.dht.protocol.wire.messages import Get, Message, ReplicaRead, Update, UpdateReply
 
 
 def append(client: DHTClient, item: int, **how: float) -> asyncio.Task[bytes | None]:

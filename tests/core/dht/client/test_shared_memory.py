@@ -9,7 +9,7 @@ from cluster import Cluster, until
 
 from agi.core.dht.client.async_client import DHTClient
 from agi.core.dht.node import shm_table
-from agi.core.dht.protocol.messages import Get, ReplicaRead
+from agi.core.dht.protocol.wire.messages import Get, ReplicaRead
 from agi.core.dht.transport.shm_table import boot_ns
 
 pytestmark = pytest.mark.linux

@@ -16,8 +16,8 @@ from still_time import StillLoop
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.core.read_modify_write import RecentValues, Updates
 from agi.core.dht.errors import BatchError, OutcomeUnknown, Unavailable
-from agi.core.dht.protocol.dedup import RequestTable
-from agi.core.dht.protocol.messages import Delete, Hello, OpResult, Put, ReplicaPut, Update
+from agi.core.dht.protocol.replication.dedup import RequestTable
+from agi.core.dht.protocol.wire.messages import Delete, Hello, OpResult, Put, ReplicaPut, Update
 from agi.core.dht.runtime.clock import SystemClock
 
 WRITES: dict[str, Callable[[DHTClient, float | None], Any]] = {

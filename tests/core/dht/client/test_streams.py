@@ -26,7 +26,7 @@ from agi.core.dht import (
 from agi.core.dht.client.api import large_values
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.parts import large
-from agi.core.dht.protocol.messages import Message, RegisterAccept
+from agi.core.dht.protocol.wire.messages import Message, RegisterAccept
 
 
 @pytest.fixture(autouse=True)

@@ -17,8 +17,8 @@ from agi.core.dht.client.batching.direct_reads import LARGE_BYTES
 from agi.core.dht.client.sync import fast_path
 from agi.core.dht.client.sync.bridge import runner_of
 from agi.core.dht.client.sync.fast_path import LONE_CALLS, BlockingCalls
-from agi.core.dht.protocol.messages import ReplicaPut, ReplicaReadReply
-from agi.core.dht.protocol.record import HEADER
+from agi.core.dht.protocol.formats.record import HEADER
+from agi.core.dht.protocol.wire.messages import ReplicaPut, ReplicaReadReply
 
 
 @pytest.fixture

@@ -11,8 +11,8 @@ from cluster import LOST, Cluster
 from agi.core.dht import DHTClient, Entry, InvalidKey, InvalidRequest, InvalidTTL, Unavailable
 from agi.core.dht.coordinator import consensus
 from agi.core.dht.errors import OlderNode
-from agi.core.dht.protocol.consensus import LOOK, TOUCH
-from agi.core.dht.protocol.messages import Message, Op, Update, UpdateReply
+from agi.core.dht.protocol.registers.consensus import LOOK, TOUCH
+from agi.core.dht.protocol.wire.messages import Message, Op, Update, UpdateReply
 from agi.core.dht.types import TTL_MS_MAX
 
 
@@ -139,7 +139,7 @@ async def test_an_initial_ttl_applies_only_to_the_increment_that_creates_the_cou
 
 
 async def test_an_older_node_refuses_an_initial_ttl_and_serves_the_calls_beside_it(monkeypatch) -> None:
-    monkeypatch.setattr("agi.core.dht.protocol.consensus.ADD_IN_WINDOW", 12)
+    monkeypatch.setattr("agi.core.dht.protocol.registers.consensus.ADD_IN_WINDOW", 12)
     async with Cluster(1) as cluster:
         client = await cluster.client()
         refused, count = await asyncio.gather(client.incr("n", initial_ttl=1), client.incr("m"), return_exceptions=True)

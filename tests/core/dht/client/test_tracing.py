@@ -20,7 +20,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 from agi.core.dht import DHTClient
 from agi.core.dht.errors import BatchError, DHTError, StorageCorrupt, Unavailable, VersionConflict
 from agi.core.dht.observability.tracing import Parent
-from agi.core.dht.protocol.messages import ReplicaRead
+from agi.core.dht.protocol.wire.messages import ReplicaRead
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.rocksdb.store import RocksStore
 

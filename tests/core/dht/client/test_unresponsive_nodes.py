@@ -16,8 +16,8 @@ from agi.core.dht.client.batching.dispatcher import SILENT_S
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.client.cluster.view import by_key
 from agi.core.dht.errors import DHTError, OutcomeUnknown, TimedOut, Unavailable, VersionConflict, from_wire
-from agi.core.dht.protocol.consensus import LOOK, MOVE_AFTER_S, WINDOW, state_of
-from agi.core.dht.protocol.messages import (
+from agi.core.dht.protocol.registers.consensus import LOOK, MOVE_AFTER_S, WINDOW, state_of
+from agi.core.dht.protocol.wire.messages import (
     Get,
     Message,
     Op,

@@ -12,8 +12,8 @@ from cluster import LOST, Cluster, until
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.errors import NotReady, OutcomeUnknown, Overloaded
-from agi.core.dht.protocol.consensus import ADD, WINDOW
-from agi.core.dht.protocol.messages import Delete, Message, Op, Put, PutReply, Update, UpdateReply
+from agi.core.dht.protocol.registers.consensus import ADD, WINDOW
+from agi.core.dht.protocol.wire.messages import Delete, Message, Op, Put, PutReply, Update, UpdateReply
 from agi.core.dht.types import Consistency
 
 TIMEOUT_S = 8.0

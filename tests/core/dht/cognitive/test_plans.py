@@ -28,7 +28,7 @@ from agi.core.dht import (
 )
 from agi.core.dht.cognitive import PlanCache, PlanGraph, PlanStep, Proto, Session, SyncPlanCache
 from agi.core.dht.cognitive.plans import fingerprint
-from agi.core.dht.protocol.messages import Update
+from agi.core.dht.protocol.wire.messages import Update
 
 
 class Maker:

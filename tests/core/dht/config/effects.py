@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from agi.core.dht.config import Config
 from agi.core.dht.errors import from_wire
 from agi.core.dht.node.lifecycle.process import _store
-from agi.core.dht.protocol.messages import Get, Message, Put, ReplicaReadReply
+from agi.core.dht.protocol.wire.messages import Get, Message, Put, ReplicaReadReply
 from agi.core.dht.storage.base import RecordStore
 from agi.core.dht.types import Consistency
 

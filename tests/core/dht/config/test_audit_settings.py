@@ -16,7 +16,7 @@ from agi.core.dht.node.lifecycle.process import _auditor
 from agi.core.dht.observability.audit_check import check, find_files
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.proto.dht_pb2_grpc import DHTStub
-from agi.core.dht.protocol.messages import Query
+from agi.core.dht.protocol.wire.messages import Query
 
 
 def lines(folder: Path) -> list[dict[str, Any]]:

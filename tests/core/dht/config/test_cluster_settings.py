@@ -17,8 +17,8 @@ from integration.process_harness import ANY_PORTS, WAIT_S, asking, command, envi
 from agi.core.dht.client import DHTClient
 from agi.core.dht.config import load_config
 from agi.core.dht.errors import ConfigError, FolderMismatch, Unavailable
-from agi.core.dht.protocol.node_messages import ArcListReply, ArcSumsReply
-from agi.core.dht.protocol.record import pack
+from agi.core.dht.protocol.formats.record import pack
+from agi.core.dht.protocol.wire.node_messages import ArcListReply, ArcSumsReply
 from agi.core.dht.runtime.numa import own_domains
 from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.types import Consistency

@@ -19,7 +19,7 @@ from agi.core.dht import system
 from agi.core.dht.config import ENVIRONMENT, KNOBS, Config, NodeConfig, RingConfig, load_config
 from agi.core.dht.config.tuning import CASES, COMMON
 from agi.core.dht.errors import ConfigError
-from agi.core.dht.protocol.messages import Hello
+from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.ring import Ring
 from agi.core.dht.types import Consistency
 

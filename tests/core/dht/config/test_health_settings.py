@@ -10,8 +10,8 @@ from cluster import Cluster, until
 from effects import effect_of
 
 from agi.core.dht.membership.gossip import MESSAGES as GOSSIP_MESSAGES
-from agi.core.dht.protocol.messages import Message
-from agi.core.dht.protocol.node_messages import Claim, Gossip, IndirectProbe, Probe, ViewDigest
+from agi.core.dht.protocol.wire.messages import Message
+from agi.core.dht.protocol.wire.node_messages import Claim, Gossip, IndirectProbe, Probe, ViewDigest
 from agi.core.dht.types import MemberStatus
 
 

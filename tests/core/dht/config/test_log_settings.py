@@ -15,7 +15,7 @@ from effects import effect_of, failure, get, put
 from integration.process_harness import ANY_PORTS, NodeProcess, asking, node
 from structlog.testing import capture_logs
 
-from agi.core.dht.protocol.messages import ReplicaRead, ReplicaWrite
+from agi.core.dht.protocol.wire.messages import ReplicaRead, ReplicaWrite
 
 
 async def _log(folder: Path, *settings: str) -> NodeProcess:

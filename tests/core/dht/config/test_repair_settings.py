@@ -12,8 +12,8 @@ from effects import KEYS, ONE, effect_of, failure, put
 
 from agi.core.dht import DHTClient
 from agi.core.dht.agi_hpc.embedded import DHTServer, DHTServerConfig
-from agi.core.dht.protocol.messages import Message, ReplicaWrite
-from agi.core.dht.protocol.record import EXPIRES, FLAGS, SHRUNK, TOMBSTONE
+from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS, SHRUNK, TOMBSTONE
+from agi.core.dht.protocol.wire.messages import Message, ReplicaWrite
 from agi.core.dht.replica.sweeper import Sweeper
 
 # --- hints

@@ -20,7 +20,7 @@ from agi.core.dht.coordinator.reads import HEDGE_CREDIT_MAX
 from agi.core.dht.coordinator.requests import KEYS_LEAST, ReplyTo
 from agi.core.dht.errors import ClockSkew, ConnectFailed, NotReady, OutcomeUnknown, Overloaded
 from agi.core.dht.local import LocalCluster
-from agi.core.dht.protocol.messages import Hello, Put, PutReply, ReplicaPutReply, ReplicaWriteReply
+from agi.core.dht.protocol.wire.messages import Hello, Put, PutReply, ReplicaPutReply, ReplicaWriteReply
 from agi.core.dht.transport.factory import create_transport
 from agi.core.dht.transport.handshake import greet
 from agi.core.dht.transport.ucx_links import UcxTransport

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 import xxhash
 
-from agi.core.dht.protocol import record as records
-from agi.core.dht.protocol.hints import Hint
+from agi.core.dht.protocol.formats import record as records
+from agi.core.dht.protocol.replication.hints import Hint
 from agi.core.dht.storage.base import RecordBatch, RecordStore, WalSync
 from agi.core.dht.storage.encryption import RecordCipher
 from agi.core.dht.storage.key_file import new_key, write_keys

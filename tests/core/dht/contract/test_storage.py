@@ -24,7 +24,7 @@ from storage_harness import (
 )
 
 from agi.core.dht.errors import StorageClosed, StorageCorrupt
-from agi.core.dht.protocol.record import HEADER, TOMBSTONE, shrink
+from agi.core.dht.protocol.formats.record import HEADER, TOMBSTONE, shrink
 from agi.core.dht.runtime.tasks import resolve
 from agi.core.dht.storage.base import Count, RecordBatch, RecordStore
 from agi.core.dht.storage.promises import pack_promise

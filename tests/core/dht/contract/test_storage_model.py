@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule, run_state_machine_as_test
 from storage_harness import Site, all_promises, by_token, promise, rec, token, token_of
 
-from agi.core.dht.protocol.record import HEADER, SHRUNK, TOMBSTONE, verify
+from agi.core.dht.protocol.formats.record import HEADER, SHRUNK, TOMBSTONE, verify
 from agi.core.dht.storage.base import Count, RecordBatch
 
 MIB = 1024 * 1024

@@ -26,7 +26,7 @@ from agi.core.dht.errors import (
     Overloaded,
     ProtocolMismatch,
 )
-from agi.core.dht.protocol.messages import Ping
+from agi.core.dht.protocol.wire.messages import Ping
 from agi.core.dht.transport import listener as accepting
 from agi.core.dht.transport import native
 from agi.core.dht.transport.base import SEND_BUFFER_BYTES_MAX, Link

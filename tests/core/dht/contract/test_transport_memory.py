@@ -10,7 +10,7 @@ import pytest
 from transport_harness import HASTY, PATIENT, Recorder, large, question, until
 
 from agi.core.dht.errors import ConnectFailed, LinkClosed
-from agi.core.dht.protocol.messages import Ping
+from agi.core.dht.protocol.wire.messages import Ping
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.memory import MemoryNetwork, MemoryTransport
 

@@ -15,7 +15,7 @@ import pytest
 from transport_harness import DEADLINE_S, PATIENT, WIRES, Recorder, Wire, large, question, until
 
 from agi.core.dht.errors import DHTError, HelloRefused, Overloaded, ProtocolMismatch
-from agi.core.dht.protocol.messages import Hello, Ping, Refused
+from agi.core.dht.protocol.wire.messages import Hello, Ping, Refused
 from agi.core.dht.transport import base, legacy_port, native
 from agi.core.dht.transport import listener as accepting
 from agi.core.dht.transport.base import Link

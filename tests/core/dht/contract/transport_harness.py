@@ -17,7 +17,7 @@ import pytest
 from certificates import Certificates
 
 from agi.core.dht.errors import DHTError
-from agi.core.dht.protocol.messages import Message, Ping, Put, Query
+from agi.core.dht.protocol.wire.messages import Message, Ping, Put, Query
 from agi.core.dht.transport.base import Link, Listener, Transport
 from agi.core.dht.transport.codec import FrameReader
 from agi.core.dht.transport.memory import MemoryNetwork, MemoryTransport

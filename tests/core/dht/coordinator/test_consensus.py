@@ -22,9 +22,20 @@ from agi.core.dht.errors import (
     from_wire,
 )
 from agi.core.dht.observability.metrics import Metrics
-from agi.core.dht.protocol.consensus import ADD, IF_ABSENT, PUT, State, ballot, is_register, register_of, state_of
+from agi.core.dht.protocol.formats.record import FLAGS, HEADER, UNVOTED
+from agi.core.dht.protocol.garbage.watermarks import Watermarks
 from agi.core.dht.protocol.hlc import HLC
-from agi.core.dht.protocol.messages import (
+from agi.core.dht.protocol.registers.consensus import (
+    ADD,
+    IF_ABSENT,
+    PUT,
+    State,
+    ballot,
+    is_register,
+    register_of,
+    state_of,
+)
+from agi.core.dht.protocol.wire.messages import (
     Get,
     Op,
     Put,
@@ -37,8 +48,6 @@ from agi.core.dht.protocol.messages import (
     Scan,
     Update,
 )
-from agi.core.dht.protocol.record import FLAGS, HEADER, UNVOTED
-from agi.core.dht.protocol.watermarks import Watermarks
 from agi.core.dht.replica.acceptor import KeyAcceptor
 from agi.core.dht.replica.replica import OwnWrite, Replica
 from agi.core.dht.testing import SimDisk, Simulation, run_simulation

@@ -22,7 +22,8 @@ from agi.core.dht.errors import (
     Unavailable,
     from_wire,
 )
-from agi.core.dht.protocol.messages import (
+from agi.core.dht.protocol.formats.record import HEADER, created_ms_of, hlc_of, pack
+from agi.core.dht.protocol.wire.messages import (
     FRESH,
     REPAIR,
     Delete,
@@ -38,7 +39,6 @@ from agi.core.dht.protocol.messages import (
     Scan,
     WireError,
 )
-from agi.core.dht.protocol.record import HEADER, created_ms_of, hlc_of, pack
 from agi.core.dht.types import KEY_BYTES_MAX, Consistency
 
 ONE, QUORUM, ALL = Consistency.ONE, Consistency.QUORUM, Consistency.ALL

@@ -11,7 +11,8 @@ from typing import Any
 from cluster import LOST, Cluster, until
 
 from agi.core.dht.errors import Unavailable
-from agi.core.dht.protocol.messages import (
+from agi.core.dht.protocol.formats.record import HEADER, hlc_of
+from agi.core.dht.protocol.wire.messages import (
     REPAIR,
     Delete,
     Get,
@@ -22,7 +23,6 @@ from agi.core.dht.protocol.messages import (
     ReplicaWrite,
     ReplicaWriteReply,
 )
-from agi.core.dht.protocol.record import HEADER, hlc_of
 from agi.core.dht.types import BULK_VALUE_BYTES, Consistency
 
 QUORUM, ALL = Consistency.QUORUM, Consistency.ALL

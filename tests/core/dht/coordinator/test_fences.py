@@ -21,7 +21,7 @@ from agi.core.dht import (
     WrongFence,
 )
 from agi.core.dht.errors import from_wire
-from agi.core.dht.protocol.consensus import (
+from agi.core.dht.protocol.registers.consensus import (
     ADD,
     IF_VERSION,
     LOOK,
@@ -33,8 +33,8 @@ from agi.core.dht.protocol.consensus import (
     register_of,
     state_of,
 )
-from agi.core.dht.protocol.messages import Op, RegisterAccepted, Update
-from agi.core.dht.protocol.operations import apply
+from agi.core.dht.protocol.registers.operations import apply
+from agi.core.dht.protocol.wire.messages import Op, RegisterAccepted, Update
 
 NOW_MS = 1_700_000_000_000
 LOCK, OTHER = b"lock:l", b"lock:m"

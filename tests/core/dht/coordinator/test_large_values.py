@@ -7,8 +7,8 @@ import asyncio
 from cluster import LOST, WAIT_S, Cluster, until
 
 from agi.core.dht.errors import Overloaded, Truncated, from_wire
-from agi.core.dht.protocol.consensus import IF_EQUALS, IF_VERSION, LOOK, PUT
-from agi.core.dht.protocol.messages import Message, Op, RegisterPrepare, RegisterPromises, Update, UpdateReply
+from agi.core.dht.protocol.registers.consensus import IF_EQUALS, IF_VERSION, LOOK, PUT
+from agi.core.dht.protocol.wire.messages import Message, Op, RegisterPrepare, RegisterPromises, Update, UpdateReply
 from agi.core.dht.types import BATCH_BYTES_MAX, Fence
 
 MIB = 1 << 20

@@ -8,9 +8,9 @@ from test_locks import NodeClock, age, aging, die
 
 from agi.core.dht.coordinator import chosen_cache
 from agi.core.dht.coordinator.lock_ages import SIGHTINGS_MAX, LockAges
-from agi.core.dht.protocol.consensus import State, ballot, register_of, state_of
-from agi.core.dht.protocol.locks import LockRecord, pack_lock
-from agi.core.dht.protocol.messages import LockWait
+from agi.core.dht.protocol.registers.consensus import State, ballot, register_of, state_of
+from agi.core.dht.protocol.registers.locks import LockRecord, pack_lock
+from agi.core.dht.protocol.wire.messages import LockWait
 
 HELD = State(7, pack_lock(LockRecord("holder", 1000)))
 

@@ -12,7 +12,7 @@ from test_locks import die
 from agi.core.dht import ClientClosed, DHTClient, LockHeld
 from agi.core.dht.coordinator.locks import WAKE_S
 from agi.core.dht.locks.acquisition import WATCH_S_MAX
-from agi.core.dht.protocol.messages import LockWait
+from agi.core.dht.protocol.wire.messages import LockWait
 
 
 def waiters(cluster: Cluster) -> int:

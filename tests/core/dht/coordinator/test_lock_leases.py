@@ -11,8 +11,8 @@ from cluster import CLOCK, LOST, Cluster, until
 from test_locks import Clock, age, aging, decides, die, record
 
 from agi.core.dht import Lock, LockHeld, LockLost
-from agi.core.dht.protocol.locks import holder_s
-from agi.core.dht.protocol.messages import LockWaitReply, Update, UpdateReply
+from agi.core.dht.protocol.registers.locks import holder_s
+from agi.core.dht.protocol.wire.messages import LockWaitReply, Update, UpdateReply
 from agi.core.dht.runtime.clock import SystemClock
 
 

@@ -28,9 +28,9 @@ from agi.core.dht import (
 )
 from agi.core.dht.client.api import locks
 from agi.core.dht.locks import acquisition
-from agi.core.dht.protocol.consensus import state_of
-from agi.core.dht.protocol.locks import LockRecord, pack_lock, unpack_lock
-from agi.core.dht.protocol.messages import LockWait, Message, Update, UpdateReply
+from agi.core.dht.protocol.registers.consensus import state_of
+from agi.core.dht.protocol.registers.locks import LockRecord, pack_lock, unpack_lock
+from agi.core.dht.protocol.wire.messages import LockWait, Message, Update, UpdateReply
 from agi.core.dht.runtime.clock import SystemClock
 
 

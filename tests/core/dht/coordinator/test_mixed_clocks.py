@@ -14,7 +14,7 @@ import pytest
 from cluster import LOST, WAIT_S, Cluster, until
 
 from agi.core.dht import BatchError, DHTClient, DHTError, VersionConflict
-from agi.core.dht.protocol.consensus import is_register
+from agi.core.dht.protocol.registers.consensus import is_register
 from agi.core.dht.testing.history import Completion, Function, OpenOperation, OperationHistory
 from agi.core.dht.testing.linearizability import Verdict, check
 from agi.core.dht.types import Consistency

@@ -19,7 +19,7 @@ from agi.core.dht.coordinator.transactions import (
     _IntentWaiters,
 )
 from agi.core.dht.errors import TimedOut
-from agi.core.dht.protocol.consensus import (
+from agi.core.dht.protocol.registers.consensus import (
     CLEANUP_NAME,
     FORGET,
     LOOK,
@@ -29,8 +29,8 @@ from agi.core.dht.protocol.consensus import (
     State,
     register_of,
 )
-from agi.core.dht.protocol.messages import Op, OpResult
-from agi.core.dht.protocol.transactions import ABORTED, ALIVE, BULK_BEAT, COMMITTED
+from agi.core.dht.protocol.registers.transactions import ABORTED, ALIVE, BULK_BEAT, COMMITTED
+from agi.core.dht.protocol.wire.messages import Op, OpResult
 from agi.core.dht.replica.acceptor import ABANDONED_S
 
 

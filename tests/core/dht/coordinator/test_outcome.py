@@ -11,7 +11,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from agi.core.dht.errors import OutcomeUnknown, Unavailable, VersionConflict
-from agi.core.dht.protocol.consensus import (
+from agi.core.dht.protocol.hlc import HLC
+from agi.core.dht.protocol.registers.consensus import (
     ADD,
     IF_EQUALS,
     IF_VERSION,
@@ -28,9 +29,8 @@ from agi.core.dht.protocol.consensus import (
     outcome,
     register_of,
 )
-from agi.core.dht.protocol.hlc import HLC
-from agi.core.dht.protocol.messages import Op, OpResult
-from agi.core.dht.protocol.operations import apply
+from agi.core.dht.protocol.registers.operations import apply
+from agi.core.dht.protocol.wire.messages import Op, OpResult
 
 OURS = b"ours".ljust(16)
 

@@ -18,9 +18,9 @@ from membership.test_changes import HASTY
 from agi.core.dht import DHTClient
 from agi.core.dht.client.api.search import Collection, NewItem
 from agi.core.dht.errors import InvalidKey, InvalidRequest, NotFound, NotReady, ProtocolMismatch, Unavailable
-from agi.core.dht.protocol.record import pack
-from agi.core.dht.protocol.search_messages import Nearest, ReplicaNearest
-from agi.core.dht.protocol.vectors import pack_item
+from agi.core.dht.protocol.formats.record import pack
+from agi.core.dht.protocol.formats.vectors import pack_item
+from agi.core.dht.protocol.wire.search_messages import Nearest, ReplicaNearest
 from agi.core.dht.search.index import Index
 from agi.core.dht.types import NOWHERE, MemberStatus
 

@@ -11,7 +11,7 @@ from cluster import CLOCK, Cluster, until
 from agi.core.dht import DHTClient, InvalidRequest, Lock
 from agi.core.dht.coordinator.locks import PLACES_MAX, LockWaitQueues, _LockWaiter
 from agi.core.dht.errors import from_wire
-from agi.core.dht.protocol.messages import LockWait
+from agi.core.dht.protocol.wire.messages import LockWait
 
 
 async def overtake(client: DHTClient) -> Lock | None:

@@ -15,8 +15,9 @@ from samples import SAMPLES
 from agi.core.dht.errors import DHTError, LinkClosed
 from agi.core.dht.membership.changes import MemberOrder
 from agi.core.dht.node.node import ClusterNode
-from agi.core.dht.protocol.consensus import State, ballot, register_of
-from agi.core.dht.protocol.messages import (
+from agi.core.dht.protocol.formats.record import pack
+from agi.core.dht.protocol.registers.consensus import State, ballot, register_of
+from agi.core.dht.protocol.wire.messages import (
     REPAIR,
     Get,
     Hello,
@@ -35,7 +36,7 @@ from agi.core.dht.protocol.messages import (
     ReplicaWriteReply,
     Scan,
 )
-from agi.core.dht.protocol.node_messages import (
+from agi.core.dht.protocol.wire.node_messages import (
     ArcList,
     ArcRead,
     ArcSums,
@@ -54,7 +55,6 @@ from agi.core.dht.protocol.node_messages import (
     TreeRoot,
     TreeRootReply,
 )
-from agi.core.dht.protocol.record import pack
 from agi.core.dht.transport.base import Link
 from agi.core.dht.types import PROTOCOL_VERSION, Consistency
 

@@ -24,8 +24,10 @@ from agi.core.dht.cli.transfer.json_stream import Broken
 from agi.core.dht.cli.transfer.rows import Columns
 from agi.core.dht.config import load_config
 from agi.core.dht.errors import ConfigError, DHTError, FrameTooLarge, InvalidRequest, ProtocolMismatch, StorageCorrupt
-from agi.core.dht.protocol import consensus, hints, record
-from agi.core.dht.protocol.watermarks import unpack as unpack_watermarks
+from agi.core.dht.protocol.formats import record
+from agi.core.dht.protocol.garbage.watermarks import unpack as unpack_watermarks
+from agi.core.dht.protocol.registers import consensus
+from agi.core.dht.protocol.replication import hints
 from agi.core.dht.redis.datatypes.single_key_table import ONE_KEY
 from agi.core.dht.redis.model import item as items
 from agi.core.dht.redis.model import values

@@ -23,7 +23,7 @@ from typing import Any
 import msgspec
 
 from agi.core.dht.errors import DHTError
-from agi.core.dht.protocol.messages import Hello, Query
+from agi.core.dht.protocol.wire.messages import Hello, Query
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.handshake import greet
 from agi.core.dht.transport.native import NativeTransport

@@ -13,7 +13,7 @@ from process_harness import ANY_PORTS, asking, node, start, until
 
 from agi.core.dht.errors import StorageFull
 from agi.core.dht.observability.audit_check import check, find_files
-from agi.core.dht.protocol.messages import Get, Put
+from agi.core.dht.protocol.wire.messages import Get, Put
 from agi.core.dht.types import Consistency
 
 AUDITED = ("--set", "audit.level=writes")

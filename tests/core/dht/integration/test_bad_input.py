@@ -34,7 +34,7 @@ from agi.core.dht.errors import (
     InvalidValue,
     ProtocolMismatch,
 )
-from agi.core.dht.protocol.messages import Get, Hello, Put
+from agi.core.dht.protocol.wire.messages import Get, Hello, Put
 from agi.core.dht.transport.base import IDLE_TIMEOUT_S
 from agi.core.dht.transport.codec import MAGIC, encode
 from agi.core.dht.transport.handshake import greet

@@ -44,7 +44,7 @@ import sys
 import time
 from unittest import mock
 from agi.core.dht import server
-from agi.core.dht.protocol import operations
+from agi.core.dht.protocol.registers import operations
 
 with mock.patch.object(operations, "fence_after", lambda op, state: op.fence or state.fence):
     sys.exit(server.main())

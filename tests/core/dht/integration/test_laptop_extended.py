@@ -18,7 +18,7 @@ from agi.core.dht import NewItem, SyncDHTClient, system
 from agi.core.dht.cli.transfer.files import walk
 from agi.core.dht.errors import ConfigError
 from agi.core.dht.local_mode.lock_files import SOCKET
-from agi.core.dht.protocol.messages import Hello
+from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.transport.codec import encode
 
 pytestmark = pytest.mark.skipif(system.NAME == "Linux", reason="needs macOS or Windows")

@@ -18,7 +18,7 @@ from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import NotReady, Unavailable, from_wire
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.node.lifecycle.limits import OPEN_FILES, open_files
-from agi.core.dht.protocol.messages import Get, Put
+from agi.core.dht.protocol.wire.messages import Get, Put
 from agi.core.dht.types import Consistency
 
 

@@ -20,7 +20,7 @@ from agi.core.dht.errors import ConnectFailed, IdentityRefused
 from agi.core.dht.node.http.server import HTTPS_ONLY
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.proto.dht_pb2_grpc import DHTStub
-from agi.core.dht.protocol.messages import Hello
+from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.security.identity import identity_of
 from agi.core.dht.transport.base import HELLO_TIMEOUT_S
 from agi.core.dht.transport.codec import encode

@@ -10,7 +10,7 @@ import pytest
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.local import LocalCluster
-from agi.core.dht.protocol.record import EXPIRES, FLAGS, TOMBSTONE
+from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS, TOMBSTONE
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.rocksdb.store import RocksStore
 

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from agi.core.dht.errors import ClusterError
-from agi.core.dht.protocol.bootstrap import Bootstrap, StoreTopology, StoreVote
-from agi.core.dht.protocol.messages import Hello
+from agi.core.dht.protocol.cluster.bootstrap import Bootstrap, StoreTopology, StoreVote
+from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.ring.topology import Member, Topology
 from agi.core.dht.types import PROTOCOL_VERSION
 

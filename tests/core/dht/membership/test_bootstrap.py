@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from agi.core.dht.errors import BootstrapConflict, ClusterError, HelloRefused
-from agi.core.dht.protocol.bootstrap import NotYet, StoreTopology, StoreVote
-from agi.core.dht.protocol.messages import Hello
+from agi.core.dht.protocol.cluster.bootstrap import NotYet, StoreTopology, StoreVote
+from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.ring.topology import Topology, unpack
 

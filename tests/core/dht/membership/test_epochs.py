@@ -20,8 +20,8 @@ from agi.core.dht.errors import (
 from agi.core.dht.membership import agreement, epochs
 from agi.core.dht.membership.changes import MemberOrder
 from agi.core.dht.node.node import ClusterNode
-from agi.core.dht.protocol.messages import FRESH, Message, ReplicaRead, ReplicaWrite, ReplicaWriteReply
-from agi.core.dht.protocol.node_messages import EpochAccept, EpochPrepare, EpochReply, TopologyDigest, TopologyNews
+from agi.core.dht.protocol.wire.messages import FRESH, Message, ReplicaRead, ReplicaWrite, ReplicaWriteReply
+from agi.core.dht.protocol.wire.node_messages import EpochAccept, EpochPrepare, EpochReply, TopologyDigest, TopologyNews
 from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.ring.topology import Member, Topology, choose_voters, unpack
 from agi.core.dht.transport.memory import MemoryTransport

@@ -15,10 +15,20 @@ from agi.core.dht.client.core import session
 from agi.core.dht.errors import OutcomeUnknown, Unavailable
 from agi.core.dht.membership.gossip import FailureDetector
 from agi.core.dht.node.node import ClusterNode
-from agi.core.dht.protocol.messages import Get, Message, Ping, Pong, Put, ReplicaRead, ReplicaScan, ReplicaWrite, Scan
-from agi.core.dht.protocol.node_messages import Gossip, Probe, ProbeAck
 from agi.core.dht.protocol.swim.detector import StatusChange
 from agi.core.dht.protocol.swim.view import disk_tag
+from agi.core.dht.protocol.wire.messages import (
+    Get,
+    Message,
+    Ping,
+    Pong,
+    Put,
+    ReplicaRead,
+    ReplicaScan,
+    ReplicaWrite,
+    Scan,
+)
+from agi.core.dht.protocol.wire.node_messages import Gossip, Probe, ProbeAck
 from agi.core.dht.types import Consistency, MemberStatus
 
 ALIVE, SUSPECT, DEAD, LEFT = MemberStatus

@@ -20,8 +20,8 @@ from agi.core.dht.errors import Unavailable
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.node.replication_status import under_replication_reasons
 from agi.core.dht.observability.cluster_state import ClusterState
-from agi.core.dht.protocol.messages import Message, Put, Query, ReplicaWrite
-from agi.core.dht.protocol.node_messages import ArcListReply, ArcSumsReply, TreeRoot
+from agi.core.dht.protocol.wire.messages import Message, Put, Query, ReplicaWrite
+from agi.core.dht.protocol.wire.node_messages import ArcListReply, ArcSumsReply, TreeRoot
 from agi.core.dht.repair import antientropy
 from agi.core.dht.ring import Ring
 from agi.core.dht.ring.topology import Member as Place

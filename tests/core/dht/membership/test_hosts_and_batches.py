@@ -19,8 +19,8 @@ from agi.core.dht.membership.joins import Joiner, plan_join
 from agi.core.dht.node import components
 from agi.core.dht.node.lifecycle.leave import leave_on_request
 from agi.core.dht.observability.cluster_state import ClusterState, remedies, summarize, verdict_of
-from agi.core.dht.protocol.bootstrap import Bootstrap, StoreVote
-from agi.core.dht.protocol.messages import Hello
+from agi.core.dht.protocol.cluster.bootstrap import Bootstrap, StoreVote
+from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.ring.topology import Member, Topology
 from agi.core.dht.types import PROTOCOL_VERSION, Consistency
 

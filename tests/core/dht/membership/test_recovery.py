@@ -21,8 +21,8 @@ from agi.core.dht.errors import (
     Removed,
     Unavailable,
 )
-from agi.core.dht.protocol.messages import Message
-from agi.core.dht.protocol.node_messages import (
+from agi.core.dht.protocol.wire.messages import Message
+from agi.core.dht.protocol.wire.node_messages import (
     ArcListReply,
     ArcSumsReply,
     EpochAccept,

@@ -12,8 +12,8 @@ from membership.test_changes import HASTY
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.api.restore import ClusterRestore
 from agi.core.dht.errors import DHTError
+from agi.core.dht.protocol.formats.record import pack
 from agi.core.dht.protocol.hlc import from_ms
-from agi.core.dht.protocol.record import pack
 from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.ring import TOKENS
 

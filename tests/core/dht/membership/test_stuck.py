@@ -11,8 +11,8 @@ from structlog.testing import capture_logs
 from test_changes import HASTY, away, blocked, events, filled, placed
 
 from agi.core.dht.errors import ChangeRefused, Removed, StorageCorrupt, StorageFull
-from agi.core.dht.protocol.messages import Message
-from agi.core.dht.protocol.node_messages import ArcListReply, ArcReadReply, ArcSumsReply, TreeFetchReply
+from agi.core.dht.protocol.wire.messages import Message
+from agi.core.dht.protocol.wire.node_messages import ArcListReply, ArcReadReply, ArcSumsReply, TreeFetchReply
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.base import Page, RecordBatch
 

@@ -8,11 +8,11 @@ import pytest
 from cluster import Cluster, until
 
 from agi.core.dht.errors import ClockSkew, DHTError
-from agi.core.dht.protocol.consensus import ADD
+from agi.core.dht.protocol.formats.record import expires_ms_of
 from agi.core.dht.protocol.hlc import from_ms, physical_ms
-from agi.core.dht.protocol.messages import Get, Op, Put, Update
-from agi.core.dht.protocol.node_messages import ReclaimStep
-from agi.core.dht.protocol.record import expires_ms_of
+from agi.core.dht.protocol.registers.consensus import ADD
+from agi.core.dht.protocol.wire.messages import Get, Op, Put, Update
+from agi.core.dht.protocol.wire.node_messages import ReclaimStep
 from agi.core.dht.repair.reclaim import SEAL
 from agi.core.dht.types import Consistency
 

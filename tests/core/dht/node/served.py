@@ -19,8 +19,8 @@ from agi.core.dht.node.grpc.service import Service
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.proto.dht_pb2_grpc import DHTStub
-from agi.core.dht.protocol.messages import Message
-from agi.core.dht.protocol.record import hlc_of
+from agi.core.dht.protocol.formats.record import hlc_of
+from agi.core.dht.protocol.wire.messages import Message
 from agi.core.dht.security.identity import Identity
 from agi.core.dht.transport.grpc import SERVER_OPTIONS, credentials_of
 from agi.core.dht.types import KEY_BYTES_MAX, VALUE_BYTES_MAX

@@ -34,7 +34,7 @@ import asyncio
 
 from cluster import Cluster
 
-from agi.core.dht.protocol.messages import Echo
+from agi.core.dht.protocol.wire.messages import Echo
 
 async def echo():
     async with Cluster(1, factor=1) as cluster:
@@ -72,7 +72,7 @@ def _run(copy: Path, program: str) -> subprocess.CompletedProcess[str]:
 def test_a_message_needs_its_row(copy: Path) -> None:
     dht = copy / "src/agi/core/dht"
     _put_before(
-        dht / "protocol/messages.py",
+        dht / "protocol/wire/messages.py",
         "class Get(Request):",
         "class Echo(Request):\n    key: bytes\n\n\n"
         "class EchoReply(Message):\n    id: int\n    key: bytes = b''\n    error: WireError | None = None\n\n\n",

@@ -19,7 +19,7 @@ from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.observability.audit import CHAIN_FIELD, AuditLog
 from agi.core.dht.observability.audit_check import Log, check, find_files
 from agi.core.dht.observability.audit_heads import SignedHead, pack_head
-from agi.core.dht.protocol.messages import Query
+from agi.core.dht.protocol.wire.messages import Query
 
 
 def audited(folder: Path) -> Callable[[int], Auditor]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from cluster import Cluster, until
 
-from agi.core.dht.protocol.messages import Get, Hello
+from agi.core.dht.protocol.wire.messages import Get, Hello
 from agi.core.dht.types import BULK_VALUE_BYTES, PROTOCOL_VERSION, Consistency
 
 

@@ -18,7 +18,7 @@ from agi.core.dht.node.http.endpoints import _metrics
 from agi.core.dht.node.http.server import CONNECTIONS_MAX, Answer, HttpServer, PageRequest
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.protocol.access import Permissions, Principal
-from agi.core.dht.protocol.messages import Message, Query
+from agi.core.dht.protocol.wire.messages import Message, Query
 from agi.core.dht.transport.sessions import PeerSession
 
 LOCAL = {"host": "localhost:9000"}

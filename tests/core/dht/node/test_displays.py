@@ -24,7 +24,7 @@ from agi.core.dht.node.http.server import PageRequest
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.node.replication_status import lag_s
 from agi.core.dht.protocol.access import Permissions, Principal
-from agi.core.dht.protocol.messages import Query, RegisterAccept, RegisterAccepted
+from agi.core.dht.protocol.wire.messages import Query, RegisterAccept, RegisterAccepted
 
 ANN = Principal("dht", "user", "ann")
 

@@ -19,7 +19,7 @@ from agi.core.dht.node import chunk_gc
 from agi.core.dht.node.orphan_gc import OrphanCollector
 from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.parts.large import LargeHead, new_id, packed
-from agi.core.dht.protocol.messages import RegisterAccept
+from agi.core.dht.protocol.wire.messages import RegisterAccept
 from agi.core.dht.queues import admin
 from agi.core.dht.queues.operations import QueueSteps
 

@@ -26,7 +26,7 @@ from served import (
 from agi.core.dht.node.grpc import service as service_module
 from agi.core.dht.node.grpc.messages import BATCH_KEYS_MAX, CLIENT_ID_BYTES_MAX, cursor_of
 from agi.core.dht.proto import dht_pb2 as pb
-from agi.core.dht.protocol.messages import Message, ReplicaRead, ReplicaScan, ReplicaWrite
+from agi.core.dht.protocol.wire.messages import Message, ReplicaRead, ReplicaScan, ReplicaWrite
 from agi.core.dht.types import KEY_BYTES_MAX, SCAN_LIMIT_MAX, TTL_MS_MAX, VALUE_BYTES_MAX, Consistency
 
 # --- single keys

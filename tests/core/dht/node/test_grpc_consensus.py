@@ -25,8 +25,15 @@ from served import (
 
 from agi.core.dht.errors import FenceRejected, OlderNode, VersionConflict
 from agi.core.dht.proto import dht_pb2 as pb
-from agi.core.dht.protocol.consensus import COUNTER_MAX, MOVE_AFTER_S, WINDOW, is_register
-from agi.core.dht.protocol.messages import Message, Put, RegisterAccept, RegisterPrepare, RegisterPromises, ReplicaWrite
+from agi.core.dht.protocol.registers.consensus import COUNTER_MAX, MOVE_AFTER_S, WINDOW, is_register
+from agi.core.dht.protocol.wire.messages import (
+    Message,
+    Put,
+    RegisterAccept,
+    RegisterPrepare,
+    RegisterPromises,
+    ReplicaWrite,
+)
 from agi.core.dht.types import Consistency, Fence
 
 # --- retries

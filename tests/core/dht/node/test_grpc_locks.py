@@ -18,7 +18,7 @@ from served import FAILED, INVALID, PATIENT_S, UNAVAILABLE, UNKNOWN, Served, fai
 from agi.core.dht.errors import FenceRejected, LockHeld, LockLost, VersionConflict
 from agi.core.dht.node.grpc import locks, service
 from agi.core.dht.proto import dht_pb2 as pb
-from agi.core.dht.protocol.messages import ReplicaRead, Update, UpdateReply
+from agi.core.dht.protocol.wire.messages import ReplicaRead, Update, UpdateReply
 
 ABORTED = grpc.StatusCode.ABORTED
 KEY = b"lock:l"

@@ -18,7 +18,7 @@ from served import Served, failure, serving
 from agi.core.dht.errors import AccessDenied, StorageCorrupt
 from agi.core.dht.parts.redis_lists import LONG_LIST, MARK, SequenceHead
 from agi.core.dht.proto import dht_pb2 as pb
-from agi.core.dht.protocol.chunked_list import PIECE, Segment
+from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment
 from agi.core.dht.protocol.roles import Role, RoleOrder, pack
 
 ENTRY = pb.BatchPutRequest.Entry(key="k", value=b"v")

@@ -24,9 +24,9 @@ from agi.core.dht.node.grpc import receipts, search
 from agi.core.dht.node.grpc.service import CALLS, Service
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.catalog import WRITES as AUDITED_AS_WRITE
-from agi.core.dht.protocol.collection_pacer import slowed_keys
-from agi.core.dht.protocol.consensus import WINDOW
-from agi.core.dht.protocol.messages import Message, RegisterAccept, RegisterPrepare, ReplicaRead, ReplicaWrite
+from agi.core.dht.protocol.garbage.collection_pacer import slowed_keys
+from agi.core.dht.protocol.registers.consensus import WINDOW
+from agi.core.dht.protocol.wire.messages import Message, RegisterAccept, RegisterPrepare, ReplicaRead, ReplicaWrite
 from agi.core.dht.transport.grpc_status import status_of
 from agi.core.dht.types import Consistency
 

@@ -18,8 +18,8 @@ from agi.core.dht.node.http.prometheus import NodeSamples
 from agi.core.dht.node.http.server import PageRequest
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.observability.tracing import Parent
-from agi.core.dht.protocol.node_messages import ArcListReply, ArcSumsReply
-from agi.core.dht.protocol.record import TOMBSTONE
+from agi.core.dht.protocol.formats.record import TOMBSTONE
+from agi.core.dht.protocol.wire.node_messages import ArcListReply, ArcSumsReply
 from agi.core.dht.types import MemberStatus
 
 

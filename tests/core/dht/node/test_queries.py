@@ -9,7 +9,7 @@ from cluster import Cluster
 from agi.core.dht.errors import DHTError
 from agi.core.dht.node.handlers.queries import Queries
 from agi.core.dht.observability.client_stats import ClientCalls
-from agi.core.dht.protocol.messages import Query
+from agi.core.dht.protocol.wire.messages import Query
 
 
 async def test_a_failing_query_does_not_stop_the_node(monkeypatch: pytest.MonkeyPatch) -> None:

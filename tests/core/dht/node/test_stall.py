@@ -16,8 +16,8 @@ from agi.core.dht.node.http.prometheus import NodeSamples
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.node.stall import STALL_S
 from agi.core.dht.observability.cluster_state import ClusterState
-from agi.core.dht.protocol.messages import ReplicaRead
-from agi.core.dht.protocol.node_messages import TopologyNews
+from agi.core.dht.protocol.wire.messages import ReplicaRead
+from agi.core.dht.protocol.wire.node_messages import TopologyNews
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.base import RecordBatch, SyncDone
 

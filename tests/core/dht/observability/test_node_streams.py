@@ -21,7 +21,7 @@ from integration.process_harness import (
     until,
 )
 
-from agi.core.dht.protocol.messages import Get
+from agi.core.dht.protocol.wire.messages import Get
 from agi.core.dht.types import Consistency
 
 ALONE = ("--port", "0", "--storage", "memory", *ANY_PORTS)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from agi.core.dht.protocol import messages
 from agi.core.dht.protocol.access import BUILT_IN, Permissions, described, principal_of
 from agi.core.dht.protocol.catalog import KINDS, ROWS, refused
-from agi.core.dht.protocol.consensus import ADD, EDIT, IF_EQUALS, LOOK, PUT, QUEUE, REMOVE, TOUCH
-from agi.core.dht.protocol.messages import (
+from agi.core.dht.protocol.registers.consensus import ADD, EDIT, IF_EQUALS, LOOK, PUT, QUEUE, REMOVE, TOUCH
+from agi.core.dht.protocol.wire import messages
+from agi.core.dht.protocol.wire.messages import (
     Delete,
     Follow,
     Get,
@@ -24,7 +24,7 @@ from agi.core.dht.protocol.messages import (
     Unfollow,
     Update,
 )
-from agi.core.dht.protocol.search_messages import Nearest
+from agi.core.dht.protocol.wire.search_messages import Nearest
 from agi.core.dht.queues.operations import QueueKeys
 
 SAMPLES = {

@@ -13,7 +13,7 @@ from agi.core.dht.client import DHTClient
 from agi.core.dht.client.async_client import ADMITTED_CALLS_MIN
 from agi.core.dht.errors import BatchError, InvalidRequest, OutcomeUnknown, Overloaded
 from agi.core.dht.protocol.admission import BURST_MAX, Admission
-from agi.core.dht.protocol.messages import PutReply, ReplicaPutReply
+from agi.core.dht.protocol.wire.messages import PutReply, ReplicaPutReply
 
 DELAY_S, LEAST = 0.5, 100
 PERIOD_S = 0.4

@@ -16,9 +16,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agi.core.dht.errors import InvalidRequest, ProtocolMismatch, StaleEpoch
-from agi.core.dht.protocol import antientropy as exchanges
-from agi.core.dht.protocol import merkle
-from agi.core.dht.protocol.antientropy import (
+from agi.core.dht.protocol.formats.record import HEADER, REGISTERED, TOMBSTONE, hlc_of, pack, shrink
+from agi.core.dht.protocol.replication import antientropy as exchanges
+from agi.core.dht.protocol.replication import merkle
+from agi.core.dht.protocol.replication.antientropy import (
     Ask,
     Exchange,
     ExchangeReport,
@@ -33,9 +34,9 @@ from agi.core.dht.protocol.antientropy import (
     spans_of,
     tokens_of,
 )
-from agi.core.dht.protocol.merkle import MerkleTrees
-from agi.core.dht.protocol.messages import REPAIR, Message, ReplicaWrite, ReplicaWriteReply
-from agi.core.dht.protocol.node_messages import (
+from agi.core.dht.protocol.replication.merkle import MerkleTrees
+from agi.core.dht.protocol.wire.messages import REPAIR, Message, ReplicaWrite, ReplicaWriteReply
+from agi.core.dht.protocol.wire.node_messages import (
     TreeFetch,
     TreeFetchReply,
     TreeNodes,
@@ -45,7 +46,6 @@ from agi.core.dht.protocol.node_messages import (
     TreeRoot,
     TreeRootReply,
 )
-from agi.core.dht.protocol.record import HEADER, REGISTERED, TOMBSTONE, hlc_of, pack, shrink
 from agi.core.dht.transport.codec import encode
 
 TOKENS = 1 << 64

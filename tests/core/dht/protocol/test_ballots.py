@@ -6,9 +6,9 @@ import random
 
 import pytest
 
-from agi.core.dht.protocol import ballots as module
-from agi.core.dht.protocol.ballots import LEAD_S, Ballots
-from agi.core.dht.protocol.consensus import accept_refusal, ballot, ms_of, prepare_refusal, round_of
+from agi.core.dht.protocol.registers import ballots as module
+from agi.core.dht.protocol.registers.ballots import LEAD_S, Ballots
+from agi.core.dht.protocol.registers.consensus import accept_refusal, ballot, ms_of, prepare_refusal, round_of
 
 ME, OTHER = 7, 9
 START_MS = 1_700_000_000_000

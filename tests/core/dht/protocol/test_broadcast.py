@@ -8,8 +8,8 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agi.core.dht.protocol.node_messages import Claim
 from agi.core.dht.protocol.swim.broadcast import CLAIMS_BYTES_MAX, CLAIMS_MAX, BroadcastQueue, claim_bytes
+from agi.core.dht.protocol.wire.node_messages import Claim
 from agi.core.dht.types import MemberStatus
 
 

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agi.core.dht.protocol import dedup
-from agi.core.dht.protocol.dedup import RequestTable
+from agi.core.dht.protocol.replication import dedup
+from agi.core.dht.protocol.replication.dedup import RequestTable
 
 
 def test_a_batch_is_known_by_client_and_number() -> None:

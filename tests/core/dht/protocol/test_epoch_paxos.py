@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from agi.core.dht.protocol.epoch_paxos import (
+from agi.core.dht.protocol.cluster.epoch_paxos import (
     ZERO,
     Accept,
     Acceptor,

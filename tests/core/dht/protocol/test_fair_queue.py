@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from agi.core.dht.errors import InvalidRequest
-from agi.core.dht.protocol.consensus import (
+from agi.core.dht.protocol.formats.record import HEADER, hlc_of, pack
+from agi.core.dht.protocol.registers.consensus import (
     IF_ABSENT,
     IF_EQUALS,
     IF_VERSION,
@@ -15,10 +16,9 @@ from agi.core.dht.protocol.consensus import (
     state_of,
     validate,
 )
-from agi.core.dht.protocol.fair_queue import BACK_S, HELD_S, ReturnTimes, WaitQueue
-from agi.core.dht.protocol.messages import Op
-from agi.core.dht.protocol.operations import apply
-from agi.core.dht.protocol.record import HEADER, hlc_of, pack
+from agi.core.dht.protocol.registers.fair_queue import BACK_S, HELD_S, ReturnTimes, WaitQueue
+from agi.core.dht.protocol.registers.operations import apply
+from agi.core.dht.protocol.wire.messages import Op
 
 
 def test_writes_are_taken_in_arrival_order() -> None:

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from agi.core.dht.errors import DHTError, Overloaded, StorageError, StorageFull
-from agi.core.dht.protocol import group_commit as core
-from agi.core.dht.protocol.group_commit import Commit, Effect, Fail, GroupCommit, Pause, Release
+from agi.core.dht.protocol.replication import group_commit as core
+from agi.core.dht.protocol.replication.group_commit import Commit, Effect, Fail, GroupCommit, Pause, Release
 
 KEYS = st.sampled_from([b"a", b"b", b"c"])
 

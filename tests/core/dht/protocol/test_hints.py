@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from agi.core.dht.errors import StorageCorrupt
-from agi.core.dht.protocol.hints import (
+from agi.core.dht.protocol.replication.hints import (
     HINT_OVERHEAD_BYTES,
     Hint,
     Hints,

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from agi.core.dht.protocol.messages import Message
-from agi.core.dht.protocol.node_messages import Claim, Gossip, IndirectProbe, Probe, ProbeAck, ProbeNack, ViewState
 from agi.core.dht.protocol.swim.broadcast import CLAIMS_BYTES_MAX
 from agi.core.dht.protocol.swim.detector import Pace, StatusChange
 from agi.core.dht.protocol.swim.suspicion import bounds
+from agi.core.dht.protocol.wire.messages import Message
+from agi.core.dht.protocol.wire.node_messages import Claim, Gossip, IndirectProbe, Probe, ProbeAck, ProbeNack, ViewState
 from agi.core.dht.types import MemberStatus
 from lab.membership import MemberNet
 

@@ -11,9 +11,9 @@ import xxhash
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from agi.core.dht.protocol import merkle
-from agi.core.dht.protocol.merkle import MASK, MerkleTrees, contribution
-from agi.core.dht.protocol.record import TOMBSTONE, pack, shrink
+from agi.core.dht.protocol.formats.record import TOMBSTONE, pack, shrink
+from agi.core.dht.protocol.replication import merkle
+from agi.core.dht.protocol.replication.merkle import MASK, MerkleTrees, contribution
 
 TOKENS = 1 << 64
 RANGES = [(0, 99), (100, TOKENS // 4), (TOKENS // 4 + 1, TOKENS // 2), (TOKENS // 2 + 1000, TOKENS - 1)]

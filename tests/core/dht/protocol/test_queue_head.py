@@ -6,11 +6,10 @@ import pytest
 from queue_model import PiecesAndHead, do_all_jobs
 
 from agi.core.dht.errors import InvalidRequest
-from agi.core.dht.protocol.chunked_list import PIECE
-from agi.core.dht.protocol.consensus import QUEUE, UNCONDITIONAL, State
-from agi.core.dht.protocol.messages import Op
-from agi.core.dht.protocol.operations import apply
-from agi.core.dht.protocol.queues import (
+from agi.core.dht.protocol.formats.chunked_list import PIECE
+from agi.core.dht.protocol.registers.consensus import QUEUE, UNCONDITIONAL, State
+from agi.core.dht.protocol.registers.operations import apply
+from agi.core.dht.protocol.registers.queues import (
     AddJobs,
     JobsDue,
     NextJobs,
@@ -19,6 +18,7 @@ from agi.core.dht.protocol.queues import (
     head_of,
     pack,
 )
+from agi.core.dht.protocol.wire.messages import Op
 
 
 @pytest.mark.parametrize("seed", range(8))

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import pytest
 
 from agi.core.dht.errors import ClockSkew, DHTError, LinkClosed, OutcomeUnknown, StorageFull, Unavailable
-from agi.core.dht.protocol.quorum import (
+from agi.core.dht.protocol.replication.quorum import (
     Agreed,
     JointReadQuorum,
     JointWriteQuorum,

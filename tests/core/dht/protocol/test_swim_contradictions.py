@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from test_swim_detector import ALIVE, DEAD, LEFT, SUSPECT, roster
 
-from agi.core.dht.protocol.messages import Message
-from agi.core.dht.protocol.node_messages import Gossip, IndirectProbe, Probe, ProbeAck, ProbeNack
 from agi.core.dht.protocol.swim.broadcast import CLAIMS_BYTES_MAX, CLAIMS_MAX, claim_bytes
 from agi.core.dht.protocol.swim.detector import Effect, Membership, Pace, StatusChange
 from agi.core.dht.protocol.swim.view import RosterView
+from agi.core.dht.protocol.wire.messages import Message
+from agi.core.dht.protocol.wire.node_messages import Gossip, IndirectProbe, Probe, ProbeAck, ProbeNack
 from agi.core.dht.types import MemberStatus
 
 

@@ -7,17 +7,6 @@ from typing import TypeVar
 
 import pytest
 
-from agi.core.dht.protocol.messages import Message
-from agi.core.dht.protocol.node_messages import (
-    Claim,
-    Gossip,
-    IndirectProbe,
-    Probe,
-    ProbeAck,
-    ProbeNack,
-    ViewDigest,
-    ViewState,
-)
 from agi.core.dht.protocol.swim.detector import (
     RELAYS_MAX,
     ROUNDS_MAX,
@@ -30,6 +19,17 @@ from agi.core.dht.protocol.swim.detector import (
 )
 from agi.core.dht.protocol.swim.dissemination import STATE_CLAIMS_MAX
 from agi.core.dht.protocol.swim.view import RosterView, disk_tag, newer
+from agi.core.dht.protocol.wire.messages import Message
+from agi.core.dht.protocol.wire.node_messages import (
+    Claim,
+    Gossip,
+    IndirectProbe,
+    Probe,
+    ProbeAck,
+    ProbeNack,
+    ViewDigest,
+    ViewState,
+)
 from agi.core.dht.types import MemberStatus
 
 ALIVE, SUSPECT, DEAD, LEFT = MemberStatus

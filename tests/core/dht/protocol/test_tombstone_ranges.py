@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import random
 
-from agi.core.dht.protocol.record import SHRUNK, TOMBSTONE, pack
-from agi.core.dht.protocol.tombstone_ranges import GAPS_MAX, KEYS_LEAST, KEYS_MAX, Gap, Gaps
+from agi.core.dht.protocol.formats.record import SHRUNK, TOMBSTONE, pack
+from agi.core.dht.protocol.garbage.tombstone_ranges import GAPS_MAX, KEYS_LEAST, KEYS_MAX, Gap, Gaps
 
 
 def key(number: int) -> bytes:

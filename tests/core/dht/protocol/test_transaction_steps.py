@@ -1,11 +1,11 @@
-"""How a key answers the steps of transactions (protocol/transactions.py)."""
+"""How a key answers the steps of transactions (protocol/registers/transactions.py)."""
 
 from __future__ import annotations
 
-from agi.core.dht.protocol.consensus import COMMIT, RESOLVE, TRY_ABORT, WRITE_INTENT, State
-from agi.core.dht.protocol.messages import Op, OpResult, TransactionStep
-from agi.core.dht.protocol.operations import apply
-from agi.core.dht.protocol.transactions import ABORTED, COMMITTED, PAST, met
+from agi.core.dht.protocol.registers.consensus import COMMIT, RESOLVE, TRY_ABORT, WRITE_INTENT, State
+from agi.core.dht.protocol.registers.operations import apply
+from agi.core.dht.protocol.registers.transactions import ABORTED, COMMITTED, PAST, met
+from agi.core.dht.protocol.wire.messages import Op, OpResult, TransactionStep
 
 FIRST, SECOND = b"1" * 16, b"2" * 16
 START = State(10, b"old", 0, 1)

@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agi.core.dht.errors import StorageCorrupt
+from agi.core.dht.protocol.formats.record import SHRUNK, TOMBSTONE, pack, shrink
+from agi.core.dht.protocol.garbage.watermarks import NONE, Watermark, Watermarks, is_dead_at, unpack
 from agi.core.dht.protocol.hlc import from_ms
-from agi.core.dht.protocol.record import SHRUNK, TOMBSTONE, pack, shrink
-from agi.core.dht.protocol.watermarks import NONE, Watermark, Watermarks, is_dead_at, unpack
 
 TOKENS = 40
 

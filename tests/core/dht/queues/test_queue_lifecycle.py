@@ -16,8 +16,8 @@ from queue_scenarios import fail_next, run_all
 from agi.core.dht import AccessDenied, DHTClient, InvalidRequest
 from agi.core.dht.node import queue_stats
 from agi.core.dht.node.queue_store import NodeQueueStore
-from agi.core.dht.protocol.chunked_list import PIECE
-from agi.core.dht.protocol.queues import JobsDue
+from agi.core.dht.protocol.formats.chunked_list import PIECE
+from agi.core.dht.protocol.registers.queues import JobsDue
 from agi.core.dht.protocol.roles import Role, RoleOrder, pack
 from agi.core.dht.queues import admin
 from agi.core.dht.queues.operations import QueueKeys

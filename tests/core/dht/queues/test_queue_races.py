@@ -14,7 +14,7 @@ from queue_scenarios import run_all
 
 from agi.core.dht import InvalidRequest, Transaction
 from agi.core.dht.node.queue_store import NodeQueueStore
-from agi.core.dht.protocol.queues import (
+from agi.core.dht.protocol.registers.queues import (
     ADDED,
     AddJobs,
     NextJobs,

@@ -26,9 +26,9 @@ from agi.core.dht import (
 )
 from agi.core.dht.client.api import queue_work, queues
 from agi.core.dht.coordinator import consensus
-from agi.core.dht.protocol.consensus import QUEUE, validate
-from agi.core.dht.protocol.messages import Op
-from agi.core.dht.protocol.queues import StoredJob, pack
+from agi.core.dht.protocol.registers.consensus import QUEUE, validate
+from agi.core.dht.protocol.registers.queues import StoredJob, pack
+from agi.core.dht.protocol.wire.messages import Op
 from agi.core.dht.queues import admin
 from agi.core.dht.queues.admin import QueueStatus
 from agi.core.dht.queues.operations import BODY_BYTES_MAX

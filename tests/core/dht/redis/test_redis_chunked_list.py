@@ -12,7 +12,7 @@ from redis_callers import Caller, empty_cache, quiet
 from agi.core.dht.node.orphan_gc import OrphanCollector
 from agi.core.dht.parts import parts_of
 from agi.core.dht.parts.redis_lists import CHUNK_PREFIX
-from agi.core.dht.protocol.chunked_list import MEMBERS
+from agi.core.dht.protocol.formats.chunked_list import MEMBERS
 from agi.core.dht.redis.commands.dispatch import run
 from agi.core.dht.redis.datatypes import stream_pending
 from agi.core.dht.redis.model import chunked_list

@@ -10,8 +10,8 @@ import pytest
 from cluster import Cluster
 from redis_callers import Caller
 
-from agi.core.dht.protocol import fair_queue
-from agi.core.dht.protocol.messages import Message
+from agi.core.dht.protocol.registers import fair_queue
+from agi.core.dht.protocol.wire.messages import Message
 
 
 async def test_distant_port_is_not_starved_on_a_busy_stream() -> None:

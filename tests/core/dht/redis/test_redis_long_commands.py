@@ -11,7 +11,7 @@ import pytest
 from cluster import Cluster
 from redis_callers import Caller, empty_cache, pairs, quiet
 
-from agi.core.dht.protocol.chunked_list import PIECE, Segment, encode_chunk
+from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment, encode_chunk
 from agi.core.dht.redis import connection
 from agi.core.dht.redis.datatypes import multi_key, stream_pending
 from agi.core.dht.redis.engine import chunks, trees

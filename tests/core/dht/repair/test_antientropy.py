@@ -14,10 +14,11 @@ from cluster import CLOCK, LOST, Cluster, until
 from structlog.testing import capture_logs
 
 from agi.core.dht.errors import InvalidRequest, Overloaded, StaleEpoch, StorageFull, Unavailable, from_wire
-from agi.core.dht.protocol.antientropy import ExchangeReport
+from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS, HEADER, SHRUNK, TOMBSTONE, created_ms_of, pack, shrink
 from agi.core.dht.protocol.hlc import from_ms
-from agi.core.dht.protocol.messages import REPAIR, Delete, Message, Put, ReplicaWrite
-from agi.core.dht.protocol.node_messages import (
+from agi.core.dht.protocol.replication.antientropy import ExchangeReport
+from agi.core.dht.protocol.wire.messages import REPAIR, Delete, Message, Put, ReplicaWrite
+from agi.core.dht.protocol.wire.node_messages import (
     ArcListReply,
     ArcSumsReply,
     TreeFetch,
@@ -26,7 +27,6 @@ from agi.core.dht.protocol.node_messages import (
     TreeRoot,
     TreeRootReply,
 )
-from agi.core.dht.protocol.record import EXPIRES, FLAGS, HEADER, SHRUNK, TOMBSTONE, created_ms_of, pack, shrink
 from agi.core.dht.ring import Ring
 from agi.core.dht.ring.transition import JointSet
 from agi.core.dht.storage.base import Page, RecordBatch

@@ -14,8 +14,8 @@ from cluster import Cluster, KeptStore, until
 from test_antientropy import built
 
 from agi.core.dht.errors import StorageClosed, StorageFull
-from agi.core.dht.protocol.messages import REPAIR
-from agi.core.dht.protocol.record import HELD, REGISTER, TOMBSTONE, pack
+from agi.core.dht.protocol.formats.record import HELD, REGISTER, TOMBSTONE, pack
+from agi.core.dht.protocol.wire.messages import REPAIR
 from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.base import Page, RecordBatch, RecordStore, WalSync

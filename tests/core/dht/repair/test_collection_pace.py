@@ -11,8 +11,8 @@ from cluster import Cluster, until
 from queue_crashes import in_virtual_time
 
 from agi.core.dht.errors import Unavailable
-from agi.core.dht.protocol import collection_pacer
-from agi.core.dht.protocol.collection_pacer import GROWTH_LEAST, CollectionPacer
+from agi.core.dht.protocol.garbage import collection_pacer
+from agi.core.dht.protocol.garbage.collection_pacer import GROWTH_LEAST, CollectionPacer
 from agi.core.dht.ring import TOKENS
 
 SETTINGS = {"dht.reclaim.interval_ms": 3_600_000, "dht.reclaim.lag_ms": 0}

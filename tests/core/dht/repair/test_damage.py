@@ -16,8 +16,8 @@ from agi.core.dht.cli.commands.repair import _show_losses
 from agi.core.dht.errors import ChangeRefused, StorageCorrupt, Unavailable
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.node.replication_status import under_replication_reasons
-from agi.core.dht.protocol.messages import REPAIR
-from agi.core.dht.protocol.record import HEADER, hlc_of, pack
+from agi.core.dht.protocol.formats.record import HEADER, hlc_of, pack
+from agi.core.dht.protocol.wire.messages import REPAIR
 from agi.core.dht.repair.leftovers import Leftovers
 from agi.core.dht.repair.scrub import Scrubber
 from agi.core.dht.ring import TOKENS, token_bytes

@@ -14,12 +14,12 @@ from agi.core.dht import DHTClient, Fence, FenceRejected, OutcomeUnknown, Unavai
 from agi.core.dht.client import Transaction
 from agi.core.dht.coordinator import fences as token_checks
 from agi.core.dht.coordinator.fences import TokenChecks
-from agi.core.dht.protocol.consensus import COMMIT_ALL
-from agi.core.dht.protocol.fences import KEPT_MS
-from agi.core.dht.protocol.locks import LockRecord
-from agi.core.dht.protocol.messages import RegisterAccept
-from agi.core.dht.protocol.node_messages import ReclaimReply
-from agi.core.dht.protocol.watermarks import Watermarks
+from agi.core.dht.protocol.garbage.watermarks import Watermarks
+from agi.core.dht.protocol.registers.consensus import COMMIT_ALL
+from agi.core.dht.protocol.registers.fences import KEPT_MS
+from agi.core.dht.protocol.registers.locks import LockRecord
+from agi.core.dht.protocol.wire.messages import RegisterAccept
+from agi.core.dht.protocol.wire.node_messages import ReclaimReply
 from agi.core.dht.transactions import attempt
 
 HOUR_MS = 3_600_000

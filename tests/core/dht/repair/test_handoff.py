@@ -15,9 +15,9 @@ from contract.storage_harness import Site
 
 from agi.core.dht.errors import OutcomeUnknown, Overloaded, StorageFull, Unavailable, from_wire
 from agi.core.dht.node.node import ClusterNode
-from agi.core.dht.protocol.hints import Hint
-from agi.core.dht.protocol.messages import HINT, Delete, Message, Put, ReplicaRead, ReplicaWrite, ReplicaWriteReply
-from agi.core.dht.protocol.record import FLAGS, TOMBSTONE, expires_ms_of
+from agi.core.dht.protocol.formats.record import FLAGS, TOMBSTONE, expires_ms_of
+from agi.core.dht.protocol.replication.hints import Hint
+from agi.core.dht.protocol.wire.messages import HINT, Delete, Message, Put, ReplicaRead, ReplicaWrite, ReplicaWriteReply
 from agi.core.dht.repair import handoff
 from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.ring import token_bytes

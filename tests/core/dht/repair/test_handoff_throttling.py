@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
 
-from agi.core.dht.protocol.messages import Message, ReplicaWrite
+from agi.core.dht.protocol.wire.messages import Message, ReplicaWrite
 from agi.core.dht.testing import Scenario, SimCluster, Simulation, quiet_logs, run_simulation
 
 

@@ -10,7 +10,7 @@ from cluster import Cluster, until
 from test_antientropy import NEVER, OLD_MS, all_equal, built, wall_ms
 
 from agi.core.dht.errors import InvalidRequest, Overloaded
-from agi.core.dht.protocol.node_messages import TreeRoot
+from agi.core.dht.protocol.wire.node_messages import TreeRoot
 from agi.core.dht.ring import token_bytes
 
 

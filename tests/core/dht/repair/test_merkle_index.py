@@ -18,9 +18,9 @@ from test_antientropy import NEVER, built
 
 from agi.core.dht.errors import StorageError
 from agi.core.dht.node.node import ClusterNode
-from agi.core.dht.protocol import merkle
-from agi.core.dht.protocol.merkle import MerkleTrees
-from agi.core.dht.protocol.node_messages import ArcListReply, ArcSumsReply
+from agi.core.dht.protocol.replication import merkle
+from agi.core.dht.protocol.replication.merkle import MerkleTrees
+from agi.core.dht.protocol.wire.node_messages import ArcListReply, ArcSumsReply
 from agi.core.dht.repair import merkle_index
 from agi.core.dht.repair.merkle_index import MerkleIndex, _cut
 from agi.core.dht.repair.pacing import Demand
@@ -225,7 +225,7 @@ async def test_trees_outlive_a_membership_change() -> None:
 
 
 async def test_many_changes_are_folded_without_an_exchange(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agi.core.dht.protocol.merkle.FOLD_AT", 500)
+    monkeypatch.setattr("agi.core.dht.protocol.replication.merkle.FOLD_AT", 500)
     monkeypatch.setattr(merkle_index, "FOLD_AT", 500)
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()

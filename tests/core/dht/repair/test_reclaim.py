@@ -11,11 +11,17 @@ import pytest
 from cluster import CLOCK, LOST, Cluster, KeptStore, until
 
 from agi.core.dht.errors import ClockSkew, InvalidRequest, NotReady, StaleEpoch, StorageError, Unavailable, from_wire
+from agi.core.dht.protocol.formats.record import TOMBSTONE, hlc_of, pack
+from agi.core.dht.protocol.garbage.watermarks import unpack as unpack_watermarks
 from agi.core.dht.protocol.hlc import from_ms
-from agi.core.dht.protocol.messages import FRESH, HINT, REPAIR, Message, ReplicaWrite, ReplicaWriteReply
-from agi.core.dht.protocol.node_messages import ArcListReply, ArcReadReply, ArcSumsReply, ReclaimStep, TreeFetchReply
-from agi.core.dht.protocol.record import TOMBSTONE, hlc_of, pack
-from agi.core.dht.protocol.watermarks import unpack as unpack_watermarks
+from agi.core.dht.protocol.wire.messages import FRESH, HINT, REPAIR, Message, ReplicaWrite, ReplicaWriteReply
+from agi.core.dht.protocol.wire.node_messages import (
+    ArcListReply,
+    ArcReadReply,
+    ArcSumsReply,
+    ReclaimStep,
+    TreeFetchReply,
+)
 from agi.core.dht.repair.leftovers import Leftovers
 from agi.core.dht.repair.merkle_index import MerkleIndex
 from agi.core.dht.repair.reclaim import CLOSE, IDLE_CHECKS, RECLAIM, SEAL

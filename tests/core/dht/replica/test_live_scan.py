@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from test_replica import NOW_MS, Bench, DiskStore, record, turn
 
-from agi.core.dht.protocol.consensus import State, ballot, is_register, register_of
-from agi.core.dht.protocol.record import FLAGS, TOMBSTONE, is_live
+from agi.core.dht.protocol.formats.record import FLAGS, TOMBSTONE, is_live
+from agi.core.dht.protocol.registers.consensus import State, ballot, is_register, register_of
 from agi.core.dht.replica import live_scan
 from agi.core.dht.replica.live_scan import LiveScan
 from agi.core.dht.ring import token_bytes

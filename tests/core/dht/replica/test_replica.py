@@ -10,11 +10,11 @@ from cluster import Cluster, until
 
 from agi.core.dht.errors import ClockSkew, DHTError, StorageClosed, StorageError, StorageFull, from_wire
 from agi.core.dht.observability.metrics import Metrics
-from agi.core.dht.protocol.consensus import State, ballot, register_of
+from agi.core.dht.protocol.formats.record import FLAGS, HEADER, SHRUNK, TOMBSTONE, hlc_of, pack
+from agi.core.dht.protocol.garbage.watermarks import promise_of
 from agi.core.dht.protocol.hlc import HLC
-from agi.core.dht.protocol.messages import FRESH, REPAIR, ReplicaRead, ReplicaWrite
-from agi.core.dht.protocol.record import FLAGS, HEADER, SHRUNK, TOMBSTONE, hlc_of, pack
-from agi.core.dht.protocol.watermarks import promise_of
+from agi.core.dht.protocol.registers.consensus import State, ballot, register_of
+from agi.core.dht.protocol.wire.messages import FRESH, REPAIR, ReplicaRead, ReplicaWrite
 from agi.core.dht.replica.acceptor import KeyAcceptor
 from agi.core.dht.replica.replica import Replica
 from agi.core.dht.replica.sweeper import Sweeper

@@ -13,7 +13,8 @@ from cluster import CLOCK, LOST, Cluster, Wire, until
 
 from agi.core.dht.coordinator.requests import BatchOperation, Requests
 from agi.core.dht.errors import DHTError, OutcomeUnknown, StorageFull, Unavailable, from_wire
-from agi.core.dht.protocol.messages import (
+from agi.core.dht.protocol.formats.record import HEADER
+from agi.core.dht.protocol.wire.messages import (
     Delete,
     Get,
     GetReply,
@@ -27,8 +28,7 @@ from agi.core.dht.protocol.messages import (
     ReplicaWriteReply,
     Scan,
 )
-from agi.core.dht.protocol.node_messages import ArcListReply, ArcSumsReply, TopologyDigest, TopologyNews
-from agi.core.dht.protocol.record import HEADER
+from agi.core.dht.protocol.wire.node_messages import ArcListReply, ArcSumsReply, TopologyDigest, TopologyNews
 from agi.core.dht.ring.topology import LEAVING, Member, Topology
 from agi.core.dht.ring.transition import JointSet
 from agi.core.dht.types import Consistency

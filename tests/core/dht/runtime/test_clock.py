@@ -7,10 +7,10 @@ import asyncio
 import pytest
 from cluster import Cluster
 
-from agi.core.dht.protocol.consensus import ADD
+from agi.core.dht.protocol.formats.record import expires_ms_of
 from agi.core.dht.protocol.hlc import clock_bounds, physical_ms
-from agi.core.dht.protocol.messages import Op, Put, Update
-from agi.core.dht.protocol.record import expires_ms_of
+from agi.core.dht.protocol.registers.consensus import ADD
+from agi.core.dht.protocol.wire.messages import Op, Put, Update
 from agi.core.dht.runtime.clock import SET_S, BoundedClock
 from agi.core.dht.testing.clock import SimClock
 from agi.core.dht.testing.trace import Trace

@@ -12,7 +12,7 @@ import pytest
 from filter_model import holds, random_fields, random_filter
 
 from agi.core.dht.errors import InvalidRequest
-from agi.core.dht.protocol.metadata import decode, from_json, pack_fields, to_json, unpack_fields
+from agi.core.dht.protocol.formats.metadata import decode, from_json, pack_fields, to_json, unpack_fields
 from agi.core.dht.search.filters import Filter, FlatFilter
 
 

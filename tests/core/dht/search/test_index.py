@@ -14,10 +14,10 @@ from filter_model import holds, random_fields, random_filter
 
 from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.protocol.access import Permissions, prefix_end, reading, scanning, writing
-from agi.core.dht.protocol.messages import Get, Put
-from agi.core.dht.protocol.record import HEADER, TOMBSTONE, pack
-from agi.core.dht.protocol.search_messages import Nearest
-from agi.core.dht.protocol.vectors import METRICS, Definition, Packed, item_of, pack_item, vectors_of
+from agi.core.dht.protocol.formats.record import HEADER, TOMBSTONE, pack
+from agi.core.dht.protocol.formats.vectors import METRICS, Definition, Packed, item_of, pack_item, vectors_of
+from agi.core.dht.protocol.wire.messages import Get, Put
+from agi.core.dht.protocol.wire.search_messages import Nearest
 from agi.core.dht.search import columns, dense, key_order
 from agi.core.dht.search.dense import scores_of
 from agi.core.dht.search.filters import Filter

@@ -15,11 +15,11 @@ import pytest
 
 from agi.core.dht.errors import NotReady
 from agi.core.dht.observability.metrics import Metrics
+from agi.core.dht.protocol.formats.record import TOMBSTONE, pack
+from agi.core.dht.protocol.formats.vectors import pack_item
 from agi.core.dht.protocol.hlc import HLC, from_ms
-from agi.core.dht.protocol.messages import FRESH
-from agi.core.dht.protocol.record import TOMBSTONE, pack
-from agi.core.dht.protocol.search_messages import ReplicaNearest
-from agi.core.dht.protocol.vectors import pack_item
+from agi.core.dht.protocol.wire.messages import FRESH
+from agi.core.dht.protocol.wire.search_messages import ReplicaNearest
 from agi.core.dht.replica.replica import Replica
 from agi.core.dht.search import loading, manager
 from agi.core.dht.search.manager import Indexes

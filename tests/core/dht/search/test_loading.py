@@ -12,8 +12,8 @@ import xxhash
 
 from agi.core.dht.errors import StorageCorrupt
 from agi.core.dht.observability.metrics import Metrics
+from agi.core.dht.protocol.formats.record import pack
 from agi.core.dht.protocol.hlc import HLC
-from agi.core.dht.protocol.record import pack
 from agi.core.dht.replica.replica import Replica
 from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.search import loading

@@ -9,7 +9,7 @@ import socket
 import numpy as np
 import pytest
 
-from agi.core.dht.protocol.vectors import Definition
+from agi.core.dht.protocol.formats.vectors import Definition
 from agi.core.dht.search import dense, faiss_index
 from agi.core.dht.search.dense import DenseVectors
 from agi.core.dht.search.faiss_index import FaissVectors

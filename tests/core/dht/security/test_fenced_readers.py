@@ -11,7 +11,7 @@ from cluster import Cluster
 from test_custom_roles import AGENT, RoleOrder, _order
 
 from agi.core.dht import DHTClient, Fence, FenceRejected, WrongFence
-from agi.core.dht.protocol.fences import READERS_MAX
+from agi.core.dht.protocol.registers.fences import READERS_MAX
 
 
 async def turn(client: DHTClient, name: str) -> Fence:

@@ -15,7 +15,7 @@ from structlog.testing import capture_logs
 from agi.core.dht.errors import DHTError, IdentityRefused, TransportError
 from agi.core.dht.node.auth.guard import starting
 from agi.core.dht.protocol.access import NODE
-from agi.core.dht.protocol.messages import Hello
+from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.security.identity import Identity, identity_of
 from agi.core.dht.transport.handshake import greet
 from agi.core.dht.transport.native import NativeTransport

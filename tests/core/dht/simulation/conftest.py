@@ -6,7 +6,7 @@ import pytest
 
 from agi.core.dht.client.batching.direct_reads import DirectReads
 from agi.core.dht.client.cluster.remote_node import Remote
-from agi.core.dht.protocol.messages import END_OF_TIME_MS, ReplicaReadReply
+from agi.core.dht.protocol.wire.messages import END_OF_TIME_MS, ReplicaReadReply
 
 HUNTS = ("test_a_mutant_is_caught", "test_a_check_notices_its_mutant")
 

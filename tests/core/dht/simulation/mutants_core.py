@@ -28,23 +28,23 @@ from agi.core.dht.membership.hello import KnownBoots, check_hello
 from agi.core.dht.membership.migration import Migration
 from agi.core.dht.node import abandoned_locks
 from agi.core.dht.node.node import ClusterNode
-from agi.core.dht.protocol import consensus, operations
-from agi.core.dht.protocol.ballots import Ballots
-from agi.core.dht.protocol.bootstrap import Bootstrap, StoreTopology, StoreVote
-from agi.core.dht.protocol.cleanup import CleanupIndex
-from agi.core.dht.protocol.consensus import Round, State, round_of, state_of
-from agi.core.dht.protocol.dedup import RequestTable
-from agi.core.dht.protocol.epoch_paxos import AcceptorReply, AcceptorState, Proposer
-from agi.core.dht.protocol.group_commit import GroupCommit
+from agi.core.dht.protocol.cluster.bootstrap import Bootstrap, StoreTopology, StoreVote
+from agi.core.dht.protocol.cluster.epoch_paxos import AcceptorReply, AcceptorState, Proposer
+from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS, HEADER, created_ms_of, hlc_of, pack
+from agi.core.dht.protocol.garbage.cleanup import CleanupIndex
+from agi.core.dht.protocol.garbage.watermarks import Watermark, is_dead_at
 from agi.core.dht.protocol.hlc import writer_id
-from agi.core.dht.protocol.locks import LockRecord, pack_lock
-from agi.core.dht.protocol.merkle import Tree
-from agi.core.dht.protocol.messages import FRESH, HINT, Hello, Op
-from agi.core.dht.protocol.node_messages import Claim, TreeRoot, TreeRootReply
-from agi.core.dht.protocol.quorum import JointReadQuorum, JointWriteQuorum, ReadQuorum, WriteQuorum
-from agi.core.dht.protocol.record import EXPIRES, FLAGS, HEADER, created_ms_of, hlc_of, pack
+from agi.core.dht.protocol.registers import consensus, operations
+from agi.core.dht.protocol.registers.ballots import Ballots
+from agi.core.dht.protocol.registers.consensus import Round, State, round_of, state_of
+from agi.core.dht.protocol.registers.locks import LockRecord, pack_lock
+from agi.core.dht.protocol.replication.dedup import RequestTable
+from agi.core.dht.protocol.replication.group_commit import GroupCommit
+from agi.core.dht.protocol.replication.merkle import Tree
+from agi.core.dht.protocol.replication.quorum import JointReadQuorum, JointWriteQuorum, ReadQuorum, WriteQuorum
 from agi.core.dht.protocol.swim import dissemination
-from agi.core.dht.protocol.watermarks import Watermark, is_dead_at
+from agi.core.dht.protocol.wire.messages import FRESH, HINT, Hello, Op
+from agi.core.dht.protocol.wire.node_messages import Claim, TreeRoot, TreeRootReply
 from agi.core.dht.repair import merkle_responder
 from agi.core.dht.repair.leftovers import Leftovers
 from agi.core.dht.repair.merkle_index import MerkleIndex

@@ -27,10 +27,18 @@ from agi.core.dht.client.api.queue_store import ClientQueueStore
 from agi.core.dht.client.api.queue_work import WorkLoop
 from agi.core.dht.client.api.queue_worker import QueueWorker
 from agi.core.dht.client.api.transactions import Transaction
-from agi.core.dht.protocol import chunked_list
-from agi.core.dht.protocol import queues as queue
-from agi.core.dht.protocol.chunked_list import PIECE, Segment
-from agi.core.dht.protocol.queues import AddJobs, InFlightJob, JobClaim, JobsDue, NextJobs, PieceStored, QueueHead
+from agi.core.dht.protocol.formats import chunked_list
+from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment
+from agi.core.dht.protocol.registers import queues as queue
+from agi.core.dht.protocol.registers.queues import (
+    AddJobs,
+    InFlightJob,
+    JobClaim,
+    JobsDue,
+    NextJobs,
+    PieceStored,
+    QueueHead,
+)
 from agi.core.dht.queues import backup, operations
 from agi.core.dht.queues.operations import LoadedJob, QueueKeys, QueueSteps
 from lab.queues import run_queues

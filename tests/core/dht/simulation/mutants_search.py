@@ -10,7 +10,7 @@ from unittest import mock
 
 from agi.core.dht.client.api.search import Collection
 from agi.core.dht.coordinator import search
-from agi.core.dht.protocol.vectors import Definition
+from agi.core.dht.protocol.formats.vectors import Definition
 from agi.core.dht.search import index
 from agi.core.dht.search.dense import DenseVectors
 from agi.core.dht.search.filters import Filter

@@ -8,7 +8,7 @@ from typing import Any
 from unittest import mock
 
 from agi.core.dht.client.api.cache import CacheListener
-from agi.core.dht.protocol.messages import FRESH
+from agi.core.dht.protocol.wire.messages import FRESH
 from agi.core.dht.replica.replica import Replica
 from agi.core.dht.ring.transition import majority
 from agi.core.dht.watch import reconcile

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from agi.core.dht.protocol.messages import Query, QueryReply
-from agi.core.dht.protocol.record import pack
+from agi.core.dht.protocol.formats.record import pack
+from agi.core.dht.protocol.wire.messages import Query, QueryReply
 from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.testing import Run, SimDisk, SimStore, Simulation, run_simulation
 

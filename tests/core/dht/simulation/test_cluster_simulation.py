@@ -18,8 +18,9 @@ from mutants import MUTANTS, RARE_PROFILES, Mutant, hunt
 from mutants_core import all_locks_look_abandoned
 
 from agi.core.dht.errors import LinkClosed
-from agi.core.dht.protocol.consensus import State, ballot, next_ballot, register_of
-from agi.core.dht.protocol.messages import (
+from agi.core.dht.protocol.formats.record import pack
+from agi.core.dht.protocol.registers.consensus import State, ballot, next_ballot, register_of
+from agi.core.dht.protocol.wire.messages import (
     Hello,
     Query,
     RegisterAccept,
@@ -28,8 +29,7 @@ from agi.core.dht.protocol.messages import (
     RegisterPromises,
     ReplicaWrite,
 )
-from agi.core.dht.protocol.node_messages import EpochPrepare, EpochReply, TopologyNews
-from agi.core.dht.protocol.record import pack
+from agi.core.dht.protocol.wire.node_messages import EpochPrepare, EpochReply, TopologyNews
 from agi.core.dht.replica.identity import Ledger, Promise
 from agi.core.dht.ring.topology import Member, Topology
 from agi.core.dht.storage.base import RecordBatch

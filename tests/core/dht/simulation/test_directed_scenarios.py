@@ -16,9 +16,9 @@ from cluster import LOST, Cluster, until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import OutcomeUnknown
-from agi.core.dht.protocol.consensus import COMMIT, state_of
-from agi.core.dht.protocol.messages import Changes, Followed, Op, OpResult, ReplicaWrite
-from agi.core.dht.protocol.node_messages import ArcList, ArcSums
+from agi.core.dht.protocol.registers.consensus import COMMIT, state_of
+from agi.core.dht.protocol.wire.messages import Changes, Followed, Op, OpResult, ReplicaWrite
+from agi.core.dht.protocol.wire.node_messages import ArcList, ArcSums
 
 DATA = {f"k{number}": b"v" for number in range(20)}
 

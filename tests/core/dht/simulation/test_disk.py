@@ -8,7 +8,7 @@ import pytest
 from simulated import batch_of, record_of, reopen, simulate
 
 from agi.core.dht.errors import FolderUnusable, StorageClosed, StorageError, StorageFull
-from agi.core.dht.protocol.record import HEADER, shrink
+from agi.core.dht.protocol.formats.record import HEADER, shrink
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.testing import DiskFaults, SimDisk, Simulation

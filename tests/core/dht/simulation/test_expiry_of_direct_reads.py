@@ -15,9 +15,9 @@ from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.coordinator.reads import Reads
 from agi.core.dht.errors import DHTError
 from agi.core.dht.node.handlers.replica_requests import ReplicaRequests
-from agi.core.dht.protocol.consensus import as_plain, is_register
-from agi.core.dht.protocol.messages import ReplicaRead, ReplicaReadReply
-from agi.core.dht.protocol.record import is_live
+from agi.core.dht.protocol.formats.record import is_live
+from agi.core.dht.protocol.registers.consensus import as_plain, is_register
+from agi.core.dht.protocol.wire.messages import ReplicaRead, ReplicaReadReply
 from agi.core.dht.testing import Profile, Scenario, SimCluster, Simulation, quiet_logs, run_simulation
 from lab.harness import plan_boots, planned_faults
 

@@ -15,9 +15,9 @@ import pytest
 from simulated import Echo, batch_of, reopen, simulate
 
 from agi.core.dht.errors import ConnectFailed, StorageError, StorageFull
-from agi.core.dht.protocol.messages import Goodbye, Query, ReplicaWrite
-from agi.core.dht.protocol.node_messages import EpochPrepare, TopologyNews
-from agi.core.dht.protocol.record import pack
+from agi.core.dht.protocol.formats.record import pack
+from agi.core.dht.protocol.wire.messages import Goodbye, Query, ReplicaWrite
+from agi.core.dht.protocol.wire.node_messages import EpochPrepare, TopologyNews
 from agi.core.dht.ring.topology import Member, Topology
 from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.testing import (

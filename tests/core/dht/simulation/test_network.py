@@ -9,7 +9,7 @@ import pytest
 from simulated import Echo, simulate
 
 from agi.core.dht.errors import ConnectFailed
-from agi.core.dht.protocol.messages import Query
+from agi.core.dht.protocol.wire.messages import Query
 from agi.core.dht.testing import LinkFaults, SimNetwork, SimTransport, Simulation, SimulationError
 from agi.core.dht.transport.base import IDLE_TIMEOUT_S, PING_INTERVAL_S
 from agi.core.dht.transport.keepalive import IDLE_PING_INTERVALS

@@ -46,8 +46,8 @@ def short_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(live_scan, "STEP_MAX", 5)
     monkeypatch.setattr(live_scan, "REGISTERS_MAX", 10)
     monkeypatch.setattr("agi.core.dht.coordinator.scan.SCAN_LIMIT_MAX", 10)
-    monkeypatch.setattr("agi.core.dht.protocol.tombstone_ranges.KEYS_LEAST", 2)
-    monkeypatch.setattr("agi.core.dht.protocol.tombstone_ranges.KEYS_MAX", 5)
+    monkeypatch.setattr("agi.core.dht.protocol.garbage.tombstone_ranges.KEYS_LEAST", 2)
+    monkeypatch.setattr("agi.core.dht.protocol.garbage.tombstone_ranges.KEYS_MAX", 5)
 
 
 @pytest.mark.parametrize("kind", ["deleted", "counters"])

@@ -16,9 +16,9 @@ from agi.core.dht.backup.merge import SnapshotMerge
 from agi.core.dht.client.api.snapshots import SnapshotRound
 from agi.core.dht.errors import Unavailable
 from agi.core.dht.node.snapshots import UNUSED_S, YIELD_AFTER_S, SnapshotBarrier
-from agi.core.dht.protocol.consensus import register_of, state_of
-from agi.core.dht.protocol.messages import Query
-from agi.core.dht.protocol.record import TOMBSTONE, pack
+from agi.core.dht.protocol.formats.record import TOMBSTONE, pack
+from agi.core.dht.protocol.registers.consensus import register_of, state_of
+from agi.core.dht.protocol.wire.messages import Query
 from agi.core.dht.replica.replica import OwnWrite, Replica
 from agi.core.dht.testing import SimDisk
 from lab.snapshots import merged_values, run_snapshots

@@ -13,8 +13,8 @@ from cluster import Cluster
 
 from agi.core.dht.client import DHTClient, Transaction
 from agi.core.dht.errors import DHTError, OutcomeUnknown, TimedOut
-from agi.core.dht.protocol.consensus import COMMIT, COMMIT_ALL, RESOLVE, WINDOW, WRITE_INTENT
-from agi.core.dht.protocol.messages import Op, OpResult
+from agi.core.dht.protocol.registers.consensus import COMMIT, COMMIT_ALL, RESOLVE, WINDOW, WRITE_INTENT
+from agi.core.dht.protocol.wire.messages import Op, OpResult
 
 
 async def add(tx: Transaction) -> int:

@@ -31,7 +31,7 @@ from structlog.testing import capture_logs
 from test_damaged_tables import ALONE, damage, is_readable
 
 from agi.core.dht.errors import KeyFileUnusable, StorageCorrupt
-from agi.core.dht.protocol.record import HEADER
+from agi.core.dht.protocol.formats.record import HEADER
 from agi.core.dht.storage import data_keys, encryption
 from agi.core.dht.storage.base import Count, RecordBatch
 from agi.core.dht.storage.encryption import RecordCipher

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agi.core.dht.errors import StorageError
-from agi.core.dht.protocol.record import pack
+from agi.core.dht.protocol.formats.record import pack
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.base import Count, RecordBatch
 from agi.core.dht.storage.rocksdb import key_filter

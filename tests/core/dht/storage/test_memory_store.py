@@ -14,7 +14,7 @@ from cluster import Cluster
 from contract.storage_harness import inserts, promise, rec, token_of
 
 from agi.core.dht.errors import DHTError, OutcomeUnknown, StorageFull
-from agi.core.dht.protocol.record import REGISTERED, SHRUNK, TOMBSTONE
+from agi.core.dht.protocol.formats.record import REGISTERED, SHRUNK, TOMBSTONE
 from agi.core.dht.runtime.memory_limit import memory_bytes
 from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.storage.memory import EXPIRY_BYTES, KEY_BYTES, MemoryStore
@@ -22,7 +22,7 @@ from agi.core.dht.storage.memory import EXPIRY_BYTES, KEY_BYTES, MemoryStore
 GROW = """
 import asyncio, gc, sys, xxhash
 from agi.core.dht.runtime.malloc import keep_freed_memory
-from agi.core.dht.protocol.record import pack
+from agi.core.dht.protocol.formats.record import pack
 from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.storage.memory import MemoryStore
 

@@ -12,7 +12,7 @@ import pytest
 from contract.storage_harness import token_of
 from integration.process_harness import until
 
-from agi.core.dht.protocol.record import pack
+from agi.core.dht.protocol.formats.record import pack
 from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.storage.encryption import RecordCipher
 from agi.core.dht.storage.key_file import new_key, write_keys

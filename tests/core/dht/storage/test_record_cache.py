@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import tracemalloc
 
-from agi.core.dht.protocol.record import HEADER
+from agi.core.dht.protocol.formats.record import HEADER
 from agi.core.dht.storage.rocksdb.record_cache import ENTRY_OVERHEAD_BYTES, RECORD_BYTES_MAX, RecordCache
 
 

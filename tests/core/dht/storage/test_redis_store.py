@@ -29,7 +29,7 @@ from redis.asyncio import Redis
 from structlog.testing import capture_logs
 
 from agi.core.dht.errors import ConfigError, StorageClosed, StorageCorrupt, StorageError, StorageFull
-from agi.core.dht.protocol.record import TOMBSTONE
+from agi.core.dht.protocol.formats.record import TOMBSTONE
 from agi.core.dht.runtime.memory_limit import BASE_BYTES
 from agi.core.dht.runtime.tasks import cancel_all
 from agi.core.dht.storage.base import Count, RecordBatch

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from agi.core.dht.protocol.record import HEADER, pack
+from agi.core.dht.protocol.formats.record import HEADER, pack
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.storage.rocksdb import scan

@@ -10,8 +10,8 @@ from test_progress import add
 
 from agi.core.dht import DHTClient, Fence, FenceRejected, WrongFence
 from agi.core.dht.client import Transaction
-from agi.core.dht.protocol.consensus import COMMIT_ALL, WRITE_INTENT
-from agi.core.dht.protocol.messages import Op, OpResult
+from agi.core.dht.protocol.registers.consensus import COMMIT_ALL, WRITE_INTENT
+from agi.core.dht.protocol.wire.messages import Op, OpResult
 
 pytestmark = pytest.mark.parametrize("nodes", [1, 3])
 

@@ -23,9 +23,9 @@ from agi.core.dht.errors import (
     VersionConflict,
 )
 from agi.core.dht.protocol.access import Permissions
-from agi.core.dht.protocol.consensus import COMMIT_ALL
-from agi.core.dht.protocol.messages import Op, OpResult, TransactionStep
-from agi.core.dht.protocol.record import FLAGS, HELD
+from agi.core.dht.protocol.formats.record import FLAGS, HELD
+from agi.core.dht.protocol.registers.consensus import COMMIT_ALL
+from agi.core.dht.protocol.wire.messages import Op, OpResult, TransactionStep
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.memory import MemoryStore
 from agi.core.dht.transactions.attempt import RECHECK_BYTES

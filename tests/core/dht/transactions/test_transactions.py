@@ -23,9 +23,9 @@ from agi.core.dht.errors import (
     TimedOut,
     VersionConflict,
 )
-from agi.core.dht.protocol.consensus import WINDOW
-from agi.core.dht.protocol.messages import Message, Op, OpResult, Update
-from agi.core.dht.protocol.record import FLAGS, HELD
+from agi.core.dht.protocol.formats.record import FLAGS, HELD
+from agi.core.dht.protocol.registers.consensus import WINDOW
+from agi.core.dht.protocol.wire.messages import Message, Op, OpResult, Update
 from agi.core.dht.transactions.attempt import Attempt, Conflict, NewValue
 from agi.core.dht.types import Fence
 

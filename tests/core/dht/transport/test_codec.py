@@ -13,8 +13,8 @@ from samples import CLAIM, SAMPLES
 
 from agi.core.dht import types
 from agi.core.dht.errors import DHTError, FrameTooLarge, ProtocolMismatch
-from agi.core.dht.protocol import messages, node_messages
-from agi.core.dht.protocol.messages import Message
+from agi.core.dht.protocol.wire import messages, node_messages
+from agi.core.dht.protocol.wire.messages import Message
 from agi.core.dht.transport.codec import KIND_OF, KINDS, MAGIC, FrameReader, encode
 from agi.core.dht.types import FRAME_BYTES_MAX, PROTOCOL_VERSION, VALUE_BYTES_MAX
 

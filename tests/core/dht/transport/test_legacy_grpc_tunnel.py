@@ -17,7 +17,7 @@ from grpc import aio
 from agi.core.dht.errors import DHTError, HelloRefused
 from agi.core.dht.proto.dht_pb2 import Frame
 from agi.core.dht.proto.dht_pb2_grpc import DHTStub
-from agi.core.dht.protocol.messages import Goodbye, Hello, Put, Refused
+from agi.core.dht.protocol.wire.messages import Goodbye, Hello, Put, Refused
 from agi.core.dht.security.identity import Identity
 from agi.core.dht.transport import base, native
 from agi.core.dht.transport.base import Link

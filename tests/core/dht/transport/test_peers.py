@@ -25,7 +25,7 @@ from agi.core.dht.errors import (
 from agi.core.dht.membership.hello import ANSWER_S
 from agi.core.dht.node.node import SETTLE_NEW_S
 from agi.core.dht.node.replication_status import under_replication_reasons
-from agi.core.dht.protocol.messages import Hello, Message, Put, Query, ReplicaWrite, ReplicaWriteReply
+from agi.core.dht.protocol.wire.messages import Hello, Message, Put, Query, ReplicaWrite, ReplicaWriteReply
 from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.ring import TOKENS
 from agi.core.dht.ring.topology import Topology

@@ -6,7 +6,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from agi.core.dht.errors import LinkClosed, Overloaded
-from agi.core.dht.protocol.messages import Ping
+from agi.core.dht.protocol.wire.messages import Ping
 from agi.core.dht.runtime.throttle import Throttle
 from agi.core.dht.transport import sessions
 from agi.core.dht.transport.sessions import PeerSession, deliver

@@ -10,7 +10,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from agi.core.dht.protocol.messages import Hello
+from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.transport.codec import MAGIC, encode
 from agi.core.dht.transport.listener import SniffingListener
 from agi.core.dht.transport.port_mux import PortMux

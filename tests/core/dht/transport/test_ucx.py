@@ -15,7 +15,7 @@ from contract.transport_harness import Recorder, large, until
 from agi.core.dht.client import DHTClient
 from agi.core.dht.config import load_config
 from agi.core.dht.errors import ConfigError, LinkClosed
-from agi.core.dht.protocol.messages import Hello
+from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.transport import ucx, ucx_links
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.factory import create_transport

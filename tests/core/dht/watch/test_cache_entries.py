@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from agi.core.dht.protocol.record import TOMBSTONE, pack
+from agi.core.dht.protocol.formats.record import TOMBSTONE, pack
 from agi.core.dht.watch.cache_entries import ENTRY_BYTES, CacheEntries
 
 KEY = b"k"

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agi.core.dht.protocol.consensus import Intent, State, ballot, register_of, unvoted
-from agi.core.dht.protocol.record import CUT, FLAGS, HEADER, TOMBSTONE, pack, shrink
+from agi.core.dht.protocol.formats.record import CUT, FLAGS, HEADER, TOMBSTONE, pack, shrink
+from agi.core.dht.protocol.registers.consensus import Intent, State, ballot, register_of, unvoted
 from agi.core.dht.watch.reconcile import EXPIRED_AGAIN_MS, READ_KEYS, SETTLE_S, Reconciler
 
 KEY = b"k"

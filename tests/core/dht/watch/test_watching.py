@@ -25,8 +25,17 @@ from agi.core.dht import (
     WatchEvent,
 )
 from agi.core.dht.node.node import ClusterNode
-from agi.core.dht.protocol.messages import FRESH, Changes, Follow, Get, Message, ReplicaPut, ReplicaRead, ReplicaWrite
 from agi.core.dht.protocol.roles import Role, RoleOrder, pack
+from agi.core.dht.protocol.wire.messages import (
+    FRESH,
+    Changes,
+    Follow,
+    Get,
+    Message,
+    ReplicaPut,
+    ReplicaRead,
+    ReplicaWrite,
+)
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.watch import subscriptions as following

@@ -18,9 +18,9 @@ from agi.core.dht.config import load_config
 from agi.core.dht.errors import ConfigError, InvalidRequest, StorageClosed
 from agi.core.dht.node.lifecycle.process import ShutdownRequests, keep_running
 from agi.core.dht.observability.logs import library_logging
-from agi.core.dht.protocol.consensus import as_plain
 from agi.core.dht.protocol.entry import DHTEntry, found
-from agi.core.dht.protocol.record import FLAGS, REGISTER, is_live
+from agi.core.dht.protocol.formats.record import FLAGS, REGISTER, is_live
+from agi.core.dht.protocol.registers.consensus import as_plain
 from agi.core.dht.ring import HashRing
 from agi.core.dht.ring import Node as Member
 from agi.core.dht.types import parse_address

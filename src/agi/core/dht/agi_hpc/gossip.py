@@ -21,9 +21,9 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 from agi.core.dht.errors import InvalidRequest
-from agi.core.dht.protocol.messages import Message
-from agi.core.dht.protocol.node_messages import Claim, Gossip, IndirectProbe, Probe, ProbeAck, ProbeNack
 from agi.core.dht.protocol.swim.detector import Effect, Membership, Pace, Roster, Send, StatusChange
+from agi.core.dht.protocol.wire.messages import Message
+from agi.core.dht.protocol.wire.node_messages import Claim, Gossip, IndirectProbe, Probe, ProbeAck, ProbeNack
 from agi.core.dht.runtime.clock import Clock, SystemClock
 from agi.core.dht.runtime.tasks import cancel_all
 from agi.core.dht.types import MemberStatus

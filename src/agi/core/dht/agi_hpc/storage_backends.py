@@ -20,7 +20,7 @@ import msgspec
 from agi.core.dht.agi_hpc.entries import NewEntry
 from agi.core.dht.errors import FolderMismatch, InvalidRequest
 from agi.core.dht.protocol.entry import DHTEntry
-from agi.core.dht.protocol.record import HEADER, REGISTERED, created_ms_of, expires_ms_of, hlc_of, is_live, pack
+from agi.core.dht.protocol.formats.record import HEADER, REGISTERED, created_ms_of, expires_ms_of, hlc_of, is_live, pack
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.runtime.clock import Clock, SystemClock
 from agi.core.dht.storage import base

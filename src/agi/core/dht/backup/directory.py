@@ -24,7 +24,7 @@ import xxhash
 
 from agi.core.dht import system
 from agi.core.dht.errors import UNREADABLE, FolderUnusable, InvalidRequest, StorageCorrupt, StorageError, StorageFull
-from agi.core.dht.protocol.snapshots import FileName, ReplicaSets, SnapshotInfo
+from agi.core.dht.protocol.wire.snapshots import FileName, ReplicaSets, SnapshotInfo
 from agi.core.dht.ring.topology import unpack
 from agi.core.dht.storage.files import file_checksum, is_system_file
 

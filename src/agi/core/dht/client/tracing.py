@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar
 from agi.core.dht.errors import DHTError, InvalidRequest, from_wire
 from agi.core.dht.observability.metrics import ANSWERS
 from agi.core.dht.observability.tracing import Parent
-from agi.core.dht.protocol.messages import OpResult
+from agi.core.dht.protocol.wire.messages import OpResult
 from agi.core.dht.runtime.version import program_version
 
 if TYPE_CHECKING:

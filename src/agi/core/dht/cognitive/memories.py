@@ -22,7 +22,7 @@ from agi.core.dht.errors import InvalidRequest, InvalidValue, NotFound
 from agi.core.dht.parts.escaping import part
 from agi.core.dht.parts.memories import HEAD_PREFIX, TIME_DIGITS, TIME_MAX, descending, entries, entries_under, labels
 from agi.core.dht.proto.dht_cognitive_pb2 import MemoryRef
-from agi.core.dht.protocol.vectors import Definition, Vector, dims_of, pack_item, vectors_of
+from agi.core.dht.protocol.formats.vectors import Definition, Vector, dims_of, pack_item, vectors_of
 from agi.core.dht.search.definitions import check_current
 from agi.core.dht.search.filters import FlatFilter
 from agi.core.dht.types import SCAN_LIMIT_MAX, check_value, whole_number

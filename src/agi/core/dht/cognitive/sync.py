@@ -27,7 +27,7 @@ from agi.core.dht.proto.dht_cognitive_pb2 import (
     SkillStats,
     Turn,
 )
-from agi.core.dht.protocol.vectors import Vector
+from agi.core.dht.protocol.formats.vectors import Vector
 from agi.core.dht.runtime.retry import TIMEOUT_S
 
 S_co = TypeVar("S_co", covariant=True)

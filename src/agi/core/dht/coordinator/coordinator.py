@@ -20,7 +20,7 @@ from agi.core.dht.coordinator.search import Searcher
 from agi.core.dht.coordinator.writes import WriteGroup, Writes
 from agi.core.dht.errors import from_wire
 from agi.core.dht.protocol.hlc import writer_id
-from agi.core.dht.protocol.messages import Op, ReplicaReadReply, ReplicaWriteReply, Request
+from agi.core.dht.protocol.wire.messages import Op, ReplicaReadReply, ReplicaWriteReply, Request
 from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.ring import Ring
 from agi.core.dht.ring.topology import Topology

@@ -14,11 +14,11 @@ from typing import NamedTuple
 
 from agi.core.dht.coordinator.pending_ops import Answer, PendingOp
 from agi.core.dht.errors import DHTError, from_wire
-from agi.core.dht.protocol.consensus import LOOK, LOOK_NAME, State
-from agi.core.dht.protocol.fences import KEPT_MS, ReadFence, may_be_forgotten
 from agi.core.dht.protocol.hlc import physical_ms
-from agi.core.dht.protocol.locks import fence_refusal
-from agi.core.dht.protocol.messages import Op, OpResult
+from agi.core.dht.protocol.registers.consensus import LOOK, LOOK_NAME, State
+from agi.core.dht.protocol.registers.fences import KEPT_MS, ReadFence, may_be_forgotten
+from agi.core.dht.protocol.registers.locks import fence_refusal
+from agi.core.dht.protocol.wire.messages import Op, OpResult
 from agi.core.dht.replica.node_state import NodeBase
 
 UNVERIFIED = OpResult()

@@ -12,8 +12,8 @@ import math
 
 import xxhash
 
-from agi.core.dht.protocol.consensus import State
-from agi.core.dht.protocol.locks import Sighting, holder_of
+from agi.core.dht.protocol.registers.consensus import State
+from agi.core.dht.protocol.registers.locks import Sighting, holder_of
 from agi.core.dht.replica.identity import NodeIdentity
 from agi.core.dht.runtime.clock import Clock
 

@@ -17,10 +17,10 @@ from agi.core.dht.coordinator.lock_ages import LockAges
 from agi.core.dht.coordinator.pending_ops import Answer
 from agi.core.dht.coordinator.requests import ReplyTo
 from agi.core.dht.errors import DHTError, InvalidRequest, Overloaded, VersionConflict
-from agi.core.dht.protocol.consensus import IF_ABSENT, IF_VERSION, LOOK, LOOK_NAME, PUT, State, state_of
-from agi.core.dht.protocol.locks import HOLDER_BYTES_MAX, LEAVE, holder_of, lock_in
-from agi.core.dht.protocol.messages import LockWait, LockWaitReply, Op, OpResult
+from agi.core.dht.protocol.registers.consensus import IF_ABSENT, IF_VERSION, LOOK, LOOK_NAME, PUT, State, state_of
+from agi.core.dht.protocol.registers.locks import HOLDER_BYTES_MAX, LEAVE, holder_of, lock_in
 from agi.core.dht.protocol.timers import TimerWheel
+from agi.core.dht.protocol.wire.messages import LockWait, LockWaitReply, Op, OpResult
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.transport.sessions import deliver
 from agi.core.dht.types import KEY_BYTES_MAX, LOCK_PREFIX

@@ -7,10 +7,10 @@ from collections import deque
 from collections.abc import Callable
 from typing import TypeAlias
 
-from agi.core.dht.protocol.consensus import Done, Round
-from agi.core.dht.protocol.fair_queue import WaitQueue
-from agi.core.dht.protocol.messages import Op, OpResult
-from agi.core.dht.protocol.transactions import Blocked
+from agi.core.dht.protocol.registers.consensus import Done, Round
+from agi.core.dht.protocol.registers.fair_queue import WaitQueue
+from agi.core.dht.protocol.registers.transactions import Blocked
+from agi.core.dht.protocol.wire.messages import Op, OpResult
 
 Answer: TypeAlias = Callable[[OpResult], None]
 
@@ -22,7 +22,7 @@ class PendingOp:
         planned: the version that the current round would give the key by applying it.
         sent: the lowest version with which it was sent in an Accept request, or 0.
         seen: the last operation recorded in the key before this one was applied. It helps to determine whether this one
-            took effect (`outcome` in protocol/consensus.py).
+            took effect (`outcome` in protocol/registers/consensus.py).
         stale_after: the time, in `Clock.boottime`, after which another node may have executed it.
     """
 

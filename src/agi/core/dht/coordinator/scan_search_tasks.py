@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 
 from agi.core.dht.errors import DHTError, InvalidRequest, Overloaded
 from agi.core.dht.protocol.catalog import refuse
-from agi.core.dht.protocol.messages import Message, Scan
-from agi.core.dht.protocol.search_messages import Nearest
+from agi.core.dht.protocol.wire.messages import Message, Scan
+from agi.core.dht.protocol.wire.search_messages import Nearest
 from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.runtime.tasks import cancel_all
 from agi.core.dht.transport.sessions import deliver

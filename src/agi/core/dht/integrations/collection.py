@@ -14,7 +14,7 @@ from agi.core.dht.client.api.search import drop, open_collection, verify
 from agi.core.dht.errors import InvalidRequest, NotFound, ProtocolMismatch
 from agi.core.dht.integrations.keyspace import OwnKeys
 from agi.core.dht.parts.large import indexed_part
-from agi.core.dht.protocol.vectors import HITS_MAX, Definition, Vector, item_of, vectors_of
+from agi.core.dht.protocol.formats.vectors import HITS_MAX, Definition, Vector, item_of, vectors_of
 from agi.core.dht.search.filters import Filter
 from agi.core.dht.types import VALUE_BYTES_MAX
 

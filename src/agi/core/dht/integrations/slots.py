@@ -19,7 +19,7 @@ from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.api.locks import Lock, LockControl
 from agi.core.dht.errors import ClientClosed, DHTError
 from agi.core.dht.protocol.hlc import physical_ms
-from agi.core.dht.protocol.locks import lock_in
+from agi.core.dht.protocol.registers.locks import lock_in
 from agi.core.dht.runtime.retry import retry_until_known
 from agi.core.dht.runtime.tasks import all_of, cancel_all
 from agi.core.dht.types import LOCK_PREFIX

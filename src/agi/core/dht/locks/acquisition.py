@@ -11,9 +11,9 @@ import logging
 from typing import NamedTuple, Protocol
 
 from agi.core.dht.errors import DHTError, OutcomeUnknown, Unavailable, VersionConflict
-from agi.core.dht.protocol.fences import KEPT_MS
-from agi.core.dht.protocol.locks import LockRecord, holder_s, pack_lock, unpack_lock
-from agi.core.dht.protocol.messages import LockWait, LockWaitReply
+from agi.core.dht.protocol.registers.fences import KEPT_MS
+from agi.core.dht.protocol.registers.locks import LockRecord, holder_s, pack_lock, unpack_lock
+from agi.core.dht.protocol.wire.messages import LockWait, LockWaitReply
 from agi.core.dht.runtime.clock import Clock
 
 _log = logging.getLogger("agi.core.dht.locks")

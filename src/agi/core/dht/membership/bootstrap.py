@@ -1,6 +1,6 @@
 """Forms a new cluster or joins an existing one: polls all known peer addresses until this node has a topology.
 
-This module does the I/O for the state machine in protocol/bootstrap.py.
+This module does the I/O for the state machine in protocol/cluster/bootstrap.py.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from agi.core.dht.errors import (
     UnknownDisk,
     named,
 )
-from agi.core.dht.protocol.bootstrap import Bootstrap, NotYet, StoreTopology, StoreVote
-from agi.core.dht.protocol.messages import Hello
+from agi.core.dht.protocol.cluster.bootstrap import Bootstrap, NotYet, StoreTopology, StoreVote
+from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.ring.topology import Member, Topology, unpack
 from agi.core.dht.transport.base import Transport

@@ -17,9 +17,9 @@ import structlog
 
 from agi.core.dht.errors import DHTError, Overloaded, ProtocolMismatch, TransportError, Unavailable
 from agi.core.dht.protocol.catalog import ROWS
-from agi.core.dht.protocol.messages import Message
 from agi.core.dht.protocol.swim.detector import Effect, Membership, Roster, Send, StatusChange
 from agi.core.dht.protocol.swim.view import GONE
+from agi.core.dht.protocol.wire.messages import Message
 from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.ring.topology import Topology
 from agi.core.dht.transport.base import Link

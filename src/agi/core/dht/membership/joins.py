@@ -14,7 +14,7 @@ import structlog
 
 from agi.core.dht.errors import ChangeRefused, DHTError, HelloRefused, InvalidRequest
 from agi.core.dht.protocol.hlc import node_hash
-from agi.core.dht.protocol.messages import Hello
+from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.ring import check_node_hashes
 from agi.core.dht.ring.hosts import host_of, labelled

@@ -3,9 +3,9 @@
 Such a cluster cannot decide any epoch. An operator lists the nodes that will never return (`agi-dht topology recover`).
 **All** other members then decide the first epoch of the next generation, and each stores its consent.
 
-Each generation is one register (protocol/epoch_paxos.py) whose quorum is every survivor. Two operators may start at
-different nodes and list different losses. They get the same outcome if at least one node survives in both lists,
-because the second proposer finds the first one's value and completes it.
+Each generation is one register (protocol/cluster/epoch_paxos.py) whose quorum is every survivor. Two operators may
+start at different nodes and list different losses. They get the same outcome if at least one node survives in both
+lists, because the second proposer finds the first one's value and completes it.
 
 If each half of a cluster declares the other half lost, there is no such node. Both halves then have the same
 (generation, epoch) with different contents, and their nodes stop as soon as they connect.
@@ -26,8 +26,8 @@ import structlog
 
 from agi.core.dht.errors import ChangeRefused, ClusterError, DHTError, InvalidRequest, OutcomeUnknown, Unavailable
 from agi.core.dht.membership.votes import Voter, reply_of
-from agi.core.dht.protocol.epoch_paxos import Accept, AcceptorReply, Chosen, Preempted, Proposer
-from agi.core.dht.protocol.node_messages import EpochAccept, EpochPrepare, EpochReply
+from agi.core.dht.protocol.cluster.epoch_paxos import Accept, AcceptorReply, Chosen, Preempted, Proposer
+from agi.core.dht.protocol.wire.node_messages import EpochAccept, EpochPrepare, EpochReply
 from agi.core.dht.ring.topology import GENERATION_EPOCHS, JOINING, Topology, unpack
 from agi.core.dht.ring.transition import majority
 from agi.core.dht.runtime.tasks import all_of

@@ -8,9 +8,9 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from agi.core.dht.errors import DHTError, Unavailable
-from agi.core.dht.protocol.epoch_paxos import Acceptor, AcceptorReply, AcceptorState, Ballot
+from agi.core.dht.protocol.cluster.epoch_paxos import Acceptor, AcceptorReply, AcceptorState, Ballot
 from agi.core.dht.protocol.hlc import writer_id
-from agi.core.dht.protocol.node_messages import EpochAccept, EpochPrepare, EpochReply
+from agi.core.dht.protocol.wire.node_messages import EpochAccept, EpochPrepare, EpochReply
 from agi.core.dht.replica.identity import MetadataItem, Promise
 from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.ring.topology import Topology

@@ -9,11 +9,11 @@ import secrets
 from agi.core.dht.coordinator.consensus import decided
 from agi.core.dht.errors import StorageCorrupt, VersionConflict
 from agi.core.dht.node.components import NodeComponents
-from agi.core.dht.protocol.consensus import IF_VERSION, NAME_BYTES, PUT, state_of
-from agi.core.dht.protocol.fences import KEPT_MS
 from agi.core.dht.protocol.hlc import physical_ms
-from agi.core.dht.protocol.locks import LockRecord, lock_in, pack_lock
-from agi.core.dht.protocol.messages import LockWait, LockWaitReply, Op
+from agi.core.dht.protocol.registers.consensus import IF_VERSION, NAME_BYTES, PUT, state_of
+from agi.core.dht.protocol.registers.fences import KEPT_MS
+from agi.core.dht.protocol.registers.locks import LockRecord, lock_in, pack_lock
+from agi.core.dht.protocol.wire.messages import LockWait, LockWaitReply, Op
 from agi.core.dht.replica.chores import Chore
 from agi.core.dht.runtime.tasks import answered
 from agi.core.dht.types import LOCK_PREFIX

@@ -25,7 +25,7 @@ import xxhash
 
 from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.parts.large import CHUNK_PREFIX, CHUNKS, MARK, head_of
-from agi.core.dht.protocol.record import HEADER, hlc_of, is_live
+from agi.core.dht.protocol.formats.record import HEADER, hlc_of, is_live
 from agi.core.dht.replica.chores import Chore
 from agi.core.dht.runtime.tasks import all_of
 

@@ -19,7 +19,7 @@ from agi.core.dht.node.auth.role_table import RoleTable
 from agi.core.dht.node.compaction import Compaction
 from agi.core.dht.node.shm_table import HostTable
 from agi.core.dht.node.stall import StallDetector
-from agi.core.dht.protocol.messages import Hello
+from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.repair.antientropy import AntiEntropy
 from agi.core.dht.repair.handoff import Handoff
 from agi.core.dht.repair.reclaim import Reclaimer

@@ -16,8 +16,8 @@ from agi.core.dht.coordinator.consensus import decided
 from agi.core.dht.coordinator.coordinator import replied
 from agi.core.dht.errors import DHTError, VersionConflict
 from agi.core.dht.node.components import NodeComponents
-from agi.core.dht.protocol import messages as m
-from agi.core.dht.protocol.consensus import (
+from agi.core.dht.protocol.formats.record import HEADER, created_ms_of, expires_ms_of
+from agi.core.dht.protocol.registers.consensus import (
     EDIT,
     IF_ABSENT,
     IF_EQUALS,
@@ -29,8 +29,8 @@ from agi.core.dht.protocol.consensus import (
     REMOVE,
     UNCONDITIONAL,
 )
-from agi.core.dht.protocol.queues import QueueAnswer, QueueCommand, answer_of, pack
-from agi.core.dht.protocol.record import HEADER, created_ms_of, expires_ms_of
+from agi.core.dht.protocol.registers.queues import QueueAnswer, QueueCommand, answer_of, pack
+from agi.core.dht.protocol.wire import messages as m
 from agi.core.dht.runtime.retry import retry_until_known
 from agi.core.dht.types import Consistency
 

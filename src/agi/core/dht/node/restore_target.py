@@ -12,9 +12,9 @@ from collections.abc import Callable
 
 from agi.core.dht.errors import InvalidRequest, Unavailable
 from agi.core.dht.node.components import NodeComponents
-from agi.core.dht.protocol.record import is_sound
+from agi.core.dht.protocol.formats.record import is_sound
 from agi.core.dht.protocol.roles import unpack_table
-from agi.core.dht.protocol.snapshots import RestoredRecords, RestoreOrder, decode_request
+from agi.core.dht.protocol.wire.snapshots import RestoredRecords, RestoreOrder, decode_request
 from agi.core.dht.replica.replica import OwnWrite
 
 _DATA_RANGES = (b"", b"resp:port-"), (b"resp:port.", b"resp:port:"), (b"resp:port;", None)

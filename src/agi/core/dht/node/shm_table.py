@@ -15,8 +15,8 @@ import structlog
 import xxhash
 
 from agi.core.dht import system
-from agi.core.dht.protocol.messages import Get, GetReply
-from agi.core.dht.protocol.record import HEADER, expires_ms_of
+from agi.core.dht.protocol.formats.record import HEADER, expires_ms_of
+from agi.core.dht.protocol.wire.messages import Get, GetReply
 from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.runtime.memory_limit import shareable_bytes
 from agi.core.dht.transport.shm_table import TableWriter, boot_ns, run_number

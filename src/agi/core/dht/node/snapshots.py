@@ -25,7 +25,7 @@ import structlog
 
 from agi.core.dht.errors import UNREADABLE, DHTError, InvalidRequest, StorageCorrupt, StorageFull, Unavailable
 from agi.core.dht.node.components import NodeComponents
-from agi.core.dht.protocol.snapshots import SnapshotInfo, SnapshotOrder, SnapshotRead, decode_request
+from agi.core.dht.protocol.wire.snapshots import SnapshotInfo, SnapshotOrder, SnapshotRead, decode_request
 from agi.core.dht.replica.identity import MetadataItem
 from agi.core.dht.storage.checkpoints import Checkpoints
 

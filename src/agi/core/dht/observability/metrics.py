@@ -6,7 +6,7 @@ from bisect import bisect_left
 from collections import deque
 
 from agi.core.dht.errors import ClientClosed, FenceRejected, InvalidRequest, VersionConflict, from_wire
-from agi.core.dht.protocol.messages import KeyError_
+from agi.core.dht.protocol.wire.messages import KeyError_
 
 LATENCY_BUCKETS_S = (
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,

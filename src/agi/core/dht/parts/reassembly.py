@@ -12,9 +12,9 @@ from agi.core.dht.errors import InvalidRequest, StorageCorrupt, Unavailable
 from agi.core.dht.parts import Parts, large, redis_lists, redis_trees
 from agi.core.dht.parts.large import ReadRecords as ReadRecords
 from agi.core.dht.parts.redis_lists import LONG_LIST, MARK
-from agi.core.dht.protocol.chunked_list import PIECE
-from agi.core.dht.protocol.messages import ScanReply
-from agi.core.dht.protocol.record import HEADER
+from agi.core.dht.protocol.formats.chunked_list import PIECE
+from agi.core.dht.protocol.formats.record import HEADER
+from agi.core.dht.protocol.wire.messages import ScanReply
 from agi.core.dht.types import BATCH_BYTES_MAX, VALUE_BYTES_MAX
 
 _LIST = MARK + LONG_LIST

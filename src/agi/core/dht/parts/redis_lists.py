@@ -12,7 +12,7 @@ from collections.abc import Mapping
 import msgspec
 
 from agi.core.dht.parts import Parts
-from agi.core.dht.protocol.chunked_list import PIECE, Segment, encode_chunk, members_of
+from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment, encode_chunk, members_of
 from agi.core.dht.types import KEY_BYTES_MAX, VALUE_BYTES_MAX
 
 MARK = b"\0agi.dht.redis\1"

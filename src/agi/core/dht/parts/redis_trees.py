@@ -24,7 +24,7 @@ import msgspec
 
 from agi.core.dht.parts import Parts
 from agi.core.dht.parts.redis_lists import MARK, escaped, unescaped
-from agi.core.dht.protocol.chunked_list import members_of
+from agi.core.dht.protocol.formats.chunked_list import members_of
 
 HASH, SET, SORTED_SET = b"H", b"S", b"Z"
 HEADS = (MARK + HASH, MARK + SET, MARK + SORTED_SET)

@@ -6,8 +6,8 @@ from __future__ import annotations
 import re
 
 from agi.core.dht.errors import DHTError
-from agi.core.dht.protocol.locks import unpack_lock
-from agi.core.dht.protocol.vectors import definition_of
+from agi.core.dht.protocol.formats.vectors import definition_of
+from agi.core.dht.protocol.registers.locks import unpack_lock
 
 RESERVED_PREFIXES = {
     "journal:": "the chunks of integrations",

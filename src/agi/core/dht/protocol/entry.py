@@ -8,8 +8,8 @@ from dataclasses import dataclass, fields
 from functools import cached_property
 from typing import Any, NoReturn, Self
 
+from agi.core.dht.protocol.formats.record import HEADER, created_ms_of, expires_ms_of, hlc_of
 from agi.core.dht.protocol.hlc import physical_ms
-from agi.core.dht.protocol.record import HEADER, created_ms_of, expires_ms_of, hlc_of
 
 
 def _on_pair(function: Callable[..., Any]) -> Any:

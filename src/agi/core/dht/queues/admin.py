@@ -9,8 +9,8 @@ from dataclasses import dataclass
 import msgspec
 import xxhash
 
-from agi.core.dht.protocol.chunked_list import MEMBERS, PIECE, Segment, decode_index, members_of
-from agi.core.dht.protocol.queues import AddJobs, JobsDue, QueueHead, StoredJob, head_of, job_of, pack
+from agi.core.dht.protocol.formats.chunked_list import MEMBERS, PIECE, Segment, decode_index, members_of
+from agi.core.dht.protocol.registers.queues import AddJobs, JobsDue, QueueHead, StoredJob, head_of, job_of, pack
 from agi.core.dht.queues.operations import ID_SIZE, MISSING, RELAY_S, QueueSteps, dead_record_of, enqueued_at, lease_of
 
 COUNT_MAX = 10_000

@@ -2,7 +2,7 @@
 
 A queue uses these keys, where NAME is its escaped name:
 
-    queue:NAME:head                  the head record, which is the source of truth (protocol/queues.py)
+    queue:NAME:head                  the head record, which is the source of truth (protocol/registers/queues.py)
     queue:NAME:job-dead:JOB:TIME     a dead-lettered job, with its last error
     queue:NAME:job-done:JOB          shows that a transaction has completed a job (Q19)
     queue:NAME:job-key:KEY           the state of the addition with this idempotency key
@@ -11,7 +11,7 @@ A queue uses these keys, where NAME is its escaped name:
     queue:NAME:job-relay:TIME:ID     the lease of the process that relays a transaction's outbox entries
     queue:NAME:job-retry:TIME:JOB:ID shows that a job is retried at this time, or 0 for `retry_dead` (Q14, Q17)
     queue:NAME:job-spared:PLACE:N    shows that a job was one of several in its Nth worker crash
-    queue:NAME:piece:ID              a chunk of jobs, or an index chunk (protocol/chunked_list.py)
+    queue:NAME:piece:ID              a chunk of jobs, or an index chunk (protocol/formats/chunked_list.py)
     queue:NAME:worker:ID             a worker's lease
     queue:NAME:worker-bell:ID        a worker's wake-up key
 
@@ -35,7 +35,7 @@ import msgspec
 import xxhash
 
 from agi.core.dht.errors import UNREADABLE, InvalidKey, InvalidRequest, InvalidValue
-from agi.core.dht.protocol.chunked_list import (
+from agi.core.dht.protocol.formats.chunked_list import (
     INLINE_BYTES,
     INLINE_MEMBERS,
     MEMBERS,
@@ -46,7 +46,7 @@ from agi.core.dht.protocol.chunked_list import (
     members_of,
     packed,
 )
-from agi.core.dht.protocol.queues import (
+from agi.core.dht.protocol.registers.queues import (
     AddJobs,
     IndexRead,
     InFlightJob,

@@ -1,5 +1,5 @@
-"""Hinted handoff: stores the writes that replicas missed (protocol/hints.py), and replays them when the replicas
-return.
+"""Hinted handoff: stores the writes that replicas missed (protocol/replication/hints.py), and replays them when the
+replicas return.
 
 There are three tasks. The first saves new hints after their write is acknowledged (D4), in one batch per event loop
 iteration. The second replays hints to every reachable target, in order, and deletes a batch only once the target has
@@ -26,8 +26,8 @@ from collections.abc import Callable
 import structlog
 
 from agi.core.dht.errors import DHTError, StorageClosed, StorageCorrupt, StorageError
-from agi.core.dht.protocol.hints import Hint, Hints
-from agi.core.dht.protocol.messages import HINT, Query, ReplicaWrite
+from agi.core.dht.protocol.replication.hints import Hint, Hints
+from agi.core.dht.protocol.wire.messages import HINT, Query, ReplicaWrite
 from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.ring.topology import Topology
 from agi.core.dht.runtime.throttle import Throttle

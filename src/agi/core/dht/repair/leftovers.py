@@ -16,8 +16,8 @@ from collections.abc import Awaitable, Callable
 import structlog
 
 from agi.core.dht.errors import DHTError, MakingRoom, StorageCorrupt, StorageFull
-from agi.core.dht.protocol.antientropy import Span
-from agi.core.dht.protocol.hints import Hint
+from agi.core.dht.protocol.replication.antientropy import Span
+from agi.core.dht.protocol.replication.hints import Hint
 from agi.core.dht.repair.antientropy import AntiEntropy
 from agi.core.dht.repair.merkle_index import gained_by, joined, outside
 from agi.core.dht.replica.node_state import NodeBase

@@ -1,12 +1,12 @@
-"""Serves peers that compare their Merkle trees with this node's (protocol/antientropy.py)."""
+"""Serves peers that compare their Merkle trees with this node's (protocol/replication/antientropy.py)."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from agi.core.dht.protocol.antientropy import answer_nodes, answer_records, answer_root, spans_of, tokens_of
-from agi.core.dht.protocol.messages import Message
-from agi.core.dht.protocol.node_messages import (
+from agi.core.dht.protocol.replication.antientropy import answer_nodes, answer_records, answer_root, spans_of, tokens_of
+from agi.core.dht.protocol.wire.messages import Message
+from agi.core.dht.protocol.wire.node_messages import (
     ArcRead,
     TreeFetch,
     TreeFetchReply,

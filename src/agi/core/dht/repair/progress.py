@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from agi.core.dht.protocol.antientropy import ExchangeReport
+from agi.core.dht.protocol.replication.antientropy import ExchangeReport
 from agi.core.dht.runtime.clock import Clock
 
 SHOWN_S = 1.0

@@ -19,13 +19,13 @@ from typing import TypeAlias
 import structlog
 
 from agi.core.dht.errors import DHTError, ProtocolMismatch, StorageCorrupt, Unavailable
-from agi.core.dht.protocol.antientropy import SEND_KEYS_MAX
-from agi.core.dht.protocol.consensus import LOOK, LOOK_NAME, is_register
+from agi.core.dht.protocol.formats.record import HEADER, hlc_of, is_sound, watermark_position
+from agi.core.dht.protocol.garbage.watermarks import is_dead_at
 from agi.core.dht.protocol.hlc import physical_ms
-from agi.core.dht.protocol.messages import Op, OpResult
-from agi.core.dht.protocol.node_messages import ArcRead, TreeFetch, TreeFetchReply
-from agi.core.dht.protocol.record import HEADER, hlc_of, is_sound, watermark_position
-from agi.core.dht.protocol.watermarks import is_dead_at
+from agi.core.dht.protocol.registers.consensus import LOOK, LOOK_NAME, is_register
+from agi.core.dht.protocol.replication.antientropy import SEND_KEYS_MAX
+from agi.core.dht.protocol.wire.messages import Op, OpResult
+from agi.core.dht.protocol.wire.node_messages import ArcRead, TreeFetch, TreeFetchReply
 from agi.core.dht.repair.merkle_index import MerkleIndex
 from agi.core.dht.repair.streaming import can_stream, verified
 from agi.core.dht.replica.node_state import NodeBase

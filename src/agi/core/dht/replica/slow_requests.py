@@ -7,7 +7,7 @@ from typing import Any
 
 from agi.core.dht.errors import DHTError, NotReady, Overloaded
 from agi.core.dht.protocol.catalog import refuse
-from agi.core.dht.protocol.messages import Message, WireError
+from agi.core.dht.protocol.wire.messages import Message, WireError
 from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.sessions import PeerSession

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from agi.core.dht.errors import UNREADABLE
-from agi.core.dht.protocol.metadata import NESTED, unpack_fields
+from agi.core.dht.protocol.formats.metadata import NESTED, unpack_fields
 from agi.core.dht.search import filters
 from agi.core.dht.search.filters import (
     MISSING,

@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from agi.core.dht.protocol.vectors import COSINE, EUCLID, LENGTH_MAX, Definition, Packed
+from agi.core.dht.protocol.formats.vectors import COSINE, EUCLID, LENGTH_MAX, Definition, Packed
 
 Array = np.ndarray[Any, Any]
 

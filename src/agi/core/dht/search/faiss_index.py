@@ -25,7 +25,7 @@ import numpy as np
 import structlog
 
 from agi.core.dht import system
-from agi.core.dht.protocol.vectors import COSINE, Definition
+from agi.core.dht.protocol.formats.vectors import COSINE, Definition
 from agi.core.dht.search.dense import Array, DenseVectors, unit
 from agi.core.dht.search.faiss_worker import ANSWER, KEEP, LEARN, NAME, READY, REQUEST, candidates_max
 

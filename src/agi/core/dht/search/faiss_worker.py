@@ -21,7 +21,7 @@ from typing import Any, BinaryIO
 
 import numpy as np
 
-from agi.core.dht.protocol.vectors import EUCLID
+from agi.core.dht.protocol.formats.vectors import EUCLID
 from agi.core.dht.search.dense import UNDERFLOW, Array, compared
 
 REQUEST = struct.Struct("<BIQ")

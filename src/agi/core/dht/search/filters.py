@@ -14,7 +14,16 @@ from functools import reduce
 from typing import Any, NamedTuple, TypeAlias
 
 from agi.core.dht.errors import UNREADABLE, InvalidRequest, InvalidValue
-from agi.core.dht.protocol.metadata import DEPTH_MAX, NESTED, decode, encode, field_of, from_numpy, is_scalar, name_of
+from agi.core.dht.protocol.formats.metadata import (
+    DEPTH_MAX,
+    NESTED,
+    decode,
+    encode,
+    field_of,
+    from_numpy,
+    is_scalar,
+    name_of,
+)
 
 ORDER: dict[str, Callable[[Any, Any], Any]] = {
     "$gt": operator.gt,

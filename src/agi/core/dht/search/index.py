@@ -18,9 +18,9 @@ from numpy.typing import ArrayLike
 
 from agi.core.dht.errors import InvalidRequest, StorageCorrupt
 from agi.core.dht.parts.large import inline_part
-from agi.core.dht.protocol.consensus import is_register, state_of
-from agi.core.dht.protocol.record import EXPIRES, FLAGS, HEADER, expires_ms_of
-from agi.core.dht.protocol.vectors import Definition, Rank, sections_of, single_head
+from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS, HEADER, expires_ms_of
+from agi.core.dht.protocol.formats.vectors import Definition, Rank, sections_of, single_head
+from agi.core.dht.protocol.registers.consensus import is_register, state_of
 from agi.core.dht.search.columns import Array, Metadata, grown
 from agi.core.dht.search.dense import is_comparable, matrix_of
 from agi.core.dht.search.faiss_index import FaissVectors
@@ -46,7 +46,7 @@ _HEADS = np.dtype(
         "offsets": [0, FLAGS, HEADER - 8, HEADER, HEADER + len(single_head(1))],
     }
 )
-"""The start of a plain record (protocol/record.py) that holds an item (protocol/vectors.py)."""
+"""The start of a plain record (protocol/formats/record.py) that holds an item (protocol/formats/vectors.py)."""
 
 _Item: TypeAlias = tuple[bytes, bytes, int, bytes, bytes]
 """An item on its way into the index: key, version, expiry time, encoded metadata and vectors."""

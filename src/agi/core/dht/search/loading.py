@@ -15,8 +15,8 @@ from typing import Protocol, TypeAlias
 
 from agi.core.dht.errors import StorageError
 from agi.core.dht.protocol.access import prefix_end
-from agi.core.dht.protocol.messages import WireError
-from agi.core.dht.protocol.vectors import HITS_MAX
+from agi.core.dht.protocol.formats.vectors import HITS_MAX
+from agi.core.dht.protocol.wire.messages import WireError
 from agi.core.dht.ring.consistent import TOKENS
 from agi.core.dht.runtime.tasks import resolve
 from agi.core.dht.storage.base import Page, RecordStore

@@ -27,8 +27,8 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from agi.core.dht.errors import DHTError, KeyFileUnusable, StorageCorrupt
-from agi.core.dht.protocol.hints import Hint
-from agi.core.dht.protocol.record import verify
+from agi.core.dht.protocol.formats.record import verify
+from agi.core.dht.protocol.replication.hints import Hint
 from agi.core.dht.runtime.tasks import cancel_all
 from agi.core.dht.storage import data_keys
 from agi.core.dht.storage.base import Count, RecordStore

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from agi.core.dht.protocol.consensus import is_register
-from agi.core.dht.protocol.node_messages import ReclaimStep
-from agi.core.dht.protocol.record import hlc_of, watermark_position
-from agi.core.dht.protocol.watermarks import is_dead_at
-from agi.core.dht.protocol.watermarks import unpack as unpack_watermarks
+from agi.core.dht.protocol.formats.record import hlc_of, watermark_position
+from agi.core.dht.protocol.garbage.watermarks import is_dead_at
+from agi.core.dht.protocol.garbage.watermarks import unpack as unpack_watermarks
+from agi.core.dht.protocol.registers.consensus import is_register
+from agi.core.dht.protocol.wire.node_messages import ReclaimStep
 from agi.core.dht.repair.reclaim import FREE, RECLAIM
 from agi.core.dht.ring import Ring
 from agi.core.dht.ring.topology import Topology, unpack

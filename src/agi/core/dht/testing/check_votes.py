@@ -17,8 +17,8 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TypeAlias
 
-from agi.core.dht.protocol.consensus import BALLOT_BYTES, is_register, round_of
-from agi.core.dht.protocol.messages import RegisterAccept, RegisterAccepted, RegisterPrepare, RegisterPromises
+from agi.core.dht.protocol.registers.consensus import BALLOT_BYTES, is_register, round_of
+from agi.core.dht.protocol.wire.messages import RegisterAccept, RegisterAccepted, RegisterPrepare, RegisterPromises
 from agi.core.dht.testing.disk import SimDisk
 
 _Requests: TypeAlias = defaultdict[tuple[str, str, int], list[tuple[Sequence[bytes], Sequence[bytes]]]]

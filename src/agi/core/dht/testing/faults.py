@@ -18,8 +18,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TypeAlias
 
-from agi.core.dht.protocol.messages import Message, ReplicaWrite
-from agi.core.dht.protocol.node_messages import EpochPrepare, TopologyNews
+from agi.core.dht.protocol.wire.messages import Message, ReplicaWrite
+from agi.core.dht.protocol.wire.node_messages import EpochPrepare, TopologyNews
 from agi.core.dht.ring.topology import unpack
 from agi.core.dht.testing.disk import DiskFaults, SimDisk
 from agi.core.dht.testing.network import LinkFaults, SimNetwork

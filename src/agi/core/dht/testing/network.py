@@ -20,7 +20,7 @@ import msgspec
 
 from agi.core.dht.errors import ConnectFailed, DHTError, LinkClosed, Overloaded, TransportError
 from agi.core.dht.protocol.access import Principal
-from agi.core.dht.protocol.messages import Message, Ping, Pong
+from agi.core.dht.protocol.wire.messages import Message, Ping, Pong
 from agi.core.dht.security.identity import Identity
 from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.loop import SimLoop

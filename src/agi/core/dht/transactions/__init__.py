@@ -1,4 +1,4 @@
 """The client side of atomic multi-key transactions. It also runs in nodes, for gRPC callers.
 
-protocol/transactions.py defines what each step does to a key, and docs/transactions.md states the guarantees.
+protocol/registers/transactions.py defines what each step does to a key, and docs/transactions.md states the guarantees.
 """

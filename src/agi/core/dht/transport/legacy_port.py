@@ -13,7 +13,7 @@ from asyncio import StreamReader, StreamWriter
 
 from agi.core.dht.errors import ConnectFailed, from_wire
 from agi.core.dht.proto.dht_pb2 import Frame
-from agi.core.dht.protocol.messages import Hello, Refused
+from agi.core.dht.protocol.wire.messages import Hello, Refused
 from agi.core.dht.security.identity import Identity, not_connected
 from agi.core.dht.transport.codec import FrameReader, encode
 from agi.core.dht.types import parse_address

@@ -26,7 +26,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from agi.core.dht.errors import ConnectFailed, DHTError, LinkClosed, Overloaded
-from agi.core.dht.protocol.messages import Message, Ping, Pong
+from agi.core.dht.protocol.wire.messages import Message, Ping, Pong
 from agi.core.dht.transport.base import (
     CONNECT_TIMEOUT_S,
     IDLE_TIMEOUT_S,

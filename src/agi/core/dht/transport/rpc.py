@@ -10,7 +10,7 @@ import asyncio
 import secrets
 
 from agi.core.dht.errors import DHTError, Unavailable, from_wire
-from agi.core.dht.protocol.messages import Reply, Request, WireError
+from agi.core.dht.protocol.wire.messages import Reply, Request, WireError
 from agi.core.dht.transport.codec import encode
 from agi.core.dht.transport.peers import Peer, Peers
 
@@ -28,7 +28,7 @@ class Calls:
         connected or disconnects, or the error in its reply. With `in_order`, it follows the frames that
         `Peer.send_in_order` has queued. A request that the peer deduplicates by its id must be marked
         `deduplicated`. It gets a random id, because the counter starts again when this node restarts. The id is
-        negative, so that it does not count as a high sequence number there (protocol/dedup.py)."""
+        negative, so that it does not count as a high sequence number there (protocol/replication/dedup.py)."""
         peer = self._peers.usable.get(name)
         if peer is None:
             raise Unavailable(f"{name} is not connected")

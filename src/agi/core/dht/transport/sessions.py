@@ -11,7 +11,7 @@ import structlog
 
 from agi.core.dht.errors import DHTError, LinkClosed, Overloaded, TransportError
 from agi.core.dht.protocol.access import Permissions, Principal
-from agi.core.dht.protocol.messages import Goodbye, Hello, Message
+from agi.core.dht.protocol.wire.messages import Goodbye, Hello, Message
 from agi.core.dht.runtime.throttle import Throttle
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.codec import encode

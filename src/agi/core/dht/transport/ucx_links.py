@@ -20,7 +20,7 @@ from itertools import chain
 import msgspec
 
 from agi.core.dht.errors import FrameTooLarge, LinkClosed, Overloaded
-from agi.core.dht.protocol.messages import Aside, Hello, Message
+from agi.core.dht.protocol.wire.messages import Aside, Hello, Message
 from agi.core.dht.transport.base import IDLE_TIMEOUT_S, PING_INTERVAL_S, SEND_BUFFER_BYTES_MAX, LinkHandler
 from agi.core.dht.transport.codec import FrameReader, encode
 from agi.core.dht.transport.native import HEARTBEATS, NativeLink, NativeTransport

@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from math import inf
 from typing import NamedTuple, Protocol
 
-from agi.core.dht.protocol.record import EXPIRES, FLAGS, HEADER, HELD, expires_ms_of
+from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS, HEADER, HELD, expires_ms_of
 from agi.core.dht.watch.reconcile import NOTHING, Stamp, is_news, stamp_of
 
 ENTRY_BYTES = 450

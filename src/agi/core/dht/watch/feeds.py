@@ -28,8 +28,17 @@ from typing import Any, Protocol, TypeAlias
 
 from agi.core.dht.errors import DHTError, InvalidRequest, Overloaded
 from agi.core.dht.observability.metrics import Metrics
-from agi.core.dht.protocol.messages import BATCH_LEAST, Changes, Follow, Followed, Message, Took, Unfollow, WireError
-from agi.core.dht.protocol.record import CUT, FLAGS, HEADER
+from agi.core.dht.protocol.formats.record import CUT, FLAGS, HEADER
+from agi.core.dht.protocol.wire.messages import (
+    BATCH_LEAST,
+    Changes,
+    Follow,
+    Followed,
+    Message,
+    Took,
+    Unfollow,
+    WireError,
+)
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.storage.base import Page
 from agi.core.dht.transport.base import Link

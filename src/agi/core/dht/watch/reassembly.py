@@ -8,7 +8,7 @@ from collections import deque
 from agi.core.dht.errors import DHTError, StorageCorrupt
 from agi.core.dht.parts import large
 from agi.core.dht.parts.reassembly import MANIFESTS, Oversized, ReadRecords, reassemble
-from agi.core.dht.protocol.record import hlc_of
+from agi.core.dht.protocol.formats.record import hlc_of
 from agi.core.dht.watch.inbox import Events, Inbox, WatchEvent
 from agi.core.dht.watch.subscriptions import WatchManager
 

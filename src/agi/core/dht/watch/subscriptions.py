@@ -25,7 +25,7 @@ from agi.core.dht.errors import (
     Unavailable,
     from_wire,
 )
-from agi.core.dht.protocol.messages import (
+from agi.core.dht.protocol.wire.messages import (
     BATCH_LEAST,
     Changes,
     Follow,

@@ -21,7 +21,7 @@ from agi.core.dht.client.api.base import core_of
 if TYPE_CHECKING:
     from agi.core.dht.client import DHTClient
     from agi.core.dht.protocol.access import Principal
-    from agi.core.dht.protocol.messages import Scan, ScanReply
+    from agi.core.dht.protocol.wire.messages import Scan, ScanReply
     from agi.core.dht.watch.inbox import Inbox
 
 QUERY_TIMEOUT_S = 1.5

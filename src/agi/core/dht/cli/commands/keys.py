@@ -18,8 +18,8 @@ from agi.core.dht.cli.argument import argument
 from agi.core.dht.cli.connection import cluster_options, connected, connection_options
 from agi.core.dht.cli.transfer import files, streams
 from agi.core.dht.errors import InvalidKey, InvalidRequest, InvalidValue, VersionConflict
-from agi.core.dht.protocol.consensus import COUNTER_MAX, COUNTER_MIN
-from agi.core.dht.protocol.record import LARGE_MARK
+from agi.core.dht.protocol.formats.record import LARGE_MARK
+from agi.core.dht.protocol.registers.consensus import COUNTER_MAX, COUNTER_MIN
 from agi.core.dht.runtime.entry_point import FILE
 from agi.core.dht.types import SCAN_LIMIT_MAX, VALUE_BYTES_MAX, Fence, encode_key, ttl_to_ms
 

@@ -15,7 +15,7 @@ from agi.core.dht.cli.commands.keys import NOT_FOUND_EXIT_CODE
 from agi.core.dht.cli.connection import cluster_options, connected, with_early_fallback
 from agi.core.dht.errors import InvalidRequest, LockHeld, LockLost
 from agi.core.dht.protocol.hlc import physical_ms
-from agi.core.dht.protocol.locks import lease_ms_of, lock_in
+from agi.core.dht.protocol.registers.locks import lease_ms_of, lock_in
 from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.types import LOCK_PREFIX, Consistency, lock_key
 

@@ -14,7 +14,7 @@ from agi.core.dht.errors import UNREADABLE, InvalidRequest, NotFound
 if TYPE_CHECKING:
     from agi.core.dht.client import CollectionItem, SyncDHTClient
     from agi.core.dht.client.sync.wrappers import SyncCollection
-    from agi.core.dht.protocol.vectors import Definition
+    from agi.core.dht.protocol.formats.vectors import Definition
 
 SHOWN_BYTES = 60
 FINDING = ("--like", "--vector", "--list")
@@ -146,8 +146,8 @@ def _check_arguments(
     action: str, dims: int, where: dict[str, Any], under: str, limit: int, changes: dict[str, Any], near: Any
 ) -> None:
     """Refuses an action's invalid arguments before --dims has created the collection. Raises InvalidRequest."""
-    from agi.core.dht.protocol.metadata import pack_fields
-    from agi.core.dht.protocol.vectors import HITS_MAX, vectors_of
+    from agi.core.dht.protocol.formats.metadata import pack_fields
+    from agi.core.dht.protocol.formats.vectors import HITS_MAX, vectors_of
     from agi.core.dht.search.filters import Filter
 
     Filter(where)
@@ -168,7 +168,7 @@ def _number(name: str, number: int) -> None:
 
 
 def _show(item: CollectionItem, score: float | None) -> None:
-    from agi.core.dht.protocol.metadata import to_json
+    from agi.core.dht.protocol.formats.metadata import to_json
 
     if output.as_json():
         scored = {} if score is None else {"score": round(score, 6)}
@@ -180,7 +180,7 @@ def _show(item: CollectionItem, score: float | None) -> None:
 
 
 def _list(client: SyncDHTClient) -> None:
-    from agi.core.dht.protocol.vectors import DEFINITIONS, definition_of
+    from agi.core.dht.protocol.formats.vectors import DEFINITIONS, definition_of
     from agi.core.dht.search.definitions import is_definition
 
     prefix = DEFINITIONS.decode()
@@ -212,7 +212,7 @@ def _numbers(text: bytes) -> Any:
 
 
 def _object(text: str | None, option: str) -> dict[str, Any]:
-    from agi.core.dht.protocol.metadata import from_json
+    from agi.core.dht.protocol.formats.metadata import from_json
 
     try:
         return {} if text is None else from_json(text)

@@ -21,7 +21,7 @@ from agi.core.dht.client.api.restore import ClusterRestore, batches
 from agi.core.dht.client.sync.bridge import runner_of, unwrap
 from agi.core.dht.errors import BatchError, InvalidRequest, KeyFileUnusable, StorageCorrupt
 from agi.core.dht.local_mode.address import folder_of
-from agi.core.dht.protocol.snapshots import SnapshotInfo
+from agi.core.dht.protocol.wire.snapshots import SnapshotInfo
 from agi.core.dht.runtime.entry_point import FILE
 from agi.core.dht.storage.directory_kinds import has_store
 

@@ -36,9 +36,9 @@ from agi.core.dht.errors import (
     VersionConflict,
 )
 from agi.core.dht.parts.large import WORK_PREFIX, head_of, new_id, pieces_under, work_under
-from agi.core.dht.protocol.consensus import IF_ABSENT, IF_VERSION, PAST_DEADLINE, PUT, REMOVE
+from agi.core.dht.protocol.formats.record import HEADER, hlc_of
 from agi.core.dht.protocol.hlc import physical_ms
-from agi.core.dht.protocol.record import HEADER, hlc_of
+from agi.core.dht.protocol.registers.consensus import IF_ABSENT, IF_VERSION, PAST_DEADLINE, PUT, REMOVE
 from agi.core.dht.types import TTL_MS_MAX, Consistency, Fencing
 
 ABANDONED_MS = 3_600_000

@@ -40,7 +40,7 @@ from agi.core.dht.parts.large import (
     packed,
 )
 from agi.core.dht.parts.reassembly import MANIFESTS, reassemble
-from agi.core.dht.protocol import vectors
+from agi.core.dht.protocol.formats import vectors
 from agi.core.dht.runtime.loop_affinity import Unsendable
 from agi.core.dht.runtime.tasks import in_thread
 from agi.core.dht.types import Consistency, Entry, Fencing, check_value, encode_key, ttl_to_ms, whole_number

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from agi.core.dht.client.api.queue_worker import POLL_S, QueueManager, QueueWorker
 from agi.core.dht.errors import ClientClosed, JobLost
-from agi.core.dht.protocol.queues import NextJobs, QueueAnswer
+from agi.core.dht.protocol.registers.queues import NextJobs, QueueAnswer
 from agi.core.dht.queues import admin
 from agi.core.dht.queues.operations import LoadedJob, QueueSteps
 

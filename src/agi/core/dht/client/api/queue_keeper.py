@@ -20,7 +20,7 @@ from typing import Any
 from agi.core.dht import system
 from agi.core.dht.client.api import queue_keeper_process as shared
 from agi.core.dht.client.core.base import ClientCore
-from agi.core.dht.protocol.locks import MARGIN
+from agi.core.dht.protocol.registers.locks import MARGIN
 from agi.core.dht.security.job_certificates import identity_for
 
 _log = logging.getLogger("agi.core.dht.client")

@@ -20,8 +20,8 @@ from agi.core.dht.client.api.base import KeyValueClient, core_of
 from agi.core.dht.client.api.queue_isolation import PROCESS, Isolation
 from agi.core.dht.client.api.queue_keeper import KeptLease, LeaseKeeper, worker_place
 from agi.core.dht.errors import DHTError
-from agi.core.dht.protocol.locks import MARGIN, RENEW_AFTER
-from agi.core.dht.protocol.queues import NextJobs
+from agi.core.dht.protocol.registers.locks import MARGIN, RENEW_AFTER
+from agi.core.dht.protocol.registers.queues import NextJobs
 from agi.core.dht.queues.operations import QueueSteps
 from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.runtime.tasks import cancel_all

@@ -1,8 +1,8 @@
 """Job queues (`DHTClient.queue`) with at-least-once delivery, for any number of producers and workers on any hosts.
 
-queues/operations.py implements the operations, and protocol/queues.py the state machine of the head record. Each
-`Queue` object that takes jobs has one worker (client/api/queue_worker.py), which starts with the first job and stops
-when it is idle.
+queues/operations.py implements the operations, and protocol/registers/queues.py the state machine of the head record.
+Each `Queue` object that takes jobs has one worker (client/api/queue_worker.py), which starts with the first job and
+stops when it is idle.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ from agi.core.dht.client.api.transactions import (
     seconds_left,
 )
 from agi.core.dht.errors import DHTError, InvalidKey, InvalidRequest, InvalidTTL, JobLost, OutcomeUnknown, TimedOut
-from agi.core.dht.protocol.locks import LEASE_MS_MAX
-from agi.core.dht.protocol.queues import NextJobs
+from agi.core.dht.protocol.registers.locks import LEASE_MS_MAX
+from agi.core.dht.protocol.registers.queues import NextJobs
 from agi.core.dht.queues import admin, backup
 from agi.core.dht.queues.admin import DeadJob, QueueStatus
 from agi.core.dht.queues.operations import DONE, REDELIVERY_S, TAKEOVER_S, QueueKeys, QueueSteps

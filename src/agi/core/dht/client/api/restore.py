@@ -18,9 +18,9 @@ import msgspec
 from agi.core.dht.client.api.snapshots import STEP_S, node_error, query_members, stable_topology
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.errors import DHTError, FolderUnusable
-from agi.core.dht.protocol.consensus import is_register, state_of
-from agi.core.dht.protocol.record import FLAGS, SHRUNK, TOMBSTONE
-from agi.core.dht.protocol.snapshots import RESTORE, RESTORE_RECORDS, RestoredRecords, RestoreOrder
+from agi.core.dht.protocol.formats.record import FLAGS, SHRUNK, TOMBSTONE
+from agi.core.dht.protocol.registers.consensus import is_register, state_of
+from agi.core.dht.protocol.wire.snapshots import RESTORE, RESTORE_RECORDS, RestoredRecords, RestoreOrder
 from agi.core.dht.ring.topology import Topology
 from agi.core.dht.runtime.tasks import all_of, cancel_all
 from agi.core.dht.types import BATCH_BYTES_MAX

@@ -35,7 +35,7 @@ from agi.core.dht.errors import (
     Unavailable,
 )
 from agi.core.dht.protocol.hlc import physical_ms
-from agi.core.dht.protocol.snapshots import (
+from agi.core.dht.protocol.wire.snapshots import (
     NAME_PATTERN,
     PAUSE_MS_MAX,
     SNAPSHOT,

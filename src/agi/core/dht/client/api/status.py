@@ -14,7 +14,7 @@ from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.client.core.node_requests import decode_reply
 from agi.core.dht.client.core.session import QUERY_TIMEOUT_S
 from agi.core.dht.errors import DHTError, InvalidRequest, NotReady
-from agi.core.dht.protocol.messages import Query
+from agi.core.dht.protocol.wire.messages import Query
 from agi.core.dht.ring import HashRing
 from agi.core.dht.types import encode_key
 

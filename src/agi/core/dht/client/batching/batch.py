@@ -27,9 +27,9 @@ from agi.core.dht.client.batching.state_machine import (
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.errors import AccessDenied, DHTError, IdentityRefused, OutcomeUnknown, TimedOut, from_wire
 from agi.core.dht.observability.client_stats import ClientCalls
-from agi.core.dht.protocol.consensus import NAME_BYTES, REMOVE
-from agi.core.dht.protocol.consensus import PUT as PUT_VALUE
-from agi.core.dht.protocol.messages import Delete, Get, Op, OpResult, Put, Update
+from agi.core.dht.protocol.registers.consensus import NAME_BYTES, REMOVE
+from agi.core.dht.protocol.registers.consensus import PUT as PUT_VALUE
+from agi.core.dht.protocol.wire.messages import Delete, Get, Op, OpResult, Put, Update
 from agi.core.dht.types import Consistency
 from agi.core.dht.watch.cache_entries import CacheEntries
 

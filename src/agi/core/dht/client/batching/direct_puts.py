@@ -41,10 +41,10 @@ from agi.core.dht.errors import (
     Unavailable,
     from_wire,
 )
+from agi.core.dht.protocol.formats.record import REGISTERED
 from agi.core.dht.protocol.hlc import from_ms, physical_ms
-from agi.core.dht.protocol.messages import ReplicaDelete, ReplicaPut, ReplicaPutReply
-from agi.core.dht.protocol.quorum import NOT_STORED, WriteQuorum, Written
-from agi.core.dht.protocol.record import REGISTERED
+from agi.core.dht.protocol.replication.quorum import NOT_STORED, WriteQuorum, Written
+from agi.core.dht.protocol.wire.messages import ReplicaDelete, ReplicaPut, ReplicaPutReply
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.transport.codec import encode
 from agi.core.dht.types import BATCH_BYTES_MAX, Consistency

@@ -5,7 +5,7 @@ client/batching/direct_puts.py). Everything else goes to a coordinator, as does 
 client/batching/state_machine.py defines how each event affects a batch.
 
 If a write's links break, it is retried under the same id at the same process of the same node. That process remembers
-the result, and executes the write only if it is certain that it never received it (protocol/dedup.py).
+the result, and executes the write only if it is certain that it never received it (protocol/replication/dedup.py).
 
 A node may also stop responding because it is partitioned, frozen or in a long pause. Its links time out only after
 seconds, and until then new batches go to other nodes. Batches that two nodes can safely execute concurrently fail over
@@ -15,7 +15,7 @@ to a second node:
   takes effect;
 - plain writes whose versions this client assigned, which are the same write everywhere;
 - after a short delay, all other consensus operations. A node that would start them this late can detect it
-  (protocol/consensus.py, `outcome`).
+  (protocol/registers/consensus.py, `outcome`).
 
 Plain writes of known registers are sent as consensus operations. Only plain writes whose versions the coordinator
 assigns wait until their deadline: large ones, and those that span several replica sets.
@@ -59,8 +59,8 @@ from agi.core.dht.errors import (
     TransportError,
     from_wire,
 )
-from agi.core.dht.protocol.messages import UpdateReply, WireError
 from agi.core.dht.protocol.timers import TimerWheel
+from agi.core.dht.protocol.wire.messages import UpdateReply, WireError
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.transport.codec import encode
 from agi.core.dht.types import Consistency

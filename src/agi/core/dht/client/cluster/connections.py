@@ -31,7 +31,7 @@ from agi.core.dht.errors import (
 )
 from agi.core.dht.local_mode.address import SCHEME
 from agi.core.dht.protocol.hlc import from_ms
-from agi.core.dht.protocol.messages import Hello
+from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.security.identity import Identity
 from agi.core.dht.transport.base import CONNECT_TIMEOUT_S, Link, Transport, seconds_until_expiry

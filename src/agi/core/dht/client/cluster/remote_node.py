@@ -11,7 +11,7 @@ import contextlib
 
 from agi.core.dht.errors import LinkClosed, Overloaded
 from agi.core.dht.protocol.hlc import from_ms
-from agi.core.dht.protocol.messages import Ping
+from agi.core.dht.protocol.wire.messages import Ping
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.codec import encode
 from agi.core.dht.types import BULK_VALUE_BYTES
@@ -19,7 +19,7 @@ from agi.core.dht.types import BULK_VALUE_BYTES
 BLURRED_S = 1.0
 """After this long, the estimate of a node's boot clock may be so far behind that the node rejects a request as late."""
 DRIFT = 1 / 8
-"""The maximum relative drift between two clocks, as assumed for leases (protocol/locks.py)."""
+"""The maximum relative drift between two clocks, as assumed for leases (protocol/registers/locks.py)."""
 HLC_PER_S = from_ms(1000) * (1 - 1 / 2000)
 """The minimum advance of a hybrid logical clock per second. An overestimate would feed back through each put's version
 and push all clocks further ahead."""

@@ -8,7 +8,7 @@ from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.client.cluster.view import ClusterView
 from agi.core.dht.errors import Overloaded, TransportError
 from agi.core.dht.protocol.hlc import physical_ms
-from agi.core.dht.protocol.messages import Get
+from agi.core.dht.protocol.wire.messages import Get
 from agi.core.dht.ring.topology import Topology
 from agi.core.dht.ring.transition import JointSet
 from agi.core.dht.watch.reconcile import Sets

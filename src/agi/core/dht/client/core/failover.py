@@ -10,8 +10,8 @@ from agi.core.dht.client.core.node_requests import Answer
 from agi.core.dht.client.core.session import ClientSession
 from agi.core.dht.client.tracing import await_in_span
 from agi.core.dht.errors import ClientClosed, DHTError, NotReady, TimedOut, from_wire
-from agi.core.dht.protocol.messages import Scan
-from agi.core.dht.protocol.search_messages import Nearest
+from agi.core.dht.protocol.wire.messages import Scan
+from agi.core.dht.protocol.wire.search_messages import Nearest
 
 
 async def request_with_failover(

@@ -14,7 +14,7 @@ from agi.core.dht.client.arguments import prefixes_of
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.parts.reassembly import MANIFESTS
-from agi.core.dht.protocol.record import HEADER, expires_ms_of
+from agi.core.dht.protocol.formats.record import HEADER, expires_ms_of
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.transport.shm_table import TableReader, run_number
 from agi.core.dht.types import whole_number

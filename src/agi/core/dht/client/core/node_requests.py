@@ -9,8 +9,8 @@ from typing import Any
 import msgspec
 
 from agi.core.dht.errors import DHTError, TimedOut, from_wire
-from agi.core.dht.protocol.messages import LockWait, LockWaitReply, Query, QueryReply, Scan, ScanReply
-from agi.core.dht.protocol.search_messages import Nearest, NearestReply
+from agi.core.dht.protocol.wire.messages import LockWait, LockWaitReply, Query, QueryReply, Scan, ScanReply
+from agi.core.dht.protocol.wire.search_messages import Nearest, NearestReply
 from agi.core.dht.transport.base import Link
 
 Answer = QueryReply | ScanReply | NearestReply | LockWaitReply

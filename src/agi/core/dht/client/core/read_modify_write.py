@@ -7,7 +7,7 @@ not seen.
 
 The client caches the value that it last wrote, so the next update needs no read. If another client has written since,
 the node rejects the write and returns the current value, and the functions are run again on that. The node serves
-contending clients in FIFO order (protocol/fair_queue.py).
+contending clients in FIFO order (protocol/registers/fair_queue.py).
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from typing import NamedTuple, TypeAlias
 from agi.core.dht.client.batching.state_machine import MAYBE, WAKE_S
 from agi.core.dht.client.ticker import STALL_S
 from agi.core.dht.errors import OutcomeUnknown, Overloaded, TimedOut, VersionConflict, from_wire
-from agi.core.dht.protocol.fair_queue import BACK_MAX_S
-from agi.core.dht.protocol.messages import OpResult
-from agi.core.dht.protocol.record import HEADER, hlc_of
+from agi.core.dht.protocol.formats.record import HEADER, hlc_of
+from agi.core.dht.protocol.registers.fair_queue import BACK_MAX_S
+from agi.core.dht.protocol.wire.messages import OpResult
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.types import VALUE_BYTES_MAX, check_value
 

@@ -31,8 +31,8 @@ from agi.core.dht.client.core.session import ClientSession
 from agi.core.dht.client.sync import greenlets
 from agi.core.dht.client.sync.sockets import Wires
 from agi.core.dht.errors import DHTError
-from agi.core.dht.protocol.messages import ReplicaPut, ReplicaPutReply, ReplicaRead, ReplicaReadReply
-from agi.core.dht.protocol.record import FLAGS, HEADER, is_sound
+from agi.core.dht.protocol.formats.record import FLAGS, HEADER, is_sound
+from agi.core.dht.protocol.wire.messages import ReplicaPut, ReplicaPutReply, ReplicaRead, ReplicaReadReply
 from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.runtime.loop_affinity import connected
 from agi.core.dht.transport.codec import encode

@@ -16,7 +16,7 @@ from agi.core.dht import system
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.client.core.session import ClientSession
 from agi.core.dht.errors import LinkClosed, ProtocolMismatch, TransportError
-from agi.core.dht.protocol.messages import Goodbye, Hello, Message, Ping, Pong
+from agi.core.dht.protocol.wire.messages import Goodbye, Hello, Message, Ping, Pong
 from agi.core.dht.runtime.loop_affinity import keep_from_forks
 from agi.core.dht.transport.codec import FrameReader, encode
 from agi.core.dht.types import parse_address

@@ -30,8 +30,8 @@ from agi.core.dht.client.arguments import keys_of
 from agi.core.dht.client.sync import greenlets
 from agi.core.dht.client.sync.bridge import CoroutineRunner, SyncWrapper, iterate_blocking, runner_of, unwrap
 from agi.core.dht.errors import ClientClosed, DHTError, InvalidRequest, LockHeld, LockLost, TimedOut, Unavailable
-from agi.core.dht.protocol.metadata import Field
-from agi.core.dht.protocol.vectors import Definition, Vector
+from agi.core.dht.protocol.formats.metadata import Field
+from agi.core.dht.protocol.formats.vectors import Definition, Vector
 from agi.core.dht.queues.admin import DeadJob, QueueStatus
 from agi.core.dht.runtime.paired_mapping import PairedMapping
 from agi.core.dht.types import Consistency, Fence, real_number

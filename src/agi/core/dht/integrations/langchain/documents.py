@@ -17,8 +17,8 @@ from typing import Any
 
 from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.integrations.frameworks import needs
-from agi.core.dht.protocol.metadata import Field, field_of, from_numpy, name_of
-from agi.core.dht.protocol.vectors import Vector, pack_item, vectors_of
+from agi.core.dht.protocol.formats.metadata import Field, field_of, from_numpy, name_of
+from agi.core.dht.protocol.formats.vectors import Vector, pack_item, vectors_of
 from agi.core.dht.search.filters import AMONG, AND, EQUAL, EXISTS, NOT_AMONG, OR, ORDER, Filter
 
 with needs("langchain"):

@@ -15,7 +15,7 @@ from agi.core.dht.integrations.collection import OwnCollection, model_of, warn_i
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.integrations.langchain import mem0
 from agi.core.dht.integrations.langchain.documents import document_of, pack_document, where_of
-from agi.core.dht.protocol.vectors import HITS_MAX, Definition, item_of
+from agi.core.dht.protocol.formats.vectors import HITS_MAX, Definition, item_of
 from agi.core.dht.search.filters import Filter
 from agi.core.dht.types import VALUE_BYTES_MAX, whole_number
 

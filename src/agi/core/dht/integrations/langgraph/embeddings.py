@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.integrations.collection import model_of
 from agi.core.dht.integrations.frameworks import needs
-from agi.core.dht.protocol.vectors import COSINE, DOT, EUCLID, Definition
+from agi.core.dht.protocol.formats.vectors import COSINE, DOT, EUCLID, Definition
 
 with needs("langgraph"):
     from langgraph.store.base import (

@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeAlias
 
-from agi.core.dht.protocol.metadata import Field, from_numpy, is_scalar
+from agi.core.dht.protocol.formats.metadata import Field, from_numpy, is_scalar
 from agi.core.dht.search import filters
 from agi.core.dht.search.filters import AND, LOGICAL, MISSING, NOT, OPERATORS, OR, ORDER, kind_of, value_at
 

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any
 
 from agi.core.dht.integrations.frameworks import needs
-from agi.core.dht.protocol.vectors import item_of
+from agi.core.dht.protocol.formats.vectors import item_of
 
 with needs("langgraph"):
     from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer

@@ -19,7 +19,7 @@ from agi.core.dht.errors import StorageError
 from agi.core.dht.observability.audit import AuditLog
 from agi.core.dht.observability.audit_heads import SignedHead
 from agi.core.dht.protocol.catalog import ACCESS, ALL, ROWS, WRITES, deleted_by, refuse
-from agi.core.dht.protocol.messages import Update
+from agi.core.dht.protocol.wire.messages import Update
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.runtime.tasks import in_thread
 from agi.core.dht.transport.base import Link

@@ -13,7 +13,7 @@ import structlog
 from agi.core.dht.errors import DHTError, InvalidRequest, StorageError
 from agi.core.dht.node.auth.audit import Auditor
 from agi.core.dht.observability.audit_heads import SignedHead, pack_head, sign, unpack_head
-from agi.core.dht.protocol.messages import Query, WireError
+from agi.core.dht.protocol.wire.messages import Query, WireError
 from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.security.identity import Identity
 from agi.core.dht.transport.sessions import PeerSession

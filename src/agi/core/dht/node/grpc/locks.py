@@ -43,8 +43,9 @@ from agi.core.dht.locks.acquisition import (
 from agi.core.dht.node.grpc.messages import ServiceCall, result_of
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.proto import dht_pb2 as pb
-from agi.core.dht.protocol.consensus import IF_ABSENT, IF_VERSION, NAME_BYTES, PUT
-from agi.core.dht.protocol.locks import (
+from agi.core.dht.protocol.formats.record import HEADER, hlc_of
+from agi.core.dht.protocol.registers.consensus import IF_ABSENT, IF_VERSION, NAME_BYTES, PUT
+from agi.core.dht.protocol.registers.locks import (
     HOLDER_BYTES_MAX,
     LEASE_MS_MAX,
     LEASE_MS_MIN,
@@ -54,8 +55,7 @@ from agi.core.dht.protocol.locks import (
     holder_s,
     pack_lock,
 )
-from agi.core.dht.protocol.messages import Get, GetReply, LockWait, LockWaitReply, Op, Update, UpdateReply
-from agi.core.dht.protocol.record import HEADER, hlc_of
+from agi.core.dht.protocol.wire.messages import Get, GetReply, LockWait, LockWaitReply, Op, Update, UpdateReply
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.runtime.tasks import answered
 from agi.core.dht.transport.codec import encode

@@ -26,10 +26,20 @@ from agi.core.dht.node.grpc.receipts import Claim, is_hidden
 from agi.core.dht.observability.tracing import Parent
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.access import Permissions, Principal
-from agi.core.dht.protocol.consensus import ADD, EDIT, IF_ABSENT, IF_EQUALS, IF_VERSION, LOOK, PUT, REMOVE, TOUCH
+from agi.core.dht.protocol.formats.record import HEADER, created_ms_of, expires_ms_of, hlc_of
 from agi.core.dht.protocol.hlc import physical_ms
-from agi.core.dht.protocol.messages import KeyError_, Op, OpResult, UpdateReply, WireError
-from agi.core.dht.protocol.record import HEADER, created_ms_of, expires_ms_of, hlc_of
+from agi.core.dht.protocol.registers.consensus import (
+    ADD,
+    EDIT,
+    IF_ABSENT,
+    IF_EQUALS,
+    IF_VERSION,
+    LOOK,
+    PUT,
+    REMOVE,
+    TOUCH,
+)
+from agi.core.dht.protocol.wire.messages import KeyError_, Op, OpResult, UpdateReply, WireError
 from agi.core.dht.transport.grpc_status import error_detail
 from agi.core.dht.types import (
     KEY_BYTES_MAX,

@@ -10,7 +10,7 @@ from agi.core.dht.errors import from_wire
 from agi.core.dht.node.grpc.messages import ServiceCall
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.parts.reassembly import ReadRecords
-from agi.core.dht.protocol.messages import Get, GetReply
+from agi.core.dht.protocol.wire.messages import Get, GetReply
 from agi.core.dht.runtime.tasks import answered
 from agi.core.dht.types import Consistency
 

@@ -25,7 +25,9 @@ from agi.core.dht.coordinator.consensus import decided
 from agi.core.dht.errors import DHTError, InvalidRequest, OutcomeUnknown, TimedOut, Unavailable, VersionConflict
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.proto import dht_pb2 as pb
-from agi.core.dht.protocol.consensus import (
+from agi.core.dht.protocol.formats.record import DELETE_MARK, HEADER, RECEIPT_PREFIX
+from agi.core.dht.protocol.hlc import physical_ms
+from agi.core.dht.protocol.registers.consensus import (
     IF_ABSENT,
     IF_VERSION,
     LOOK,
@@ -36,9 +38,7 @@ from agi.core.dht.protocol.consensus import (
     REMOVE,
     name_of,
 )
-from agi.core.dht.protocol.hlc import physical_ms
-from agi.core.dht.protocol.messages import Op, OpResult, WireError
-from agi.core.dht.protocol.record import DELETE_MARK, HEADER, RECEIPT_PREFIX
+from agi.core.dht.protocol.wire.messages import Op, OpResult, WireError
 
 KEPT_MS = 600_000
 """For how long after an attempt a retry is recognized."""

@@ -13,12 +13,20 @@ from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.parts.large import head_of
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.access import prefix_end
-from agi.core.dht.protocol.consensus import IF_ABSENT, IF_VERSION, NAME_BYTES, PUT, REMOVE
-from agi.core.dht.protocol.messages import Get, GetReply, Op, Put, Scan, ScanReply
-from agi.core.dht.protocol.metadata import from_json, to_json
-from agi.core.dht.protocol.record import HEADER
-from agi.core.dht.protocol.search_messages import Nearest, NearestReply
-from agi.core.dht.protocol.vectors import COSINE, DEFINITIONS, HITS_MAX, Definition, item_of, pack_item, vectors_of
+from agi.core.dht.protocol.formats.metadata import from_json, to_json
+from agi.core.dht.protocol.formats.record import HEADER
+from agi.core.dht.protocol.formats.vectors import (
+    COSINE,
+    DEFINITIONS,
+    HITS_MAX,
+    Definition,
+    item_of,
+    pack_item,
+    vectors_of,
+)
+from agi.core.dht.protocol.registers.consensus import IF_ABSENT, IF_VERSION, NAME_BYTES, PUT, REMOVE
+from agi.core.dht.protocol.wire.messages import Get, GetReply, Op, Put, Scan, ScanReply
+from agi.core.dht.protocol.wire.search_messages import Nearest, NearestReply
 from agi.core.dht.search.definitions import DefinitionStore, check_named
 from agi.core.dht.search.filters import Filter
 from agi.core.dht.types import SCAN_LIMIT_MAX, Consistency, check_value, encode_key

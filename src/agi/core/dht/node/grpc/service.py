@@ -6,9 +6,9 @@ so our more detailed error arrives before gRPC's own.
 
 A write with an idempotency key runs under a receipt that every node can read (node/grpc/receipts.py).
 
-Any other write has an id in the coordinator's deduplication table (protocol/dedup.py): the caller's (client_id,
-sequence), or a locally generated number. gRPC callers do not flag retries, so a call with a known id joins the
-in-flight write or receives its result. The write runs again only if it failed entirely and stored nothing.
+Any other write has an id in the coordinator's deduplication table (protocol/replication/dedup.py): the caller's
+(client_id, sequence), or a locally generated number. gRPC callers do not flag retries, so a call with a known id joins
+the in-flight write or receives its result. The write runs again only if it failed entirely and stored nothing.
 
 Conditional writes, fenced writes and counters go to the coordinator as consensus operations, whose ids every node
 recognizes. This service also caches the results of those that succeeded, and marks an attempt as a retry if the
@@ -85,12 +85,12 @@ from agi.core.dht.observability.tracing import Parent
 from agi.core.dht.parts.reassembly import MANIFESTS, reassemble_page, reassemble_record, stored_form
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.proto.dht_pb2_grpc import DHTServicer, add_DHTServicer_to_server
-from agi.core.dht.protocol import messages, search_messages
 from agi.core.dht.protocol.access import before_reserved
 from agi.core.dht.protocol.catalog import ALL, WRITES, deleted_by, refused
-from agi.core.dht.protocol.consensus import LOOK, NAME_BYTES, PUT, REMOVE, name_of
-from agi.core.dht.protocol.dedup import RequestTable
-from agi.core.dht.protocol.record import HEADER, hlc_of
+from agi.core.dht.protocol.formats.record import HEADER, hlc_of
+from agi.core.dht.protocol.registers.consensus import LOOK, NAME_BYTES, PUT, REMOVE, name_of
+from agi.core.dht.protocol.replication.dedup import RequestTable
+from agi.core.dht.protocol.wire import messages, search_messages
 from agi.core.dht.runtime.tasks import resolve
 from agi.core.dht.transport.grpc import SERVICE_NAME, caller_of
 from agi.core.dht.transport.grpc_proxy import caller_address

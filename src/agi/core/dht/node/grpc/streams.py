@@ -29,11 +29,11 @@ from agi.core.dht.parts import large
 from agi.core.dht.parts.large import LargeHead
 from agi.core.dht.parts.reassembly import UNCHUNKED_BYTES_MAX, reassemble_record
 from agi.core.dht.proto import dht_pb2 as pb
-from agi.core.dht.protocol import vectors
-from agi.core.dht.protocol.consensus import EDIT, IF_VERSION, NAME_BYTES, PUT
+from agi.core.dht.protocol.formats import vectors
+from agi.core.dht.protocol.formats.record import HEADER, hlc_of
 from agi.core.dht.protocol.hlc import physical_ms
-from agi.core.dht.protocol.messages import Get, GetReply, Op
-from agi.core.dht.protocol.record import HEADER, hlc_of
+from agi.core.dht.protocol.registers.consensus import EDIT, IF_VERSION, NAME_BYTES, PUT
+from agi.core.dht.protocol.wire.messages import Get, GetReply, Op
 from agi.core.dht.types import TTL_MS_MAX, Consistency
 
 STREAMS_MAX = 64

@@ -16,7 +16,7 @@ from agi.core.dht.observability.metrics import ANSWERS
 from agi.core.dht.observability.tracing import Parent
 from agi.core.dht.protocol.access import before_reserved
 from agi.core.dht.protocol.catalog import refuse
-from agi.core.dht.protocol.messages import (
+from agi.core.dht.protocol.wire.messages import (
     Delete,
     Follow,
     Get,
@@ -29,7 +29,7 @@ from agi.core.dht.protocol.messages import (
     Update,
     UpdateReply,
 )
-from agi.core.dht.protocol.search_messages import Nearest
+from agi.core.dht.protocol.wire.search_messages import Nearest
 from agi.core.dht.ring.transition import JointSet, majority
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.sessions import PeerSession, cut

@@ -10,8 +10,8 @@ import asyncio
 import re
 from collections.abc import Collection
 
+from agi.core.dht.protocol.formats.record import FLAGS, SHRUNK, TOMBSTONE, expires_ms_of, hlc_of, watermark_position
 from agi.core.dht.protocol.hlc import physical_ms
-from agi.core.dht.protocol.record import FLAGS, SHRUNK, TOMBSTONE, expires_ms_of, hlc_of, watermark_position
 from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.ring.transition import JointRing
 

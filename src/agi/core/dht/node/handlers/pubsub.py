@@ -17,7 +17,7 @@ import structlog
 from agi.core.dht.errors import DHTError
 from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.protocol.access import PUBLISH, PUBLISHED
-from agi.core.dht.protocol.messages import Query, QueryReply
+from agi.core.dht.protocol.wire.messages import Query, QueryReply
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.codec import encode
 from agi.core.dht.transport.sessions import PeerSession

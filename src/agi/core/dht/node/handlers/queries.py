@@ -33,10 +33,10 @@ from agi.core.dht.node.stats import NodeStats, rss_bytes
 from agi.core.dht.observability.client_stats import CallReport
 from agi.core.dht.protocol.access import CHANGES, PUBLISH, PUBLISHED
 from agi.core.dht.protocol.catalog import refuse
-from agi.core.dht.protocol.consensus import BALLOT_BYTES, is_register, state_of
-from agi.core.dht.protocol.messages import Hello, Query, QueryReply, ReplicaRead, ReplicaReadReply, WireError
-from agi.core.dht.protocol.record import FLAGS, TOMBSTONE
-from agi.core.dht.protocol.snapshots import (
+from agi.core.dht.protocol.formats.record import FLAGS, TOMBSTONE
+from agi.core.dht.protocol.registers.consensus import BALLOT_BYTES, is_register, state_of
+from agi.core.dht.protocol.wire.messages import Hello, Query, QueryReply, ReplicaRead, ReplicaReadReply, WireError
+from agi.core.dht.protocol.wire.snapshots import (
     AT,
     RELAYED,
     RESTORE,

@@ -26,8 +26,9 @@ from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.observability.metrics import Histogram
 from agi.core.dht.observability.tracing import TRACED_LEAST, Parent
 from agi.core.dht.protocol.catalog import refuse
+from agi.core.dht.protocol.formats.record import HEADER, TOMBSTONE, pack_batch
 from agi.core.dht.protocol.hlc import from_ms, physical_ms
-from agi.core.dht.protocol.messages import (
+from agi.core.dht.protocol.wire.messages import (
     FRESH,
     HINT,
     REPAIR,
@@ -47,8 +48,7 @@ from agi.core.dht.protocol.messages import (
     ReplicaWriteReply,
     WireError,
 )
-from agi.core.dht.protocol.record import HEADER, TOMBSTONE, pack_batch
-from agi.core.dht.protocol.search_messages import ReplicaNearest
+from agi.core.dht.protocol.wire.search_messages import ReplicaNearest
 from agi.core.dht.replica.acceptor import has_valid_ballots
 from agi.core.dht.replica.live_scan import LiveScan
 from agi.core.dht.replica.replica import WriteDone

@@ -12,8 +12,8 @@ from typing import Any
 
 from agi.core.dht.errors import ClientClosed, DHTError, TimedOut
 from agi.core.dht.node.components import NodeComponents
-from agi.core.dht.protocol.messages import Changes, Follow, Followed, Get, GetReply, Message, Took, Unfollow
 from agi.core.dht.protocol.timers import TICK_S
+from agi.core.dht.protocol.wire.messages import Changes, Follow, Followed, Get, GetReply, Message, Took, Unfollow
 from agi.core.dht.ring.transition import JointSet
 from agi.core.dht.transport.peers import Peer
 from agi.core.dht.watch.inbox import Events

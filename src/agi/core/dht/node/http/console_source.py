@@ -13,7 +13,7 @@ from agi.core.dht.errors import DHTError
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.protocol.access import EVERY, Principal
 from agi.core.dht.protocol.catalog import ALL
-from agi.core.dht.protocol.messages import Query, QueryReply, Scan, ScanReply
+from agi.core.dht.protocol.wire.messages import Query, QueryReply, Scan, ScanReply
 from agi.core.dht.ring.transition import JointRing
 from agi.core.dht.runtime.tasks import in_thread
 from agi.core.dht.watch.inbox import Inbox

@@ -5,7 +5,7 @@ from __future__ import annotations
 from agi.core.dht.errors import ClonedNode, DHTError
 from agi.core.dht.node.auth.guard import starting
 from agi.core.dht.node.node import ClusterNode
-from agi.core.dht.protocol.messages import Hello
+from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.ring.topology import unpack
 from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.transport.handshake import NullLinkHandler, greet

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import math
 
-from agi.core.dht.protocol.node_messages import Claim
+from agi.core.dht.protocol.wire.node_messages import Claim
 
 CLAIMS_BYTES_MAX = 1200
 """Maximum size of the member status updates in one gossip message, so that it fits in one packet on most networks."""

@@ -30,11 +30,19 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from agi.core.dht.protocol.messages import Message
-from agi.core.dht.protocol.node_messages import Gossip, IndirectProbe, Probe, ProbeAck, ProbeNack, ViewDigest, ViewState
 from agi.core.dht.protocol.swim.dissemination import Dissemination, Pace
 from agi.core.dht.protocol.swim.effects import Effect, Send, StatusChange
 from agi.core.dht.protocol.swim.view import Roster
+from agi.core.dht.protocol.wire.messages import Message
+from agi.core.dht.protocol.wire.node_messages import (
+    Gossip,
+    IndirectProbe,
+    Probe,
+    ProbeAck,
+    ProbeNack,
+    ViewDigest,
+    ViewState,
+)
 from agi.core.dht.types import MemberStatus
 
 __all__ = ["Effect", "Membership", "Pace", "Roster", "Send", "StatusChange"]

@@ -17,12 +17,12 @@ import math
 import random
 from dataclasses import dataclass
 
-from agi.core.dht.protocol.node_messages import Claim, Gossip, ViewDigest, ViewState
 from agi.core.dht.protocol.swim.awareness import Awareness
 from agi.core.dht.protocol.swim.broadcast import CLAIMS_BYTES_MAX, BroadcastQueue, claim_bytes
 from agi.core.dht.protocol.swim.effects import Agenda
 from agi.core.dht.protocol.swim.suspicion import Suspicion, bounds
 from agi.core.dht.protocol.swim.view import GONE, Roster, RosterView, newer
+from agi.core.dht.protocol.wire.node_messages import Claim, Gossip, ViewDigest, ViewState
 from agi.core.dht.types import MemberStatus
 
 ALIVE, SUSPECT, DEAD, LEFT = MemberStatus

@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-from agi.core.dht.protocol.messages import Message
+from agi.core.dht.protocol.wire.messages import Message
 from agi.core.dht.types import MemberStatus
 
 ROUNDING_S = 1e-6

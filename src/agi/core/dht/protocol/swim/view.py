@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 
 import xxhash
 
-from agi.core.dht.protocol.node_messages import Claim
+from agi.core.dht.protocol.wire.node_messages import Claim
 from agi.core.dht.types import MemberStatus
 
 GONE = (MemberStatus.DEAD, MemberStatus.LEFT)

@@ -9,7 +9,7 @@ from typing import Any
 
 from agi.core.dht.parts.redis_lists import bytes_of
 from agi.core.dht.parts.redis_trees import COPIED, RENAMED
-from agi.core.dht.protocol.chunked_list import PIECE
+from agi.core.dht.protocol.formats.chunked_list import PIECE
 from agi.core.dht.redis.datatypes.single_key_table import ONE_KEY
 from agi.core.dht.redis.datatypes.sorted_sets import Entry, entries_reply, ranked, select_range
 from agi.core.dht.redis.datatypes.strings import TOO_LONG

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from agi.core.dht.protocol.chunked_list import MEMBERS, Segment
+from agi.core.dht.protocol.formats.chunked_list import MEMBERS, Segment
 from agi.core.dht.redis.datatypes.streams import FIRST, ID_BYTES, LAST, found_in, newest_of, place_of, take_out
 from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, ChunksMissing, Sequence
 from agi.core.dht.redis.model.values import StreamConsumer, StreamGroup

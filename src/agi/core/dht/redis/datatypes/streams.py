@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from agi.core.dht.protocol.chunked_list import PIECE, Segment
+from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment
 from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, Sequence
 from agi.core.dht.redis.model.item import Item, command, integer, options
 from agi.core.dht.redis.model.keyset import LoadedKeys, multi_key_command

@@ -17,8 +17,8 @@ from agi.core.dht.client.batching.state_machine import BatchKind
 from agi.core.dht.errors import DHTError
 from agi.core.dht.parts.redis_lists import has_room, pieces_under
 from agi.core.dht.parts.redis_trees import NODE_ID_BYTES, nodes_under
-from agi.core.dht.protocol.chunked_list import INLINE_BYTES, INLINE_MEMBERS, PIECE, Segment
-from agi.core.dht.protocol.record import HEADER
+from agi.core.dht.protocol.formats.chunked_list import INLINE_BYTES, INLINE_MEMBERS, PIECE, Segment
+from agi.core.dht.protocol.formats.record import HEADER
 from agi.core.dht.redis.engine.endpoints import all_ports_support_chunks
 from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, ChunksMissing, NewChunks, Sequence, too_large
 from agi.core.dht.redis.model.values import Stream, dump, load, sequences_in

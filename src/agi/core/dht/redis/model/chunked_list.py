@@ -1,4 +1,4 @@
-"""Lists and streams of unbounded length. protocol/chunked_list.py defines their format.
+"""Lists and streams of unbounded length. protocol/formats/chunked_list.py defines their format.
 
 The newest members are inline in the manifest. The rest are in immutable chunks, which each process caches. A command
 that needs an uncached chunk raises `ChunksMissing` before it modifies anything, and is re-run once the chunk is loaded.
@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Iterator
 from itertools import accumulate, groupby, pairwise
 
 from agi.core.dht.parts.redis_lists import LEGACY_BYTES, bytes_of
-from agi.core.dht.protocol.chunked_list import (
+from agi.core.dht.protocol.formats.chunked_list import (
     INLINE_BYTES,
     INLINE_MEMBERS,
     MEMBERS,

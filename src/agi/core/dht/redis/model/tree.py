@@ -15,7 +15,7 @@ from itertools import accumulate, groupby
 from typing import NamedTuple, TypeAlias
 
 from agi.core.dht.parts.redis_trees import COUNT_BYTES, GENERATION, NAME_BYTES, TREE_ID_BYTES, TreeHead
-from agi.core.dht.protocol.chunked_list import encode_chunk
+from agi.core.dht.protocol.formats.chunked_list import encode_chunk
 from agi.core.dht.redis.model.budget import spend
 from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, ChunksMissing
 

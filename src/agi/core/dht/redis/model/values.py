@@ -21,7 +21,7 @@ from agi.core.dht.parts.large import CHUNK_PREFIX, WORK_PREFIX
 from agi.core.dht.parts.large import MARK as LARGE
 from agi.core.dht.parts.redis_lists import LONG_LIST, MARK, STREAM, SequenceHead
 from agi.core.dht.parts.redis_trees import HASH, SET, SORTED_SET, decode_head
-from agi.core.dht.protocol.chunked_list import Segment
+from agi.core.dht.protocol.formats.chunked_list import Segment
 from agi.core.dht.redis.model.chunked_list import Sequence
 from agi.core.dht.redis.model.large_collections import LargeCollection, LargeHash, LargeScores, LargeSet
 from agi.core.dht.redis.model.tree import BTree

@@ -47,8 +47,8 @@ from urllib.parse import quote
 import structlog
 
 from agi.core.dht.errors import ConfigError, StorageClosed, StorageCorrupt, StorageError, StorageFull
-from agi.core.dht.protocol.hints import Hint, pack_hint, unpack_hint
-from agi.core.dht.protocol.record import verify
+from agi.core.dht.protocol.formats.record import verify
+from agi.core.dht.protocol.replication.hints import Hint, pack_hint, unpack_hint
 from agi.core.dht.runtime.memory_limit import BASE_BYTES, private_bytes
 from agi.core.dht.runtime.tasks import cancel_all, resolve
 from agi.core.dht.storage import data_keys

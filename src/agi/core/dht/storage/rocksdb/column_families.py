@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from agi.core.dht.errors import StorageCorrupt
-from agi.core.dht.protocol.hints import Hint, pack_hint, unpack_hint
+from agi.core.dht.protocol.replication.hints import Hint, pack_hint, unpack_hint
 from agi.core.dht.storage.base import HintPage, PromisePage
 from agi.core.dht.storage.promises import check_promises, pack_promise, unpack_promise
 from agi.core.dht.storage.rocksdb.engine import Engine, as_storage_error

@@ -16,7 +16,7 @@ from itertools import pairwise
 import structlog
 
 from agi.core.dht.errors import StorageCorrupt, StorageError, StorageFull
-from agi.core.dht.protocol.hints import pack_hint, unpack_hint
+from agi.core.dht.protocol.replication.hints import pack_hint, unpack_hint
 from agi.core.dht.runtime.tasks import in_thread
 from agi.core.dht.storage.base import RecordStore
 from agi.core.dht.storage.encryption import RecordCipher

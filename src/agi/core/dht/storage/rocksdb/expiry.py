@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from agi.core.dht.errors import StorageError
-from agi.core.dht.protocol.record import FLAGS, HEADER, SHRUNK
+from agi.core.dht.protocol.formats.record import FLAGS, HEADER, SHRUNK
 from agi.core.dht.storage.rocksdb.engine import MIB, Engine
 from agi.core.dht.storage.rocksdb.library import WriteBatch
 from agi.core.dht.storage.rocksdb.scan import CHUNK_ITEMS_MAX, walk

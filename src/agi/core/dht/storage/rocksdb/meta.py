@@ -9,7 +9,7 @@ from pathlib import Path
 import xxhash
 
 from agi.core.dht.errors import StorageCorrupt, StorageError
-from agi.core.dht.protocol.record import TOMBSTONE, flags_of
+from agi.core.dht.protocol.formats.record import TOMBSTONE, flags_of
 from agi.core.dht.storage.rocksdb.engine import META, as_storage_error
 from agi.core.dht.storage.rocksdb.library import AccessType, Options, Rdict
 from agi.core.dht.storage.rocksdb.scan import walk

@@ -29,7 +29,7 @@ import structlog
 
 from agi.core.dht import system
 from agi.core.dht.errors import StorageCorrupt
-from agi.core.dht.protocol.record import verify
+from agi.core.dht.protocol.formats.record import verify
 from agi.core.dht.storage.base import Page, RecordBatch
 from agi.core.dht.storage.rocksdb.compaction import versions_of
 from agi.core.dht.storage.rocksdb.engine import MIB, NO_FILL_CACHE, Engine

@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator, Mapping
 from itertools import chain
 from typing import Protocol
 
-from agi.core.dht.protocol.record import HEADER
+from agi.core.dht.protocol.formats.record import HEADER
 
 RECORD_BYTES_MAX = 8 * 1024
 """Larger records have only their headers cached. They are slow to read anyway, and would evict many small records."""

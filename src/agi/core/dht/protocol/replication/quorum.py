@@ -30,7 +30,7 @@ from agi.core.dht.errors import (
     StorageFull,
     Unavailable,
 )
-from agi.core.dht.protocol.consensus import is_register
+from agi.core.dht.protocol.registers.consensus import is_register
 
 NOT_STORED = frozenset(kind.code for kind in (AccessDenied, ClockSkew, NotReady, Overloaded, StaleEpoch, StorageFull))
 """Error codes which prove that the replica did not store the write (D3)."""
@@ -425,8 +425,8 @@ class JointReadQuorum(ReadQuorum):
 
 
 def merge(replies: list[list[bytes | None]]) -> list[bytes | None]:
-    """Returns the newest record of each key. Byte order is version order (protocol/record.py), and any record beats an
-    absent one."""
+    """Returns the newest record of each key. Byte order is version order (protocol/formats/record.py), and any record
+    beats an absent one."""
     return [
         max((record for record in column if record is not None), default=None) for column in zip(*replies, strict=True)
     ]

@@ -44,7 +44,7 @@ import msgspec
 
 from agi.core.dht.errors import BootstrapConflict, ClusterError, HelloRefused
 from agi.core.dht.protocol.hlc import node_hash
-from agi.core.dht.protocol.messages import Hello
+from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.ring.hosts import labelled
 from agi.core.dht.ring.topology import Member, Topology, unpack
 from agi.core.dht.ring.transition import has_quorum, least_spare

@@ -28,7 +28,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Generic, NamedTuple, TypeVar
 
 from agi.core.dht.errors import DHTError, Overloaded
-from agi.core.dht.protocol.record import HEADER
+from agi.core.dht.protocol.formats.record import HEADER
 
 T = TypeVar("T")
 

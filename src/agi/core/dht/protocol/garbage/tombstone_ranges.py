@@ -19,7 +19,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from agi.core.dht.protocol.record import FLAGS, SHRUNK, TOMBSTONE
+from agi.core.dht.protocol.formats.record import FLAGS, SHRUNK, TOMBSTONE
 
 KEYS_LEAST = 32
 """A key range with fewer deleted or expired records than this is not worth caching for scans to skip."""

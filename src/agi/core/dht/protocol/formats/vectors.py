@@ -9,7 +9,7 @@
     18   2  number of vectors
     20   4  dimensions per vector
     24   4  size of the metadata in bytes
-    28      metadata (`fields`, protocol/metadata.py), vectors, the application's value
+    28      metadata (`fields`, protocol/formats/metadata.py), vectors, the application's value
 
 Both are ordinary keys. An item is a single value, so its text, metadata and embeddings are written, replaced, deleted
 and expired together (M1).
@@ -28,7 +28,7 @@ from typing import Any, TypeAlias
 import msgspec
 
 from agi.core.dht.errors import UNREADABLE, InvalidRequest, StorageCorrupt
-from agi.core.dht.protocol.metadata import Field, pack_fields, unpack_fields
+from agi.core.dht.protocol.formats.metadata import Field, pack_fields, unpack_fields
 
 MARK = b"\0agi.dht.vector\1"
 DEFINITIONS = b"vectors:"

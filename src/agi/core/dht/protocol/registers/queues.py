@@ -1,8 +1,8 @@
 """A job queue's head record, and the commands that change it (Q1 to Q9 in docs/protocol.md).
 
-The head record is a register. It contains the segments of waiting jobs (protocol/chunked_list.py), the running jobs
-with their workers, and the idle workers. The key's coordinator applies each command within a consensus round. While the
-cluster still has older nodes, the client applies it with `update` instead. Both paths call `changed`.
+The head record is a register. It contains the segments of waiting jobs (protocol/formats/chunked_list.py), the running
+jobs with their workers, and the idle workers. The key's coordinator applies each command within a consensus round.
+While the cluster still has older nodes, the client applies it with `update` instead. Both paths call `changed`.
 
 Commands may be delivered twice. A duplicate finds the effect of the original and gets the same reply (Q2).
 """
@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeAlias
 import msgspec
 
 from agi.core.dht.errors import UNREADABLE, InvalidRequest
-from agi.core.dht.protocol.chunked_list import (
+from agi.core.dht.protocol.formats.chunked_list import (
     INLINE_MEMBERS,
     MEMBERS,
     PIECE,

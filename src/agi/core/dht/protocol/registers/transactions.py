@@ -25,7 +25,7 @@ import math
 from collections.abc import Callable
 
 from agi.core.dht.errors import DHTError, Overloaded, VersionConflict
-from agi.core.dht.protocol.consensus import (
+from agi.core.dht.protocol.registers.consensus import (
     CLEANUP_NAME,
     COMMIT,
     FORGET,
@@ -42,7 +42,7 @@ from agi.core.dht.protocol.consensus import (
     fence_after,
     plain_of,
 )
-from agi.core.dht.protocol.messages import Op, OpResult, TransactionStep
+from agi.core.dht.protocol.wire.messages import Op, OpResult, TransactionStep
 
 MARKS_MAX = 64
 """Maximum number of commit records at one anchor, each for a transaction that may still have unresolved intents."""

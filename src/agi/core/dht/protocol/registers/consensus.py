@@ -38,10 +38,7 @@ from agi.core.dht.errors import (
     Unavailable,
     VersionConflict,
 )
-from agi.core.dht.protocol.fences import KeyFence, ReadFence, kept_until_ms, raised
-from agi.core.dht.protocol.locks import Sighting
-from agi.core.dht.protocol.messages import Op, OpResult
-from agi.core.dht.protocol.record import (
+from agi.core.dht.protocol.formats.record import (
     EXPIRES,
     FLAGS,
     HEADER,
@@ -56,6 +53,9 @@ from agi.core.dht.protocol.record import (
     pack,
     watermark_position,
 )
+from agi.core.dht.protocol.registers.fences import KeyFence, ReadFence, kept_until_ms, raised
+from agi.core.dht.protocol.registers.locks import Sighting
+from agi.core.dht.protocol.wire.messages import Op, OpResult
 from agi.core.dht.types import KEY_BYTES_MAX, TTL_MS_MAX, VALUE_BYTES_MAX
 
 NAME_BYTES = 16
@@ -71,9 +71,9 @@ PUT, REMOVE, ADD, LOOK, TOUCH, EDIT = 0, 1, 2, 3, 4, 5
 expiry."""
 WRITE_INTENT, COMMIT, RESOLVE, TRY_ABORT, FORGET = 6, 7, 8, 9, 10
 """The kinds of operation that a transaction runs on a key: stage a new value, commit, apply or discard the staged
-value, try to abort, and remove the commit record (protocol/transactions.py)."""
+value, try to abort, and remove the commit record (protocol/registers/transactions.py)."""
 QUEUE = 11
-"""The kind of operation that applies a command to a job queue's state (protocol/queues.py). Such commands are
+"""The kind of operation that applies a command to a job queue's state (protocol/registers/queues.py). Such commands are
 idempotent, so a retry is simply executed again."""
 COMMIT_ALL = 12
 """Commits a whole transaction in one phase, at the only replica of its keys (coordinator/one_phase.py)."""

@@ -44,8 +44,8 @@ from operator import itemgetter
 import msgspec
 import xxhash
 
-from agi.core.dht.protocol.cleanup import CleanupIndex
-from agi.core.dht.protocol.record import EXPIRES, FLAGS
+from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS
+from agi.core.dht.protocol.garbage.cleanup import CleanupIndex
 
 MASK = (1 << 64) - 1
 LEAVES = 1 << 18

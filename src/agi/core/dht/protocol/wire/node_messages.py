@@ -1,6 +1,6 @@
 """Cluster maintenance messages between nodes: failure detection, epochs, anti-entropy, rebalancing and reclaim.
 
-protocol/messages.py describes the wire format.
+protocol/wire/messages.py describes the wire format.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from typing import Annotated, TypeAlias
 
 import msgspec
 
-from agi.core.dht.protocol.messages import Ballot, Message, Record, Reply, Request, WireError
+from agi.core.dht.protocol.wire.messages import Ballot, Message, Record, Reply, Request, WireError
 from agi.core.dht.types import MemberStatus
 
 # --- failure detection (protocol/swim/detector.py)
@@ -86,7 +86,7 @@ class ViewState(Message):
     answer: bool = False
 
 
-# --- the topology's epochs (protocol/epoch_paxos.py)
+# --- the topology's epochs (protocol/cluster/epoch_paxos.py)
 
 
 class EpochPrepare(Request):
@@ -141,7 +141,7 @@ class TopologyNews(Message):
     topology: bytes
 
 
-# --- anti-entropy (protocol/antientropy.py)
+# --- anti-entropy (protocol/replication/antientropy.py)
 
 # A tree node is (index of its range among those that both replicas share, shift, index). `first` and `last` bound the
 # comparison. Sums and digests are multiplied by `salt` and truncated to 32 bits, so a difference that a collision hides
@@ -322,7 +322,7 @@ class ArcListReply(Reply):
 
     `entries` has each record's token, version (HLC) and writer id, 8 bytes each, in token order. If not `complete`, the
     next page continues from the last token. `watermarks` encodes how far tombstone garbage collection has advanced in
-    these ranges (protocol/watermarks.py).
+    these ranges (protocol/garbage/watermarks.py).
     """
 
     entries: bytes = b""

@@ -2,8 +2,8 @@
 
 Afterwards both have the newer record of every key that differed. The initiator (`Exchange`) sends requests, and the
 responder (the functions at the end) answers from its trees and records. Each request is self-contained, so the
-responder is stateless. This follows Dynamo, section 4.7: with Merkle trees (protocol/merkle.py), one number compares a
-range of any size, and the cost of a repair depends only on how much differs.
+responder is stateless. This follows Dynamo, section 4.7: with Merkle trees (protocol/replication/merkle.py), one number
+compares a range of any size, and the cost of a repair depends only on how much differs.
 
     initiator sends                            responder replies with
     TreeRoot     root of all shared ranges     nothing if the roots match (done); else one sum per range
@@ -35,9 +35,10 @@ from itertools import chain, islice
 from typing import NamedTuple, TypeAlias
 
 from agi.core.dht.errors import InvalidRequest, ProtocolMismatch, StaleEpoch
-from agi.core.dht.protocol.merkle import MerkleTrees, contribution
-from agi.core.dht.protocol.messages import Message
-from agi.core.dht.protocol.node_messages import (
+from agi.core.dht.protocol.formats.record import REGISTERED, hlc_of, watermark_position
+from agi.core.dht.protocol.replication.merkle import MerkleTrees, contribution
+from agi.core.dht.protocol.wire.messages import Message
+from agi.core.dht.protocol.wire.node_messages import (
     TreeFetch,
     TreeFetchReply,
     TreeNodes,
@@ -47,7 +48,6 @@ from agi.core.dht.protocol.node_messages import (
     TreeRoot,
     TreeRootReply,
 )
-from agi.core.dht.protocol.record import REGISTERED, hlc_of, watermark_position
 
 NODES_MAX = 4096
 """Maximum number of Merkle tree hashes in one reply (16 KiB)."""

@@ -7,7 +7,8 @@ from collections.abc import Callable
 import msgspec
 
 from agi.core.dht.errors import DHTError, InvalidRequest, NotACounter, Unavailable, VersionConflict
-from agi.core.dht.protocol.consensus import (
+from agi.core.dht.protocol.formats.record import LARGE_MARK
+from agi.core.dht.protocol.registers.consensus import (
     ADD,
     ADD_IN_WINDOW,
     COUNTER_MAX,
@@ -30,10 +31,9 @@ from agi.core.dht.protocol.consensus import (
     fence_after,
     plain_of,
 )
-from agi.core.dht.protocol.messages import Op, OpResult
-from agi.core.dht.protocol.queues import apply_encoded
-from agi.core.dht.protocol.record import LARGE_MARK
-from agi.core.dht.protocol.transactions import apply_step
+from agi.core.dht.protocol.registers.queues import apply_encoded
+from agi.core.dht.protocol.registers.transactions import apply_step
+from agi.core.dht.protocol.wire.messages import Op, OpResult
 from agi.core.dht.types import TTL_MS_MAX
 
 

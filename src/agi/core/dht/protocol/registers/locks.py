@@ -16,8 +16,8 @@ from typing import NamedTuple
 import msgspec
 
 from agi.core.dht.errors import UNREADABLE, FenceRejected, InvalidRequest, InvalidTTL
-from agi.core.dht.protocol.fences import is_issued
-from agi.core.dht.protocol.record import HEADER, hlc_of
+from agi.core.dht.protocol.formats.record import HEADER, hlc_of
+from agi.core.dht.protocol.registers.fences import is_issued
 from agi.core.dht.types import real_number
 
 LEASE_MS_MIN = 100

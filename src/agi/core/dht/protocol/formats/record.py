@@ -5,8 +5,8 @@ Layout (big-endian; a 40-byte header, then the value):
     0   8  hlc        48 bits of milliseconds, 16 of counter
     8   8  writer     32-bit hash of the node id, 32-bit boot counter
     16  1  flags      0x80 shrunk (an expired record without its value), 0x02 expires, 0x01 tombstone; 0: no expiry;
-                      0x04 register (protocol/consensus.py), 0x08 has transaction state. On the wire only: 0x40 the
-                      sender has since promised a higher ballot, 0x20 the value is omitted
+                      0x04 register (protocol/registers/consensus.py), 0x08 has transaction state. On the wire only:
+                      0x40 the sender has since promised a higher ballot, 0x20 the value is omitted
     17  7  created    when the key was created, in milliseconds since the Unix epoch
     24  8  checksum   xxh3-64 of the rest, seeded with the hash of (header so far, key)
     32  8  expires    milliseconds since the Unix epoch, 0 for never
@@ -149,7 +149,7 @@ def verify(key: bytes, record: bytes) -> bytes:
 
 def watermark_position(hlc: int) -> int:
     """Converts a record's `hlc_of` to a version that can be compared with the garbage collection watermarks
-    (protocol/watermarks.py). A plain version is unchanged, and a Paxos ballot keeps only its milliseconds."""
+    (protocol/garbage/watermarks.py). A plain version is unchanged, and a Paxos ballot keeps only its milliseconds."""
     return hlc if hlc < REGISTERED else (hlc ^ REGISTERED) & ~LATER
 
 

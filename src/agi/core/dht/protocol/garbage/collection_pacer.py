@@ -16,8 +16,8 @@ from __future__ import annotations
 
 from math import inf
 
-from agi.core.dht.protocol.consensus import ADD, ADD_IN_WINDOW, COMMIT, COMMIT_ALL, IF_VERSION, PUT
-from agi.core.dht.protocol.messages import Op
+from agi.core.dht.protocol.registers.consensus import ADD, ADD_IN_WINDOW, COMMIT, COMMIT_ALL, IF_VERSION, PUT
+from agi.core.dht.protocol.wire.messages import Op
 from agi.core.dht.types import LOCK_PREFIX
 
 GROWTH_LEAST = 100_000

@@ -11,8 +11,8 @@ cell needlessly, but it never omits one. Merkle tree builds and updates feed it,
 
 from __future__ import annotations
 
-from agi.core.dht.protocol.consensus import expiry_of, fenced_until_ms
-from agi.core.dht.protocol.record import EXPIRES, FLAGS, HELD, REGISTER, TOMBSTONE, expires_ms_of
+from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS, HELD, REGISTER, TOMBSTONE, expires_ms_of
+from agi.core.dht.protocol.registers.consensus import expiry_of, fenced_until_ms
 
 CELL_BITS = 48
 CELLS = 1 << 64 - CELL_BITS

@@ -30,8 +30,8 @@ from itertools import pairwise
 from typing import NamedTuple, TypeAlias
 
 from agi.core.dht.errors import StorageCorrupt
+from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS, LATER, REGISTERED, TOMBSTONE, expires_ms_of
 from agi.core.dht.protocol.hlc import physical_ms
-from agi.core.dht.protocol.record import EXPIRES, FLAGS, LATER, REGISTERED, TOMBSTONE, expires_ms_of
 
 Span: TypeAlias = tuple[int, int]
 

@@ -1,13 +1,13 @@
-"""The messages of vector search. protocol/messages.py describes the wire format."""
+"""The messages of vector search. protocol/wire/messages.py describes the wire format."""
 
 from __future__ import annotations
 
-from agi.core.dht.protocol.messages import Message, Reply, Request, WireError
+from agi.core.dht.protocol.wire.messages import Message, Reply, Request, WireError
 
 
 class Nearest(Request):
-    """A vector search for the `limit` items of a collection that are nearest to `vector` (protocol/vectors.py), among
-    keys with start <= key < end.
+    """A vector search for the `limit` items of a collection that are nearest to `vector` (protocol/formats/vectors.py),
+    among keys with start <= key < end.
 
     `vector` is encoded as in an item. `where` is an encoded metadata filter (search/filters.py), or empty. A limit of 0
     only warms up the nodes' indexes, and returns immediately. Without a vector all scores are 0, which lists the items

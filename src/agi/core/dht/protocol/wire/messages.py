@@ -15,15 +15,15 @@ from typing import Annotated, TypeAlias
 
 import msgspec
 
-from agi.core.dht.protocol.record import HEADER
+from agi.core.dht.protocol.formats.record import HEADER
 
 WireError: TypeAlias = tuple[int, str, int, int]
 KeyError_: TypeAlias = tuple[int, WireError]
 Record: TypeAlias = Annotated[bytes, msgspec.Meta(min_length=HEADER)]
-"""An encoded record (protocol/record.py). One that is shorter than a record's header fails decoding and closes the
-connection, and pending requests then proceed without that peer."""
+"""An encoded record (protocol/formats/record.py). One that is shorter than a record's header fails decoding and closes
+the connection, and pending requests then proceed without that peer."""
 Ballot: TypeAlias = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
-"""An encoded ballot (protocol/consensus.py)."""
+"""An encoded ballot (protocol/registers/consensus.py)."""
 
 
 class Message(msgspec.Struct, array_like=True, gc=False):
@@ -254,7 +254,7 @@ class ScanReply(Message):
 
 
 class TransactionStep(msgspec.Struct, array_like=True, gc=False):
-    """The fields of a consensus operation that belongs to a transaction (protocol/transactions.py).
+    """The fields of a consensus operation that belongs to a transaction (protocol/registers/transactions.py).
 
     Attributes:
         name: the id of this attempt of the transaction.
@@ -282,7 +282,7 @@ class TransactionStep(msgspec.Struct, array_like=True, gc=False):
 
 
 class Op(msgspec.Struct, array_like=True, gc=False):
-    """A consensus operation on one key (protocol/consensus.py defines the kinds and conditions).
+    """A consensus operation on one key (protocol/registers/consensus.py defines the kinds and conditions).
 
     `name` is its id: 16 random bytes that stay the same across retries. `retry` means that it was sent to another
     coordinator before.
@@ -304,8 +304,8 @@ class Op(msgspec.Struct, array_like=True, gc=False):
     """A lower bound for the version that the operation creates, or 0. It lets a coordinator rule out that an earlier
     attempt of the operation is among the key's older writes."""
     turn: bytes = b""
-    """The client's id in the FIFO queue of clients that contend for this key (protocol/fair_queue.py). If it is set and
-    the update is refused, the result's `record` carries the current value."""
+    """The client's id in the FIFO queue of clients that contend for this key (protocol/registers/fair_queue.py). If it
+    is set and the update is refused, the result's `record` carries the current value."""
     trace: str = ""
     """The correlation id that the coordinator puts on this operation's Paxos messages. If empty, `name` is used."""
     expires_ms: int = 0
@@ -466,7 +466,7 @@ class Query(Request):
     - "missed": the time of the oldest missed write (repair/handoff.py)
     - "room": non-empty if the node will gain arcs (membership/changes.py)
     - "publish", "changes": see protocol/access.py
-    - "snapshot", "snapshot_read", "restore", "restore_records": see protocol/snapshots.py
+    - "snapshot", "snapshot_read", "restore", "restore_records": see protocol/wire/snapshots.py
     """
 
     what: str
@@ -573,7 +573,7 @@ class ReplicaWriteReply(Reply):
 
 
 class RegisterPrepare(Request):
-    """A batch of Paxos Prepare requests, one per distinct key. Ballots are as in protocol/consensus.py."""
+    """A batch of Paxos Prepare requests, one per distinct key. Ballots are as in protocol/registers/consensus.py."""
 
     epoch: int
     trace: str

@@ -1,0 +1,1 @@
+"""The stored formats of records, chunked values and collections."""

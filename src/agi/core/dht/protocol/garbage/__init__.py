@@ -1,0 +1,1 @@
+"""Tombstone garbage collection: its watermarks, its index of work, and its pacing."""

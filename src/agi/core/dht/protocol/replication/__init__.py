@@ -1,0 +1,1 @@
+"""Quorum reads and writes, their durability, and the repair of replicas that missed a write."""
