@@ -116,7 +116,7 @@ SIZES: dict[str, tuple[float, ...]] = {
 }
 """Batch, page and cache sizes. They may change what a call costs, but not its result."""
 TIMES: dict[str, tuple[float, ...]] = {
-    "client.api.queue_worker.POLL_S": (0.5,),
+    "client.queues.worker.POLL_S": (0.5,),
     "client.api.transactions.FORGET_S": (0.001, 0.5),
     "client.batching.direct_puts.PAUSE_S": (0.01,),
     "client.batching.direct_reads.LATE_FLOOR_S": (0.0005,),
@@ -173,7 +173,7 @@ SETTINGS: dict[str, tuple[float, ...]] = {
 EXEMPT = {
     # Wire and disk formats, and documented limits of arguments.
     "client.api.cache.CACHE_BYTES",
-    "client.api.queues.CONCURRENCY_MAX",
+    "client.queues.queue.CONCURRENCY_MAX",
     "coordinator.search.READ_BYTES_MAX",
     "protocol.formats.metadata.DEPTH_MAX",
     "search.filters.CONDITIONS_MAX",

@@ -17,7 +17,7 @@ from queue_scenarios import fail_next, run_all
 from still_time import StillLoop
 
 from agi.core.dht import DHTClient, JobLost, Queue, Transaction
-from agi.core.dht.client.api import queue_isolation
+from agi.core.dht.client.queues import isolation
 from agi.core.dht.queues import admin
 
 
@@ -62,7 +62,7 @@ async def only_the_culprit_is_dead_lettered(cluster: Cluster, seed: int) -> None
         crashed.set_result(None)
         await asyncio.Event().wait()
 
-    with mock.patch.object(queue_isolation, "ISOLATE_S", 0.5):
+    with mock.patch.object(isolation, "ISOLATE_S", 0.5):
         for life in itertools.count():
             client, crashed = await cluster.client(host=f"life{life}"), asyncio.get_running_loop().create_future()
             function, queues = (

@@ -26,7 +26,7 @@ from agi.core.dht import (
     Transaction,
     Unavailable,
 )
-from agi.core.dht.client.api.queue_isolation import ISOLATE_S
+from agi.core.dht.client.queues.isolation import ISOLATE_S
 
 
 def now() -> float:
@@ -288,7 +288,7 @@ async def test_a_job_whose_commit_was_not_confirmed_is_not_dead_lettered(cluster
     await queue.add(b"job")
 
     async def function(_: bytes) -> None:
-        with mock.patch("agi.core.dht.client.api.queues.after_commit"):
+        with mock.patch("agi.core.dht.client.queues.queue.after_commit"):
             await order(queue, client)
         raise OutcomeUnknown
 

@@ -11,7 +11,8 @@ from cluster import WAIT_S, Cluster
 from queue_scenarios import run_all
 
 from agi.core.dht import InvalidRequest, TimedOut, Transaction
-from agi.core.dht.client.api import queues, transactions
+from agi.core.dht.client.api import transactions
+from agi.core.dht.client.queues import queue as queues
 from agi.core.dht.transactions import groups
 from agi.core.dht.transactions.attempt import KEYS_MAX, Attempt
 

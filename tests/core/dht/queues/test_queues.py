@@ -24,7 +24,8 @@ from agi.core.dht import (
     TimedOut,
     Transaction,
 )
-from agi.core.dht.client.api import queue_work, queues
+from agi.core.dht.client.queues import queue as queues
+from agi.core.dht.client.queues import work_loop
 from agi.core.dht.coordinator import consensus
 from agi.core.dht.protocol.registers.consensus import QUEUE, validate
 from agi.core.dht.protocol.registers.queues import StoredJob, pack
@@ -383,7 +384,7 @@ async def test_a_job_that_comes_as_the_last_task_gives_up_is_done(
         done.append(body)
 
     monkeypatch.setattr(queue._consumer, "is_drained", is_drained)
-    monkeypatch.setattr(queue_work, "WIND_DOWN_S", 0.0)
+    monkeypatch.setattr(work_loop, "WIND_DOWN_S", 0.0)
     assert await queue.work(function, concurrency=2, idle=0) == len(done) == 1
 
 

@@ -391,7 +391,7 @@ async def test_the_status_does_not_reveal_the_name_of_a_damaged_tree_node(tmp_pa
 async def test_more_copies_than_one_request_may_list_are_fetched(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in ("protocol.antientropy", "repair.restore"):
+    for module in ("protocol.replication.antientropy", "repair.restore"):
         monkeypatch.setattr(f"agi.core.dht.{module}.SEND_KEYS_MAX", 2)
     async with on_disk(tmp_path, 2, factor=2) as cluster:
         keys = [b"a", b"b", b"c"]

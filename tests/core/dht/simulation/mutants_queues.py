@@ -19,14 +19,14 @@ import queue_scenarios as scenarios
 from cluster import Cluster
 from queue_model import do_all_jobs
 
-from agi.core.dht.client.api import queues as calls
-from agi.core.dht.client.api.queue_consumer import Consumer
-from agi.core.dht.client.api.queue_isolation import Suspect
-from agi.core.dht.client.api.queue_keeper import KeptLease
 from agi.core.dht.client.api.queue_store import ClientQueueStore
-from agi.core.dht.client.api.queue_work import WorkLoop
-from agi.core.dht.client.api.queue_worker import QueueWorker
 from agi.core.dht.client.api.transactions import Transaction
+from agi.core.dht.client.queues import queue as calls
+from agi.core.dht.client.queues.consumer import Consumer
+from agi.core.dht.client.queues.isolation import Suspect
+from agi.core.dht.client.queues.lease_keeper import KeptLease
+from agi.core.dht.client.queues.work_loop import WorkLoop
+from agi.core.dht.client.queues.worker import QueueWorker
 from agi.core.dht.protocol.formats import chunked_list
 from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment
 from agi.core.dht.protocol.registers import queues as queue

@@ -21,12 +21,12 @@ from typing import TYPE_CHECKING, Self
 from agi.core.dht.client.api.cache import Cache, lookup_of
 from agi.core.dht.client.api.large_values import STEP_BYTES, ValueReader, ValueWriter, fail, steps_of, write_all
 from agi.core.dht.client.api.locks import Lock, LockControl
-from agi.core.dht.client.api.queue_signals import sigterm_handler
-from agi.core.dht.client.api.queue_work import CHECK_MAX_S, WrongFunctionKind, check_job_function
-from agi.core.dht.client.api.queues import GRACE_S, Job, Queue
 from agi.core.dht.client.api.search import Collection, CollectionItem, Hit, NewItem
 from agi.core.dht.client.api.transactions import Transaction
 from agi.core.dht.client.arguments import keys_of
+from agi.core.dht.client.queues.queue import GRACE_S, Job, Queue
+from agi.core.dht.client.queues.signals import sigterm_handler
+from agi.core.dht.client.queues.work_loop import CHECK_MAX_S, WrongFunctionKind, check_job_function
 from agi.core.dht.client.sync import greenlets
 from agi.core.dht.client.sync.bridge import CoroutineRunner, SyncWrapper, iterate_blocking, runner_of, unwrap
 from agi.core.dht.errors import ClientClosed, DHTError, InvalidRequest, LockHeld, LockLost, TimedOut, Unavailable

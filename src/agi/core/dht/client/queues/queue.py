@@ -1,7 +1,7 @@
 """Job queues (`DHTClient.queue`) with at-least-once delivery, for any number of producers and workers on any hosts.
 
 queues/operations.py implements the operations, and protocol/registers/queues.py the state machine of the head record.
-Each `Queue` object that takes jobs has one worker (client/api/queue_worker.py), which starts with the first job and
+Each `Queue` object that takes jobs has one worker (client/queues/worker.py), which starts with the first job and
 stops when it is idle.
 """
 
@@ -17,12 +17,7 @@ from datetime import timedelta
 from typing import Any
 
 from agi.core.dht.client.api.base import CallGroup
-from agi.core.dht.client.api.queue_consumer import Consumer, Delivery, outcome_of
-from agi.core.dht.client.api.queue_signals import stopped_by_sigterm
 from agi.core.dht.client.api.queue_store import ClientQueueStore
-from agi.core.dht.client.api.queue_transactions import QueueEffects
-from agi.core.dht.client.api.queue_work import CHECK_FIRST_S, CHECK_MAX_S, WorkLoop, check_job_function
-from agi.core.dht.client.api.queue_worker import QueueManager
 from agi.core.dht.client.api.transactions import (
     Transaction,
     after_commit,
@@ -32,6 +27,11 @@ from agi.core.dht.client.api.transactions import (
     pending_action,
     seconds_left,
 )
+from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
+from agi.core.dht.client.queues.signals import stopped_by_sigterm
+from agi.core.dht.client.queues.transactions import QueueEffects
+from agi.core.dht.client.queues.work_loop import CHECK_FIRST_S, CHECK_MAX_S, WorkLoop, check_job_function
+from agi.core.dht.client.queues.worker import QueueManager
 from agi.core.dht.errors import DHTError, InvalidKey, InvalidRequest, InvalidTTL, JobLost, OutcomeUnknown, TimedOut
 from agi.core.dht.protocol.registers.locks import LEASE_MS_MAX
 from agi.core.dht.protocol.registers.queues import NextJobs

@@ -10,8 +10,8 @@ import logging
 import math
 from collections.abc import Awaitable, Callable
 
-from agi.core.dht.client.api.queue_consumer import Consumer, Delivery, outcome_of
-from agi.core.dht.client.api.queue_isolation import Suspect, WorkCall
+from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
+from agi.core.dht.client.queues.isolation import Suspect, WorkCall
 from agi.core.dht.errors import InvalidRequest, JobLost
 from agi.core.dht.runtime.tasks import CANCEL_AGAIN_S, cancel_all, resolve
 

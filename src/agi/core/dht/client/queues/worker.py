@@ -17,8 +17,8 @@ from collections.abc import Coroutine, Iterator
 from typing import Any
 
 from agi.core.dht.client.api.base import KeyValueClient, core_of
-from agi.core.dht.client.api.queue_isolation import PROCESS, Isolation
-from agi.core.dht.client.api.queue_keeper import KeptLease, LeaseKeeper, worker_place
+from agi.core.dht.client.queues.isolation import PROCESS, Isolation
+from agi.core.dht.client.queues.lease_keeper import KeptLease, LeaseKeeper, worker_place
 from agi.core.dht.errors import DHTError
 from agi.core.dht.protocol.registers.locks import MARGIN, RENEW_AFTER
 from agi.core.dht.protocol.registers.queues import NextJobs

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
-from agi.core.dht.client.api.queue_consumer import Consumer, Delivery
-from agi.core.dht.client.api.queue_worker import QueueManager
 from agi.core.dht.client.api.transactions import Transaction
+from agi.core.dht.client.queues.consumer import Consumer, Delivery
+from agi.core.dht.client.queues.worker import QueueManager
 from agi.core.dht.queues.operations import OutboxEntry, QueueSteps
 
 

@@ -1,5 +1,5 @@
-"""Starts and controls the lease keeper (client/api/queue_keeper_process.py), so that a job that holds the GIL or blocks
-the event loop does not cost its worker the lease (Q16)."""
+"""Starts and controls the lease keeper (client/queues/lease_keeper_process.py), so that a job that holds the GIL or
+blocks the event loop does not cost its worker the lease (Q16)."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any
 
 from agi.core.dht import system
-from agi.core.dht.client.api import queue_keeper_process as shared
 from agi.core.dht.client.core.base import ClientCore
+from agi.core.dht.client.queues import lease_keeper_process as shared
 from agi.core.dht.protocol.registers.locks import MARGIN
 from agi.core.dht.security.job_certificates import identity_for
 

@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from agi.core.dht.client.api.queue_worker import POLL_S, QueueManager, QueueWorker
+from agi.core.dht.client.queues.worker import POLL_S, QueueManager, QueueWorker
 from agi.core.dht.errors import ClientClosed, JobLost
 from agi.core.dht.protocol.registers.queues import NextJobs, QueueAnswer
 from agi.core.dht.queues import admin

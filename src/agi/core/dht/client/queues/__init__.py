@@ -1,0 +1,1 @@
+"""Job queues in the client: the `Queue` and `Job` classes, and the worker that runs jobs under a lease."""
