@@ -411,7 +411,7 @@ class TransactionRun(ProgramsRun):
     def count(self) -> None:
         self.counts["acknowledged"] = sum(txn.outcome is Outcome.OK for txn in self.txns)
         coordinators = [node.coordinator for node in self.cluster.running.values() if node.coordinator is not None]
-        self.counts["ended by nodes"] = sum(coordinator.registers.holds.ended for coordinator in coordinators)
+        self.counts["ended by nodes"] = sum(coordinator.proposer.intents.ended for coordinator in coordinators)
         self.counts["longest, ms"] = int(self.longest_s * 1000)
 
 

@@ -68,7 +68,7 @@ class Incidents:
         self.damage = Damage(cluster.disks[self.victim])
         if plan.damage:
             self.damage.disk.store = self.damage.store  # type: ignore[method-assign]  # only this disk
-        cluster.on_start.append(lambda node: counts.update({"trees loaded": node.antientropy.keeper.restored}))
+        cluster.on_start.append(lambda node: counts.update({"trees loaded": node.antientropy.merkle.restored}))
 
     async def run(self) -> None:
         """Causes incidents until the faults end."""
@@ -163,7 +163,7 @@ class Incidents:
             for key in [key for key, flaw in damage.records.items() if flaw is Flaw.ROTTEN and self._is_newest(key)]:
                 del damage.records[key]
             scrubber = node.antientropy.scrubber
-            if not damage and scrubber.idle and not node.antientropy.keeper.unknown:
+            if not damage and scrubber.idle and not node.antientropy.merkle.unknown:
                 self.counts["restored"] += scrubber.restored
                 return
             if self.sim.now > deadline:
@@ -183,9 +183,9 @@ class Incidents:
 def wrong_trees(node: ClusterNode, disk: SimDisk) -> list[tuple[int, int]]:
     """Returns the token ranges whose Merkle trees do not match the records of an idle node. Repair and rebalancing
     would overlook differences there."""
-    keeper, totals = node.antientropy.keeper, Counter[int]()
-    keeper.fold_keys(list(keeper.trees.pending))
+    merkle, totals = node.antientropy.merkle, Counter[int]()
+    merkle.fold_keys(list(merkle.trees.pending))
     for key, record in disk.contents().records.items():
-        totals[keeper.trees.at(node.replica.token_of(key))] += contribution(key, record)
-    trees = enumerate(keeper.trees.trees)
+        totals[merkle.trees.at(node.replica.token_of(key))] += contribution(key, record)
+    trees = enumerate(merkle.trees.trees)
     return [(tree.first, tree.last) for at, tree in trees if tree.current and tree.sums.total != totals[at] & MASK]

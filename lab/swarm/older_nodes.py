@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from agi.core.dht.coordinator.consensus import Registers
+from agi.core.dht.coordinator.consensus import RegisterProposer
 from agi.core.dht.coordinator.pending_ops import Answer
 from agi.core.dht.membership import migration
 from agi.core.dht.protocol.registers.consensus import COMMIT_ALL, TRY_ABORT
@@ -33,15 +33,15 @@ def draw(seed: int, nodes: Sequence[str]) -> list[str]:
 
 @contextmanager
 def applied(older: Collection[str]) -> Iterator[None]:
-    start, run = Registers.start, Registers.run
+    start, run = RegisterProposer.start, RegisterProposer.run
 
-    def refusing(self: Registers, request: Update, *rest: Any) -> None:
+    def refusing(self: RegisterProposer, request: Update, *rest: Any) -> None:
         if self.requests.me in older:
             ops = [replace(op, kind=UNKNOWN_KIND) if op.kind == COMMIT_ALL else op for op in request.ops]
             request = replace(request, ops=ops)
         start(self, request, *rest)
 
-    def impatient(self: Registers, op: Op, deadline: float, answer: Answer, *rest: Any) -> None:
+    def impatient(self: RegisterProposer, op: Op, deadline: float, answer: Answer, *rest: Any) -> None:
         if self.requests.me in older and op.kind == TRY_ABORT and op.tx is not None:
             op.tx.keeps = False
         run(self, op, deadline, answer, *rest)
@@ -50,7 +50,7 @@ def applied(older: Collection[str]) -> Iterator[None]:
         return node.node_id not in older and name not in older and streaming.can_stream(node, name)
 
     with (
-        patch.multiple(Registers, start=refusing, run=impatient),
+        patch.multiple(RegisterProposer, start=refusing, run=impatient),
         patch.object(migration, "can_stream", can_stream),
         patch.object(antientropy, "can_stream", can_stream),
     ):

@@ -85,7 +85,7 @@ class Caller:
 async def quiet(*callers: Caller) -> None:
     """Waits until the ports have finished spilling and deleting chunks in the background."""
     for caller in callers:
-        pieces = (await caller.session.store()).pieces
+        pieces = (await caller.session.store()).chunks
         await until(lambda pieces=pieces: not pieces._tasks)
 
 

@@ -159,7 +159,7 @@ async def test_node_that_resumes_late_does_not_repeat_what_another_executed(late
         key = key_of(0, cluster)
         assert await client.incr(key) == 1
         stopped, done = [late == "its first round"], asyncio.Event()
-        cluster.node(0).coordinator.registers.chosen.forget(key.encode())  # type: ignore[union-attr]  # so that it prepares
+        cluster.node(0).coordinator.proposer.chosen.forget(key.encode())  # type: ignore[union-attr]  # so that it prepares
 
         def rule(src: str, dst: str, message: object) -> tuple[float, ...] | None:
             if isinstance(message, UpdateReply) and src == "n0":

@@ -73,7 +73,7 @@ def missed(cluster: Cluster, count: int, size: int) -> list[str]:
     for key in keys:
         cluster.plant(0, key, bytes(size), at_ms=cluster.clocks[0].wall_ms() - 60_000)
     for living in cluster.living():
-        living.antientropy.keeper.forget()
+        living.antientropy.merkle.forget()
     return keys
 
 
@@ -82,7 +82,7 @@ def has_all(cluster: Cluster, keys: list[str]) -> bool:
 
 
 async def knows_its_trees(cluster: Cluster) -> None:
-    await until(lambda: not any(living.antientropy.keeper.unknown for living in cluster.living()))
+    await until(lambda: not any(living.antientropy.merkle.unknown for living in cluster.living()))
 
 
 @effect_of("repair.interval_ms")

@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 from cluster import CLOCK, LOST, Cluster, Wire, until
 
-from agi.core.dht.coordinator.consensus import Registers
+from agi.core.dht.coordinator.consensus import RegisterProposer
 from agi.core.dht.errors import (
     InvalidConsistency,
     InvalidRequest,
@@ -212,15 +212,15 @@ async def test_timeout_after_proposing_reports_an_unknown_outcome(
 ) -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(retry_count=0)
-        propose = Registers._propose
+        propose = RegisterProposer._propose
 
-        def late(self: Registers, *given: Any) -> None:
+        def late(self: RegisterProposer, *given: Any) -> None:
             propose(self, *given)
             monkeypatch.undo()
             # The proposal has not been sent yet, because this is the same event loop iteration.
             self.advance(self._clock.monotonic() + 60)
 
-        monkeypatch.setattr(Registers, "_propose", late)
+        monkeypatch.setattr(RegisterProposer, "_propose", late)
         with pytest.raises(OutcomeUnknown):
             await client.compare_and_set("k", None, b"1")
         assert await client.get("k", consistency=Consistency.LINEARIZABLE) == b"1"

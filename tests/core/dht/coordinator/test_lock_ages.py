@@ -65,7 +65,7 @@ async def test_other_locks_do_not_displace_a_locks_age(monkeypatch: pytest.Monke
     async with aging() as cluster:
         for name in "labcdefghijk":
             await crashed_holder(cluster, name)
-        assert not any(node.ready_coordinator().registers.chosen.get(b"lock:l") for node in cluster.living())
+        assert not any(node.ready_coordinator().proposer.chosen.get(b"lock:l") for node in cluster.living())
         age(cluster, 601)
         assert await (await cluster.client()).try_lock("l") is not None
 
@@ -76,7 +76,7 @@ async def test_only_the_current_version_has_an_age() -> None:
         age(cluster, 100)
         ages = [(await wire.ask(LockWait(0, 0, b"lock:l", version + step, "w"))).known_ms for step in (-1, 1, 0)]
         assert ages[:2] == [0, 0] and 99_900 < ages[2] < 101_000
-        assert cluster.node(0).ready_coordinator().registers.lines.places == 0  # A query does not join the queue.
+        assert cluster.node(0).ready_coordinator().proposer.lock_queues.places == 0  # A query does not join the queue.
         assert (await wire.ask(LockWait(0, 0, b"k", 7, "w"))).known_ms == 0 and cluster.held("k") == [None]
 
 

@@ -16,7 +16,7 @@ from agi.core.dht.protocol.wire.messages import LockWait
 
 
 def waiters(cluster: Cluster) -> int:
-    return sum(node.ready_coordinator().registers.lines.places for node in cluster.living())
+    return sum(node.ready_coordinator().proposer.lock_queues.places for node in cluster.living())
 
 
 async def queue_up(cluster: Cluster, order: list[int], count: int) -> list[asyncio.Task[None]]:
@@ -101,6 +101,6 @@ async def test_waiters_check_again_after_the_coordinator_has_changed(ttl: int, w
         lock = await (await cluster.client()).try_lock("l", ttl=ttl)
         tasks = await queue_up(cluster, [], 1)
         for node in cluster.living():  # The release is decided where nobody waits.
-            node.ready_coordinator().registers.lines.chose = lambda key, record: None
+            node.ready_coordinator().proposer.lock_queues.chose = lambda key, record: None
         await lock.release()
         await asyncio.wait_for(asyncio.gather(*tasks), within_s + 0.1)

@@ -72,7 +72,7 @@ def age(cluster: Cluster, seconds: float) -> None:
 
 def decides(cluster: Cluster) -> int:
     """Returns the node that coordinates the lock "l"."""
-    (node,) = [n for n in cluster.living() if n.coordinator and n.coordinator.registers.chosen.get(b"lock:l")]
+    (node,) = [n for n in cluster.living() if n.coordinator and n.coordinator.proposer.chosen.get(b"lock:l")]
     return cluster.names.index(node.node_id)
 
 

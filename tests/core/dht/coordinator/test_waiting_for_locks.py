@@ -26,10 +26,10 @@ async def test_each_release_wakes_one_waiter_in_order(monkeypatch: pytest.Monkey
         client = await cluster.client()
         lock = await client.try_lock("l", ttl=30)
         assert lock is not None
-        (node,) = [n for n in cluster.living() if n.coordinator.registers.chosen.get(b"lock:l")]  # type: ignore[union-attr]  # they run
+        (node,) = [n for n in cluster.living() if n.coordinator.proposer.chosen.get(b"lock:l")]  # type: ignore[union-attr]  # they run
         wire = await cluster.wire(cluster.names.index(node.node_id))
         assert node.coordinator is not None
-        line = node.coordinator.registers.lines
+        line = node.coordinator.proposer.lock_queues
         for number in range(1, 4):
             wire.link.send(LockWait(number, 20_000, b"lock:l", lock.token, f"w{number}"))
         await until(lambda: line.places == 3)
@@ -65,7 +65,7 @@ async def test_overtaken_waiter_keeps_its_position() -> None:
         lock = await client.try_lock("l", ttl=30)
         assert lock is not None
         wires = [await cluster.wire(i) for i in range(3)]
-        (at,) = [i for i, n in enumerate(cluster.living()) if n.coordinator.registers.chosen.get(b"lock:l")]  # type: ignore[union-attr]  # they run
+        (at,) = [i for i, n in enumerate(cluster.living()) if n.coordinator.proposer.chosen.get(b"lock:l")]  # type: ignore[union-attr]  # they run
         wire = wires[at]
         for number in (1, 2):
             wire.link.send(LockWait(number, 20_000, b"lock:l", lock.token, f"w{number}"))
@@ -82,11 +82,11 @@ async def test_overtaken_waiter_keeps_its_position() -> None:
         coordinator = cluster.node(at).coordinator
         assert coordinator is not None
         wire.link.send(LockWait(4, 20_000, b"lock:m", 0, "w"))
-        await until(lambda: coordinator.registers.lines.places == 3)
-        coordinator.registers.adopt()  # In a new epoch, the key may have a different coordinator.
+        await until(lambda: coordinator.proposer.lock_queues.places == 3)
+        coordinator.proposer.adopt()  # In a new epoch, the key may have a different coordinator.
         await until(lambda: {reply.id for reply in wire.heard} >= {2, 4})
         assert not any(reply.free for reply in wire.heard if reply.id in (2, 4))
-        assert coordinator.registers.lines.places == 0
+        assert coordinator.proposer.lock_queues.places == 0
 
 
 async def test_stopping_node_releases_its_waiters() -> None:
@@ -98,7 +98,9 @@ async def test_stopping_node_releases_its_waiters() -> None:
 
         def waited_for() -> list[int]:
             return [
-                i for i, n in enumerate(cluster.nodes) if n and n.coordinator and n.coordinator.registers.lines.places
+                i
+                for i, n in enumerate(cluster.nodes)
+                if n and n.coordinator and n.coordinator.proposer.lock_queues.places
             ]
 
         await until(waited_for)

@@ -105,8 +105,8 @@ def fitting(cluster: Cluster) -> list[Message]:
     """Returns valid requests for this cluster. Small mutations of them reach deeper code than random messages do."""
     last = (1 << 64) - 1
     topology = cluster.node(0).known_topology
-    ranges = len(cluster.node(0).antientropy.keeper.shared("n1", (0, last)))
-    shift = cluster.node(0).antientropy.keeper.trees.trees[0].bits
+    ranges = len(cluster.node(0).antientropy.merkle.shared("n1", (0, last)))
+    shift = cluster.node(0).antientropy.merkle.trees.trees[0].bits
     moved = msgspec.structs.replace(topology.members[2], address="elsewhere:7000")
     news = topology.next([*topology.members[:2], moved], "n2 moved", 1 << 40).packed
     return [

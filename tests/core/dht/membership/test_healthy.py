@@ -73,7 +73,7 @@ async def compared(node: ClusterNode, *names: str) -> None:
 
 async def known(cluster: Cluster) -> None:
     """Waits until the Merkle trees are built."""
-    await until(lambda: all(node.antientropy.keeper.unknown == 0 for node in cluster.living()))
+    await until(lambda: all(node.antientropy.merkle.unknown == 0 for node in cluster.living()))
 
 
 # --- missed writes without hints
@@ -184,7 +184,7 @@ async def test_a_membership_change_preserves_which_nodes_still_need_repair() -> 
             topology = node.known_topology
             topology = topology.next([*topology.members, Place("n3", "disk", "h:7003")], "n3 joined", 0)
             node.antientropy.adopt(topology, grown)
-            assert "n3" in node.antientropy.keeper.partners
+            assert "n3" in node.antientropy.merkle.partners
         assert n0.antientropy.not_compared == []  # A change brings everything to n3.
         assert n1.antientropy.not_compared == ["n0", "n2", "n3"]  # Other nodes may hold the keys that n1 lacks now.
 
@@ -219,7 +219,7 @@ async def test_what_is_young_is_compared_once_it_is_old() -> None:
         node = cluster.node(0)
         await known(cluster)
         cluster.plant(0, "k", b"v", at_ms=CLOCK.wall_ms())
-        node.antientropy.keeper.forget()
+        node.antientropy.merkle.forget()
         await known(cluster)
         report = await node.antientropy.exchange("n1")
         assert report.young == 1 and node.antientropy.not_compared == ["n1"]
@@ -235,7 +235,7 @@ async def test_continuous_writes_do_not_block_wait_healthy() -> None:
         repair = cluster.node(0).antientropy
         await known(cluster)
         cluster.plant(0, "k", b"v", at_ms=CLOCK.wall_ms())
-        repair.keeper.forget()
+        repair.merkle.forget()
         await known(cluster)
         repair._young = lambda above: lambda hlc: True  # type: ignore[method-assign]  # another write each time
         repair.missed()

@@ -98,7 +98,7 @@ async def test_a_leader_with_a_fast_clock_reclaims_no_live_key() -> None:
     async with Cluster(3, settings=BY_HAND) as cluster:
         client = await cluster.client()
         await client.put("session", b"v", ttl_seconds=1800, consistency=ALL)
-        await until(lambda: not any(node.antientropy.keeper.unknown for node in cluster.living()))
+        await until(lambda: not any(node.antientropy.merkle.unknown for node in cluster.living()))
         cluster.clocks[0].ahead_ms = HOUR_MS
         soon = from_ms(cluster.clocks[1].wall_ms() + 60_000)
         for _ in range(2):

@@ -219,7 +219,7 @@ async def test_locks_are_shown_with_holder_and_waiters() -> None:
 
         async with client.lock("nightly", ttl=5):
             waiting = asyncio.create_task(wait_in_line())
-            await until(lambda: any(node.coordinator.registers.lines.places for node in cluster.living()))
+            await until(lambda: any(node.coordinator.proposer.lock_queues.places for node in cluster.living()))
             _, found = await _ask(console, "/console/locks")
             (lock,) = found["locks"]
             assert (lock["name"], lock["lease_s"], len(lock["waiting"])) == ("nightly", 5, 1)

@@ -324,8 +324,8 @@ async def test_a_partitioned_node_does_not_reapply_an_operation(monkeypatch: pyt
         boottime = clock.boottime
         monkeypatch.setattr(clock, "boottime", lambda: boottime() + MOVE_AFTER_S)
         heal()
-        registers = cluster.node(0).coordinator.registers  # type: ignore[union-attr]
-        await until(lambda: not registers.pending)
+        proposer = cluster.node(0).coordinator.proposer  # type: ignore[union-attr]
+        await until(lambda: not proposer.pending)
         assert await other.add("n", 0) == 1000 + WINDOW + 1
 
 

@@ -53,7 +53,7 @@ async def three(factor: int = 3) -> AsyncIterator[tuple[Cluster, list[int], list
 
 
 def waiters(cluster: Cluster, i: int) -> list[str]:
-    return cluster.node(i).ready_coordinator().registers.lines.waiting().get(KEY, [])
+    return cluster.node(i).ready_coordinator().proposer.lock_queues.waiting().get(KEY, [])
 
 
 async def refused(call: Any) -> tuple[grpc.StatusCode, int]:

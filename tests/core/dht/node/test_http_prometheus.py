@@ -280,9 +280,9 @@ async def test_repair_metrics() -> None:
     async with Cluster(3, settings={"dht.hints.bytes_max_mb": 0}) as cluster:
         for i in range(20):
             cluster.plant(0, f"k{i}", b"v", at_ms=cluster.clocks[0].wall_ms() - 60_000)
-        cluster.node(0).antientropy.keeper.forget()
+        cluster.node(0).antientropy.merkle.forget()
         before = await _scrape(cluster.node(0))
-        await until(lambda: all(node.antientropy.keeper.unknown == 0 for node in cluster.living()))
+        await until(lambda: all(node.antientropy.merkle.unknown == 0 for node in cluster.living()))
         for other in ("n1", "n2"):
             await cluster.node(0).antientropy.exchange(other)
         await (await cluster.client(0)).put("pending", b"v", consistency="ALL")

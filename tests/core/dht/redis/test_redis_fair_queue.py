@@ -49,4 +49,4 @@ async def test_port_with_nothing_to_write_does_not_block_the_queue(
         await ports[0]("XGROUP CREATE s g 0 MKSTREAM")
         await ports[0]("XADD s * n 1")
         await asyncio.gather(*(ask(command) for ask in ports))
-        assert [node.coordinator.registers._keys for node in cluster.living() if node.coordinator] == [{}] * 3
+        assert [node.coordinator.proposer._keys for node in cluster.living() if node.coordinator] == [{}] * 3

@@ -18,10 +18,10 @@ from agi.core.dht.redis.resp.replies import RedisError, encode
 MEMBERS = [b"%d" % number for number in range(10_000)]
 
 
-def run(held: LoadedKeys, command: str) -> Any:
+def run(loaded: LoadedKeys, command: str) -> Any:
     words = words_of(command)
     try:
-        return perform(held, words[0].decode(), words)
+        return perform(loaded, words[0].decode(), words)
     except RedisError as error:
         return error
 
@@ -39,14 +39,14 @@ def run(held: LoadedKeys, command: str) -> Any:
     ids=lambda each: each[:6] if isinstance(each, str) else "",
 )
 def test_no_command_copies_the_whole_value(value: Any, commands: str) -> None:
-    held, peaks = LoadedKeys(1, "", {"k": Item(value)}), []
+    loaded, peaks = LoadedKeys(1, "", {"k": Item(value)}), []
     tracemalloc.start()
     try:
         for _ in range(3):  # The first rounds fill the caches, and grow the containers.
             before = tracemalloc.get_traced_memory()[0]
             tracemalloc.reset_peak()
             for command in (*commands.split("|"), "EXPIRE k 100", "PERSIST k"):
-                assert not isinstance(run(held, command), RedisError)
+                assert not isinstance(run(loaded, command), RedisError)
             peaks.append(tracemalloc.get_traced_memory()[1] - before)
     finally:
         tracemalloc.stop()
@@ -75,11 +75,11 @@ def test_commands_on_an_edited_string_reply_as_on_a_stored_one() -> None:
 )
 def test_random_members_are_the_current_ones(monkeypatch: pytest.MonkeyPatch, add: str, remove: str, draw: str) -> None:
     monkeypatch.setattr(hashes, "POOLED_MIN", 0)
-    held, rng = LoadedKeys(1, "", {"k": Item()}), random.Random(1)
+    loaded, rng = LoadedKeys(1, "", {"k": Item()}), random.Random(1)
     for _ in range(500):
         member, value = rng.randrange(6), " v" * add.startswith("H")
-        assert not isinstance(run(held, rng.choice((f"{add} {member}{value}", f"{remove} {member} 7"))), RedisError)
-        assert sorted(run(held, f"{draw} k 100")) == sorted(held.items["k"].value or ())
+        assert not isinstance(run(loaded, rng.choice((f"{add} {member}{value}", f"{remove} {member} 7"))), RedisError)
+        assert sorted(run(loaded, f"{draw} k 100")) == sorted(loaded.items["k"].value or ())
 
 
 def test_a_search_that_stops_early_finds_what_a_whole_one_does(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -91,6 +91,6 @@ def test_a_search_that_stops_early_finds_what_a_whole_one_does(monkeypatch: pyte
     commands += ["LINSERT k AFTER a x", "LINSERT k AFTER y x", "LREM k -3 a", "LREM k 2 a", "LREM k 0 b", "LREM k 99 a"]
     for size in (1, len(members) + 1):
         monkeypatch.setattr(lists, "FIRST_SEARCHED", size)
-        held = LoadedKeys(1, "", {"k": Item(members.copy())})
-        results.append([run(held, command) for command in (*commands, "LRANGE k 0 -1")])
+        loaded = LoadedKeys(1, "", {"k": Item(members.copy())})
+        results.append([run(loaded, command) for command in (*commands, "LRANGE k 0 -1")])
     assert results[0] == results[1]

@@ -371,7 +371,7 @@ async def test_a_flush_is_atomic_whenever_a_process_is_killed(victim: str, comma
             else:
                 writing.cancel()
             (outcome,) = await asyncio.gather(writing, return_exceptions=True)
-            await (await port.session.store()).pieces.close()
+            await (await port.session.store()).chunks.close()
             await port.client.close()
             empty_cache()
             await ask("EXPIRE z 9999")  # After this write, the interrupted one can no longer take effect.

@@ -51,8 +51,8 @@ async def built(cluster: Cluster, *, rebuild: bool = False) -> None:
     records."""
     if rebuild:
         for node in cluster.living():
-            node.antientropy.keeper.forget()
-    await until(lambda: all(node.antientropy.keeper.unknown == 0 for node in cluster.living()))
+            node.antientropy.merkle.forget()
+    await until(lambda: all(node.antientropy.merkle.unknown == 0 for node in cluster.living()))
 
 
 def contents(cluster: Cluster, keys: list[str]) -> list[list[bytes | None]]:
@@ -138,7 +138,7 @@ async def test_with_more_nodes_than_replicas_only_replicas_of_a_key_get_it() -> 
         for key in keys:
             assert [i for i, held in enumerate(cluster.held(key)) if held] == sorted(cluster.holders(key))
         for node in cluster.living():
-            assert set(node.antientropy.keeper.partners) == set(cluster.names) - {node.node_id}
+            assert set(node.antientropy.merkle.partners) == set(cluster.names) - {node.node_id}
 
 
 async def test_moving_ranges_are_left_to_rebalancing() -> None:
@@ -149,7 +149,7 @@ async def test_moving_ranges_are_left_to_rebalancing() -> None:
         await until(lambda: all(node.topology is not None and node.topology.in_transition for node in cluster.living()))
         ring = cluster.node(0).known_topology.ring()
         for node in cluster.living():
-            trees, partners = node.antientropy.keeper.trees.trees, node.antientropy.keeper.partners
+            trees, partners = node.antientropy.merkle.trees.trees, node.antientropy.merkle.partners
             assert "n3" not in partners
             compared = {at for positions in partners.values() for at in positions}
             moving = [
@@ -198,7 +198,7 @@ async def test_expired_records_are_sent_as_tombstones() -> None:
         assert (await cluster.node(0).antientropy.exchange("n1")).sent == 1
         held = cluster.held("k")[1]
         assert held == shrink(b"k", planted) and len(held) == HEADER
-        ranges = len(cluster.node(1).antientropy.keeper.trees.trees)
+        ranges = len(cluster.node(1).antientropy.merkle.trees.trees)
         assert await cluster.node(1).antientropy.exchange("n0") == ExchangeReport(ranges=ranges)
 
 
@@ -292,7 +292,7 @@ async def test_in_flight_writes_are_not_differences() -> None:
         stop = True
         await writer
         assert not watch.writes
-        assert all(node.antientropy.keeper.unknown == 0 for node in cluster.living())
+        assert all(node.antientropy.merkle.unknown == 0 for node in cluster.living())
 
 
 async def test_busy_node_is_not_compared_again_until_its_writes_have_aged(

@@ -90,7 +90,7 @@ async def test_a_clean_restart_scans_only_for_tombstones_and_transactions() -> N
             node = await cluster.up(1)
             await until(lambda: node.reclaimer.dead)
         assert sorted(keys) == [b"held", b"k1"] and list(node.acceptor.left) == [b"held"]
-        assert not node.antientropy.keeper.built
+        assert not node.antientropy.merkle.built
         await client.put_many(dict.fromkeys(KEYS[::2], b"w"), consistency="ALL")
         report = await node.antientropy.exchange("n0")
         assert report.ranges and not report.unknown and not report.differing
@@ -105,8 +105,8 @@ async def test_an_encrypted_store_saves_its_trees_encrypted(tmp_path: Path) -> N
         await cluster.down(0)
         (saved,) = read_meta(tmp_path / "n0", ["trees"])
         assert saved and disk_id not in saved
-        keeper = (await cluster.up(0)).antientropy.keeper
-        assert keeper.restored and keeper.trees.total(range(len(keeper.trees.trees)))[1] == 20
+        merkle = (await cluster.up(0)).antientropy.merkle
+        assert merkle.restored and merkle.trees.total(range(len(merkle.trees.trees)))[1] == 20
 
 
 async def test_writes_that_a_full_disk_has_undone_are_repaired_after_a_clean_restart(
@@ -121,7 +121,7 @@ async def test_writes_that_a_full_disk_has_undone_are_repaired_after_a_clean_res
         for i in range(2):
             cluster.plant(i, "kept", b"v", at_ms=1, writer=7)
             cluster.plant(i, "lost", b"v", at_ms=1, writer=7)
-        await cluster.node(1).antientropy.keeper.fold()
+        await cluster.node(1).antientropy.merkle.fold()
         engine = store._open_engine()  # The file system drops a write that it had accepted.
         engine.db.delete(token_bytes("xxh3")(b"lost") + b"lost")
         engine.keys.delete(b"lost")
@@ -132,7 +132,7 @@ async def test_writes_that_a_full_disk_has_undone_are_repaired_after_a_clean_res
         await cluster.down(1)
         node = await cluster.up(1)
         await cluster.connected()
-        assert node.antientropy.keeper.restored and (await node.antientropy.exchange("n0")).received == 1
+        assert node.antientropy.merkle.restored and (await node.antientropy.exchange("n0")).received == 1
 
 
 async def test_saved_trees_are_ignored_in_a_restored_copy() -> None:
@@ -142,8 +142,8 @@ async def test_saved_trees_are_ignored_in_a_restored_copy() -> None:
         await cluster.stores[0].open()
         await Ledger(cluster.stores[0]).restore(cluster.rng)
         node = await cluster.up(0)
-        await until(lambda: node.antientropy.keeper.built)
-        assert not node.antientropy.keeper.restored
+        await until(lambda: node.antientropy.merkle.built)
+        assert not node.antientropy.merkle.restored
 
 
 async def test_saved_trees_are_ignored_after_another_version_has_run() -> None:
@@ -165,9 +165,9 @@ async def test_a_tree_build_continues_after_a_clean_restart(monkeypatch: pytest.
         client, store = await cluster.client(0), cluster.stores[1]
         await client.put_many(dict.fromkeys(KEYS, b"v"), consistency="ALL")
         await client.delete_many(KEYS[:100], consistency="ALL")
-        keeper = cluster.node(1).antientropy.keeper
+        merkle = cluster.node(1).antientropy.merkle
         await built(cluster)
-        scan, before, trees = store.scan_tokens, keeper.built, len(keeper.trees.trees)
+        scan, before, trees = store.scan_tokens, merkle.built, len(merkle.trees.trees)
 
         async def only_half(first: int, *rest: Any) -> Page:
             if first >= 1 << 63:
@@ -175,14 +175,14 @@ async def test_a_tree_build_continues_after_a_clean_restart(monkeypatch: pytest.
             return await scan(first, *rest)
 
         with mock.patch.object(store, "scan_tokens", only_half):
-            keeper.forget()
-            await until(lambda: keeper.built > before + trees // 4)
+            merkle.forget()
+            await until(lambda: merkle.built > before + trees // 4)
             await client.put_many(dict.fromkeys(KEYS[100::2], b"w"), consistency="ALL")
             await cluster.down(1)
         node = await cluster.up(1)
         await built(cluster)
         await cluster.connected()
-        assert 0 < node.antientropy.keeper.built == keeper.unknown < trees
+        assert 0 < node.antientropy.merkle.built == merkle.unknown < trees
         report = await node.antientropy.exchange("n0")
         assert report.ranges and not report.unknown and not report.differing
         await until(lambda: node.reclaimer.dead is not None)

@@ -136,7 +136,7 @@ async def test_the_scrub_resumes_where_the_last_process_stopped(monkeypatch: pyt
         await (await cluster.client()).put_many({f"k{n}": b"v" for n in range(400)})
         scan, seen = cluster.stores[0].scan_tokens, list[bytes]()
         node = cluster.node(0)
-        await until(lambda: not node.antientropy.keeper.unknown)
+        await until(lambda: not node.antientropy.merkle.unknown)
 
         async def watched(first: int, last: int, limit: int, after: bytes | None) -> Any:
             if len(seen) >= 200 and node is cluster.nodes[0]:

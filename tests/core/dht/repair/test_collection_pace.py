@@ -54,11 +54,11 @@ async def test_growth_brings_a_round_forward_that_collects_everything(monkeypatc
     monkeypatch.setattr("agi.core.dht.repair.reclaim.RETIRE_MAX", 20)
     async with Cluster(3, settings=SETTINGS) as cluster:
         client, leader = await cluster.client(), cluster.node(0)
-        await until(lambda: not any(node.antientropy.keeper.unknown for node in cluster.living()))
+        await until(lambda: not any(node.antientropy.merkle.unknown for node in cluster.living()))
         await asyncio.gather(*(client.incr(f"rate:{n}", ttl_seconds=0.001) for n in range(300)))
         await asyncio.sleep(0.02)
         monkeypatch.setattr(collection_pacer, "GROWTH_LEAST", 100)
-        await leader.antientropy.keeper.fold()
+        await leader.antientropy.merkle.fold()
         await leader.reclaimer._pace()
         await until(lambda: all(node.reclaimer.retired == 300 for node in cluster.living()))
         assert [(await store.count()).records for store in cluster.stores] == [0] * 3
@@ -82,7 +82,7 @@ async def test_writers_wait_while_collection_is_behind_but_locks_do_not(monkeypa
         node.chores.wake("rounds")
         await until(lambda: reclaimer.rounds)
         await asyncio.gather(*(client.incr(f"rate:{n}", ttl_seconds=60) for n in range(300)))
-        await node.antientropy.keeper.fold()
+        await node.antientropy.merkle.fold()
         await until(lambda: reclaimer.state()["slowing_writers"])
         writing = asyncio.ensure_future(client.incr("new", ttl_seconds=60))
         await until(lambda: reclaimer.pacer.delayed)
@@ -114,7 +114,7 @@ def test_plain_writes_of_garbage_wait_only_if_the_store_has_some(
         await reclaimer._pace()
         async with reclaimer._scanning:  # A scan is in progress.
             await client.put_many(cached, ttl_seconds=60)
-            await node.antientropy.keeper.fold()
+            await node.antientropy.merkle.fold()
             assert reclaimer.pacer.is_behind and await took_s(client.put_many(cached, ttl_seconds=60)) == 0
             cluster.pass_time(61_000)
             await reclaimer._pace()
@@ -133,13 +133,13 @@ async def test_writers_stay_slowed_while_rounds_time_out(monkeypatch: pytest.Mon
     monkeypatch.setattr(collection_pacer, "GROWTH_LEAST", 100)
     async with Cluster(1, factor=1, settings={"dht.reclaim.interval_ms": 3_600_000}) as cluster:
         client, node = await cluster.client(), cluster.node(0)
-        await until(lambda: not node.antientropy.keeper.unknown)
+        await until(lambda: not node.antientropy.merkle.unknown)
         with mock.patch.object(node.reclaimer, "_close", side_effect=TimeoutError):
             for attempt in range(3):  # Each adds too little by itself.
                 with pytest.raises(TimeoutError):
                     await node.reclaimer.round()
                 await client.put_many({f"cached:{attempt}:{n}": b"" for n in range(40)}, ttl_seconds=60)
-                await node.antientropy.keeper.fold()
+                await node.antientropy.merkle.fold()
                 await node.reclaimer._pace()
         assert node.reclaimer.pacer.is_behind
         await node.reclaimer.round()
@@ -155,7 +155,7 @@ def test_a_burst_is_collected_soon_after_it_is_old_enough(monkeypatch: pytest.Mo
         client, node = await cluster.client(), cluster.node(0)
         await node.reclaimer._pace()
         await client.delete_many(f"task:{n}" for n in range(300))
-        await node.antientropy.keeper.fold()
+        await node.antientropy.merkle.fold()
         await asyncio.sleep(10)
         assert (node.reclaimer.rounds, node.reclaimer.reclaimed) == (1, 0)
         await asyncio.sleep(290)

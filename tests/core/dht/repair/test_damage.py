@@ -46,7 +46,7 @@ def on_disk(folder: Path, count: int = 3, factor: int = 3, settings: dict[str, i
 async def healed(node: ClusterNode) -> None:
     """Waits until a node has restored damaged records, and knows of no further damage."""
     repair = node.antientropy
-    await until(lambda: repair.scrubber.restored and repair.scrubber.idle and not repair.keeper.unknown)
+    await until(lambda: repair.scrubber.restored and repair.scrubber.idle and not repair.merkle.unknown)
 
 
 async def break_table(cluster: Cluster, i: int, *shares: float) -> Path:
@@ -89,7 +89,7 @@ async def test_a_damaged_value_is_restored_from_a_peer(
             node.replica.read([b"a", b"b"], lambda *_: None)
         await healed(node)
         assert cluster.stores[0].read([b"b"]) == [record] and node.antientropy.scrubber.restored == 1
-        await until(lambda: not node.antientropy.keeper.unknown)
+        await until(lambda: not node.antientropy.merkle.unknown)
         assert not (await node.antientropy.exchange("n1")).differing
 
 

@@ -89,6 +89,6 @@ async def test_manual_repair_waits_for_trees_to_be_built() -> None:
         for i in range(800):
             cluster.plant(0, f"k{i}", b"v", at_ms=wall_ms() - OLD_MS)
         for node in cluster.living():
-            node.antientropy.keeper.forget()
+            node.antientropy.merkle.forget()
         states = await client.repair("n1")
         assert states["n1"]["keys_received"] == 800 and states["n1"]["failed"] == {}

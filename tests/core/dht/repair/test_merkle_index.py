@@ -30,15 +30,15 @@ from agi.core.dht.storage.redis.store import RedisStore
 from agi.core.dht.types import Node as Member
 
 
-class Keeper:
-    """A keeper over one replica, without a node."""
+class LoneIndex:
+    """A Merkle index over one replica, without a node."""
 
     def __init__(self, bench: Bench) -> None:
         self.bench = bench
         self.tasks: list[asyncio.Task[None]] = []
         ring = Ring([Member(f"n{i}", "h", 7000 + i, virtual_nodes=8) for i in range(3)], "xxh3", 3)
-        self.keeper = MerkleIndex("n0", bench.replica, bench.clock, self._own, 1e9)
-        self.keeper.start(ring)
+        self.merkle = MerkleIndex("n0", bench.replica, bench.clock, self._own, 1e9)
+        self.merkle.start(ring)
 
     def _own(self, coroutine: Any, name: str) -> None:
         self.tasks.append(asyncio.create_task(coroutine))
@@ -50,9 +50,9 @@ class Keeper:
 
     async def check(self) -> None:
         """Checks that the trees match the records of the store."""
-        await until(lambda: self.keeper.unknown == 0)
-        await self.keeper.fold()
-        trees = self.keeper.trees
+        await until(lambda: self.merkle.unknown == 0)
+        await self.merkle.fold()
+        trees = self.merkle.trees
         fresh = MerkleTrees(token_bytes("xxh3"))
         fresh.adopt((tree.first, tree.last) for tree in trees.trees)
         everything = range(len(trees.trees))
@@ -66,17 +66,17 @@ class Keeper:
 
 
 @pytest.fixture(params=[DiskStore, LateStore])
-async def kept(request: pytest.FixtureRequest) -> AsyncIterator[Keeper]:
+async def kept(request: pytest.FixtureRequest) -> AsyncIterator[LoneIndex]:
     store = request.param()
     await store.open()
-    keeper = Keeper(Bench(store))
-    yield keeper
-    await keeper.stop()
+    index = LoneIndex(Bench(store))
+    yield index
+    await index.stop()
     await store.close()
 
 
 @pytest.mark.parametrize("seed", range(20))
-async def test_trees_stay_correct_through_failed_groups_and_folds_at_any_time(kept: Keeper, seed: int) -> None:
+async def test_trees_stay_correct_through_failed_groups_and_folds_at_any_time(kept: LoneIndex, seed: int) -> None:
     rng = random.Random(seed)
     store, bench = kept.bench.store, kept.bench
     assert isinstance(store, DiskStore)
@@ -91,9 +91,9 @@ async def test_trees_stay_correct_through_failed_groups_and_folds_at_any_time(ke
         elif action < 0.8:
             store.full = not store.full
         elif action < 0.95:
-            await kept.keeper.fold()
+            await kept.merkle.fold()
         elif action < 0.97:
-            kept.keeper.forget()
+            kept.merkle.forget()
         else:
             await asyncio.sleep(0)
     store.full = False
@@ -103,30 +103,30 @@ async def test_trees_stay_correct_through_failed_groups_and_folds_at_any_time(ke
     await kept.check()
 
 
-async def test_fold_does_not_treat_unsynced_merges_as_stored(kept: Keeper) -> None:
+async def test_fold_does_not_treat_unsynced_merges_as_stored(kept: LoneIndex) -> None:
     store = kept.bench.store
     assert isinstance(store, DiskStore)
-    await until(lambda: kept.keeper.unknown == 0)
+    await until(lambda: kept.merkle.unknown == 0)
     kept.bench.write(record(b"a", b"1", NOW_MS))  # This write is in flight.
     await turn()
     kept.bench.write(record(b"a", b"2", NOW_MS + 1), record(b"b", b"1", NOW_MS))  # These writes wait.
-    await kept.keeper.fold()
-    assert sorted(kept.keeper.trees.pending) == [b"a", b"b"]
+    await kept.merkle.fold()
+    assert sorted(kept.merkle.trees.pending) == [b"a", b"b"]
     store.full = True
     await kept.bench.land()  # The second group is refused.
-    await kept.keeper.fold()
-    assert kept.keeper.pending == 0
+    await kept.merkle.fold()
+    assert kept.merkle.pending == 0
     store.full = False
     await kept.check()
 
 
 async def test_a_store_that_cannot_be_scanned_leaves_the_trees_unknown_until_it_can(
-    kept: Keeper, monkeypatch: pytest.MonkeyPatch
+    kept: LoneIndex, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(merkle_index, "RETRY_S", 0.01)
     kept.bench.write(*(record(b"k%d" % i, b"v", NOW_MS) for i in range(100)))
     await kept.bench.land()
-    await until(lambda: kept.keeper.unknown == 0)
+    await until(lambda: kept.merkle.unknown == 0)
     scan = kept.bench.store.scan_tokens
     fails = 3
 
@@ -139,12 +139,12 @@ async def test_a_store_that_cannot_be_scanned_leaves_the_trees_unknown_until_it_
 
     monkeypatch.setattr(kept.bench.store, "scan_tokens", failing)
     with capture_logs() as logs:
-        kept.keeper.forget()
+        kept.merkle.forget()
         await kept.check()
     assert [line["event"] for line in logs if line["event"] == "hash_tree_not_built"] == ["hash_tree_not_built"] * 2
 
 
-async def test_large_records_are_read_a_few_at_a_time(kept: Keeper) -> None:
+async def test_large_records_are_read_a_few_at_a_time(kept: LoneIndex) -> None:
     asked: list[int] = []
     scan = kept.bench.store.scan_tokens
 
@@ -155,46 +155,46 @@ async def test_large_records_are_read_a_few_at_a_time(kept: Keeper) -> None:
     kept.bench.store.scan_tokens = counted  # type: ignore[method-assign]  # to see what is asked
     kept.bench.write(*(record(b"k%d" % i, bytes(300_000), NOW_MS) for i in range(40)))
     await kept.bench.land()
-    await until(lambda: kept.keeper.unknown == 0)
-    kept.keeper.forget()
-    await until(lambda: kept.keeper.unknown == 0)
-    entries, up_to = await kept.keeper.listing([(0, (1 << 64) - 1)])
+    await until(lambda: kept.merkle.unknown == 0)
+    kept.merkle.forget()
+    await until(lambda: kept.merkle.unknown == 0)
+    entries, up_to = await kept.merkle.listing([(0, (1 << 64) - 1)])
     assert len(entries) == 40 and up_to is None and {entry.size for entry in entries} > {300_042}
     assert asked[-1] <= 3
-    keys, records, taken = await kept.keeper.records_at([entry.token for entry in entries])
+    keys, records, taken = await kept.merkle.records_at([entry.token for entry in entries])
     assert 0 < len(keys) == len(records) == taken <= 3  # The first page already exceeds SEND_BYTES.
 
 
 @pytest.mark.parametrize("step", [1, 2, 40])
-async def test_keys_are_found_by_adjacent_and_by_sparse_tokens(kept: Keeper, step: int) -> None:
+async def test_keys_are_found_by_adjacent_and_by_sparse_tokens(kept: LoneIndex, step: int) -> None:
     kept.bench.write(*(record(b"k%d" % i, b"v", NOW_MS) for i in range(1000)))
     await kept.bench.land()
-    await until(lambda: kept.keeper.unknown == 0)
-    entries, _ = await kept.keeper.listing([(0, (1 << 64) - 1)])
+    await until(lambda: kept.merkle.unknown == 0)
+    entries, _ = await kept.merkle.listing([(0, (1 << 64) - 1)])
     chosen = entries[::step]
     tokens = [entry.token for entry in chosen]
     missing = [token + 1 for token in tokens[:3]]
     keys: list[bytes] = []
     asked = sorted([*tokens, *missing])
     while asked:
-        some, _, taken = await kept.keeper.records_at(asked)
+        some, _, taken = await kept.merkle.records_at(asked)
         keys += some
         asked = asked[taken:]
     assert keys == [entry.key for entry in chosen]
     # The order of the tokens does not matter.
-    assert sorted((await kept.keeper.records_at(tokens[::-1]))[0]) == sorted(keys)
+    assert sorted((await kept.merkle.records_at(tokens[::-1]))[0]) == sorted(keys)
 
 
 @pytest.mark.parametrize("kept", [DiskStore], indirect=True)  # The other store does not have it.
-async def test_what_is_not_synced_is_not_fetched(kept: Keeper) -> None:
+async def test_what_is_not_synced_is_not_fetched(kept: LoneIndex) -> None:
     kept.bench.write(record(b"synced", b"v", NOW_MS))
     await kept.bench.land()
     kept.bench.write(record(b"flying", b"v", NOW_MS))
     await turn()
-    await until(lambda: kept.keeper.unknown == 0)
-    tokens = {entry.key: entry.token for entry in (await kept.keeper.listing([(0, (1 << 64) - 1)]))[0]}
-    assert (await kept.keeper.records_at([tokens[b"synced"]]))[0] == [b"synced"]
-    fetching = asyncio.ensure_future(kept.keeper.records_at([tokens[b"flying"]]))
+    await until(lambda: kept.merkle.unknown == 0)
+    tokens = {entry.key: entry.token for entry in (await kept.merkle.listing([(0, (1 << 64) - 1)]))[0]}
+    assert (await kept.merkle.records_at([tokens[b"synced"]]))[0] == [b"synced"]
+    fetching = asyncio.ensure_future(kept.merkle.records_at([tokens[b"flying"]]))
     done, _ = await asyncio.wait([fetching], timeout=0.05)
     assert not done
     await kept.bench.land()
@@ -206,22 +206,22 @@ async def test_trees_outlive_a_membership_change() -> None:
         client = await cluster.client()
         await client.put_many({f"k{i}": b"v" for i in range(300)})
         await built(cluster)
-        before = {node.node_id: list(node.antientropy.keeper.trees.trees) for node in cluster.living()}
+        before = {node.node_id: list(node.antientropy.merkle.trees.trees) for node in cluster.living()}
         end = cluster.rule(lambda src, dst, message: LOST if isinstance(message, ArcListReply | ArcSumsReply) else None)
         await cluster.add(wait=False)
         await until(lambda: all(node.topology and node.topology.in_transition for node in cluster.living()))
         for node in cluster.living():
-            keeper = node.antientropy.keeper
+            index = node.antientropy.merkle
             if node.node_id in before:
-                assert keeper.trees.trees == before[node.node_id] and not keeper.unknown
+                assert index.trees.trees == before[node.node_id] and not index.unknown
             else:
-                assert [(tree.first, tree.last) for tree in keeper.trees.trees] == keeper.held != []
+                assert [(tree.first, tree.last) for tree in index.trees.trees] == index.held != []
         end()
         await cluster.settled()
         await built(cluster)
         for node in cluster.living():
-            keeper = node.antientropy.keeper
-            assert [(tree.first, tree.last) for tree in keeper.trees.trees] == keeper.held
+            index = node.antientropy.merkle
+            assert [(tree.first, tree.last) for tree in index.trees.trees] == index.held
 
 
 async def test_many_changes_are_folded_without_an_exchange(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -229,32 +229,32 @@ async def test_many_changes_are_folded_without_an_exchange(monkeypatch: pytest.M
     monkeypatch.setattr(merkle_index, "FOLD_AT", 500)
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
-        keeper = cluster.node(0).antientropy.keeper
+        index = cluster.node(0).antientropy.merkle
         await built(cluster)
         for first in range(0, 3000, 100):
             await client.put_many({f"k{i}": b"v" for i in range(first, first + 100)})
-        await until(lambda: keeper.pending < 500)
-        assert keeper.trees.total(range(len(keeper.trees.trees)))[1] + keeper.pending == 3000
-        assert keeper.trees.lost == 0
+        await until(lambda: index.pending < 500)
+        assert index.trees.total(range(len(index.trees.trees)))[1] + index.pending == 3000
+        assert index.trees.lost == 0
 
 
-async def test_folds_keep_up_with_a_load_that_changes_more_keys_per_iteration(kept: Keeper) -> None:
+async def test_folds_keep_up_with_a_load_that_changes_more_keys_per_iteration(kept: LoneIndex) -> None:
     """Otherwise the cache drops changed records before they are folded, and each of them costs a read."""
-    await until(lambda: kept.keeper.unknown == 0)
-    trees, most, loading = kept.keeper.trees, 0, True
+    await until(lambda: kept.merkle.unknown == 0)
+    trees, most, loading = kept.merkle.trees, 0, True
 
     async def load() -> None:
         nonlocal most, loading
         for turn_ in range(60):
             keys = [b"%d-%d" % (turn_, i) for i in range(4 * merkle_index.FOLD_STEP)]
             trees.changed(keys, [None] * len(keys), keys)
-            most = max(most, kept.keeper.pending)
+            most = max(most, kept.merkle.pending)
             await asyncio.sleep(0)
         loading = False
 
     loader = asyncio.create_task(load())
     while loading:
-        await kept.keeper.fold()
+        await kept.merkle.fold()
         await asyncio.sleep(0)
     await loader
     assert most < 12 * merkle_index.FOLD_STEP
@@ -267,14 +267,14 @@ async def test_range_that_outgrows_its_leaves_is_rebuilt_while_it_serves(monkeyp
     async with Cluster(3, settings=NEVER) as cluster:
         client = await cluster.client()
         await built(cluster)
-        keeper = cluster.node(0).antientropy.keeper
-        leaves = sum(len(tree.sums.leaves) for tree in keeper.trees.trees)
+        index = cluster.node(0).antientropy.merkle
+        leaves = sum(len(tree.sums.leaves) for tree in index.trees.trees)
         for first in range(0, 20_000, 5000):
             await client.put_many({f"k{i}": b"v" for i in range(first, first + 5000)}, consistency="ALL")
         report = await cluster.node(0).antientropy.exchange("n1")
         assert report.unknown == 0
-        await until(lambda: not keeper.trees.to_build(1))
-        assert sum(len(tree.sums.leaves) for tree in keeper.trees.trees) > 1.5 * leaves and keeper.built
+        await until(lambda: not index.trees.to_build(1))
+        assert sum(len(tree.sums.leaves) for tree in index.trees.trees) > 1.5 * leaves and index.built
         assert (await cluster.node(0).antientropy.exchange("n1")).differing == 0
 
 
@@ -287,12 +287,12 @@ async def test_trees_are_built_after_a_restart_while_writes_go_on(monkeypatch: p
         await client.put_many(dict.fromkeys(keys, b"v"), consistency="ALL")
         await cluster.down(2)
         await cluster.up(2)
-        keeper = cluster.node(2).antientropy.keeper
-        assert keeper.unknown == len(keeper.trees.trees)
+        index = cluster.node(2).antientropy.merkle
+        assert index.unknown == len(index.trees.trees)
         report = await cluster.node(0).antientropy.exchange("n2")
         assert report.unknown and cluster.node(0).antientropy.round_age_s is None
         written = 0
-        while keeper.unknown:
+        while index.unknown:
             await client.put_many({f"k{(written + i) % 3000}": b"w" for i in range(50)}, consistency="ALL")
             written += 50
             await asyncio.sleep(0.001)
@@ -303,9 +303,9 @@ async def test_trees_are_built_after_a_restart_while_writes_go_on(monkeypatch: p
 async def _same_trees(one: ClusterNode, two: ClusterNode) -> bool:
     totals = []
     for node in (one, two):
-        keeper = node.antientropy.keeper
-        await keeper.fold()
-        totals.append([tree.sums.total for tree in keeper.trees.trees])
+        index = node.antientropy.merkle
+        await index.fold()
+        totals.append([tree.sums.total for tree in index.trees.trees])
     return totals[0] == totals[1]
 
 
@@ -315,18 +315,18 @@ async def test_new_ring_keeps_the_trees_of_unchanged_ranges() -> None:
         await client.put_many({f"k{i}": b"v" for i in range(500)}, consistency="ALL")
         await built(cluster)
         node = cluster.node(0)
-        keeper = node.antientropy.keeper
-        await keeper.fold()
+        index = node.antientropy.merkle
+        await index.fold()
         assert node.topology is not None and node.ring is not None
-        before = {(tree.first, tree.last): tree for tree in keeper.trees.trees}
+        before = {(tree.first, tree.last): tree for tree in index.trees.trees}
         grown = Ring([*node.ring.nodes, Member("n3", "h", 7003, virtual_nodes=8)], "xxh3", 3)
         node.antientropy.adopt(node.topology, grown)
-        after = {(tree.first, tree.last): tree for tree in keeper.trees.trees}
+        after = {(tree.first, tree.last): tree for tree in index.trees.trees}
         kept = before.keys() & after.keys()
         assert kept and len(kept) < len(before)
         assert all(after[bounds] is before[bounds] and after[bounds].known for bounds in kept)
-        assert set(keeper.partners) == {"n1", "n2", "n3"}
-        assert 0 < keeper.unknown <= len(after) - len(kept)
+        assert set(index.partners) == {"n1", "n2", "n3"}
+        assert 0 < index.unknown <= len(after) - len(kept)
         await built(cluster)
         node.antientropy.adopt(node.topology, node.ring)
         await built(cluster)
@@ -347,7 +347,7 @@ async def test_trees_over_a_store_that_takes_records_after_their_sync(tmp_path: 
         store = RedisStore(server.url, "n", token_bytes("xxh3"))
         await store.open()
         bench = Bench(store)  # type: ignore[arg-type]  # of any store
-        kept = Keeper(bench)
+        kept = LoneIndex(bench)
         try:
             rng = random.Random(1)
             answers: list[list[Any]] = []
@@ -355,9 +355,9 @@ async def test_trees_over_a_store_that_takes_records_after_their_sync(tmp_path: 
                 keys = [b"k%d" % rng.randrange(30) for _ in range(4)]
                 answers.append(bench.write(*(record(key, b"v", NOW_MS - rng.randrange(1000)) for key in keys)))
                 if step % 7 == 0:
-                    await kept.keeper.fold()
+                    await kept.merkle.fold()
                 if step == 30:
-                    kept.keeper.forget()
+                    kept.merkle.forget()
             await until(lambda: all(answers))
             assert all(answer[0][2] is None for answer in answers)
             await kept.check()

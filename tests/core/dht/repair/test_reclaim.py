@@ -63,15 +63,15 @@ async def test_round_reclaims_only_deleted_and_expired_records() -> None:
         for i in range(3):
             cluster.plant(i, "gone", b"v", at_ms=now_ms() - 9000, expires_ms=now_ms() - 1000)
             cluster.plant(i, "short", b"v", at_ms=now_ms() - 9000, expires_ms=now_ms() + 60_000)
-            cluster.node(i).antientropy.keeper.forget()
-        await until(lambda: all(not node.antientropy.keeper.unknown for node in cluster.living()))
+            cluster.node(i).antientropy.merkle.forget()
+        await until(lambda: all(not node.antientropy.merkle.unknown for node in cluster.living()))
         await round_(cluster)
         assert cluster.held(KEYS[3]) == cluster.held("gone") == [None] * 3
         assert all(record is not None for key in [*KEYS[10:], "short"] for record in cluster.held(key))
         assert [node.reclaimer.reclaimed for node in cluster.living()] == [11] * 3
         assert await client.get(KEYS[3]) is None and await client.get(KEYS[20]) == b"v"
         for node in cluster.living():  # The Merkle trees were updated too.
-            await node.antientropy.keeper.fold()
+            await node.antientropy.merkle.fold()
         reports = [await cluster.node(0).antientropy.exchange(name) for name in ("n1", "n2")]
         assert [(report.differing, report.unknown) for report in reports] == [(0, 0)] * 2
 
@@ -79,7 +79,7 @@ async def test_round_reclaims_only_deleted_and_expired_records() -> None:
 async def test_replica_confirms_the_close_step_only_once_it_is_stored(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.repair.reclaim.CLOSE_POLL_S", 0.02)
     async with Cluster(3, settings=SETTINGS) as cluster:
-        await until(lambda: all(not node.antientropy.keeper.unknown for node in cluster.living()))
+        await until(lambda: all(not node.antientropy.merkle.unknown for node in cluster.living()))
         store, step, refused, stored = cluster.stores[1], [0], list[int](), list[bool]()
         put_meta = store.put_meta
 
@@ -125,7 +125,7 @@ async def test_no_round_while_a_replica_is_down_and_one_when_it_is_back() -> Non
         assert await round_(cluster) == 0
         assert [record is not None for record in cluster.held("k")] == [True] * 3
         await cluster.up(2)
-        await until(lambda: cluster.node(2).serving and not cluster.node(2).antientropy.keeper.unknown)
+        await until(lambda: cluster.node(2).serving and not cluster.node(2).antientropy.merkle.unknown)
         await round_(cluster)
         assert cluster.held("k") == [None] * 3
 
@@ -160,12 +160,12 @@ async def test_batch_with_some_records_below_the_watermark_stores_the_rest() -> 
         await client.put("held", b"v", consistency=Consistency.ALL)
         await round_(cluster)
         for node in cluster.living():
-            await node.antientropy.keeper.fold()  # After this, the oldest record tells which changes are pending.
+            await node.antientropy.merkle.fold()  # After this, the oldest record tells which changes are pending.
         new = pack(b"held", b"w", from_ms(now_ms() + 5), 7)
         message = ReplicaWrite(0, 1, "t", HINT, [b"held", b"k"], [new, old])
         await cluster.node(0).calls.call("n1", message)
         assert cluster.held("k")[1] is None and cluster.held("held")[1] == new
-        await cluster.node(1).antientropy.keeper.fold()
+        await cluster.node(1).antientropy.merkle.fold()
         assert not cluster.fatal
 
 
@@ -456,7 +456,7 @@ async def test_arc_gained_during_a_store_scan_is_not_dropped() -> None:
                 cluster.plant(2, key, b"old", at_ms=1)
         looking, changed = asyncio.Event(), asyncio.Event()
         node = cluster.node(2)
-        walk = node.antientropy.keeper.walk
+        walk = node.antientropy.merkle.walk
 
         async def slowly(span: tuple[int, int]) -> AsyncIterator[list[tuple[bytes, bytes]]]:
             async for page in walk(span):
@@ -464,10 +464,10 @@ async def test_arc_gained_during_a_store_scan_is_not_dropped() -> None:
                 await changed.wait()
                 yield page
 
-        node.antientropy.keeper.walk = slowly  # type: ignore[method-assign]  # much happens meanwhile
+        node.antientropy.merkle.walk = slowly  # type: ignore[method-assign]  # much happens meanwhile
         clearing = asyncio.ensure_future(node.reclaimer.clear())
         await looking.wait()
-        node.antientropy.keeper.walk = walk  # type: ignore[method-assign]  # as it was
+        node.antientropy.merkle.walk = walk  # type: ignore[method-assign]  # as it was
         await client.leave("n3")
         await until(lambda: not node.known_topology.in_transition)
         changed.set()

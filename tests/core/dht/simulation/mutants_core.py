@@ -19,7 +19,7 @@ from agi.core.dht.client.batching.direct_reads import DirectRead
 from agi.core.dht.client.core import read_modify_write
 from agi.core.dht.coordinator import consensus as coordinator_consensus
 from agi.core.dht.coordinator import coordinator
-from agi.core.dht.coordinator.consensus import Registers
+from agi.core.dht.coordinator.consensus import RegisterProposer
 from agi.core.dht.coordinator.lock_ages import LockAges
 from agi.core.dht.coordinator.writes import WriteGroup
 from agi.core.dht.errors import Unavailable
@@ -317,8 +317,8 @@ def sums_unfolded() -> AbstractContextManager[Any]:
     real = MerkleIndex.sums
 
     class Unfolded:
-        def __init__(self, keeper: MerkleIndex) -> None:
-            self.trees, self.listing = keeper.trees, keeper.listing
+        def __init__(self, merkle: MerkleIndex) -> None:
+            self.trees, self.listing = merkle.trees, merkle.listing
 
         async def fold(self) -> None:
             return None
@@ -543,7 +543,7 @@ def ballots_reused() -> AbstractContextManager[object]:
 
     Acceptors also grant a round that equals their last promise, because their refusal would hide the bug.
     """
-    init, begin, judge = Registers.__init__, Registers._begin, acceptor.prepare_refusal
+    init, begin, judge = RegisterProposer.__init__, RegisterProposer._begin, acceptor.prepare_refusal
     last: dict[int, int] = {}
 
     def unaware(self: Any, requests: Any, node: Any, proposer: int) -> None:
@@ -560,7 +560,7 @@ def ballots_reused() -> AbstractContextManager[object]:
         return None if wanted == max(promise, accepted) else judge(wanted, promise, record)
 
     stack = ExitStack()
-    stack.enter_context(mock.patch.multiple(Registers, __init__=unaware, _begin=begun))
+    stack.enter_context(mock.patch.multiple(RegisterProposer, __init__=unaware, _begin=begun))
     stack.enter_context(mock.patch.object(acceptor, "prepare_refusal", granted))
     return stack
 
@@ -652,7 +652,7 @@ def absence_is_remembered() -> AbstractContextManager[Any]:
 
 
 def conflict_on_a_value_not_chosen() -> AbstractContextManager[object]:
-    propose = Registers._propose
+    propose = RegisterProposer._propose
 
     def hasty(self: Any, key: Any, base: Any) -> None:
         propose(self, key, base)
@@ -660,7 +660,7 @@ def conflict_on_a_value_not_chosen() -> AbstractContextManager[object]:
             if result.error is not None:
                 self._answer(waiting, result)
 
-    return mock.patch.object(Registers, "_propose", hasty)
+    return mock.patch.object(RegisterProposer, "_propose", hasty)
 
 
 def retry_without_a_name() -> AbstractContextManager[object]:
@@ -672,10 +672,10 @@ def round_across_epochs() -> AbstractContextManager[object]:
 
     def wait_on(self: Any) -> None:
         if self.waiting:
-            self.registers.requests.pending[self.id] = self
+            self.proposer.requests.pending[self.id] = self
 
     stack = ExitStack()
-    stack.enter_context(mock.patch.object(Registers, "adopt", lambda self: None))
+    stack.enter_context(mock.patch.object(RegisterProposer, "adopt", lambda self: None))
     stack.enter_context(mock.patch.object(coordinator_consensus._Frame, "restart", wait_on))
     return stack
 

@@ -158,7 +158,7 @@ async def a_one_phase_commit_is_retried_after_its_name_was_displaced() -> None:
                 for _ in range(WINDOW):
                     await other.incr("a")
                 op.retry = True
-                return await cluster.node(0).ready_coordinator().registers.operate(op, seconds)
+                return await cluster.node(0).ready_coordinator().proposer.operate(op, seconds)
             return await operate(op, seconds)
 
         client._steps.operate = lose_the_reply

@@ -55,7 +55,7 @@ async def test_one_clients_transactions_on_the_same_keys_share_commits(nodes: in
         assert [str(each) for each in results[4::5]] == [str(n) for n in range(4, 50, 5)]
         assert sorted(each for each in results if isinstance(each, int)) == [*range(1, 41)]
         assert await client.get_many(["a", "b"]) == {"a": b"40", "b": b"40"}
-        assert sum(node.ready_coordinator().registers.holds.committed for node in cluster.living()) <= 4
+        assert sum(node.ready_coordinator().proposer.intents.committed for node in cluster.living()) <= 4
 
 
 async def test_a_slow_function_does_not_delay_its_group_and_runs_once_if_it_is_first() -> None:
@@ -354,7 +354,7 @@ async def test_a_key_that_expires_during_the_first_run_causes_a_rerun() -> None:
 async def test_a_single_node_commits_in_one_phase_and_checks_the_read_set() -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client()
-        commits = cluster.node(0).ready_coordinator().registers.one_phase
+        commits = cluster.node(0).ready_coordinator().proposer.one_phase
 
         async def copy(tx: Transaction) -> None:
             value = await tx.get("a")

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from agi.core.dht.coordinator.consensus import Registers
+from agi.core.dht.coordinator.consensus import RegisterProposer
 from agi.core.dht.coordinator.fanout import ReadFanout, WriteFanout
 from agi.core.dht.coordinator.reads import ReadGroup, Reads
 from agi.core.dht.coordinator.requests import Hint, ReplyTo, Requests
@@ -44,12 +44,12 @@ class Coordinator:
         self._reads = Reads(self._requests, node.config.requests.hedge_budget)
         writer = writer_id(node.node_id, node.identity.boot)
         self._writes = Writes(self._requests, node, writer)
-        self.registers = Registers(self._requests, node, writer)
-        self._requests.decide = self.registers.run
+        self.proposer = RegisterProposer(self._requests, node, writer)
+        self._requests.decide = self.proposer.run
         self._covering = RingCoverage(node, topology, ring, on_stale)
-        self._scanner = Scanner(self._covering, self.registers)
+        self._scanner = Scanner(self._covering, self.proposer)
         self._searcher = Searcher(self._covering, self._reads)
-        self.get, self.write, self.update = self._reads.start, self._writes.start, self.registers.start
+        self.get, self.write, self.update = self._reads.start, self._writes.start, self.proposer.start
         self.scan, self.search = self._scanner.scan, self._searcher.search
         self.try_again = self._writes.try_again
         self.peer_lost = self._requests.peer_lost
@@ -60,21 +60,21 @@ class Coordinator:
         self, conditional: Callable[[list[Op], float], float], plain: Callable[[list[bytes], float], float]
     ) -> None:
         """Sets the functions that return by how long to delay the reply to a write, given the longest delay."""
-        self.registers.delay_s, self._requests.delay_s = conditional, plain
+        self.proposer.delay_s, self._requests.delay_s = conditional, plain
 
     def advance(self, now: float) -> None:
         """Fails requests whose deadline has passed, and retries postponed ones."""
         self._requests.advance(now)
-        self.registers.advance(now)
+        self.proposer.advance(now)
 
     def sleep(self, until: float, wake: Callable[[], object]) -> float:
         """Returns when `advance` has to be called next, at most `until`. `wake` is called if that changes."""
-        return self.registers.sleep(self._requests.sleep(until, wake), wake)
+        return self.proposer.sleep(self._requests.sleep(until, wake), wake)
 
     def adopt(self, topology: Topology, ring: Ring | JointRing) -> None:
         """Applies a new topology. In-flight requests restart if their replica sets change."""
         self._requests.adopt(topology, ring)
-        self.registers.adopt()
+        self.proposer.adopt()
         self._covering.adopt(topology, ring)
 
     async def stop(self) -> None:
@@ -88,7 +88,7 @@ class Coordinator:
     @property
     def pending(self) -> int:
         """The number of quorum reads and writes that are waiting for a replica, plus in-flight consensus operations."""
-        return len(self._requests.pending) + self.registers.pending
+        return len(self._requests.pending) + self.proposer.pending
 
     @property
     def pending_bytes(self) -> int:
@@ -97,11 +97,11 @@ class Coordinator:
 
     def knows(self, client: str, number: int) -> bool:
         """Whether the deduplication tables contain this client's write or update request."""
-        return self._writes.knows(client, number) or self.registers.knows(client, number)
+        return self._writes.knows(client, number) or self.proposer.knows(client, number)
 
     def never_had(self, client: str, number: int) -> bool:
         """Whether this node is certain that it never received this client's write or update request."""
-        return self._writes.never_had(client, number) and self.registers.never_had(client, number)
+        return self._writes.never_had(client, number) and self.proposer.never_had(client, number)
 
     def replica_read_reply(self, peer: Peer, reply: ReplicaReadReply) -> None:
         group = self._requests.pending.get(reply.id)

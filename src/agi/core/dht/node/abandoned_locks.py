@@ -59,14 +59,14 @@ class AbandonedLocks:
         lock = lock_in(state.value)
         if lock is None or not lock.holder or physical_ms(state.version) > node.clock.wall_ms() - ABANDONED_MS:
             return 0.0
-        registers = node.ready_coordinator().registers
+        proposer = node.ready_coordinator().proposer
         # Wall clocks only select the candidates. The lease is counted as a waiter counts it (L2).
         async with asyncio.timeout(ANSWER_S):
             asked = LockWait(0, 0, key, state.version, node.node_id)
-            seen: LockWaitReply = await answered(lambda reply: registers.lines.start(asked, reply))
+            seen: LockWaitReply = await answered(lambda reply: proposer.lock_queues.start(asked, reply))
         if seen.known_ms < lock.lease_ms:
             return (lock.lease_ms - seen.known_ms) / 1000
         free = pack_lock(LockRecord("", 0, lock.token or state.version))
         op = Op(secrets.token_bytes(NAME_BYTES), key, PUT, IF_VERSION, free, state.version, ttl_ms=KEPT_MS)
-        decided(await registers.operate(op, ANSWER_S))
+        decided(await proposer.operate(op, ANSWER_S))
         return 0.0

@@ -40,7 +40,7 @@ class PeriodicTasks:
             node.indexes.tick(now)
             if node.coordinator is not None:
                 node.coordinator.advance(now)
-                node.coordinator.registers.finish_abandoned()
+                node.coordinator.proposer.finish_abandoned()
 
     def _due(self, now: float) -> float:
         """Returns the monotonic time at which the periodic work should next run: soon if the node has traffic,

@@ -174,7 +174,7 @@ class NodeQueueStore:
         return await retry_until_known(attempt, self._patience_s)
 
     async def _operate(self, op: m.Op, timeout: float) -> m.OpResult:
-        return decided(await self._node.ready_coordinator().registers.operate(msgspec.structs.replace(op), timeout))
+        return decided(await self._node.ready_coordinator().proposer.operate(msgspec.structs.replace(op), timeout))
 
     async def _page(self, start: bytes, end: bytes, limit: int, *, keys_only: bool = False) -> m.ScanReply:
         async def attempt(timeout: float) -> m.ScanReply:

@@ -33,7 +33,7 @@ def lag_s(node: NodeComponents) -> float:
     This covers the writes that this node keeps for other replicas (hints), the writes under consensus that it
     coordinated, and the writes that it was told it missed itself.
     """
-    rounds_ms = None if node.coordinator is None else node.coordinator.registers.missed.since_ms()
+    rounds_ms = None if node.coordinator is None else node.coordinator.proposer.missed.since_ms()
     times = node.handoff.hints.missing_since_ms, rounds_ms, node.antientropy.lacks_since_ms
     now_ms = node.clock.wall_ms()
     return max(0, now_ms - min(filter(None, times), default=now_ms)) / 1000

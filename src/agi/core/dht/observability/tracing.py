@@ -90,7 +90,7 @@ class Example(NamedTuple):
     at_s: float
 
 
-class Spans:
+class TraceSpans:
     """One node's most recent tracing spans, each the timing of one step of a request.
 
     Attributes:

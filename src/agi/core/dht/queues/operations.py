@@ -299,7 +299,7 @@ class QueueSteps:
         self.store = store
         self.keys = keys
         self._tries = tries
-        self._pieces: OrderedDict[bytes, asyncio.Future[list[bytes] | None]] = OrderedDict()
+        self._chunks: OrderedDict[bytes, asyncio.Future[list[bytes] | None]] = OrderedDict()
         self._beats: dict[str, tuple[int, float]] = {}
         """For each other worker, its last heartbeat and when this process first saw it."""
         self._outbox_seen: dict[str | bytes, float] = {}
@@ -637,12 +637,12 @@ class QueueSteps:
 
     async def _members(self, piece: bytes) -> list[bytes] | None:
         """Returns a chunk's jobs, cached so that the process reads each chunk only once."""
-        read = self._pieces.get(piece)
+        read = self._chunks.get(piece)
         if read is None or (read.done() and (read.cancelled() or read.exception() or read.result() is None)):
-            read = self._pieces[piece] = asyncio.ensure_future(self._read(piece))
+            read = self._chunks[piece] = asyncio.ensure_future(self._read(piece))
             read.add_done_callback(lambda done: done.cancelled() or done.exception())  # Its readers may be gone.
-            while len(self._pieces) > KNOWN_PIECES:
-                self._pieces.popitem(last=False)
+            while len(self._chunks) > KNOWN_PIECES:
+                self._chunks.popitem(last=False)
         if not read.done():
             await asyncio.wait([read])  # From Python 3.14, `shield` logs an error that a cancelled reader has missed.
         return read.result()

@@ -58,7 +58,7 @@ class _SharedClient:
         self.connections = 0
 
     async def close(self) -> None:
-        await self.keys.pieces.close()
+        await self.keys.chunks.close()
         await self.client.close()
 
 

@@ -63,7 +63,7 @@ class Leftovers:
         node = self._node
         if not isinstance(node.ring, Ring):
             return
-        held, placement = self._antientropy.keeper.held, node.known_topology.placement
+        held, placement = self._antientropy.merkle.held, node.known_topology.placement
         damage = None
         for span in outside(held):
             try:
@@ -116,17 +116,17 @@ class Leftovers:
             self._dropping = None
 
     async def _drop(self, span: Span, allowed: Callable[[], bool]) -> int:
-        count, keeper, replica = 0, self._antientropy.keeper, self._node.replica
+        count, merkle, replica = 0, self._antientropy.merkle, self._node.replica
         try:
-            async for page in keeper.walk(span):
-                for at in range(0, len(page), step := DROP_KEYS if keeper.demand.busy else len(page)):
+            async for page in merkle.walk(span):
+                for at in range(0, len(page), step := DROP_KEYS if merkle.demand.busy else len(page)):
                     if at:
-                        await keeper.turn()
+                        await merkle.turn()
                     if not allowed():
                         return count
                     keys, records = map(list, zip(*page[at : at + step], strict=True))
                     # A tree covers the range only if the node has missed the end of the previous change.
-                    purged = await replica.purge(keys, records if keeper.trees.overlapping(*span) else None, allowed)
+                    purged = await replica.purge(keys, records if merkle.trees.overlapping(*span) else None, allowed)
                     self.dropped += purged
                     count += purged
         except StorageCorrupt:

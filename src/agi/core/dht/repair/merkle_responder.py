@@ -37,14 +37,14 @@ class MerkleResponder:
         stream_turn: whose repair is streaming with this node.
     """
 
-    def __init__(self, node: NodeBase, keeper: MerkleIndex) -> None:
+    def __init__(self, node: NodeBase, merkle: MerkleIndex) -> None:
         self.served = 0
         self.begun_by: dict[str, float] = {}
         self.completed_by: dict[str, float] = {}
         self.settling_by: dict[str, float] = {}
         self.stream_turn = StreamTurn(node.clock)
         self._node = node
-        self._keeper = keeper
+        self._merkle = merkle
         self.answers = SlowRequestServer(node, "Merkle tree requests", SERVING_MAX, self._answer)
 
     def request(self, session: PeerSession, link: Link, message: Any) -> None:
@@ -54,34 +54,34 @@ class MerkleResponder:
             self.settling_by[session.name] = self._node.clock.monotonic()
 
     async def _answer(self, name: str, message: Any) -> Message:
-        keeper = self._keeper
+        merkle = self._merkle
         if isinstance(message, TreeRoot):
-            await keeper.fold()
+            await merkle.fold()
             self._begun(name, message)
-            return answer_root(keeper.trees, keeper.shared(name, (message.first, message.last)), message)
+            return answer_root(merkle.trees, merkle.shared(name, (message.first, message.last)), message)
         if isinstance(message, ArcRead):
             occupied = message.trace.startswith(REPAIR_TRACE) and not self.stream_turn.take(name)
-            page = await read_page(keeper, message)
+            page = await read_page(merkle, message)
             page.occupied = occupied
             return page
         if isinstance(message, TreeFetch):
             tokens, replica = tokens_of(message), self._node.replica
             promised = list(replica.promises)  # First, because accepting a record removes its promise.
-            keys, records, taken = await keeper.records_at(tokens)
+            keys, records, taken = await merkle.records_at(tokens)
             covered = set(tokens[:taken]) if promised else ()
             promised = [key for key in promised if replica.token_of(key) in covered]
             return TreeFetchReply(message.id, keys, records, taken, None, promised)
-        await keeper.refresh()
-        shared = keeper.shared(name, (message.first, message.last))
+        await merkle.refresh()
+        shared = merkle.shared(name, (message.first, message.last))
         if isinstance(message, TreeNodes):
-            return answer_nodes(keeper.trees, shared, message)
+            return answer_nodes(merkle.trees, shared, message)
         assert isinstance(message, TreeRecords)
-        spans = spans_of(keeper.trees, shared, message)
-        return answer_records(spans, *await keeper.listing(spans), message)
+        spans = spans_of(merkle.trees, shared, message)
+        return answer_records(spans, *await merkle.listing(spans), message)
 
     def _begun(self, name: str, message: TreeRoot) -> None:
         self.served += 1
         if message.completed and name in self.begun_by:
             self.completed_by[name] = self.begun_by[name]
-        if message.ranges == len(self._keeper.partners.get(name, ())):  # Only if it covers all shared ranges.
+        if message.ranges == len(self._merkle.partners.get(name, ())):  # Only if it covers all shared ranges.
             self.begun_by[name] = self._node.clock.monotonic()

@@ -72,10 +72,10 @@ class Restorer:
         restored: the number of records that were restored.
     """
 
-    def __init__(self, node: NodeBase, keeper: MerkleIndex, decide: Decide) -> None:
+    def __init__(self, node: NodeBase, merkle: MerkleIndex, decide: Decide) -> None:
         self.restored = 0
         self._node = node
-        self._keeper = keeper
+        self._merkle = merkle
         self._decide = decide
         self._timeout_s = node.config.network.timeout_ms / 1000
 
@@ -202,7 +202,7 @@ class Restorer:
 
     async def _fetch_from(self, name: str, copies: dict[bytes, _Copies]) -> None:
         node = self._node
-        left = sorted(copies, key=self._keeper.place)
+        left = sorted(copies, key=self._merkle.place)
         while left:
             asked = left[:SEND_KEYS_MAX]
             tokens = struct.pack(f"<{len(asked)}Q", *map(node.replica.token_of, asked))
@@ -253,11 +253,11 @@ class Restorer:
 
     async def _store(self, records: dict[bytes, bytes]) -> None:
         """Overwrites these keys' records. An empty one removes the key, because no replica has it."""
-        replica, keeper = self._node.replica, self._keeper
+        replica, merkle = self._node.replica, self._merkle
         for token in map(replica.token_of, records):
-            keeper.rebuild(token)  # The tree cannot tell what the damaged record has contributed.
+            merkle.rebuild(token)  # The tree cannot tell what the damaged record has contributed.
         if found := {key: record for key, record in records.items() if record}:
-            await keeper.stored(keeper.storing([*found], [*found.values()], OwnWrite.FILL, [_NOTHING] * len(found)))
+            await merkle.stored(merkle.storing([*found], [*found.values()], OwnWrite.FILL, [_NOTHING] * len(found)))
             self.restored += len(found)
             _log.warning("records_restored", records=len(found))
         if gone := [key for key in records if key not in found]:

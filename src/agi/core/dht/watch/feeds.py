@@ -53,7 +53,7 @@ if it needs it."""
 RETRY_S = 0.1
 LOOK_S = 0.5
 
-Span: TypeAlias = tuple[bytes, bytes]
+KeyRange: TypeAlias = tuple[bytes, bytes]
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,9 +143,9 @@ class ClientFeed:
         self.link: Link | None = None
         self.left_at = self.sent_at = 0.0
         self.dirty: dict[bytes, None] = {}
-        self.unacked: dict[int, tuple[list[bytes], Span | None]] = {}
+        self.unacked: dict[int, tuple[list[bytes], KeyRange | None]] = {}
         self.number = self.listing = self.unacked_keys = 0
-        self.ahead: list[Span] = []
+        self.ahead: list[KeyRange] = []
         self.full = self.living = self.reading = self.lost = self.turn = self.waits = False
         self.probes: dict[int, int | None] = {}
 
@@ -208,7 +208,7 @@ class Feeds:
         self._is_prompt = is_prompt
         self._live_page = live_page
         self._ranges = Ranges()
-        self._by_span: dict[Span, Range] = {}
+        self._by_span: dict[KeyRange, Range] = {}
         self._feeds: dict[tuple[Any, int], ClientFeed] = {}
         self._by_link: dict[Link, dict[ClientFeed, None]] = {}
         self._owing: dict[ClientFeed, None] = {}
@@ -310,7 +310,7 @@ class Feeds:
             keys = list(batch)
             self._replica.read(keys, partial(self._send, keys, feeds, self._woken_at), bytes_max=BATCH_BYTES)
 
-    def _depart(self, feed: ClientFeed, keys: list[bytes], span: Span | None = None) -> int:
+    def _depart(self, feed: ClientFeed, keys: list[bytes], span: KeyRange | None = None) -> int:
         """Records a batch of changes as awaiting the watching client's acknowledgement, and returns its sequence
         number."""
         feed.number += 1
@@ -346,7 +346,12 @@ class Feeds:
             self._send_changes(feed, number, keys, shown)
 
     def _send_changes(
-        self, feed: ClientFeed, number: int, keys: list[bytes], records: list[bytes | None], span: Span | None = None
+        self,
+        feed: ClientFeed,
+        number: int,
+        keys: list[bytes],
+        records: list[bytes | None],
+        span: KeyRange | None = None,
     ) -> None:
         self._metrics.watch_records += len(keys)
         first = next(iter(feed.unacked), number)
@@ -434,7 +439,7 @@ class Feeds:
         link.send(Followed(request.id, feed.name))
         self._wake(feed)
 
-    def _begin(self, session: PeerSession, number: int, span: Span) -> ClientFeed:
+    def _begin(self, session: PeerSession, number: int, span: KeyRange) -> ClientFeed:
         if not is_range(*span):
             raise InvalidRequest("a watch must cover exactly one key or prefix")
         if len(self._feeds) >= FEEDS_MAX:

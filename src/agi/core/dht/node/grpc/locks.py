@@ -126,7 +126,7 @@ class _NodeLockStore:
         was_unsure, self.is_unsure = self.is_unsure, True
         try:
             if (name := self._coordinator(op.key)) == self._node.node_id:
-                result = await self._node.ready_coordinator().registers.operate(op, timeout)
+                result = await self._node.ready_coordinator().proposer.operate(op, timeout)
             else:
                 request = Update(0, math.ceil(timeout * 1000), [op])
                 reply = await self._forward(name, request, min(timeout, FORWARD_S))
@@ -146,7 +146,7 @@ class _NodeLockStore:
         if name != self._node.node_id:
             reply = await self._forward(name, request, timeout) or LockWaitReply(0)  # The waiter then reads again.
         else:
-            reply = await answered(partial(self._node.ready_coordinator().registers.lines.start, request))
+            reply = await answered(partial(self._node.ready_coordinator().proposer.lock_queues.start, request))
         if reply.error is not None:
             raise from_wire(*reply.error)
         if reply.dismissed:  # Its caller has probably gone, and then nobody would release the lock.
@@ -158,7 +158,7 @@ class _NodeLockStore:
         request = LockWait(0, LEAVE, key.encode(), 0, holder)
         name = self._coordinator(request.key) if any_attempt else self._queued_at
         if name == self._node.node_id and self._node.coordinator is not None:
-            self._node.coordinator.registers.lines.start(request, lambda reply: None)
+            self._node.coordinator.proposer.lock_queues.start(request, lambda reply: None)
         elif (peer := self._node.peers.usable.get(name)) is not None:
             with contextlib.suppress(TransportError, Overloaded):  # The waiter is then skipped when its turn comes.
                 peer.send(encode(request))

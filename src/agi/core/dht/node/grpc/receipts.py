@@ -154,7 +154,7 @@ class Claim:
             except DHTError:
                 return False
         if (coordinator := self._node.coordinator) is not None:  # Receipts must not outpace garbage collection.
-            await asyncio.sleep(coordinator.registers.delay_s([Op(b"", self.key, PUT)], self.left_ms / 2000))
+            await asyncio.sleep(coordinator.proposer.delay_s([Op(b"", self.key, PUT)], self.left_ms / 2000))
         return True
 
     async def apply(self, ops: list[Op], run: Callable[[list[Op]], Awaitable[list[OpResult]]]) -> list[OpResult]:
@@ -172,7 +172,7 @@ class Claim:
         A retry may list other keys, so operation ids would not help. Instead, each delete is conditional on a version
         that the key had while this attempt still had the claim. It therefore cannot hit what is stored after a retry.
         """
-        registers, removed = self._node.ready_coordinator().registers, 0
+        proposer, removed = self._node.ready_coordinator().proposer, 0
         self._until = self._node.clock.monotonic() + timeout_ms / 1000
         while versions:
             if (await self._operate(Op(LOOK_NAME, self.key, LOOK))).version != self.version:
@@ -180,7 +180,7 @@ class Claim:
             ops = [
                 Op(secrets.token_bytes(NAME_BYTES), key, REMOVE, IF_VERSION, b"", at) for key, at in versions.items()
             ]
-            results = await asyncio.gather(*(registers.operate(op, self.left_ms / 1000) for op in ops))
+            results = await asyncio.gather(*(proposer.operate(op, self.left_ms / 1000) for op in ops))
             versions = {}
             for op, result in zip(ops, results, strict=True):
                 try:
@@ -222,7 +222,7 @@ class Claim:
         return (await self._operate(op)).version
 
     async def _operate(self, op: Op) -> OpResult:
-        return decided(await self._node.ready_coordinator().registers.operate(op, self.left_ms / 1000))
+        return decided(await self._node.ready_coordinator().proposer.operate(op, self.left_ms / 1000))
 
 
 def is_hidden(error: DHTError) -> bool:

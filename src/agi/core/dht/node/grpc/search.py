@@ -75,7 +75,7 @@ class Definitions(DefinitionStore):
 
     async def _operate(self, prefix: str, *arguments: Any, **named: Any) -> int:
         op = Op(secrets.token_bytes(NAME_BYTES), DEFINITIONS + encode_key(prefix), *arguments, **named)
-        return decided(await self._coordinator.registers.operate(op, self._call.timeout_ms / 1000)).version
+        return decided(await self._coordinator.proposer.operate(op, self._call.timeout_ms / 1000)).version
 
 
 async def define(call: ServiceCall, definitions: Definitions) -> pb.CollectionResponse:

@@ -253,7 +253,7 @@ class Upload:
             op = Op(secrets.token_bytes(NAME_BYTES), self._work.encode(), PUT, IF_VERSION, record[HEADER:])
             op.version, self._renew_at = hlc_of(record), now + RENEW_S
             with contextlib.suppress(VersionConflict):
-                return decided(await self._node.ready_coordinator().registers.operate(op, STEP_S)).version
+                return decided(await self._node.ready_coordinator().proposer.operate(op, STEP_S)).version
         raise Unavailable("the upload took so long that its chunks were garbage-collected: retry it")
 
     async def _remove_unused(self, old: LargeHead | None) -> None:

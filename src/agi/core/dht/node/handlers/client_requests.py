@@ -133,7 +133,7 @@ class ClientRequests:
             coordinator.write(request, reply, session.author, trace)
 
     def wait_for_lock(self, session: PeerSession, link: Link, request: LockWait) -> None:
-        self._node.ready_coordinator().registers.lines.start(request, link.send)
+        self._node.ready_coordinator().proposer.lock_queues.start(request, link.send)
 
     def follow(self, session: PeerSession, link: Link, request: Follow) -> None:
         try:

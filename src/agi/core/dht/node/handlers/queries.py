@@ -163,7 +163,7 @@ class Queries:
             "history": self._history,
             "stats": self.stats,
             "work": lambda: self._stats.past(number),
-            "waiters": lambda: node.coordinator.registers.lines.waiting() if node.coordinator is not None else {},
+            "waiters": lambda: node.coordinator.proposer.lock_queues.waiting() if node.coordinator is not None else {},
             "indexes": lambda: {"indexes": node.indexes.state()},
             "spans": lambda: node.spans.of(key.decode("ascii", "replace")),
             "slow": lambda: list(node.metrics.slow),

@@ -117,10 +117,10 @@ def _from_first(
     def reply_to(key: bytes, taken: Any) -> Any:
         return NO_LIST if taken is None or taken is NO_LIST or taken == [] else to_reply(key, taken)
 
-    async def first_of(some: tuple[bytes, ...], held: LoadedKeys) -> Any:
+    async def first_of(some: tuple[bytes, ...], loaded: LoadedKeys) -> Any:
         for key in some:
             with _ignoring_other_types(session.waits):
-                taken = await perform_with(held, pop.name, [pop.name.encode(), key, *more])
+                taken = await perform_with(loaded, pop.name, [pop.name.encode(), key, *more])
                 if (reply := reply_to(key, taken)) is not NO_LIST:
                     return reply
         return NO_LIST
@@ -149,10 +149,10 @@ def _register_pop(name: str) -> None:
     def to_reply(key: bytes, taken: Any) -> list[Any]:
         return [key, *(taken if isinstance(taken, list) else [taken])]
 
-    def non_blocking(held: LoadedKeys, *words: bytes) -> Any:
+    def non_blocking(loaded: LoadedKeys, *words: bytes) -> Any:
         _seconds(words[-1])
-        for key, item in zip(words, held.of(*words[:-1]), strict=False):
-            taken = pop.run(item, held.now)
+        for key, item in zip(words, loaded.of(*words[:-1]), strict=False):
+            taken = pop.run(item, loaded.now)
             if taken is not None and taken != []:
                 return to_reply(key, taken)
         return NO_LIST
@@ -169,9 +169,9 @@ for _name in ("LPOP", "RPOP", "ZPOPMIN", "ZPOPMAX"):
 
 
 def _register_multi_pop(name: str) -> None:
-    def non_blocking(held: LoadedKeys, wait: bytes, *words: bytes) -> Any:
+    def non_blocking(loaded: LoadedKeys, wait: bytes, *words: bytes) -> Any:
         _seconds(wait)
-        return MULTI_KEY[name].run(held, *words)
+        return MULTI_KEY[name].run(loaded, *words)
 
     async def run(session: Session, wait: bytes, count: bytes, *words: bytes) -> Any:
         keys, pop, most = parsed_pop(name, count, words)
@@ -186,9 +186,9 @@ _register_multi_pop("ZMPOP")
 
 
 def _register_move(name: str, arity: int) -> None:
-    def non_blocking(held: LoadedKeys, *words: bytes) -> Any:
+    def non_blocking(loaded: LoadedKeys, *words: bytes) -> Any:
         _seconds(words[-1])
-        return MULTI_KEY[name].run(held, *words[:-1])
+        return MULTI_KEY[name].run(loaded, *words[:-1])
 
     async def run(session: Session, old: bytes, *words: bytes) -> Any:
         if name == "LMOVE":
@@ -202,7 +202,7 @@ def _register_move(name: str, arity: int) -> None:
                 return NO_LIST
             names = names_in(session, name, request)
             try:
-                taken = await run_atomically(session, names, lambda held: perform_with(held, name, request))
+                taken = await run_atomically(session, names, lambda loaded: perform_with(loaded, name, request))
             except RedisError as error:
                 if isinstance(error, WRONG_TYPE) and kind_stored(stored) == "list":
                     raise RedisError(str(error)) from None  # The destination has the wrong type: fail, do not wait.

@@ -69,41 +69,50 @@ def script_of(session: Session, title: str, request: list[bytes]) -> Run:
     keys, only_reads = words[:number], must_not_write or title.endswith("_RO")
     discovered: set[str] = set()  # After a conflict, the script probably needs the same keys again.
 
-    async def run(held: LoadedKeys) -> EncodedReply:
-        held.has_script = True
+    async def run(loaded: LoadedKeys) -> EncodedReply:
+        loaded.has_script = True
         declared, caller = set(session.names_of(keys)), _caller(session, request)
         names = {*declared, *known.usual_keys.predict(caller), *discovered}
-        await held.need(declared, names - declared)
+        await loaded.need(declared, names - declared)
         lists: dict[bytes, list[bytes]] = {}
         key_waits = 0
 
         async def load_keys(awaited: list[str]) -> dict[str, KeyCopy]:
             names.update(awaited)
             discovered.update(awaited)
-            await held.need(awaited)
-            return {name: KeyCopy.of(held.items[name]) for name in awaited}
+            await loaded.need(awaited)
+            return {name: KeyCopy.of(loaded.items[name]) for name in awaited}
 
         while True:
-            copies = {name: KeyCopy.of(held.items[name]) for name in names if name in held.items}
+            copies = {name: KeyCopy.of(loaded.items[name]) for name in names if name in loaded.items}
             work = ScriptRequest(
-                body, keys, words[number:], copies, held.prefix, held.now, session.version, only_reads, lists, key_waits
+                body,
+                keys,
+                words[number:],
+                copies,
+                loaded.prefix,
+                loaded.now,
+                session.version,
+                only_reads,
+                lists,
+                key_waits,
             )
-            result = await known.run(work, held.need_chunks, load_keys)
+            result = await known.run(work, loaded.need_chunks, load_keys)
             if not (result.missing or result.missing_lists):
                 break
             for pattern in result.missing_lists:
                 lists[pattern] = list((await listed(session, pattern))[0].values())
             names.update(result.missing)
             discovered.update(result.missing)
-            await held.need(result.missing[: result.certain], result.missing[result.certain :])
+            await loaded.need(result.missing[: result.certain], result.missing[result.certain :])
             # Only in a bulk transaction: any other might wait for its group, whose members need the worker.
-            key_waits = KEY_WAITS if len(held.items) > KEYS_MAX and len(result.missing) <= FEW_KEYS else 0
-        held.used |= result.used
+            key_waits = KEY_WAITS if len(loaded.items) > KEYS_MAX and len(result.missing) <= FEW_KEYS else 0
+        loaded.used |= result.used
         known.usual_keys.record(caller, result.used - declared)
         for name, copy in result.changed.items():
             new = copy.item()
-            held.items[name].put(new.value, new.expires)
-        held.publishes += result.publishes
+            loaded.items[name].put(new.value, new.expires)
+        loaded.publishes += result.publishes
         return EncodedReply(result.reply)
 
     return run

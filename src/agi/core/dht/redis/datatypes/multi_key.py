@@ -54,28 +54,28 @@ _SAME = error_of("ERR source and destination objects are the same")
 
 
 @multi_key_command(-2, 1, -1, 1, names="DEL UNLINK")
-def delete(held: LoadedKeys, *keys: bytes) -> int:
-    there = {id(item): item for item in held.of(*keys) if item.value is not None}
+def delete(loaded: LoadedKeys, *keys: bytes) -> int:
+    there = {id(item): item for item in loaded.of(*keys) if item.value is not None}
     for item in there.values():
         item.put(None)
     return len(there)
 
 
 @multi_key_command(-2, 1, -1, 1, names="EXISTS TOUCH", writes=False)
-def exists(held: LoadedKeys, *keys: bytes) -> int:
-    return sum(item.value is not None for item in held.of(*keys))
+def exists(loaded: LoadedKeys, *keys: bytes) -> int:
+    return sum(item.value is not None for item in loaded.of(*keys))
 
 
 @multi_key_command(-2, 1, -1, 1, writes=False)
-def mget(held: LoadedKeys, *keys: bytes) -> list[Any]:
-    return [item.value if type(item.frozen()) is bytes else None for item in held.of(*keys)]
+def mget(loaded: LoadedKeys, *keys: bytes) -> list[Any]:
+    return [item.value if type(item.frozen()) is bytes else None for item in loaded.of(*keys)]
 
 
 def _register_mset(name: str, done: Any, *, replaces: bool) -> None:
-    def run(held: LoadedKeys, *words: bytes) -> Any:
+    def run(loaded: LoadedKeys, *words: bytes) -> Any:
         if len(words) % 2:
             raise wrong_arity(name)
-        items = held.of(*words[::2])
+        items = loaded.of(*words[::2])
         if not replaces and any(item.value is not None for item in items):
             return 0
         for item, value in zip(items, words[1::2], strict=True):
@@ -92,8 +92,8 @@ _register_mset("MSETNX", 1, replaces=False)
 # --- commands with a source and a destination key
 
 
-def _put_copy(held: LoadedKeys, item: Item, key: bytes, how: int = RENAMED) -> None:
-    (old,) = held.of(key)
+def _put_copy(loaded: LoadedKeys, item: Item, key: bytes, how: int = RENAMED) -> None:
+    (old,) = loaded.of(key)
     value = old.value
     has_chunks = any(run.level == PIECE for runs in sequences_in(value) for run in runs)
     if how == RENAMED and not has_chunks and not isinstance(value, (LargeCollection, *STRINGS)):
@@ -102,7 +102,7 @@ def _put_copy(held: LoadedKeys, item: Item, key: bytes, how: int = RENAMED) -> N
     value = load(dump(value))  # Deep copy: later commands may modify either key.
     if isinstance(value, LargeCollection):  # Its nodes are claimed or copied before the commit (redis/engine/trees.py).
         head = value.tree.head
-        head.home, head.pending = head.home or name_of(key, held.prefix), max(head.pending, how)
+        head.home, head.pending = head.home or name_of(key, loaded.prefix), max(head.pending, how)
     sequences = sequences_in(value)
     if sum(bytes_of(run) for runs in sequences for run in runs if run.level == PIECE) > CHUNKS_BYTES_MAX:
         raise _TOO_LONG
@@ -119,39 +119,39 @@ def _database(word: bytes) -> str:
 
 
 @multi_key_command(-3, 1, 2, 1)
-def copy(held: LoadedKeys, old: bytes, new: bytes, *words: bytes) -> int:
+def copy(loaded: LoadedKeys, old: bytes, new: bytes, *words: bytes) -> int:
     found = options(words, "REPLACE", "DB")
     prefix = _database(found["DB"]) if "DB" in found else None
-    (source,), (item,) = held.of(old), held.of(new, prefix=prefix)
+    (source,), (item,) = loaded.of(old), loaded.of(new, prefix=prefix)
     if source is item:
         raise _SAME
     if source.value is None or (item.value is not None and "REPLACE" not in found):
         return 0
-    _put_copy(held, item, old, COPIED)
+    _put_copy(loaded, item, old, COPIED)
     return 1
 
 
 @multi_key_command(3, 1, 1, 1)
-def move(held: LoadedKeys, key: bytes, database: bytes) -> int:
-    (source,), (item,) = held.of(key), held.of(key, prefix=_database(database))
+def move(loaded: LoadedKeys, key: bytes, database: bytes) -> int:
+    (source,), (item,) = loaded.of(key), loaded.of(key, prefix=_database(database))
     if source is item:
         raise _SAME
     if source.value is None or item.value is not None:
         return 0
-    _put_copy(held, item, key)
+    _put_copy(loaded, item, key)
     source.put(None)
     return 1
 
 
 def _register_rename(name: str, done: Any, *, replaces: bool) -> None:
-    def run(held: LoadedKeys, old: bytes, new: bytes) -> Any:
-        source, item = held.of(old, new)
+    def run(loaded: LoadedKeys, old: bytes, new: bytes) -> Any:
+        source, item = loaded.of(old, new)
         if source.value is None:
             raise NO_KEY
         if not replaces and item.value is not None:
             return 0
         if source is not item:
-            _put_copy(held, item, old)
+            _put_copy(loaded, item, old)
             source.put(None)
         return done
 
@@ -163,27 +163,27 @@ _register_rename("RENAMENX", 1, replaces=False)
 
 
 @multi_key_command(4, 1, 2, 1)
-def smove(held: LoadedKeys, old: bytes, new: bytes, member: bytes) -> int:
-    source, item = held.of(old, new)
+def smove(loaded: LoadedKeys, old: bytes, new: bytes, member: bytes) -> int:
+    source, item = loaded.of(old, new)
     if source.value is None:
         return 0
     there = member in source.get(set)
     preload(item.get(set), [member])
     if there and source is not item:
-        ONE_KEY["SREM"].run(source, held.now, member)
-        ONE_KEY["SADD"].run(item, held.now, member)
+        ONE_KEY["SREM"].run(source, loaded.now, member)
+        ONE_KEY["SADD"].run(item, loaded.now, member)
     return int(there)
 
 
-def _move_member(held: LoadedKeys, old: bytes, new: bytes, pop: str, push: str) -> bytes | None:
-    source, item = held.of(old, new)
+def _move_member(loaded: LoadedKeys, old: bytes, new: bytes, pop: str, push: str) -> bytes | None:
+    source, item = loaded.of(old, new)
     if source.value is None:
         return None
     source.get(list)
     item.get(list)
     expires = item.expires
-    member: bytes = ONE_KEY[pop].run(source, held.now)
-    ONE_KEY[push].run(item, held.now, member)
+    member: bytes = ONE_KEY[pop].run(source, loaded.now)
+    ONE_KEY[push].run(item, loaded.now, member)
     item.expires = expires  # Rotating a one-member list empties it briefly, but must keep its TTL.
     return member
 
@@ -196,28 +196,28 @@ def checked_sides(*sides: bytes) -> list[str]:
 
 
 @multi_key_command(5, 1, 2, 1)
-def lmove(held: LoadedKeys, old: bytes, new: bytes, *sides: bytes) -> bytes | None:
+def lmove(loaded: LoadedKeys, old: bytes, new: bytes, *sides: bytes) -> bytes | None:
     pop, push = checked_sides(*sides)
-    return _move_member(held, old, new, f"{pop}POP", f"{push}PUSH")
+    return _move_member(loaded, old, new, f"{pop}POP", f"{push}PUSH")
 
 
 @multi_key_command(3, 1, 2, 1)
-def rpoplpush(held: LoadedKeys, old: bytes, new: bytes) -> bytes | None:
-    return _move_member(held, old, new, "RPOP", "LPUSH")
+def rpoplpush(loaded: LoadedKeys, old: bytes, new: bytes) -> bytes | None:
+    return _move_member(loaded, old, new, "RPOP", "LPUSH")
 
 
 _BITS: dict[bytes, Callable[[int, int], int]] = {b"AND": operator.and_, b"OR": operator.or_, b"XOR": operator.xor}
 
 
 @multi_key_command(-4, 2, -1, 1)
-def bitop(held: LoadedKeys, title: bytes, to: bytes, *keys: bytes) -> int:
+def bitop(loaded: LoadedKeys, title: bytes, to: bytes, *keys: bytes) -> int:
     name = title.upper()
     if name not in (b"NOT", *_BITS):
         raise SYNTAX
     if name == b"NOT" and len(keys) > 1:
         raise RedisError("ERR BITOP NOT must be called with a single source key.")
-    target, *_ = held.of(to, *keys)
-    values = _collections(held, keys, bytes)
+    target, *_ = loaded.of(to, *keys)
+    values = _collections(loaded, keys, bytes)
     size = max(map(len, values))
     if size > VALUE_BYTES_MAX:
         raise TOO_LONG
@@ -237,18 +237,18 @@ def _store(item: Item, value: Any) -> None:
 # --- sets
 
 
-def _collections(held: LoadedKeys, keys: tuple[bytes, ...], *kinds: type) -> list[Any]:
+def _collections(loaded: LoadedKeys, keys: tuple[bytes, ...], *kinds: type) -> list[Any]:
     """Returns the values of these keys, with an empty value for each absent key. Raises WRONG_TYPE."""
-    values = [item.frozen() for item in held.of(*keys)]
+    values = [item.frozen() for item in loaded.of(*keys)]
     if any(value is not None and type(value) not in (*kinds, *map(LARGE_FORMS.get, kinds)) for value in values):
         raise WRONG_TYPE
     return [kinds[0]() if value is None else value for value in values]
 
 
-def _operands(held: LoadedKeys, title: str, keys: tuple[bytes, ...], *kinds: type) -> list[Any]:
+def _operands(loaded: LoadedKeys, title: str, keys: tuple[bytes, ...], *kinds: type) -> list[Any]:
     """Returns the operands of a union, intersection or difference in their small forms. Of a large collection, it reads
     only the members that can affect the result. Raises WRONG_TYPE."""
-    values = _collections(held, keys, *kinds)
+    values = _collections(loaded, keys, *kinds)
     if "UNION" in title:
         return _small_forms(values)
     leader = values[0] if "DIFF" in title else min(values, key=len)
@@ -273,13 +273,13 @@ def _small_forms(values: list[Any], members: Collection[bytes] | None = None) ->
 
 
 def _register_set_operation(name: str, combine: Callable[..., set[bytes]]) -> None:
-    def run(held: LoadedKeys, *keys: bytes) -> set[bytes]:
-        first, *others = _operands(held, name, keys, set)
+    def run(loaded: LoadedKeys, *keys: bytes) -> set[bytes]:
+        first, *others = _operands(loaded, name, keys, set)
         return combine(first, *others)
 
-    def run_store(held: LoadedKeys, to: bytes, *keys: bytes) -> int:
-        target, *_ = held.of(to, *keys)
-        found = run(held, *keys)
+    def run_store(loaded: LoadedKeys, to: bytes, *keys: bytes) -> int:
+        target, *_ = loaded.of(to, *keys)
+        found = run(loaded, *keys)
         _store(target, found)
         return len(found)
 
@@ -315,14 +315,14 @@ def _count_common(values: list[Any], most: int) -> int:
 
 
 @multi_key_command(-3, writes=False)
-def sintercard(held: LoadedKeys, count: bytes, *words: bytes) -> int:
+def sintercard(loaded: LoadedKeys, count: bytes, *words: bytes) -> int:
     number = integer(count, _NO_KEYS)
     if number <= 0:
         raise _NO_KEYS
     if number > len(words):
         raise RedisError("ERR Number of keys can't be greater than number of args")
     most = _most(words[number:])
-    return _count_common(_collections(held, words[:number], set), most)
+    return _count_common(_collections(loaded, words[:number], set), most)
 
 
 # --- sorted sets
@@ -345,7 +345,7 @@ def _split_keys(title: str, count: bytes, words: tuple[bytes, ...]) -> tuple[tup
     return words[:number], words[number:]
 
 
-def _combine(held: LoadedKeys, title: str, count: bytes, words: tuple[bytes, ...]) -> tuple[list[Entry], bool]:
+def _combine(loaded: LoadedKeys, title: str, count: bytes, words: tuple[bytes, ...]) -> tuple[list[Entry], bool]:
     """Computes ZUNION, ZINTER or ZDIFF. Returns the entries, and whether WITHSCORES was given."""
     keys, rest = _split_keys(title, count, words)
     number = len(keys)
@@ -364,7 +364,7 @@ def _combine(held: LoadedKeys, title: str, count: bytes, words: tuple[bytes, ...
     if fold is None:
         raise SYNTAX
     parts: list[dict[bytes, float]] = []
-    for value, weight in zip(_operands(held, title, keys, Scores, set), weights, strict=True):
+    for value, weight in zip(_operands(loaded, title, keys, Scores, set), weights, strict=True):
         scores = dict.fromkeys(value, 1.0) if type(value) is set else value
         weighed = {member: score * weight for member, score in scores.items()}
         parts.append({member: 0.0 if score != score else score for member, score in weighed.items()})
@@ -382,12 +382,12 @@ def _combine(held: LoadedKeys, title: str, count: bytes, words: tuple[bytes, ...
 
 
 def _register_zset_operation(name: str) -> None:
-    def run(held: LoadedKeys, count: bytes, *words: bytes) -> Any:
-        return entries_reply(*_combine(held, name, count, words))
+    def run(loaded: LoadedKeys, count: bytes, *words: bytes) -> Any:
+        return entries_reply(*_combine(loaded, name, count, words))
 
-    def run_store(held: LoadedKeys, to: bytes, count: bytes, *words: bytes) -> int:
-        found, _ = _combine(held, f"{name}STORE", count, words)
-        (target,) = held.of(to)
+    def run_store(loaded: LoadedKeys, to: bytes, count: bytes, *words: bytes) -> int:
+        found, _ = _combine(loaded, f"{name}STORE", count, words)
+        (target,) = loaded.of(to)
         _store(target, Scores((member, score) for score, member in found))
         return len(found)
 
@@ -401,17 +401,17 @@ _register_zset_operation("ZDIFF")
 
 
 @multi_key_command(-3, writes=False)
-def zintercard(held: LoadedKeys, count: bytes, *words: bytes) -> int:
+def zintercard(loaded: LoadedKeys, count: bytes, *words: bytes) -> int:
     keys, rest = _split_keys("ZINTERCARD", count, words)
     most = _most(rest)
-    return _count_common(_collections(held, keys, Scores, set), most)
+    return _count_common(_collections(loaded, keys, Scores, set), most)
 
 
 @multi_key_command(-5, 1, 2, 1)
-def zrangestore(held: LoadedKeys, to: bytes, old: bytes, first: bytes, last: bytes, *words: bytes) -> int:
+def zrangestore(loaded: LoadedKeys, to: bytes, old: bytes, first: bytes, last: bytes, *words: bytes) -> int:
     if any(word.upper() == b"WITHSCORES" for word in words):
         raise SYNTAX
-    target, source = held.of(to, old)
+    target, source = loaded.of(to, old)
     found, _ = select_range(source, first, last, words)
     _store(target, Scores((member, score) for score, member in found))
     return len(found)
@@ -445,10 +445,10 @@ def pop_reply(key: bytes, taken: Any) -> list[Any]:
 
 
 def _register_multi_pop(name: str) -> None:
-    def run(held: LoadedKeys, count: bytes, *words: bytes) -> Any:
+    def run(loaded: LoadedKeys, count: bytes, *words: bytes) -> Any:
         keys, pop, most = parsed_pop(name, count, words)
-        for key, item in zip(keys, held.of(*keys), strict=True):
-            taken = ONE_KEY[pop].run(item, held.now, most)
+        for key, item in zip(keys, loaded.of(*keys), strict=True):
+            taken = ONE_KEY[pop].run(item, loaded.now, most)
             if taken and taken is not NO_LIST:
                 return pop_reply(key, taken)
         return NO_LIST

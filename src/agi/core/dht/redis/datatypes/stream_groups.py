@@ -48,16 +48,16 @@ _NO_KEY = error_of(
 
 
 @multi_key_command(-7)
-def xreadgroup(held: LoadedKeys, *words: bytes) -> Any:
+def xreadgroup(loaded: LoadedKeys, *words: bytes) -> Any:
     reading = StreamReadArgs("XREADGROUP", words)
-    items = held.of(*reading.keys)
+    items = loaded.of(*reading.keys)
     for key, item in zip(reading.keys, items, strict=True):
         _group(held_stream(item), reading.group, key, "XREADGROUP")
     if len(items) == 1:
-        return answered(reading, [_deliver(items[0], held.now, reading, reading.ids[0])])
+        return answered(reading, [_deliver(items[0], loaded.now, reading, reading.ids[0])])
     before = [(item, _copied(held_stream(item).groups[reading.group]), item.changed) for item in items]
     try:
-        found = [_deliver(item, held.now, reading, word) for item, word in zip(items, reading.ids, strict=True)]
+        found = [_deliver(item, loaded.now, reading, word) for item, word in zip(items, reading.ids, strict=True)]
     except ChunksMissing:  # The command will be re-run, so roll back its changes to all streams.
         for item, group, changed in before:
             held_stream(item).groups[reading.group], item.changed = group, changed
@@ -192,7 +192,7 @@ def _since(stream: Stream, word: bytes) -> bytes:
 
 
 @multi_key_command(-2)
-def xgroup(held: LoadedKeys, *words: bytes) -> Any:
+def xgroup(loaded: LoadedKeys, *words: bytes) -> Any:
     what = _checked("XGROUP", words, (b"CREATE", b"SETID", b"DESTROY", b"CREATECONSUMER", b"DELCONSUMER"))
     key, name, *rest = words[1:]
     makes = what == b"CREATE" and any(word.upper() == b"MKSTREAM" for word in rest[1:])
@@ -200,7 +200,7 @@ def xgroup(held: LoadedKeys, *words: bytes) -> Any:
     read = integer(found["ENTRIESREAD"]) if "ENTRIESREAD" in found else -1
     if read < -1:
         raise RedisError("ERR value for ENTRIESREAD must be positive or -1")
-    (item,) = held.of(key)
+    (item,) = loaded.of(key)
     if item.value is None and not makes:
         raise _NO_KEY
     stream = held_stream(item)
@@ -224,7 +224,7 @@ def xgroup(held: LoadedKeys, *words: bytes) -> Any:
     if what == b"CREATECONSUMER":
         if consumer in group.consumers:
             return 0
-        group.consumers[consumer] = StreamConsumer(held.now)
+        group.consumers[consumer] = StreamConsumer(loaded.now)
         item.put(stream)
         return 1
     gone = group.consumers.pop(consumer, None)
@@ -248,7 +248,7 @@ def xack(item: Item, now: int, name: bytes, *words: bytes) -> Any:
 
 
 @multi_key_command(-3, 1, 1, 1, writes=False)
-def xpending(held: LoadedKeys, key: bytes, name: bytes, *words: bytes) -> Any:
+def xpending(loaded: LoadedKeys, key: bytes, name: bytes, *words: bytes) -> Any:
     rest = list(words)
     idle = 0
     if rest and rest[0].upper() == b"IDLE":
@@ -260,7 +260,7 @@ def xpending(held: LoadedKeys, key: bytes, name: bytes, *words: bytes) -> Any:
         raise SYNTAX
     begin, end, count = rest[:3] or (b"-", b"+", b"0")
     first, last, most = bound_of(begin, ends=False), bound_of(end, ends=True), count_of(count)
-    (item,) = held.of(key)
+    (item,) = loaded.of(key)
     group = _group(held_stream(item), name, key, "")
     if not rest:
         counts = [(consumer, count_of_pending(one)) for consumer, one in sorted(group.consumers.items()) if one.runs]
@@ -271,9 +271,9 @@ def xpending(held: LoadedKeys, key: bytes, name: bytes, *words: bytes) -> Any:
         return [sum(count for _, count in counts), format_id(oldest), format_id(newest(group)), listed]
     pending = listed_from(group, first, *rest[3:])
     found = (
-        [format_id(each.name), each.consumer, held.now - each.since, each.times]
+        [format_id(each.name), each.consumer, loaded.now - each.since, each.times]
         for each in takewhile(lambda each: each.name <= last, pending)
-        if held.now - each.since >= idle
+        if loaded.now - each.since >= idle
     )
     return list(islice(found, most))
 
@@ -313,7 +313,7 @@ class _Claim:
 
 
 @multi_key_command(-6, 1, 1, 1)
-def xclaim(held: LoadedKeys, key: bytes, name: bytes, consumer: bytes, least: bytes, *words: bytes) -> Any:
+def xclaim(loaded: LoadedKeys, key: bytes, name: bytes, consumer: bytes, least: bytes, *words: bytes) -> Any:
     idle = max(0, integer(least, RedisError("ERR Invalid min-idle-time argument for XCLAIM")))
     names: list[bytes] = []
     for word in words:
@@ -322,15 +322,15 @@ def xclaim(held: LoadedKeys, key: bytes, name: bytes, consumer: bytes, least: by
         except RedisError:
             break
     found = options(words[len(names) :], "FORCE JUSTID", "IDLE TIME RETRYCOUNT LASTID")
-    (item,) = held.of(key)
+    (item,) = loaded.of(key)
     group = _group(held_stream(item), name, key, "")
-    claim = _Claim(item, held.now, group, consumer, idle)
+    claim = _Claim(item, loaded.now, group, consumer, idle)
     if "IDLE" in found:
-        claim.since = held.now - integer(found["IDLE"])
+        claim.since = loaded.now - integer(found["IDLE"])
     if "TIME" in found:
         claim.since = integer(found["TIME"])
-    if not 0 <= claim.since <= held.now:
-        claim.since = held.now
+    if not 0 <= claim.since <= loaded.now:
+        claim.since = loaded.now
     if "RETRYCOUNT" in found:
         claim.count = integer(found["RETRYCOUNT"])
         if claim.count < 0:
@@ -348,7 +348,7 @@ def xclaim(held: LoadedKeys, key: bytes, name: bytes, consumer: bytes, least: by
 
 @multi_key_command(-6, 1, 1, 1)
 def xautoclaim(
-    held: LoadedKeys, key: bytes, name: bytes, consumer: bytes, least: bytes, start: bytes, *words: bytes
+    loaded: LoadedKeys, key: bytes, name: bytes, consumer: bytes, least: bytes, start: bytes, *words: bytes
 ) -> Any:
     idle = max(0, integer(least, RedisError("ERR Invalid min-idle-time argument for XAUTOCLAIM")))
     begin = bound_of(start, ends=False)
@@ -356,25 +356,25 @@ def xautoclaim(
     most = integer(found.get("COUNT", b"100"))
     if not 0 < most < 1 << 59:
         raise RedisError("ERR COUNT must be > 0")
-    (item,) = held.of(key)
+    (item,) = loaded.of(key)
     group = _group(held_stream(item), name, key, "")
-    claim = _Claim(item, held.now, group, consumer, idle)
+    claim = _Claim(item, loaded.now, group, consumer, idle)
     claim.only_ids = "JUSTID" in found
     pending, left = listed_from(group, begin), 10 * most
     ready: list[PendingEntry] = []
     while some := list(islice(pending, min(left, most - len(ready)))):
         left -= len(some)
         there = found_in(claim.stream.entries, [each.name for each in some])
-        ready += [each for each in some if each.name not in there or held.now - each.since >= idle]
+        ready += [each for each in some if each.name not in there or loaded.now - each.since >= idle]
     following = next(pending, None)
     taken = claim.take(ready)
     return [format_id(following.name if following else FIRST), taken, list(map(format_id, claim.deleted))]
 
 
 @multi_key_command(-2, writes=False)
-def xinfo(held: LoadedKeys, *words: bytes) -> Any:
+def xinfo(loaded: LoadedKeys, *words: bytes) -> Any:
     what = _checked("XINFO", words, (b"STREAM", b"GROUPS", b"CONSUMERS"))
-    (item,) = held.of(words[1])
+    (item,) = loaded.of(words[1])
     if item.value is None:
         raise NO_KEY
     stream = held_stream(item)
@@ -383,7 +383,7 @@ def xinfo(held: LoadedKeys, *words: bytes) -> Any:
     if what == b"CONSUMERS":
         _, group = _stream_and_group(item, words[2], words[1])
         return [
-            {b"name": who, b"pending": count_of_pending(one), b"idle": max(0, held.now - one.seen)}
+            {b"name": who, b"pending": count_of_pending(one), b"idle": max(0, loaded.now - one.seen)}
             for who, one in sorted(group.consumers.items())
         ]
     entries = stream.entries

@@ -375,9 +375,9 @@ def answered(reading: StreamReadArgs, found: list[Any]) -> Any:
 
 
 @multi_key_command(-4, writes=False)
-def xread(held: LoadedKeys, *words: bytes) -> Any:
+def xread(loaded: LoadedKeys, *words: bytes) -> Any:
     reading = StreamReadArgs("XREAD", words)
-    items = held.of(*reading.keys)
+    items = loaded.of(*reading.keys)
     return answered(
         reading, [newer(item, word, reading.most) or NO_LIST for item, word in zip(items, reading.ids, strict=True)]
     )

@@ -62,33 +62,33 @@ class _ChunkCache:
     """
 
     def __init__(self) -> None:
-        self._pieces: OrderedDict[bytes, tuple[int, list[bytes]]] = OrderedDict()
+        self._chunks: OrderedDict[bytes, tuple[int, list[bytes]]] = OrderedDict()
         self._bytes = 0
 
     def add(self, found: dict[bytes, bytes], needed: Collection[bytes] = ()) -> None:
         """Caches encoded chunks. It evicts neither these nor the `needed` ones, even if they exceed its capacity."""
         kept = sum(self.get(name) is not None for name in needed)
-        while len(self._pieces) > kept and self._bytes > CHUNKS_BYTES_MAX:
-            self._bytes -= self._pieces.popitem(last=False)[1][0]
+        while len(self._chunks) > kept and self._bytes > CHUNKS_BYTES_MAX:
+            self._bytes -= self._chunks.popitem(last=False)[1][0]
         for name, packed in found.items():
-            if name not in self._pieces:
+            if name not in self._chunks:
                 members = members_of(packed)
                 size = len(packed) + _OBJECT_BYTES * len(members)
-                self._pieces[name] = size, members
+                self._chunks[name] = size, members
                 self._bytes += size
 
     def get(self, name: bytes) -> list[bytes] | None:
         try:
-            self._pieces.move_to_end(name)
-            return self._pieces[name][1]
+            self._chunks.move_to_end(name)
+            return self._chunks[name][1]
         except KeyError:
             return None
 
     def lacking(self, ids: Iterable[bytes]) -> list[bytes]:
-        return [each for each in ids if each not in self._pieces]
+        return [each for each in ids if each not in self._chunks]
 
     def packed(self, ids: Iterable[bytes]) -> dict[bytes, bytes]:
-        return {each: encode_chunk(self._pieces[each][1]) for each in ids if each in self._pieces}
+        return {each: encode_chunk(self._chunks[each][1]) for each in ids if each in self._chunks}
 
     def of(self, runs: Iterable[Segment]) -> list[tuple[list[bytes], int]]:
         """Finds the members of each given segment (a consecutive part of a long list), either in the segment itself or
@@ -98,7 +98,7 @@ class _ChunkCache:
         """
         runs = list(runs)
         try:
-            return [(run.members, 0) if run.level == MEMBERS else (self._pieces[run.id][1], run.start) for run in runs]
+            return [(run.members, 0) if run.level == MEMBERS else (self._chunks[run.id][1], run.start) for run in runs]
         except KeyError:
             raise ChunksMissing(list(dict.fromkeys(run.id for run in runs if run.level == PIECE))) from None
 

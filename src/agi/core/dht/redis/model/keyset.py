@@ -160,24 +160,24 @@ def multi_key_command(
     return add
 
 
-def perform(held: LoadedKeys, title: str, request: list[bytes]) -> Any:
+def perform(loaded: LoadedKeys, title: str, request: list[bytes]) -> Any:
     """Runs a command on the loaded keys. Raises KeysMissing, RedisError."""
     command = ONE_KEY.get(title)
     if command is None:
-        return MULTI_KEY[title].run(held, *request[1:])
-    (item,) = held.of(request[1])
-    return command.run(item, held.now, *request[2:])
+        return MULTI_KEY[title].run(loaded, *request[1:])
+    (item,) = loaded.of(request[1])
+    return command.run(item, loaded.now, *request[2:])
 
 
-async def perform_with(held: LoadedKeys, title: str, request: list[bytes]) -> Any:
+async def perform_with(loaded: LoadedKeys, title: str, request: list[bytes]) -> Any:
     """Runs a multi-key command, loading any missing keys and chunks on demand. Raises RedisError, OverBudget, and
     the errors of `load`."""
     while True:
         try:
-            if held.in_thread:
-                return await asyncio.to_thread(perform, held, title, request)
-            return held.budget.run(partial(perform, held, title, request), len(request))
+            if loaded.in_thread:
+                return await asyncio.to_thread(perform, loaded, title, request)
+            return loaded.budget.run(partial(perform, loaded, title, request), len(request))
         except KeysMissing as missing:
-            await held.need(missing.names)
+            await loaded.need(missing.names)
         except ChunksMissing as pieces:
-            await held.need_chunks(pieces.ids)
+            await loaded.need_chunks(pieces.ids)
