@@ -94,7 +94,7 @@ def test_a_schedule_adds_a_backup_job_to_which_no_service_routes(tools: Tools) -
     assert pod["spec"]["containers"][0]["resources"] == node["resources"]
 
 
-def test_numbers_of_a_values_file_reach_the_node_as_they_were_written(tools: Tools, tmp_path: Path) -> None:
+def test_numbers_in_a_values_file_reach_the_node_unchanged(tools: Tools, tmp_path: Path) -> None:
     """Helm parses these numbers as floats, as it does with the values of an earlier release (`--reuse-values`)."""
     given = {"DHT_BYTES": 134217728, "DHT_MANY": 10**15, "DHT_NONE": 0, "DHT_LESS": -3000000, "DHT_PART": 0.25}
     given |= {"DHT_TEXT": "134217728", "DHT_YES": True}
@@ -108,7 +108,7 @@ def test_numbers_of_a_values_file_reach_the_node_as_they_were_written(tools: Too
     }  # fmt: skip
 
 
-def test_openshift_chooses_the_user(tools: Tools) -> None:
+def test_chart_leaves_the_user_id_to_openshift(tools: Tools) -> None:
     """OpenShift refuses pods whose user id is outside the project's range."""
     for wish in ("--api-versions", "security.openshift.io/v1"), ("--set", "anyUser=true"):
         nodes = stateful_set(tools.helm("template", RELEASE, CHART, *wish))

@@ -75,7 +75,7 @@ def test_external_clients_need_only_the_published_ports(engine: Engine, stack: S
         engine.run("iptables", "-D", *rule)
 
 
-def test_a_killed_node_comes_back_with_its_data(stack: Stack) -> None:
+def test_killed_node_restarts_with_its_data(stack: Stack) -> None:
     stack.dht("put", "before", "1")
     stack.compose("kill", "-s", "KILL", "dht-node-2")
     stack.dht("put", "meanwhile", "2")
@@ -87,7 +87,7 @@ def test_a_killed_node_comes_back_with_its_data(stack: Stack) -> None:
     assert stack.dht("get", "before") == "1"
 
 
-def test_a_stop_needs_no_kill(engine: Engine, stack: Stack) -> None:
+def test_container_stops_without_sigkill(engine: Engine, stack: Stack) -> None:
     """Also in the first moments of a container, when signals may be lost."""
     for wait_s in ("0", "0.2", "10"):
         engine.run("podman", "restart", f"{PROJECT}_dht-node-3_1")
@@ -105,7 +105,7 @@ def test_data_outlives_the_containers(stack: Stack) -> None:
     assert stack.dht("get", "kept") == "yes"
 
 
-def test_two_nodes_join_and_one_leaves_for_good(engine: Engine, stack: Stack) -> None:
+def test_two_nodes_join_and_one_is_decommissioned(engine: Engine, stack: Stack) -> None:
     stack.up(MORE)
     for number in (4, 5):
         stack.inside(number, "agi-dht", "wait-healthy")

@@ -29,7 +29,7 @@ async def test_compatibility_api_calls() -> None:
         assert await client.delete("a:1", ConsistencyLevel.QUORUM) is True
 
 
-def test_an_entry_is_a_pair() -> None:
+def test_entry_is_a_key_value_pair() -> None:
     entry = DHTEntry("k", b"v", version=3, ttl_seconds=5)
     key, value = entry
     assert (key, value, entry.version, entry.ttl_seconds, entry.created_at) == ("k", b"v", 3, 5, 0)
@@ -43,7 +43,7 @@ def test_an_entry_is_a_dataclass() -> None:
     assert dataclasses.asdict(entry) == vars(entry) == expected and DHTEntry(**expected) == entry
 
 
-async def test_an_edited_entry_is_the_new_pair() -> None:
+async def test_edited_entry_behaves_as_the_updated_pair() -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client()
         version = await client.put("k", b"v")
@@ -73,7 +73,7 @@ async def test_a_mismatch_with_the_cluster_logs_a_warning(caplog: pytest.LogCapt
 
 
 @pytest.mark.parametrize("kind", [DHTClient, SyncDHTClient])
-def test_wrong_settings(kind: type[DHTClient | SyncDHTClient]) -> None:
+def test_invalid_settings_are_refused(kind: type[DHTClient | SyncDHTClient]) -> None:
     with pytest.raises(InvalidRequest, match="must be a DHTConfig"):
         kind(["localhost:7000"])  # type: ignore[arg-type]
     with pytest.raises(InvalidConsistency):
@@ -82,7 +82,7 @@ def test_wrong_settings(kind: type[DHTClient | SyncDHTClient]) -> None:
         kind(DHTConfig(timeout_ms=0))
 
 
-def test_all_fields_of_an_entry_count() -> None:
+def test_entry_equality_compares_all_fields() -> None:
     entry = DHTEntry("k", b"v", version=3)
     assert entry == DHTEntry("k", b"v", 3) and entry == ("k", b"v")
     assert entry != DHTEntry("k", b"v", 4) and entry != DHTEntry("k", b"v", 3, ttl_seconds=1)

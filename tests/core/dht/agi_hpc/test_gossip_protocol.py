@@ -66,7 +66,7 @@ async def test_failure_detection() -> None:
     assert len(network.pinged) == count and len(asyncio.all_tasks()) == 1
 
 
-async def test_others_reach_a_node_that_this_one_does_not() -> None:
+async def test_successful_indirect_probe_prevents_suspicion() -> None:
     for relay, found in ((None, [SUSPECT]), (Network.relay, [])):
         network = Network()
         network.cut.add("a")

@@ -97,7 +97,7 @@ async def test_a_node_joins_and_leaves(stores, known: bool) -> None:
     await check(stores, ring, entries)
 
 
-async def test_the_ranges_of_a_plan_hold_the_keys() -> None:
+async def test_join_plan_matches_the_ranges_and_keys_of_the_new_node() -> None:
     ring, store = HashRing([NODES["a"]]), Plain()
     for i in range(100):
         await store.put(DHTEntry(f"k{i}", b""))
@@ -125,7 +125,7 @@ async def test_concurrent_changes_are_migrated() -> None:
     assert source.entries == {} and set(target.entries) == {moving[0]}
 
 
-async def test_wrong_calls() -> None:
+async def test_invalid_calls_are_refused() -> None:
     with pytest.raises(InvalidRequest, match="last node"):
         await DataMigrator(HashRing([NODES["a"]]), Plain()).on_node_leave(NODES["a"])
     with pytest.raises(InvalidRequest, match="batch_size must be at least 1"):
@@ -283,7 +283,7 @@ async def test_a_write_over_the_copy_wins_whatever_its_version() -> None:
     assert overwritten
 
 
-async def test_an_entry_that_the_target_refuses_stays() -> None:
+async def test_entry_refused_by_the_target_stays_at_the_source() -> None:
     class Refusing(Plain):
         async def put(self, entry):
             return False

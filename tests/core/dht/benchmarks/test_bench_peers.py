@@ -112,13 +112,13 @@ def named(title: str, against: str, cells: dict[str, list[Sample]]) -> Named:
 
 
 @pytest.mark.parametrize("names", ["etcd,nats", "etcd nats", "nats, etcd"])
-def test_ours_is_measured_beside_the_peers_that_are_asked_for(names: str) -> None:
+def test_selected_peers_include_our_matching_variants(names: str) -> None:
     found = [peer.facts for peer in chosen(names)]
     assert {facts.name.partition("-")[0] for facts in found} == {"ours", "etcd", "nats"}
     assert {facts.against for facts in found} <= {facts.name for facts in found}
 
 
-def test_a_peer_that_does_not_exist() -> None:
+def test_unknown_peer_is_refused() -> None:
     with pytest.raises(ValueError, match="unknown: ectd; there are ours-memory, "):
         chosen("redis ectd")
 
@@ -136,12 +136,12 @@ def test_numbers_have_three_significant_digits(value: float, shown: str) -> None
     assert stats.number(value) == shown
 
 
-def test_a_spread_shows_extremes_only_if_it_has_any() -> None:
+def test_spread_omits_min_and_max_when_they_are_equal() -> None:
     assert str(stats.Spread(5.0, 5.0, 5.0)) == "5"
     assert str(stats.Spread(1500.0, 900.0, 2100.5)) == "1,500 (900 to 2,100)"
 
 
-def test_a_ratio_is_of_medians_and_of_nothing_unmeasured() -> None:
+def test_ratio_compares_medians_and_is_none_without_samples() -> None:
     assert stats.ratio([4.0, 100.0, 2.0], [2.0]) == 2.0
     assert stats.ratio([], [2.0]) is None
     assert stats.ratio([2.0], []) is None
@@ -151,7 +151,7 @@ def test_a_ratio_is_of_medians_and_of_nothing_unmeasured() -> None:
 # --- peers
 
 
-def test_every_peer_has_a_name_of_its_own_and_a_variant_of_ours_to_be_held_against() -> None:
+def test_peers_have_unique_names_and_valid_baselines() -> None:
     names = [peer.facts.name for peer in PEERS]
     assert len(set(names)) == len(names)
     assert {peer.facts.against for peer in PEERS} <= {*names, ""}
@@ -160,7 +160,7 @@ def test_every_peer_has_a_name_of_its_own_and_a_variant_of_ours_to_be_held_again
         assert not unknown, f"{peer.facts.name} lists unknown workloads as unsupported: {unknown}"
 
 
-def test_what_the_machine_lacks_is_named() -> None:
+def test_missing_prerequisites_are_listed() -> None:
     assert missing(facts()) == ""
     assert "no-such-server not found (Debian: a-package)" in missing(
         facts(programs=("no-such-server",), packages=("a-package",))
@@ -180,18 +180,18 @@ def test_what_the_machine_lacks_is_named() -> None:
         (facts(), Cell("a", SMALL, 1), ""),
     ],
 )
-def test_a_cell_that_a_peer_cannot_do_has_a_reason(about: Facts, cell: Cell, why: str) -> None:
+def test_unsupported_benchmark_cell_reports_a_reason(about: Facts, cell: Cell, why: str) -> None:
     assert refusal(about, in_memory(), cell) == why
 
 
 @pytest.mark.parametrize("load", ["a", "b", "put", "batch_put", "batch_get", "cas", "lock", "scan"])
-def test_a_client_that_only_reads_is_asked_for_nothing_else(load: str) -> None:
+def test_read_only_client_runs_only_read_workloads(load: str) -> None:
     calls = Calls(in_memory().get)
     assert refusal(facts(), calls, Cell(load, SMALL, 1)) == "not offered"
     assert refusal(facts(), calls, Cell("c", SMALL, 1)) == ""
 
 
-def test_a_quick_run_is_a_part_of_a_full_one() -> None:
+def test_quick_run_is_a_subset_of_the_full_run() -> None:
     assert set(QUICK) <= set(FULL)
     assert all(Plan(QUICK, 10_000, 1.0).keys_of(cell.value_bytes) >= 256 for cell in FULL)
 
@@ -199,7 +199,7 @@ def test_a_quick_run_is_a_part_of_a_full_one() -> None:
 # --- loads
 
 
-async def test_every_workload_counts_what_it_did() -> None:
+async def test_every_workload_reports_operations_and_latencies() -> None:
     calls, plan = in_memory(), Plan(ALL, BATCH_KEYS, SHORT_S)
     await fill(calls, facts(), plan)
     for cell in (*ALL, Cell("a", SMALL, 8)):
@@ -215,7 +215,7 @@ async def test_keys_are_stored_one_by_one_where_a_client_has_no_batch() -> None:
     assert len(await whole.get(plan.names(SMALL)[-1]) or b"") == SMALL
 
 
-async def test_a_wrong_answer_is_an_error_and_no_figure() -> None:
+async def test_wrong_answer_counts_as_an_error_not_as_a_result() -> None:
     async def short(_: str) -> bytes:
         return b"short"
 
@@ -252,13 +252,13 @@ async def test_a_peer_that_cannot_start_is_skipped_and_the_others_run() -> None:
     assert found.skipped == {"broken": "PeerFailed: it does not listen"} and not found.failed
 
 
-async def test_a_peer_that_is_not_installed_is_skipped_without_a_turn() -> None:
+async def test_uninstalled_peer_is_skipped_without_running() -> None:
     absent = Fake(facts("absent", programs=("no-such-server",), packages=("a-package",)))
     found = await run([absent], options(rounds=1))
     assert absent.turns == 0 and "no-such-server" in found.skipped["absent"]
 
 
-async def test_a_cell_that_fails_leaves_the_others_and_is_said() -> None:
+async def test_failed_cell_is_reported_and_the_others_still_run() -> None:
     async def fail(name: str) -> None:
         raise RuntimeError(f"no lock {name}")
 
@@ -270,7 +270,7 @@ async def test_a_cell_that_fails_leaves_the_others_and_is_said() -> None:
     assert found.peers["half"].lacks == {"cas/100/1": "not offered"}
 
 
-async def test_no_turn_begins_without_time_left() -> None:
+async def test_peer_is_skipped_when_the_time_budget_is_exhausted() -> None:
     late = Fake(facts("late"))
     found = await run([late], options(budget_s=1.0))
     assert late.turns == 0 and found.skipped == {"late": "no time left"}
@@ -279,7 +279,7 @@ async def test_no_turn_begins_without_time_left() -> None:
 # --- processes
 
 
-async def test_a_server_is_ended_by_its_pid(tmp_path: Path) -> None:
+async def test_server_is_terminated_by_its_pid(tmp_path: Path) -> None:
     async with Servers(tmp_path) as servers:
         (port,) = free_ports(1)
         process = await servers.spawn("web", sys.executable, "-m", "http.server", port, "--bind", "127.0.0.1")
@@ -296,7 +296,7 @@ async def test_a_server_that_exits_is_reported_with_its_log(tmp_path: Path) -> N
             await servers.listening("bad", free_ports(1)[0])
 
 
-async def test_a_process_that_left_its_parents_is_ended_too(tmp_path: Path) -> None:
+async def test_daemonized_child_process_is_terminated_too(tmp_path: Path) -> None:
     orphan = "import os, time\nif os.fork() == 0: os.setsid(); time.sleep(60)"
     async with Servers(tmp_path) as servers:
         process = await servers.spawn("parent", sys.executable, "-c", orphan)
@@ -309,7 +309,7 @@ async def test_a_process_that_left_its_parents_is_ended_too(tmp_path: Path) -> N
     assert not marked(servers.mark)
 
 
-def test_ports_are_free_and_so_are_those_above_them() -> None:
+def test_free_ports_are_also_free_at_the_given_offset() -> None:
     ports = free_ports(6, also=10_000)
     assert len(set(ports)) == 6
     for port in ports:
@@ -318,7 +318,7 @@ def test_ports_are_free_and_so_are_those_above_them() -> None:
                 bound.bind(("127.0.0.1", each))
 
 
-def test_the_cost_of_a_process_has_its_children_but_never_this_one() -> None:
+def test_resource_usage_includes_children_but_excludes_the_benchmark_process() -> None:
     child = subprocess.Popen([sys.executable, "-c", "import time; input()"], stdin=subprocess.PIPE)
     try:
         alone, family = cost((child.pid,)), cost((os.getpid(),))
@@ -332,7 +332,7 @@ def test_the_cost_of_a_process_has_its_children_but_never_this_one() -> None:
 # --- the bare loop
 
 
-def test_a_bare_loop_is_any_program_that_prints_its_results(tmp_path: Path) -> None:
+def test_baseline_runs_an_external_program_and_parses_its_results(tmp_path: Path) -> None:
     program = tmp_path / "loop.py"
     program.write_text(
         "import json, sys\n"
@@ -362,11 +362,11 @@ def compared() -> Results:
     )
 
 
-def test_ours_is_held_against_a_peer_where_both_were_measured() -> None:
+def test_comparison_covers_only_cells_measured_for_both_systems() -> None:
     assert ratios.ratios(compared(), "etcd") == [0.5, 2.0, None, None, None]
 
 
-def test_where_a_peer_is_faster_is_found() -> None:
+def test_cells_where_a_peer_is_faster_are_detected() -> None:
     assert ratios.wins(compared(), "etcd") == {f"a/{SMALL}/1": 0.5}
     assert ratios.wins(compared(), "one") == {f"a/{SMALL}/32": 0.5}
     assert ratios.wins(compared(), "ours-group") == {}
@@ -389,13 +389,13 @@ def test_the_report_shows_which_is_faster_and_what_is_missing() -> None:
     assert "| ours, group / bare loop on rocksdb-fsync | 0.50 (200) | 0.80 (1,250) | - | - | - |" in text
 
 
-def test_a_report_on_nothing_has_no_tables() -> None:
+def test_empty_report_has_no_tables() -> None:
     found = results()
     found.skipped["etcd"] = "etcd not found"
     assert "|" not in report.text(found) and "- etcd: etcd not found" in report.text(found)
 
 
-def test_a_report_of_a_busy_machine_says_so() -> None:
+def test_report_warns_if_the_machine_was_busy() -> None:
     found = compared()
     assert "Provisional" not in report.text(found)
     found.load_per_core = 5.4
@@ -428,7 +428,7 @@ def test_the_readme_and_the_page_of_benchmarks_show_the_results_of_the_last_run(
         assert (tmp_path / page).read_text() == (summary.ROOT / page).read_text(), "python -m bench.peers.summary"
 
 
-def test_the_headline_names_the_fastest_replicated_peer_and_what_it_promises() -> None:
+def test_headline_names_the_fastest_replicated_peer_and_its_guarantees() -> None:
     def peer(title: str, against: str, *speeds: float) -> Named:
         return named(title, against, {cell: [sample(ops)] for cell, ops in zip(report.MIXED, speeds, strict=True)})
 
@@ -483,7 +483,7 @@ async def test_concurrent_calls_share_a_pipeline_and_its_failure() -> None:
     assert [type(each) for each in failed] == [ConnectionError] * 2 and [len(each) for each in sent] == [2, 2]
 
 
-def test_results_survive_their_file() -> None:
+def test_results_round_trip_through_json() -> None:
     found = compared()
     again = msgspec.json.decode(msgspec.json.encode(found), type=Results)
     assert again == found

@@ -23,7 +23,7 @@ BASE = Base()
 # --- theory
 
 
-def test_a_fit_finds_the_fixed_part_and_the_share() -> None:
+def test_linear_fit_finds_intercept_and_slope() -> None:
     found = fit([1, 2, 3, 5], [12, 22, 32, 52])
     assert found.fixed == pytest.approx(2) and found.share == pytest.approx(10)
     assert found.at(4) == pytest.approx(42)
@@ -38,7 +38,7 @@ def test_a_fit_finds_the_fixed_part_and_the_share() -> None:
         ([3], [6], None, None),
     ],
 )
-def test_no_part_of_a_fit_is_negative(
+def test_fit_coefficients_are_never_negative(
     works: list[float], figures: list[float], fixed: float | None, share: float | None
 ) -> None:
     found = fit(works, figures)
@@ -62,7 +62,7 @@ def test_a_fit_needs_results(works: list[float], figures: list[float]) -> None:
 
 
 @pytest.mark.parametrize("power", [0, 0.5, 1, 2])
-def test_a_slope_is_the_power(power: float) -> None:
+def test_log_log_slope_equals_the_exponent(power: float) -> None:
     xs = [1, 3, 10, 500]
     assert slope(xs, [7 * x**power for x in xs]) == pytest.approx(power)
 
@@ -72,7 +72,7 @@ def test_a_slope_needs_two_points() -> None:
         slope([3, 3], [1, 2])
 
 
-def test_interpolation_is_straight_in_logarithms_and_flat_outside() -> None:
+def test_interpolation_is_log_linear_and_clamped_outside_the_range() -> None:
     points = [(1.0, 100.0), (100.0, 1.0)]
     assert [round(interpolate(x, points), 6) for x in (0.5, 1, 10, 100, 1000)] == [100, 100, 10, 1, 1]
 
@@ -88,7 +88,7 @@ def test_cost_proportional_to_work_matches_the_theory() -> None:
     assert verdict.strain == pytest.approx(1) and verdict.fitted == pytest.approx((12, 22, 32, 52))
 
 
-def test_what_grows_faster_is_found_with_where() -> None:
+def test_growth_above_the_model_is_detected_and_located() -> None:
     verdict = judge(Rule("put CPU", itself), BASE, _rounds([12, 24, 48, 130]), None)
     assert verdict is not None and verdict.faster and verdict.where[1] == 5
     level = judge(Rule("get CPU", constant), BASE, _rounds([50, 51, 50, 80]), None)
@@ -106,30 +106,30 @@ def test_variation_between_rounds_is_not_growth() -> None:
     assert verdict is not None and not verdict.faster and verdict.strain == pytest.approx(1.6)
 
 
-def test_thinner_frames_are_allowed_for_where_their_cost_is_known() -> None:
+def test_model_allows_for_smaller_frames_only_if_their_cost_is_known() -> None:
     rule = Rule("get CPU", constant, thinned=True)
     assert judge(rule, BASE, _rounds([50, 50, 50, 90]), None) is None
     verdict = judge(rule, BASE, _rounds([50, 50, 50, 90]), lambda nodes: 1.8 if nodes > 3 else 1.0)
     assert verdict is not None and not verdict.faster and verdict.theory == pytest.approx(1.8)
 
 
-def test_too_little_is_not_judged() -> None:
+def test_too_few_samples_give_no_verdict() -> None:
     assert judge(Rule("get CPU", constant), BASE, [(1, [5.0]), (2, []), (3, [0.0])], None) is None
 
 
-def test_work_of_copies_and_quorums() -> None:
+def test_replica_and_quorum_counts_in_the_cost_model() -> None:
     assert [theory.copies_of_nodes(n, BASE) for n in (1, 2, 3, 5, 8)] == [1, 2, 3, 3, 3]
     assert [theory.quorum_of_nodes(n, BASE) for n in (1, 2, 3, 5, 8)] == [1, 2, 2, 2, 2]
     assert [theory.quorum_of_copies(n, BASE) for n in (1, 2, 3, 4, 5)] == [1, 2, 2, 3, 3]
 
 
-def test_memory_may_grow_until_what_is_bounded_is_full() -> None:
+def test_memory_model_grows_more_slowly_once_bounded_structures_are_full() -> None:
     known = [theory.kept_in_memory(keys, BASE) for keys in (0, 10**4, 10**6, 10**7)]
     assert known[0] == 0 and known[1] == 10**4 * (100 + 18 + 40 + 210 + 2)
     assert known[3] - known[2] == 2 * 9 * 10**6
 
 
-def test_every_dimension_has_its_theory() -> None:
+def test_every_dimension_has_a_cost_model() -> None:
     assert RULES.keys() == SENTENCES.keys() == DIMENSIONS.keys()
     assert {rule.figure for rules in RULES.values() for rule in rules} == report.FIGURES.keys()
 
@@ -138,7 +138,7 @@ def test_every_dimension_has_its_theory() -> None:
 
 
 @pytest.mark.parametrize("quick", [True, False])
-def test_one_thing_at_a_time_varies_around_the_base_point(quick: bool) -> None:
+def test_one_dimension_varies_at_a_time_around_the_base_point(quick: bool) -> None:
     scoped = scope(quick=quick, keys_max=1_000_000)
     base, chosen = scoped.base, sites(scoped, DIMENSIONS)
     assert {cell.dimension for site in chosen for cell in site.cells} == DIMENSIONS.keys()
@@ -156,7 +156,7 @@ def test_one_thing_at_a_time_varies_around_the_base_point(quick: bool) -> None:
     assert (min(scoped.value_bytes), max(scoped.value_bytes)) == (16, 4 << 20)
 
 
-def test_keys_go_as_far_as_was_asked() -> None:
+def test_key_counts_go_up_to_keys_max() -> None:
     assert scope(quick=False, keys_max=10_000_000).keys == (10**4, 10**5, 10**6, 10**7)
     assert scope(quick=False, keys_max=300_000).keys == (10**4, 10**5, 300_000)
     for wrong in (10_000, 20_000_000):
@@ -164,7 +164,7 @@ def test_keys_go_as_far_as_was_asked() -> None:
             scope(quick=False, keys_max=wrong)
 
 
-def test_only_what_was_named_is_measured() -> None:
+def test_only_the_selected_dimensions_are_measured() -> None:
     scoped = scope(quick=True, keys_max=100_000)
     assert [site.name for site in sites(scoped, ["callers", "nodes"])] == ["nodes-1", "nodes-3", "nodes-8", "callers"]
     with pytest.raises(ValueError, match="unknown: colours"):
@@ -182,7 +182,7 @@ def test_keys_have_one_length() -> None:
     assert len({len(data.key(n)) for data in (Data(16, 10), Data(4 << 20, 10)) for n in (0, 9_999_999)}) == 1
 
 
-def test_keys_in_use_are_spread_among_all() -> None:
+def test_working_set_is_spread_evenly_over_all_keys() -> None:
     data = Data(100, 10**6)
     some = Cell("keys-in-use", 10**6, data, 32, used=10**4)
     assert [some.key(n) for n in (0, 1, 9_999)] == [data.key(n) for n in (0, 100, 999_900)]
@@ -232,7 +232,7 @@ def _sample(cpu_us: float) -> Sample:
     return Sample(0.4, 1000, 2500.0, 1.0, 2.0, cpu_us - 5, 5.0, {"Overloaded": 3})
 
 
-def test_a_report_shows_every_dimension_with_its_theory_and_what_is_faster() -> None:
+def test_report_shows_every_dimension_and_flags_growth_above_its_model() -> None:
     sound = report.text(_results())
     assert "No metric grows faster than its model." in sound
     for dimension in DIMENSIONS:
@@ -245,7 +245,7 @@ def test_a_report_shows_every_dimension_with_its_theory_and_what_is_faster() -> 
     assert "**faster**, 10,000 to 100,000" in report.text(strained)
 
 
-def test_nodes_are_allowed_the_cost_of_smaller_frames() -> None:
+def test_node_count_verdicts_need_the_measured_cost_of_smaller_frames() -> None:
     results = _results()
     assert {verdict.figure for verdict in report.verdicts(results, "nodes")} == {
         "get CPU",
@@ -257,7 +257,7 @@ def test_nodes_are_allowed_the_cost_of_smaller_frames() -> None:
     assert report.verdicts(results, "nodes") == []
 
 
-def test_a_report_goes_between_the_marks_of_its_document(tmp_path: Path) -> None:
+def test_report_is_inserted_between_the_markers_of_its_document(tmp_path: Path) -> None:
     document = tmp_path / "growth.md"
     document.write_text(f"before\n{report.BEGIN}\nold\n{report.END}\nafter\n")
     report.write([_results()], document)

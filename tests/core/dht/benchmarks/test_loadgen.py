@@ -9,7 +9,7 @@ from agi.core.dht.cli.loadgen import Load, measure, preload
 from agi.core.dht.errors import ConfigError
 
 
-async def test_a_measurement_counts_what_the_nodes_counted() -> None:
+async def test_operation_counts_match_the_node_metrics() -> None:
     load = Load(keys=50, value_bytes=10, batch=20)
     async with Cluster(3) as cluster:
         client = await cluster.client(read_consistency="ALL", write_consistency="ALL")  # coordinators see all

@@ -36,7 +36,7 @@ def test_certs_makes_and_shows_identities(run_cli: Any, tmp_path: Path) -> None:
     assert len(run_cli("certs", "show", *certs).text.splitlines()) == 4
 
 
-def test_certs_says_what_to_do_between_the_steps_of_a_rotation(run_cli: Any, tmp_path: Path) -> None:
+def test_certs_prints_the_next_step_of_a_ca_rotation(run_cli: Any, tmp_path: Path) -> None:
     certs = ("--certs", str(tmp_path / "c"))
     assert "Then reissue all user identities, and run this again." in run_cli("certs", "rotate", *certs).text
     assert run_cli("certs", "rotate", "--drop-old", *certs).code == 11
@@ -82,7 +82,9 @@ def test_roles_shown_without_a_quorum_are_marked_as_stale(run_cli: Any, monkeypa
     assert shown.code == 0 and "skill:" in shown.text and "may be stale: too few replicas" in shown.err
 
 
-def test_commands_show_an_identity_and_admins_define_roles(run_cli: Any, helpers: Any, tmp_path: Path) -> None:
+def test_commands_authenticate_with_an_identity_and_admins_define_roles(
+    run_cli: Any, helpers: Any, tmp_path: Path
+) -> None:
     certs = tmp_path / "certs"
     (tmp_path / "node").mkdir()
     settings = {0: {"security.certs": str(certs), "replication.factor": "1"}}

@@ -11,7 +11,7 @@ import pytest
 from agi.core.dht.config import load_config
 
 
-def test_check_says_ok_or_names_the_line(run_cli: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_check_prints_ok_or_the_offending_line(run_cli: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = tmp_path / "node.yaml"
     file.write_text("dht:\n  network:\n    port: 7100\n")
     assert run_cli("config", "check") == (0, b"ok: 0 settings given, the others have their defaults\n", "")
@@ -44,7 +44,7 @@ def test_show_gives_each_value_with_its_source(run_cli: Any, tmp_path: Path, mon
     assert set(given) == {"dht.network.port", "dht.storage.redis_url", "dht.cluster.name"}
 
 
-def test_key_file_makes_keys_and_changes_them(run_cli: Any, tmp_path: Path) -> None:
+def test_key_file_command_creates_and_rotates_keys(run_cli: Any, tmp_path: Path) -> None:
     file = tmp_path / "node.key"
     [first] = run_cli("key-file", str(file), "--json").json["keys"]
     again = run_cli("key-file", str(file))

@@ -15,7 +15,7 @@ from agi.core.dht.cli.commands.docs import pages, section
 ROOT = Path(__file__).parents[4]
 
 
-def test_a_page_a_section_and_the_list(capfdbinary):
+def test_docs_prints_a_page_a_section_or_the_page_list(capfdbinary):
     assert main(["docs", "docs/redis.md"]) == 0
     assert capfdbinary.readouterr().out == (ROOT / "docs" / "redis.md").read_bytes()
     assert main(["docs", "client#codecs-of-your-own"]) == 0
@@ -42,7 +42,7 @@ def test_only_a_terminal_gets_group_headings(capfdbinary, monkeypatch):
     assert re.match(r"Tutorial\n  quickstart +Quickstart\n  client +.*\n\nHow-to: build\n  transactions ", shown)
 
 
-def test_a_mistyped_page(capfdbinary):
+def test_unknown_page_is_a_usage_error(capfdbinary):
     assert main(["docs", "reddis"]) == 2
     assert b"`agi-dht docs` lists them" in capfdbinary.readouterr().err
 

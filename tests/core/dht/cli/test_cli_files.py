@@ -33,7 +33,7 @@ names = st.lists(st.sampled_from(["a", "b", ".", "..", "/", "é", "\0", "~", "\n
 
 @settings(max_examples=200)
 @given(keys=st.lists(names.map("".join), max_size=12))
-def test_a_key_becomes_its_file_or_is_refused_and_nothing_else_changes(keys: list[str]) -> None:
+def test_key_is_exported_to_its_own_file_or_refused_without_side_effects(keys: list[str]) -> None:
     with TemporaryDirectory() as around:
         folder = Path(around, "in", "folder")
         with contextlib.closing(FolderWriter(folder, overwrite=False)) as writer:
@@ -122,7 +122,7 @@ def test_keys_that_differ_only_in_case_never_share_a_path(
 
 
 @pytest.mark.linux
-def test_a_disk_error_is_raised_and_leaves_no_partial_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_error_is_raised_and_leaves_no_partial_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     writer = FolderWriter(tmp_path / "out", overwrite=False)
     real = os.open
 
@@ -183,7 +183,7 @@ def test_the_old_file_stays_until_its_replacement_is_synced(
     assert _tree(tmp_path) == {name: b"new"}
 
 
-def test_open_directories_are_closed_as_keys_move_on(tmp_path: Path) -> None:
+def test_export_closes_directories_that_it_has_finished(tmp_path: Path) -> None:
     before = _open_files()
     with contextlib.closing(FolderWriter(tmp_path / "out", overwrite=False)) as writer:
         for i in range(300):
@@ -195,7 +195,7 @@ def test_open_directories_are_closed_as_keys_move_on(tmp_path: Path) -> None:
     os.removedirs((tmp_path / "out" / deep).parent)
 
 
-def test_a_walk_finds_files_in_order_and_names_what_it_leaves_out(tmp_path: Path) -> None:
+def test_walk_yields_files_in_order_and_reports_skipped_entries(tmp_path: Path) -> None:
     root, outside = tmp_path / "root", tmp_path / "outside"
     (root / "b" / "deep").mkdir(parents=True)
     outside.mkdir()

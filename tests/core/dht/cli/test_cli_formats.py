@@ -75,12 +75,12 @@ WRITTEN = {
 
 @pytest.mark.parametrize("text", WRITTEN.values(), ids=WRITTEN.keys())
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-32", "gzip"])
-def test_a_clean_file_and_each_of_its_variants_give_the_same(text: str, encoding: str) -> None:
+def test_file_variants_parse_to_the_same_items(text: str, encoding: str) -> None:
     data = gzip.compress(text.encode()) if encoding == "gzip" else text.encode(encoding)
     assert read(data) == CLEAN
 
 
-def test_an_object_may_have_keys_for_names() -> None:
+def test_top_level_json_object_is_loaded_as_key_value_pairs() -> None:
     told: list[str] = []
     assert read(b'{"a": "x",\n "b": {"c": [1.10, null]}, "d": 7}', told=told) == [
         ("a", b"x", None), ("b", b'{"c":[1.10,null]}', None), ("d", b"7", None)
@@ -100,7 +100,7 @@ def test_non_string_values_are_stored_as_json() -> None:
     ]  # fmt: skip
 
 
-def test_fields_of_other_names() -> None:
+def test_key_and_value_columns_can_have_custom_names() -> None:
     table = b"ID,name,note\n7,Ann,x\n"
     assert read(table, key="id", value="name") == [("7", b"Ann", None)]
     assert read(b'{"id": 7, "key": "no", "value": "v"}', key="id") == [("7", b"v", None)]
@@ -147,7 +147,7 @@ def test_an_ignored_field_is_reported_once() -> None:
     ],
     ids=lambda given: "" if isinstance(given, bytes) else given,
 )
-def test_what_cannot_be_understood_is_one_message(data: bytes, said: str) -> None:
+def test_unparsable_input_gives_one_error_message(data: bytes, said: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
         read(data)
     assert said in str(caught.value) and str(caught.value).startswith("f:") and "\n" not in str(caught.value)
@@ -160,7 +160,7 @@ def test_a_dot_may_be_a_thousands_separator_in_a_semicolon_table() -> None:
         read(table.replace(b",", b";"))
 
 
-def test_an_old_code_page_is_named_and_never_guessed() -> None:
+def test_legacy_code_page_is_reported_and_never_guessed() -> None:
     data = TABLE.encode("cp1252")
     with pytest.raises(InvalidRequest, match="--encoding cp1252"):
         read(data)
@@ -183,13 +183,13 @@ def test_one_bad_row_does_not_stop_the_others() -> None:
     assert read(over.encode()) == [("'old' has expired", b"v", None)]
 
 
-def test_rows_without_a_key_do_not_share_the_prefix_as_one() -> None:
+def test_empty_keys_are_refused_even_with_a_prefix() -> None:
     columns = Columns("key", "value", "p:", print, float)
     found = load._from_file(io.BytesIO(b"key,value\na,1\n,2\n,3\n"), "f", columns, None)
     assert [(item.key, item.error) for item in found] == [("p:a", ""), *[("", "key must not be empty")] * 2]
 
 
-def test_a_quote_that_is_not_closed_ends_it() -> None:
+def test_unclosed_csv_quote_aborts_the_load() -> None:
     items = load._from_file(
         io.BytesIO(b'key,value\na,x\nb,"y\nc,z\n'), "f", Columns("key", "value", "", print, float), None
     )

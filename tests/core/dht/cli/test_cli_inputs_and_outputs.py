@@ -42,7 +42,7 @@ def tree():
         (f"certs node n3 --host {'ü' * 70}", "is not a valid host name"),
     ],
 )
-def test_a_refusal_names_its_cause_and_leaves_nothing(command, said, dht):
+def test_refused_command_reports_the_cause_and_creates_no_files(command, said, dht):
     done = dht(*shlex.split(command))
     assert done.code and said in done.err and not tree()
 
@@ -59,7 +59,7 @@ def test_a_subcommand_uses_the_options_of_its_group(dht):
 BENCH = "bench", "--workload", "a,cas", "--callers", "1", "--seconds", "0.01", "--keys", "10", "--batch", "10"
 
 
-def test_bench_changes_no_key_of_others(dht):
+def test_bench_leaves_existing_keys_unchanged(dht):
     for key in ("bench:00000007", "bench-cas:00000000"):
         dht("put", key, "mine")
     before = dht("scan", "bench", "--json").lines
@@ -89,7 +89,7 @@ def test_bench_starts_the_nodes_that_it_was_asked_for(run_cli, monkeypatch):
         ("--set storage.redis_url=redis://127.0.0.1:1", {}, "warned"),
     ],
 )
-def test_serve_ignores_no_option_in_silence(arguments, environment, outcome, run_cli):
+def test_serve_never_ignores_an_option_silently(arguments, environment, outcome, run_cli):
     Path("both.yaml").write_text("dht:\n  storage:\n    backend: memory\n    path: data\n")
     process = ("configure", "log_level", "faulthandler", "keep_freed_memory", "return_freed_memory_if_short", "_log")
     with (
@@ -261,7 +261,7 @@ def test_stdout_gets_only_the_content(command, expected, name, dht):
         "user foreign --role reader",
     ],
 )
-def test_only_a_renewal_replaces_an_identity_unasked(command, run_cli):
+def test_only_a_renewal_replaces_an_identity_without_overwrite(command, run_cli):
     assert run_cli("certs", "node", "n_3", "--host", "a").code == 0
     assert run_cli("certs", "node", "n_3", "--host", "a").code == 0
     Path("certs/foreign.pem").write_text("the key of another system")
@@ -271,7 +271,7 @@ def test_only_a_renewal_replaces_an_identity_unasked(command, run_cli):
     assert run_cli("certs", *command.split(), "--overwrite").code == 0 and tree() != before
 
 
-def test_a_key_file_that_appears_meanwhile_is_not_replaced(run_cli, monkeypatch):
+def test_concurrently_created_key_file_is_not_replaced(run_cli, monkeypatch):
     monkeypatch.setattr(system, "sync_file", lambda descriptor: Path("node.key").write_text("the other key"))
     assert run_cli("key-file", "node.key").code == 31 and tree() == {Path("node.key"): b"the other key"}
 

@@ -39,7 +39,7 @@ def test_put_prints_the_version_and_get_the_bytes(dht: Any) -> None:
     )
 
 
-def test_a_value_comes_from_one_source_byte_for_byte(dht: Any, tmp_path: Path) -> None:
+def test_put_reads_the_exact_bytes_from_a_single_source(dht: Any, tmp_path: Path) -> None:
     raw = bytes(range(256))
     file = tmp_path / "value"
     file.write_bytes(raw)
@@ -72,7 +72,7 @@ def test_a_missing_key_has_an_exit_code_of_its_own(dht: Any, tmp_path: Path) -> 
     assert dht("get", "d:none", "--out", str(out)).code == 3 and out.read_bytes() == b"old"
 
 
-def test_a_value_into_a_file(dht: Any, tmp_path: Path) -> None:
+def test_get_writes_the_value_to_an_output_file(dht: Any, tmp_path: Path) -> None:
     out, link = tmp_path / "out", tmp_path / "link"
     out.write_bytes(b"old")
     link.symlink_to(out)
@@ -86,9 +86,7 @@ def test_a_value_into_a_file(dht: Any, tmp_path: Path) -> None:
     assert dht("get", "d:out", "--out", str(out), "--json").code == 2
 
 
-def test_on_a_terminal_a_value_without_an_end_of_line_gets_one_on_stderr(
-    dht: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_missing_final_newline_is_added_on_stderr_for_a_terminal(dht: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     dht("put", "d:tty", "text")
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     assert dht("get", "d:tty") == (0, b"text", "\n")
@@ -106,7 +104,7 @@ def test_control_characters_are_escaped_on_a_terminal(dht: Any, monkeypatch: pyt
         assert shown.out.isascii() and b"\x1b" not in shown.out and shown.json["key"] == "d:\x1b[31m\u200f"
 
 
-def test_a_time_to_live(dht: Any) -> None:
+def test_put_with_a_ttl(dht: Any) -> None:
     before = time.time()
     assert dht("put", "d:ttl", "v", "--ttl", "1000.5").code == 0
     shown = dht("get", "d:ttl", "--json").json
@@ -122,7 +120,7 @@ def test_delete_reports_which_keys_existed(dht: Any) -> None:
     assert dht("delete", "d:none", "d:del1", "--json").json == {"existed": {"d:none": False, "d:del1": True}}
 
 
-def test_put_under_a_condition(dht: Any) -> None:
+def test_conditional_put(dht: Any) -> None:
     first = dht("put", "d:if", "1", "--if-absent", "--ttl", "1000").text.strip()
     refused = dht("put", "d:if", "x", "--if-absent")
     assert refused == (27, b"", f"error: the key exists: the key is at version {first}\n")
@@ -173,7 +171,7 @@ def test_delete_by_prefix(dht: Any) -> None:
         assert dht("delete", *wrong).code in (2, 10)
 
 
-def test_delete_of_a_version(dht: Any) -> None:
+def test_delete_if_version(dht: Any) -> None:
     first, second = (dht("put", "d:del-if", value).text.strip() for value in "12")
     assert dht("delete", "d:del-if", "--if-version", first).code == 27 and dht("get", "d:del-if").out == b"2"
     assert dht("delete", "d:del-if", "--if-version", second) == (0, b"deleted\td:del-if\n", "")
@@ -216,7 +214,7 @@ def test_cas_replaces_only_the_expected_value(dht: Any, tmp_path: Path) -> None:
     assert dht("cas", "d:cas", "--", "", "-1").code == 0 and dht("get", "d:cas").out == b"-1"
 
 
-def test_incr_counts(dht: Any) -> None:
+def test_incr_increments_a_counter(dht: Any) -> None:
     assert dht("incr", "d:n") == (0, b"1\n", "")
     assert dht("incr", "d:n", "41") == (0, b"42\n", "")
     assert dht("incr", "d:n", "--json", "--", "-50").json == {"key": "d:n", **exact("value", -8)}
@@ -233,7 +231,7 @@ def test_incr_counts(dht: Any) -> None:
     )
 
 
-def test_touch_changes_the_expiry_alone(dht: Any) -> None:
+def test_touch_changes_only_the_expiry(dht: Any) -> None:
     dht("put", "d:t", "value", "--ttl", "1000")
     expires = dht("get", "d:t", "--json").json["expires_at"]
     dht("put", "d:t", "other", "--keep-ttl")
@@ -265,7 +263,9 @@ def test_values_of_any_size(dht: Any, tmp_path: Path) -> None:
     assert dht("scan", pieces_under("d:big")) == dht("scan", work_under("d:big")) == (0, b"", "")
 
 
-def test_a_value_that_is_replaced_during_get(dht: Any, cluster: Any, tmp_path: Path, monkeypatch: Any) -> None:
+def test_get_never_mixes_versions_of_a_concurrently_replaced_value(
+    dht: Any, cluster: Any, tmp_path: Path, monkeypatch: Any
+) -> None:
     read, replacements = SyncValueReader.read, list[bytes]()
 
     def read_and_replace(reader: SyncValueReader, offset: int, size: int) -> bytes:
@@ -337,7 +337,7 @@ def test_scan_pages_through_everything_and_stops_at_the_limit(dht: Any, cluster:
     assert dht("scan", "page:", "--start", "page:02499", "--keys-only").text == "page:02499\n"
 
 
-def test_what_scan_lists_is_what_delete_deletes(dht: Any, helpers: Any, cluster: Any) -> None:
+def test_scan_output_can_be_piped_to_delete(dht: Any, helpers: Any, cluster: Any) -> None:
     keys = ["-x:", "-x:\n", "-x: a  'b' \"", "-x:back\\slash\\n", "-x:\x1b[1m", "-x:é\u2028"]
     with SyncDHTClient() as client:
         client.connect(cluster.cluster.addresses)
@@ -471,7 +471,7 @@ def test_an_unreachable_cluster_is_reported(dht: Any) -> None:
     assert ended.err.count("\n") == 1 and "Connection refused" in ended.err
 
 
-def test_the_levels_and_a_dead_address_before_a_live_one(dht: Any, cluster: Any) -> None:
+def test_consistency_option_and_failover_past_a_dead_address(dht: Any, cluster: Any) -> None:
     for level in ("one", "QUORUM", "All", "linearizable"):
         assert dht("put", "d:level", level, "--consistency", level).code == 0
         assert dht("get", "d:level", "--consistency", level).out == level.encode()

@@ -30,7 +30,7 @@ def client(cluster: Any) -> Iterator[SyncDHTClient]:
         client.delete_prefix(large.pieces_under(KEY))
 
 
-def test_exports_read_a_value_in_parts_and_start_again_if_it_is_replaced(
+def test_exports_stream_a_value_and_restart_if_it_is_replaced(
     dht: Any, client: SyncDHTClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     value, sizes, read = random.Random(1).randbytes((8 << 20) + 1), list[int](), large.read_range

@@ -60,7 +60,7 @@ def until(is_so: Callable[[], bool]) -> None:
 
 
 @pytest.mark.heavy
-def test_a_program_finds_the_cluster_and_passes_its_exit_code_on(helpers: Any, tmp_path: Path) -> None:
+def test_program_finds_the_cluster_and_its_exit_code_is_propagated(helpers: Any, tmp_path: Path) -> None:
     launched = start(helpers, tmp_path, "--per-host", "2", "--json", "--", sys.executable, "-c", LOOK, "--port", "1")
     said, notes = launched.communicate(timeout=WAIT_S)
     assert (launched.returncode, said) == (5, "2 b'v' ['--port', '1']\n"), notes
@@ -89,7 +89,7 @@ def test_only_processes_of_the_job_are_admitted(
 
 
 @pytest.mark.heavy
-def test_certificates_keep_others_out(helpers: Any, tmp_path: Path) -> None:
+def test_clients_without_certificates_are_refused(helpers: Any, tmp_path: Path) -> None:
     dht = shlex.join(helpers.command())
     script = f"{dht} put k v && {dht} get k && env -u AGI_DHT_IDENTITY {dht} get k"
     launched = start(helpers, tmp_path, "--certs", "certs", "--", "sh", "-c", script)
@@ -98,7 +98,7 @@ def test_certificates_keep_others_out(helpers: Any, tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_the_cluster_ends_with_its_launcher_and_keeps_its_data(helpers: Any, tmp_path: Path) -> None:
+def test_cluster_stops_with_its_launcher_and_keeps_its_data(helpers: Any, tmp_path: Path) -> None:
     for how, code in ((signal.SIGKILL, -signal.SIGKILL), (signal.SIGINT, 0)):
         with start(helpers, tmp_path, "--logs", "logs", "--path", "data") as launched:
             assert launched.stdout is not None
@@ -214,7 +214,7 @@ def test_data_and_certificates_are_found_by_their_contents(helpers: Any, tmp_pat
     assert not (tmp_path / "new/dht-1").exists()
 
 
-def test_wrong_calls_are_refused_before_a_node_starts(run_cli: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_arguments_are_refused_before_a_node_starts(run_cli: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "environ", {name: v for name, v in os.environ.items() if not name.startswith("SLURM_")})
     for arguments, code, error in (
         (["no-such-program"], 127, "no-such-program: command not found"),

@@ -46,7 +46,7 @@ def background(helpers: Any, cluster: Any, *arguments: str) -> Any:
             child.communicate(timeout=5)
 
 
-def test_a_command_runs_under_a_lock_and_its_exit_code_is_ours(dht: Any, helpers: Any, cluster: Any) -> None:
+def test_lock_runs_the_command_and_returns_its_exit_code(dht: Any, helpers: Any, cluster: Any) -> None:
     ended = helpers.process(cluster.connect, "lock", "c:1", *python(SHOW))
     name, token = ended.text.split()
     assert ended.code == 0 and name == "c:1" and int(token) > 0 and ended.err == ""
@@ -63,7 +63,7 @@ def test_a_command_runs_under_a_lock_and_its_exit_code_is_ours(dht: Any, helpers
     assert shown.code == 0 and shown.text.startswith("free, last token ")
 
 
-def test_who_holds_a_lock(dht: Any, cluster: Any) -> None:
+def test_lock_status_shows_the_holder(dht: Any, cluster: Any) -> None:
     missing = dht("lock", "status", "c:none")
     assert missing.code == 3 and missing.out == b"" and missing.err == "not found: no lock 'c:none'\n"
     with SyncDHTClient() as client:
@@ -83,7 +83,7 @@ def test_who_holds_a_lock(dht: Any, cluster: Any) -> None:
         assert not dht("lock", "status", "c:2", "--json").json["held"]
 
 
-def test_a_fence_keeps_an_earlier_holder_out(dht: Any) -> None:
+def test_fence_rejects_a_former_holder(dht: Any) -> None:
     assert dht("put", "c:k", "new", "--fence", "c:3:9").code == 0
     refused = dht("put", "c:k", "old", "--fence", "c:3:8")
     assert refused.code == 28 and refused.out == b""
@@ -114,7 +114,7 @@ def test_wrong_arguments_run_nothing(dht: Any, tmp_path: Path) -> None:
     assert not made.exists() and dht("lock", "status", "c:4").code == 3
 
 
-def test_status_is_a_lock_only_where_a_command_follows(dht: Any) -> None:
+def test_status_is_treated_as_a_lock_name_only_if_a_command_follows(dht: Any) -> None:
     missing = dht("lock", "status", "c:nobody")
     assert missing.code == 3 and missing.err == "not found: no lock 'c:nobody'\n"
     assert dht("lock", "status", "status").code == 3
@@ -155,7 +155,7 @@ def test_everything_after_the_double_dash_is_the_command(dht: Any) -> None:
     assert dht("lock", "c:8", "--", "sh", "-c", 'test "$*" = "-- --ttl x"', "sh", "--", "--ttl", "x").code == 0
 
 
-def test_one_command_after_the_other(helpers: Any, cluster: Any, tmp_path: Path) -> None:
+def test_commands_under_one_lock_never_overlap(helpers: Any, cluster: Any, tmp_path: Path) -> None:
     log = tmp_path / "log"
     program = f"import time; f = open({str(log)!r}, 'a', 1); f.write('in\\n'); time.sleep(0.1); f.write('out\\n')"
     with contextlib.ExitStack() as stack:
@@ -180,7 +180,7 @@ def test_a_single_attempt_acquires_the_lock_of_a_killed_holder(dht: Any, helpers
     assert codes[-1] == 0 and set(codes[:-1]) <= {30}, codes
 
 
-def test_a_signal_ends_the_command_and_frees_the_lock(dht: Any, helpers: Any, cluster: Any) -> None:
+def test_signal_terminates_the_command_and_releases_the_lock(dht: Any, helpers: Any, cluster: Any) -> None:
     program = "import time; print('ready', flush=True); time.sleep(60)"
     with background(helpers, cluster, "lock", "c:6", "--ttl", "60", *python(program)) as child:
         assert child.stdout.readline() == b"ready\n"
@@ -190,7 +190,7 @@ def test_a_signal_ends_the_command_and_frees_the_lock(dht: Any, helpers: Any, cl
 
 
 @pytest.mark.parametrize("stubborn", [False, True])
-def test_a_lost_lock_ends_the_command(
+def test_lost_lock_terminates_the_command(
     dht: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, stubborn: bool
 ) -> None:
     """The lock is lost only after the command has started, because it cannot ignore a signal before then."""
@@ -206,7 +206,7 @@ def test_a_lost_lock_ends_the_command(
 
 
 @pytest.mark.parametrize("stubborn", [False, True])
-def test_a_lost_lock_ends_all_that_the_command_started(helpers: Any, tmp_path: Path, stubborn: bool) -> None:
+def test_lost_lock_terminates_the_children_of_the_command(helpers: Any, tmp_path: Path, stubborn: bool) -> None:
     """All nodes freeze while a script's child holds our stdout open and writes until it is killed."""
     ignore = "signal.signal(signal.SIGTERM, signal.SIG_IGN);" if stubborn else ""
     log, script = tmp_path / "log", tmp_path / "work.sh"
@@ -270,7 +270,7 @@ pathlib.Path({str(started)!r}).write_text(str(os.getpid()) + ";"); time.sleep(60
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1])
-def test_a_signal_reaches_all_that_the_command_started(helpers: Any, cluster: Any, number: int) -> None:
+def test_signal_is_forwarded_to_the_children_of_the_command(helpers: Any, cluster: Any, number: int) -> None:
     """The signal is sent to us alone, while a script waits for its program in the foreground."""
     program = "import time; print('ready', flush=True); time.sleep(15)"
     script = f"{shlex.quote(sys.executable)} -c {shlex.quote(program)}; exit 3"
@@ -365,7 +365,7 @@ def terminal(helpers: Any, cluster: Any) -> Iterator[Callable[[list[str]], Termi
         )
 
 
-def test_a_command_that_reads_from_the_terminal_gets_it_and_gives_it_back(terminal: Any, helpers: Any) -> None:
+def test_terminal_is_handed_to_the_command_and_restored_afterwards(terminal: Any, helpers: Any) -> None:
     ours = shlex.join(helpers.command("lock", "c:11", "--", "sh", "-c", "read line; echo command: $line"))
     shown = terminal(["sh", "-c", f"{ours}; read line; echo script: $line"])
     shown.type(b"one\n")
@@ -383,7 +383,7 @@ SLEEP = "[time.sleep(0.05) for _ in range(1200)]"
 
 
 @pytest.mark.parametrize("read", READ.values(), ids=READ.keys())
-def test_ctrl_c_ends_the_command(terminal: Any, helpers: Any, read: str) -> None:
+def test_ctrl_c_interrupts_the_command(terminal: Any, helpers: Any, read: str) -> None:
     program = f"import os, sys, time; {read} print('ready', os.getpid(), flush=True); {SLEEP}"
     shown = terminal(helpers.command("lock", "c:12", *python(program)))
     shown.type(b"\n")
@@ -394,7 +394,7 @@ def test_ctrl_c_ends_the_command(terminal: Any, helpers: Any, read: str) -> None
 
 
 @pytest.mark.parametrize("read", READ.values(), ids=READ.keys())
-def test_ctrl_z_stops_the_command_and_us_until_the_shell_goes_on(terminal: Any, helpers: Any, read: str) -> None:
+def test_ctrl_z_suspends_the_command_and_the_cli_until_resumed(terminal: Any, helpers: Any, read: str) -> None:
     program = f"""import os, sys, time; {read}
 print("ready", os.getpid(), flush=True)
 time.sleep(1e-3 if {bool(read)} else 60)

@@ -33,7 +33,7 @@ def test_plan_previews_adding_a_node(dht: Any) -> None:
         assert (told.code, told.out) == (10, b"") and "weight must be above 0" in told.err, weight
 
 
-def test_a_weight(dht: Any) -> None:
+def test_weight_dry_run_changes_nothing_and_invalid_changes_are_refused(dht: Any) -> None:
     before = dht("topology", "--json").json
     plan = dht("weight", "n1", "2", "--dry-run", "--json").json
     assert plan["note"] == "n1 gets weight 2 instead of 1" and plan["moves"] == {}  # Each node holds every key.
@@ -48,7 +48,7 @@ def test_a_weight(dht: Any) -> None:
         assert told.code == code and said in told.err and told.out == b""
 
 
-def test_a_node_is_named_by_its_address_too(dht: Any, cluster: Any) -> None:
+def test_node_can_be_specified_by_address(dht: Any, cluster: Any) -> None:
     address = cluster.cluster.addresses[1]
     for given in ("n1", address, address.replace("127.0.0.1", "localhost")):
         assert dht("weight", given, "2", "--dry-run").text.startswith("n1 gets weight 2 instead of 1")
@@ -72,7 +72,7 @@ def test_a_live_node_cannot_be_replaced(dht: Any) -> None:
     assert told.code == 10 and "there is no node 'n9' in the cluster: its members are n0 (127.0.0.1:" in told.err
 
 
-def test_a_recovery_where_nothing_is_lost(dht: Any) -> None:
+def test_recovery_is_refused_while_a_majority_is_alive(dht: Any) -> None:
     for arguments in (["--lost", "n1,n2"], ["--lost", "n1,n2", "--confirm", "dht"]):
         told = dht("topology", "recover", *arguments)
         assert told.code in (10, 17) and told.out == b""
@@ -119,7 +119,7 @@ def test_a_leave_that_is_cancelled_fails(
         assert {member["state"] for member in run_cli("topology", "--json").json["members"]} == {"normal"}
 
 
-def test_a_node_leaves_by_force_and_status_says_what_is_missing(
+def test_status_reports_missing_data_after_a_forced_leave(
     run_cli: Any, helpers: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with helpers.local_cluster(3, tmp_path) as started:

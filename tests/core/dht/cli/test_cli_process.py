@@ -117,7 +117,7 @@ def test_an_error_is_one_line_whatever_is_in_it(run_cli: Any, monkeypatch: pytes
     assert run_cli("get", "k").err == "error: caf\xe9\\nerror: forged\\x1b[2J\\u202e\n"
 
 
-def test_a_broken_pipe_ends_a_scan_quietly(helpers: Any, cluster: Any) -> None:
+def test_scan_exits_quietly_on_a_broken_pipe(helpers: Any, cluster: Any) -> None:
     with SyncDHTClient() as client:
         client.connect(cluster.cluster.addresses)
         client.put_many({f"p:head/{i:05}": b"v" * 100 for i in range(3000)})
@@ -165,7 +165,7 @@ def test_a_partial_write_is_an_error_even_when_unbuffered(helpers: Any, cluster:
         assert done.returncode == 1 and done.stderr == b"error: stdout: File too large\n", arguments
 
 
-def test_an_interrupt_ends_a_command_with_130(helpers: Any, cluster: Any) -> None:
+def test_interrupted_command_exits_with_130(helpers: Any, cluster: Any) -> None:
     load = subprocess.Popen(
         helpers.command("load", "-"),
         stdin=subprocess.PIPE,
@@ -207,7 +207,7 @@ def test_shell_completion(run_cli: Any, typed: list[str], offered: set[str]) -> 
     assert set(done.stdout.decode().split()) == offered, done.stderr
 
 
-def test_serve_is_a_node(helpers: Any, tmp_path: Path) -> None:
+def test_serve_runs_a_node(helpers: Any, tmp_path: Path) -> None:
     arguments = ["serve", "--port", "0", "--node-id", "alone", "--storage", "memory", "--set", "network.unix_socket="]
     node = subprocess.Popen(
         helpers.command(*arguments),

@@ -50,7 +50,7 @@ def test_load_adds_to_a_queue_and_wait_reports_dead_jobs(dht: Any, cluster: Any,
     assert dht("queue", "loaded", "--wait").code == 26
 
 
-def test_a_queue_is_shown_filled_and_repaired(dht: Any, cluster: Any, tmp_path: Path) -> None:
+def test_queue_command_adds_jobs_and_shows_their_states(dht: Any, cluster: Any, tmp_path: Path) -> None:
     names = tmp_path / "names"
     names.write_bytes(b"a.png\nb.png\n\n")
     assert dht("queue", "cli", "--add", names).text == "2 jobs added\n"

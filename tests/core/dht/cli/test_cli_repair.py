@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 
-def test_equal_replicas_are_compared_for_next_to_nothing(dht: Any) -> None:
+def test_repair_of_identical_replicas_is_cheap(dht: Any) -> None:
     for i in range(20):
         dht("put", f"r:{i}", "value", "--consistency", "ALL")
     told = dht("repair", "--json")
@@ -34,7 +34,7 @@ def test_repair_progress_goes_to_stderr(dht: Any, monkeypatch: pytest.MonkeyPatc
     assert lines and all(re.fullmatch(r"n[012]: [012] of 2 peers, \d+ differences so far", line) for line in lines)
 
 
-def test_a_part_of_the_ring(dht: Any) -> None:
+def test_repair_can_be_limited_to_a_token_range(dht: Any) -> None:
     whole = dht("repair", "--node", "n0", "--json").json
     part = dht("repair", "--node", "n0", "--range", "0x0-0xFFFFFFFFFFFFFFF", "--json").json
     assert 0 < part["ranges"] < whole["ranges"] / 8

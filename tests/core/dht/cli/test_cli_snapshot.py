@@ -106,7 +106,7 @@ async def transfer(client, committed):
         committed.set()
 
 
-async def test_everything_comes_back_in_a_directory_and_in_clusters_of_other_sizes(
+async def test_backup_restores_into_a_directory_and_into_clusters_of_other_sizes(
     tmp_path, nodes_on_disk, command, monkeypatch
 ):
     monkeypatch.setattr(merge, "PAGE", 16)
@@ -188,7 +188,7 @@ def test_local_mode(tmp_path, run_cli):
 
 
 @pytest.mark.long
-async def test_redis_values_come_back_and_the_restored_stores_rebalance(tmp_path, nodes_on_disk, command):
+async def test_redis_values_are_restored_and_the_restored_stores_rebalance(tmp_path, nodes_on_disk, command):
     members = [f"member-{number:040}" for number in range(3000)]
     pairs = " ".join(f"{number} {member}" for number, member in enumerate(members))
     writes = f"HSET g {pairs}", f"ZADD z {pairs}", f"SADD s {' '.join(members)}", f"RPUSH l {' '.join(members)}"
@@ -379,7 +379,7 @@ async def test_encrypted_data_needs_its_keys_and_stays_encrypted(tmp_path, nodes
             assert await (await restored.client()).get_many(data) == data
 
 
-async def test_only_admins_take_snapshots_and_roles_come_back(tmp_path, nodes_on_disk, command, monkeypatch):
+async def test_only_admins_take_snapshots_and_roles_are_restored(tmp_path, nodes_on_disk, command, monkeypatch):
     (tmp_path / "certs").mkdir()
     certificates = Certificates(tmp_path / "certs")
     monkeypatch.setenv("AGI_DHT_IDENTITY", str(certificates.make("root", "admin")))
@@ -402,7 +402,7 @@ async def test_only_admins_take_snapshots_and_roles_come_back(tmp_path, nodes_on
         assert await (await target.client(host="agent")).get("key:1") == DATA["key:1"]
 
 
-def test_orders_are_audited_without_their_data():
+def test_snapshot_commands_are_audited_without_their_data():
     _, describe = ROW_OF[Query].audit
     order = msgspec.msgpack.encode({"step": "export", "name": "N", "roles": b"x" * 1000})
     assert describe(Query(1, "snapshot", 0, order))[:3] == (ACCESS, "snapshot", (b"export N",))
@@ -584,7 +584,7 @@ async def test_a_refused_snapshot_leaves_no_directory(tmp_path, command):
     assert list(tmp_path.rglob("*")) == [tmp_path / "empty"]
 
 
-async def test_a_backup_onto_a_file_server(tmp_path, nodes_on_disk, command):
+async def test_backup_and_restore_work_on_a_network_file_system(tmp_path, nodes_on_disk, command):
     for name in ("backup/.snapshot", "backup/#recycle", "state/.zfs"):
         (tmp_path / name).mkdir(parents=True)
 
@@ -621,7 +621,7 @@ async def test_a_full_or_read_only_store_is_backed_up_without_writing_to_it(tmp_
         assert await restored(command, tmp_path / name, tmp_path / f"{name}-state", DATA) == DATA
 
 
-async def test_a_table_that_rots_between_two_backups(tmp_path, nodes_on_disk):
+async def test_backup_skips_a_node_whose_table_was_corrupted_since_the_last_backup(tmp_path, nodes_on_disk):
     async with nodes_on_disk(3) as source:
         client = await source.client(timeout=30)
         await client.put_many(DATA, consistency="ALL")
@@ -660,7 +660,9 @@ def test_the_latest_is_not_guessed_among_snapshots_of_0_8_0_with_a_future_date(b
 
 
 @pytest.mark.parametrize("count", [1, 4])
-async def test_few_open_files_suffice_and_no_keys_of_old_processes_come_back(tmp_path, nodes_on_disk, command, count):
+async def test_restore_needs_few_open_files_and_revives_no_keys_of_old_processes(
+    tmp_path, nodes_on_disk, command, count
+):
     old = dict.fromkeys((f"{endpoints.PREFIX}n0", f"{endpoints.KNOWS_PREFIX}n0", "resp:scan:1"), b"old")
     async with nodes_on_disk(count) as source:
         client = await source.client()

@@ -26,7 +26,7 @@ PLACES = {
 }
 
 
-def test_the_state_of_every_node(dht: Any, cluster: Any) -> None:
+def test_status_shows_the_state_of_every_node(dht: Any, cluster: Any) -> None:
     told = dht("status", "--json")
     assert told.code == 0 and told.err == ""
     shown = told.json
@@ -65,7 +65,7 @@ def test_the_state_of_every_node(dht: Any, cluster: Any) -> None:
 
 
 @pytest.mark.parametrize("port", ["data_address", "http_address"])
-def test_each_port_of_a_node_serves_the_shell(dht: Any, cluster: Any, port: str) -> None:
+def test_cli_can_connect_to_any_port_of_a_node(dht: Any, cluster: Any, port: str) -> None:
     place = cluster.cluster.node(1).announced[port]
     assert dht("status", "--connect", place).code == 0
     assert dht("get", "no-such-key", "--connect", place).err == "not found: 'no-such-key'\n"
@@ -160,7 +160,9 @@ def test_locate_shows_the_replicas_of_a_key(dht: Any) -> None:
     assert {r["state"] for r in dht("locate", "c:none", "--json").json["replicas"]} == {"absent"}
 
 
-def test_the_shares_of_a_ring(run_cli: Any, helpers: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ring_shows_the_ownership_share_of_each_node(
+    run_cli: Any, helpers: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with helpers.local_cluster(4, tmp_path, per_node=PLACES) as started:
         monkeypatch.setenv("AGI_DHT_CONNECT", started.connect)
         shown = run_cli("ring", "--json").json
@@ -195,7 +197,7 @@ def test_the_shares_of_a_ring(run_cli: Any, helpers: Any, tmp_path: Path, monkey
         assert all(len({replica["node_id"] for replica in replicas}) == 3 for replicas in first)
 
 
-def test_the_history_is_what_all_nodes_remember_together(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_topology_history_is_merged_from_all_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     def past(epoch: int, generation: int = 1) -> dict[str, Any]:
         return {"generation": generation, "epoch": epoch, "digest": f"d{epoch}"}
 

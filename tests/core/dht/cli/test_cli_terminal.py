@@ -48,7 +48,7 @@ def test_tables_have_titles_and_fit(dht: Any, command: str, monkeypatch: pytest.
     assert ended.code == 0 and len(shown(ended.text)) > 3
 
 
-def test_status_says_in_words_what_is_wrong(
+def test_status_describes_problems_in_words(
     capsysbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     on_terminal(monkeypatch)

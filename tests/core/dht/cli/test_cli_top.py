@@ -34,7 +34,7 @@ def test_once_reports_whether_the_cluster_is_fully_replicated(dht: Any) -> None:
     assert [line.split()[0] for line in lines[3:]] == ["n0", "n1", "n2"]
 
 
-def test_a_wrong_interval_is_refused_before_anything_is_asked(dht: Any) -> None:
+def test_invalid_interval_is_refused_before_any_request(dht: Any) -> None:
     for wrong in ("0", "-1", "nan", "1e9"):
         refused = dht("top", f"--interval={wrong}")
         assert refused.code == 10 and "--interval must be 0.5 to 3600 seconds" in refused.err
@@ -89,7 +89,7 @@ def _is_as_before(terminal: Terminal) -> bool:
     return termios.tcgetattr(terminal.other) == terminal.before
 
 
-def test_it_sorts_and_quits_by_keys(terminal: Terminal) -> None:
+def test_key_presses_sort_and_quit(terminal: Terminal) -> None:
     terminal.until(ENTER)
     terminal.until(b"node v")
     assert termios.tcgetattr(terminal.other) != terminal.before
@@ -102,7 +102,7 @@ def test_it_sorts_and_quits_by_keys(terminal: Terminal) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT])
-def test_the_terminal_is_as_before_after_a_signal(terminal: Terminal, number: signal.Signals) -> None:
+def test_terminal_is_restored_after_a_signal(terminal: Terminal, number: signal.Signals) -> None:
     terminal.until(b"node v")
     terminal.process.send_signal(number)
     assert _is_as_before(terminal) and terminal.process.wait(WAIT_S) == 128 + number

@@ -17,7 +17,7 @@ def test_a_put_and_a_get_name_the_replicas(dht: Any) -> None:
     assert dht("get", "traced").text.strip() == "hello"
 
 
-def test_a_value_is_only_for_a_put(dht: Any) -> None:
+def test_trace_requires_a_value_for_put_and_refuses_one_for_get(dht: Any) -> None:
     for wrong in (("put", "k"), ("get", "k", "v")):
         refused = dht("trace", *wrong)
         assert refused.code == 10 and "put requires KEY and VALUE" in refused.err

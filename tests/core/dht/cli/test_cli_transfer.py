@@ -203,7 +203,9 @@ def test_batches_respect_their_limits_and_are_split_by_ttl(dht: Any, puts: list[
     assert dht("delete", *(f"t:large/{i}" for i in range(6))).code == 0
 
 
-def test_a_key_that_a_batch_failed_is_named_and_the_rest_is_loaded(dht: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_that_fails_in_a_batch_is_reported_and_the_rest_is_loaded(
+    dht: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     real = SyncDHTClient.put_many
 
     def put_many(self: SyncDHTClient, items: dict[str, bytes], **options: Any) -> Any:
@@ -248,7 +250,7 @@ def test_loading_expiring_keys_fails_fast_if_the_cluster_is_down(dht: Any, monke
     assert went.err.startswith("failed: all 1000 from -:1 ") and sum(calls) < 2 * load.CALLS
 
 
-def test_a_file_of_which_nothing_can_be_read_is_one_message(dht: Any, tmp_path: Path) -> None:
+def test_wholly_unreadable_file_gives_one_error_message(dht: Any, tmp_path: Path) -> None:
     file = tmp_path / "table.csv"
     for text, said in (
         (b"1,2,3\n" * 5000, "line 1 is not a header: there is no field 'key' and no 'value', only '1', '2', '3'"),
@@ -273,7 +275,7 @@ def test_a_truncated_file_reports_how_much_was_loaded(dht: Any) -> None:
     assert dht("load", "-", stdin=b"[" + rows + b"]") == (0, went.out, "")
 
 
-def test_an_endless_failure_ends_early(dht: Any) -> None:
+def test_load_stops_after_too_many_failures(dht: Any) -> None:
     went = dht("load", "-", stdin=b'{"key": "t:f", "value": "v"}\n' + b"1,2,3\n" * 5000)
     assert went.code == 26 and went.text == "loaded 0 keys, 0 B\n" and went.err.count("\n") == load.FAILURES_MAX + 2
     assert went.err.splitlines()[-1] == "error: the import stopped after 1000 items: 1000 failures"
@@ -318,7 +320,7 @@ def test_hostile_keys_are_refused_in_a_directory_and_kept_in_lines(dht: Any, clu
     assert sorted(path.name for path in tmp_path.iterdir()) == ["all.jsonl", "in"]
 
 
-def test_a_backup_holds_no_locks_and_brings_none_back(dht: Any, cluster: Any, tmp_path: Path) -> None:
+def test_dump_and_load_skip_locks(dht: Any, cluster: Any, tmp_path: Path) -> None:
     everything, locks = tmp_path / "all.jsonl", tmp_path / "locks.jsonl"
     dht("put", "loc", "v")
     with SyncDHTClient() as client:
@@ -337,7 +339,7 @@ def test_a_backup_holds_no_locks_and_brings_none_back(dht: Any, cluster: Any, tm
         assert free is not None and free.holder == ""
 
 
-def test_a_directory_that_is_not_empty_is_written_to_when_asked(dht: Any, tmp_path: Path) -> None:
+def test_dump_writes_to_a_non_empty_directory_only_on_request(dht: Any, tmp_path: Path) -> None:
     dht("put", "t:o/file", "new")
     out = tmp_path / "out"
     out.mkdir()
@@ -490,7 +492,7 @@ def test_a_value_is_not_loaded_without_its_parts(
         client.delete_prefix("session:t")
 
 
-def test_a_file_that_lacks_parts_says_so(dht: Any, cluster: Any, tmp_path: Path) -> None:
+def test_load_reports_missing_parts(dht: Any, cluster: Any, tmp_path: Path) -> None:
     """Older dumps contain the raw stored keys, and omit the parts when made with a prefix."""
     with SyncDHTClient() as client:
         client.connect(cluster.connect)
@@ -512,7 +514,7 @@ def test_a_file_that_lacks_parts_says_so(dht: Any, cluster: Any, tmp_path: Path)
         client.delete_prefix("t:o/")
 
 
-def test_keys_of_a_redis_server_come_over_with_their_types_and_times(dht: Any, tmp_path: Path) -> None:
+def test_redis_import_keeps_types_and_ttls(dht: Any, tmp_path: Path) -> None:
     redis = pytest.importorskip("redis")
     values = {
         b"s": b"text",

@@ -50,7 +50,7 @@ async def test_a_node_that_refuses_its_settings_leaves_no_store(setting, tmp_pat
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("why", ["has a key", "has a large value", "is open", "existed"])
-def test_a_failure_never_removes_a_store_that_matters(why, tmp_path):
+def test_failure_keeps_a_store_that_is_preexisting_non_empty_or_open(why, tmp_path):
     with contextlib.ExitStack() as still_open:
         if why == "existed":
             SyncDHTClient.open(tmp_path / "state").close()
@@ -103,7 +103,7 @@ async def test_a_denied_call_changes_no_key(name, tmp_path):
         assert {key: hash(value) async for key, value in admin.iterate("")} == before
 
 
-async def test_delete_large_of_a_plain_value_needs_no_rights_on_chunks(tmp_path):
+async def test_delete_large_of_a_plain_value_needs_no_permissions_on_chunks(tmp_path):
     async with Cluster(1, factor=1, certificates=Certificates(tmp_path)) as cluster:
         admin = await cluster.client()
         await admin.put("a:1", b"plain")

@@ -322,7 +322,7 @@ async def test_scans_and_watches_hold_few_values_at_a_time(monkeypatch: pytest.M
 
 
 @pytest.mark.usefixtures("small_chunks")
-async def test_a_value_with_missing_chunks_is_an_error_that_can_be_overwritten() -> None:
+async def test_value_with_missing_chunks_raises_but_can_be_overwritten() -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client()
         await client.put_large(KEY, SHORT)

@@ -86,7 +86,7 @@ async def test_subclasses_and_numpy_scalars_are_accepted_as_their_values(call: C
             assert await neighbours[0] and await neighbours[1] == 1
 
 
-async def test_numbers_of_other_types_count_and_compare() -> None:
+async def test_other_numeric_types_work_in_counters_and_comparisons() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         for number in NUMBERS:

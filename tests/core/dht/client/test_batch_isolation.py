@@ -83,7 +83,7 @@ async def failed(calls):
 
 
 @pytest.mark.parametrize(("nodes", "coordinated"), [(1, False), (3, False), (3, True), (5, False)])
-async def test_damage_fails_only_the_damaged_keys(nodes, coordinated):
+async def test_corruption_fails_only_the_affected_keys(nodes, coordinated):
     calls = OTHERS | {name: lambda c, key, write=write: write(c, key, b"2") for name, write in WRITES.items()}
     async with sick(nodes, coordinated) as (cluster, client):
         for name, call in calls.items():
@@ -107,7 +107,7 @@ async def test_a_write_beside_a_damaged_key_keeps_its_creation_time():
 
 
 @pytest.mark.parametrize(("nodes", "write"), [*itertools.product((1, 3), WRITES), (5, "put")])
-async def test_a_value_without_room_fails_only_its_own_write(nodes, write):
+async def test_value_that_does_not_fit_fails_only_its_own_write(nodes, write):
     async with sick(nodes) as (_, client):
         values = {key: b"v" * (ROOM if key in BAD else 10) for key in KEYS}
         assert await failed({key: WRITES[write](client, key, value) for key, value in values.items()}) == BAD

@@ -87,7 +87,7 @@ def test_each_event_causes_its_transition(way: Way) -> None:
     walk(way)
 
 
-def test_a_wrong_step_is_noticed() -> None:
+def test_checker_detects_an_incorrect_transition() -> None:
     wrong = {(BatchState.DIRECT, BatchEvent.UNCLEAR): (BatchState.ENDED, BatchAction.END)}
     with mock.patch.dict(STEPS, wrong), pytest.raises(AssertionError):
         for way in ways():
@@ -104,7 +104,7 @@ def test_no_other_transition_is_allowed() -> None:
                     batch(state=state).take(event)
 
 
-def test_every_batch_can_end_and_none_restarts() -> None:
+def test_every_batch_state_can_fail_and_ended_is_terminal() -> None:
     for state in BatchState:
         ends = (state, BatchEvent.FAILED) in STEPS
         assert ends == (state is not BatchState.ENDED)

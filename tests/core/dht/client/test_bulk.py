@@ -67,7 +67,7 @@ async def test_few_parts_are_in_flight_and_each_has_the_full_timeout() -> None:
     assert rounds == [PARTS_MAX, 1] * 4  # Many parts at once would take the nodes long.
 
 
-async def test_without_progress_the_rest_is_given_up() -> None:
+async def test_remaining_parts_are_not_sent_if_none_makes_progress() -> None:
     nodes, late = Nodes(), Unavailable("no answer by the deadline")
     call = nodes.ask(20 * BATCH_KEYS_MAX)
     await until(lambda: len(nodes.parts) == PARTS_MAX)

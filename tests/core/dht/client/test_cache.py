@@ -235,7 +235,9 @@ async def test_get_many_has_a_bounded_number_of_reads_in_flight(cluster: Cluster
 
 
 @pytest.mark.parametrize("cache_keys_max", [1000, 5])
-async def test_a_burst_costs_a_cache_no_more_than_its_own_size(cluster: Cluster, cache_keys_max: int) -> None:
+async def test_write_burst_sends_a_cache_a_bounded_number_of_invalidations(
+    cluster: Cluster, cache_keys_max: int
+) -> None:
     """If even the larger set overflows, the cache forgets its values, and then stays valid as before."""
     client, writer = await cluster.client(), await cluster.client()
     await writer.put_many({f"k{number:03}": b"old" for number in range(500)}, consistency="ALL")

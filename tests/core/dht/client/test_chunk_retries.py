@@ -11,7 +11,7 @@ from agi.core.dht.client.api import large_values
 from agi.core.dht.errors import BatchError, Unavailable
 
 
-async def test_a_writer_is_suspended_between_two_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_writer_suspended_between_chunk_retries_stores_a_complete_value(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(large_values, "CHUNK_BYTES", 1000)
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client(coordinated=True)

@@ -51,7 +51,7 @@ from agi.core.dht.ring import Ring
 from agi.core.dht.types import BATCH_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, Node
 
 
-def test_the_public_names() -> None:
+def test_public_exports() -> None:
     names = agi.core.dht.__all__
     assert len(names) == len(set(names))
     assert all(hasattr(agi.core.dht, name) for name in names)
@@ -87,7 +87,7 @@ async def test_put_get_basic() -> None:
 
 
 @pytest.mark.parametrize("value", [b"", b"\0", b"x" * 100, bytes(range(256)) * 600])
-async def test_values_come_back_as_they_were(value: bytes) -> None:
+async def test_values_round_trip_unchanged(value: bytes) -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await client.put("schlüssel/\u0000/鍵", value)
@@ -181,7 +181,7 @@ async def test_ttl_expiry() -> None:
 # --- many keys
 
 
-async def test_batches_answer_for_each_key() -> None:
+async def test_batch_calls_return_a_result_for_each_key() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         items = {f"k{i}": b"%d" % i for i in range(200)}
@@ -196,7 +196,7 @@ async def test_batches_answer_for_each_key() -> None:
         )
 
 
-async def test_many_entries_have_versions_and_times() -> None:
+async def test_batch_entries_have_versions_and_timestamps() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         versions = await client.put_many({"a": b"1", "b": b"2"}, ttl_seconds=60)
@@ -289,7 +289,7 @@ async def test_the_largest_value_that_needs_no_chunks() -> None:
         assert await client.get("big") == other
 
 
-async def test_a_batch_that_fails_in_part_names_the_keys_and_keeps_the_rest() -> None:
+async def test_partly_failed_batch_reports_the_failed_keys_and_keeps_the_rest() -> None:
     async with Cluster(5, settings={"dht.ring.virtual_nodes": 4}) as cluster:
         client = await cluster.client(retry_count=0)
         keys = [f"k{i}" for i in range(200)]
@@ -390,7 +390,7 @@ async def test_construction_and_connection_are_checked() -> None:
     await fresh.close()
 
 
-async def test_connect_without_addresses_takes_those_of_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connect_without_addresses_uses_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1, factor=1) as cluster:
         client = DHTClient(seed_transport=cluster._transport("x"), data_transport=cluster._transport("x"))
         for unset in ("", " , "):
@@ -451,7 +451,7 @@ async def test_close_fails_in_flight_and_later_calls() -> None:
             await client.connect(["n0:7000"])
 
 
-async def test_close_fails_calls_that_are_made_while_its_locks_end() -> None:
+async def test_close_fails_calls_made_while_it_releases_its_locks() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(timeout=60)
         assert await client.try_lock("l") is not None
@@ -545,7 +545,7 @@ async def test_lost_acknowledgements_leave_the_outcome_unknown() -> None:
 
 
 @pytest.mark.parametrize("silent", ["requests", "replies", "replicas"])
-async def test_every_call_ends_by_its_deadline(silent: str) -> None:
+async def test_every_call_finishes_by_its_deadline(silent: str) -> None:
     def rule(src: str, dst: str, message: Message) -> Sequence[float] | None:
         if silent == "requests":
             return LOST if src == "client" and type(message).__name__ not in ("Ping", "Pong", "Hello") else None
@@ -647,7 +647,7 @@ async def test_a_duplicate_reply_counts_once_towards_the_quorum() -> None:
 # --- the cluster
 
 
-async def test_replication() -> None:
+async def test_keys_are_stored_on_their_replicas_and_survive_a_node_failure() -> None:
     async with Cluster(5) as cluster:
         client = await cluster.client()
         asked: list[tuple[str, Message]] = []
@@ -677,7 +677,7 @@ async def test_replication() -> None:
         assert set((await client.get_many(items)).values()) == {None}
 
 
-async def test_few_keys_have_one_coordinator_and_many_one_of_their_replicas() -> None:
+async def test_small_batches_use_one_coordinator_and_large_ones_are_routed_to_replicas() -> None:
     ring = Ring([Node(name, "127.0.0.1", 7000) for name in "abcde"], factor=3)
     for count in (1, 2, 1000):
         ((name, places),) = spread([b"%d" % i for i in range(count)], list("abcde"), ring).items()

@@ -55,7 +55,7 @@ NAN = float("nan")
         Plan(NAN), Plan({1}), Run(b"x"), Row(NAN), [DAY, (1, (b"x",))], {1: {2: NAN}}, Odd.NAN,
     ],
 )  # fmt: skip
-def test_json_refuses_what_it_would_lose(value: Any) -> None:
+def test_json_refuses_values_that_it_would_encode_lossily(value: Any) -> None:
     with pytest.raises(InvalidValue, match="JSON cannot represent"):
         Json().encode(value)
 
@@ -68,7 +68,7 @@ def test_json_suggests_messagepack_only_where_it_would_help() -> None:
 
 
 @pytest.mark.parametrize("value", ["\ud800", object(), {(1, 2): 3}])
-def test_json_refuses_what_it_cannot_write(value: Any) -> None:
+def test_json_refuses_unserializable_values(value: Any) -> None:
     with pytest.raises(InvalidValue, match="cannot be written as JSON"):
         Json().encode(value)
 
@@ -88,7 +88,7 @@ def test_json_refuses_what_it_cannot_write(value: Any) -> None:
         (Row((1,)), ["Row", [1]]),
     ],
 )
-def test_json_keeps_the_rest_in_its_own_types(value: Any, back: Any) -> None:
+def test_json_decodes_other_values_to_plain_json_types(value: Any, back: Any) -> None:
     codec = Json()
     assert codec.decode(codec.encode(value)) == back
 
@@ -121,7 +121,7 @@ def test_json_refuses_what_its_type_would_not_restore() -> None:
             Json(kind).encode(value)
 
 
-def test_json_writes_other_types_than_it_reads() -> None:
+def test_typed_json_validates_on_decode_not_on_encode() -> None:
     assert Json(Plan).decode(Json(Plan).encode({"steps": 1})) == Plan(1)  # type: ignore[arg-type]
     assert Json(set[int]).decode(Json(set[int]).encode([1])) == {1}  # type: ignore[arg-type]
     stored = Json(list[int]).encode(["a"])  # type: ignore[list-item]
@@ -193,7 +193,7 @@ class Model:
 
 
 @pytest.mark.parametrize("kind", [Json, MessagePack])
-def test_pydantic_models_come_back_by_their_type(kind) -> None:
+def test_pydantic_models_are_decoded_to_their_type(kind) -> None:
     for codec, value in ((kind(Model), Model(name="a")), (kind(list[Model]), [Model(name="a")])):
         back = codec.decode(codec.encode(value))
         back = back[0] if isinstance(back, list) else back
@@ -203,7 +203,7 @@ def test_pydantic_models_come_back_by_their_type(kind) -> None:
     assert kind(Decimal).decode(kind(Decimal).encode(Decimal("0.10"))) == Decimal("0.10")
 
 
-def test_raw_takes_bytes_alone_and_copies_buffers() -> None:
+def test_raw_accepts_only_bytes_and_copies_buffers() -> None:
     buffer = bytearray(b"x")
     stored = RAW.encode(buffer)  # type: ignore[arg-type]
     buffer[0] = 0
@@ -242,7 +242,7 @@ def _npy(array: Any) -> bytes:
     ],
     ids=lambda array: f"{array.dtype.name}{array.shape}",
 )
-def test_arrays_come_back_equal_and_writable(array: Any) -> None:
+def test_arrays_round_trip_and_are_writable(array: Any) -> None:
     stored = Arrays().encode(array)
     back = pickle.loads(pickle.dumps(Arrays())).decode(stored)
     assert (back.dtype, back.shape, back.tobytes()) == (array.dtype, array.shape, array.tobytes())

@@ -126,7 +126,7 @@ async def test_superseded_put_is_rewritten_by_a_coordinator() -> None:
         assert await client.get_many(["a", "b", "c"]) == {"a": b"1", "b": b"2", "c": b"3"}
 
 
-async def test_a_register_is_put_by_its_coordinator() -> None:
+async def test_put_to_a_register_goes_through_its_coordinator() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         first = await client.put("k", b"1", if_absent=True)

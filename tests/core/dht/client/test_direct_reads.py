@@ -156,7 +156,7 @@ async def test_only_expired_keys_go_to_a_coordinator() -> None:
 @pytest.mark.parametrize("value", [b"v", b"v" * 2 * LARGE_BYTES], ids=["small", "large"])
 @pytest.mark.parametrize("fast", range(3))
 @pytest.mark.parametrize("older", [False, True])
-async def test_a_value_is_read_directly_only_if_it_is_live_by_the_clock_of_every_replica_asked(
+async def test_direct_read_requires_the_value_to_be_unexpired_on_every_queried_replica(
     monkeypatch: pytest.MonkeyPatch, conditional: bool, value: bytes, fast: int, older: bool
 ) -> None:
     """The value has expired by one node's clock, or that node is of an older release and does not report its clock."""
@@ -202,7 +202,7 @@ async def test_one_wrong_clock_neither_hides_nor_prolongs_a_value(wrong: int, ah
             cluster.pass_time(4_500_000)
 
 
-async def test_a_node_that_is_lost_or_late_costs_only_its_own_keys() -> None:
+async def test_lost_or_slow_node_affects_only_its_own_keys() -> None:
     async with Cluster(5) as cluster:
         await filled(cluster)
         client = await cluster.client()

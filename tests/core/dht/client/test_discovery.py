@@ -150,7 +150,7 @@ async def test_an_unresolvable_host_and_a_closed_port_give_different_errors(monk
     assert isinstance(error, ConnectFailed) and error.message == "dth-1 has no address: Name or service not known"
 
 
-async def test_a_list_is_not_taken_for_a_key_nor_a_key_for_a_list() -> None:
+async def test_batch_calls_refuse_a_single_key_in_place_of_a_list() -> None:
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
         await client.put_many({"p": b"1", "a": b"2"})

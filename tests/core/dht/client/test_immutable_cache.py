@@ -29,7 +29,7 @@ def silence(cluster: Cluster) -> Iterator[None]:
     allow()
 
 
-async def test_a_value_is_read_once() -> None:
+async def test_write_once_value_is_fetched_only_once() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(once=["plan:", "skill:"], read_consistency="ONE")
         await client.put("plan:1", b"one")
@@ -77,7 +77,7 @@ def test_the_oldest_values_are_evicted_first() -> None:
     assert values.get(b"k") == b"v"
 
 
-def test_bad_settings_are_named() -> None:
+def test_invalid_settings_are_reported_by_name() -> None:
     for once in ("plan:", 7):
         with pytest.raises(InvalidRequest, match="once must be a list"):
             DHTClient(once=once)  # type: ignore[arg-type]

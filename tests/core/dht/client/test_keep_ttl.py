@@ -70,7 +70,7 @@ async def test_older_nodes_get_the_remaining_ttl(
         assert abs((after.expires_at or 0) - (before.expires_at or 0)) < 10_000
 
 
-async def test_a_condition_holds_at_older_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_conditions_are_enforced_on_older_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     older(monkeypatch)
     async with Cluster(3) as cluster:
         client = await cluster.client()

@@ -52,7 +52,7 @@ async def test_a_large_value_round_trips_and_leaks_no_chunks(size: int) -> None:
         assert await client.get_large("k") is None and await keys(client) == []
 
 
-async def test_a_value_over_the_limit_of_put(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+async def test_put_large_accepts_a_value_above_the_put_limit(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.undo()
     value = some(VALUE_BYTES_MAX + 12_345)
     (tmp_path / "file").write_bytes(value)

@@ -35,7 +35,7 @@ CALLS: dict[str, Callable[[DHTClient], Any]] = {
 }
 
 
-async def test_a_call_from_another_event_loop_raises_and_does_no_harm() -> None:
+async def test_call_from_another_event_loop_raises_and_leaves_the_client_usable() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await client.put("k", b"1")
@@ -57,7 +57,7 @@ async def test_a_call_from_another_event_loop_raises_and_does_no_harm() -> None:
         assert await own == b"1" and await client.get("k") == b"1" and await client.put("k", b"3")
 
 
-def test_a_client_ends_with_its_event_loop() -> None:
+def test_client_is_closed_when_its_event_loop_ends() -> None:
     nodes = ThreadedCluster(1)
     try:
         client = DHTClient(seed_transport=NativeTransport(), data_transport=NativeTransport())
@@ -80,7 +80,7 @@ def test_a_client_ends_with_its_event_loop() -> None:
         nodes.stop()
 
 
-def test_an_event_loop_may_go_on_in_another_thread() -> None:
+def test_event_loop_may_move_to_another_thread() -> None:
     nodes, loop = ThreadedCluster(1), asyncio.new_event_loop()
     client = DHTClient(seed_transport=NativeTransport(), data_transport=NativeTransport())
     try:
@@ -197,7 +197,7 @@ async def test_an_unclosed_client_warns_and_leaks_nothing() -> None:
         assert await kept.get("k") == b"1"
 
 
-async def test_connecting_twice_and_closing_meanwhile() -> None:
+async def test_repeated_connect_and_close_during_connect_raise() -> None:
     async with Cluster(1, factor=1) as cluster:
         transport = cluster._transport("x")
         client = DHTClient(seed_transport=transport, data_transport=transport)

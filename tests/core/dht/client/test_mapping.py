@@ -38,7 +38,7 @@ def client(nodes: ThreadedCluster) -> Iterator[SyncDHTClient]:
         client.delete_many([key for key, _ in client.iterate()])
 
 
-def test_it_is_a_dict_of_the_keys_under_a_prefix(client: SyncDHTClient) -> None:
+def test_mapping_is_a_dict_of_the_keys_under_a_prefix(client: SyncDHTClient) -> None:
     client.put_many({"a:1": b"one", "a:2": b"two", "b:1": b"other", "a": b"bare", "a;": b"after"})
     view = client.map("a:")
     assert isinstance(view, MutableMapping)

@@ -178,7 +178,7 @@ def test_a_chunk_name_does_not_identify_a_long_key() -> None:
         assert CHUNKS.head(piece) is None and len(piece.encode()) <= 1024
 
 
-def test_a_range_without_some_prefixes() -> None:
+def test_scan_range_can_exclude_prefixes() -> None:
     def left(low: str, high: str) -> list[tuple[str, str]]:
         cursor = ScanCursor(low.encode(), high.encode(), False, 1, Consistency.ONE, 1.0)
         return [(span.low.decode(), span.high.decode()) for span in cursor.without([b"m:", b"c-:", b"c:"])]

@@ -82,7 +82,7 @@ async def test_a_failing_function_fails_only_its_own_call() -> None:
             await client.delete("log")
 
 
-async def test_a_deletion_among_updates_and_the_ttl_of_the_last() -> None:
+async def test_combined_updates_handle_a_deletion_and_keep_the_last_ttl() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         changes = [append(client, 1), asyncio.create_task(client.update("log", lambda value: None))]
@@ -196,7 +196,7 @@ async def test_an_update_never_relies_on_a_read_that_began_before_it(monkeypatch
             await late
 
 
-async def test_32_writers_lose_and_double_nothing_while_a_node_dies() -> None:
+async def test_32_writers_lose_and_duplicate_no_update_while_a_node_dies() -> None:
     async with Cluster(3, hasty=True) as cluster:
         clients = [await cluster.client(), await cluster.client(host="other")]
         made: list[int] = []
@@ -215,7 +215,7 @@ async def test_32_writers_lose_and_double_nothing_while_a_node_dies() -> None:
         assert sorted(items(await clients[0].get("log"))) == sorted(made)
 
 
-async def test_updates_begin_from_the_last_known_value_and_notice_others() -> None:
+async def test_updates_start_from_the_cached_value_and_detect_other_writers() -> None:
     async with Cluster(3) as cluster:
         client, other = await cluster.client(), await cluster.client(host="other")
         reads: list[Message] = []

@@ -56,7 +56,7 @@ async def test_a_value_is_read_once_for_all_clients_of_a_host() -> None:
         assert await first.get("plan:none") is None
 
 
-async def test_a_value_is_final_until_it_expires(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_shared_value_stays_cached_until_it_expires(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(settings=SETTINGS) as cluster:
         client = await cluster.client()
         await client.put("plan:1", b"one", ttl_seconds=60)
@@ -70,7 +70,7 @@ async def test_a_value_is_final_until_it_expires(monkeypatch: pytest.MonkeyPatch
         assert await client.get("plan:1") is None
 
 
-async def test_the_table_of_another_node_takes_over() -> None:
+async def test_client_switches_to_the_table_of_another_node_on_failure() -> None:
     async with Cluster(settings=SETTINGS) as cluster:
         client = await cluster.client()
         await client.put("plan:1", b"one")

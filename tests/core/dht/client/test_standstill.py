@@ -40,7 +40,7 @@ def stand_still(seconds: float) -> None:
 
 
 @pytest.mark.parametrize("call", WRITES)
-async def test_nothing_is_sent_on_links_that_ended_meanwhile(call: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_nothing_is_sent_on_links_that_closed_during_a_stall(call: str, monkeypatch: pytest.MonkeyPatch) -> None:
     # The nodes cannot help: they remember too little to tell whether they ever had a write.
     monkeypatch.setattr(RequestTable, "never_came", lambda *_: False)
     async with Cluster(3, loopback=True) as cluster:
@@ -65,7 +65,7 @@ class Clock(SystemClock):
 
 @pytest.mark.parametrize("turns", [1, 3])
 @pytest.mark.parametrize("call", ["put", "delete", "put_many", "delete_many", "incr", "touch", "if_absent"])
-async def test_a_deadline_that_passed_meanwhile_fails_no_call(call: str, turns: int) -> None:
+async def test_deadline_that_passed_during_a_stall_fails_no_call(call: str, turns: int) -> None:
     """After one turn the call is still to be sent, and after three its answer waits to be read."""
     async with Cluster(3) as cluster:
         clock = Clock()
@@ -78,7 +78,7 @@ async def test_a_deadline_that_passed_meanwhile_fails_no_call(call: str, turns: 
         await pending
 
 
-async def test_an_update_waits_for_its_write_though_its_time_passed_meanwhile() -> None:
+async def test_update_waits_for_its_write_if_its_deadline_passed_during_a_stall() -> None:
     async def read(timeout: float, is_next: bool) -> None:
         return None
 
@@ -106,7 +106,7 @@ async def test_calls_finish_even_if_the_event_loop_is_always_busy() -> None:
 
 
 @pytest.mark.parametrize("call", ["put", "delete", "incr", "put_many"])
-async def test_what_no_node_got_by_the_deadline_is_certainly_not_stored(call: str) -> None:
+async def test_write_not_sent_by_its_deadline_is_definitely_not_stored(call: str) -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client(timeout=1.0)
         await cluster.down(0)
@@ -120,7 +120,7 @@ async def test_what_no_node_got_by_the_deadline_is_certainly_not_stored(call: st
 
 
 @pytest.mark.parametrize("call", ["delete", "put_many", "incr"])
-async def test_a_write_that_was_lost_with_its_link_is_done_when_the_link_is_back(call: str) -> None:
+async def test_write_lost_with_its_link_is_retried_after_reconnecting(call: str) -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(coordinated=True, timeout=8)
         lost: list[str] = []
@@ -138,7 +138,7 @@ async def test_a_write_that_was_lost_with_its_link_is_done_when_the_link_is_back
         assert await pending in (False, 1) or call == "put_many"
 
 
-async def test_the_search_for_the_cluster_was_no_standstill() -> None:
+async def test_slow_cluster_discovery_does_not_count_as_a_stall() -> None:
     """The first call would get more time than its caller allows."""
     async with Cluster(3) as cluster:
         cluster.rule(lambda src, dst, message: (0.5,) if isinstance(message, Hello) and dst == "client" else None)

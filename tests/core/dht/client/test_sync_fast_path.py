@@ -107,7 +107,7 @@ def test_both_paths_see_each_others_writes(client: SyncDHTClient) -> None:
     assert client.get("k") == b"again"
 
 
-def test_counters_and_values_that_expire_are_read_right(client: SyncDHTClient) -> None:
+def test_fast_path_reads_counters_and_expiring_values(client: SyncDHTClient) -> None:
     assert client.incr("n", 5) == 5 and client.get("n") == b"5"
     client.put("n", b"7")  # The key is a register now.
     assert client.get("n") == b"7" and client.incr("n") == 8
@@ -122,7 +122,7 @@ def test_large_values_round_trip(client: SyncDHTClient) -> None:
 
 
 @pytest.mark.parametrize("flaw", ["stale", "damaged"])
-def test_a_large_read_needs_no_event_loop_unless_its_one_whole_record_is_wrong(
+def test_large_read_needs_the_event_loop_only_if_the_full_record_is_stale(
     client: SyncDHTClient, monkeypatch: pytest.MonkeyPatch, flaw: str
 ) -> None:
     old, new, path = os.urandom(50_000), os.urandom(50_000), _fast_path(client)
@@ -193,7 +193,7 @@ def test_a_replica_that_misses_a_put_gets_it_later(nodes: ThreadedCluster, clien
     _wait(lambda: [record and record[HEADER:] for record in nodes.cluster.held("missed")] == [b"1"] * 3)
 
 
-def test_a_call_without_an_answer_ends_by_its_deadline(nodes: ThreadedCluster) -> None:
+def test_unanswered_call_times_out_at_its_deadline(nodes: ThreadedCluster) -> None:
     with nodes.client(timeout=0.6) as client:
         _warm(client)
         client.put("k", b"1")

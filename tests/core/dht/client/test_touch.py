@@ -67,7 +67,7 @@ async def test_bad_arguments_change_nothing() -> None:
         assert (await entry(client, "k")).expires_at is None
 
 
-async def test_a_touch_survives_its_node_and_happens_once() -> None:
+async def test_touch_survives_a_node_failure_and_is_applied_once() -> None:
     async with Cluster(3, hasty=True) as cluster:
         client = await cluster.client()
         await client.put("k", b"1", if_absent=True)
@@ -91,7 +91,7 @@ async def test_a_touch_survives_its_node_and_happens_once() -> None:
         assert after.value == b"1" and after.expires_at is not None and after.version == written > before
 
 
-async def test_without_a_majority_it_has_changed_nothing() -> None:
+async def test_touch_without_a_majority_changes_nothing() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await client.put("k", b"1")

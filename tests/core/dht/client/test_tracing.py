@@ -90,7 +90,7 @@ async def test_each_kind_of_call_has_one_span(program: Program) -> None:
     )
 
 
-async def test_a_failed_call_says_why(program: Program) -> None:
+async def test_span_of_a_failed_call_records_the_error(program: Program) -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(0, tracing=program.provider, timeout=0.3, retry_count=0)
         await cluster.down(1)
@@ -200,7 +200,7 @@ async def test_no_key_reaches_a_collector(program: Program) -> None:
     assert span.status.status_code is StatusCode.ERROR and "secret" not in span.to_json()
 
 
-def test_the_span_of_a_thread_counts_for_its_calls(program: Program) -> None:
+def test_blocking_calls_use_the_span_of_their_thread_as_parent(program: Program) -> None:
     cluster = ThreadedCluster()
     try:
         with cluster.client(tracing=program.provider) as client, program.tracer.start_as_current_span("work") as work:
@@ -243,7 +243,7 @@ def test_blocking_calls_use_the_fast_path_unless_traced(program: Program) -> Non
         ("", False),
     ],
 )
-def test_only_a_valid_sampled_parent_counts(trace: str, found: bool) -> None:
+def test_only_a_valid_sampled_parent_starts_a_trace(trace: str, found: bool) -> None:
     parent: Any = Parent.found_in(trace)
     assert (parent is not None) == found
 

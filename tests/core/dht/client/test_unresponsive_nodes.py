@@ -359,7 +359,7 @@ async def test_stalled_client_marks_no_node_as_unresponsive() -> None:
         assert tries == ["n1"] * 3
 
 
-def test_the_clock_of_a_process_that_is_gone_does_not_count() -> None:
+def test_clock_estimate_is_reset_when_the_node_process_changes() -> None:
     remote = Remote("n0", "h:7000")
     remote.set_clocks(1_000_000, 5, 10.0)
     assert 1_000_000 < remote.boottime_us(11.0) < 2_000_000 and remote.hlc == 5

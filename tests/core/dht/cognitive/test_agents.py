@@ -58,7 +58,7 @@ async def test_all_states_come_in_order_and_expire(cluster: Cluster, client: DHT
     assert [state.agent_id async for state in agents.iterate()] == ["a:1", "c"]
 
 
-async def test_wrong_states_change_nothing(client: DHTClient) -> None:
+async def test_invalid_states_change_nothing(client: DHTClient) -> None:
     agents = AgentStates(client)
     wrong: list[tuple[type[Exception], Any]] = [
         (InvalidKey, {}),

@@ -104,7 +104,7 @@ async def test_the_newest_turns_cost_one_get(client: DHTClient, monkeypatch: pyt
     assert asked == ["session:s"]
 
 
-async def test_large_turns_leave_the_head_small(client: DHTClient) -> None:
+async def test_large_turns_keep_the_manifest_small(client: DHTClient) -> None:
     sessions = Sessions(client)
     await sessions.create("s")
     text = "x" * 100_000
@@ -196,7 +196,7 @@ async def test_field_updates_run_concurrently_with_appends(client: DHTClient) ->
     assert await sessions.get("s") == session
 
 
-async def test_a_session_ends_with_all_its_turns(client: DHTClient) -> None:
+async def test_ending_a_session_deletes_all_its_turns(client: DHTClient) -> None:
     sessions = Sessions(client)
     await sessions.create("s")
     for i in range(0, 300, 50):
@@ -218,7 +218,7 @@ async def test_an_interrupted_end_leaves_no_turns(client: DHTClient, monkeypatch
 
 
 @pytest.mark.parametrize("limit", ["KEYS_MAX", "ATOMIC_END_RUNS"], ids=["long", "contended"])
-async def test_a_long_or_contended_session_is_deleted_head_first(
+async def test_long_or_contended_session_is_deleted_manifest_first(
     client: DHTClient, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
     sessions = Sessions(client)
@@ -372,7 +372,7 @@ async def test_a_suspended_writer_never_references_a_collected_chunk(
     assert ids(await sessions.turns("s")) == [f"t{i}" for i in range(71)]
 
 
-async def test_a_session_that_is_not_there(client: DHTClient) -> None:
+async def test_calls_on_a_missing_session(client: DHTClient) -> None:
     sessions = Sessions(client)
     assert await sessions.get("s") is None
     for call in (
@@ -386,7 +386,7 @@ async def test_a_session_that_is_not_there(client: DHTClient) -> None:
     assert await held(client) == []
 
 
-async def test_one_of_two_creates_a_session(client: DHTClient) -> None:
+async def test_creating_an_existing_session_raises_unless_exist_ok(client: DHTClient) -> None:
     sessions = Sessions(client)
     made = await sessions.create("s", user_id="ada")
     with pytest.raises(AlreadyExists):
@@ -410,7 +410,7 @@ async def test_one_of_two_creates_a_session(client: DHTClient) -> None:
         ([{"text": "x" * 131_000}] * 17, "an append must be at most 2097152 bytes"),
     ],
 )
-async def test_wrong_turns_change_nothing(client: DHTClient, turns: Any, error: str) -> None:
+async def test_invalid_turns_change_nothing(client: DHTClient, turns: Any, error: str) -> None:
     sessions = Sessions(client)
     await sessions.create("s")
     before = await held(client)
@@ -419,7 +419,7 @@ async def test_wrong_turns_change_nothing(client: DHTClient, turns: Any, error: 
     assert await held(client) == before
 
 
-async def test_wrong_arguments(client: DHTClient) -> None:
+async def test_invalid_arguments_are_refused(client: DHTClient) -> None:
     sessions = Sessions(client)
     for wrong in ("", "x" * 513, None, 3, "\ud800"):
         with pytest.raises(InvalidKey, match="session_id"):

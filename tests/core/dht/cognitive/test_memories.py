@@ -18,7 +18,7 @@ def keys(refs: list[MemoryRef]) -> list[str]:
     return [ref.key for ref in refs]
 
 
-async def test_many_are_found_by_key(client: DHTClient) -> None:
+async def test_references_are_fetched_by_key(client: DHTClient) -> None:
     memories = MemoryIndex(client)
     made = await memories.put({"memory_type": "episode", "key": "e:1", "uri": "s3://e/1", "tags": ["cup"]})
     assert made.created_ms > 0 and await memories.get("episode", "e:1") == made
@@ -41,7 +41,7 @@ async def test_a_retried_delete_reports_that_the_reference_existed(
     assert await memories.delete("episode", "e") and not await memories.delete("episode", "e")
 
 
-async def test_the_newest_come_first(client: DHTClient) -> None:
+async def test_references_are_listed_newest_first(client: DHTClient) -> None:
     memories = MemoryIndex(client)
     for i in range(60):
         await memories.put(
@@ -67,7 +67,7 @@ async def test_the_newest_come_first(client: DHTClient) -> None:
     assert await memories.newest("episode", scenario_id="none") == [] == await memories.newest("fact")
 
 
-async def test_references_of_one_millisecond_are_each_on_one_page(
+async def test_references_with_equal_timestamps_are_paged_exactly_once(
     client: DHTClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     memories = MemoryIndex(client)
@@ -151,7 +151,7 @@ async def test_refused_calls_do_not_fix_the_dimensions(client: DHTClient) -> Non
     assert [found for found, _ in await memories.nearest("unset", [1] * int(stored.key))] == [stored]
 
 
-async def test_wrong_references_change_nothing(client: DHTClient) -> None:
+async def test_invalid_references_change_nothing(client: DHTClient) -> None:
     memories = MemoryIndex(client)
     wrong: list[tuple[type[Exception], Any]] = [
         (InvalidKey, {"memory_type": "m"}),

@@ -31,7 +31,7 @@ def number(number: int, value: int) -> bytes:
     return bytes([number << 3, value])
 
 
-def test_plans_have_the_bytes_of_agi_hpc() -> None:
+def test_plan_encoding_matches_agi_hpc() -> None:
     step = b"".join(
         [
             text(1, "s1"), number(2, 4), number(3, 2), text(4, "act"), text(5, "wipe"), text(6, "s0"), number(7, 1),
@@ -63,7 +63,7 @@ def test_plans_have_the_bytes_of_agi_hpc() -> None:
     assert Proto(PlanGraph).encode(as_dict(plan)) == data
 
 
-def test_skills_have_the_bytes_of_agi_hpc() -> None:
+def test_skill_encoding_matches_agi_hpc() -> None:
     parameter = text(1, "cup") + text(2, "str") + text(3, "which") + number(4, 1) + text(5, "red")
     action = number(1, 1) + text(2, "move") + text(3, "to it") + text(4, "arm") + text(5, text(1, "v") + text(2, "1"))
     data = b"".join([text(i, f"f{i}") for i in range(1, 7)]) + text(7, parameter) + text(8, action)
@@ -96,7 +96,7 @@ def test_errors_name_the_field() -> None:
             Proto(PlanGraph).encode(wrong)  # type: ignore[arg-type]
 
 
-def test_services_say_which_client_they_take(sync_client: SyncDHTClient) -> None:
+def test_services_refuse_the_wrong_kind_of_client(sync_client: SyncDHTClient) -> None:
     for service in (AgentStates, MemoryIndex, PlanCache, ServiceDirectory, Sessions, SkillRegistry):
         name = service.__name__
         for wrong in (sync_client, "localhost:7000", None):
@@ -106,7 +106,7 @@ def test_services_say_which_client_they_take(sync_client: SyncDHTClient) -> None
                 service(wrong)  # type: ignore[arg-type]
 
 
-def test_it_is_a_codec_of_the_client(sync_client: SyncDHTClient) -> None:
+def test_proto_works_as_a_client_codec(sync_client: SyncDHTClient) -> None:
     view = sync_client.map("plan:", codec=Proto(PlanGraph))
     view["p1"] = PlanGraph(plan_id="p1")
     assert view["p1"].plan_id == "p1"

@@ -87,7 +87,7 @@ async def test_plans_expire(cluster: Cluster, client: DHTClient) -> None:
     assert await plans.find("r") is None and await plans.get("p1") is None
 
 
-async def test_a_hundred_callers_make_one_plan(cluster: Cluster) -> None:
+async def test_a_hundred_concurrent_callers_create_one_plan(cluster: Cluster) -> None:
     caches = [PlanCache(await cluster.client()) for _ in range(4)]
     make = Maker(seconds=40)
     found = await asyncio.gather(*(caches[i % 4].get_or_make("tidy up", make) for i in range(100)))
@@ -110,7 +110,7 @@ async def test_waiters_in_one_process_share_the_error(cluster: Cluster) -> None:
     assert (await here.get_or_make("r", fails)).goal_text == "plan 1"
 
 
-async def test_another_takes_over_from_a_cancelled_caller(client: DHTClient) -> None:
+async def test_waiter_takes_over_from_a_cancelled_caller(client: DHTClient) -> None:
     plans, make = PlanCache(client), Maker()
     calls = [asyncio.ensure_future(plans.get_or_make("r", make)) for _ in range(5)]
     await asyncio.sleep(0.5)
@@ -195,7 +195,7 @@ async def test_a_plan_that_cannot_be_stored_is_still_returned(
     assert "was made but not stored: no quorum" in caplog.text
 
 
-async def test_a_made_plan_may_not_take_the_id_of_another(client: DHTClient) -> None:
+async def test_generated_plan_may_not_reuse_an_existing_id(client: DHTClient) -> None:
     plans = PlanCache(client)
     await plans.put({"plan_id": "p1", "goal_text": "old"})
     with pytest.raises(AlreadyExists):

@@ -12,7 +12,7 @@ from agi.core.dht import DHTClient, InvalidKey, InvalidTTL, InvalidValue, SyncDH
 from agi.core.dht.cognitive import ServiceDirectory, SyncServiceDirectory
 
 
-async def test_a_service_is_there_while_it_is_announced(client: DHTClient) -> None:
+async def test_service_is_listed_while_it_is_announced(client: DHTClient) -> None:
     directory = ServiceDirectory(client)
     async with directory.announce("planner", "10.0.0.5", 8000, metadata={"model": "small"}) as one:
         async with directory.announce("planner", "10.0.0.6", 8000, instance="b"), directory.announce("p", "h", 1):
@@ -24,7 +24,7 @@ async def test_a_service_is_there_while_it_is_announced(client: DHTClient) -> No
     assert await directory.lookup() == []
 
 
-async def test_a_dead_process_is_gone_after_its_lease(cluster: Cluster, client: DHTClient) -> None:
+async def test_dead_instance_is_removed_when_its_lease_expires(cluster: Cluster, client: DHTClient) -> None:
     dying = await cluster.client()
     entry = ServiceDirectory(dying, lease=10).announce("planner", "h", 1)
     await entry.__aenter__()

@@ -125,7 +125,7 @@ async def test_skills_are_scanned_if_watches_are_unavailable(monkeypatch: pytest
         assert len(await here.find()) == 2
 
 
-async def test_wrong_skills_change_nothing(client: DHTClient) -> None:
+async def test_invalid_skills_change_nothing(client: DHTClient) -> None:
     skills = SkillRegistry(client)
     with pytest.raises(InvalidValue, match=r"has the hash .*, not 'beef'"):
         await skills.register(GRASP, skill_hash="beef")

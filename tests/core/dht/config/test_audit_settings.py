@@ -73,7 +73,7 @@ async def test_the_log_is_stored_at_the_path(tmp_path: Path) -> None:
 
 
 @effect_of("audit.keep_mb")
-def test_the_log_takes_no_more_room(tmp_path: Path) -> None:
+def test_audit_log_stays_within_its_size_limit(tmp_path: Path) -> None:
     for keep_mb in (4, 8):
         folder = tmp_path / str(keep_mb)
         settings = {"dht.audit.level": "all", "dht.audit.keep_mb": keep_mb, "dht.audit.path": str(folder)}

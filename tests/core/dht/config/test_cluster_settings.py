@@ -46,7 +46,7 @@ async def test_the_node_id_names_the_node_and_belongs_to_its_directory(tmp_path:
 
 
 @effect_of("node.advertise")
-async def test_others_are_told_the_advertised_address(tmp_path: Path) -> None:
+async def test_peers_learn_the_advertised_address(tmp_path: Path) -> None:
     with held_ports(1) as (port,):
         arguments = ["--port", port, "--set", "network.reuse_port=true", "--advertise", f"localhost:{port}"]
         async with node(tmp_path, *arguments) as advertising, DHTClient() as client:
@@ -113,7 +113,7 @@ async def test_replicas_are_in_different_zones_regardless_of_racks() -> None:
 
 
 @effect_of("cluster.name")
-async def test_nodes_of_two_names_refuse_each_other() -> None:
+async def test_nodes_with_different_cluster_names_refuse_each_other() -> None:
     async with Cluster(2, formed=False, per_node={1: {"dht.cluster.name": "other"}}) as cluster:
         for living in cluster.living():  # Each node knows both names, whichever side refused.
             await until(lambda: "cluster is " in living.waiting_for)  # noqa: B023  # awaited here
@@ -124,7 +124,7 @@ async def test_nodes_of_two_names_refuse_each_other() -> None:
 
 
 @effect_of("cluster.bootstrap_nodes")
-async def test_nodes_that_list_each_other_are_one_cluster_and_others_are_not() -> None:
+async def test_bootstrap_nodes_determine_cluster_membership() -> None:
     async with Cluster(2, formed=False) as cluster:
         await cluster.connected()
         assert [len(living.topology.members) for living in cluster.living() if living.topology] == [2, 2]
@@ -230,7 +230,7 @@ async def test_the_first_start_does_not_wait_for_those_declared_dead() -> None:
 
 
 @effect_of("replication.factor")
-async def test_so_many_nodes_hold_a_key() -> None:
+async def test_factor_sets_the_number_of_replicas() -> None:
     for factor in (1, 2, 3):
         async with Cluster(4, factor=factor, formed=False) as cluster:
             await cluster.connected()
@@ -268,12 +268,12 @@ LEVELS["LINEARIZABLE"] = LEVELS["QUORUM"]
 
 
 @effect_of("replication.read_consistency")
-async def test_reads_wait_for_so_many_replies() -> None:
+async def test_read_consistency_sets_the_required_replies() -> None:
     assert await _levels("read") == LEVELS
 
 
 @effect_of("replication.write_consistency")
-async def test_writes_wait_for_so_many_replicas() -> None:
+async def test_write_consistency_sets_the_required_replicas() -> None:
     assert await _levels("write") == LEVELS
 
 
@@ -281,7 +281,7 @@ async def test_writes_wait_for_so_many_replicas() -> None:
 
 
 @effect_of("ring.virtual_nodes")
-async def test_each_node_has_so_many_points_on_the_ring() -> None:
+async def test_virtual_nodes_sets_the_tokens_per_node() -> None:
     arcs = []
     for points in (1, 16):
         settings = {"dht.ring.virtual_nodes": points}
@@ -297,7 +297,7 @@ async def test_each_node_has_so_many_points_on_the_ring() -> None:
 
 
 @effect_of("ring.hash_algorithm")
-async def test_tokens_are_of_that_hash() -> None:
+async def test_hash_algorithm_determines_the_tokens() -> None:
     expected = {"md5": hashlib.md5(b"k").digest()[:8], "xxh3": xxhash.xxh3_64_digest(b"k")}
     for algorithm, token in expected.items():
         async with Cluster(1, factor=1, formed=False, settings={"dht.ring.hash_algorithm": algorithm}) as cluster:
@@ -316,7 +316,7 @@ async def test_tokens_are_of_that_hash() -> None:
 
 
 @effect_of("migration.bytes_per_s")
-async def test_a_joiner_takes_so_many_bytes_a_second() -> None:
+async def test_bytes_per_s_throttles_streaming_to_a_joiner() -> None:
     seconds = []
     for rate in (100_000, 1 << 30):
         async with Cluster(1, factor=2, settings={"dht.migration.bytes_per_s": rate}) as cluster:
@@ -375,7 +375,7 @@ async def test_a_dead_member_is_evicted_after_the_timeout() -> None:
 
 @effect_of("cluster.replaces")
 @pytest.mark.usefixtures("hurried")
-async def test_a_joiner_takes_the_place_of_that_member() -> None:
+async def test_joiner_takes_over_the_member_named_in_replaces() -> None:
     async with Cluster(4, per_node={4: {"dht.cluster.replaces": "n3"}}) as cluster:
         await cluster.down(3)
         await cluster.add()

@@ -43,8 +43,20 @@ TABLE: list[tuple[str, object, tuple[str, object], tuple[str, object], tuple[obj
         (["localhost:5"], ("localhost:5",)),
     ),
     ("dht.cluster.expected_nodes", 0, ("3", 3), ("5", 5), (7, 7)),
-    ("dht.cluster.replaces", "", ("''", ""), ("", ""), ("", "")),  # It needs peers: test_replaces covers it.
-    ("dht.cluster.force_start_without", (), ("[]", ()), ("", ()), ((), ())),  # test_force_start_without covers it.
+    (
+        "dht.cluster.replaces",
+        "",
+        ("''", ""),
+        ("", ""),
+        ("", ""),
+    ),  # It needs peers: test_replaces_is_read_from_every_source_and_requires_peers covers it.
+    (
+        "dht.cluster.force_start_without",
+        (),
+        ("[]", ()),
+        ("", ()),
+        ((), ()),
+    ),  # test_force_start_without_must_list_bootstrap_nodes covers it.
     ("dht.cluster.stay_out", False, ("true", True), ("FALSE", False), (True, True)),
     ("dht.replication.factor", 3, ("1", 1), ("5", 5), (7, 7)),
     (
@@ -173,7 +185,7 @@ def refused(path: Path | None = None, environ: dict[str, str] | None = None, **o
 # --- every setting
 
 
-def test_the_table_of_this_test_has_every_setting() -> None:
+def test_sample_table_covers_every_setting() -> None:
     assert [row[0] for row in TABLE] == list(KNOBS)
 
 
@@ -219,7 +231,7 @@ def test_the_sample_values_distinguish_the_sources(
     assert values[0] != default and values[1] != values[0] and values[2] != values[1]
 
 
-def test_force_start_without(tmp_path: Path) -> None:
+def test_force_start_without_must_list_bootstrap_nodes(tmp_path: Path) -> None:
     key, peers = "dht.cluster.force_start_without", "localhost:1,localhost:2,localhost:3"
     path = yaml_of(tmp_path, key, "['localhost:1']")
     environ = {"DHT_PEERS": peers}
@@ -231,7 +243,7 @@ def test_force_start_without(tmp_path: Path) -> None:
     assert message == f"{key} ({path}:3): localhost:1 is not one of dht.cluster.bootstrap_nodes"
 
 
-def test_replaces(tmp_path: Path) -> None:
+def test_replaces_is_read_from_every_source_and_requires_peers(tmp_path: Path) -> None:
     key = "dht.cluster.replaces"
     path = yaml_of(tmp_path, key, "n1")
     environ = {"DHT_PEERS": "localhost:1"}
@@ -274,7 +286,7 @@ def test_lists_may_be_one_string_in_yaml(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "text", ["", "# nothing\n", "dht:\n", "dht:\n  network:\n", "dht:\n  network:\n    # port: 1\n"]
 )
-def test_a_file_may_leave_everything_out(tmp_path: Path, text: str) -> None:
+def test_empty_file_gives_the_defaults(tmp_path: Path, text: str) -> None:
     assert load_config(write(tmp_path, text), {}, {}) == Config()
 
 
@@ -375,7 +387,7 @@ def test_service_link_variables_are_ignored(service: str) -> None:
         assert f"environment variable {misspelt}: unknown; " in refused(environ={**environ, misspelt: "7000"})
 
 
-def test_an_empty_variable_counts_as_not_set_unless_empty_is_a_value() -> None:
+def test_empty_variable_is_unset_unless_empty_is_a_valid_value() -> None:
     config = load_config(None, {"DHT_PORT": "", "DHT_REPLICATION_FACTOR": " ", "DHT_NETWORK_UNIX_SOCKET": ""}, {})
     assert (config.network.port, config.replication.factor, config.network.unix_socket) == (7000, 3, "")
     assert load_config(None, {"DHT_PEERS": ""}, {}).cluster.bootstrap_nodes == ()
@@ -418,21 +430,21 @@ def test_errors_name_the_command_line() -> None:
         ("dht.observability.log_level", ["trace"]),
     ],
 )
-def test_wrong_values(key: str, wrong: list[str]) -> None:
+def test_invalid_values_are_refused(key: str, wrong: list[str]) -> None:
     for text in wrong:
         message = refused(environ={variable_of(key): text})
         assert message.startswith(f"environment variable {variable_of(key)}: {key}")
 
 
 @pytest.mark.parametrize("key", ["dht.replication.read_consistency", "dht.replication.write_consistency"])
-def test_every_level_is_taken_and_named(key: str) -> None:
+def test_every_consistency_level_is_accepted_and_documented(key: str) -> None:
     message = refused(environ={variable_of(key): "TWO"})
     for level in Consistency:
         assert load_config(None, {}, {key: level.name}).value(key) is level
         assert level.name in message and f"`{level.name}`" in KNOBS[key].kind.accepts
 
 
-def test_a_wrong_secret_is_not_shown() -> None:
+def test_invalid_secret_is_not_shown() -> None:
     assert "hunter2" not in refused(storage__redis_url="http://:hunter2@host")
 
 
@@ -455,7 +467,7 @@ def test_a_wrong_secret_is_not_shown() -> None:
         ),
     ],
 )
-def test_contradictions(overrides: dict[str, object], message: str) -> None:
+def test_contradictory_settings_are_refused(overrides: dict[str, object], message: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(message)):
         load_config(None, {}, overrides)
 
@@ -476,7 +488,7 @@ def test_contradictions(overrides: dict[str, object], message: str) -> None:
         {"network.host": "::"},
     ],
 )
-def test_what_the_rules_allow(overrides: dict[str, object]) -> None:
+def test_compatible_settings_are_accepted(overrides: dict[str, object]) -> None:
     load_config(None, {}, overrides)
 
 
@@ -490,7 +502,7 @@ def test_a_config_checks_itself_and_is_frozen() -> None:
 # --- derived values
 
 
-def test_ports() -> None:
+def test_data_and_http_ports_derive_from_the_main_port() -> None:
     config = load_config(None, {}, {"network.port": 7300})
     assert (config.data_port, config.http_port) == (8300, 9300)
     config = load_config(None, {}, {"network.port": 0})
@@ -605,7 +617,7 @@ def test_shared_settings_are_fields_of_hello() -> None:
     assert (hello.cluster, hello.factor, hello.virtual_nodes, hello.hash_algorithm) == tuple(shared.values())
 
 
-def test_describe_shows_what_derived_values_come_to_and_masks_passwords() -> None:
+def test_describe_shows_derived_values_and_masks_passwords() -> None:
     url = "rediss://user:s3:cr/et@h:1/0?password=s3cret&db=1"
     rows = {row[0]: row[1:] for row in load_config(None, {"DHT_STORAGE_REDIS_URL": url}, {}).describe()}
     assert list(rows) == list(KNOBS)
@@ -643,12 +655,12 @@ def test_the_example_has_every_setting_with_its_default() -> None:
             assert load_config(None, {}, {key: value}).value(key) == Config().value(key)
 
 
-def test_the_reference_names_the_case_for_each_setting_that_few_people_set() -> None:
+def test_reference_gives_a_use_case_for_each_uncommon_setting() -> None:
     assert sorted([*COMMON, *CASES]) == sorted(key.partition(".")[2] for key in KNOBS)
     assert len(COMMON) <= 12
 
 
-def test_the_reference_explains_every_amount() -> None:
+def test_reference_explains_the_trade_off_of_every_numeric_setting() -> None:
     for key, row in KNOBS.items():
         assert row.doc.endswith("."), key
         value = Config().value(key)

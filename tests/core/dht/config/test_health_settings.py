@@ -70,7 +70,7 @@ async def _status_times(cluster: Cluster, seen: Seen) -> dict[MemberStatus, floa
 
 
 @effect_of("health.preset")
-async def test_a_preset_sets_what_is_not_set() -> None:
+async def test_preset_fills_in_unset_settings() -> None:
     probes = {}
     for preset in ("local", "wan"):
         async with Cluster(2, settings={"dht.health.preset": preset}) as cluster:
@@ -94,7 +94,7 @@ async def test_a_member_is_probed_every_heartbeat() -> None:
 
 
 @effect_of("health.probe_timeout_ms")
-async def test_helpers_are_asked_after_the_probe_timeout() -> None:
+async def test_indirect_probes_start_after_the_probe_timeout() -> None:
     for timeout_ms in (20, 150):
         async with detecting(heartbeat_interval_ms=300, probe_timeout_ms=timeout_ms) as (_, seen):
             seen.silent = {"n1"}
@@ -106,7 +106,7 @@ async def test_helpers_are_asked_after_the_probe_timeout() -> None:
 
 
 @effect_of("health.failure_threshold")
-async def test_so_many_failed_probes_make_a_suspicion() -> None:
+async def test_failure_threshold_sets_the_failed_probes_before_suspicion() -> None:
     for threshold in (1, 4):
         async with detecting(only={"failure_threshold": threshold, "suspicion_mult": 1}) as (cluster, seen):
             failed: list[set[int]] = []
@@ -123,7 +123,7 @@ async def test_so_many_failed_probes_make_a_suspicion() -> None:
 
 
 @effect_of("health.indirect_probes")
-async def test_so_many_others_are_asked_to_help() -> None:
+async def test_indirect_probes_sets_the_number_of_relays() -> None:
     for helpers in (0, 1, 3):
         async with detecting(5, only={"indirect_probes": helpers, "failure_threshold": 100}) as (cluster, seen):
             seen.silent = {"n1"}
@@ -137,7 +137,7 @@ async def test_so_many_others_are_asked_to_help() -> None:
 
 
 @effect_of("health.suspicion_mult")
-async def test_a_suspicion_lasts_so_many_heartbeats() -> None:
+async def test_suspicion_mult_sets_the_suspicion_timeout() -> None:
     for mult in (1, 10):
         async with detecting(only={"suspicion_mult": mult, "suspicion_max_mult": 1}) as (cluster, seen):
             at = await _status_times(cluster, seen)
@@ -218,7 +218,7 @@ async def test_retransmit_mult_sets_the_retransmissions() -> None:
 
 
 @effect_of("health.sync_interval_ms")
-async def test_views_are_compared_every_so_often() -> None:
+async def test_sync_interval_sets_how_often_views_are_exchanged() -> None:
     async with detecting(sync_interval_ms=100) as (_, seen):
         await until(lambda: len(seen.of(ViewDigest)) >= 5)
         times = seen.times(ViewDigest)

@@ -102,7 +102,7 @@ async def test_logs_are_machine_or_human_readable(tmp_path: Path) -> None:
 
 
 @effect_of("observability.log_file_mb")
-async def test_a_log_file_keeps_to_its_limit(tmp_path: Path) -> None:
+async def test_log_file_stays_within_its_size_limit(tmp_path: Path) -> None:
     earlier = b"{}\n" * 500_000
     for limit in (0, 1):
         (log := tmp_path / f"observability.log_file_mb-{limit}.log").write_bytes(earlier)
@@ -125,7 +125,7 @@ async def test_a_log_file_is_limited_by_default_and_keeps_other_output(tmp_path:
 
 
 @effect_of("observability.slow_request_ms")
-async def test_requests_that_took_this_long_are_logged() -> None:
+async def test_slow_request_ms_sets_the_logging_threshold() -> None:
     for slow_ms, logged in ((20, ["Get", "Put"]), (60_000, []), (0, [])):
         async with Cluster(3, settings={"dht.observability.slow_request_ms": slow_ms}) as cluster:
             wire = await cluster.wire(0)

@@ -16,7 +16,7 @@ def _client(port: int) -> redis.Redis:
 
 
 @effect_of("redis.port")
-async def test_the_port_speaks_redis_only_if_it_is_named(tmp_path: Path) -> None:
+async def test_redis_port_is_enabled_only_if_configured(tmp_path: Path) -> None:
     async with node(tmp_path, name="without") as without:
         assert without.announced["redis_port"] is None
     with socket.socket() as free:
@@ -39,7 +39,7 @@ async def test_with_certificates_the_port_has_a_socket_to_its_node(tmp_path: Pat
 
 
 @effect_of("redis.flush")
-async def test_a_flush_has_to_be_allowed(tmp_path: Path) -> None:
+async def test_flush_is_refused_unless_enabled(tmp_path: Path) -> None:
     for allowed in (False, True):
         settings = ("--set", "redis.port=0", "--set", f"redis.flush={str(allowed).lower()}")
         async with node(tmp_path, *settings, name=str(allowed)) as running:

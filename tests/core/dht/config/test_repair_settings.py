@@ -36,7 +36,7 @@ async def test_hints_for_a_down_node_are_limited_in_size() -> None:
 
 
 @effect_of("hints.age_max_s")
-async def test_hints_are_kept_for_so_long() -> None:
+async def test_age_max_s_limits_the_age_of_hints() -> None:
     for age_s, kept in ((10, 1), (60, 4)):
         async with Cluster(2, factor=2, settings={"dht.hints.age_max_s": age_s}) as cluster:
             await hinted(cluster, 3, 1)
@@ -46,7 +46,7 @@ async def test_hints_are_kept_for_so_long() -> None:
 
 
 @effect_of("hints.replay_bytes_per_s")
-async def test_hints_are_replayed_at_that_rate() -> None:
+async def test_replay_bytes_per_s_throttles_hint_replay() -> None:
     for rate, batches in ((4096, [3, 3]), (1 << 30, [6])):
         async with Cluster(2, factor=2, settings={"dht.hints.replay_bytes_per_s": rate}) as cluster:
             await hinted(cluster, 6, 1000)
@@ -86,7 +86,7 @@ async def knows_its_trees(cluster: Cluster) -> None:
 
 
 @effect_of("repair.interval_ms")
-async def test_repair_runs_at_that_interval_or_only_on_request() -> None:
+async def test_repair_runs_at_its_interval_or_only_on_request() -> None:
     async with Cluster(2, factor=2, settings={"dht.repair.interval_ms": 30}) as cluster:
         began = CLOCK.monotonic()
         keys = missed(cluster, 20, 10)
@@ -104,7 +104,7 @@ async def test_repair_runs_at_that_interval_or_only_on_request() -> None:
 
 
 @effect_of("repair.bytes_per_s")
-async def test_repair_takes_so_many_bytes_a_second() -> None:
+async def test_bytes_per_s_throttles_repair() -> None:
     seconds = []
     for rate in (100_000, 1 << 30):
         async with Cluster(2, factor=2, settings={"dht.repair.bytes_per_s": rate}) as cluster:
@@ -119,7 +119,7 @@ async def test_repair_takes_so_many_bytes_a_second() -> None:
 
 
 @effect_of("repair.build_keys_per_s")
-async def test_trees_are_built_at_that_pace_after_a_start() -> None:
+async def test_build_keys_per_s_throttles_merkle_tree_building() -> None:
     seconds = []
     for rate in (100, 10_000_000):
         async with Cluster(1, factor=1, settings={"dht.repair.build_keys_per_s": rate}) as cluster:
@@ -135,7 +135,7 @@ async def test_trees_are_built_at_that_pace_after_a_start() -> None:
 
 
 @effect_of("repair.scrub_bytes_per_s")
-async def test_the_scrub_reads_at_that_pace(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_scrub_bytes_per_s_throttles_the_scrub(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.repair.scrub.FIRST_S", 0.1)
     for rate, least, most in ((0, 0, 0), (20_000, 15_000, 35_000), (1 << 30, 100_000, 110_000)):
         async with Cluster(1, factor=1, settings={"dht.repair.scrub_bytes_per_s": rate}) as cluster:
@@ -163,7 +163,7 @@ async def reclaims(settings: dict[str, object], deleted_ms: int) -> bool:
 
 
 @effect_of("reclaim.interval_ms")
-async def test_rounds_come_at_that_interval_or_not_at_all() -> None:
+async def test_reclaim_runs_at_its_interval_or_is_disabled() -> None:
     lag = {"dht.reclaim.lag_ms": 0}
     assert await reclaims({**lag, "dht.reclaim.interval_ms": 20}, 1000)
     assert not await reclaims({**lag, "dht.reclaim.interval_ms": 0}, 1000)
@@ -181,7 +181,7 @@ async def test_only_tombstones_older_than_the_lag_are_reclaimed() -> None:
 
 
 @effect_of("expiry.sweep_interval_ms")
-async def test_expired_records_are_swept_at_that_interval() -> None:
+async def test_sweep_interval_sets_how_often_expired_records_are_swept() -> None:
     intervals = {0: {"dht.expiry.sweep_interval_ms": 10}, 1: {"dht.expiry.sweep_interval_ms": 3_600_000}}
     settings = {"dht.versions.max_clock_skew_ms": 1}
     async with Cluster(2, factor=2, settings=settings, per_node=intervals) as cluster:
@@ -198,7 +198,7 @@ async def test_expired_records_are_swept_at_that_interval() -> None:
 
 
 @effect_of("expiry.parts_interval_ms")
-async def test_orphaned_parts_are_collected_at_that_interval() -> None:
+async def test_parts_interval_sets_how_often_orphaned_parts_are_collected() -> None:
     part = "session-part:gone:0123456789abcdef:0000000000-0000000040"
     given = {"storage.backend": "memory", "network.data_port": 0, "network.http_port": 0, "network.unix_socket": ""}
     given["expiry.parts_interval_ms"] = 1000
@@ -217,7 +217,7 @@ async def test_orphaned_parts_are_collected_at_that_interval() -> None:
 
 
 @effect_of("expiry.sweep_step")
-async def test_one_sweep_shrinks_so_many_records(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_sweep_step_limits_the_records_per_sweep(monkeypatch: pytest.MonkeyPatch) -> None:
     shrunk: list[int] = []
     sweep = Sweeper.sweep
 

@@ -42,7 +42,7 @@ def port_of(address: str) -> int:
 
 @effect_of("network.host")
 @pytest.mark.linux
-async def test_all_ports_are_on_that_interface(tmp_path: Path) -> None:
+async def test_all_ports_bind_to_the_configured_host(tmp_path: Path) -> None:
     for host, elsewhere in (("127.0.0.2", False), ("", True)):
         async with node(tmp_path, "--host", host, name=f"at{host}") as running:
             said = running.announced
@@ -54,7 +54,7 @@ async def test_all_ports_are_on_that_interface(tmp_path: Path) -> None:
 
 
 @effect_of("network.port")
-async def test_the_grpc_service_is_at_the_port(tmp_path: Path) -> None:
+async def test_grpc_listens_on_the_configured_port(tmp_path: Path) -> None:
     with held_ports(1) as (port,):
         async with node(tmp_path, "--set", "network.reuse_port=true", "--set", f"network.port={port}") as running:
             assert running.announced["port"] == port and running.address == f"127.0.0.1:{port}"
@@ -64,7 +64,7 @@ async def test_the_grpc_service_is_at_the_port(tmp_path: Path) -> None:
 
 
 @effect_of("network.data_port")
-async def test_the_native_wire_is_at_its_port(tmp_path: Path) -> None:
+async def test_native_protocol_listens_on_the_configured_port(tmp_path: Path) -> None:
     with held_ports(1) as (port,):
         arguments = ["--set", "network.reuse_port=true", "--set", f"network.data_port={port}"]
         async with node(tmp_path, *arguments) as running, asking(f"127.0.0.1:{port}") as asker:
@@ -73,7 +73,7 @@ async def test_the_native_wire_is_at_its_port(tmp_path: Path) -> None:
 
 
 @effect_of("network.http_port")
-async def test_the_http_endpoints_are_at_their_port(tmp_path: Path) -> None:
+async def test_http_listens_on_the_configured_port(tmp_path: Path) -> None:
     with held_ports(1) as (port,):
         async with node(tmp_path, "--set", "network.reuse_port=true", "--set", f"network.http_port={port}") as running:
             assert running.announced["http_address"] == f"127.0.0.1:{port}"
@@ -88,7 +88,7 @@ async def test_the_http_endpoints_are_at_their_port(tmp_path: Path) -> None:
 
 
 @effect_of("network.unix_socket")
-async def test_the_native_wire_is_at_its_unix_socket(tmp_path: Path) -> None:
+async def test_native_protocol_listens_on_the_configured_unix_socket(tmp_path: Path) -> None:
     path = tmp_path / "native.sock"
     async with node(tmp_path, "--set", f"network.unix_socket={path}") as running:
         assert running.announced["unix_socket"] == str(path)
@@ -100,7 +100,7 @@ async def test_the_native_wire_is_at_its_unix_socket(tmp_path: Path) -> None:
 
 
 @effect_of("network.timeout_ms")
-async def test_a_call_that_states_no_timeout_ends_by_this_one() -> None:
+async def test_timeout_ms_is_the_default_call_timeout() -> None:
     async with Cluster(3, settings={"dht.network.timeout_ms": 250}) as cluster:
         client = await cluster.client()
         cluster.rule(lambda src, dst, m: LOST if isinstance(m, ReplicaWriteReply | ReplicaPutReply) else None)
@@ -132,7 +132,7 @@ async def test_retry_count_limits_the_retries() -> None:
 
 
 @effect_of("network.connection_pool_size")
-async def test_so_many_links_go_to_each_peer() -> None:
+async def test_connection_pool_size_sets_the_links_per_peer() -> None:
     for size in (1, 3):
         async with Cluster(2, settings={"dht.network.connection_pool_size": size}) as cluster:
             for here, there in ((0, 1), (1, 0)):
@@ -158,20 +158,20 @@ async def large_messages_by_ucx(folder: Path, *settings: str) -> tuple[int, int]
 
 @effect_of("network.transport")
 @pytest.mark.linux
-async def test_large_messages_travel_by_ucx_if_both_sides_want_it(tmp_path: Path) -> None:
+async def test_large_messages_use_ucx_if_both_sides_enable_it(tmp_path: Path) -> None:
     assert await large_messages_by_ucx(tmp_path) == (0, 0)
     assert await large_messages_by_ucx(tmp_path, "--set", "network.transport=ucx") == (1, 256 * 1024)
 
 
 @effect_of("network.ucx_bytes_min")
 @pytest.mark.linux
-async def test_messages_from_this_size_on_travel_by_ucx(tmp_path: Path) -> None:
+async def test_ucx_bytes_min_sets_the_size_threshold(tmp_path: Path) -> None:
     settings = ("--set", "network.transport=ucx", "--set", "network.ucx_bytes_min=50000")
     assert await large_messages_by_ucx(tmp_path, *settings) == (2, 50_000)
 
 
 @effect_of("network.reuse_port")
-async def test_a_port_that_the_launcher_holds_is_bound_only_if_told_so(tmp_path: Path) -> None:
+async def test_port_held_by_the_launcher_is_bound_only_with_reuse_port(tmp_path: Path) -> None:
     with held_ports(2) as (port, data_port):
         arguments = ["--port", port, "--storage", "memory", "--set", f"network.data_port={data_port}"]
         arguments += ["--set", "network.http_port=0", "--set", "network.unix_socket="]
@@ -230,7 +230,7 @@ async def test_shutdown_drains_in_flight_requests(tmp_path: Path) -> None:
 
 
 @effect_of("versions.max_clock_skew_ms")
-async def test_a_version_further_ahead_is_refused() -> None:
+async def test_version_too_far_in_the_future_is_refused() -> None:
     for skew_ms, refusal in ((10_000, ClockSkew), (60_000, type(None))):
         async with Cluster(3, settings={"dht.versions.max_clock_skew_ms": skew_ms}) as cluster:
             cluster.see_ahead(0, 30_000)
@@ -240,7 +240,7 @@ async def test_a_version_further_ahead_is_refused() -> None:
 
 
 @effect_of("requests.hedge_percentile")
-async def test_a_read_is_hedged_once_it_is_later_than_this_percentile() -> None:
+async def test_hedge_percentile_sets_the_hedging_delay() -> None:
     hedges = {}
     for percentile in (0.5, 0.999):
         settings = {"dht.requests.hedge_percentile": percentile, "dht.requests.hedge_budget": 1}
@@ -258,7 +258,7 @@ async def test_a_read_is_hedged_once_it_is_later_than_this_percentile() -> None:
 
 
 @effect_of("requests.hedge_budget")
-async def test_hedges_are_at_most_this_share_of_reads() -> None:
+async def test_hedge_budget_limits_the_share_of_hedged_reads() -> None:
     hedges = {}
     for budget in (0, 0.25, 1):
         async with Cluster(3, settings={"dht.requests.hedge_budget": budget}) as cluster:
@@ -273,7 +273,7 @@ async def test_hedges_are_at_most_this_share_of_reads() -> None:
 
 
 @effect_of("requests.dedup_entries")
-async def test_so_many_results_are_remembered() -> None:
+async def test_dedup_entries_limits_the_remembered_results() -> None:
     for entries, known in ((2, False), (100, True)):
         async with Cluster(1, factor=1, settings={"dht.requests.dedup_entries": entries}) as cluster:
             wire = await cluster.wire(0)

@@ -23,14 +23,14 @@ async def _table(folder: Path, monkeypatch: pytest.MonkeyPatch, **settings: obje
 
 
 @effect_of("shared.prefixes")
-async def test_prefixes_make_a_table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_prefixes_enable_the_shared_memory_table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert await _table(tmp_path, monkeypatch) is None
     made = await _table(tmp_path, monkeypatch, prefixes="plan:")
     assert made is not None and b"plan:" in made.read_bytes()[:4096]
 
 
 @effect_of("shared.size_mb")
-async def test_the_table_has_that_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_size_mb_sets_the_table_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for size_mb in (1, 3):
         made = await _table(tmp_path, monkeypatch, prefixes="plan:", size_mb=size_mb)
         assert made is not None and size_mb << 20 < made.stat().st_size < (size_mb << 20) * 1.1

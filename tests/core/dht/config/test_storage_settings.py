@@ -26,7 +26,7 @@ from agi.core.dht.storage.rocksdb.store import RocksStore
 
 
 @effect_of("storage.backend")
-async def test_the_backend_is_where_records_are_kept(tmp_path: Path) -> None:
+async def test_backend_selects_the_store(tmp_path: Path) -> None:
     for backend, kept in (("memory", None), ("rocksdb", b"v")):
         name = f"{backend}-node"
         arguments = ["--set", f"node.id={name}", "--set", f"storage.backend={backend}"]
@@ -59,7 +59,7 @@ def store_with(folder: Path, **settings: object) -> RocksStore:
 
 
 @effect_of("storage.memory_max_mb")
-async def test_the_memory_store_has_that_limit() -> None:
+async def test_memory_max_mb_limits_the_memory_store() -> None:
     for given, limit in (("16", 16 << 20), ("auto", memory_bytes() // 2)):
         config = load_config(None, {}, {"dht.storage.backend": "memory", "dht.storage.memory_max_mb": given})
         store = store_of_config(config)
@@ -68,7 +68,7 @@ async def test_the_memory_store_has_that_limit() -> None:
 
 
 @effect_of("search.memory_max_mb")
-async def test_vectors_take_no_more_memory_than_that() -> None:
+async def test_vector_indexes_respect_their_memory_limit() -> None:
     for size_mb in (2, 1):
         async with Cluster(1, settings={"dht.search.memory_max_mb": size_mb}) as cluster:
             client = await cluster.client()
@@ -91,7 +91,7 @@ async def test_the_metrics_say_whether_snapshots_are_expected() -> None:
 
 
 @effect_of("storage.cache_size_mb")
-async def test_the_caches_have_that_size(tmp_path: Path) -> None:
+async def test_cache_size_mb_sets_the_cache_size(tmp_path: Path) -> None:
     for size_mb in (8, 64):
         store = store_with(tmp_path / str(size_mb), cache_size_mb=size_mb)
         await store.open()
@@ -174,7 +174,7 @@ async def test_a_shorter_interval_syncs_more_often(tmp_path: Path) -> None:
 
 
 @effect_of("storage.key_file")
-async def test_values_are_encrypted_with_the_keys_of_that_file(tmp_path: Path) -> None:
+async def test_key_file_provides_the_encryption_keys(tmp_path: Path) -> None:
     def found() -> list[Path]:
         return [path for path in (tmp_path / "n").rglob("*") if path.is_file() and b"a secret" in path.read_bytes()]
 
@@ -194,7 +194,7 @@ async def test_values_are_encrypted_with_the_keys_of_that_file(tmp_path: Path) -
 
 
 @effect_of("storage.redis_url")
-async def test_the_records_are_on_that_server(tmp_path: Path) -> None:
+async def test_redis_url_selects_the_server(tmp_path: Path) -> None:
     with redis_server(tmp_path) as server:
         arguments = ["--set", f"storage.redis_url={server.url}/0", "--node-id", "r"]
         async with node(tmp_path, *arguments, storage="redis") as running, asking(running.data_address) as asker:
@@ -208,7 +208,7 @@ async def test_the_records_are_on_that_server(tmp_path: Path) -> None:
 
 
 @effect_of("storage.lock_wait_ms")
-async def test_a_node_waits_until_the_data_is_free(tmp_path: Path) -> None:
+async def test_node_waits_for_its_data_directory_to_be_unlocked(tmp_path: Path) -> None:
     arguments = ["--node-id", "n", "--path", tmp_path / "data"]
     async with AsyncExitStack() as before:
         await before.enter_async_context(node(tmp_path, *arguments, storage="rocksdb"))

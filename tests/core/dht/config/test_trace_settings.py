@@ -62,7 +62,7 @@ async def collector(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Collector]
 
 
 @effect_of("observability.export_spans")
-async def test_a_node_sends_its_parts_of_traced_requests(
+async def test_node_exports_its_spans_of_traced_requests(
     collector: Collector, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OTEL_RESOURCE_ATTRIBUTES", "deployment.environment=lab,service.namespace=physics")
@@ -133,7 +133,7 @@ async def _stop_s(export: SpanExport) -> float:
     return time.monotonic() - began
 
 
-async def test_a_node_that_stops_waits_a_moment_for_its_first_spans_to_leave(silent: None) -> None:
+async def test_stopping_node_waits_briefly_to_export_its_first_spans(silent: None) -> None:
     export = SpanExport("n0", "dht")
     export(SPAN)
     assert STOP_S * 0.9 < await _stop_s(export) < 5
@@ -161,7 +161,7 @@ async def test_shutdown_does_not_wait_for_an_unreachable_collector(
         ("OTEL_EXPORTER_OTLP_TIMEOUT", "", TIMEOUT_S),  # The specification treats it as unset.
     ],
 )
-def test_the_time_for_the_collector_can_be_set(
+def test_collector_timeout_is_configurable(
     silent: None, monkeypatch: pytest.MonkeyPatch, name: str, value: str, used: float
 ) -> None:
     monkeypatch.setenv(name, value)

@@ -56,7 +56,7 @@ async def store(site: Site) -> AsyncIterator[RecordStore]:
     await store.close()
 
 
-async def test_what_was_applied_is_read(store: RecordStore) -> None:
+async def test_applied_records_can_be_read(store: RecordStore) -> None:
     await store.apply(inserts({b"a": rec(b"a", b"1"), b"b": rec(b"b", b"2")}))
     assert await store.get(b"a") == rec(b"a", b"1")
     assert await store.get(b"c") is None
@@ -69,7 +69,7 @@ async def test_what_was_applied_is_read(store: RecordStore) -> None:
     assert await store.get_many([]) == []
 
 
-async def test_an_overwrite_replaces_and_an_insert_beside_it_counts(store: RecordStore) -> None:
+async def test_overwrite_replaces_the_record_and_only_inserts_raise_the_count(store: RecordStore) -> None:
     await store.apply(inserts({b"a": rec(b"a", b"1")}))
     await store.apply(RecordBatch({b"a": rec(b"a", b"2", hlc=2), b"b": rec(b"b")}, [b"b"]))
     assert await store.get(b"a") == rec(b"a", b"2", hlc=2)
@@ -107,7 +107,7 @@ async def test_a_store_answers_synchronously(store: RecordStore) -> None:
     assert store.read([b"a", b"big"]) == [None, None]
 
 
-async def test_tombstones_and_shrunk_records_are_records(store: RecordStore) -> None:
+async def test_tombstones_and_shrunk_records_are_scanned_and_counted(store: RecordStore) -> None:
     dead = rec(b"dead", b"", hlc=9, flags=TOMBSTONE)
     shrunk = shrink(b"old", rec(b"old", b"value", expires_ms=1000))
     await store.apply(inserts({b"dead": dead, b"old": shrunk}))
@@ -180,7 +180,7 @@ async def test_reverse_scans_begin_with_the_last_key(store: RecordStore) -> None
     assert await keys(b"", None, bytes_max=1) == ([b"\xff"], False)
 
 
-async def test_long_reverse_scans_go_on_where_they_stopped(store: RecordStore) -> None:
+async def test_long_reverse_scans_resume_where_they_stopped(store: RecordStore) -> None:
     content = {b"%05d" % at: rec(b"%05d" % at, b"x" * (MIB // 4 if at % 900 == 0 else 10)) for at in range(3000)}
     await store.apply(inserts(content))
     page = await store.scan(b"", None, 5000, 1 << 30, reverse=True)
@@ -271,7 +271,7 @@ async def test_the_last_token_of_the_ring(site: Site, monkeypatch: pytest.Monkey
     await store.close()
 
 
-async def test_expired_soonest_first_until_shrunk_or_overwritten(store: RecordStore) -> None:
+async def test_expired_records_are_listed_soonest_first_until_shrunk_or_overwritten(store: RecordStore) -> None:
     times = {b"never": 0, b"late": 9000, b"third": 3000, b"first": 1000, b"second": 2000}
     content = {key: rec(key, expires_ms=at) for key, at in times.items()}
     await store.apply(inserts(content))
@@ -378,7 +378,7 @@ async def test_pages_of_large_records_may_end_early_but_none_is_missing(store: R
     assert sorted(found) == sorted(content) and page.complete
 
 
-async def test_a_write_between_pages_neither_hides_nor_doubles(store: RecordStore) -> None:
+async def test_write_between_pages_neither_hides_nor_duplicates_keys(store: RecordStore) -> None:
     content = many(200)
     await store.apply(inserts(content))
     page = await store.scan(b"", None, 100, MIB)
@@ -392,7 +392,7 @@ async def test_a_write_between_pages_neither_hides_nor_doubles(store: RecordStor
     assert seen == sorted([*content, b"key:000150a"])
 
 
-async def test_meta_is_apart_from_records(store: RecordStore) -> None:
+async def test_metadata_is_separate_from_records(store: RecordStore) -> None:
     assert await store.get_meta("identity") is None
     await store.put_meta("identity", b"\0binary\xff")
     await store.put_meta("topology", b"")
@@ -450,7 +450,7 @@ async def test_a_damaged_hint_is_named_and_not_returned(site: Site, store: Recor
     assert await all_hints(store) == (kept[:2] + kept[3:], [])
 
 
-async def test_hints_are_there_after_reopening(site: Site) -> None:
+async def test_hints_survive_reopening(site: Site) -> None:
     store = site.make()
     await store.open()
     await store.save_hints([hint(1), hint(2)], [])
@@ -482,7 +482,7 @@ async def test_promises_of_every_kind_of_key(store: RecordStore) -> None:
     assert await all_promises(store, 3) == {key: kept[key] for key in KEYS[1::2]}
 
 
-async def test_promises_are_apart_from_records(store: RecordStore) -> None:
+async def test_promises_are_separate_from_records(store: RecordStore) -> None:
     kept = {b"alone": promise(1), b"key:000003": promise(2)}
     await store.apply(RecordBatch(promises=kept))
     assert await store.count() == Count(0, True)
@@ -561,7 +561,7 @@ async def test_a_damaged_promise_is_refused(site: Site, store: RecordStore, dama
     assert await all_promises(store) == kept
 
 
-async def test_promises_are_there_after_reopening(site: Site) -> None:
+async def test_promises_survive_reopening(site: Site) -> None:
     store = site.make()
     await store.open()
     await store.apply(inserts({b"a": rec(b"a")}))
@@ -574,7 +574,7 @@ async def test_promises_are_there_after_reopening(site: Site) -> None:
     await again.close()
 
 
-async def test_what_persists_is_there_after_reopening(site: Site) -> None:
+async def test_persistent_data_survives_reopening(site: Site) -> None:
     store = site.make()
     assert store.persistent == site.keeps
     await store.open()
@@ -615,7 +615,7 @@ async def test_retired_data_is_invisible_to_the_next_node(site: Site) -> None:
 
 
 @pytest.mark.parametrize("when", ["before open", "after close"])
-async def test_a_closed_store_says_so(site: Site, when: str) -> None:
+async def test_closed_store_raises(site: Site, when: str) -> None:
     store = site.make()
     if when == "after close":
         await store.open()

@@ -87,7 +87,7 @@ async def test_expired_entries_are_gone(made) -> None:
     await store.close()
 
 
-async def test_wrong_entries_are_refused(store) -> None:
+async def test_invalid_entries_are_refused(store) -> None:
     with pytest.raises(InvalidKey):
         await store.put(DHTEntry("", b""))
     with pytest.raises(InvalidRequest, match="version"):
@@ -142,7 +142,7 @@ def test_subclasses_may_take_their_own_arguments() -> None:
         DHTEntry("k", b"v", tag="t")
 
 
-def test_an_entry_knows_when_it_was_made() -> None:
+def test_entry_has_a_creation_timestamp() -> None:
     """An application's own store adds the TTL to that timestamp."""
     before = time.time()
     entry = DHTEntry(key="a", value=b"1", ttl_seconds=60)
@@ -181,14 +181,14 @@ async def test_node_and_application_directories_are_not_interchangeable(tmp_path
     await node.close()
 
 
-async def test_an_absent_redis_server_is_named(unused_tcp_port) -> None:
+async def test_unreachable_redis_server_is_named_in_the_error(unused_tcp_port) -> None:
     with pytest.raises(StorageError, match="Redis server"):
         await RedisBackend(f"redis://127.0.0.1:{unused_tcp_port}").open()
     with pytest.raises(DHTError, match="invalid Redis URL"):
         await RedisBackend("localhost").open()
 
 
-def test_the_names_still_make_stores_of_nodes() -> None:
+def test_backend_names_still_construct_node_stores() -> None:
     store = MemoryBackend(lambda key: key, max_mb=1)
     assert type(store) is MemoryStore and isinstance(store, StorageBackend) and isinstance(store, base.RecordStore)
     assert not hasattr(storage, "NoBackend")

@@ -82,7 +82,7 @@ async def test_messages_pass_both_ways_unchanged(wire: Wire) -> None:
     assert pair.client.heard == [(pair.link, question(4))]
 
 
-async def test_frames_packed_beforehand_pass(wire: Wire) -> None:
+async def test_preencoded_frames_are_delivered(wire: Wire) -> None:
     pair = await wire.pair()
     pair.link.send_frame(encode(question(9)))
     await pair.server.until(lambda: pair.server.ids() == [0, 9])
@@ -114,7 +114,7 @@ async def test_the_largest_values_pass_both_ways(wire: Wire) -> None:
     assert [message for _, message in pair.client.heard] == messages
 
 
-async def test_a_frame_over_the_limit_is_refused_and_the_link_lives_on(wire: Wire) -> None:
+async def test_oversized_frame_is_refused_and_the_link_stays_open(wire: Wire) -> None:
     pair = await wire.pair()
     for side in (pair.link, pair.far):
         with pytest.raises(FrameTooLarge):
@@ -151,7 +151,7 @@ async def test_a_peer_that_does_not_read_overloads_its_link_until_it_has_caught_
     assert recorder.closed == []
 
 
-async def test_a_silent_peer_is_found_within_the_idle_timeout(wire: Wire) -> None:
+async def test_silent_peer_is_detected_within_the_idle_timeout(wire: Wire) -> None:
     recorder = Recorder()
     link = await wire.connect_to_silent(wire.transport("client", **HASTY), recorder)
     start = asyncio.get_running_loop().time()
@@ -177,7 +177,7 @@ async def test_a_pending_request_detects_an_unresponsive_peer_sooner(wire: Wire)
 
 
 @with_raw_bytes
-async def test_half_a_message_does_not_rest(wire: Wire) -> None:
+async def test_partial_message_keeps_the_short_idle_timeout(wire: Wire) -> None:
     pace = {"ping_interval_s": 0.3, "idle_timeout_s": 0.6}
     listener = await wire.listen(Recorder(), wire.transport("server", **pace))
     start = asyncio.get_running_loop().time()
@@ -186,7 +186,7 @@ async def test_half_a_message_does_not_rest(wire: Wire) -> None:
 
 
 @pytest.mark.parametrize("wire", ["native-tcp"], indirect=True)
-async def test_a_link_on_which_all_was_answered_rests(wire: Wire) -> None:
+async def test_link_without_pending_requests_pings_less_often(wire: Wire) -> None:
     pair = await wire.pair(lambda link, message: link.send(message), client=HASTY, server=HASTY)
     pair.link.send(question(1))
     await pair.client.until(lambda: pair.client.heard)
@@ -196,7 +196,7 @@ async def test_a_link_on_which_all_was_answered_rests(wire: Wire) -> None:
     assert traffic.frames_sent - before < pings / 2
 
 
-async def test_a_silent_peer_with_a_full_buffer_is_found_too(wire: Wire) -> None:
+async def test_silent_peer_with_a_full_buffer_is_detected_too(wire: Wire) -> None:
     recorder = Recorder()
     link = await wire.connect_to_silent(wire.transport("client", **HASTY), recorder)
     for number in range(8):
@@ -205,7 +205,7 @@ async def test_a_silent_peer_with_a_full_buffer_is_found_too(wire: Wire) -> None
     assert [type(error) for error in recorder.errors(link)] == [LinkClosed]
 
 
-async def test_closing_towards_a_peer_that_does_not_read_ends(wire: Wire) -> None:
+async def test_close_finishes_even_if_the_peer_does_not_read(wire: Wire) -> None:
     recorder = Recorder()
     link = await wire.connect_to_silent(wire.transport("client", **HASTY), recorder)
     for number in range(8):
@@ -240,7 +240,7 @@ async def test_connecting_without_a_listener_fails_immediately(wire: Wire) -> No
 
 
 @with_black_hole
-async def test_a_black_hole_fails_at_the_timeout(wire: Wire) -> None:
+async def test_connecting_to_a_black_hole_times_out(wire: Wire) -> None:
     address = await wire.black_hole()
     loop = asyncio.get_running_loop()
     start = loop.time()
@@ -260,7 +260,7 @@ async def test_a_black_hole_fails_at_the_timeout(wire: Wire) -> None:
     ],
     ids=["http", "after a message", "body of the wrong shape", "unknown kind"],
 )
-async def test_garbage_ends_that_link_alone(wire: Wire, garbage: bytes) -> None:
+async def test_garbage_closes_only_its_own_link(wire: Wire, garbage: bytes) -> None:
     pair = await wire.pair()
     await wire.throw(pair.listener.address, garbage)
     await pair.server.until(lambda: pair.server.closed)
@@ -272,7 +272,7 @@ async def test_garbage_ends_that_link_alone(wire: Wire, garbage: bytes) -> None:
 
 
 @with_raw_bytes
-async def test_an_announced_frame_over_the_limit_ends_the_link_at_its_header(wire: Wire) -> None:
+async def test_oversized_frame_header_closes_the_link(wire: Wire) -> None:
     pair = await wire.pair()
     await wire.throw(pair.listener.address, struct.pack("<IBB", FRAME_BYTES_MAX + 1, MAGIC, 12))
     await pair.server.until(lambda: pair.server.closed)
@@ -314,7 +314,7 @@ async def test_both_sides_may_close_concurrently(wire: Wire) -> None:
     assert len(pair.client.errors(pair.link)) == len(pair.server.errors(pair.far)) == 1
 
 
-async def test_the_error_of_close_reaches_the_own_handler(wire: Wire) -> None:
+async def test_close_error_is_reported_only_to_the_local_handler(wire: Wire) -> None:
     pair = await wire.pair()
     reason = HelloRefused("another cluster")
     pair.far.close(reason)
@@ -325,7 +325,7 @@ async def test_the_error_of_close_reaches_the_own_handler(wire: Wire) -> None:
 
 
 @pytest.mark.parametrize("side", ["link", "far"])
-async def test_what_was_queued_before_close_arrives(wire: Wire, side: str) -> None:
+async def test_messages_queued_before_close_are_delivered(wire: Wire, side: str) -> None:
     pair = await wire.pair()
     closing: Link = getattr(pair, side)
     receiver, before = (pair.server, 1) if side == "link" else (pair.client, 0)
@@ -339,7 +339,7 @@ async def test_what_was_queued_before_close_arrives(wire: Wire, side: str) -> No
 
 
 @pytest.mark.parametrize("side", ["link", "far"])
-async def test_what_was_queued_before_close_arrives_though_the_other_side_talks(wire: Wire, side: str) -> None:
+async def test_messages_queued_before_close_are_delivered_while_the_peer_is_sending(wire: Wire, side: str) -> None:
     """The closing side may leave bytes unread. Its peer must still receive the final messages, such as a refusal."""
     pair = await wire.pair()
     closing, talking, receiver = (
@@ -382,7 +382,7 @@ async def test_final_messages_reach_a_peer_that_writes_before_it_reads(wire: Wir
     assert recorder.errors(link) == [None]
 
 
-async def test_a_handler_that_raises_loses_its_link_alone(wire: Wire) -> None:
+async def test_handler_exception_closes_only_its_own_link(wire: Wire) -> None:
     def answer(link: Link, message: msgspec.Struct) -> None:
         if message.id == 13:  # type: ignore[attr-defined]
             raise ZeroDivisionError
@@ -443,7 +443,7 @@ async def test_flush_keeps_the_order(wire: Wire) -> None:
 
 
 @pytest.mark.parametrize("wire", ["native-tcp", "native-unix"], indirect=True)
-async def test_flush_writes_without_a_turn_of_the_loop(wire: Wire) -> None:
+async def test_flush_writes_synchronously(wire: Wire) -> None:
     listening, address = wire.listening_socket()  # type: ignore[attr-defined]
     link = await wire.connect(wire.transport("client", **PATIENT), address, Recorder())
     taken, _ = await asyncio.get_running_loop().sock_accept(listening)
@@ -480,7 +480,7 @@ async def test_a_heavy_sender_does_not_starve_other_links(wire: Wire) -> None:
 
 
 @with_raw_bytes
-async def test_a_busy_side_gets_all_that_was_sent_before_the_end(wire: Wire) -> None:
+async def test_busy_receiver_gets_everything_sent_before_close(wire: Wire) -> None:
     pair = await wire.pair(_busy)
     for number in range(1, 101):
         pair.link.send(large(number, 20_000))
@@ -490,7 +490,7 @@ async def test_a_busy_side_gets_all_that_was_sent_before_the_end(wire: Wire) -> 
 
 
 @with_raw_bytes
-async def test_a_slow_side_gets_all_that_was_sent_before_the_end(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_receiver_gets_everything_sent_before_close(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
     """A closed link keeps flushing for as long as its peer keeps reading."""
     for module in (native, accepting):
         monkeypatch.setattr(module, "LINGER_S", 0.2)

@@ -38,7 +38,7 @@ async def two() -> AsyncIterator[Two]:
     yield await Two().start()
 
 
-async def test_delays_reorder_and_doubles_double(two: Two) -> None:
+async def test_policy_can_delay_drop_and_duplicate_messages(two: Two) -> None:
     delays = {1: [0.05], 2: [0.0], 3: [0.1, 0.02], 4: []}
     two.network.policy = lambda src, dst, message: delays[message.id]  # type: ignore[attr-defined]
     for number in delays:
@@ -60,7 +60,7 @@ async def test_equal_delays_keep_the_order_and_take_their_time(two: Two) -> None
     assert asyncio.get_running_loop().time() - start >= 0.099
 
 
-async def test_the_policy_knows_who_sends_what_to_whom(two: Two) -> None:
+async def test_policy_receives_source_destination_and_message(two: Two) -> None:
     seen = []
     two.network.policy = lambda src, dst, message: seen.append((src, dst, message)) or [0.0]  # type: ignore[func-returns-value]
     two.link.send(question(1))
@@ -95,7 +95,7 @@ async def test_a_reply_is_never_delivered_within_send(two: Two) -> None:
     assert depth == ["in", "out"] * 10
 
 
-async def test_refused_or_unanswered_is_the_networks_choice(two: Two) -> None:
+async def test_network_policy_decides_between_refusal_and_timeout(two: Two) -> None:
     loop = asyncio.get_running_loop()
     two.network.can_connect = lambda src, dst: (src, dst) != ("a", "b")
     start = loop.time()
@@ -196,7 +196,7 @@ async def test_lost_pings_alone_break_a_link() -> None:
     await two.server.until(lambda: two.server.closed)
 
 
-async def test_ports_and_addresses() -> None:
+async def test_listen_assigns_ports_and_validates_addresses() -> None:
     network = MemoryNetwork()
     transport = MemoryTransport(network, "a")
     first = await transport.listen("a:0", Recorder())

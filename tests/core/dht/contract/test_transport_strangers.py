@@ -122,7 +122,7 @@ async def test_an_older_node_is_recognized_if_it_speaks_before_the_hello(
     [(HTTP, "HTTP"), (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", "HTTP/2"), (b"\x16\x03\x01\x00\xc8\x01\x00", "TLS")],
     ids=["HTTP", "HTTP/2", "TLS"],
 )
-async def test_who_speaks_another_protocol_is_shown_the_way(wire: Wire, sent: bytes, protocol: str) -> None:
+async def test_client_of_another_protocol_gets_a_helpful_error(wire: Wire, sent: bytes, protocol: str) -> None:
     recorder = Recorder()
     transport = wire.transport("server", **PATIENT)
     transport.signpost = "HTTP is on h:9000"
@@ -184,7 +184,7 @@ async def test_too_many_idle_connections_evict_the_oldest(wire: Wire, monkeypatc
 
 
 @on_sockets
-async def test_a_peer_that_talks_and_reads_nothing_is_closed(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_peer_that_sends_but_never_reads_is_disconnected(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(base, "UNREAD_PINGS", 8)
     pair = await wire.pair(client=WATCHFUL, server=WATCHFUL)
     with await wire.raw_link(pair.listener.address) as sock:  # type: ignore[attr-defined]

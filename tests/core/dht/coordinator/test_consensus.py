@@ -93,7 +93,7 @@ async def test_compare_and_set_checks_the_value() -> None:
         assert await client.get("k", consistency=Consistency.LINEARIZABLE) == b"c"
 
 
-async def test_counters_of_many_callers_lose_nothing() -> None:
+async def test_concurrent_increments_are_never_lost() -> None:
     async with Cluster(3) as cluster:
         clients = [await cluster.client(seed) for seed in range(3)]
         seen = await asyncio.gather(*(client.incr("n") for client in clients for _ in range(20)))

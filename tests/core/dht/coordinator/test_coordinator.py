@@ -157,7 +157,7 @@ async def test_duplicate_replies_are_harmless() -> None:
         assert all(len(node.peers.connected) == 2 for node in cluster.living())
 
 
-async def test_a_read_at_one_does_not_wait_for_repair() -> None:
+async def test_read_at_consistency_one_does_not_wait_for_repair() -> None:
     async with Cluster(3) as cluster:
         cluster.plant(0, "k", b"mine", at_ms=1000)
         cluster.plant(1, "k", b"newer", at_ms=2000)
@@ -215,7 +215,7 @@ async def test_batch_bumps_version_only_for_keys_with_a_future_timestamp() -> No
         assert [created_ms_of(record) for record in got.records[:2]] == [now - 5000, now + 3000]
 
 
-async def test_a_coordinator_that_missed_the_newer_write_writes_again_above_it() -> None:
+async def test_coordinator_that_missed_a_newer_write_retries_with_a_higher_version() -> None:
     async with Cluster(3, settings={"dht.versions.max_clock_skew_ms": 600_000}) as cluster:
         for clock in cluster.clocks[1:]:  # A clock that is set back would keep its time.
             clock.ahead_ms = 300_000
@@ -317,7 +317,7 @@ async def test_hedging_hides_a_slow_replica_within_the_budget() -> None:
         assert metrics.hedges > before
 
 
-async def test_hedges_keep_to_their_budget_when_all_replicas_are_slow() -> None:
+async def test_hedges_stay_within_budget_when_all_replicas_are_slow() -> None:
     async with Cluster(3) as cluster:
         cluster.rule(lambda src, dst, m: (0.08,) if isinstance(m, ReplicaReadReply) else None)
         wire = await cluster.wire(0)

@@ -134,7 +134,7 @@ async def test_replicas_refuse_a_former_holder() -> None:
         assert await new.get("k") == b"plain"
 
 
-async def test_a_get_keeps_former_holders_out_too() -> None:
+async def test_fenced_get_also_locks_out_former_holders() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         version = await client.put("k", b"1", fence=Fence("l", 5))

@@ -29,7 +29,7 @@ async def cron_job_runs(cluster: Cluster) -> bool:
     return await (await cluster.client()).try_lock("l") is not None
 
 
-async def test_a_dead_holders_lock_comes_free_across_restarts() -> None:
+async def test_lock_of_a_dead_holder_expires_across_restarts() -> None:
     async with aging(1) as cluster:
         await crashed_holder(cluster)
         age(cluster, 590)
@@ -46,7 +46,7 @@ async def test_a_wall_clock_that_jumps_between_restarts_frees_no_lock() -> None:
 
 
 @pytest.mark.parametrize(("origin", "step_s"), [("another boot", 10_000), (None, -10_000)])
-async def test_after_a_reboot_the_count_starts_at_the_first_attempt(origin: str | None, step_s: int) -> None:
+async def test_lock_age_restarts_at_the_first_attempt_after_a_reboot(origin: str | None, step_s: int) -> None:
     async with aging(1) as cluster:
         age(cluster, 20_000)
         await crashed_holder(cluster)
@@ -80,7 +80,7 @@ async def test_only_the_current_version_has_an_age() -> None:
         assert (await wire.ask(LockWait(0, 0, b"k", 7, "w"))).known_ms == 0 and cluster.held("k") == [None]
 
 
-async def test_a_register_keeps_the_sightings_of_a_few_clocks_for_one_version() -> None:
+async def test_register_keeps_a_bounded_number_of_age_observations_per_version() -> None:
     clock = NodeClock()
     nodes, state = [LockAges(clock, name) for name in range(SIGHTINGS_MAX + 1)], HELD
     for node in nodes:

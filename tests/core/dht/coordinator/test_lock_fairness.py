@@ -34,7 +34,7 @@ async def queue_up(cluster: Cluster, order: list[int], count: int) -> list[async
 
 
 @pytest.mark.parametrize("work_s", [0.15, WATCH_S_MAX])
-async def test_clients_that_lock_in_a_loop_take_turns(work_s: float) -> None:
+async def test_clients_that_lock_in_a_loop_alternate(work_s: float) -> None:
     async with Cluster(3) as cluster:
         order: list[int] = []
 
@@ -49,7 +49,7 @@ async def test_clients_that_lock_in_a_loop_take_turns(work_s: float) -> None:
         assert order == [0, 1, 2] * 3
 
 
-async def test_a_waiter_between_two_requests_is_still_first_and_a_silent_one_is_passed() -> None:
+async def test_waiter_keeps_its_place_between_requests_and_a_silent_one_is_skipped() -> None:
     async with Cluster(1) as cluster:
         client, wire, order = await cluster.client(), await cluster.wire(0), []
         lock = await client.try_lock("l", ttl=30)

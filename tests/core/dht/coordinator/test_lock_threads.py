@@ -20,7 +20,7 @@ def nodes() -> Iterator[ThreadedCluster]:
     cluster.stop()
 
 
-def test_a_lock_for_threads(nodes: ThreadedCluster) -> None:
+def test_blocking_lock_excludes_other_clients_and_provides_a_fence(nodes: ThreadedCluster) -> None:
     with nodes.client() as client, nodes.client() as other:
         with client.lock("s", ttl=10) as lock:
             assert lock.held and lock.fence == Fence("s", lock.token)

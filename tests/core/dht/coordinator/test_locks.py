@@ -291,7 +291,7 @@ async def test_client_closed_during_an_acquire_leaves_no_lock_behind(
         assert await other.try_lock("l") is not None
 
 
-async def test_a_release_whose_outcome_is_unknown_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_release_with_unknown_outcome_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(locks, "STEP_S_MAX", 0.4)
     async with Cluster(3) as cluster:
         client, other = await cluster.client(host="holder", retry_count=0, timeout=1.0), await cluster.client()
@@ -473,7 +473,7 @@ async def test_bad_input_changes_nothing() -> None:
         await lock.release()
 
 
-async def test_a_client_that_closes_gives_its_locks_up() -> None:
+async def test_closing_a_client_releases_its_locks() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         with pytest.raises(LockLost, match="its client was closed"):

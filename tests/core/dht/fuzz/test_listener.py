@@ -7,9 +7,9 @@ from listener import fuzz_answers, fuzz_node
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_a_node_outlives_absurd_requests(seed: int) -> None:
+async def test_node_survives_nonsensical_requests(seed: int) -> None:
     await fuzz_node(seed, 300)
 
 
-async def test_a_node_outlives_absurd_answers() -> None:
+async def test_node_survives_nonsensical_replies() -> None:
     await fuzz_answers(0, 60)

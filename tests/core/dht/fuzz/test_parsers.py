@@ -10,7 +10,7 @@ from run import Found, fuzz
 
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("name", PARSERS)
-def test_a_parser_answers_with_a_value_or_its_own_error(name: str, seed: int) -> None:
+def test_parser_returns_a_value_or_raises_a_declared_error(name: str, seed: int) -> None:
     for sample in PARSERS[name].samples[:3]:
         PARSERS[name].read(sample)
     fuzz(name, seed, 100)
@@ -26,13 +26,13 @@ FOUND = {
 
 
 @pytest.mark.parametrize("what", FOUND)
-def test_what_was_found_once_is_refused(what: str) -> None:
+def test_past_fuzzer_findings_are_refused(what: str) -> None:
     name, data = FOUND[what]
     with pytest.raises(PARSERS[name].errors):
         PARSERS[name].read(data)
 
 
-def test_another_error_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fuzzer_detects_an_undeclared_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(PARSERS, "faulty", Parser(lambda data: data.index(b"a"), (KeyError,), [b"aa"]))
     with pytest.raises(Found, match="ValueError"):
         fuzz("faulty", 0)

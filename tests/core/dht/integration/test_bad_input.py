@@ -58,7 +58,7 @@ async def serves(running: NodeProcess, keys: int = 0) -> None:
 
 
 @pytest.mark.long
-async def test_ports_derived_from_one_nodes_that_another_has(tmp_path: Path) -> None:
+async def test_start_fails_if_a_derived_port_is_in_use(tmp_path: Path) -> None:
     with held_ports(3) as (port, data_port, http_port):
         own = ["--set", "network.reuse_port=true", "--set", f"network.data_port={data_port}"]
         own += ["--set", f"network.http_port={http_port}"]
@@ -87,7 +87,7 @@ async def test_colliding_or_invalid_extra_ports_are_skipped(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("where", ["under a file", "a file", "nowhere"])
-async def test_a_data_directory_that_cannot_be_made(tmp_path: Path, where: str) -> None:
+async def test_start_fails_if_the_data_directory_cannot_be_created(tmp_path: Path, where: str) -> None:
     file = tmp_path / "file"
     file.write_bytes(b"not a folder")
     path = {"under a file": file / "data", "a file": file, "nowhere": Path("/proc/no/such/folder")}[where]
@@ -107,7 +107,7 @@ async def test_a_unix_socket_that_cannot_be_made(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_a_directory_of_another_node_cluster_or_set(tmp_path: Path) -> None:
+async def test_directory_of_another_node_or_cluster_is_refused(tmp_path: Path) -> None:
     mine = ["--node-id", "mine", "--path", tmp_path / "data"]
     async with node(tmp_path, *mine, storage="rocksdb") as running:
         await serves(running)
@@ -130,7 +130,7 @@ async def test_a_directory_of_another_node_cluster_or_set(tmp_path: Path) -> Non
         await serves(running)
 
 
-async def test_two_processes_on_one_directory(tmp_path: Path) -> None:
+async def test_second_process_on_one_directory_is_refused(tmp_path: Path) -> None:
     mine = ["--node-id", "mine", "--path", tmp_path / "data"]
     async with node(tmp_path, *mine, storage="rocksdb") as running:
         ended = await refused(tmp_path, "--port", 0, *ANY_PORTS, *mine)
@@ -140,7 +140,7 @@ async def test_two_processes_on_one_directory(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("certs", [(), ("--certs", "certs", "--set", "security.mode=optional")], ids=["clear", "TLS"])
-async def test_a_node_id_that_another_live_node_has(tmp_path: Path, certs: tuple[str, ...]) -> None:
+async def test_duplicate_node_id_is_refused(tmp_path: Path, certs: tuple[str, ...]) -> None:
     mine = ["--node-id", "mine", *certs]
     async with node(tmp_path, *mine, name="first") as running:
         await serves(running)
@@ -182,7 +182,7 @@ async def test_a_wrong_configuration_file_names_its_line(tmp_path: Path) -> None
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )
-async def test_wrong_settings(tmp_path: Path, arguments: list[str], message: str) -> None:
+async def test_invalid_settings_are_refused(tmp_path: Path, arguments: list[str], message: str) -> None:
     ended = await refused(tmp_path, "--port", "0", *arguments)
     assert ended.code == ConfigError.exit_code and message in ended.error
     assert list(tmp_path.iterdir()) == []  # No other program runs here.
@@ -277,7 +277,7 @@ GARBAGE = {
 }
 
 
-async def test_garbage_ends_its_link_and_nothing_else(tmp_path: Path) -> None:
+async def test_garbage_closes_only_its_own_link(tmp_path: Path) -> None:
     async with node(tmp_path, "--set", "observability.log_format=json") as running:
         await serves(running)
         for sent, _ in GARBAGE.values():
@@ -299,7 +299,7 @@ async def test_garbage_ends_its_link_and_nothing_else(tmp_path: Path) -> None:
         assert "Traceback" not in running.said() and running.events("link_handler_failed") == []
 
 
-async def test_half_a_frame_and_then_silence_is_hung_up_on(tmp_path: Path) -> None:
+async def test_link_stalled_in_mid_frame_is_closed(tmp_path: Path) -> None:
     async with node(tmp_path) as running, raw(running) as (early, silent), raw(running) as (late, after_hello):
         silent.write(HELLO[: len(HELLO) // 2])
         after_hello.write(HELLO + encode(Put(1, 1, 1000, [b"k"], [b"v" * 1000]))[:100])
@@ -311,7 +311,7 @@ async def test_half_a_frame_and_then_silence_is_hung_up_on(tmp_path: Path) -> No
         await serves(running)  # The unfinished messages were not written.
 
 
-async def test_another_protocol_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_other_protocol_version_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with node(tmp_path) as running:
         future = Hello(PROTOCOL_VERSION + 1, "client", "future")
 
@@ -341,7 +341,7 @@ async def test_another_protocol_version(tmp_path: Path, monkeypatch: pytest.Monk
 # --- wrong calls
 
 
-async def test_wrong_calls_are_typed_errors_and_write_nothing(tmp_path: Path) -> None:
+async def test_invalid_calls_raise_typed_errors_and_write_nothing(tmp_path: Path) -> None:
     async with node(tmp_path) as running, DHTClient() as client:
         await client.connect([running.address])
         calls: list[tuple[type[DHTError], Callable[[], Awaitable[object]]]] = []

@@ -27,7 +27,7 @@ def _peer(name: str) -> Peer:
 
 
 @pytest.mark.long
-async def test_ours_beside_a_peer() -> None:
+async def test_benchmark_measures_our_cluster_and_an_installed_peer() -> None:
     installed = [peer for name in BEST_FIRST if not missing((peer := _peer(name)).facts)]
     if not installed:
         pytest.skip(f"none of {', '.join(BEST_FIRST)} is installed: {missing(_peer(BEST_FIRST[0]).facts)}")
@@ -43,7 +43,7 @@ async def test_ours_beside_a_peer() -> None:
             assert sample.server_rss_mib > 0 and sample.client_rss_mib > 0
 
 
-def test_the_command_line_refuses_what_it_does_not_know() -> None:
+def test_command_line_refuses_unknown_arguments() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "bench.peers", "--peers", "nobody"],
         cwd=ROOT,
@@ -56,14 +56,14 @@ def test_the_command_line_refuses_what_it_does_not_know() -> None:
 
 
 @pytest.mark.long
-async def test_a_load_counts_each_key_and_what_follows() -> None:
+async def test_load_benchmark_reports_keys_cpu_and_memory_per_stage() -> None:
     said: list[str] = []
     first, second = await load.measure(_peer("ours-memory"), (2000, 5000), said.append)
     assert (first.keys, second.keys) == (2000, 5000) and len(said) == 2
     assert all(stage.cpu_us > 0 and stage.later_cpu_us >= 0 and stage.rss_mib > 0 for stage in (first, second))
 
 
-def test_the_table_of_loads_shows_growth_and_the_absent() -> None:
+def test_load_table_shows_costs_and_skipped_systems() -> None:
     stages = [load.Stage(1000, 20.0, 5.0, 1.0, 90), load.Stage(3000, 30.0, 20.0, 2.0, 1100)]
     loads = load.Loads(
         "make bench-load", "Measured on a machine.", 0.5, {"a": stages}, {"a": "synced"}, {"b": "no program"}

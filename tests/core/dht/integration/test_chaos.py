@@ -174,7 +174,7 @@ async def test_a_run_that_is_stopped_leaves_nothing(tmp_path: Path, form: list[s
             await asyncio.sleep(0.05)
 
 
-def test_what_is_missing_is_said(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_tools_are_reported(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setenv("PATH", "")
     monkeypatch.setattr(network, "TOOLS", {"no-such-tool": "no-such-package"})
     assert run.main(["--seconds", "1"]) == 2
@@ -183,12 +183,12 @@ def test_what_is_missing_is_said(monkeypatch: pytest.MonkeyPatch, capsys: pytest
 
 
 @pytest.mark.parametrize("words", [["--nodes", "2"], ["--nodes", "3,"], ["--seconds", "0"], ["--without", "rain"]])
-def test_what_cannot_be_asked_for_is_refused(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_arguments_are_refused(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         run.main(words)
     assert "error:" in capsys.readouterr().err
 
 
-def test_the_machines_own_network_is_not_touched() -> None:
+def test_host_network_is_not_touched() -> None:
     with pytest.raises(Exception, match="not a namespace of the run's own"):
         network.Network(network.namespace())

@@ -131,7 +131,7 @@ async def test_a_holder_frozen_past_its_lease_is_refused(tmp_path: Path, monkeyp
 
 
 @pytest.mark.long
-async def test_nodes_that_ignore_fences_are_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_checker_detects_nodes_that_ignore_fences(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "fenceless.py").write_text(WITHOUT_FENCES)
     monkeypatch.setattr(holder_processes, "PROGRAM", ("-c", ALWAYS_LATE))
     monkeypatch.setattr(node_processes, "SERVER", (str(tmp_path / "fenceless.py"),))
@@ -177,7 +177,7 @@ def test_records_are_merged_by_time_and_invocations_come_first() -> None:
 # --- clocks
 
 
-def test_a_clock_is_shifted_alone_and_in_the_midst(tmp_path: Path) -> None:
+def test_clock_skew_affects_one_process_and_can_change_while_it_runs(tmp_path: Path) -> None:
     if why := skew.obstacle(tmp_path):
         pytest.skip(why)
     clock = skew.SkewedClock(tmp_path / "clock")
