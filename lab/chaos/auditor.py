@@ -57,6 +57,8 @@ class PromiseKind(enum.StrEnum):
     """At rest, a key cannot be read."""
     UNHEALTHY = "unhealthy"
     """The cluster did not recover."""
+    INVARIANT = "invariant"
+    """A node logged that it was about to break a safety rule."""
     DIED = "died"
     """A node exited or failed to start without an injected fault."""
     HUNG = "hung"

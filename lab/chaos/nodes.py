@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from agi.core.dht.protocol.invariants import LOG_EVENT
 from lab.chaos.disk import Disk
 from lab.chaos.network import Network
 from lab.chaos.skew import SkewedClock
@@ -293,6 +294,14 @@ class ChaosNodes:
             code = await process.wait()
         node.process = None
         return 0 if how is signal.SIGKILL else code
+
+
+def violated_invariants(log: Path) -> list[str]:
+    """Returns the lines of a node's log that report a violated invariant."""
+    if not log.exists():  # The node never started.
+        return []
+    with log.open(encoding="utf-8", errors="replace") as lines:
+        return [line.strip() for line in lines if LOG_EVENT in line]
 
 
 def guard() -> list[str]:

@@ -40,7 +40,7 @@ from lab.chaos.faults import Faults
 from lab.chaos.holders import Holders
 from lab.chaos.jobs import JobCounter
 from lab.chaos.load import PREFIX, KeyWriter
-from lab.chaos.nodes import ChaosNodes
+from lab.chaos.nodes import ChaosNodes, violated_invariants
 from lab.chaos.report import RunJournal
 
 SECONDS, NODES, WRITERS, KEYS = 120.0, "3,5", 8, 40
@@ -114,6 +114,9 @@ class Chaos:
                 supervisor.cancel()
             for name, code in (await nodes.stop()).items():
                 self.auditor.found(PromiseKind.DIED, name, f"exit code {code} when told to stop", journal.now)
+            for node in nodes.all.values():
+                for line in violated_invariants(node.log):
+                    self.auditor.found(PromiseKind.INVARIANT, node.name, line, journal.now)
             histories.judge(self._history, self._holders, self._report("history.jsonl"), self.auditor, journal)
             journal.summary(self.auditor, given.seed, self._size)
             table = journal.table(self.auditor, given.seed, self._size)

@@ -32,6 +32,7 @@ from typing import Any, Generic, TypeVar
 
 import structlog
 
+from agi.core.dht.protocol.invariants import observe_violations
 from agi.core.dht.testing.clock import SimClock
 from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.loop import STEPS_MAX, SimLoop, SimulationError
@@ -109,7 +110,8 @@ def run_simulation(
     Raises:
         Deadlock: nothing is ready and no timer is set.
         LimitReached: a limit was exceeded.
-        SimulationError: a callback, a host's main coroutine or an unawaited task raised an exception.
+        SimulationError: a callback, a host's main coroutine or an unawaited task raised an exception, or a node
+            violated an invariant.
 
     Exceptions from `main` propagate. A note on the exception gives the seed, the virtual time, the trace hash and any
     other failures.
@@ -130,7 +132,8 @@ def _run(
     loop = SimLoop(random.Random(f"{seed}/loop"), trace, limit_s=limit_s, steps_max=steps_max)
     simulation = Simulation(seed, loop, trace)
     try:
-        value = loop.run_until_complete(main(simulation))
+        with observe_violations(loop.fail):
+            value = loop.run_until_complete(main(simulation))
         gc.collect()  # An unretrieved exception is only reported when its future is collected.
         failures = loop.failures()
         if failures:
