@@ -1,17 +1,14 @@
 """Build hooks: generate the description and links for a package index, where the README's relative links would break;
-bundle the pages in docs/ for `agi-dht docs`; and optionally compile the C extension.
+and bundle the pages in docs/ for `agi-dht docs`.
 
 The environment variable AGI_DHT_REPOSITORY holds the URL of the published repository, such as
-https://github.com/NAME/agi-hpc. Without it the description has no links to other files. If AGI_DHT_COMPILE is set, the
-record encoder is compiled (protocol/_packing.c).
+https://github.com/NAME/agi-hpc. Without it the description has no links to other files.
 """
 
 from __future__ import annotations
 
 import os
 import re
-import subprocess
-import sysconfig
 from pathlib import Path
 from typing import Any
 
@@ -30,15 +27,6 @@ def described(readme: str, repository: str, version: str) -> str:
     'client'
     """
     return _LINK.sub(rf"[\1]({repository}/blob/v{version}/\2)" if repository else r"\1", readme)
-
-
-def compiled(folder: Path) -> Path:
-    """Compiles protocol/_packing.c into the directory. Raises OSError (no compiler) or CalledProcessError."""
-    source = Path(__file__).parents[1] / "src/agi/core/dht/protocol/_packing.c"
-    module = folder / f"_packing{sysconfig.get_config_var('EXT_SUFFIX')}"
-    words = [os.environ.get("CC", "cc"), "-O2", "-shared", "-fPIC", f"-I{sysconfig.get_paths()['include']}"]
-    subprocess.run([*words, source, "-o", module, "-ldl"], check=True, timeout=120)
-    return module
 
 
 class Description(MetadataHookInterface):
@@ -61,13 +49,6 @@ class Contents(BuildHookInterface[Any]):
     PLUGIN_NAME = "contents"
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        if os.environ.get("AGI_DHT_COMPILE"):
-            try:
-                module = compiled(Path(self.root, "src/agi/core/dht/protocol"))
-            except (OSError, subprocess.SubprocessError) as error:
-                raise SystemExit(f"AGI_DHT_COMPILE needs a C compiler and the Python headers: {error}") from None
-            build_data["pure_python"], build_data["infer_tag"] = False, True
-            build_data["artifacts"].append(f"/{module.relative_to(self.root)}")
         if version != "editable":  # There the pages are read where they lie.
             pages = Path(self.root, "docs").glob("*.md")
             build_data["force_include"].update({str(page): f"agi/core/dht/docs/{page.name}" for page in pages})

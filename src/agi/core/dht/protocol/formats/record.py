@@ -89,7 +89,7 @@ def _pack_large(key: bytes, head: bytes, expires: bytes, value: bytes) -> bytes:
     return b"".join((head, checksum.digest(), expires, value))
 
 
-def pack_batch_in_python(
+def pack_batch(
     keys: Sequence[bytes],
     values: Sequence[bytes],
     first_hlc: int,
@@ -126,12 +126,6 @@ def pack_batch_in_python(
         tail = expires + value
         records.append(head + hash_(tail, hash_int(head + key)) + tail)
     return records
-
-
-try:
-    from agi.core.dht.protocol._packing import pack_batch as pack_batch
-except ImportError:  # The optional C extension was not built.
-    pack_batch = pack_batch_in_python
 
 
 def is_sound(key: bytes, record: bytes) -> bool:
