@@ -78,7 +78,7 @@ async def planner(seconds: float, name: str, addresses: list[str]) -> asyncio.su
 
 
 @pytest.mark.long
-async def test_processes_make_one_plan_and_survive_its_maker(tmp_path: Path) -> None:
+async def test_processes_create_one_plan_even_if_its_creator_is_killed(tmp_path: Path) -> None:
     async with LocalCluster(3, tmp_path, storage="memory") as cluster, DHTClient() as client:
         first = await planner(600, "never", cluster.addresses)
         assert first.stdout is not None and await first.stdout.readline() == b"makes\n"

@@ -178,7 +178,7 @@ PANELS = {
 @pytest.mark.long
 @pytest.mark.skipif(BROWSER is None, reason="there is no Chromium")
 @pytest.mark.timeout(300)
-async def test_every_view_tells_none_from_unknown_stale_and_more(
+async def test_every_view_distinguishes_empty_unknown_stale_and_truncated_data(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("LOCKS_MAX", "KEYS_MAX", "PREFIXES_MAX", "QUEUES_MAX", "SLOW_MAX"):

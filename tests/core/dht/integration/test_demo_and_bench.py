@@ -47,7 +47,7 @@ async def _all_gone(folder: Path) -> None:
             await asyncio.sleep(0.02)
 
 
-async def test_the_demo_stores_the_library_and_leaves_nothing(tmp_path: Path) -> None:
+async def test_demo_stores_its_data_and_cleans_up(tmp_path: Path) -> None:
     process = await _start(tmp_path, "-m", "agi.core.dht.cli", "demo", "--json")
     out, err = await asyncio.wait_for(process.communicate(), WAIT_S)
     assert process.returncode == 0, err.decode()
@@ -60,7 +60,7 @@ async def test_the_demo_stores_the_library_and_leaves_nothing(tmp_path: Path) ->
 
 @pytest.mark.long
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL])
-async def test_a_demo_that_is_ended_takes_its_nodes_along(tmp_path: Path, how: signal.Signals) -> None:
+async def test_terminated_demo_stops_its_nodes(tmp_path: Path, how: signal.Signals) -> None:
     process = await _start(tmp_path, "-m", "agi.core.dht.cli", "demo")
     assert process.stderr is not None
     async with asyncio.timeout(WAIT_S):
@@ -75,7 +75,7 @@ async def test_a_demo_that_is_ended_takes_its_nodes_along(tmp_path: Path, how: s
         assert list(tmp_path.iterdir()) == []
 
 
-async def test_a_measurement_that_is_ended_leaves_nothing(tmp_path: Path) -> None:
+async def test_terminated_benchmark_cleans_up(tmp_path: Path) -> None:
     options = ["--storage", "memory", "--nodes", "1", "--workload", "a", "--seconds", "0.1", "--rounds", "1000"]
     process = await _start(tmp_path, "-m", "agi.core.dht.cli", "bench", *options)
     assert process.stderr is not None
@@ -85,9 +85,7 @@ async def test_a_measurement_that_is_ended_leaves_nothing(tmp_path: Path) -> Non
     assert (process.returncode, _processes(tmp_path), [*tmp_path.iterdir()]) == (143, [], [])
 
 
-def test_a_demo_that_reads_another_byte_fails(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_demo_fails_on_a_mismatched_read(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     get = DHTClient.get
 
     async def wrong_once(client: DHTClient, key: str, **options: Any) -> bytes | None:
@@ -142,7 +140,7 @@ def test_invalid_bench_arguments_give_a_one_line_error(wrong: list[str], capsys:
 
 
 @pytest.mark.long
-async def test_the_comparison_with_a_reference_program(tmp_path: Path) -> None:
+async def test_bench_compares_with_a_reference_program(tmp_path: Path) -> None:
     reference = tmp_path / "reference.py"
     sections = {name: {"ops_per_s": 1000} for name in ("1", "32", "256", "batch_put", "batch_get")}
     reference.write_text(f"print({json.dumps(json.dumps(sections))})")

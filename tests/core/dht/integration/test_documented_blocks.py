@@ -87,7 +87,7 @@ def paste(blocks: list[str], address: str, redis: str) -> None:
 
 
 @pytest.mark.parametrize("page", [page for page in PAGES if programs(page)], ids=lambda page: page.name)
-def test_programs_run_in_order_and_again(
+def test_documented_programs_run_in_order_twice(
     page: Path, cluster: LocalCluster, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -100,7 +100,7 @@ def test_programs_run_in_order_and_again(
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["quickstart", "local-mode", "cli", "consensus", "locks", "security"])
-def test_commands_go_on_from_each_other(
+def test_documented_commands_run_in_sequence(
     name: str, cluster: LocalCluster, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
     """`serve` and `launch` have their own tests."""

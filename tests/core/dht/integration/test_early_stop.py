@@ -61,14 +61,14 @@ async def test_a_signal_during_imports(tmp_path: Path, module: str, number: sign
 
 
 @pytest.mark.root
-async def test_while_it_waits_for_its_peers_names(tmp_path: Path) -> None:
+async def test_signal_while_resolving_peer_names_stops_the_node(tmp_path: Path) -> None:
     async with hosts(tmp_path, 1) as (one,):
         words = one.inside(*command("--peers", "dht-2:7000", "--storage", "memory"))
         said = await ended_by(signal.SIGTERM, words, "starting", tmp_path)
         assert "waiting_for_address" in said and "stopped_while_starting" in said
 
 
-async def test_while_the_cluster_forms(tmp_path: Path) -> None:
+async def test_signal_during_cluster_formation_stops_the_node(tmp_path: Path) -> None:
     with held_ports(1) as (port,):
         async with node(tmp_path, "--peers", f"127.0.0.1:{port}") as running:
             started = time.monotonic()

@@ -37,7 +37,7 @@ async def run(*arguments: str, path: str = "") -> str:
     return said.decode()
 
 
-async def test_a_program_is_simulated() -> None:
+async def test_simulation_example_loses_no_step() -> None:
     assert await run("examples/simulate.py") == "no step was lost\n"
 
 
@@ -49,7 +49,7 @@ async def test_the_simulated_program_survives_seeds_that_draw_short_timeouts(see
     assert await run("-c", source.replace("SEED = 7", f"SEED = {seed}")) == "no step was lost\n"
 
 
-async def test_a_history_is_recorded_and_judged() -> None:
+async def test_history_example_records_and_checks_a_history() -> None:
     assert (await run("examples/history.py")).startswith("linearizable (1 objects, 20 operations, ")
 
 

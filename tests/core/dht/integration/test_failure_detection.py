@@ -35,7 +35,7 @@ async def _until_held(client: DHTClient, wanted: dict[str, str], *, by: Iterable
         await asyncio.sleep(0.05)
 
 
-async def test_deaths_pauses_and_stops_of_real_processes(tmp_path: Path) -> None:
+async def test_killed_paused_and_stopped_processes_are_detected(tmp_path: Path) -> None:
     async with (
         LocalCluster(8, tmp_path, storage="memory", settings={"health.preset": "local"}) as cluster,
         DHTClient(timeout=10) as client,

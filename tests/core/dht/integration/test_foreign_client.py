@@ -42,7 +42,7 @@ async def run(*arguments: object, path: Path) -> None:
     assert process.returncode == 0, said.decode()
 
 
-async def test_stubs_from_the_contract_alone_reach_everything(tmp_path: Path) -> None:
+async def test_stubs_generated_from_the_proto_alone_cover_the_api(tmp_path: Path) -> None:
     stubs, data = tmp_path / "stubs", tmp_path / "data"
     stubs.mkdir()
     data.mkdir()

@@ -51,7 +51,7 @@ async def _contents(folder: Path) -> dict[bytes, bytes]:
         await store.close()
 
 
-async def test_after_kill_9_of_one_of_three_during_writes_all_replicas_become_equal(tmp_path: Path) -> None:
+async def test_replicas_converge_after_one_is_killed_during_writes(tmp_path: Path) -> None:
     async with LocalCluster(3, tmp_path) as cluster:
         async with DHTClient(timeout=10, retry_unknown=True) as client:
             await client.connect(cluster.addresses)
@@ -90,7 +90,7 @@ async def test_after_kill_9_of_one_of_three_during_writes_all_replicas_become_eq
         assert len(contents[0]) == written
 
 
-async def test_hints_outlive_kill_9_of_their_holders(tmp_path: Path) -> None:
+async def test_hints_survive_sigkill_of_the_nodes_that_store_them(tmp_path: Path) -> None:
     async with LocalCluster(3, tmp_path) as cluster:
         async with DHTClient(timeout=10, retry_unknown=True) as client:
             await client.connect(cluster.addresses)

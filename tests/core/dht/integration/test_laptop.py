@@ -58,24 +58,26 @@ def client(state: Path) -> Iterator[SyncDHTClient]:
         yield client
 
 
-def test_the_programs_of_the_readme(tmp_path: Path) -> None:
+def test_readme_programs_run(tmp_path: Path) -> None:
     programs = re.findall(r"^```python\n(.*?)^```", README, re.MULTILINE | re.DOTALL)
     assert python("-c", "\n".join(programs), cwd=tmp_path).split() == [b"b'hello'", b"b'resize", b"7.png'"]
 
 
 @pytest.mark.skipif(system.NAME == "Linux", reason="the demo has tests of its own there")
-def test_the_demo() -> None:
+def test_demo_runs() -> None:
     assert json.loads(agi_dht("demo", "--json"))
 
 
-def test_values_of_all_sizes(client: SyncDHTClient) -> None:
+def test_values_of_all_sizes_round_trip(client: SyncDHTClient) -> None:
     for key, value in [*VALUES.items()] * 5:  # Repeated calls take the fast path.
         client.put(key, value)
         assert client.get(key) == value
 
 
 @pytest.mark.parametrize("loop", [asyncio.new_event_loop, asyncio.SelectorEventLoop], ids=["default", "selector"])
-def test_both_event_loops(client: SyncDHTClient, state: Path, loop: type[asyncio.AbstractEventLoop]) -> None:
+def test_client_works_on_both_event_loops(
+    client: SyncDHTClient, state: Path, loop: type[asyncio.AbstractEventLoop]
+) -> None:
     async def read() -> object:
         async with DHTClient.open(state, timeout=PATIENCE_S) as other:
             return await other.get_many(VALUES)
@@ -110,14 +112,14 @@ def test_processes_share_locks_and_transactions(client: SyncDHTClient, state: Pa
     assert client.get_many(["count", "left", "right"]) == {"count": b"20", "left": b"." * 20, "right": b"." * 20}
 
 
-def test_search(client: SyncDHTClient) -> None:
+def test_vector_search_finds_the_nearest_item(client: SyncDHTClient) -> None:
     notes = client.collection("notes:", dims=2)
     notes.put("east", [1, 0], b"e")
     notes.put("north", [0, 1], b"n")
     assert notes.search([0.1, 0.9], 1)[0].value == b"n"
 
 
-def test_commands(client: SyncDHTClient, state: Path) -> None:
+def test_cli_commands_work_in_local_mode(client: SyncDHTClient, state: Path) -> None:
     agi_dht("put", "*", "~ %PATH% ü→", "--connect", state)  # No shell is involved, so nothing may be expanded.
     assert client.get("*") == "~ %PATH% ü→".encode()
     assert agi_dht("get", "size:100", "--connect", state) == VALUES["size:100"]
@@ -182,7 +184,7 @@ SyncDHTClient.open(sys.argv[1], timeout=100).queue("jobs", lease=9).work(hold_th
 """
 
 
-def test_a_lease_lasts_as_long_as_its_worker(client: SyncDHTClient, state: Path) -> None:
+def test_job_lease_is_renewed_until_its_worker_is_killed(client: SyncDHTClient, state: Path) -> None:
     jobs = client.queue("jobs", lease=1)
     jobs.add(b"job")
     with subprocess.Popen([sys.executable, "-c", WORKER, state], stdout=subprocess.PIPE, text=True) as worker:
@@ -195,7 +197,7 @@ def test_a_lease_lasts_as_long_as_its_worker(client: SyncDHTClient, state: Path)
     assert job is not None and job.tries == 1
 
 
-def test_serve_takes_the_directory_over(client: SyncDHTClient, state: Path) -> None:
+def test_serve_takes_over_a_local_mode_directory(client: SyncDHTClient, state: Path) -> None:
     command = [sys.executable, "-m", "agi.core.dht.server", "--path", str(state), "--port", "0", "--stop-with-stdin"]
     command += ["--set", "observability.log_level=error"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as node:

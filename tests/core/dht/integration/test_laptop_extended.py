@@ -47,7 +47,7 @@ def test_a_larger_search_is_exact(client: SyncDHTClient) -> None:
         assert [hit.key for hit in points.search(query, 10)] == [str(number) for number in nearest]
 
 
-def test_top(client: SyncDHTClient, state: Path) -> None:
+def test_top_reports_memory_and_disk_usage(client: SyncDHTClient, state: Path) -> None:
     [node] = json.loads(agi_dht("top", "--once", "--json", "--connect", state))["nodes"]
     assert node["state"] == "ready" and node["rss_bytes"] > 0 and node["disk_free_bytes"] > 0
 

@@ -44,7 +44,7 @@ def is_ready(status: dict[str, Any]) -> bool:
 
 @pytest.mark.long
 @pytest.mark.parametrize("last", [0, 2])
-async def test_nodes_wait_for_the_last_of_their_peers_and_say_so(tmp_path: Path, last: int) -> None:
+async def test_nodes_wait_for_their_last_peer_and_report_it(tmp_path: Path, last: int) -> None:
     with held_ports(3) as ports:
         async with AsyncExitStack() as stack:
 
@@ -136,7 +136,7 @@ async def test_a_stop_and_a_kill_lose_nothing_that_was_acknowledged(tmp_path: Pa
         assert set(found.values()) == {b"v"} and len(found) == written
 
 
-async def test_a_node_that_comes_back_at_another_port_is_found_there(tmp_path: Path) -> None:
+async def test_node_restarted_on_another_port_is_found_there(tmp_path: Path) -> None:
     """It has the same data directory, so it is the same node. Its peers learn the new address from a new epoch."""
     async with LocalCluster(3, tmp_path) as cluster, DHTClient() as client:
         await client.connect(cluster.addresses)
@@ -163,7 +163,7 @@ async def test_a_node_that_comes_back_at_another_port_is_found_there(tmp_path: P
                 assert [past["epoch"] for past in history] == [1, 2] and "n1 moved" in history[1]["note"]
 
 
-def test_a_node_asks_for_as_many_open_files_as_it_may_have() -> None:
+def test_node_raises_its_open_file_limit_to_the_maximum() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, 1024), hard))
     try:
@@ -174,7 +174,7 @@ def test_a_node_asks_for_as_many_open_files_as_it_may_have() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-async def test_a_node_says_where_its_data_is_and_whether_there_is_any(tmp_path: Path) -> None:
+async def test_node_logs_its_data_directory_and_whether_it_has_data(tmp_path: Path) -> None:
     """A node that is started from another directory finds no data, and its first log line has to show that."""
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "letter.txt").touch()
@@ -190,7 +190,7 @@ async def test_a_node_says_where_its_data_is_and_whether_there_is_any(tmp_path: 
             assert others == ["letter.txt"], "only the node that made the store among them says so"
 
 
-async def test_a_node_keeps_the_name_that_its_folder_has_at_another_port(tmp_path: Path) -> None:
+async def test_node_keeps_its_stored_id_on_another_port(tmp_path: Path) -> None:
     async with node(tmp_path, "--path", "data", storage="rocksdb") as running, DHTClient() as client:
         first = running.announced["node_id"]
         assert first == running.address

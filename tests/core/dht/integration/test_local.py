@@ -24,7 +24,7 @@ def _children() -> set[str]:
     return {child for file in Path("/proc/self/task").glob("*/children") for child in file.read_text().split()}
 
 
-async def test_a_cluster_of_which_one_node_cannot_start_leaves_no_others(tmp_path: Path) -> None:
+async def test_failed_node_start_stops_the_whole_local_cluster(tmp_path: Path) -> None:
     before = _children()
     with pytest.raises(ConfigError, match=r"no\.such"):
         async with _Cluster(3, tmp_path, storage="memory"):

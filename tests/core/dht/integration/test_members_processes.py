@@ -67,7 +67,7 @@ async def test_a_node_is_reweighted_and_leaves_on_sigterm(tmp_path: Path) -> Non
 
 
 @pytest.mark.long
-async def test_a_node_on_redis_that_has_left_comes_back_as_a_new_one(tmp_path: Path) -> None:
+async def test_redis_backed_node_rejoins_as_a_new_member_after_leaving(tmp_path: Path) -> None:
     alone = ("--set", "replication.factor=1", *JSON_LOG, *options(ONE_CLOCK))
     with redis_server(tmp_path, "--appendonly", "yes", "--appendfsync", "always") as server:
         async with node(tmp_path, *alone, "--node-id", "a", name="a") as a:
@@ -104,7 +104,7 @@ async def test_a_node_removed_while_down_rejoins_as_a_new_member(tmp_path: Path)
             assert back.process.returncode is None
 
 
-async def test_a_node_that_cannot_leave_says_so_and_stops(tmp_path: Path) -> None:
+async def test_node_that_cannot_leave_reports_it_and_stops(tmp_path: Path) -> None:
     async with node(tmp_path, "--leave", *JSON_LOG, storage="rocksdb") as alone:
         async with asking(alone.data_address) as asker:
             await asker.until_status(lambda status: status["ready"])
@@ -120,7 +120,7 @@ async def test_a_node_that_cannot_leave_says_so_and_stops(tmp_path: Path) -> Non
 
 
 @pytest.mark.long
-async def test_a_leave_that_does_not_come_to_its_end_is_bounded(tmp_path: Path) -> None:
+async def test_unfinished_leave_times_out(tmp_path: Path) -> None:
     async with LocalCluster(3, tmp_path, settings=ONE_CLOCK) as cluster:
         connect = ",".join(cluster.addresses)
         slow = ("--leave", "--leave-timeout", "1.5", "--set", "migration.bytes_per_s=1024", *options(ONE_CLOCK))
@@ -184,7 +184,7 @@ def is_waiting(said: str, status: dict[str, Any]) -> bool:
 
 
 @pytest.mark.long
-async def test_nodes_that_may_not_join_are_told_why_and_change_nothing(tmp_path: Path) -> None:
+async def test_refused_joiners_get_the_reason_and_change_nothing(tmp_path: Path) -> None:
     async with LocalCluster(3, tmp_path, settings=QUICK) as cluster:
         connect = ",".join(cluster.addresses)
         cases: list[tuple[list[str], str]] = [
@@ -223,7 +223,7 @@ async def test_nodes_that_may_not_join_are_told_why_and_change_nothing(tmp_path:
 
 
 @pytest.mark.long
-async def test_a_directory_that_was_copied(tmp_path: Path) -> None:
+async def test_node_on_a_copied_directory_is_refused(tmp_path: Path) -> None:
     """A copy with another name is refused immediately. A copy with the same name is refused once the original has
     restarted. This holds for every start of the copy, as long as the original runs."""
     async with LocalCluster(3, tmp_path, settings=QUICK) as cluster:

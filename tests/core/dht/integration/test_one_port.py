@@ -160,7 +160,7 @@ async def test_a_tls_mismatch_is_explained_to_the_client(tmp_path: Path) -> None
             await greet(NativeTransport(identity=admin), clear.address, HELLO, NullLinkHandler())
 
 
-async def test_the_ports_of_earlier_versions_lead_to_the_same(tmp_path: Path) -> None:
+async def test_legacy_ports_serve_the_same_node(tmp_path: Path) -> None:
     with socket.socket() as taken:
         while True:  # Three ports at the default offsets.
             with socket.socket() as probe:

@@ -62,7 +62,7 @@ async def test_http_pages_report_health_readiness_and_metrics(tmp_path: Path) ->
         assert await _page(cluster, 0, "/healthz") == (200, '{"status":"ok"}\n')
 
 
-async def test_a_correlation_id_goes_from_the_client_to_the_replicas(tmp_path: Path) -> None:
+async def test_correlation_id_propagates_from_the_client_to_the_replicas(tmp_path: Path) -> None:
     settings = {"observability.log_level": "debug", "observability.log_format": "json"}
     async with LocalCluster(3, tmp_path, storage="memory", settings=settings) as cluster, DHTClient() as client:
         await client.connect(cluster.addresses)

@@ -13,7 +13,7 @@ async def ping(node_id: str) -> bool:
     return node_id != "silent"
 
 
-async def test_the_planned_modules_work_together(tmp_path) -> None:
+async def test_compatibility_modules_work_together(tmp_path) -> None:
     from agi.core.dht.client import ConsistencyLevel, DHTClient, DHTConfig
     from agi.core.dht.gossip import GossipProtocol, NodeStatus
     from agi.core.dht.migration import DataMigrator

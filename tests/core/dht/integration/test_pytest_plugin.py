@@ -31,7 +31,7 @@ def run_tests(folder: Path, source: str) -> str:
     return done.stdout
 
 
-def test_the_fixtures_as_documented(tmp_path: Path) -> None:
+def test_fixtures_work_as_documented(tmp_path: Path) -> None:
     example = PAGE.read_text(encoding="utf-8").split("```python\n")[1].split("```")[0]
     assert "3 passed" in run_tests(tmp_path, example + AGAIN)
 
@@ -45,7 +45,7 @@ def test_the_fixtures_isolate_tests(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_cluster_for_threads_leaves_nothing_behind() -> None:
+def test_threaded_cluster_leaks_nothing() -> None:
     before = set(threading.enumerate())  # Those of earlier tests may end meanwhile.
     with LocalCluster(3) as cluster:
         client = cluster.client(timeout=3.0)

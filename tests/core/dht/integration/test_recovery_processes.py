@@ -34,7 +34,7 @@ async def all_held_dead(client: DHTClient, names: Iterable[str]) -> bool:
 
 
 @pytest.mark.long
-async def test_three_of_five_are_lost_permanently(tmp_path: Path) -> None:
+async def test_cluster_recovers_from_losing_three_of_five_nodes(tmp_path: Path) -> None:
     async with LocalCluster(5, tmp_path, settings=QUICK) as cluster:
         async with DHTClient(timeout=10) as client:
             await client.connect(cluster.addresses)

@@ -50,7 +50,7 @@ def cluster() -> Iterator[ClusterOfThreads]:
         yield running
 
 
-def test_strangers_learn_what_the_port_speaks(cluster: ClusterOfThreads) -> None:
+def test_non_redis_clients_get_a_helpful_error(cluster: ClusterOfThreads) -> None:
     port = port_of(cluster, 1)
     assert said(port, b"GET / HTTP/1.1\r\nHost: x\r\n\r\nSET k v\r\n") == HTTP_ANSWER
     assert said(port, b"POST / HTTP/1.1\r\n\r\nFLUSHALL\r\n") == HTTP_ANSWER
@@ -59,7 +59,7 @@ def test_strangers_learn_what_the_port_speaks(cluster: ClusterOfThreads) -> None
     assert redis.Redis(port=port, retry=PATIENT).exists("k") == 0
 
 
-def test_without_certificates_only_this_machine_gets_in() -> None:
+def test_without_certificates_only_local_clients_are_admitted() -> None:
     settings = {"redis.port": "0", "network.host": "0.0.0.0", "replication.factor": "1", "node.advertise": ""}
     with LocalCluster(1, storage="memory", settings=settings) as open_to_all:
         port = port_of(open_to_all, 0)
@@ -106,7 +106,7 @@ def test_pubsub_and_pushes_reach_clients_at_other_nodes(cluster: ClusterOfThread
 
 
 @pytest.mark.long
-def test_clients_that_know_several_nodes_outlive_the_one_that_they_use(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clients_with_several_addresses_survive_the_loss_of_their_node(monkeypatch: pytest.MonkeyPatch) -> None:
     settings = {"redis.port": "0", "health.preset": "local"}
     with LocalCluster(4, storage="memory", settings=settings) as cluster:
         ports = [port_of(cluster, i) for i in range(4)]

@@ -21,7 +21,7 @@ print(code, sorted({thread.name for thread in threading.enumerate()} - {"log wri
 """
 
 
-def test_grpc_does_not_run_into_the_exit_of_a_node_that_refuses_its_directory(tmp_path: Path) -> None:
+def test_node_that_refuses_its_directory_stops_grpc_before_exiting(tmp_path: Path) -> None:
     (tmp_path / BACKUP_MARKER).touch()
     done = subprocess.run([sys.executable, "-c", PROGRAM, tmp_path], capture_output=True, text=True, timeout=60)
     assert done.stdout.strip() == f"{FolderUnusable.exit_code} ['MainThread']", done.stderr

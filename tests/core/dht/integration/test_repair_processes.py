@@ -48,9 +48,7 @@ async def _contents(folder: Path) -> dict[bytes, bytes]:
 
 @pytest.mark.parametrize("hints_mb", [0, 256])
 @pytest.mark.long
-async def test_after_kill_9_and_a_return_all_replicas_become_equal_without_a_read(
-    tmp_path: Path, hints_mb: int
-) -> None:
+async def test_killed_and_restarted_replica_converges_without_reads(tmp_path: Path, hints_mb: int) -> None:
     settings = {
         "repair.interval_ms": "500",
         "network.timeout_ms": str(int(YOUNG_S * 1000)),

@@ -309,7 +309,7 @@ def test_collections_that_grow_and_shrink_get_the_same_replies(cluster: ClusterO
             client.disconnect()
 
 
-def test_keys_that_were_loaded_answer_as_before(cluster: ClusterOfThreads, ours: int, real: int) -> None:
+def test_imported_keys_give_the_same_replies_as_the_source(cluster: ClusterOfThreads, ours: int, real: int) -> None:
     source = redis.Redis(port=real, db=8)
     with source.pipeline() as fill:
         for number in range(1, 3001):
@@ -444,7 +444,7 @@ def test_random_subscribers_receive_the_same_messages(ours: int, real: int, prot
             raw.socket.close()
 
 
-def test_wrong_numbers_of_arguments_are_refused_as_in_redis(ours: int, real: int) -> None:
+def test_wrong_argument_counts_are_refused_as_in_redis(ours: int, real: int) -> None:
     """Covers every command and subcommand of the port, with too few arguments and with one too many."""
     clients = [redis.Connection(port=port, socket_timeout=30) for port in (ours, real)]
     clients[1].send_command("COMMAND")

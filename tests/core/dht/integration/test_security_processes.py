@@ -21,7 +21,7 @@ from agi.core.dht.security.identity import identity_of
 from agi.core.dht.transport.native import NativeTransport
 
 
-async def test_a_secured_cluster_lets_in_whom_it_knows(tmp_path: Path) -> None:
+async def test_secured_cluster_admits_only_known_identities(tmp_path: Path) -> None:
     """One cluster serves all checks below, because processes take long to start."""
     certs = tmp_path / "certs"
     settings = {"security.certs": str(certs)}

@@ -35,7 +35,7 @@ async def serve(stack: AsyncExitStack, folder: Path, host: Host, *more: str) -> 
 
 
 @pytest.mark.long
-async def test_three_hosts_form_a_cluster_that_outlives_a_kill_and_a_new_address(tmp_path: Path) -> None:
+async def test_three_hosts_form_a_cluster_that_survives_a_kill_and_an_address_change(tmp_path: Path) -> None:
     async with hosts(tmp_path, 3) as (one, two, three), AsyncExitStack() as stack:
         starting = [asyncio.create_task(serve(stack, tmp_path, host)) for host in (one, two, three)]
         log = tmp_path / "dht-1.log"
@@ -69,7 +69,7 @@ async def test_three_hosts_form_a_cluster_that_outlives_a_kill_and_a_new_address
         assert await three.dht("get", "dht-2") == "killed"
 
 
-async def test_a_wildcard_host_is_all_addresses_for_all_ports(tmp_path: Path) -> None:
+async def test_wildcard_host_binds_every_port_on_all_addresses(tmp_path: Path) -> None:
     """The node needs no address to advertise. The third host has no IPv6. All nodes have the same list, which includes
     their own name."""
     async with hosts(tmp_path, 3) as (one, two, three), AsyncExitStack() as stack:
@@ -92,7 +92,7 @@ async def test_a_wildcard_host_is_all_addresses_for_all_ports(tmp_path: Path) ->
 
 
 @pytest.mark.long
-async def test_a_first_node_that_others_cannot_reach_is_told_how_and_keeps_its_data(tmp_path: Path) -> None:
+async def test_unreachable_first_node_gets_advice_and_keeps_its_data(tmp_path: Path) -> None:
     """The first node has no peers through which to find its address. It advertises one that leads a joiner to
     itself."""
     async with hosts(tmp_path, 2) as (one, two), AsyncExitStack() as stack:

@@ -61,7 +61,7 @@ def in_lab(folder: Path, script: str) -> str:
 
 
 @pytest.mark.long
-def test_the_example_of_a_batch_job_shares_out_its_work(tmp_path: Path) -> None:
+def test_example_batch_job_distributes_its_work(tmp_path: Path) -> None:
     said = in_lab(
         tmp_path,
         f"""
@@ -76,7 +76,7 @@ def test_the_example_of_a_batch_job_shares_out_its_work(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_remote_shell_takes_the_place_of_slurm(tmp_path: Path) -> None:
+def test_remote_shell_can_replace_slurm(tmp_path: Path) -> None:
     """The hosts share no home directory here, so each gets a copy of the job's certificates and removes it
     afterwards."""
     (tmp_path / "rsh").write_text(REMOTE_SHELL)
@@ -92,7 +92,7 @@ def test_a_remote_shell_takes_the_place_of_slurm(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_job_goes_on_without_a_killed_node_and_leaves_nothing_when_it_is_cancelled(tmp_path: Path) -> None:
+def test_job_survives_a_killed_node_and_cleans_up_when_cancelled(tmp_path: Path) -> None:
     """The user has set `srun` options that would cut the nodes off."""
     wishes = "SLURM_LABELIO=1 SLURM_STDOUTMODE=none SLURM_STDINMODE=none SLURM_DEBUG=1"
     launch = f"env {wishes} agi-dht launch --per-host 2 --network 10.77.2.0/24"

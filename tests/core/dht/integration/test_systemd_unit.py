@@ -29,7 +29,7 @@ def test_systemd_accepts_the_units(tmp_path: Path) -> None:
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 
-def test_its_settings_and_exit_codes_are_those_of_the_node() -> None:
+def test_unit_settings_and_exit_codes_match_the_node() -> None:
     text = UNIT.read_text()
     given = dict(word.split("=", 1) for line in re.findall("^Environment=(.*)", text, re.M) for word in line.split())
     config = load_config(None, given, {})

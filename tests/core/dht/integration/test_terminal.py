@@ -60,7 +60,7 @@ async def on_terminal(folder: Path, *arguments: object) -> AsyncIterator[Termina
         os.close(mine)
 
 
-async def test_two_lines_say_what_to_do_next(tmp_path: Path) -> None:
+async def test_first_start_prints_the_next_step_in_two_lines(tmp_path: Path) -> None:
     with held_ports(2) as (first, second):
         peers = [f"localhost:{first}", f"localhost:{second}"]
         async with on_terminal(tmp_path, "--port", first, "--peers", peers[1]) as a:

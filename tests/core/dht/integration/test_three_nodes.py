@@ -85,7 +85,7 @@ async def test_acknowledged_writes_survive_the_kill_of_a_node_and_its_return(tmp
     assert codes == [0, 0, 0]
 
 
-async def test_a_port_in_use_is_one_line_and_an_exit_code(tmp_path: Path) -> None:
+async def test_port_in_use_gives_a_one_line_error_and_an_exit_code(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()

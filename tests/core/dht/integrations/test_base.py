@@ -33,7 +33,7 @@ class Notes(Integration):
         return await self._run(self._keys.get(name))
 
 
-async def test_an_asyncio_client() -> None:
+async def test_integration_works_with_an_asyncio_client() -> None:
     async with Cluster(3) as cluster:
         notes = Notes(await cluster.client())
         await notes.aput("a", b"1")
@@ -45,7 +45,7 @@ async def test_an_asyncio_client() -> None:
         assert await Notes(await cluster.client(), prefix="other:").aget("a") is None
 
 
-def test_a_sync_client(nodes, caplog: pytest.LogCaptureFixture) -> None:
+def test_integration_works_with_a_sync_client(nodes, caplog: pytest.LogCaptureFixture) -> None:
     with SyncDHTClient() as client:
         client.connect(nodes)
         notes = Notes(client)
@@ -69,7 +69,7 @@ def test_a_sync_client(nodes, caplog: pytest.LogCaptureFixture) -> None:
         assert client.get("notes:a") == b"1"  # A client that the application supplied stays open.
 
 
-def test_a_client_of_its_own(nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connect_creates_and_closes_its_own_client(nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     before = set(threading.enumerate())
     with Notes.connect(nodes, prefix="own:") as notes:
         notes.put("a", b"1")

@@ -102,7 +102,7 @@ HOLDERS = {
 
 
 @pytest.mark.parametrize("holder", HOLDERS)
-def test_a_value_is_seen_wherever_the_program_keeps_it(holder: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fingerprint_covers_values_in_any_kind_of_container(holder: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def name_with(value: str) -> str:
         monkeypatch.setitem(sys.modules, "__main__", module := types.ModuleType("__main__"))
         source = f"import collections, functools, threading, types\n{HOLDERS[holder]}\ndef process(): return held"
@@ -112,7 +112,7 @@ def test_a_value_is_seen_wherever_the_program_keeps_it(holder: str, monkeypatch:
     assert name_with("1") == name_with("1") != name_with("2")
 
 
-def test_a_list_that_is_only_appended_to_does_not_count() -> None:
+def test_append_only_list_does_not_affect_the_fingerprint() -> None:
     logs, reads = (f"LOG = []\ndef process(): LOG.append(1); return {result}" for result in ("0", "len(LOG)"))
     assert name_of(logs) == name_of(logs.replace("[]", "[1]"))
     assert name_of(reads) != name_of(reads.replace("[]", "[1]"))
@@ -157,7 +157,7 @@ IN_BODY = "def process():\n from physics.laws.motion import energy\n return ener
         "def made():\n from physics.laws import motion\n return lambda: motion.energy(1)\nprocess = made()",
     ],
 )
-def test_helpers_are_seen_however_they_are_imported(program: str, install: Callable[..., None]) -> None:
+def test_fingerprint_covers_helpers_however_they_are_imported(program: str, install: Callable[..., None]) -> None:
     names = []
     for version in ((), (), (3,), (2, "n + n"), (2, "n * n  # A comment.")):
         install(*version)
@@ -165,7 +165,7 @@ def test_helpers_are_seen_however_they_are_imported(program: str, install: Calla
     assert names[0] == names[1] == names[4] and len({*names}) == 3
 
 
-def test_a_module_is_not_imported_but_counts_as_it_runs_once_it_is(install: Callable[..., None]) -> None:
+def test_fingerprint_imports_no_module_but_tracks_its_state_once_imported(install: Callable[..., None]) -> None:
     install(formula="n + n")
     edited = name_of(IN_BODY)
     install()

@@ -35,7 +35,7 @@ def tiny(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(journal, name, value)
 
 
-async def test_random_calls(tiny: None) -> None:
+async def test_random_calls_match_a_list_model(tiny: None) -> None:
     rng = random.Random(7)
     async with Cluster(3) as cluster:
         client = await cluster.client()
@@ -67,7 +67,7 @@ async def test_random_calls(tiny: None) -> None:
         assert CHUNKS in declared()
 
 
-async def test_writers_at_the_same_time_lose_nothing(tiny: None) -> None:
+async def test_concurrent_writers_lose_nothing(tiny: None) -> None:
     async with Cluster(3) as cluster:
         writers = [Journal(await cluster.client(), "j", small_bytes=20) for _ in range(3)]
 
@@ -106,7 +106,9 @@ async def test_a_retry_after_an_unknown_outcome_applies_once(monkeypatch: pytest
 @pytest.mark.parametrize("writers", [1, 4])
 @pytest.mark.parametrize("lost", [1, 5, 6, 7, 8])
 @pytest.mark.parametrize("size", [15, 70])
-async def test_others_write_much_before_the_retry(tiny: None, monkeypatch, size: int, lost: int, writers: int) -> None:
+async def test_retry_applies_once_after_many_intervening_writes(
+    tiny: None, monkeypatch, size: int, lost: int, writers: int
+) -> None:
     """The lost reply is that of an append, a compaction or an index."""
     monkeypatch.setattr(journal, "DONE_MAX", 4)
     async with Cluster(1, factor=1) as cluster:
@@ -189,7 +191,9 @@ async def test_earlier_versions_stop_at_a_large_record(tiny: None) -> None:
     [(30, 11_000), (30, 30, 11_000), (30, 4000), (4900,), (300,), (30, 100, 600, 4000, 6000, 25_000)],
     ids=str,
 )
-async def test_an_append_costs_what_it_adds(sizes: tuple[int, ...], monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_append_cost_is_proportional_to_the_record_size(
+    sizes: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The limits are about a hundredth of the real ones, so 11,000 bytes stand for a screenshot."""
     for name, value in {"HEAD_BYTES": 640, "HEAD_SEGMENTS": 16, "CHUNK_BYTES": 10_000, "LARGE_BYTES": 20_000}.items():
         monkeypatch.setattr(journal, name, value)

@@ -75,7 +75,7 @@ async def test_legacy_keys_stay_readable(prefix: str) -> None:
         assert await held(OwnKeys(lambda: client, prefix)) == {NAMES[0]: b"again"}
 
 
-async def test_new_prefixes_that_overlap_legacy_keys() -> None:
+async def test_new_prefixes_leave_overlapping_legacy_keys_intact() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await client.put_many({"user10notes:a": b"old", "user:1:a": b"old"})
@@ -88,7 +88,7 @@ async def test_new_prefixes_that_overlap_legacy_keys() -> None:
         assert [await held(keys) for keys in old] == [{"notes:a": b"old"}, {"a": b"old"}]
 
 
-async def test_two_processes_use_a_prefix_first() -> None:
+async def test_concurrent_first_uses_of_a_prefix_agree_on_its_tag() -> None:
     async with Cluster(3) as cluster:
         keys = []
         for _ in range(6):
@@ -133,7 +133,7 @@ class Restricted:
 
 
 @pytest.mark.parametrize("prefix", ["user1", "agent:ann:", "team-a:"])
-async def test_a_user_without_permission_for_the_markers(prefix: str) -> None:
+async def test_prefix_is_resolved_without_permission_on_the_markers(prefix: str) -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         for number in range(2):  # Each process has to scan, and reaches the same result.
@@ -166,7 +166,7 @@ async def test_data_under_a_reserved_prefix_stays_reachable() -> None:
         assert [await OwnKeys(lambda: client, prefix).get("a") for prefix in ("queue:", "large:x:")] == [b"1", b"2"]
 
 
-async def test_untagged_data_under_a_reserved_word_is_told_from_the_stores_own() -> None:
+async def test_untagged_data_under_a_reserved_word_is_distinguished_from_internal_keys() -> None:
     """Versions before 0.7.0 wrote no marker."""
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()

@@ -29,14 +29,14 @@ MODULES = sorted({each.name for each in pkgutil.iter_modules(integrations.__path
 
 
 @pytest.mark.parametrize("module", MODULES)
-def test_a_framework_that_is_missing(module: str) -> None:
+def test_missing_framework_gives_install_instructions(module: str) -> None:
     extra = module.replace("_", "-")
     assert extra in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     with pytest.raises(ImportError, match=rf"pip install 'agi-hpc\[{extra}\]'"):
         import_module(f"agi.core.dht.integrations.{module}")
 
 
-def test_a_framework_that_is_too_old(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_outdated_framework_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         metadata, "requires", lambda _: ["graphs<5,>=4.10; extra == 'graphs'", "other>=9; extra == 'x'"]
     )

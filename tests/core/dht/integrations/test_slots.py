@@ -35,7 +35,7 @@ def slots_of(client: DHTClient, count: int, seed: int = 0) -> Slots:
 
 @pytest.mark.parametrize("watches", [True, False])
 @in_virtual_time
-async def test_the_only_free_slot_is_handed_out_at_once(watches: bool) -> None:
+async def test_last_free_slot_is_granted_immediately(watches: bool) -> None:
     async with Cluster() as cluster:
         busy, other = slots_of(await cluster.client(), 60), slots_of(await cluster.client(), 60)
         if not watches:

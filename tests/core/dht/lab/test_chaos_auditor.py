@@ -57,7 +57,7 @@ def story() -> Story:
 # --- what is allowed
 
 
-def test_what_was_acknowledged_last_is_there(story: Story) -> None:
+def test_last_acknowledged_value_is_accepted(story: Story) -> None:
     story.put(b"a", version=10)
     story.read(b"a", 10)
     story.put(b"b", version=20)
@@ -66,7 +66,7 @@ def test_what_was_acknowledged_last_is_there(story: Story) -> None:
     assert (story.auditor.reads, story.auditor.checked, story.auditor.acknowledged()) == (1, 1, 2)
 
 
-def test_a_deleted_key_is_gone(story: Story) -> None:
+def test_deleted_key_may_be_absent(story: Story) -> None:
     story.put(b"a", version=10)
     story.delete()
     story.read(None)
@@ -82,7 +82,7 @@ def test_a_key_that_was_never_acknowledged_may_be_absent(story: Story) -> None:
 
 
 @pytest.mark.parametrize("seen", [True, False])
-def test_a_later_write_of_unknown_outcome_may_be_there_or_not(story: Story, seen: bool) -> None:
+def test_later_write_of_unknown_outcome_may_be_present_or_absent(story: Story, seen: bool) -> None:
     story.put(b"a", version=10)
     story.put(b"b", WriteOutcome.UNKNOWN)
     story.final(*((b"b", 20) if seen else (b"a", 10)))
@@ -117,7 +117,7 @@ def test_a_write_of_unknown_outcome_may_come_after_a_delete(story: Story) -> Non
     assert story.auditor.late == 1
 
 
-def test_a_call_that_never_ended_counts_as_unknown(story: Story) -> None:
+def test_unfinished_call_counts_as_unknown_outcome(story: Story) -> None:
     story.put(b"a", version=10)
     story.auditor.begin(KEY, b"b", story.now)
     story.final(b"b", 11)
@@ -143,7 +143,7 @@ def test_a_lost_write_is_noticed(story: Story) -> None:
     assert "put #1" in story.auditor.violations[0].text and "put #2" in story.auditor.violations[0].text
 
 
-def test_a_write_that_left_nothing_is_noticed(story: Story) -> None:
+def test_acknowledged_write_with_an_absent_key_is_detected_as_lost(story: Story) -> None:
     story.put(b"a", version=10)
     story.final(None, replicas=ABSENT)
     assert story.kinds == [PromiseKind.LOST]
@@ -216,7 +216,7 @@ def test_a_value_that_was_reported_as_not_written_is_noticed(story: Story) -> No
     assert story.kinds == [PromiseKind.PHANTOM]
 
 
-def test_versions_that_go_back_are_noticed(story: Story) -> None:
+def test_decreasing_versions_are_detected(story: Story) -> None:
     story.put(b"a", version=20)
     story.put(b"b", version=20)
     assert story.kinds == [PromiseKind.ORDER]
@@ -257,7 +257,7 @@ def test_a_scan_that_differs_from_the_reads_is_noticed(story: Story) -> None:
 # --- plans
 
 
-def test_a_seed_is_a_plan() -> None:
+def test_seed_determines_the_fault_plan() -> None:
     first, again, other = (plan.draw(seed, 120) for seed in (7, 7, 8))
     assert first == again != other
 
@@ -280,7 +280,7 @@ def test_every_freeze_outlasts_a_lease() -> None:
 # --- the report
 
 
-def test_the_longest_time_without_an_acknowledgement_counts_to_the_end() -> None:
+def test_longest_acknowledgement_gap_includes_the_end_of_the_run() -> None:
     tally = Tally()
     tally.begin(10.0)
     for now in (11.0, 14.0, 15.0):

@@ -95,7 +95,7 @@ def test_updates_spread_in_a_few_gossip_intervals_and_traffic_does_not_grow(resu
 
 
 @pytest.mark.heavy
-def test_a_measure_depends_only_on_its_seed(quick: None) -> None:
+def test_measurement_depends_only_on_its_seed(quick: None) -> None:
     def found(seed: int) -> tuple[Detection, Stalls]:
         stalls = scale_members.measure_stalls(12, Pace(), seed, (0.5, 4.0), lifeguard=False)
         return scale_members.measure_detection(12, Pace(), seed), stalls
@@ -105,7 +105,7 @@ def test_a_measure_depends_only_on_its_seed(quick: None) -> None:
 
 
 @pytest.mark.heavy
-def test_lifeguard_declares_fewer_of_those_that_stall_dead(result: scale.ScaleResult) -> None:
+def test_lifeguard_declares_fewer_stalled_members_dead(result: scale.ScaleResult) -> None:
     for each in result.sizes:
         assert [(one.still_s, one.lifeguard) for one in each.stalls] == [
             (s, g) for s in STALLS_S for g in (True, False)
@@ -149,7 +149,7 @@ def test_a_ring_is_as_even_as_documented_and_a_join_moves_its_share(quick: None,
     assert found.points * (8 + 32) < found.built_bytes < found.filled_bytes < found.joint_bytes / 1.8
 
 
-def test_a_join_of_fewer_nodes_than_replicas_gives_the_newcomer_everything(quick: None) -> None:
+def test_join_below_the_replication_factor_gives_the_new_node_every_key(quick: None) -> None:
     found = measure_ring(3, Shape(factor=5, virtual_nodes=20))
     assert found.moved == found.moved_max == found.moved_ideal == 1 / 4
     assert (found.held_max, found.held_min) == (1, 1)
@@ -162,7 +162,7 @@ def test_every_object_is_counted_once() -> None:
     assert scale_ring.deep_bytes(parts) == sum(map(sys.getsizeof, once))
 
 
-def test_garbage_is_looked_for_as_before_afterwards() -> None:
+def test_gc_thresholds_are_restored_after_a_measurement() -> None:
     before = gc.get_threshold()
     try:
         gc.set_threshold(701, 11, 12)
@@ -176,7 +176,7 @@ def test_garbage_is_looked_for_as_before_afterwards() -> None:
 
 
 @pytest.mark.heavy
-def test_the_json_has_every_metric_and_comes_back(result: scale.ScaleResult, tmp_path: Path) -> None:
+def test_json_has_every_metric_and_round_trips(result: scale.ScaleResult, tmp_path: Path) -> None:
     data = msgspec.json.encode(result)
     assert msgspec.json.decode(data, type=scale.ScaleResult) == result
     for size in msgspec.json.decode(data)["sizes"]:
@@ -299,7 +299,7 @@ def test_invalid_sizes_are_refused(sizes: str) -> None:
 
 
 @pytest.mark.long
-def test_processes_find_what_one_finds(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_parallel_and_serial_measurements_agree(monkeypatch: pytest.MonkeyPatch) -> None:
     parts = scale._works(3, Pace(), Shape(virtual_nodes=5), 1)
     monkeypatch.setattr(scale, "_works", lambda *args: parts[-3:])  # One kind of stall, to end soon.
     alone, apart = (scale.measure([3], Pace(), Shape(), 1, jobs)[0] for jobs in (0, 2))

@@ -26,7 +26,7 @@ def fail_at(place: int, number: int) -> int:
     return number
 
 
-def test_results_come_in_order_and_processes_are_renewed() -> None:
+def test_results_are_ordered_and_worker_processes_are_recycled() -> None:
     found = list(in_processes(own, range(7), jobs=2, works_each=2))
     assert [number for number, _ in found] == list(range(7))
     pids = [pid for _, pid in found]
@@ -41,7 +41,7 @@ def test_a_killed_process_is_noticed() -> None:
         next(results)
 
 
-def test_what_the_work_raises_is_raised_with_its_traceback() -> None:
+def test_worker_exception_is_reraised_with_its_traceback() -> None:
     with pytest.raises(KeyError) as raised:
         list(in_processes(partial(fail_at, 1), range(100), jobs=2, works_each=100))
     assert "in fail_at" in str(raised.value.__cause__)

@@ -98,7 +98,7 @@ def test_a_remote_shell_starts_the_members_of_other_hosts() -> None:
     ]
 
 
-def test_a_member_takes_the_address_that_leads_to_others() -> None:
+def test_member_picks_the_address_that_routes_to_its_peers() -> None:
     assert member.find_address("", Seat(0, 0, "n1", [])) == "127.0.0.1"
     assert member.find_address("lo", Seat(0, 0, "n1", ["a..b"])) == "127.0.0.1"
     assert member.find_address("", Seat(0, 0, "n1", ["a..b", "127.0.0.1"])) == "127.0.0.1"
@@ -136,7 +136,7 @@ def test_nodes_of_one_host_have_a_numa_domain_each(monkeypatch: pytest.MonkeyPat
     assert [member.defaults(LaunchOrder(), place, four)["DHT_NODE_NUMA"] for place in four.places] == [*"02020202"]
 
 
-def test_a_port_is_held_for_the_node_alone() -> None:
+def test_port_is_reserved_exclusively_for_the_node() -> None:
     with member.reserve("127.0.0.1", 0) as held:
         port = held.getsockname()[1]
         with pytest.raises(ConnectFailed, match=f"cannot listen on 127.0.0.1:{port}: Address already in use"):

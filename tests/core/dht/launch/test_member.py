@@ -31,7 +31,7 @@ def test_a_killed_node_restarts_with_extra_arguments() -> None:
     assert done.stderr.startswith("SIGKILL killed a node on ")
 
 
-def test_a_node_that_would_come_back_empty_is_not_restarted() -> None:
+def test_node_that_would_lose_its_data_on_restart_is_not_restarted() -> None:
     done = run("echo begun; kill -9 $$", "no more")
     assert (done.returncode, done.stdout) == (128 + signal.SIGKILL, "begun\n")
 

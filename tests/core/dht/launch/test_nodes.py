@@ -52,13 +52,13 @@ def start(*scripts: str) -> LaunchedNodes:
         ),
     ],
 )
-def test_a_member_that_fails_ends_the_start(scripts: list[str], kind: type[DHTError], error: str) -> None:
+def test_failing_member_aborts_the_launch(scripts: list[str], kind: type[DHTError], error: str) -> None:
     with start(*scripts) as members, pytest.raises(kind) as raised:
         asyncio.run(members.form(30))
     assert type(raised.value) is kind and str(raised.value) == error
 
 
-def test_a_launch_notices_that_all_nodes_have_ended_though_their_members_stay() -> None:
+def test_launch_detects_that_all_nodes_exited_while_their_members_still_run() -> None:
     with start(f"{FAILED % 0}; read end") as members:
         members.members = [MemberPlace(1, "n1", "127.0.0.1:1")]
         asyncio.run(asyncio.wait_for(members.ended(), 30))
@@ -77,7 +77,7 @@ def test_login_output_of_a_host_is_forwarded(capfd: pytest.CaptureFixture[str]) 
     assert capfd.readouterr().err == "Welcome to n0\n"
 
 
-def test_members_that_do_not_end_are_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_members_that_do_not_exit_are_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nodes, "END_S", 0.1)
     monkeypatch.setattr(nodes, "STOPPED_S", 0.1)
     began = time.monotonic()

@@ -67,7 +67,7 @@ def test_another_cluster_at_the_same_address_is_not_reused(answering: dict[str, 
     ("members", "factor", "works"),
     [(1, 3, [1]), (2, 3, [2, 3, 4, 5]), (3, 3, [2, 3, 4, 5]), (5, 3, [4, 5]), (5, 1, [5])],
 )
-def test_a_number_of_nodes_that_cannot_serve_the_data_is_named(members: int, factor: int, works: list[int]) -> None:
+def test_node_count_that_cannot_serve_the_stored_data_is_reported(members: int, factor: int, works: list[int]) -> None:
     nodes = [Member(f"dht-{rank}", f"disk {rank}", f"n{rank}:1") for rank in range(members)]
     found = mock.Mock(return_value=("lab", Topology.first("lab", factor, 8, "xxh3", nodes)))
     with mock.patch.multiple(stored, launched_nodes=lambda _: [Path("dht-0")], stored_cluster=found):

@@ -325,7 +325,9 @@ def test_open_gives_up_on_a_node_that_does_not_start(tmp_path: Path, monkeypatch
     assert time.monotonic() - began < autostart.START_S
 
 
-def test_a_file_system_without_sockets_gets_a_way_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_system_without_sockets_gets_a_suggested_workaround(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def refuse(path: Path) -> None:
         raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
 

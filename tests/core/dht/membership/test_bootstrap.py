@@ -23,7 +23,7 @@ ABC = ["a:7000", "b:7000", "c:7000"]
 
 
 @pytest.mark.parametrize("order", [["a", "b", "c"], ["c", "b", "a"], ["b", "a", "c"]])
-def test_three_that_list_each_other_form_one_topology_in_any_order(order: list[str]) -> None:
+def test_three_mutual_peers_form_one_topology_in_any_order(order: list[str]) -> None:
     world = World(a=["b:7000", "c:7000"], b=["a:7000", "c:7000"], c=["a:7000", "b:7000"])
     world.rounds(order=order)
     assert world.formed() == dict.fromkeys("abc", ("a", "b", "c"))
@@ -186,7 +186,7 @@ def test_a_vote_is_not_shown_before_it_is_stored() -> None:
     assert isinstance(core.step(), NotYet)
 
 
-def test_force_start_without_leaves_the_dead_out() -> None:
+def test_force_start_without_excludes_dead_peers() -> None:
     world = World(a=ABC, b=ABC, c=ABC)
     world.down = {"c"}
     for name in "ab":
@@ -262,7 +262,7 @@ def test_restored_directories_form_a_cluster_of_only_the_same_members() -> None:
     assert world.formed() == dict.fromkeys("abc", ("a", "b", "c"))
 
 
-def test_restored_directories_hold_what_the_ring_gave_each_node() -> None:
+def test_restored_cluster_waits_for_every_node_with_its_original_ring_share() -> None:
     old = World(a=ABC, b=ABC, c=ABC)
     old.rounds()
     before = old.servers["a"].disk.topology
@@ -289,7 +289,7 @@ def backup_of(names: str) -> Topology:
 
 
 @pytest.mark.parametrize("way", ["--replace", "force_start_without"])
-def test_a_lost_copy_keeps_its_place_until_a_node_fills_it(way: str) -> None:
+def test_lost_copy_keeps_its_ring_position_until_a_node_replaces_it(way: str) -> None:
     """Each write is in two of three copies. An empty third replica could hide it, so there is none."""
     before = backup_of("abcde")
     world = all_listed("abcde")
@@ -464,7 +464,7 @@ async def test_real_nodes_form_in_any_order_and_a_lone_one_waits() -> None:
         await cluster.connected()
 
 
-async def test_a_pod_that_waits_for_others_names_the_settings_without_which_they_do_not_start(
+async def test_waiting_pod_suggests_the_required_kubernetes_settings(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.96.0.1")

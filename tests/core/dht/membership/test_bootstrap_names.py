@@ -89,7 +89,7 @@ def test_at_most_one_cluster_forms_while_the_answers_change(expected: bool) -> N
             assert len(world.formed()) == len(names), f"seed {seed}: {said}"
 
 
-def test_lists_in_which_each_name_is_one_node_need_no_number() -> None:
+def test_peer_lists_with_one_node_per_name_need_no_expected_count() -> None:
     """Each node draws its own list of some or all nodes, each under one of two names or an address."""
     for seed in range(150):
         rng = random.Random(seed)
@@ -125,14 +125,14 @@ def test_a_service_that_names_only_this_node_forms_no_cluster_of_one() -> None:
 @pytest.mark.parametrize(
     "entry", ["a:7000", "127.0.0.1:7000", "10.0.0.1:7000", "localhost:7000", "[::1]:7000", "me:7000"]
 )
-def test_other_names_of_this_machine_are_no_service(entry: str) -> None:
+def test_local_aliases_are_not_treated_as_a_service_name(entry: str) -> None:
     world = World(a=[entry])
     world.addresses |= {"127.0.0.1:7000": "a", "10.0.0.1:7000": "a", "[::1]:7000": "a"}
     world.names = dict.fromkeys(("localhost:7000", "me:7000"), lambda asker: ["127.0.0.1:7000", "[::1]:7000"])
     assert world.rounds(2)["a"] == "formed"
 
 
-def test_without_a_number_several_nodes_of_one_name_wait_and_say_so() -> None:
+def test_nodes_behind_one_name_wait_without_an_expected_count() -> None:
     world = pods(3, SERVICE)
     complete(world)
     said = world.rounds(9)
@@ -161,7 +161,7 @@ def test_more_nodes_than_expected_are_refused_and_fewer_waited_for() -> None:
     assert "asking to join" in world.rounds(3)["d"]
 
 
-def test_joining_and_coming_back_need_no_number() -> None:
+def test_joining_and_restarting_need_no_expected_count() -> None:
     world = pods(3, SERVICE, expected=3)
     complete(world)
     world.rounds(9)
@@ -184,7 +184,7 @@ def test_nodes_that_advertise_one_name_are_told_apart() -> None:
     assert world.formed() == {}
 
 
-def test_a_refusal_under_one_of_a_names_addresses_is_not_passed_over() -> None:
+def test_refusal_at_one_address_of_a_name_is_not_ignored() -> None:
     """An unresponsive address is skipped, because a host may listen on only one of its addresses."""
     world = World(a=["a:7000", "b:7000"], b=["a:7000", "b:7000"])
     world.names["b:7000"] = lambda asker: ["10.0.0.2:7000", "10.1.0.2:7000"]

@@ -51,7 +51,7 @@ async def everywhere(cluster: Cluster, epoch: int) -> None:
     await until(lambda: all(node.epoch == epoch for node in cluster.living()))
 
 
-def test_voters_are_one_three_or_five_and_stay_while_they_can() -> None:
+def test_voters_number_one_three_or_five_and_change_only_when_needed() -> None:
     nodes = [Member(f"n{i}", f"d{i}", f"h:{7000 + i}", zone=f"z{i % 3}") for i in range(9)]
     assert [len(choose_voters(nodes[:count], ())) for count in range(10)] == [0, 1, 1, 3, 3, 5, 5, 5, 5, 5]
     assert {"n1", "n7", "n8"} <= set(choose_voters(nodes, ("n7", "n8", "n1")))
@@ -158,7 +158,7 @@ async def test_a_node_that_moves_is_found_at_its_new_address() -> None:
         assert await client.put("k", b"2", consistency="ALL") > 0  # Requests of the first epoch are still understood.
 
 
-async def test_a_move_that_is_decided_after_its_node_has_gone_back_is_undone(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_address_change_decided_after_the_node_moved_back_is_undone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(agreement, "FINISH_S", 0.05)
     async with Cluster(3) as cluster:
         await cluster.down(1)
@@ -208,7 +208,7 @@ async def test_members_that_have_all_moved_find_each_other_by_their_peer_lists(
         assert await (await cluster.client()).get("k", consistency="ALL") == b"1"
 
 
-async def test_members_that_have_changed_places_find_each_other() -> None:
+async def test_members_that_swapped_addresses_find_each_other() -> None:
     async with Cluster(3, loopback=True) as cluster:
         for i in range(3):
             await cluster.down(i)
@@ -225,7 +225,7 @@ async def test_members_that_have_changed_places_find_each_other() -> None:
         )
 
 
-async def test_a_node_alone_does_not_start_beside_strangers() -> None:
+async def test_single_node_cluster_refuses_to_start_with_unknown_peers() -> None:
     """It would serve at once, and so would they."""
     async with Cluster(1) as cluster:
         await cluster.down(0)
@@ -234,7 +234,7 @@ async def test_a_node_alone_does_not_start_beside_strangers() -> None:
             await cluster.up(0)
 
 
-async def test_messages_of_another_epoch_are_taken_where_they_mean_the_same() -> None:
+async def test_requests_from_an_older_equivalent_epoch_are_accepted() -> None:
     async with Cluster(3) as cluster:
         await propose(cluster.node(0), "harmless")
         await everywhere(cluster, 2)
@@ -274,7 +274,7 @@ async def test_a_client_cannot_change_the_topology() -> None:
         assert cluster.node(0).epoch == 1 and not cluster.fatal
 
 
-async def test_a_topology_of_another_cluster_is_refused_and_two_of_one_epoch_stop_the_node() -> None:
+async def test_foreign_topology_is_refused_and_conflicting_epochs_stop_the_node() -> None:
     async with Cluster(3) as cluster:
         node = cluster.node(0)
         mine = node.known_topology

@@ -106,7 +106,7 @@ async def test_a_silent_node_is_declared_dead_although_its_links_are_up_and_refu
         await until(lambda: all(node.detector.status(n) is ALIVE for node in cluster.living() for n in cluster.names))
 
 
-async def test_a_node_that_stops_in_order_has_left_and_is_never_suspected() -> None:
+async def test_gracefully_stopped_node_has_left_and_is_never_suspected() -> None:
     async with Cluster(3, settings=QUICK) as cluster:
         heard = listen(cluster.node(0), "n2")
         await cluster._stop(2, cluster.node(2))
@@ -142,7 +142,7 @@ async def test_calls_that_wait_for_a_node_fail_over_when_it_is_declared_dead() -
         assert scan.error[0] == Unavailable.code
 
 
-async def test_nothing_is_sent_to_the_dead_and_they_are_used_again_after_their_revival() -> None:
+async def test_dead_members_get_no_requests_until_they_revive() -> None:
     async with Cluster(3, settings=SLOW) as cluster:
         await cluster.connected()
         sent: list[type[Message]] = []
@@ -306,7 +306,7 @@ async def test_a_stalled_process_does_not_suspect_its_peers(monkeypatch: pytest.
         assert all(node.detector.status(name) is ALIVE for name in cluster.names)
 
 
-async def test_a_node_that_has_not_formed_takes_no_part() -> None:
+async def test_node_without_a_cluster_does_not_gossip() -> None:
     async with Cluster(2, formed=False) as cluster:
         node = cluster.node(0)
         await until(node.formed.is_set)
@@ -320,7 +320,7 @@ async def test_a_node_that_has_not_formed_takes_no_part() -> None:
         fresh.stop()
 
 
-async def test_other_members_get_a_fresh_status() -> None:
+async def test_replaced_and_removed_members_lose_their_old_status() -> None:
     """Claims about a member do not apply once its disk is replaced, and a removed member is not suspected."""
     async with Cluster(4, settings=SLOW) as cluster:
         await cluster.connected()

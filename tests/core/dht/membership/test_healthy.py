@@ -83,7 +83,7 @@ async def known(cluster: Cluster) -> None:
     ("settings", "size", "given_up"),
     [({"dht.hints.bytes_max_mb": 0}, 1, 50), ({"dht.hints.bytes_max_mb": 1}, 100_000, 40)],
 )
-async def test_what_a_node_missed_without_hints_is_waited_for(
+async def test_wait_healthy_waits_for_missed_writes_that_have_no_hints(
     settings: dict[str, object], size: int, given_up: int
 ) -> None:
     async with Cluster(3, settings={**QUICK, **settings}) as cluster:
@@ -104,7 +104,7 @@ async def test_what_a_node_missed_without_hints_is_waited_for(
         assert not cluster.fatal
 
 
-async def test_what_a_node_missed_while_it_was_up_is_waited_for() -> None:
+async def test_wait_healthy_waits_for_writes_missed_by_a_running_node() -> None:
     """No node restarted, so only the coordinator's report of lost hints triggers a repair."""
     async with Cluster(4, settings=NO_HINTS) as cluster:
         client = await cluster.client(1, 3)
@@ -153,7 +153,7 @@ async def test_hints_lost_with_their_coordinator_are_covered_by_repair() -> None
         assert lacking(cluster, 2, keys) == 0
 
 
-async def test_a_member_that_is_gone_takes_its_hints_along() -> None:
+async def test_removing_a_member_requires_new_repairs_because_its_hints_are_lost() -> None:
     async with Cluster(4, settings=NEVER) as cluster:
         client = await cluster.client()
         await known(cluster)
@@ -214,7 +214,7 @@ async def test_a_returning_node_is_repaired_soon_regardless_of_the_interval(monk
             assert lacking(cluster, 2, KEYS) == 0
 
 
-async def test_what_is_young_is_compared_once_it_is_old() -> None:
+async def test_recent_writes_are_skipped_and_repaired_by_a_later_exchange() -> None:
     async with Cluster(2, factor=2, settings={**NEVER, "dht.network.timeout_ms": 2000}) as cluster:
         node = cluster.node(0)
         await known(cluster)
@@ -469,7 +469,7 @@ async def test_status_says_that_two_nodes_tolerate_no_failure(
         ]
 
 
-async def test_one_node_of_three_replicas_serves_and_is_waited_for_no_longer(
+async def test_single_node_with_factor_three_is_ready_but_under_replicated(
     capsysbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(1, factor=3) as cluster:

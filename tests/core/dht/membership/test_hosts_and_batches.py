@@ -157,7 +157,7 @@ async def test_spreading_needs_enough_hosts_and_no_older_node(monkeypatch: pytes
 
 
 @pytest.mark.parametrize("how", ["leave", "remove", "lose", "evict"])
-async def test_a_whole_host_goes_in_one_transition(how: str) -> None:
+async def test_whole_host_is_removed_in_one_transition(how: str) -> None:
     async with Cluster(8, formed=False, settings=EVICTS if how == "evict" else HASTY) as cluster:
         await cluster.connected()
         client = await filled(cluster)
@@ -185,7 +185,9 @@ async def test_a_whole_host_goes_in_one_transition(how: str) -> None:
     ("down", "reason"),
     [((4, 5), "without host h2 fewer hosts than replicas would remain"), ((3, 4), "n3, n4 are down at the same time")],
 )
-async def test_eviction_takes_no_needed_host_and_no_parts_of_two(down: tuple[int, ...], reason: str) -> None:
+async def test_eviction_spares_needed_hosts_and_partial_failures_of_two_hosts(
+    down: tuple[int, ...], reason: str
+) -> None:
     async with Cluster(6, formed=False, settings=EVICTS) as cluster:
         await cluster.connected()
         with capture_logs() as logs:
@@ -215,7 +217,7 @@ async def test_a_dead_host_is_replaced_in_one_transition(same_ids: bool) -> None
 
 
 @pytest.mark.parametrize("coordinated", [True, False])
-async def test_requests_at_all_succeed_while_a_node_joins(coordinated: bool) -> None:
+async def test_requests_at_consistency_all_succeed_while_a_node_joins(coordinated: bool) -> None:
     async with Cluster(3, settings={"dht.network.retry_count": 0}) as cluster:
         client = await filled(cluster, coordinated=coordinated)
         cluster.rule(lambda src, dst, message: (0.002,))

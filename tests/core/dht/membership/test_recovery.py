@@ -62,7 +62,7 @@ def generations(cluster: Cluster) -> set[tuple[int, int]]:
     return {node.known_topology.order for node in cluster.living()}
 
 
-async def test_three_of_five_are_lost_and_the_cluster_goes_on_without_them(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cluster_recovers_from_losing_three_of_five_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(5, settings=HASTY) as cluster:
         client = await maimed(cluster, 2, 3, 4)
         with pytest.raises(ChangeRefused, match="too few replicas are reachable"):
@@ -109,7 +109,7 @@ async def test_a_leave_that_a_recovery_undid_is_not_reported_as_success() -> Non
             await leaving
 
 
-async def test_what_cannot_be_a_lost_majority_is_refused_and_changes_nothing() -> None:
+async def test_recovery_without_a_lost_majority_is_refused_and_changes_nothing() -> None:
     async with Cluster(5, settings=HASTY) as cluster:
         client = await maimed(cluster, 3, 4)
         for lost, kind, said in (
@@ -149,7 +149,7 @@ async def test_a_lost_node_that_returns_is_removed() -> None:
         assert generations(cluster) == {(2, 2 + GENERATION_EPOCHS)}
 
 
-async def test_two_operators_at_two_nodes_get_one_outcome() -> None:
+async def test_concurrent_recoveries_at_two_nodes_get_one_outcome() -> None:
     async with Cluster(5, settings=HASTY) as cluster:
         await maimed(cluster, 2, 3, 4)
         lost = ["n2", "n3", "n4"]
@@ -188,7 +188,7 @@ async def test_two_separately_recovered_halves_stop_when_they_meet() -> None:
         assert isinstance(cluster.node(0).fatal, ClusterError)
 
 
-async def test_what_one_operator_began_the_next_one_completes() -> None:
+async def test_interrupted_recovery_is_completed_by_the_next_operator() -> None:
     """The first operator's node dies between the consents and their outcome."""
     async with Cluster(5, settings=HASTY) as cluster:
         await maimed(cluster, 3, 4)
@@ -245,7 +245,7 @@ async def test_a_survivor_that_knows_a_newer_epoch_is_not_overruled() -> None:
         assert topology.epoch == 2 + GENERATION_EPOCHS  # It is built on the epoch that n1 knew.
 
 
-async def test_at_five_replicas_a_write_that_one_survivor_alone_holds_is_found_again() -> None:
+async def test_recovery_keeps_a_write_stored_on_only_one_survivor_of_five_replicas() -> None:
     """Three of five nodes had acknowledged the write, and two of them are lost. A majority of the remaining ones may
     lack it."""
     async with Cluster(5, factor=5, settings=HASTY) as cluster:
@@ -274,7 +274,7 @@ async def test_at_five_replicas_a_write_that_one_survivor_alone_holds_is_found_a
         assert all(cluster.held("k")[:3])
 
 
-async def test_too_few_replicas_are_left_though_the_voters_are_there() -> None:
+async def test_removal_with_too_few_replicas_requires_lose_data_despite_a_voter_quorum() -> None:
     async with Cluster(7, settings=HASTY) as cluster:
         client = await maimed(cluster, 5, 6)
         with pytest.raises(ChangeRefused, match="too few replicas are reachable"):

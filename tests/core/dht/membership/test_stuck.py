@@ -55,7 +55,7 @@ def worn(cluster: Cluster, i: int) -> Worn:
     return store
 
 
-async def test_a_joiner_whose_disk_is_full_is_given_up_and_does_not_ask_again() -> None:
+async def test_join_is_aborted_for_a_full_disk_and_not_retried() -> None:
     async with Cluster(1, settings=SETTINGS, store=lambda _: Worn()) as cluster:
         client = await filled(cluster)
         end = cluster.rule(blocked)

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.usefixtures("hurried")
 # --- weights
 
 
-async def test_a_node_with_twice_the_weight_holds_more_and_gives_it_back() -> None:
+async def test_doubling_and_restoring_a_weight_moves_data_both_ways() -> None:
     async with Cluster(5, settings={"dht.ring.virtual_nodes": 32}) as cluster:
         client = await filled(cluster)
         plan = await client.plan("weight", "n1", weight=3)
@@ -44,7 +44,7 @@ async def test_a_node_with_twice_the_weight_holds_more_and_gives_it_back() -> No
         assert await client.get_many(KEYS) == {key: key.encode() for key in KEYS}
 
 
-async def test_a_weight_is_cancelled() -> None:
+async def test_weight_change_can_be_cancelled() -> None:
     async with Cluster(4) as cluster:
         client = await filled(cluster)
         end = cluster.rule(blocked)
@@ -77,7 +77,7 @@ async def test_invalid_weights_are_refused(weight: float) -> None:
 # --- dry runs
 
 
-async def test_what_a_new_node_would_get_and_what_it_then_gets() -> None:
+async def test_join_plan_predicts_the_share_of_the_new_node() -> None:
     async with Cluster(4, settings={"dht.ring.virtual_nodes": 32}) as cluster:
         client = await filled(cluster)
         plan = await client.plan("join", "n4", weight=1)
@@ -123,7 +123,7 @@ async def wiped(cluster: Cluster, i: int, **settings: object) -> None:
     await cluster.up(i, wait=False)
 
 
-async def test_a_wiped_disk_under_a_known_name_is_told_what_to_do_and_counts_nothing() -> None:
+async def test_wiped_disk_under_a_known_id_gets_advice_and_counts_towards_no_quorum() -> None:
     async with Cluster(3, settings=HASTY) as cluster:
         await filled(cluster)
         await wiped(cluster, 1)
@@ -168,7 +168,7 @@ async def test_a_live_node_is_not_replaced_by_its_own_name() -> None:
         assert await client.get_many(KEYS, consistency="ALL") == {key: key.encode() for key in KEYS}
 
 
-async def test_nothing_of_a_new_disk_counts_before_it_is_filled() -> None:
+async def test_new_disk_counts_towards_no_quorum_until_its_data_is_streamed() -> None:
     """The old disk and one other node had acknowledged a value. Reads return it, although the new disk is empty
     (I1)."""
     async with Cluster(3, settings=HASTY) as cluster:
@@ -207,7 +207,7 @@ async def test_with_one_replica_a_lost_disk_is_not_replaced_silently() -> None:
         assert cluster.node(0).known_topology.by_id.keys() == {"n0", "n2"}
 
 
-def test_a_place_that_is_given_up_goes_back_to_the_old_disk() -> None:
+def test_aborted_disk_replacement_restores_the_old_disk() -> None:
     members = [Member(f"n{i}", f"disk{i}", f"n{i}:7000") for i in range(3)]
     first = Topology.first("dht", 3, 8, "xxh3", members)
     joiner = Member("n1", "new", "n1:7100", state="joining")

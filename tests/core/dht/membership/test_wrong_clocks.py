@@ -22,7 +22,7 @@ BY_HAND = {"dht.reclaim.interval_ms": 0, "dht.hints.bytes_max_mb": 0}
 
 
 @pytest.mark.parametrize("wrong", range(3))
-async def test_what_lives_survives_one_clock_that_is_ahead(wrong: int) -> None:
+async def test_live_keys_survive_one_fast_clock(wrong: int) -> None:
     """That node reads and sweeps the keys, and writes over them by consensus."""
     async with Cluster(3, settings={**BY_HAND, "dht.expiry.sweep_interval_ms": 10}) as cluster:
         client = await cluster.client()
@@ -123,7 +123,7 @@ async def test_a_node_refuses_a_seal_far_ahead_of_its_clock() -> None:
         assert not node.replica.watermarks.spans
 
 
-async def test_a_departed_node_s_clock_no_longer_counts() -> None:
+async def test_clock_of_a_departed_node_no_longer_counts() -> None:
     async with Cluster(2, factor=2, settings=BY_HAND) as cluster:
         node = cluster.node(0)
         cluster.clocks[0].ahead_ms = HOUR_MS

@@ -69,7 +69,7 @@ def _run(copy: Path, program: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True, timeout=60)
 
 
-def test_a_message_needs_its_row(copy: Path) -> None:
+def test_new_message_needs_a_catalog_entry(copy: Path) -> None:
     dht = copy / "src/agi/core/dht"
     _put_before(
         dht / "protocol/wire/messages.py",

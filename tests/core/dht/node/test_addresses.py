@@ -53,7 +53,7 @@ def routes(monkeypatch: pytest.MonkeyPatch) -> Callable[[dict[str, str]], None]:
     return say
 
 
-async def test_peers_that_are_this_machine_by_another_name(book: Book) -> None:
+async def test_peers_on_this_machine_are_recognized_under_other_names(book: Book) -> None:
     """Debian's hosts file maps the host's own name to 127.0.1.1, so peers on this machine use that address."""
     book["here"] = ["127.0.1.1"]
     assert await whereabouts.own_addresses(config(cluster__bootstrap_nodes="here:7001")) == ["127.0.1.1"]
@@ -88,14 +88,16 @@ async def test_the_host_name_is_used_only_if_it_resolves_to_the_address(book: Bo
     assert await whereabouts.name_of("10.0.0.1") == "here"
 
 
-async def test_an_unresolvable_listen_host(book: Book) -> None:
+async def test_unresolvable_listen_host_is_refused(book: Book) -> None:
     book["two"] = ["::1", "127.0.0.1"]
     assert await whereabouts.listen_hosts(config(network__host="two")) == ["127.0.0.1", "::1"]
     with pytest.raises(ConnectFailed, match="cannot listen: nosuch has no address: Name or service not known; set dht"):
         await whereabouts.listen_hosts(config(network__host="nosuch"))
 
 
-async def test_only_an_address_of_this_machine_alone_is_here(book: Book, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_is_here_accepts_only_addresses_unique_to_this_machine(
+    book: Book, monkeypatch: pytest.MonkeyPatch
+) -> None:
     own = {"10.0.0.1", "fd00::1"}
 
     class Probe(socket.socket):

@@ -79,7 +79,7 @@ async def test_witnesses_detect_a_rewritten_log(tmp_path: Path) -> None:
     assert re.fullmatch(r"n[12] witnessed line \d+ in another log of n0, which is not here", told)
 
 
-async def test_a_head_comes_from_its_own_node(tmp_path: Path) -> None:
+async def test_chain_head_is_accepted_only_from_its_own_node(tmp_path: Path) -> None:
     async with Cluster(2, factor=1, auditor=audited(tmp_path)) as cluster:
         n0, n1 = cluster.nodes
         assert n0 is not None and n1 is not None
@@ -100,7 +100,7 @@ async def test_nodes_without_a_log_keep_no_heads(tmp_path: Path) -> None:
         assert await tell(cluster.nodes[0]) == 0
 
 
-def test_the_chain_covers_what_it_is_said_to(tmp_path: Path) -> None:
+def test_chain_hash_covers_the_previous_hash_and_the_entry(tmp_path: Path) -> None:
     log = AuditLog(tmp_path, 1 << 30)
     log.open("n")
     log.write("put", "ann")

@@ -22,7 +22,7 @@ async def test_a_large_answer_never_goes_to_another_client_of_the_same_name(runs
         assert not any(wire.closed for wire in wires)
 
 
-async def test_large_answers_take_another_link_of_the_same_client() -> None:
+async def test_large_replies_use_another_link_of_the_same_client() -> None:
     async with Cluster(1) as cluster:
         await (await cluster.client()).put("k", bytes(2 * BULK_VALUE_BYTES))
         hello = Hello(PROTOCOL_VERSION, "client", "same", run_id="r1")

@@ -102,7 +102,7 @@ async def test_a_dead_nodes_keys_are_counted_by_others() -> None:
     assert not found["estimated"]
 
 
-async def test_a_prefix_opens_and_a_value_is_shown(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_keys_under_a_prefix_are_paged_and_values_are_previewed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "KEYS_MAX", 2)
     monkeypatch.setattr(module, "PREVIEW_BYTES", 4)
     async with Cluster(3) as cluster:
@@ -123,7 +123,7 @@ async def test_a_prefix_opens_and_a_value_is_shown(monkeypatch: pytest.MonkeyPat
             assert (await _ask(console, path, "key=plan:1", peer="10.0.0.7"))[0] == 403
 
 
-async def test_the_last_hour_is_that_of_all_nodes() -> None:
+async def test_hourly_history_aggregates_all_nodes() -> None:
     async with Cluster(3) as cluster:
         await until(lambda: all(node.stats._slots for node in cluster.living()))
         for place in range(3):
@@ -301,7 +301,7 @@ async def test_an_error_is_reported_and_not_cached(monkeypatch: pytest.MonkeyPat
         assert (await _ask(console, "/console/state"))[0] == 200
 
 
-async def test_the_ring_and_slow_requests() -> None:
+async def test_ring_shares_and_slow_requests_are_shown() -> None:
     async with Cluster(3, settings={"dht.observability.slow_request_ms": 1}) as cluster:
         cluster.rule(lambda src, dst, message: (0.02,) if src == "n0" and not isinstance(message, Query) else None)
         await (await cluster.client(0, coordinated=True)).put("k", b"v", consistency="ALL")
@@ -375,7 +375,7 @@ async def test_a_listing_does_not_reveal_the_names_of_tree_nodes(monkeypatch: py
             assert len(bodies) == 1, "the paging tells whether a guess is too high"
 
 
-async def test_queues_are_counted_once_by_the_nodes_that_lead_them() -> None:
+async def test_each_queue_is_counted_by_exactly_one_node() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await client.queue("big jobs").add_many([b"job"] * 200)

@@ -67,7 +67,7 @@ async def restart(cluster: Cluster, node: int) -> DHTClient:
 
 
 @pytest.mark.parametrize("collector", ["nodes", "client"])
-def test_a_large_value(collector: str) -> None:
+def test_unfinished_large_value_never_takes_effect_after_gc(collector: str) -> None:
     @in_virtual_time(3)
     async def run(cluster: Cluster) -> None:
         client = await cluster.client()
@@ -81,7 +81,7 @@ def test_a_large_value(collector: str) -> None:
     run()
 
 
-def test_a_large_value_without_a_work_record() -> None:
+def test_unfinished_large_value_without_a_work_record_never_takes_effect_after_gc() -> None:
     @in_virtual_time(3)
     async def run(cluster: Cluster) -> None:
         client, head = await cluster.client(), LargeHead(3, 1, new_id("k", "0" * 16))
@@ -97,7 +97,7 @@ def test_a_large_value_without_a_work_record() -> None:
     run()
 
 
-def test_a_journal() -> None:
+def test_unfinished_journal_write_never_takes_effect_after_gc() -> None:
     @in_virtual_time(3)
     async def run(cluster: Cluster) -> None:
         journal = Journal(await cluster.client(), "k")
@@ -114,7 +114,7 @@ def test_a_journal() -> None:
 
 
 @pytest.mark.parametrize("collector", ["nodes", "client"])
-def test_a_queue(collector: str) -> None:
+def test_unfinished_queue_write_never_takes_effect_after_gc(collector: str) -> None:
     @in_virtual_time(3)
     async def run(cluster: Cluster) -> None:
         queue = (await cluster.client()).queue("jobs")

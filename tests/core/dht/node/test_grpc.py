@@ -63,7 +63,7 @@ async def test_the_largest_value_fits(one: Served) -> None:
     assert batch.results[0].record.value == value
 
 
-async def test_a_ttl_becomes_a_time_of_expiry(one: Served) -> None:
+async def test_ttl_is_returned_as_an_expiry_time(one: Served) -> None:
     version = await one.put("k", ttl_ms=3_600_000)
     assert (await one.get("k")).record.expires_at_ms - (version >> 16) in range(3_599_000, 3_601_000)
     await one.put("short", ttl_ms=1)
@@ -72,7 +72,7 @@ async def test_a_ttl_becomes_a_time_of_expiry(one: Served) -> None:
             pass
 
 
-async def test_levels_count_the_replicas_and_have_their_defaults_from_the_configuration() -> None:
+async def test_consistency_levels_set_replica_counts_and_default_to_the_configuration() -> None:
     settings = {"dht.replication.read_consistency": "ONE", "dht.replication.write_consistency": "ALL"}
     async with Cluster(3, settings=settings) as cluster, serving(cluster.node(0)) as served:
         await served.put("k")
@@ -261,7 +261,9 @@ async def test_short_deadlines_also_fail_with_typed_errors() -> None:
         assert (await failure(served.put("k", timeout=0.4)))[1].code == 40
 
 
-async def test_a_typed_error_is_there_in_time_whatever_the_coordinator_does(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_typed_error_arrives_before_the_deadline_whatever_the_coordinator_does(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
         node = cluster.node(0)
         cluster.rule(lose(ReplicaWrite))
@@ -301,7 +303,7 @@ async def test_a_longer_deadline_than_the_configured_one_is_used() -> None:
         await served.put("k")
 
 
-async def test_a_cancelled_call_leaves_nothing_behind_but_perhaps_its_write() -> None:
+async def test_cancelled_call_leaks_nothing_but_its_write_may_apply() -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
         node = cluster.node(0)
         assert node.coordinator is not None
@@ -327,7 +329,7 @@ async def test_a_cancelled_call_leaves_nothing_behind_but_perhaps_its_write() ->
         assert [peer.links for peer in node.peers.all.values()] == links  # No reply ended a link with an error.
 
 
-async def test_calls_past_the_bound_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_calls_above_the_concurrency_limit_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service_module, "CALLS_MAX", 2)
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
         await served.put("k")
@@ -354,7 +356,7 @@ async def test_a_request_level_error_fails_the_whole_call() -> None:
         await served.put("k", bytes(7_500_000))
 
 
-async def test_calls_that_wait_when_the_node_has_stopped_fail() -> None:
+async def test_pending_calls_fail_when_the_node_stops() -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
         cluster.rule(lose(ReplicaWrite, ReplicaRead))
         calls = [asyncio.ensure_future(failure(call)) for call in (served.get("k"), served.put("k"))]
@@ -401,7 +403,7 @@ async def test_the_correlation_id_reaches_the_replicas() -> None:
 # --- the cluster
 
 
-async def test_topology_places_and_status() -> None:
+async def test_topology_locate_and_status_describe_the_cluster() -> None:
     async with Cluster(4) as cluster, serving(cluster.node(0)) as served:
         topology = await served.stub.GetTopology(pb.GetTopologyRequest(), timeout=PATIENT_S)
         assert (topology.cluster, topology.epoch, topology.replication_factor) == ("dht", 1, 3)

@@ -40,7 +40,7 @@ async def test_empty_batches_are_answered(one: Served) -> None:
     assert not (await one.stub.BatchDelete(pb.BatchDeleteRequest(), timeout=PATIENT_S)).results
 
 
-async def test_a_key_that_is_twice_in_a_batch_gets_its_last_value(one: Served) -> None:
+async def test_repeated_key_in_a_batch_gets_its_last_value(one: Served) -> None:
     await one.put("k", b"0")
     entries = [entry_of("k", b"1"), entry_of("other", b"x"), entry_of("k", b"2")]
     put = await one.stub.BatchPut(pb.BatchPutRequest(entries=entries), timeout=PATIENT_S)
@@ -49,7 +49,7 @@ async def test_a_key_that_is_twice_in_a_batch_gets_its_last_value(one: Served) -
 
 
 @large_grpc_messages
-async def test_bad_keys_of_a_batch_fail_alone(one: Served) -> None:
+async def test_invalid_keys_fail_without_affecting_their_batch(one: Served) -> None:
     entries = [entry_of("", b"v"), entry_of("a", b"1"), entry_of("b", BIG), entry_of(LONG, b"v"), entry_of("c", b"3")]
     put = await one.stub.BatchPut(pb.BatchPutRequest(entries=entries), timeout=PATIENT_S)
     assert [result.error.code for result in put.results] == [11, 0, 12, 11, 0]
@@ -65,7 +65,7 @@ async def test_bad_keys_of_a_batch_fail_alone(one: Served) -> None:
     assert [result.error.code for result in only.results] == [11]
 
 
-async def test_keys_without_a_quorum_fail_alone() -> None:
+async def test_keys_without_a_quorum_fail_without_affecting_their_batch() -> None:
     async with Cluster(5) as cluster, serving(cluster.node(0)) as served:
         keys = [f"k{i}" for i in range(60)]
         entries = [entry_of(key, b"v") for key in keys]
@@ -129,7 +129,7 @@ async def pages(served: Served, **fields: Any) -> list[pb.ScanResponse]:
     return found
 
 
-async def test_pages_follow_each_other_in_the_order_of_utf8_bytes() -> None:
+async def test_scan_pages_are_in_utf8_byte_order() -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served, serving(cluster.node(1)) as other:
         keys = [f"k{i}" for i in range(120)] + ["a", "k", "kä", "k\uffff", "k\U0001f600", "l", "鍵"]
         await served.stub.BatchPut(
@@ -171,7 +171,7 @@ async def test_pages_follow_each_other_in_the_order_of_utf8_bytes() -> None:
         assert (status, detail.code) == (INVALID, 10)
 
 
-async def test_keys_only_leaves_out_the_values_alone(one: Served) -> None:
+async def test_keys_only_omits_just_the_values(one: Served) -> None:
     version = await one.put("k", b"value", ttl_ms=60_000)
     whole, bare = await one.scan(), await one.scan(keys_only=True)
     whole.entries[0].record.value = b""
@@ -189,7 +189,7 @@ async def test_a_page_fits_the_default_message_limit() -> None:
         assert [len(page.entries) for page in found] == [3, 3, 3]
 
 
-async def test_a_part_of_the_ring_that_is_not_covered_fails_the_scan() -> None:
+async def test_scan_fails_if_a_token_range_is_not_covered() -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
         await cluster.down(1)
         await cluster.down(2)

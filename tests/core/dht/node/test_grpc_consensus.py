@@ -63,7 +63,7 @@ async def test_a_retried_write_is_deduplicated() -> None:
         assert cluster.node(0).metrics.retries_deduplicated == 4
 
 
-async def test_writes_without_a_client_id_are_all_different() -> None:
+async def test_writes_without_a_client_id_are_never_deduplicated() -> None:
     async with Cluster(1) as cluster, serving(cluster.node(0)) as first, serving(cluster.node(0)) as second:
         versions = [await served.put("k", sequence=1) for served in (first, second, first, second)]
         assert sorted(set(versions)) == versions
@@ -179,7 +179,7 @@ async def test_compare_and_set_compares_the_value() -> None:
         assert (status, detail.code, detail.current_version) == (FAILED, 43, 0)
 
 
-async def test_a_counter_counts() -> None:
+async def test_increment_updates_a_counter() -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served, serving(cluster.node(1)) as other:
         # A value remembers this many operations. With more, an overtaken one may end in OutcomeUnknown.
         seen = await asyncio.gather(*(served.add("n") for _ in range(8)), *(other.add("n") for _ in range(8)))
@@ -224,7 +224,7 @@ async def test_increment_leaves_a_non_counter_unchanged(one: Served) -> None:
     assert [(await one.get(key)).record.version for key in ("word", "n")] == versions
 
 
-async def test_the_level_linearizable_puts_keys_under_consensus() -> None:
+async def test_linearizable_level_puts_keys_under_consensus() -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served, serving(cluster.node(1)) as other:
         level: dict[str, Any] = {"consistency": Consistency.LINEARIZABLE}
         version = await served.put("k", b"1", **level)
@@ -240,7 +240,7 @@ async def test_the_level_linearizable_puts_keys_under_consensus() -> None:
         assert not (await served.get("k", **level)).found
 
 
-async def test_a_repeated_operation_takes_effect_once_at_whichever_node() -> None:
+async def test_retried_operation_takes_effect_once_at_any_node() -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served, serving(cluster.node(1)) as other:
         pair: dict[str, Any] = {"client_id": "alice", "sequence": 1}
         for again in (served, served, other):
@@ -263,7 +263,7 @@ async def test_a_repeated_operation_takes_effect_once_at_whichever_node() -> Non
         assert cluster.node(0).metrics.retries_deduplicated == 7  # Four shared the first one's result.
 
 
-async def test_an_operation_without_a_name_is_a_new_one_each_time(one: Served) -> None:
+async def test_operation_without_a_client_id_is_never_deduplicated(one: Served) -> None:
     assert [await one.add("n", sequence=1) for _ in range(3)] == [1, 2, 3]
 
 
@@ -329,7 +329,7 @@ async def test_a_partitioned_node_does_not_reapply_an_operation(monkeypatch: pyt
         assert await other.add("n", 0) == 1000 + WINDOW + 1
 
 
-async def test_names_of_different_callers_differ(one: Served) -> None:
+async def test_operation_ids_of_different_clients_do_not_collide(one: Served) -> None:
     await one.add("n", 5, client_id="a:1", sequence=1)
     entries = [pb.BatchPutRequest.Entry(key=key, value=b"7") for key in ("x", "n")]
     batch = pb.BatchPutRequest(entries=entries, client_id="a", sequence=1)
@@ -475,7 +475,7 @@ async def test_a_fenced_get_fences_off_former_holders() -> None:
         assert await other.put("k", b"2", fence=fence(9), if_version=version) > version
 
 
-async def test_a_get_with_a_fence_sees_what_was_written_whatever_its_level() -> None:
+async def test_fenced_get_sees_the_latest_write_at_any_consistency_level() -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served, serving(cluster.node(1)) as other:
         cluster.rule(lambda src, dst, message: LOST if isinstance(message, ReplicaWrite) and dst == "n0" else None)
         version = await other.put("k", b"1", consistency=Consistency.QUORUM)
@@ -506,7 +506,7 @@ async def test_a_failed_condition_does_not_record_the_fencing_token(one: Served)
     assert (await one.get("k")).record.value == b"2"
 
 
-async def test_a_repeated_write_with_a_fence_takes_effect_once() -> None:
+async def test_retried_fenced_write_takes_effect_once() -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served, serving(cluster.node(1)) as other:
         pair: dict[str, Any] = {"client_id": "alice", "sequence": 1}
         version = await served.put("k", b"1", fence=fence(5), **pair)
@@ -545,7 +545,7 @@ async def test_a_rejected_fence_proves_that_no_earlier_attempt_took_effect(
 @pytest.mark.parametrize(
     ("lost", "ending"), [(RegisterPromises, (UNAVAILABLE, 30, True)), (RegisterAccept, (UNKNOWN, 40, False))]
 )
-async def test_a_get_with_a_fence_that_fails_may_be_repeated(
+async def test_failed_fenced_get_may_be_retried(
     lost: type[Message], ending: tuple[Any, int, bool], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The error must say whether the get may have fenced off earlier holders."""

@@ -89,7 +89,7 @@ async def test_grpc_and_python_holders_exclude_and_fence_each_other() -> None:
 
 
 @pytest.mark.parametrize("factor", [2, 3])
-async def test_waiters_at_all_nodes_share_one_queue_with_pythons(factor: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_grpc_and_python_waiters_share_one_wait_queue(factor: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.coordinator.locks.WAKE_S", 30.0)  # A slow waiter must not lose its turn.
     monkeypatch.setattr(locks, "FORWARD_S", 30.0)
     monkeypatch.setattr(service, "CALLS_MAX", 2)  # Waiters do not count.
@@ -172,7 +172,7 @@ async def test_a_lock_outlives_its_coordinator() -> None:
         assert (await refused(acquire(c, "z", wait_ms=50_000)))[0] == UNAVAILABLE, "it should wait at another node"
 
 
-async def test_a_lease_ends_for_its_holder_before_the_lock_is_taken_over() -> None:
+async def test_lease_expires_for_its_holder_before_the_lock_is_taken_over() -> None:
     async with three() as (_, _, (a, b, c)):
         sent = time.monotonic()
         first = await acquire(b, "x", lease_ms=300)

@@ -69,7 +69,7 @@ def test_every_method_is_in_the_table() -> None:
 
 @pytest.mark.parametrize("role", MAY)
 @patch("agi.core.dht.node.grpc.streams.DRAIN_S", 30.0)
-async def test_each_role_may_call_what_it_may_do(role: str, tmp_path: Path) -> None:
+async def test_each_role_can_call_only_its_permitted_methods(role: str, tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     certificates.make("ann", role)
     async with (

@@ -11,7 +11,7 @@ from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.proto import dht_pb2 as pb
 
 
-async def test_callers_of_grpc_share_a_queue_with_clients() -> None:
+async def test_grpc_and_native_clients_share_a_queue() -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
         client = await cluster.client()
         queue = client.queue("jobs")

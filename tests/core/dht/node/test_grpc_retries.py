@@ -174,7 +174,7 @@ def without_versions(response: Any) -> str:
     return re.sub(r"(version|id|deleted): .*\n", "", str(response))
 
 
-def test_every_write_is_in_the_table_and_on_the_page() -> None:
+def test_every_write_method_is_tested_and_documented() -> None:
     writes = {name for name, row in CALLS.items() if row.level == AUDITED_AS_WRITE}
     elsewhere = {"AcquireLock", "RenewLock", "ReleaseLock", "PutStream"}  # test_grpc_locks.py, test_grpc_streams.py
     assert writes == {name.split()[0] for name in WRITES} | elsewhere
@@ -185,7 +185,7 @@ def test_every_write_is_in_the_table_and_on_the_page() -> None:
     assert not writes
 
 
-def test_the_page_has_every_status() -> None:
+def test_docs_list_every_status() -> None:
     kinds = [kind for kind in map(vars(errors).get, errors.__all__) if isinstance(kind, type)]
     assert {status_of(kind) for kind in kinds} == WRITTEN.keys()
     assert WRITTEN[status_of(errors.OutcomeUnknown)] == "maybe"
@@ -232,7 +232,7 @@ async def test_a_retry_at_any_node_takes_effect_once(name: str, monkeypatch: pyt
     ],
     ids=["Touch", "Delete", "DeleteItems"],
 )
-async def test_a_stalled_attempt_spares_what_is_stored_after_its_retry(request_: Any) -> None:
+async def test_stalled_attempt_does_not_affect_data_written_after_its_retry(request_: Any) -> None:
     """The retry finds nothing to change."""
     async with Cluster(3) as cluster:
         (first, second, _), client = services(cluster), await cluster.client()
@@ -256,7 +256,9 @@ async def test_a_stalled_attempt_spares_what_is_stored_after_its_retry(request_:
 
 @pytest.mark.parametrize("name", EVERY_WRITE)
 @pytest.mark.parametrize("stops", [False, True])
-async def test_a_status_that_denies_a_write_is_true(name: str, stops: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_status_that_reports_no_write_is_accurate(
+    name: str, stops: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(search, "nearest_of", partial(search.nearest_of, limit=1))  # DeleteItems needs several pages.
     async with Cluster(3) as cluster:
         client, first = await cluster.client(), services(cluster)[0]
@@ -273,7 +275,7 @@ async def test_a_status_that_denies_a_write_is_true(name: str, stops: bool, monk
         assert after and not details
 
 
-async def test_a_node_that_cannot_read_the_receipt_does_not_deny_the_write() -> None:
+async def test_node_that_cannot_read_the_receipt_does_not_report_the_write_as_failed() -> None:
     async with Cluster(1) as cluster:
         (service,) = services(cluster)
         paired = pb.IncrementRequest(key="n", delta=1, client_id="c", sequence=1, retry=True)
@@ -302,7 +304,7 @@ async def test_a_failed_condition_is_final(request_: Any) -> None:
         assert await client.get("k") is None
 
 
-async def test_a_key_belongs_to_one_request_until_its_receipt_expires() -> None:
+async def test_idempotency_key_belongs_to_one_request_until_its_receipt_expires() -> None:
     async with Cluster(1) as cluster:
         (service,), request = services(cluster), keyed(pb.IncrementRequest(key="n", delta=1))
         assert (await call(service, request)).value == 1
@@ -369,7 +371,7 @@ async def test_the_receipt_of_a_fenced_transaction_can_be_collected(nodes: int) 
         await collect(cluster, key)
 
 
-async def test_a_node_that_is_no_replica_can_create_a_key_in_a_transaction() -> None:
+async def test_non_replica_node_can_create_a_key_in_a_transaction() -> None:
     async with Cluster(4) as cluster:
         cluster.rule(lambda src, dst, message: (0.002,))
         key = next(key for key in map(str, itertools.count()) if 0 not in cluster.holders(key))
@@ -381,7 +383,7 @@ async def test_a_node_that_is_no_replica_can_create_a_key_in_a_transaction() -> 
 
 
 @pytest.mark.parametrize("collected", [False, True])
-async def test_a_node_that_is_no_replica_tells_a_new_key_from_a_collected_one(collected: bool) -> None:
+async def test_non_replica_node_distinguishes_a_new_key_from_a_collected_one(collected: bool) -> None:
     async with Cluster(4, settings=COLLECTS) as cluster:
         client, (first, second, *_) = await cluster.client(), services(cluster)
         key = next(key for key in map(str, itertools.count()) if 1 not in cluster.holders(key))

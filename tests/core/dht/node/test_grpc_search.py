@@ -21,7 +21,7 @@ from agi.core.dht.search.definitions import DefinitionStore
 Item = pb.PutItemsRequest.Item
 
 
-async def test_callers_of_grpc_share_a_collection_with_clients() -> None:
+async def test_grpc_and_native_clients_share_a_collection() -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
         stub, client = served.stub, await cluster.client()
         told = await stub.Collection(pb.CollectionRequest(collection="notes:", dims=2, model="m"))

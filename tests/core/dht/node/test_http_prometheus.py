@@ -32,7 +32,7 @@ async def _scrape(node: ClusterNode) -> dict[tuple[str, str], float]:
     return found
 
 
-async def test_operations_are_counted_once_each_where_they_were_coordinated() -> None:
+async def test_operations_are_counted_once_at_their_coordinator() -> None:
     async with Cluster(3, loopback=True) as cluster:
         client = await cluster.client()
         await client.put_many({f"k{i}": b"v" for i in range(10)}, consistency="ALL")
@@ -221,7 +221,7 @@ async def test_the_manual_names_metrics_that_exist() -> None:
     assert len(named) > 20 and named - known == {"dht_disk_free_bytes", "dht_disk_bytes"}, "no disk in this test"
 
 
-async def test_failures_and_lost_peers_show() -> None:
+async def test_failures_and_lost_peers_appear_in_metrics() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(0, timeout=0.3, retry_count=0)
         await cluster.down(1)

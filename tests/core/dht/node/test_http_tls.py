@@ -39,7 +39,7 @@ async def _asked(port: int, requests: list[bytes], identity: Identity | None) ->
 
 
 @pytest.mark.parametrize("run", [asyncio.run, system.run], ids=["asyncio", "best"])
-def test_a_connection_serves_several_requests_and_ends(run: Run, tmp_path: Path) -> None:
+def test_tls_connection_serves_several_requests_and_closes(run: Run, tmp_path: Path) -> None:
     async def main() -> None:
         certificates = Certificates(tmp_path)
         node, user = certificates.node("n0"), certificates.user("client")

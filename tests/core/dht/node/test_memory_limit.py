@@ -29,7 +29,7 @@ def allow(monkeypatch: pytest.MonkeyPatch, mib: int) -> None:
 
 
 @pytest.mark.parametrize(("allowed", "limit"), [(64, 4), (128, 4), (512, 26), (4096, 250), (8192, 256)])
-def test_limits_are_lower_where_memory_is_short(monkeypatch: pytest.MonkeyPatch, allowed: int, limit: int) -> None:
+def test_limits_are_lowered_when_memory_is_scarce(monkeypatch: pytest.MonkeyPatch, allowed: int, limit: int) -> None:
     allow(monkeypatch, allowed)
     assert within_memory(256 * MIB) == limit * MIB
 
@@ -63,7 +63,7 @@ def test_shared_memory_counts_as_memory_of_the_process(monkeypatch: pytest.Monke
     assert not is_short() and shareable_bytes() == 1416 * MIB
 
 
-def test_a_limit_that_was_set_stays(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_explicit_limit_is_not_lowered(monkeypatch: pytest.MonkeyPatch) -> None:
     allow(monkeypatch, 128)
     key = "dht.requests.pending_bytes_max_mb"
     assert load_config(None, {}, {}).bytes_max(key) == 4 * MIB

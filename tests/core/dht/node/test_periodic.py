@@ -13,7 +13,7 @@ from agi.core.dht.node import periodic
 from agi.core.dht.protocol.timers import TICK_S
 
 
-async def test_it_ticks_while_there_are_requests_or_open_rounds() -> None:
+async def test_timer_ticks_while_requests_or_rounds_are_pending() -> None:
     async with Cluster(1, settings={"dht.replication.factor": 1}) as cluster:
         node, client = cluster.node(0), await cluster.client()
         node.stats.due = math.inf
@@ -25,7 +25,7 @@ async def test_it_ticks_while_there_are_requests_or_open_rounds() -> None:
         assert beat._due(100.0) == 100.0 + TICK_S
 
 
-async def test_a_sleeping_node_ends_a_request_at_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_node_times_out_a_request_at_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(periodic, "IDLE_S", 3600.0)
     async with Cluster(3) as cluster:
         client = await cluster.client()
@@ -40,7 +40,7 @@ async def test_a_sleeping_node_ends_a_request_at_its_deadline(monkeypatch: pytes
             await until(lambda: not any(node.coordinator.pending for node in cluster.living() if node.coordinator))
 
 
-async def test_it_never_runs_twice_at_one_moment(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_periodic_task_never_runs_twice_at_one_instant(monkeypatch: pytest.MonkeyPatch) -> None:
     """Timers report the start of a slot, which may be in the past."""
     async with Cluster(1, settings={"dht.replication.factor": 1}) as cluster:
         beat = periodic.PeriodicTasks(cluster.node(0), cluster.node(0).stats)

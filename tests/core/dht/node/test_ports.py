@@ -28,7 +28,7 @@ def bound(hosts: list[str], port: int = 0) -> list[tuple[str, int]]:
 
 
 @pytest.mark.linux
-def test_any_port_is_the_same_on_all_addresses() -> None:
+def test_ephemeral_port_is_the_same_on_all_addresses() -> None:
     (first, port), *others = bound(["127.0.0.1", "127.0.0.2", "127.0.0.3"])
     assert first == "127.0.0.1" and port > 0
     assert others == [("127.0.0.2", port), ("127.0.0.3", port)]
@@ -36,7 +36,7 @@ def test_any_port_is_the_same_on_all_addresses() -> None:
 
 
 @pytest.mark.linux
-def test_a_port_that_is_taken_on_one_address_names_it_and_its_setting() -> None:
+def test_port_in_use_is_reported_with_its_address_and_setting() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.2", 0))
         taken.listen()
@@ -51,12 +51,12 @@ def test_a_port_that_is_taken_on_one_address_names_it_and_its_setting() -> None:
     assert bound(["127.0.0.3", "127.0.0.2"], port) == [("127.0.0.3", port), ("127.0.0.2", port)]
 
 
-def test_an_address_of_another_machine() -> None:
+def test_binding_a_non_local_address_fails() -> None:
     with pytest.raises(ConnectFailed, match="this machine does not have that address"):
         bound(["203.0.113.1"])
 
 
-def test_a_machine_without_ipv6_listens_on_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_machine_without_ipv6_listens_on_its_other_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     class Old(socket.socket):
         def bind(self, address: tuple[str, int]) -> None:  # type: ignore[override]
             if ":" in address[0]:

@@ -24,7 +24,7 @@ async def test_a_failing_query_does_not_stop_the_node(monkeypatch: pytest.Monkey
         assert (await wire.ask(Query(2, "status", 5000))).error is None and cluster.fatal == []
 
 
-async def test_a_repeated_report_of_calls_counts_once_and_a_broken_one_not_at_all() -> None:
+async def test_call_reports_are_deduplicated_and_malformed_ones_are_ignored() -> None:
     calls = ClientCalls()
     calls.ended("get", 0.001, 7)
     report = msgspec.msgpack.encode(calls.take(1))

@@ -47,7 +47,7 @@ def _stall_events(logs: list) -> list[tuple[str, str]]:
     return [(line["event"], line["log_level"]) for line in logs if line["event"].startswith("writes_")]
 
 
-async def test_a_group_that_never_leaves_is_reported_until_it_does(cluster: Cluster) -> None:
+async def test_unsent_commit_group_is_reported_until_it_is_sent(cluster: Cluster) -> None:
     node, client = cluster.node(0), await cluster.client()
     committer = node.replica._commit
     assert committer is not None

@@ -55,7 +55,7 @@ def _alarming(logs: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
     return [line for line in logs if line["log_level"] not in ("debug", "info")]
 
 
-async def test_one_node_is_ready_alone() -> None:
+async def test_single_node_reports_ready() -> None:
     async with Cluster(1) as cluster:
         await until(lambda: situation(cluster.node(0)).ready)
         assert situation(cluster.node(0)).text == "Ready: 1 node."

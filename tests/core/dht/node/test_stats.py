@@ -10,7 +10,7 @@ from cluster import CLOCK, Cluster, until
 from agi.core.dht.node.stats import SLOT_S, SLOTS
 
 
-async def test_recent_work_and_that_of_earlier_slots() -> None:
+async def test_stats_cover_recent_work_and_the_last_hour() -> None:
     async with Cluster(1, factor=1) as cluster:
         node, client = cluster.node(0), await cluster.client()
         stats = node.stats

@@ -141,7 +141,7 @@ def test_a_log_goes_on_beside_the_empty_files_of_logrotate(tmp_path: Path) -> No
     assert (found.problems, found.first, found.last) == ([], 1, 7)
 
 
-def test_a_file_that_was_cut_takes_no_further_lines(tmp_path: Path) -> None:
+def test_truncated_file_is_not_appended_to(tmp_path: Path) -> None:
     log = opened(tmp_path)
     write(log, 0, 3)
     os.truncate(tmp_path / "audit-000001.log", 0)
@@ -163,7 +163,7 @@ def test_a_damaged_file_does_not_keep_the_node_from_starting(tmp_path: Path) -> 
         check(find_files([tmp_path]))
 
 
-def test_a_full_disk_is_an_error_and_leaves_no_part_of_a_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_raises_and_leaves_no_partial_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log, room = opened(tmp_path), 300
     write(log, 0, 1)
 

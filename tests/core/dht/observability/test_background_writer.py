@@ -53,7 +53,7 @@ def test_writes_dropped_for_a_stalled_reader_are_counted(pipe: tuple[int, int], 
 
 
 @pytest.mark.linux
-def test_no_room_and_no_reader_raise_nothing(pipe: tuple[int, int]) -> None:
+def test_full_disk_and_broken_pipe_raise_nothing(pipe: tuple[int, int]) -> None:
     full = os.open("/dev/full", os.O_WRONLY)
     nobody, deserted = os.pipe()
     os.close(nobody)
@@ -74,7 +74,7 @@ def test_reusing_the_descriptor_number_does_not_redirect_output(pipe: tuple[int,
     os.close(other)
 
 
-def test_it_is_a_stream_for_all_that_python_prints(pipe: tuple[int, int]) -> None:
+def test_writer_can_serve_as_a_python_text_stream(pipe: tuple[int, int]) -> None:
     writer = Writer(pipe[1])
     print("häßlich", "\udcff", file=TextStream(writer, pipe[1]))
     assert writer.flush(WAIT_S)
@@ -95,7 +95,7 @@ def _say(writer: Writer, text: bytes) -> None:
 
 
 @pytest.mark.parametrize("way", ["made by logrotate", "made after a while", "made after a signal"])
-def test_text_goes_into_the_new_file_once_the_old_one_was_moved(
+def test_writer_switches_to_the_new_file_after_rotation(
     way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log_rotation, "LOOK_S", 0.0)

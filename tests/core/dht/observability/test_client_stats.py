@@ -30,7 +30,7 @@ class Nodes:
         return sum(self.calls.operations["get"].latencies) if self.calls.operations else 0
 
 
-def test_each_call_counts_once_however_answers_are_lost() -> None:
+def test_each_call_counts_once_despite_lost_replies() -> None:
     mine, nodes = ClientCalls(), Nodes()
     reports, up = Reports(mine), {"a", "b"}
     mine.ended("get", 0.001, 10)
@@ -46,7 +46,7 @@ def test_each_call_counts_once_however_answers_are_lost() -> None:
     assert reports.packed_for("a", up.__contains__) == b""
 
 
-def test_another_node_counts_what_a_lost_one_was_asked_to_count() -> None:
+def test_counts_sent_to_a_lost_node_are_resent_to_another() -> None:
     mine, nodes = ClientCalls(), Nodes()
     reports, up = Reports(mine), {"a", "b"}
     mine.ended("get", 0.001, 10)
@@ -56,7 +56,7 @@ def test_another_node_counts_what_a_lost_one_was_asked_to_count() -> None:
     assert nodes.gets == 10
 
 
-def test_counts_wait_for_a_node_that_can_count_them() -> None:
+def test_counts_are_kept_until_a_node_supports_them() -> None:
     mine, nodes = ClientCalls(), Nodes("old")
     reports = Reports(mine)
     mine.ended("put", 0.2, 3)
@@ -67,7 +67,7 @@ def test_counts_wait_for_a_node_that_can_count_them() -> None:
     assert nodes.calls.errors == {OutcomeUnknown.code: 1} and mine.operations == {}
 
 
-def test_a_condition_that_does_not_hold_is_no_failure() -> None:
+def test_failed_condition_does_not_count_as_a_failure() -> None:
     calls = ClientCalls()
     calls.failed("update", VersionConflict("another value"))
     assert calls.operations == {} and calls.errors == {}
@@ -75,7 +75,7 @@ def test_a_condition_that_does_not_hold_is_no_failure() -> None:
     assert calls.operations["update"].failed == 1 and calls.errors == {Unavailable.code: 1}
 
 
-def test_counts_that_no_client_sends_are_left_out() -> None:
+def test_invalid_counts_are_ignored() -> None:
     calls = ClientCalls()
     good = Counts()
     for counts in (Counts([1]), Counts([-1] * 17), Counts(seconds=float("nan")), Counts(keys=1 << 60)):

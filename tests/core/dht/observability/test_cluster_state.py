@@ -32,7 +32,7 @@ def _answer(**changes: Any) -> dict[str, Any]:
     return {**answer, **changes}
 
 
-def test_rates_are_sums_and_the_worst_node_counts_for_the_state() -> None:
+def test_rates_are_summed_and_the_worst_node_determines_the_state() -> None:
     answers = {
         "a": _answer(),
         "b": _answer(failures_tolerated=0, lag_s=7.5, missing=["c is down", "5 hints wait for c"]),
@@ -62,7 +62,7 @@ def test_fields_that_older_nodes_omit_are_not_shown() -> None:
     assert not alone["whole"] and alone["failures_tolerated"] is None
 
 
-def test_top_tells_unknown_figures_from_zero() -> None:
+def test_top_distinguishes_unknown_metrics_from_zero() -> None:
     members, down = [_member("a"), _member("b")], {"error": "not connected"}
     full_disk = _answer(disk_free_bytes=0, disk_bytes=100, hints=0, keys=5, keys_exact=False)
     found = summarize(members, {"a": full_disk, "b": down})

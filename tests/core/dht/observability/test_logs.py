@@ -32,12 +32,12 @@ def _events(said: str) -> list[str]:
     return [json.loads(line)["event"] for line in said.splitlines()]
 
 
-def test_the_last_lines_come_before_the_end() -> None:
+def test_pending_lines_are_flushed_at_exit() -> None:
     code, said = _said("for i in range(3000): log.info(str(i))\nlog.critical('last')\nsys.exit(3)")
     assert code == 3 and _events(said) == [*map(str, range(3000)), "last"]
 
 
-def test_a_crash_comes_with_its_traceback_after_the_lines() -> None:
+def test_crash_traceback_follows_the_pending_lines() -> None:
     code, said = _said("log.critical('last')\nraise ValueError('crashed')")
     first, *rest = said.splitlines()
     assert code == 1 and json.loads(first)["event"] == "last" and rest[-1] == "ValueError: crashed"
@@ -54,7 +54,7 @@ log.info("parent" if child else "child")
     assert sorted(_events(_said(program)[1])) == ["before", "child", "parent"]
 
 
-def test_other_libraries_and_warnings_come_in_the_same_form() -> None:
+def test_library_logs_and_warnings_use_the_same_format() -> None:
     program = """
 logging.getLogger("lib").warning("%s is %d", "é", 3)
 logging.getLogger("lib").warning("%d", "no number")
@@ -74,6 +74,6 @@ def test_a_blocked_stderr_does_not_stop_the_process(closed: str, tmp_path: Path)
     assert ended.returncode == 0 and (tmp_path / "went-on").exists()
 
 
-def test_a_critical_line_comes_before_a_crash() -> None:
+def test_critical_line_is_flushed_before_a_crash() -> None:
     code, said = _said("for i in range(100): log.info(str(i))\nlog.critical('last')\nos.abort()")
     assert code < 0 and _events(said)[-1] == "last"

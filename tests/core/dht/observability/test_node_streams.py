@@ -61,7 +61,7 @@ def _is_ready(port: int) -> bool:
 
 
 @pytest.mark.linux
-async def test_a_node_without_streams_keeps_its_files_to_itself(tmp_path: Path) -> None:
+async def test_closed_standard_streams_are_reopened_on_dev_null(tmp_path: Path) -> None:
     with held_ports(1) as (port,):
         served = command(
             "--port", "0", "--set", f"network.data_port={port}", "--set", "network.http_port=0",

@@ -58,7 +58,7 @@ def _line(form: Callable[[Event], str], **event: Any) -> str:
 
 @pytest.mark.parametrize("form", [render_json, render_console])
 @pytest.mark.parametrize("name", VALUES)
-def test_any_value_is_part_of_one_short_line(form: Callable[[Event], str], name: str) -> None:
+def test_any_value_renders_as_one_bounded_line(form: Callable[[Event], str], name: str) -> None:
     line = _line(form, value=VALUES[name], other="kept")
     assert line.endswith("\n") and len(line.splitlines()) == 1
     assert len(line) <= LINE_CHARACTERS_MAX and "said" in line and "kept" in line
@@ -66,14 +66,14 @@ def test_any_value_is_part_of_one_short_line(form: Callable[[Event], str], name:
     assert plain[:-1].isprintable()
 
 
-def test_programs_get_json_that_holds_the_value() -> None:
+def test_json_format_contains_the_value() -> None:
     said = json.loads(_line(render_json, value=FORGED, count=3, names=["a"]))
     assert {**said, "timestamp": ""} == {
         "event": "said", "value": FORGED, "count": 3, "names": ["a"], "level": "info", "timestamp": "",
     }  # fmt: skip
 
 
-def test_an_error_brings_its_traceback_and_forges_nothing() -> None:
+def test_error_includes_its_traceback_and_cannot_inject_lines() -> None:
     error = _raised(FORGED)
     said = json.loads(_line(render_json, exc_info=error))
     assert said["exception"].startswith("Traceback") and FORGED in said["exception"]
@@ -82,7 +82,7 @@ def test_an_error_brings_its_traceback_and_forges_nothing() -> None:
     assert all(line.startswith("    ") and line.isprintable() for line in others)
 
 
-def test_of_a_long_traceback_both_ends_are_kept() -> None:
+def test_long_traceback_keeps_both_ends() -> None:
     said = json.loads(_line(render_json, exc_info=_raised("x" * 100_000 + " the end")))
     assert said["exception"].startswith("Traceback") and said["exception"].endswith(" the end")
     assert len(said["exception"]) < LINE_CHARACTERS_MAX

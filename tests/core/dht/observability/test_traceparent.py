@@ -13,7 +13,7 @@ TRACE, SPAN = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
     "header",
     [f"00-{TRACE}-{SPAN}-01", f"01-{TRACE}-{SPAN}-01", f"cc-{TRACE}-{SPAN}-03", f"01-{TRACE}-{SPAN}-09-more-x"],
 )
-def test_every_version_names_a_span(header: str) -> None:
+def test_every_header_version_is_parsed(header: str) -> None:
     assert Parent.from_header(header) == Parent(TRACE, SPAN)
 
 
@@ -32,5 +32,5 @@ def test_every_version_names_a_span(header: str) -> None:
         "",
     ],
 )
-def test_other_headers_trace_nothing(header: str) -> None:
+def test_invalid_headers_start_no_trace(header: str) -> None:
     assert Parent.from_header(header) is None

@@ -64,7 +64,7 @@ def test_each_message_needs_its_permission(needed: str, given: str) -> None:
         assert bool(refused(NEEDS.get(given, Permissions()), message)) == (needed not in (given, "anybody")), message
 
 
-def test_every_kind_of_message_is_judged_or_refused() -> None:
+def test_every_message_type_is_authorized_or_refused() -> None:
     """This list says which kinds clients need."""
     sent_by_clients = {Get, Put, Delete, Scan, Nearest, Query, Update, LockWait, Follow, Took, Unfollow}
     sent_by_clients |= {ReplicaRead, ReplicaPut, ReplicaDelete}
@@ -73,7 +73,7 @@ def test_every_kind_of_message_is_judged_or_refused() -> None:
         assert refused(BUILT_IN["admin"], kind(*[None] * len(kind.__struct_fields__))) is True, kind
 
 
-def test_an_operation_needs_a_permission_to_all_that_it_names() -> None:
+def test_operation_needs_permission_on_all_of_its_keys() -> None:
     name, read, write = bytes(16), Permissions((b"a",)), Permissions((), (b"a",))
     both = read | write
     locked = both | Permissions((), (), (b"l",))
@@ -96,7 +96,7 @@ def test_an_operation_needs_a_permission_to_all_that_it_names() -> None:
         assert refused(locked, Update(1, 1, [op, Op(name, b"b", PUT), op])) == [1]
 
 
-def test_a_role_for_its_prefix_gives_a_queue_and_no_other() -> None:
+def test_prefix_role_grants_access_to_exactly_one_queue() -> None:
     jobs = QueueKeys("jobs")
     prefix = jobs.prefix.encode()
     may = Permissions((prefix,), (prefix,))
@@ -134,7 +134,7 @@ def test_a_scan_needs_its_whole_range(start: bytes, end: bytes, may: bool) -> No
     assert not refused(Permissions((b"",)), Scan(1, 1, 1, start, end, 9))
 
 
-def test_many_keys_are_judged_one_by_one_where_they_have_no_prefix_in_common() -> None:
+def test_keys_without_a_common_prefix_are_authorized_individually() -> None:
     permissions = Permissions((b"a", b"c"))
     assert not refused(permissions, Get(1, 1, 1, [b"a1", b"c1", b"a2"]))
     assert refused(permissions, Get(1, 1, 1, [b"a1", b"b", b"c1", b"d"])) == [1, 3]
@@ -156,7 +156,7 @@ def test_a_certificate_that_names_no_principal_gives_no_permissions(uris: list[s
     assert principal_of(uris) is None
 
 
-def test_permissions_are_described_for_people() -> None:
+def test_permissions_have_readable_descriptions() -> None:
     assert described(Permissions((b"p:", b"q:"), (b"p:",))) == "read 'p:', 'q:'; write 'p:'"
     assert described(BUILT_IN["admin"]) == "read everything; write everything; lock everything; administer the cluster"
     assert described(Permissions()) == "nothing"

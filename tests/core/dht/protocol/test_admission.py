@@ -59,7 +59,7 @@ class Server:
             self.refused += 1
 
 
-def test_nothing_is_refused_where_work_ends_as_fast_as_it_comes() -> None:
+def test_nothing_is_refused_while_throughput_matches_arrivals() -> None:
     server = Server(rate=10_000)
     server.offer(9_000, 20)
     assert server.refused == 0 and max(server.waits) < 0.05
@@ -113,7 +113,7 @@ def test_requests_refused_elsewhere_do_not_count_as_throughput() -> None:
     assert refused[0] == pytest.approx(50, abs=1)  # Of 1000 calls a second, no more than 500 may wait.
 
 
-async def test_a_client_counts_what_the_cluster_has_carried_out() -> None:
+async def test_client_counts_only_executed_calls_as_throughput() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(timeout=0.2)
         counted: list[tuple[int, bool]] = []
@@ -138,7 +138,7 @@ async def test_a_client_counts_what_the_cluster_has_carried_out() -> None:
         assert counted == [(1, True), (2, True), (1, True), (1, True), (1, True), (1, False), (2, False)]
 
 
-def test_a_burst_is_taken_whole() -> None:
+def test_burst_is_admitted_in_full() -> None:
     server = Server(rate=10_000)
     server.offer(1_000, 1)
     for _ in range(50_000):
@@ -198,7 +198,7 @@ async def test_a_client_refuses_what_would_wait_too_long() -> None:
                 await cluster.client(queue_s=wrong)
 
 
-async def test_a_lock_is_kept_and_given_back_however_much_waits_at_its_client() -> None:
+async def test_client_admits_lock_renewals_and_releases_under_overload() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(queue_s=0.05)
         async with client.lock("kept", ttl=0.6) as lock:
@@ -219,7 +219,7 @@ async def test_a_lock_is_kept_and_given_back_however_much_waits_at_its_client() 
             await waiting
 
 
-async def test_nodes_take_what_keeps_a_lock_however_much_waits() -> None:
+async def test_nodes_admit_lock_renewals_under_overload() -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client()
         coordinator = cluster.node(0).coordinator

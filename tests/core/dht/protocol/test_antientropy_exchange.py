@@ -207,7 +207,7 @@ def content(drawn: dict[bytes, tuple[int, int]]) -> dict[bytes, bytes]:
 
 @settings(max_examples=200)
 @given(one=CONTENT, two=CONTENT, records_max=st.integers(1, 8), leaves_max=st.integers(1, 5), salt=st.integers(0))
-def test_both_end_with_the_newer_of_each(
+def test_both_replicas_end_up_with_the_newer_record_of_each_key(
     one: dict[bytes, tuple[int, int]], two: dict[bytes, tuple[int, int]], records_max: int, leaves_max: int, salt: int
 ) -> None:
     with pytest.MonkeyPatch.context() as patch:
@@ -313,7 +313,7 @@ def test_replicas_with_leaves_of_different_sizes_understand_each_other(monkeypat
         assert link.bytes < 1.6 * weight(one, two)
 
 
-def test_what_was_written_a_moment_ago_is_left_alone() -> None:
+def test_recent_writes_are_skipped() -> None:
     keys = [b"k%d" % n for n in range(30)]
     base = {key: record(key, 10) for key in keys}
     one = {**base, keys[0]: record(keys[0], 100), b"new": record(b"new", 101)}
@@ -358,7 +358,7 @@ def test_a_record_that_one_side_has_shrunk_is_no_difference() -> None:
     assert report.differences == 1 and report.sent == 1 and report.received == 0
 
 
-def test_ranges_that_are_not_known_yet_are_left_out() -> None:
+def test_ranges_without_a_built_tree_are_skipped() -> None:
     keys = [b"k%d" % n for n in range(400)]
     one = {key: record(key, 1) for key in keys}
     for who in range(2):
@@ -428,7 +428,7 @@ def test_concurrent_writes_do_not_mark_a_tree_as_wrong() -> None:
     assert mine.trees.unknown == 0
 
 
-def test_an_exchange_that_takes_long_blames_no_tree_for_writes_since_its_beginning() -> None:
+def test_slow_exchange_does_not_mark_a_tree_wrong_for_later_writes() -> None:
     """The writes are no longer in flight when the records are listed."""
     records = {key: record(key, 1) for key in (b"k%d" % n for n in range(50))}
     mine, other = Replica(records), Replica(records)
@@ -441,7 +441,7 @@ def test_an_exchange_that_takes_long_blames_no_tree_for_writes_since_its_beginni
     assert mine.trees.unknown == 0
 
 
-def test_two_records_of_one_version_are_settled_by_their_bytes() -> None:
+def test_records_with_equal_versions_are_resolved_by_byte_order() -> None:
     one, two = {b"k": record(b"k", 1, b"a")}, {b"k": record(b"k", 1, b"b")}
     mine, other = Replica(one), Replica(two)
     report = converse(mine, Link(other))
@@ -470,7 +470,7 @@ def test_two_records_of_one_version_are_settled_by_their_bytes() -> None:
         (TreeFetchReply, lambda r: ReplicaWriteReply(0)),
     ],
 )
-def test_an_answer_of_the_wrong_shape_ends_the_exchange(kind: type, spoil: Callable[[Any], Any]) -> None:
+def test_malformed_reply_aborts_the_exchange(kind: type, spoil: Callable[[Any], Any]) -> None:
     one = {key: record(key, 1) for key in (b"k%d" % n for n in range(200))}
     link = Link(Replica(one), spoil=lambda reply: spoil(reply) if isinstance(reply, kind) else reply)
     with pytest.raises(ProtocolMismatch):
@@ -511,7 +511,7 @@ def _records(**changes: Any) -> TreeRecords:
         TreeFetch(1, 1, "", bytes(8 * 1001)),
     ],
 )
-def test_a_request_that_makes_no_sense_is_refused(message: Any) -> None:
+def test_invalid_request_is_refused(message: Any) -> None:
     replica = Replica({})
     with pytest.raises(InvalidRequest):
         Link(replica).ask(message)
@@ -527,7 +527,7 @@ def test_the_hlcs_of_the_records_are_reported() -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_nonsense_from_a_peer_ends_the_exchange_or_passes_and_never_goes_on_forever(seed: int) -> None:
+def test_exchange_terminates_on_arbitrary_peer_replies(seed: int) -> None:
     rng = random.Random(seed)
     keys = [b"k%d" % n for n in range(300)]
     link = Link(Replica({key: record(key, rng.randint(1, 3)) for key in keys if rng.random() < 0.8}))

@@ -33,7 +33,7 @@ def test_a_claim_is_transmitted_up_to_the_limit_and_then_forgotten() -> None:
     assert len(queue) == 0
 
 
-def test_the_newest_about_a_member_replaces_the_older_and_resets_its_count() -> None:
+def test_newer_claim_replaces_the_older_and_resets_its_transmit_count() -> None:
     queue = BroadcastQueue(2)
     queue.add(claim("a", 1))
     queue.take(8)
@@ -42,7 +42,7 @@ def test_the_newest_about_a_member_replaces_the_older_and_resets_its_count() -> 
     assert [[c.incarnation for c in queue.take(8)] for _ in range(7)] == [[2]] * 6 + [[]]
 
 
-def test_the_least_often_transmitted_goes_first_and_of_these_the_newest() -> None:
+def test_least_transmitted_claim_goes_first_and_newest_breaks_ties() -> None:
     queue = BroadcastQueue(3)
     for node in "abc":
         queue.add(claim(node))
@@ -54,7 +54,7 @@ def test_the_least_often_transmitted_goes_first_and_of_these_the_newest() -> Non
     assert len(queue) == 4
 
 
-def test_what_is_dropped_is_not_transmitted() -> None:
+def test_dropped_claim_is_not_transmitted() -> None:
     queue = BroadcastQueue(2)
     queue.add(claim("a"))
     queue.add(claim("b"))

@@ -10,7 +10,7 @@ from agi.core.dht.protocol.replication import dedup
 from agi.core.dht.protocol.replication.dedup import RequestTable
 
 
-def test_a_batch_is_known_by_client_and_number() -> None:
+def test_batch_is_identified_by_client_and_sequence_number() -> None:
     table: RequestTable[str] = RequestTable(10)
     table.add("a", 1, "running", 1)
     assert table.get("a", 1) == "running"
@@ -30,7 +30,7 @@ def test_the_oldest_are_evicted_and_a_late_reply_does_not_restore_them() -> None
     assert table.get("a", 0) is None
 
 
-def test_a_batch_above_the_bound_is_remembered_alone() -> None:
+def test_oversized_batch_evicts_all_others() -> None:
     table: RequestTable[str] = RequestTable(5)
     table.add("a", 1, "small", 1)
     table.add("a", 2, "large", 100)
@@ -68,7 +68,7 @@ def test_an_unseen_batch_is_distinguished_from_an_evicted_one(monkeypatch: pytes
 
 
 @given(st.lists(st.integers(1, 8), max_size=60), st.integers(1, 20))
-def test_it_holds_the_latest_batches_that_fit(sizes: list[int], keys_max: int) -> None:
+def test_table_keeps_the_latest_batches_that_fit(sizes: list[int], keys_max: int) -> None:
     table: RequestTable[int] = RequestTable(keys_max)
     expected: list[int] = []
     for number, size in enumerate(sizes):

@@ -24,7 +24,7 @@ from agi.core.dht.protocol.cluster.epoch_paxos import (
 ABC = frozenset("abc")
 
 
-def test_a_promise_is_stored_with_its_answer_and_refuses_what_is_below() -> None:
+def test_promise_is_stored_with_its_reply_and_refuses_lower_ballots() -> None:
     acceptor = Acceptor()
     step = acceptor.prepare(Ballot(2, 1))
     assert step.state == AcceptorState(Ballot(2, 1)) and step.reply.granted
@@ -52,7 +52,7 @@ def test_a_proposer_takes_the_newest_value_that_it_finds() -> None:
     assert proposer.promised("c", AcceptorReply(True, AcceptorState(Ballot(9, 1)))) == Accept(Ballot(9, 1), b"newer")
 
 
-def test_duplicate_answers_count_once_and_late_ones_nothing() -> None:
+def test_duplicate_replies_count_once_and_late_ones_are_ignored() -> None:
     proposer = Proposer([ABC], Ballot(1, 1), b"v")
     granted = AcceptorReply(True, AcceptorState(Ballot(1, 1)))
     assert proposer.promised("a", granted) is None
@@ -81,7 +81,7 @@ def test_both_quorums_are_needed_and_a_shared_acceptor_counts_in_both() -> None:
     assert proposer.accepted("a", granted) == Chosen(b"v")
 
 
-def test_a_ballot_of_another_process_is_another_ballot() -> None:
+def test_ballots_of_different_processes_differ() -> None:
     assert ZERO < Ballot(1, 0) < Ballot(1, 1) < Ballot(2, 0)
 
 
@@ -162,7 +162,7 @@ def test_at_most_one_value_is_ever_chosen(actions: list[tuple[str, int]]) -> Non
     assert len(values) <= 1, values
 
 
-def test_the_model_finds_an_acceptor_that_forgets() -> None:
+def test_model_detects_an_acceptor_that_loses_its_state() -> None:
     """The model can find a fault: without the disks, two values are chosen."""
 
     class Forgetful(World):

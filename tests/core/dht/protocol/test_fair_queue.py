@@ -31,7 +31,7 @@ def test_writes_are_taken_in_arrival_order() -> None:
     assert not line
 
 
-def test_a_refused_client_has_the_next_turn_for_a_while() -> None:
+def test_refused_client_gets_a_temporary_reservation() -> None:
     line: WaitQueue[int] = WaitQueue(ReturnTimes())
     line.join(b"a", 1, 0.0)
     line.join(b"b", 2, 0.0)
@@ -46,7 +46,7 @@ def test_a_refused_client_has_the_next_turn_for_a_while() -> None:
     assert not line
 
 
-def test_a_client_far_away_has_its_turn_for_longer() -> None:
+def test_distant_client_gets_a_longer_reservation() -> None:
     times = ReturnTimes()
     for turn, (until, took_s) in enumerate([(BACK_S, 0.2), (0.4, 0.01), (BACK_S, 9.0), (BACK_S, 0.4), (0.5, 0.4)]):
         line: WaitQueue[int] = WaitQueue(times)
@@ -55,7 +55,7 @@ def test_a_client_far_away_has_its_turn_for_longer() -> None:
         line.join(b"a", 1, 10.0 * turn + took_s)
 
 
-def test_a_write_is_not_held_for_long_and_its_client_keeps_its_place() -> None:
+def test_queued_write_times_out_and_its_client_keeps_its_place() -> None:
     line: WaitQueue[int] = WaitQueue(ReturnTimes())
     for at, client in enumerate((b"a", b"b", b"c")):
         line.join(client, at, 0.1 * at)
@@ -66,7 +66,7 @@ def test_a_write_is_not_held_for_long_and_its_client_keeps_its_place() -> None:
     assert [line.take(0.3) for _ in range(3)] == [10, 11, 2]
 
 
-def test_only_the_first_client_s_reservation_sets_the_deadline() -> None:
+def test_only_the_first_reservation_sets_the_deadline() -> None:
     line: WaitQueue[int] = WaitQueue(ReturnTimes())
     line.join(b"a", 1, 0.0)
     line.join(b"b", 2, 0.0)
@@ -77,7 +77,7 @@ def test_only_the_first_client_s_reservation_sets_the_deadline() -> None:
     assert line.take(late) == 3 and line.take(late) is None and not line
 
 
-def test_an_overtaken_update_is_refused_with_the_present_value_and_no_other() -> None:
+def test_only_an_outdated_update_is_refused_early_with_the_current_value() -> None:
     state = state_of(pack(b"k", b"present", 500, 1, 3))
     record = register_of(b"k", bytes([0x80]) + bytes(15), state)
 
@@ -97,7 +97,7 @@ def test_an_overtaken_update_is_refused_with_the_present_value_and_no_other() ->
     assert ended(499, found=expiring, now_ms=1000) == (0, b"")
 
 
-def test_only_a_version_never_comes_back() -> None:
+def test_only_version_conditions_are_refused_early() -> None:
     """Another coordinator may have deleted the key, or stored the old value again."""
     record = register_of(b"k", bytes([0x80]) + bytes(15), state_of(pack(b"k", b"present", 500, 1, 3)))
     for condition in (IF_ABSENT, IF_EQUALS):
@@ -105,6 +105,6 @@ def test_only_a_version_never_comes_back() -> None:
 
 
 @pytest.mark.parametrize("version", [0, -1, 1 << 63])
-def test_no_version_stands_for_an_absent_key(version: int) -> None:
+def test_if_version_must_be_positive(version: int) -> None:
     with pytest.raises(InvalidRequest, match="version must be positive"):
         validate(Op(bytes(16), b"k", PUT, IF_VERSION, b"new", version))

@@ -216,7 +216,7 @@ def test_the_worked_example() -> None:
     assert commit.idle and commit.depart() is None and (commit.groups, commit.writes) == (2, 3)
 
 
-def test_promises_join_the_group_and_the_last_of_a_key_counts() -> None:
+def test_promises_join_the_group_and_the_last_per_key_wins() -> None:
     commit: GroupCommit[str] = GroupCommit()
     one, two = bytes(16), bytes(15) + b"1"
     commit.submit({}, [], "p1", {b"a": one})
@@ -250,7 +250,7 @@ def test_a_promise_only_group_commits_after_the_previous_one_and_holds_replies()
     assert commit.idle
 
 
-def test_a_reply_parks_with_what_has_not_departed_yet() -> None:
+def test_parked_reply_waits_for_the_open_group() -> None:
     commit: GroupCommit[str] = GroupCommit()
     commit.submit({b"a": b"1"}, [b"a"], "w1")
     assert not commit.idle and commit.overlay(b"a") == b"1"
@@ -259,7 +259,7 @@ def test_a_reply_parks_with_what_has_not_departed_yet() -> None:
     assert commit.synced() == Release(["w1", "r1"])
 
 
-def test_a_failed_group_takes_its_promises_with_it() -> None:
+def test_failed_group_drops_its_promises() -> None:
     commit: GroupCommit[str] = GroupCommit()
     commit.submit({}, [], "p1", {b"a": bytes(16)})
     commit.depart()
@@ -334,7 +334,7 @@ def test_a_group_waits_briefly_to_reach_the_recent_group_size() -> None:
     assert commit.synced(patient=True) == Release(["d", "e", "f"])
 
 
-def test_the_end_of_a_pause_counts_for_its_own_group_alone() -> None:
+def test_pause_timer_releases_only_its_own_group() -> None:
     commit: GroupCommit[str] = GroupCommit()
     cycle(commit, ["a", "b"])
     commit.submit({b"c": b"1"}, [], "c")

@@ -68,7 +68,7 @@ def test_the_newest_record_of_a_key_is_kept_at_the_end_of_the_queue() -> None:
     assert dropped(core) == {}
 
 
-def test_targets_are_apart() -> None:
+def test_targets_have_separate_hint_queues() -> None:
     core = hints(bytes_max=COST)
     add(core, (b"k", b"1"), node="b")
     add(core, (b"k", b"2"), node="a")
@@ -76,7 +76,7 @@ def test_targets_are_apart() -> None:
     assert [target.node for target in core.pending()] == ["a", "b"]
 
 
-def test_past_the_bytes_of_a_target_its_oldest_go() -> None:
+def test_oldest_hints_are_dropped_above_the_per_target_byte_limit() -> None:
     core = hints(bytes_max=2 * COST)
     add(core, (b"a", b"1"), (b"b", b"1"))
     assert dropped(core) == {}
@@ -86,7 +86,7 @@ def test_past_the_bytes_of_a_target_its_oldest_go() -> None:
     assert held(core) == [] and dropped(core) == {"full": 4} and core.pending() == [] and len(core) == 0
 
 
-def test_what_is_too_old_goes_at_the_exact_moment() -> None:
+def test_hints_expire_exactly_at_the_age_limit() -> None:
     core = hints(age_max_ms=1000)
     add(core, (b"a", b"1"), now_ms=10)
     add(core, (b"b", b"1"), now_ms=11)
@@ -120,7 +120,7 @@ def test_delivery_removes_only_the_delivered_hints() -> None:
     assert core.pending() == [] and dropped(core) == {}
 
 
-def test_a_disk_gets_no_hints_of_another() -> None:
+def test_hints_for_a_replaced_disk_are_dropped() -> None:
     core = hints()
     add(core, (b"a", b"1"), (b"b", b"1"), node="n")
     add(core, (b"a", b"1"), node="m")
@@ -131,7 +131,7 @@ def test_a_disk_gets_no_hints_of_another() -> None:
     assert held(core) == [(b"c", b"1")] and dropped(core) == {"other_disk": 3, "no_member": 1}
 
 
-def test_what_meets_a_condition_is_dropped() -> None:
+def test_hints_can_be_dropped_by_predicate() -> None:
     core = hints()
     add(core, (b"a", b"1"), (b"b", b"1"))
     add(core, (b"a", b"1"), node="m")
@@ -163,7 +163,7 @@ def test_a_key_hinted_again_before_its_removal_is_persisted_is_eventually_remove
     assert saved(core) == ([], [b"a"])
 
 
-def test_changes_are_taken_in_parts() -> None:
+def test_unsaved_changes_are_taken_in_bounded_batches() -> None:
     core = hints()
     add(core, *((b"%d" % i, b"xxx") for i in range(5)))
     sizes = []
@@ -197,7 +197,7 @@ def test_the_backlog_for_a_failing_store_is_bounded() -> None:
     assert len(changes.hints) == len(core) <= 10 and changes.gone == []
 
 
-def test_hints_come_back_in_order_and_new_ones_follow_them() -> None:
+def test_reloaded_hints_keep_their_order_and_precede_new_ones() -> None:
     first = hints()
     add(first, (b"a", b"1"), (b"b", b"1"))
     add(first, (b"a", b"2"))

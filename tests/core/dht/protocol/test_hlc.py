@@ -24,7 +24,7 @@ steps = st.lists(
 
 
 @given(steps)
-def test_every_version_is_greater_than_all_given_and_seen_before(events: list[tuple[str, int, int]]) -> None:
+def test_every_version_exceeds_all_issued_and_observed_ones(events: list[tuple[str, int, int]]) -> None:
     clock, greatest = HLC(), -1
     for what, number, count in events:
         if what == "observe":
@@ -46,7 +46,7 @@ def test_reserved_ranges_do_not_overlap(ticks: list[tuple[int, int]]) -> None:
         assert following >= first + count
 
 
-def test_tick_follows_the_wall_clock_and_counts_where_it_stalls_or_goes_back() -> None:
+def test_tick_follows_the_wall_clock_and_increments_if_it_stalls_or_goes_back() -> None:
     clock = HLC()
     assert clock.tick(NOW) == from_ms(NOW)
     assert clock.tick(NOW) == from_ms(NOW) + 1
@@ -61,7 +61,7 @@ def test_a_full_counter_carries_into_the_milliseconds() -> None:
     assert clock.tick(NOW) == from_ms(NOW + 1)
 
 
-def test_observe_raises_and_never_lowers() -> None:
+def test_observe_never_lowers_the_clock() -> None:
     clock = HLC(last=50)
     clock.observe(40)
     assert clock.last == 50
@@ -69,13 +69,13 @@ def test_observe_raises_and_never_lowers() -> None:
     assert clock.tick(NOW - 1000) == from_ms(NOW) + 8
 
 
-def test_a_restart_goes_on_from_what_was_stored() -> None:
+def test_restart_resumes_from_the_stored_value() -> None:
     clock = HLC()
     before = clock.tick(NOW, 10)
     assert HLC(clock.last).tick(NOW - 60_000) == before + 10
 
 
-def test_limit_is_measured_from_the_wall_clock_or_what_was_seen() -> None:
+def test_limit_is_relative_to_the_wall_clock_or_the_highest_observed_version() -> None:
     clock = HLC()
     assert clock.limit(NOW, 500) == from_ms(NOW + 500)
     clock.observe(from_ms(NOW + 10_000) + 3)
@@ -84,7 +84,7 @@ def test_limit_is_measured_from_the_wall_clock_or_what_was_seen() -> None:
 
 
 @given(st.integers(0, (1 << 48) - 1), st.integers(0, (1 << COUNTER_BITS) - 1))
-def test_milliseconds_of_a_version(ms: int, counter: int) -> None:
+def test_version_converts_to_milliseconds(ms: int, counter: int) -> None:
     version = from_ms(ms) + counter
     assert physical_ms(version) == ms
     assert 0 <= version <= HLC_MAX

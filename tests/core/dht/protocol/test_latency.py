@@ -31,7 +31,7 @@ def test_the_estimate_converges_to_the_quantile(q: float) -> None:
     assert abs(below - q) < 0.15 * (1 - q) + 0.01
 
 
-def test_it_follows_a_replica_that_becomes_slow_and_fast_again() -> None:
+def test_estimate_follows_a_replica_that_slows_down_and_recovers() -> None:
     quantile = Quantile(0.95, start_s=0.001, floor_s=0.0001)
     for _ in range(200):
         quantile.add(0.1)
@@ -41,7 +41,7 @@ def test_it_follows_a_replica_that_becomes_slow_and_fast_again() -> None:
     assert 0.0009 < quantile.value < 0.0015
 
 
-def test_it_never_falls_below_its_floor() -> None:
+def test_estimate_never_falls_below_its_floor() -> None:
     quantile = Quantile(0.95, start_s=0.01, floor_s=0.002)
     for _ in range(10_000):
         quantile.add(0.0)

@@ -53,7 +53,7 @@ def test_a_death_is_known_to_all_within_the_bound(seed: int, count: int, links: 
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_the_last_two_of_two_and_a_dead_majority_are_found_too(seed: int) -> None:
+def test_death_is_detected_in_a_pair_and_for_a_dead_majority(seed: int) -> None:
     net = MemberNet(2, seed=seed)
     net.kill(VICTIM)
     net.run_until(lambda: net.all_hold(VICTIM, DEAD), within_s=10)
@@ -74,7 +74,7 @@ def test_no_member_is_declared_dead_under_moderate_loss(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_death_is_found_under_loss_too(seed: int) -> None:
+def test_death_is_detected_under_message_loss(seed: int) -> None:
     net = MemberNet(10, seed=seed, loss=0.1)
     net.run(20.0)
     net.kill(VICTIM)
@@ -106,7 +106,7 @@ def test_a_member_that_cannot_receive_kills_no_peer_and_one_that_cannot_send_die
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_paused_member_is_declared_dead_and_refutes_when_it_goes_on(seed: int) -> None:
+def test_paused_member_is_declared_dead_and_refutes_on_resuming(seed: int) -> None:
     net = MemberNet(8, seed=seed, links=True, boot=1)
     net.run(5.0)
     net.pause(VICTIM)
@@ -225,7 +225,7 @@ def test_members_reconverge_after_a_total_partition(links: bool) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_restart_is_alive_immediately_and_old_claims_do_not_touch_it(seed: int) -> None:
+def test_restarted_member_is_alive_immediately_and_ignores_old_claims(seed: int) -> None:
     net = MemberNet(8, seed=seed, links=True, boot=1)
     old: list[tuple[str, str, Message]] = []
 
@@ -363,7 +363,7 @@ def _one_way(net: MemberNet) -> None:
 
 
 @pytest.mark.parametrize("scenario", [_death, _refutation, _restart, _one_way], ids=lambda each: each.__name__[1:])
-def test_golden(scenario: Callable[[MemberNet], None]) -> None:
+def test_golden_traces_match(scenario: Callable[[MemberNet], None]) -> None:
     """The trace leaves out messages that are lost on the way. It has messages to members that are down or paused."""
     lines: list[str] = []
 

@@ -118,7 +118,7 @@ class Store:
 # --- record hashes
 
 
-def test_equal_writes_count_alike_and_different_ones_do_not() -> None:
+def test_only_equal_writes_have_equal_hash_contributions() -> None:
     key = b"k"
     first = record(key, 1)
     others = [
@@ -143,7 +143,7 @@ def test_a_shrunk_record_counts_as_the_record_that_it_was() -> None:
 # --- trees
 
 
-def test_ranges_are_found_by_token_and_gaps_are_nobodys() -> None:
+def test_ranges_are_found_by_token_and_gaps_map_to_none() -> None:
     trees = Store().trees
     assert [trees.at(t) for t in (0, 99, 100, TOKENS // 4, TOKENS // 4 + 1, TOKENS // 2, TOKENS - 1)] == [
         0, 0, 1, 1, 2, 2, 3,
@@ -153,7 +153,7 @@ def test_ranges_are_found_by_token_and_gaps_are_nobodys() -> None:
 
 
 @pytest.mark.parametrize(("first", "last"), [(0, 0), (5, 20), (0, TOKENS - 1), (7, TOKENS // 3), (0, 15), (0, 16)])
-def test_nodes_of_every_level_add_up_to_the_one_above(first: int, last: int) -> None:
+def test_hashes_at_every_level_sum_to_their_parent(first: int, last: int) -> None:
     trees = MerkleTrees(token_of)
     trees.adopt([(first, last)])
     (tree,) = trees.trees
@@ -209,7 +209,7 @@ def test_a_load_into_an_empty_store_needs_no_scan(monkeypatch: pytest.MonkeyPatc
     store.check()
 
 
-def test_a_range_that_outgrows_its_leaves_answers_from_the_old_ones_until_the_new_are_there() -> None:
+def test_outgrown_tree_answers_from_its_old_leaves_until_rebuilt() -> None:
     store = Store([(0, TOKENS - 1)])
     store.settle()
     for i in range(1000):
@@ -299,7 +299,7 @@ def test_a_write_that_is_not_in_the_store_yet_stays_pending() -> None:
     assert store.trees.total(range(len(RANGES)))[1] == 1
 
 
-def test_a_key_is_noted_after_each_fold_whatever_its_version() -> None:
+def test_changed_key_becomes_pending_after_each_fold_whatever_its_version() -> None:
     """The fast path skips keys by version. A key that the tree counts must still become pending on every change,
     whether its version is the newest or an old one."""
     store = Store()
@@ -320,7 +320,7 @@ def test_a_key_is_noted_after_each_fold_whatever_its_version() -> None:
         store.check()
 
 
-def test_what_was_noted_and_given_up_is_noted_again() -> None:
+def test_key_becomes_pending_again_after_pending_changes_are_discarded() -> None:
     store = Store()
     store.settle()
     store.write(b"a", record(b"a", 14))
@@ -328,14 +328,14 @@ def test_what_was_noted_and_given_up_is_noted_again() -> None:
     _overtake_a_scan(store)
 
 
-def test_the_fast_path_is_not_taken_before_every_record_was_met() -> None:
+def test_fast_path_is_not_taken_before_every_record_was_scanned() -> None:
     store = Store()
     store.records[b"a"] = record(b"a", 14)  # The record is from an earlier start.
     store.fold()
     _overtake_a_scan(store)
 
 
-def test_what_only_a_scan_has_met_is_noted_when_it_changes() -> None:
+def test_key_seen_only_by_a_scan_becomes_pending_when_it_changes() -> None:
     store = Store()
     store.records[b"a"] = record(b"a", 14)
     store.settle()
@@ -345,7 +345,7 @@ def test_what_only_a_scan_has_met_is_noted_when_it_changes() -> None:
     store.check()
 
 
-def test_the_fast_path_is_not_taken_for_ranges_that_are_new_here() -> None:
+def test_fast_path_is_not_taken_for_newly_gained_ranges() -> None:
     at = token(b"a")
     store = Store([(at + 1, TOKENS - 1)])
     store.records[b"a"] = record(b"a", 14)
@@ -384,7 +384,7 @@ def test_overwrites_of_a_pending_key_cost_no_more_than_one() -> None:
     store.check()
 
 
-def test_too_many_changes_cost_the_trees_not_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_many_pending_changes_discard_the_trees_to_bound_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(merkle, "FOLD_AT", 10)
     monkeypatch.setattr(merkle, "PENDING_MAX", 20)
     store = Store()
@@ -459,7 +459,7 @@ ACTIONS = st.lists(
 
 @settings(max_examples=300)
 @given(actions=ACTIONS)
-def test_any_interleaving_ends_in_the_sums_of_what_is_stored(actions: list[tuple[Any, ...]]) -> None:
+def test_any_interleaving_yields_the_hashes_of_the_stored_records(actions: list[tuple[Any, ...]]) -> None:
     store = Store()
     store.settle()
     trees = store.trees
@@ -540,7 +540,7 @@ def test_an_in_flight_key_rewritten_after_a_reset_counts_once() -> None:
     assert store.trees.total(positions) == (contribution(key, store.records[key]), 1)
 
 
-def test_a_key_that_is_written_all_the_time_counts_what_the_store_holds_of_it() -> None:
+def test_continuously_written_key_contributes_its_stored_record() -> None:
     store = Store()
     store.build()
     key = key_of(1)

@@ -22,7 +22,7 @@ from agi.core.dht.protocol.wire.messages import Op
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_every_job_is_done(seed: int) -> None:
+def test_every_job_completes_under_random_commands(seed: int) -> None:
     do_all_jobs(seed)
 
 
@@ -39,7 +39,7 @@ def test_jobs_begin_in_order_however_long_the_queue_is() -> None:
     assert not head_of(store.value).runs
 
 
-def test_a_chunk_that_was_begun_stays_in_the_head() -> None:
+def test_partly_claimed_chunk_stays_in_the_head() -> None:
     store = PiecesAndHead(3, faults=False)
     store.add(*[b"old"] * 10, apart=True)
     store.add(*[b"old"] * 5, apart=True)
@@ -64,7 +64,7 @@ def test_jobs_of_a_dead_worker_come_first_again() -> None:
     assert [(store.job(taken), taken.tries) for taken in found] == [(b"3", 0), (b"1", 1), (b"2", 1)]
 
 
-def test_a_command_that_comes_late_ends_no_other_job() -> None:
+def test_late_command_completes_no_other_job() -> None:
     store = PiecesAndHead(7, faults=False)
     store.add(b"1", b"2")
     taken = store.do(NextJobs("w", [1])).taken[0]
@@ -74,7 +74,7 @@ def test_a_command_that_comes_late_ends_no_other_job() -> None:
     assert store.do(NextJobs("w", back=[1])).ready == 1
 
 
-def test_each_job_wakes_a_worker_and_a_worker_the_next() -> None:
+def test_each_job_wakes_a_worker_and_each_worker_wakes_the_next() -> None:
     store = PiecesAndHead(5, faults=False)
     for worker in ("a", "b", "c", "d"):
         store.do(NextJobs(worker, [1], waits=True))
@@ -109,7 +109,7 @@ def test_a_worker_sweeps_for_delayed_jobs_when_the_first_is_due() -> None:
     assert not store.do(NextJobs("b", [1])).look
 
 
-def test_a_coordinator_carries_out_a_command_each_time_it_comes() -> None:
+def test_coordinator_applies_queue_commands_idempotently() -> None:
     def op(command: bytes) -> Op:
         return Op(bytes(16), b"q", QUEUE, UNCONDITIONAL, command)
 

@@ -76,7 +76,7 @@ def test_write_quorum_in_every_order(replicas: int) -> None:
 
 
 @pytest.mark.parametrize("replicas", [1, 2, 3, 4, 5])
-def test_unavailable_is_said_only_where_no_replica_can_hold_the_write(replicas: int) -> None:
+def test_unavailable_is_reported_only_if_no_replica_can_have_the_write(replicas: int) -> None:
     """This holds at the deadline too, when some replicas have not answered (D3)."""
     for needed in range(1, replicas + 1):
         for count in range(replicas + 1):
@@ -92,7 +92,7 @@ def test_unavailable_is_said_only_where_no_replica_can_hold_the_write(replicas: 
                 assert quorum.maybe_holds(1) is not certain
 
 
-def test_an_earlier_stamp_makes_the_outcome_unknown() -> None:
+def test_possible_earlier_write_makes_the_outcome_unknown() -> None:
     quorum = WriteQuorum(2, 3)
     assert type(quorum.unreachable(1)) is Unavailable
     quorum.maybe = 1
@@ -200,7 +200,7 @@ def test_merging_does_not_depend_on_order() -> None:
     assert {tuple(merge(list(order))) for order in permutations(replies)} == {(b"0", b"2", b"3")}
 
 
-def test_a_write_that_only_clocks_refused_says_so() -> None:
+def test_write_refused_only_for_clock_skew_reports_that_cause() -> None:
     quorum = WriteQuorum(2, 3)
     for place in range(3):
         quorum.add_failure(f"n{place}", ClockSkew("the version is ahead"), maybe_stored=False)
@@ -314,7 +314,7 @@ def test_a_joint_write_is_unavailable_only_where_no_replica_of_either_set_can_ho
                 assert type(quorum.shortfall("late")) is (StorageFull if certain else OutcomeUnknown)
 
 
-def test_a_joint_write_whose_new_set_cannot_be_reached_says_so() -> None:
+def test_joint_write_reports_an_unreachable_new_replica_set() -> None:
     quorum = JointWriteQuorum(("a", "b", "c"), ("c", "d", "e"), 2, 2)
     for name in "de":
         assert not quorum.cannot_succeed

@@ -38,12 +38,16 @@ TIMEOUTS = [
 
 
 @pytest.mark.parametrize(("members", "interval", "mult", "max_mult", "least", "longest"), BOUNDS)
-def test_bounds(members: int, interval: float, mult: int, max_mult: int, least: float, longest: float) -> None:
+def test_suspicion_timeout_bounds(
+    members: int, interval: float, mult: int, max_mult: int, least: float, longest: float
+) -> None:
     assert bounds(members, interval, mult, max_mult) == pytest.approx((least, longest))
 
 
 @pytest.mark.parametrize(("confirmations", "expected", "least", "longest", "result"), TIMEOUTS)
-def test_timeout(confirmations: int, expected: int, least: float, longest: float, result: float) -> None:
+def test_suspicion_timeout_values(
+    confirmations: int, expected: int, least: float, longest: float, result: float
+) -> None:
     assert timeout(confirmations, expected, least, longest) == pytest.approx(result, abs=0.001)
 
 
@@ -61,7 +65,7 @@ def test_a_timeout_is_within_its_bounds_and_only_shrinks(
     assert least <= later <= first <= longest * (1 + 1e-9)
 
 
-def test_a_suspicion_is_confirmed_once_by_each_accuser_and_not_by_more_than_it_needs() -> None:
+def test_suspicion_counts_each_accuser_once_up_to_the_required_confirmations() -> None:
     suspected = Suspicion("a", 100.0, 2, 2.0, 30.0)
     assert suspected.deadline == 130.0
     assert not suspected.confirm("a")

@@ -128,7 +128,7 @@ def test_heartbeat() -> None:
     assert one.now - started == pytest.approx(10 * PACE.heartbeat_s)
 
 
-def test_an_answer_in_time_ends_the_round() -> None:
+def test_timely_ack_ends_the_probe_round() -> None:
     one = One("b", "c")
     one.next_probe()
     one.to(one.now + PACE.heartbeat_s * 0.99)
@@ -143,7 +143,7 @@ def test_an_answered_probe_cancels_its_timer() -> None:
     assert one.core.due == pytest.approx(one.now + PACE.probe_timeout_s)
 
 
-def test_without_an_answer_helpers_are_asked_and_one_that_reaches_it_is_enough() -> None:
+def test_missing_ack_triggers_indirect_probes_and_one_success_suffices() -> None:
     one = One(*"bcdef")
     target, probe = one.next_probe(answer=False)
     one.to(one.now + PACE.probe_timeout_s * 0.99)
@@ -196,7 +196,7 @@ def test_suspect_timeout(threshold: int) -> None:
     assert one.now - began < threshold * (PACE.heartbeat_s + PACE.probe_timeout_s) + 0.1
 
 
-def test_the_dead_are_not_probed_in_turn_but_each_once_in_recovery_time() -> None:
+def test_dead_members_are_probed_once_per_recovery_interval() -> None:
     one = One(*"bcde", pace=Pace(gossip_nodes=0, recovery_s=4.0, sync_interval_s=1e9))
     one.hear("b", Gossip([claim("c", DEAD), claim("d", DEAD)]))
     one.to(4.0)
@@ -272,7 +272,7 @@ def test_probes_for_others_are_bounded() -> None:
 # --- links
 
 
-def test_a_broken_link_has_the_helpers_asked_immediately_and_alone_proves_nothing() -> None:
+def test_broken_link_triggers_indirect_probes_but_is_no_proof_of_failure() -> None:
     one = One(*"bcde", linked=False)
     for name in "bcde":
         one.keep(one.core.link_up(name, 1, 0.0))
@@ -294,7 +294,7 @@ def test_a_broken_link_has_the_helpers_asked_immediately_and_alone_proves_nothin
     assert one.core.status("b") is ALIVE and one.reports == []
 
 
-def test_where_helpers_have_no_link_either_it_is_suspected_soon_but_not_dead() -> None:
+def test_member_unreachable_by_helpers_too_is_suspected_early_but_not_declared_dead() -> None:
     one = One(*"bcde", linked=False)
     for name in "bcde":
         one.keep(one.core.link_up(name, 1, 0.0))
@@ -315,7 +315,7 @@ def test_where_helpers_have_no_link_either_it_is_suspected_soon_but_not_dead() -
     assert one.now - began == pytest.approx(24 * PACE.heartbeat_s), "without confirmations, the longest timeout applies"
 
 
-def test_a_link_that_comes_up_has_a_dead_member_probed_and_all_compared_immediately() -> None:
+def test_new_link_triggers_an_immediate_probe_and_view_sync() -> None:
     one = One("b", "c", linked=False)
     one.hear("c", Gossip([claim("b", DEAD)]))
     one.keep(one.core.link_up("b", 1, 0.0))
@@ -503,7 +503,7 @@ def test_a_leaving_node_announces_it_and_stops_accusing_peers() -> None:
         assert [ack.incarnation for _, ack in one.take(ProbeAck)] == [0], "it does not refute that it goes"
 
 
-def test_a_member_that_left_is_not_suspected_and_a_restart_brings_it_back() -> None:
+def test_member_that_left_is_not_suspected_and_returns_on_restart() -> None:
     one = One(*"bcde")
     one.hear("b", Gossip([claim("b", LEFT)]))
     assert one.reports == [StatusChange("b", LEFT, ALIVE)]
@@ -518,7 +518,7 @@ def test_a_member_that_left_is_not_suspected_and_a_restart_brings_it_back() -> N
     assert one.reports[-1] == StatusChange("b", ALIVE, LEFT)
 
 
-def test_other_members_keep_what_is_known_and_a_replaced_disk_is_a_stranger() -> None:
+def test_membership_change_keeps_known_statuses_but_resets_a_replaced_disk() -> None:
     one = One(*"bcde")
     one.hear("b", Gossip([claim("c", DEAD, 3), claim("d", SUSPECT, 2, by="b"), claim("e", DEAD, 3)]))
     fresh = Roster([(n, f"disk of {n}") for n in "abc"] + [("e", "another disk"), ("f", "disk of f")])
@@ -555,7 +555,7 @@ def test_claims_from_and_about_non_members_are_ignored() -> None:
 # --- full view exchange
 
 
-def test_equal_views_cost_a_hash_and_others_are_exchanged() -> None:
+def test_equal_views_exchange_only_a_digest_and_differing_views_their_state() -> None:
     one, other = One(*"bcd"), One(*"bcd")
     one.hear("b", ViewDigest(other.core.view.digest))
     assert one.sent == []

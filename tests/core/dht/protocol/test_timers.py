@@ -15,7 +15,9 @@ STEPS = st.lists(
 
 @given(start=st.floats(0, 1e6), steps=STEPS)
 @example(start=0.0, steps=[(0.0, [0.0, 0.05, 0.1]), (0.05, []), (0.05, [])])
-def test_never_early_and_at_most_a_tick_late(start: float, steps: list[tuple[float, list[float]]]) -> None:
+def test_timers_fire_never_early_and_at_most_one_tick_late(
+    start: float, steps: list[tuple[float, list[float]]]
+) -> None:
     wheel: TimerWheel[int] = TimerWheel(start, TICK_S)
     now = start
     due: dict[int, float] = {}
@@ -43,7 +45,7 @@ def test_a_long_pause_does_not_walk_the_empty_slots() -> None:
     assert wheel.advance(1e9 + 2 * TICK_S) == ["in thirty years"]
 
 
-def test_time_that_goes_back_returns_nothing_twice() -> None:
+def test_clock_going_backwards_fires_nothing_twice() -> None:
     wheel: TimerWheel[str] = TimerWheel(100.0, TICK_S)
     wheel.add(100.2, "a")
     assert wheel.advance(101.0) == ["a"]
@@ -53,7 +55,7 @@ def test_time_that_goes_back_returns_nothing_twice() -> None:
 
 
 @given(start=st.floats(0, 1e6), steps=STEPS)
-def test_a_sleeper_is_woken_for_what_is_due_earlier(start: float, steps: list[tuple[float, list[float]]]) -> None:
+def test_earlier_timer_wakes_the_sleeping_owner(start: float, steps: list[tuple[float, list[float]]]) -> None:
     wheel: TimerWheel[int] = TimerWheel(start, TICK_S)
     deadlines: dict[int, float] = {}
     woken: list[bool] = []

@@ -12,7 +12,7 @@ def key(number: int) -> bytes:
     return b"%06d" % number
 
 
-def test_neighbouring_gaps_grow_together_up_to_a_limit() -> None:
+def test_adjacent_gaps_merge_up_to_a_limit() -> None:
     gaps = Gaps()
     for at in range(0, 20 * KEYS_LEAST, KEYS_LEAST):
         gaps.add(Gap(key(at), key(at + KEYS_LEAST), KEYS_LEAST, registers=1, expires_ms=at))
@@ -24,7 +24,7 @@ def test_neighbouring_gaps_grow_together_up_to_a_limit() -> None:
     assert len(gaps) == 2
 
 
-def test_a_write_splits_a_gap_unless_its_record_is_dead_for_good() -> None:
+def test_write_splits_a_gap_unless_its_record_is_permanently_dead() -> None:
     gaps = Gaps()
     gaps.add(Gap(key(0), key(1000), 1000))
     gaps.touch({key(5): pack(key(5), b"", 1 << 16, 1, flags=TOMBSTONE), key(6): pack(key(6), b"", 1, 1, flags=SHRUNK)})

@@ -53,7 +53,7 @@ def test_every_token_has_the_watermark_that_it_was_raised_to(
 
 
 @given(steps, steps, apart())
-def test_the_greater_of_two_and_a_part_of_one(
+def test_watermarks_merge_by_maximum_and_restrict_to_ranges(
     one: list[tuple[str, list[tuple[int, int]], Watermark]],
     other: list[tuple[str, list[tuple[int, int]], Watermark]],
     spans: list[tuple[int, int]],
@@ -72,7 +72,7 @@ def test_the_greater_of_two_and_a_part_of_one(
 
 
 @pytest.mark.parametrize("data", [b"x", bytes(40) * 2, (9).to_bytes(8, "big") + bytes(32)])
-def test_what_was_not_packed_is_refused(data: bytes) -> None:
+def test_malformed_encoding_is_refused(data: bytes) -> None:
     with pytest.raises(StorageCorrupt):
         unpack(data)
 
@@ -83,7 +83,7 @@ def test_the_mark_separates_sealed_records_from_newer_ones() -> None:
     assert pack(b"k", b"", hlc=0, writer=0) > Watermarks().mark
 
 
-def test_what_is_dead_does_not_depend_on_a_clock_or_on_being_shrunk() -> None:
+def test_deadness_depends_on_neither_a_clock_nor_shrinking() -> None:
     version = from_ms(1000)
     assert is_dead_at(pack(b"k", b"", version, 1, flags=TOMBSTONE), version)
     assert not is_dead_at(pack(b"k", b"", version + 1, 1, flags=TOMBSTONE), version)

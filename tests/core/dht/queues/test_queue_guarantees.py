@@ -57,7 +57,7 @@ async def test_a_delayed_job_waits_until_it_is_due_and_then_joins_the_back(clust
 
 
 @in_virtual_time()
-async def test_a_job_is_kept_for_many_leases(cluster: Cluster) -> None:
+async def test_running_job_keeps_its_lease_through_many_renewals(cluster: Cluster) -> None:
     queue, other = (await cluster.client()).queue("jobs", lease=1), (await cluster.client()).queue("jobs", lease=1)
     await queue.add(b"job")
     working = asyncio.create_task(queue.work(lambda _: asyncio.sleep(20), idle=0))
@@ -82,7 +82,7 @@ async def test_idle_workers_do_not_poll_and_outlast_an_outage(cluster: Cluster) 
 
 
 @in_virtual_time()
-async def test_a_dead_workers_job_is_free_one_lease_later_whoever_asks(cluster: Cluster) -> None:
+async def test_job_of_a_dead_worker_is_redelivered_after_one_lease(cluster: Cluster) -> None:
     old = (await cluster.client()).queue("jobs")
     assert await old.take(timeout=0) is None
     for number, asking in enumerate([old, None]):
@@ -100,13 +100,13 @@ async def test_a_dead_workers_job_is_free_one_lease_later_whoever_asks(cluster: 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(2, 8))
-def test_only_the_culprit_is_dead_lettered(seed: int) -> None:
+def test_only_the_job_that_crashes_workers_is_dead_lettered(seed: int) -> None:
     only_the_culprit_is_dead_lettered(seed)
 
 
 @pytest.mark.parametrize("crashes", [1, 2, 3])
 @pytest.mark.parametrize("long", [b"other", b"suspect"])
-def test_isolation_holds_up_no_job_for_long(crashes: int, long: bytes) -> None:
+def test_isolating_a_suspect_job_delays_no_job_for_long(crashes: int, long: bytes) -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
         client, started = await cluster.client(), dict[bytes, float]()
@@ -137,7 +137,7 @@ def test_isolation_holds_up_no_job_for_long(crashes: int, long: bytes) -> None:
 
 
 @pytest.mark.parametrize("end", ["stop", "cancel", "fail", "fail just before"])
-def test_jobs_are_handed_back_in_order_and_uncharged(end: str) -> None:
+def test_jobs_are_requeued_in_order_without_using_an_attempt(end: str) -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
         queue, signal = (await cluster.client()).queue("jobs", tries=1), asyncio.Event()
@@ -245,7 +245,7 @@ async def test_the_timeout_of_add_covers_all_its_requests(cluster: Cluster) -> N
 
 @pytest.mark.long
 @pytest.mark.posix
-def test_a_deleted_directory_ends_calls_that_wait(tmp_path: Path) -> None:
+def test_deleting_the_directory_fails_waiting_calls(tmp_path: Path) -> None:
     with SyncDHTClient.open(str(tmp_path / "store"), timeout=2) as client:
         queue = client.queue("jobs")
         queue.add(b"job", delay=1000, timeout=WAIT_S)

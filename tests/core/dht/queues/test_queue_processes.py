@@ -104,7 +104,7 @@ def worker_with_a_job(program: str, patch: str = "") -> Iterator[tuple[subproces
     ids=["threads", "own handler", "coroutines", "greenlets"],
 )
 @pytest.mark.posix
-def test_sigterm_hands_jobs_back_without_using_an_attempt(patch: str, program: str, code: int, printed: str) -> None:
+def test_sigterm_requeues_jobs_without_using_an_attempt(patch: str, program: str, code: int, printed: str) -> None:
     with worker_with_a_job(program, patch) as (worker, client):
         worker.terminate()
         assert (worker.communicate(timeout=WAIT_S)[0], worker.returncode) == (printed, code)
@@ -115,7 +115,7 @@ def test_sigterm_hands_jobs_back_without_using_an_attempt(patch: str, program: s
 @pytest.mark.long
 @pytest.mark.parametrize("fate", ["frozen", "killed", "over its time limit"])
 @pytest.mark.posix
-def test_the_lease_keeper_gives_up_on_a_worker_that_is(fate: str) -> None:
+def test_lease_keeper_stops_renewing_for_a_killed_frozen_or_timed_out_worker(fate: str) -> None:
     with worker_with_a_job(HOLDS_THE_GIL.format(limit=1 if "limit" in fate else None)) as (worker, client):
         if "limit" not in fate:
             worker.send_signal(signal.SIGSTOP if fate == "frozen" else signal.SIGKILL)

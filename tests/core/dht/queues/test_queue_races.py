@@ -253,7 +253,7 @@ def test_a_job_that_fails_during_the_deletion_is_deleted(tries: int, stored: str
     run()
 
 
-def test_only_a_deletion_looks_like_one() -> None:
+def test_only_a_deletion_is_detected_as_a_deletion() -> None:
     """A worker that mistook another change for a deletion would delete its job's retry."""
     value, heads = None, list[QueueHead]()
     for number in range(2 * ADDED):
@@ -268,7 +268,7 @@ def test_only_a_deletion_looks_like_one() -> None:
 
 
 @in_virtual_time()
-async def test_a_reported_failure_holds_up_no_other_queue(cluster: Cluster) -> None:
+async def test_reported_failure_does_not_delay_other_queues(cluster: Cluster) -> None:
     client = await cluster.client()
     queue, other, attempts = client.queue("jobs"), client.queue("other"), list[int]()
     await queue.add(b"job")
@@ -284,7 +284,7 @@ async def test_a_reported_failure_holds_up_no_other_queue(cluster: Cluster) -> N
     assert await failing == 0 and attempts == [1, 2, 3, 4, 5] and (await queue.status()).dead == 1
 
 
-def test_a_job_keeps_its_failures_and_crashes_apart() -> None:
+def test_job_counts_failures_and_crashes_separately() -> None:
     value, _ = changed(None, AddJobs(bytes(8), [pack(StoredJob(bytes(8), b"job"))]), 0)
     tries = crashes = 0
     for number, event in enumerate(["fails", "fails", "back", "fails", "crashes", "loaded", "leaves", "fails", "ends"]):

@@ -72,7 +72,7 @@ async def test_a_waiting_worker_learns_of_a_job_immediately(client: DHTClient) -
             assert await taking == [b"%d" % number]
 
 
-async def test_a_key_makes_repeated_additions_harmless(client: DHTClient) -> None:
+async def test_idempotency_key_deduplicates_additions(client: DHTClient) -> None:
     queue = client.queue("jobs")
     await asyncio.gather(*(queue.add(b"charge", key="order 7") for _ in range(3)))
     await queue.add(b"charge", key="order 7", delay=0.01)
@@ -86,9 +86,7 @@ async def test_a_key_makes_repeated_additions_harmless(client: DHTClient) -> Non
     assert await queue.take(timeout=0) is None and done == [b"charge"]
 
 
-async def test_a_job_that_fails_is_tried_again_and_ends_no_worker(
-    client: DHTClient, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_failing_job_is_retried_and_stops_no_worker(client: DHTClient, caplog: pytest.LogCaptureFixture) -> None:
     queue = client.queue("jobs", tries=3)
     tries: list[bytes] = []
 
@@ -111,7 +109,7 @@ async def test_a_job_that_fails_is_tried_again_and_ends_no_worker(
         await job.done()
 
 
-async def test_jobs_that_come_during_a_long_one_are_done_at_the_same_time(client: DHTClient) -> None:
+async def test_jobs_added_during_a_long_job_run_concurrently(client: DHTClient) -> None:
     queue = client.queue("jobs")
     together = asyncio.Barrier(3)
 
@@ -143,7 +141,7 @@ async def test_jobs_of_a_dead_worker_go_to_others(client: DHTClient) -> None:
     await again.done()
 
 
-async def test_an_outage_longer_than_lease_and_idle_ends_no_worker(client: DHTClient) -> None:
+async def test_outage_longer_than_lease_and_idle_stops_no_worker(client: DHTClient) -> None:
     queue = client.queue("jobs", lease=1)
     await queue.add_many([b"1", b"2", b"3"])
     store: Any = queue._working.store
@@ -163,7 +161,7 @@ async def test_an_outage_longer_than_lease_and_idle_ends_no_worker(client: DHTCl
     assert await queue.work(function, idle=0.1) == 3
 
 
-async def test_a_dead_job_that_dies_again_can_be_tried_again(client: DHTClient) -> None:
+async def test_dead_lettered_job_can_be_retried_repeatedly(client: DHTClient) -> None:
     queue = client.queue("jobs", tries=1)
     await queue.add(b"job", key="order 7")
     for _ in range(3):
@@ -197,7 +195,7 @@ class Clock(SystemClock):
         return super().boottime() + self.slept_s
 
 
-async def test_a_worker_with_a_wrong_clock_that_was_suspended_begins_again() -> None:
+async def test_suspended_worker_with_a_wrong_clock_restarts_its_job() -> None:
     async with Cluster(3) as cluster:
         clock = Clock()
         client = await cluster.client(clock=clock)
@@ -216,7 +214,7 @@ async def test_a_worker_with_a_wrong_clock_that_was_suspended_begins_again() -> 
         assert (begun, ended) == ([b"job", b"job"], [b"job"])
 
 
-async def test_work_that_is_cancelled_keeps_no_job(client: DHTClient) -> None:
+async def test_cancelled_work_releases_its_jobs(client: DHTClient) -> None:
     queue = client.queue("jobs")
     await queue.add_many([b"%d" % number for number in range(40)])
     done: list[bytes] = []
@@ -235,7 +233,7 @@ async def test_work_that_is_cancelled_keeps_no_job(client: DHTClient) -> None:
     assert (await queue.status()).running == () and not any(w.held for w in client._queues.workers.values())
 
 
-async def test_a_client_that_closes_gives_its_jobs_back() -> None:
+async def test_closing_a_client_requeues_its_jobs() -> None:
     async with Cluster(3) as cluster:
         first, second = await cluster.client(), await cluster.client()
         await first.queue("jobs").add(b"job")
@@ -336,7 +334,7 @@ async def test_invalid_calls_explain_what_to_do(client: DHTClient) -> None:
     assert await client.get("queue:other:head") == b"a value of somebody else"
 
 
-def test_threads_do_the_same() -> None:
+def test_blocking_client_supports_the_same_queue_operations() -> None:
     done: list[bytes] = []
     cluster = ThreadedCluster(3)
     try:
@@ -367,7 +365,7 @@ def test_threads_do_the_same() -> None:
     assert sorted(done, key=int) == [b"%d" % number for number in range(1, 201)]
 
 
-async def test_a_job_that_comes_as_the_last_task_gives_up_is_done(
+async def test_job_added_as_the_last_task_goes_idle_is_still_run(
     client: DHTClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queue, started, done = client.queue("jobs"), asyncio.Event(), list[bytes]()

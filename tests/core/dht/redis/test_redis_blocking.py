@@ -14,7 +14,7 @@ from agi.core.dht.redis.resp.replies import NO_LIST, RedisError
 
 
 @pytest.mark.parametrize("here", [True, False])
-async def test_a_push_ends_the_wait(here: bool) -> None:
+async def test_push_unblocks_a_blocking_pop(here: bool) -> None:
     async with Cluster(3) as cluster:
         ask, other = Caller(await cluster.client()), Caller(await cluster.client(host="other"))
         if here:
