@@ -22,7 +22,7 @@ from rig import Rig
 from agi.core.dht.integrations.claude_agent import DHTSessionStore
 
 
-async def test_the_public_suite(client, prefix) -> None:
+async def test_sdk_conformance_suite_passes(client, prefix) -> None:
     await run_session_store_conformance(lambda: DHTSessionStore(client, prefix=f"{prefix}{uuid.uuid4()}:"))
 
 
@@ -41,7 +41,7 @@ def entries(session: str, count: int, size: int = 10):
         }
 
 
-async def test_the_calls_of_the_sdk_see_what_they_see_in_memory(client, prefix) -> None:
+async def test_sdk_calls_match_the_in_memory_store(client, prefix) -> None:
     ours, theirs = DHTSessionStore(client, prefix=prefix), InMemorySessionStore()
     session = str(uuid.uuid4())
     key = {"project_key": project_key_for_directory(), "session_id": session}

@@ -78,14 +78,14 @@ def refused(case: Case, call) -> str:
     return str(error)
 
 
-def test_a_forked_worker(case, integration) -> None:
+def test_integration_works_in_a_forked_worker(case, integration) -> None:
     use(case, integration, "a")
     assert in_fork(lambda: use(case, integration, "b")) == ""
     use(case, integration, "c")
     assert case.find(integration, "b") == ("text of b" if case.keeps else None)
 
 
-def test_a_forked_worker_with_a_client_of_the_application(case, nodes, prefix) -> None:
+def test_forked_worker_cannot_use_a_client_owned_by_the_application(case, nodes, prefix) -> None:
     with SyncDHTClient() as client:
         client.connect(nodes)
         integration = case.kind(client, prefix=prefix, **case.settings)
@@ -99,7 +99,7 @@ def test_a_forked_worker_with_a_client_of_the_application(case, nodes, prefix) -
         use(case, integration, "c")
 
 
-def test_a_call_after_close(case, integration) -> None:
+def test_call_after_close_raises_except_in_caches(case, integration) -> None:
     use(case, integration, "a")
     integration.close()
     integration.close()
@@ -116,12 +116,12 @@ def test_a_copy_uses_the_same_client(case, integration, copied) -> None:
     use(case, integration, "c")
 
 
-def test_a_large_value(case, integration) -> None:
+def test_large_value_round_trips(case, integration) -> None:
     case.store(integration, "a", LARGE)
     assert case.find(integration, "a") == (LARGE if case.keeps else None)
 
 
-def test_many_writes_at_the_same_moment(case, integration) -> None:
+def test_concurrent_writes_are_all_stored(case, integration) -> None:
     with ThreadPoolExecutor(24) as pool:
         [*pool.map(lambda number: case.store(integration, f"n{number}", str(number)), range(96))]
     found = [case.find(integration, f"n{number}") for number in range(0, 96, 5)]
@@ -131,7 +131,7 @@ def test_many_writes_at_the_same_moment(case, integration) -> None:
 # Importing all frameworks takes seconds, so these tests share one subprocess for all integrations.
 
 
-def test_copies_in_another_process_and_an_end_without_close(nodes, prefix, tmp_path) -> None:
+def test_unclosed_copies_in_another_process_lose_no_data(nodes, prefix, tmp_path) -> None:
     """Every task carries a new copy. The process closes none of them, and loses no data."""
     made = {name: case.kind.connect(nodes, prefix=f"{prefix}{name}", **case.settings) for name, case in CASES.items()}
     (tmp_path / "copies").write_bytes(pickle.dumps([made, made]))
@@ -149,7 +149,7 @@ def test_copies_in_another_process_and_an_end_without_close(nodes, prefix, tmp_p
 
 
 @pytest.mark.timeout(300)
-def test_two_of_three_nodes_are_down_for_15_seconds(tmp_path) -> None:
+def test_integration_survives_two_of_three_nodes_being_down_for_15_seconds(tmp_path) -> None:
     """Running applications continue and keep their data. Caches do not wait."""
     with LocalCluster(3, tmp_path) as cluster:
         made = {

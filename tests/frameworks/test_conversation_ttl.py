@@ -81,7 +81,7 @@ def test_an_active_conversation_does_not_expire(kind, client, prefix) -> None:
 
 
 @pytest.mark.parametrize("kind", [Thread, Session, Transcript])
-def test_a_conversation_without_a_time_to_live_stays(kind, client, prefix) -> None:
+def test_conversation_without_a_ttl_never_expires(kind, client, prefix) -> None:
     talk = kind(client, prefix=prefix)
     talk.speak()
     assert {entry.expires_at for entry in client.iterate_entries(prefix)} == {None}

@@ -19,7 +19,7 @@ PROGRAMS = [
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_a_documented_program(program: str, nodes: str, tmp_path: Path) -> None:
+def test_documented_program_runs(program: str, nodes: str, tmp_path: Path) -> None:
     file = tmp_path / "program.py"
     file.write_text(program.replace("localhost:7000", nodes), encoding="utf-8")
     for _ in range(2):  # A reader may run it again, with the data of the first run.

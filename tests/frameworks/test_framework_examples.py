@@ -27,7 +27,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
         ("limit_calls.py", "10 questions answered, at most 3 at a time"),
     ],
 )
-def test_an_example(name: str, last: str) -> None:
+def test_example_survives_a_killed_node(name: str, last: str) -> None:
     done = subprocess.run([sys.executable, EXAMPLES / name], capture_output=True, text=True, timeout=100, check=False)
     assert (done.returncode, done.stderr, done.stdout.splitlines()[-1]) == (0, "", last), done.stdout
     assert "(a node was killed" in done.stdout
@@ -42,7 +42,7 @@ def test_a_training_job_resumes_from_its_checkpoint() -> None:
 
 
 @pytest.mark.skipif(find_spec("onnxruntime") is None, reason="this environment has no onnxruntime")
-def test_answers_from_the_documentation() -> None:
+def test_example_answers_questions_from_the_documentation() -> None:
     """It downloads a model, which reports its progress on stderr."""
     program = [sys.executable, EXAMPLES / "answer_from_docs.py"]
     done = subprocess.run(program, capture_output=True, text=True, timeout=110, check=False)

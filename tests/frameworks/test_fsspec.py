@@ -118,7 +118,7 @@ def test_torch(root, monkeypatch):
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is disabled", "ignore:Detected an existing checkpoint")
-def test_the_guide(root):
+def test_documented_examples_run(root):
     page = (Path(__file__).parents[2] / "docs/files.md").read_text(encoding="utf-8")
     program = "".join(re.findall(r"^```python\n(.*?)^```", page, re.MULTILINE | re.DOTALL))
     for _ in range(2):  # A reader may run it again, with the data of the first run.
@@ -305,7 +305,7 @@ def test_exclusive_creation_has_one_winner(size, fs):
     assert fs.cat("f") == bytes([winner]) * size
 
 
-def test_an_append_never_loses_another(fs):
+def test_concurrent_appends_are_never_lost(fs):
     with fs.open("log", "ab") as file:
         file.write(b"1")
     first, second = fs.open("log", "ab"), fs.open("log", "ab")
@@ -321,7 +321,7 @@ def test_an_append_never_loses_another(fs):
         assert raised.value.errno == errno.ESTALE
 
 
-def test_a_far_write_takes_no_memory(fs):
+def test_sparse_write_uses_bounded_memory(fs):
     tracemalloc.start()
     try:
         for extend in (lambda file: (file.seek(200 * MIB), file.write(b"1")), lambda file: file.truncate(200 * MIB)):
@@ -380,7 +380,7 @@ def test_large_files_are_streamed(fs, tmp_path):
     fs.rm("f")
 
 
-def test_content_that_looks_like_a_manifest(fs, tmp_path):
+def test_content_that_looks_like_a_manifest_round_trips(fs, tmp_path):
     for data in (MARK + b"x", LARGE[: 9 * MIB]):
         (tmp_path / "f").write_bytes(data)
         fs.put(str(tmp_path / "f"), "a")
@@ -459,7 +459,7 @@ def test_a_move_loses_nothing(source, target, how, moved, fs, client, prefix):
     assert {entry.key.removeprefix(prefix): entry.value for entry in client.iterate_entries(prefix)} == after
 
 
-def test_a_move_keeps_what_is_written_meanwhile(fs, monkeypatch):
+def test_move_keeps_concurrent_writes(fs, monkeypatch):
     fs.pipe("d/a", b"old")
     upload = fs._upload
 
@@ -573,7 +573,7 @@ def test_local_mode(tmp_path):
         fs.disconnect()
 
 
-def test_roles(tmp_path):
+def test_roles_restrict_file_access(tmp_path):
     certs = tmp_path / "certs"
     settings = {"security.certs": str(certs)}
     with LocalCluster(1, tmp_path, storage="memory", settings=settings, identity=certs / "admin.pem") as cluster:

@@ -86,7 +86,7 @@ def test_results_can_be_cleared(square):
         kept.get()
 
 
-def test_a_result_that_cannot_be_stored(client, prefix):
+def test_unstorable_result_warns_and_is_still_returned(client, prefix):
     module.register(client, prefix=prefix)
     with pytest.warns(module.CacheWarning, match="a result was not stored"):
         assert Memory("results", backend="dht", verbose=0).cache(lambda: (each for each in "a"))()
@@ -120,7 +120,7 @@ for line in sys.stdin:
 """
 
 
-def test_functions_of_one_name_do_not_mix(nodes, prefix, tmp_path):
+def test_functions_with_the_same_name_do_not_share_results(nodes, prefix, tmp_path):
     """Each application has checked the source before the other stores its own."""
     programs = {}
     for name, code in {"ada": "number * 2", "grace": "number + 100"}.items():
@@ -143,7 +143,7 @@ def test_functions_of_one_name_do_not_mix(nodes, prefix, tmp_path):
         program.communicate(timeout=60)
 
 
-def test_results_belong_to_the_helpers_and_constants_that_computed_them(client, prefix):
+def test_results_are_keyed_by_helpers_and_constants_too(client, prefix):
     module.register(client, prefix=prefix)
     memory, ran = Memory("results", backend="dht", verbose=0), {"count": 0}
 
@@ -159,7 +159,7 @@ def test_results_belong_to_the_helpers_and_constants_that_computed_them(client, 
     assert ran == {"count": 3}
 
 
-def test_a_function_among_the_arguments_counts_with_its_code(client, prefix, monkeypatch):
+def test_function_argument_is_keyed_by_its_code(client, prefix, monkeypatch):
     module.register(client, prefix=prefix)
     assert (apply := Memory("results", backend="dht", verbose=0).cache(call))(step) == 1
     monkeypatch.setattr(step, "__code__", (lambda: 2).__code__)
@@ -174,7 +174,7 @@ def step():
     return 1
 
 
-def test_two_functions_of_one_name_in_one_process_do_not_mix(client, prefix):
+def test_same_named_functions_in_one_process_do_not_share_results(client, prefix):
     module.register(client, prefix=prefix)
     memory = Memory("results", backend="dht", verbose=0)
 

@@ -18,7 +18,7 @@ NAMES = ["a", "a:b", "a%3Ab", "~a", "", " ", "ü/..\0", "a" * 1500, "a" * 1499 +
 VALUES = [{}, {"n": 1, "list": [None, 1.5, {"ü": "\0"}]}, {"text": "x" * 9_000_000}]
 
 
-async def test_random_calls(client, prefix):
+async def test_random_calls_match_the_memory_store(client, prefix):
     """Odd names, empty collections and large values included."""
     draw = random.Random(7)
     ours, theirs = DHTKeyValue(client, prefix=prefix), MemoryStore()
@@ -53,7 +53,7 @@ async def test_random_calls(client, prefix):
     assert await ours.destroy() and not await ours.collections()
 
 
-async def test_times_to_live(client, prefix):
+async def test_ttls_are_honoured(client, prefix):
     store = DHTKeyValue(client, prefix=prefix)
     for ttl in (1e-9, 0.5, 60, 1e10):
         await store.put("k", {"n": 1}, ttl=ttl)
@@ -67,7 +67,7 @@ async def test_times_to_live(client, prefix):
     assert await store.ttl("k") == ({"n": 3}, None)
 
 
-async def test_errors_are_those_of_the_framework(nodes, client, prefix):
+async def test_errors_use_the_framework_exception_types(nodes, client, prefix):
     store = DHTKeyValue(client, prefix=prefix)
     client.put(f"{prefix}{store.default_collection}:broken", b"\xff")
     with pytest.raises(DeserializationError):
@@ -79,7 +79,7 @@ async def test_errors_are_those_of_the_framework(nodes, client, prefix):
         await store.put("k", {})
 
 
-async def test_servers_of_fastmcp_share_answers(client, prefix):
+async def test_fastmcp_servers_share_cached_responses(client, prefix):
     """As behind a load balancer, which sends the second call to another server."""
     ran = []
     for name in ("first", "second"):
@@ -96,7 +96,7 @@ async def test_servers_of_fastmcp_share_answers(client, prefix):
     assert ran == [7]
 
 
-async def test_servers_without_a_prefix_keep_apart(client, prefix):
+async def test_servers_without_a_prefix_are_isolated(client, prefix):
     """Servers of the same application share responses, even after a restart."""
     store = DHTKeyValue(client)
 

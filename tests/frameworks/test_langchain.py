@@ -57,7 +57,7 @@ class TestAsyncStore(BaseStoreAsyncTests[bytes]):
         return b"1", b"", bytes(range(256))
 
 
-def test_a_chat_model_is_asked_once(client, prefix) -> None:
+def test_chat_model_is_called_only_once(client, prefix) -> None:
     answers = [AIMessage("first", response_metadata={"tokens": 7}), AIMessage("second")]
     for _ in range(2):  # The second iteration simulates another process, which hits the cache.
         model = GenericFakeChatModel(messages=iter(answers), cache=DHTCache(client, prefix=prefix))
@@ -65,7 +65,7 @@ def test_a_chat_model_is_asked_once(client, prefix) -> None:
         assert (said.content, said.response_metadata) == ("first", {"tokens": 7})
 
 
-def test_answers_come_back_as_the_cache_in_memory_has_them(client, prefix) -> None:
+def test_responses_match_the_in_memory_cache(client, prefix) -> None:
     ours, theirs = DHTCache(client, prefix=prefix), InMemoryCache()
     message = AIMessage([{"type": "text", "text": "h\u00e9"}], tool_calls=[{"name": "f", "args": {"x": 1}, "id": "7"}])
     for answer in ([], [Generation(text="a")], [ChatGeneration(message=message), ChatGeneration(message=message)]):
@@ -75,7 +75,7 @@ def test_answers_come_back_as_the_cache_in_memory_has_them(client, prefix) -> No
     assert ours.lookup("pm", "") is None
 
 
-def test_a_cache_that_is_damaged_asks_the_model(client, prefix, caplog) -> None:
+def test_damaged_cache_entry_falls_back_to_the_model(client, prefix, caplog) -> None:
     cache = DHTCache(client, prefix=prefix)
     cache.update("p", "m", [Generation(text="a")])
     for key in client.iterate_keys(prefix):
@@ -110,7 +110,7 @@ def test_large_values_and_odd_keys(client, prefix) -> None:
 
 
 @pytest.mark.parametrize("value", [datetime.now(UTC), {"lc": 1, "when": datetime.now(UTC)}, b"\xff", {1, 2}, "\ud800"])
-def test_answers_may_have_what_json_lacks(client, prefix, value) -> None:
+def test_responses_may_contain_non_json_values(client, prefix, value) -> None:
     cache = DHTCache(client, prefix=prefix)
     answers = [ChatGeneration(message=AIMessage("a", response_metadata={"x": value})), Generation(text="b")]
     cache.update("p", "m", answers)
@@ -122,7 +122,7 @@ class Command:
         return subprocess.check_output, ("true",)
 
 
-def test_an_answer_runs_no_code(client, prefix, caplog) -> None:
+def test_cached_response_cannot_execute_code(client, prefix, caplog) -> None:
     cache = DHTCache(client, prefix=prefix)
     cache.update("p", "m", [Generation(text="a")])
     for key in client.iterate_keys(prefix):

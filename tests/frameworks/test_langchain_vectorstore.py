@@ -34,7 +34,7 @@ class TestVectorStore(VectorStoreIntegrationTests):
         store.delete()
 
 
-def test_filters_replaces_and_refuses_another_model(client: Any, prefix: str) -> None:
+def test_store_filters_upserts_and_refuses_another_model(client: Any, prefix: str) -> None:
     store = DHTVectorStore(client, embedding=DeterministicFakeEmbedding(size=8), prefix=prefix)
     texts = [Document(f"text {i}", metadata={"n": i, "tags": ["a"]}) for i in range(50)]
     store.add_documents(texts, ids=[str(i) for i in range(50)])
@@ -54,7 +54,7 @@ def test_filters_replaces_and_refuses_another_model(client: Any, prefix: str) ->
     assert store.get_by_ids(["new"]) == []
 
 
-def test_vectors_from_an_application_with_its_own_model(client: Any, prefix: str) -> None:
+def test_precomputed_vectors_are_accepted(client: Any, prefix: str) -> None:
     """mem0 calls these."""
     store = DHTVectorStore(client, embedding=DeterministicFakeEmbedding(size=2), prefix=prefix)
     store.add_embeddings([[1, 0], [0, 1]], [{"data": "tea", "user_id": "ada"}, {"data": "cake"}], ids=["1", "2"])
@@ -63,7 +63,7 @@ def test_vectors_from_an_application_with_its_own_model(client: Any, prefix: str
     assert [each.id for each, _ in store.similarity_search_with_score_by_vector([0, 1], 5)] == ["2", "1"]
 
 
-async def test_no_argument_is_swallowed(client: Any, prefix: str) -> None:
+async def test_no_argument_is_silently_ignored(client: Any, prefix: str) -> None:
     store = DHTVectorStore(client, embedding=MODEL, prefix=prefix)
     await store.aadd_texts(["one", "two"], [{"n": 1}, {"n": 2}], ids=["1", "2"], batch_size=1)
     given = {"query": "one", "texts": ["three"], "embedding": MODEL.embed_query("one"), "documents": [Document("x")]}
@@ -90,7 +90,7 @@ async def test_no_argument_is_swallowed(client: Any, prefix: str) -> None:
     assert [each.id for each in store.get_by_filter()] == ["1"]
 
 
-def test_random_filters_answer_as_in_memory(client: Any, prefix: str) -> None:
+def test_random_filters_match_the_in_memory_store(client: Any, prefix: str) -> None:
     """A third of the documents are stored as version 0.7 did, without their long and nested metadata as fields."""
     rng, ours, theirs = (
         random.Random(1),

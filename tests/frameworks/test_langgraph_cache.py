@@ -31,7 +31,7 @@ def graph(cache, runs: list[int], ttl: int | None = None):
     return builder.compile(cache=cache)
 
 
-def test_it_answers_as_in_memory(client, prefix) -> None:
+def test_cache_matches_the_in_memory_cache(client, prefix) -> None:
     keys = [((space, "f"), name) for space in ("a", "a:b", "long " * 40) for name in ("k", "k:1", "%")]
     for cache in (DHTNodeCache(client, prefix=prefix), InMemoryCache()):
         assert cache.get(keys) == {}

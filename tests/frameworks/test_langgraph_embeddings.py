@@ -52,7 +52,7 @@ def clear(items, least):
     return {(item.namespace, item.key, str(item.value)) for item in items if item.score > least + 1e-4}
 
 
-def test_random_searches_answer_as_in_memory(client, prefix) -> None:
+def test_random_searches_match_the_in_memory_store(client, prefix) -> None:
     rng = random.Random(3)
     settings = index(fields=["text", "more[*]"])
     ours, theirs = DHTStore(client, prefix=prefix, index=settings), InMemoryStore(index=settings)
@@ -71,7 +71,7 @@ def test_random_searches_answer_as_in_memory(client, prefix) -> None:
         assert not wanted or op.offset or clear(found, wanted[-1].score) == clear(wanted, wanted[-1].score)
 
 
-async def test_items_are_found_replaced_and_gone(client, prefix) -> None:
+async def test_items_can_be_searched_replaced_and_deleted(client, prefix) -> None:
     store = DHTStore(client, prefix=prefix, index=index())
     assert store.index_config["dims"] == len(LETTERS)
     await store.aput(("ada",), "1", {"text": "aaaa"}, index=["text"])
@@ -146,7 +146,7 @@ def test_the_whole_filter_language_works_with_and_without_a_query(client, prefix
             store.search(("nothing",), filter=where)
 
 
-def test_pages_of_equal_items_show_each_once(client, prefix) -> None:
+def test_paging_over_tied_scores_returns_each_item_once(client, prefix) -> None:
     store = DHTStore(client, prefix=prefix, index=index(model="letters"))
     store.batch([PutOp(("a",), f"{n * 37 % 60:02}", {"text": "cafe"}) for n in range(60)])
     pages = [store.search(("a",), query="bead", offset=offset) for offset in range(0, 60, 10)]

@@ -83,7 +83,7 @@ async def chat():
 
 @pytest.mark.parametrize("state", [Plain, Delta])
 @pytest.mark.parametrize(("pause", "durability"), [(0.25, "sync"), (0.4, "async"), (0.99, "exit")])
-async def test_a_thread_is_whole_until_it_is_gone(chat: Chat, state: type, pause: float, durability: str) -> None:
+async def test_thread_stays_complete_until_it_expires(chat: Chat, state: type, pause: float, durability: str) -> None:
     chat.build(state)
     await chat.say("first", durability, allergy="peanuts")
     for _ in range(3):
@@ -120,7 +120,7 @@ async def test_the_id_of_an_expired_thread_starts_clean(chat: Chat, age: float, 
 
 @pytest.mark.parametrize("state", [Plain, Delta])
 @pytest.mark.parametrize("thinks", [0.05, 0.12, 3])
-async def test_a_thread_that_expires_during_a_run(chat: Chat, state: type, thinks: float) -> None:
+async def test_thread_that_expires_during_a_run_raises(chat: Chat, state: type, thinks: float) -> None:
     chat.build(state)
     await chat.say("first", allergy="peanuts")
     await chat.wait(1.34)
@@ -142,7 +142,7 @@ async def test_a_thread_that_expires_during_a_run(chat: Chat, state: type, think
 
 
 @pytest.mark.parametrize("is_continued", [False, True])
-async def test_a_thread_of_an_older_version(chat: Chat, is_continued: bool) -> None:
+async def test_thread_of_an_older_version_expires_as_a_whole(chat: Chat, is_continued: bool) -> None:
     """It has no lease, and each of its keys expires 1.5 TTLs after it was written."""
     chat.saver = DHTSaver(chat.client)
     chat.build(Delta)

@@ -322,7 +322,7 @@ def test_sends_of_an_old_postgres_checkpoint_are_kept(database, new, move):
         assert list(map(comparable, old.list(thread("1")))) == list(map(comparable, new.list(thread("1"))))
 
 
-def test_values_that_share_a_version_stay_apart(file, new, move):
+def test_values_that_share_a_version_stay_distinct(file, new, move):
     def changes_in_place(state):
         state["thing"].append("changed")
         return {}

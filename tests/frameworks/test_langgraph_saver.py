@@ -57,7 +57,7 @@ class Threads(DHTSaver):
 
 
 @pytest.mark.parametrize("kind", [DHTSaver, Threads])
-async def test_the_public_suite(kind, client, prefix) -> None:
+async def test_langgraph_conformance_suite_passes(kind, client, prefix) -> None:
     @checkpointer_test(name=kind.__name__)
     async def saver():
         yield kind(client, prefix=prefix)
@@ -138,7 +138,7 @@ def test_a_retried_task_keeps_its_writes_but_not_its_errors(client, prefix) -> N
     )
 
 
-def test_the_cost_of_a_step(client, prefix) -> None:
+def test_step_makes_a_fixed_number_of_calls(client, prefix) -> None:
     counted = Counted(client._inner)
     saver = DHTSaver(client, prefix=prefix)
     assert saver.get_tuple({"configurable": {"thread_id": "1"}}) is None  # The first call resolves the prefix.
@@ -200,7 +200,7 @@ class Cipher:
         return text[::-1]
 
 
-def test_a_value_that_cannot_be_restored(client, prefix) -> None:
+def test_undeserializable_value_raises_invalid_value(client, prefix) -> None:
     thread = {"configurable": {"thread_id": "1"}}
     graph(DHTSaver(client, prefix=prefix, serde=EncryptedSerializer(Cipher()))).invoke(
         {"messages": [], "total": 0}, thread
@@ -238,7 +238,7 @@ def test_a_thread_deleted_during_a_run_continues(client, prefix) -> None:
     assert said[0] == said[1]
 
 
-def test_a_thread_whose_newest_step_was_deleted_too_begins_again(client, prefix) -> None:
+def test_thread_restarts_if_its_newest_step_was_deleted_too(client, prefix) -> None:
     """That step's writer advanced the head after the deletion had passed it."""
     saver, thread = DHTSaver(client, prefix=prefix), {"configurable": {"thread_id": "1"}}
     graph(saver).invoke({"messages": [], "total": 0}, thread)
@@ -248,7 +248,7 @@ def test_a_thread_whose_newest_step_was_deleted_too_begins_again(client, prefix)
     assert saver.get_tuple(thread).checkpoint["channel_values"]["total"] == 18
 
 
-async def test_many_tasks_of_one_step(client, prefix) -> None:
+async def test_writes_of_many_tasks_in_one_step_are_batched(client, prefix) -> None:
     """Their writes are batched into a few values, none of which is large."""
     saver = DHTSaver(client, prefix=prefix)
     thread = {"configurable": {"thread_id": "1", "checkpoint_ns": ""}}
@@ -264,7 +264,7 @@ async def test_many_tasks_of_one_step(client, prefix) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "half \ud800", "x" * 2000, "a:b%3A"])
-def test_odd_names_of_threads(client, prefix, name) -> None:
+def test_unusual_thread_ids_work(client, prefix, name) -> None:
     saver, thread = DHTSaver(client, prefix=prefix), {"configurable": {"thread_id": name}}
     graph(saver).invoke({"messages": [], "total": 0}, thread)
     assert saver.get_tuple(thread).config["configurable"]["thread_id"] == name

@@ -43,7 +43,7 @@ def random_op(rng: random.Random, store: InMemoryStore):
     return ListNamespacesOp(rng.choice([None, (condition,)]), rng.choice([None, 1, 2]), 1000)
 
 
-def test_random_calls_answer_as_in_memory(client, prefix) -> None:
+def test_random_calls_match_the_in_memory_store(client, prefix) -> None:
     rng = random.Random(5)
     ours, theirs = DHTStore(client, prefix=prefix), InMemoryStore()
     for _ in range(150):
@@ -54,7 +54,7 @@ def test_random_calls_answer_as_in_memory(client, prefix) -> None:
         assert [*map(shown, ours.batch(ops))] == [*map(shown, theirs.batch(ops))], ops
 
 
-async def test_pages_and_calls_of_asyncio(client, prefix) -> None:
+async def test_async_api_pages_and_lists_namespaces(client, prefix) -> None:
     store = DHTStore(client, prefix=prefix)
     for number in range(25):
         await store.aput(("users", "ada"), f"{number:02}", {"number": number})
@@ -67,7 +67,7 @@ async def test_pages_and_calls_of_asyncio(client, prefix) -> None:
     assert item.created_at == newer.created_at <= newer.updated_at
 
 
-def test_reading_renews_the_time_to_live(client, prefix) -> None:
+def test_reading_renews_the_ttl(client, prefix) -> None:
     store = DHTStore(client, prefix=prefix, ttl={"default_ttl": 10, "refresh_on_read": True})
     store.put(("a",), "default", {})
     store.put(("a",), "own", {}, ttl=60)
@@ -98,7 +98,7 @@ def test_bad_input(client, prefix) -> None:
     assert store.get(("a",), "k") is None
 
 
-def test_values_that_json_lacks(client, prefix) -> None:
+def test_non_json_values_round_trip(client, prefix) -> None:
     """Even in an item that contains the marker string."""
     ours, theirs = DHTStore(client, prefix=prefix), InMemoryStore()
     when = datetime.now(UTC)

@@ -56,7 +56,7 @@ def test_no_other_vector_is_above_the_bound(metric: str) -> None:
 
 @pytest.mark.parametrize("metric", ["dot", "euclid"])
 @pytest.mark.parametrize("scale", [1e-12, 1, 1e16])
-def test_one_pass_settles_a_search_whatever_its_filter(metric: str, scale: float) -> None:
+def test_search_needs_one_pass_with_any_filter(metric: str, scale: float) -> None:
     rng, held = np.random.default_rng(7), QuantizedIndex(DIMS, metric)
     vectors, query = near_centres(rng, 20_000) * scale, near_centres(rng, 1)[0] * scale
     held.learn(vectors)
@@ -93,7 +93,7 @@ def is_same(mine: tuple[np.ndarray, np.ndarray] | None, exact: tuple[np.ndarray,
 
 
 @pytest.mark.parametrize("metric", METRICS)
-def test_finds_what_the_exact_search_finds(metric: str, small: None) -> None:
+def test_results_match_the_exact_search(metric: str, small: None) -> None:
     rng = np.random.default_rng(7)
     mine, exact = FaissVectors(Definition(DIMS, metric)), DenseVectors(Definition(DIMS, metric))
     rows = 3000
@@ -125,7 +125,7 @@ def test_all_ties_are_returned_even_if_the_helper_cannot_name_them(copies: int, 
 
 
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
-def test_a_process_that_fails_costs_no_search(fault: signal.Signals, small: None, monkeypatch) -> None:
+def test_helper_process_failure_fails_no_search(fault: signal.Signals, small: None, monkeypatch) -> None:
     rng = np.random.default_rng(7)
     mine, exact = FaissVectors(Definition(DIMS)), DenseVectors(Definition(DIMS))
     for each in (mine, exact):

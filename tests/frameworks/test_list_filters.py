@@ -47,7 +47,7 @@ def test_langgraphs_checkpointer_compares_a_list_as_a_whole(client: Any, prefix:
         assert found[0] == found[1] and len(found[0]) == 1
 
 
-def test_mem0_looks_at_the_elements_as_in_its_default_store(
+def test_mem0_matches_list_elements_as_its_default_store_does(
     client: Any, prefix: str, tmp_path: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Qdrant's own `ne` and `nin` let a list through if any element differs, so those are compared with its NOT."""

@@ -65,7 +65,7 @@ def test_memories_are_added_filtered_changed_and_deleted(memory: Any) -> None:
     assert listed(memory, "bob") == [] and memory.add("hello", user_id="bob")["results"]
 
 
-def test_a_user_with_more_than_a_page_of_memories_is_listed_and_forgotten(memory: Any) -> None:
+def test_user_with_more_than_a_page_of_memories_is_listed_and_deleted(memory: Any) -> None:
     payloads = [{"data": f"fact {n}", "user_id": "ada" if n % 100 else "bob"} for n in range(1100)]
     memory.vector_store.insert([[1.0] * 32] * 1100, payloads, [str(n) for n in range(1100)])
     assert len({*listed(memory, "ada")}) == 1089

@@ -14,7 +14,7 @@ from agi.core.dht.integrations.openai_agents import DHTSession
 
 
 @pytest.mark.parametrize("limit", [None, 3])
-async def test_random_calls_answer_as_sqlite_does(client, prefix, limit) -> None:
+async def test_random_calls_match_the_sqlite_session(client, prefix, limit) -> None:
     rng = random.Random(3)
     settings = {"limit": limit}
     ours = DHTSession(client, "a:b", prefix=prefix, session_settings=settings)

@@ -30,7 +30,7 @@ def journal(address, prefix):
     return JournalStorage(DHTJournalBackend.connect(address, prefix=prefix))
 
 
-def test_the_numbers_of_operations():
+def test_operation_codes_match_optuna():
     waits = {"SET_TRIAL_PARAM", "SET_TRIAL_INTERMEDIATE_VALUE", "SET_TRIAL_USER_ATTR", "SET_TRIAL_SYSTEM_ATTR"}
     assert {operation.name for operation in JournalOperation if operation in BUFFERED_OPS} == waits
     assert (JournalOperation.DELETE_STUDY, JournalOperation.SET_TRIAL_PARAM) == (DELETE_STUDY, SET_PARAM)
@@ -73,7 +73,7 @@ def test_one_backend_serves_several_storages(client, prefix):
     assert [trial.value for trial in first.trials] == [1.0, 2.0]
 
 
-def test_a_parameter_is_soon_seen_by_others(nodes, prefix):
+def test_parameter_soon_becomes_visible_to_other_workers(nodes, prefix):
     study = optuna.create_study(study_name="s", storage=journal(nodes, prefix))
     study.ask().suggest_float("x", 0, 1)
     other = optuna.load_study(study_name="s", storage=journal(nodes, prefix))
@@ -101,14 +101,14 @@ if __name__ == "__main__":
 """
 
 
-def test_a_program_that_closes_nothing_stores_all(nodes, prefix):
+def test_data_is_stored_even_if_nothing_is_closed(nodes, prefix):
     """This includes its forked workers."""
     subprocess.run([sys.executable, "-c", ASK, nodes, prefix], check=True, timeout=60)
     trials = optuna.load_study(study_name="s", storage=journal(nodes, prefix)).trials
     assert len({trial.user_attrs["process"] for trial in trials}) == 2
 
 
-def test_a_snapshot_shortens_the_start(client, prefix, monkeypatch):
+def test_snapshot_shortens_the_journal_replay(client, prefix, monkeypatch):
     backend = DHTJournalBackend(client, prefix=prefix)
     study = optuna.create_study(study_name="s", storage=JournalStorage(backend))
     study.optimize(lambda trial: trial.suggest_float("x", 0, 1), n_trials=105)
@@ -125,7 +125,7 @@ def test_a_snapshot_shortens_the_start(client, prefix, monkeypatch):
     assert not JournalStorage(DHTJournalBackend(client, prefix=prefix)).get_all_studies()
 
 
-def test_errors_are_those_of_optuna(nodes, prefix):
+def test_errors_use_the_optuna_exception_types(nodes, prefix):
     backend = DHTJournalBackend.connect(nodes, prefix=prefix)
     study = optuna.create_study(storage=JournalStorage(backend))
     study.set_user_attr("model", "x" * 3_000_000)
@@ -152,7 +152,7 @@ def test_a_diverged_storage_saves_no_snapshot(nodes, prefix, monkeypatch):
     assert (late.value, late.user_attrs) == (1.0, {})
 
 
-def test_a_trial_has_its_number_though_others_begin_trials(nodes, prefix, monkeypatch):
+def test_trial_numbers_are_correct_under_concurrent_creation(nodes, prefix, monkeypatch):
     monkeypatch.setattr(module, "FRESH_S", 600)
     studies = [
         optuna.create_study(study_name="s", storage=journal(nodes, prefix), load_if_exists=True) for _ in range(2)
@@ -160,7 +160,7 @@ def test_a_trial_has_its_number_though_others_begin_trials(nodes, prefix, monkey
     assert [studies[number % 2].ask().number for number in range(6)] == list(range(6))
 
 
-def test_a_journal_that_was_deleted_says_so(client, prefix):
+def test_deleted_journal_raises(client, prefix):
     """Its lines would make no sense in a new one."""
 
     def study():
@@ -179,7 +179,7 @@ def test_a_journal_that_was_deleted_says_so(client, prefix):
     assert len(study().trials) == 9
 
 
-def test_threads_that_begin_a_journal_together(client, prefix):
+def test_threads_can_create_a_journal_concurrently(client, prefix):
     """Some read the journal before its first line is stored, and learn its id from the others."""
     for turn in range(8):
         backend = DHTJournalBackend(client, prefix=f"{turn}{prefix}")
@@ -194,7 +194,7 @@ def test_threads_that_begin_a_journal_together(client, prefix):
         assert attributes == {f"n{number}": number for number in range(32)}
 
 
-def test_the_snapshots_of_a_study_cost_a_multiple_of_the_last(client, prefix):
+def test_total_snapshot_cost_is_linear_in_the_last_snapshot(client, prefix):
     backend, stored = DHTJournalBackend(client, prefix=prefix), set()
     optuna.create_study(storage=JournalStorage(backend))
     for size in range(100, 10_001, 100):

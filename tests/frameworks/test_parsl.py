@@ -77,7 +77,7 @@ def named_double(source):
     return scope["double"]
 
 
-def test_apps_of_one_name_do_not_mix(client, prefix, task):
+def test_apps_with_the_same_name_do_not_share_results(client, prefix, task):
     """Nor do apps whose arguments are different functions with the same name."""
     mine, theirs = named_double("def double(n): return 2 * n"), named_double("def double(n): return n + n")
     for prefixed in ({"prefix": prefix}, {}):
@@ -94,7 +94,7 @@ def test_apps_of_one_name_do_not_mix(client, prefix, task):
             assert memoizer.check_memo({**apply, **call}) is None
 
 
-def test_results_that_do_not_name_their_code_are_ignored(client, prefix, task):
+def test_results_without_a_code_fingerprint_are_ignored(client, prefix, task):
     """Versions before 0.7.0 identified an app by its name alone."""
     task["args"] = (prefix,)
     for start in (prefix, DHTMemoizer.default_prefix):
@@ -102,7 +102,7 @@ def test_results_that_do_not_name_their_code_are_ignored(client, prefix, task):
         assert DHTMemoizer(client, prefix=start).check_memo(task) is None
 
 
-def test_a_result_belongs_to_the_constants_that_it_was_computed_with(client, prefix, task, caplog):
+def test_results_are_keyed_by_constants_too(client, prefix, task, caplog):
     app = named_double("SCALE, SEEN = 2, {}\ndef double(n): return SEEN.setdefault(n, SCALE * n)")
     memoizer, scope = DHTMemoizer(client, prefix=prefix), app.__globals__
 

@@ -37,7 +37,7 @@ print(json.dumps(spans))
 """
 
 
-def test_two_processes_keep_to_one_limit(nodes, prefix, tmp_path):
+def test_two_processes_share_one_limit(nodes, prefix, tmp_path):
     (tmp_path / "program.py").write_text(PROGRAM)
     command = [sys.executable, tmp_path / "program.py", nodes, prefix]
     processes = [subprocess.Popen(command, stdout=subprocess.PIPE, text=True) for _ in range(2)]
@@ -87,7 +87,7 @@ async def test_a_cancelled_caller_holds_no_slot(nodes, client, prefix, kind):
         limiter.release(), limiter.release()
 
 
-def test_a_wrong_limit(client):
+def test_invalid_limit_is_refused(client):
     for wrong in (0, -1, 1.5, "3", True):
         with pytest.raises(InvalidRequest, match="max_running must be a positive integer"):
             DHTConcurrencyLimiter(client, max_running=wrong)

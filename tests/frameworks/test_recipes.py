@@ -68,7 +68,7 @@ async def test_a_crashed_leader_is_replaced(dht, nodes):
     leader.wait()
 
 
-async def test_no_more_calls_than_the_rate(dht, prefix):
+async def test_rate_limit_is_never_exceeded(dht, prefix):
     permit = functions("Rate limiting")["permit"]
     await asyncio.gather(*(permit(dht, prefix, limit=4, seconds=1) for _ in range(10)))
     asked = [int(entry.value) for entry in await dht.scan(f"rate:{prefix}")]

@@ -40,7 +40,7 @@ def test_integrations_read_the_data_of_released_versions(cluster, name: str, pre
 
 
 @pytest.mark.parametrize("cluster", VERSIONS, indirect=True)
-def test_the_redis_port_has_what_that_of_a_released_version_stored(cluster) -> None:
+def test_redis_port_reads_the_data_of_a_released_version(cluster) -> None:
     port = cluster._cluster.node(0).announced["redis_port"]
     numbers = [b"%d" % i for i in range(500)]
     lasting = {

@@ -125,7 +125,7 @@ def test_every_integration_and_service_has_a_row() -> None:
 
 
 @rows()
-def test_the_same_name_after_a_kill_at_any_point_of_a_step(rig: Rig, row: Row) -> None:
+def test_name_is_reusable_after_a_kill_at_any_point_of_a_step(rig: Rig, row: Row) -> None:
     for messages in itertools.count():
         model = Model(rig, row, f"n{messages}", TTL_S)
         model.step()
@@ -161,7 +161,7 @@ def test_a_deleted_name_starts_clean_even_if_the_delete_was_interrupted(rig: Rig
 
 
 @rows(lambda row: row.expires, pause=[0.6, 0.1, 0.4, 0.99])
-def test_it_expires_whole_and_its_name_starts_clean(rig: Rig, row: Row, pause: float) -> None:
+def test_data_expires_as_a_whole_and_its_name_starts_clean(rig: Rig, row: Row, pause: float) -> None:
     """The steps are a fraction `pause` of the TTL apart."""
     rig.writes_take_time = True
     model = Model(rig, row, "name", TTL_S)
@@ -177,7 +177,7 @@ def test_it_expires_whole_and_its_name_starts_clean(rig: Rig, row: Row, pause: f
 
 
 @rows(lambda row: row.expires and row.history)
-def test_it_expires_whole_after_a_kill_at_any_point_of_a_step(rig: Rig, row: Row) -> None:
+def test_data_expires_as_a_whole_after_a_kill_at_any_point_of_a_step(rig: Rig, row: Row) -> None:
     rig.writes_take_time = True
     for messages in itertools.count():
         model = Model(rig, row, f"n{messages}", TTL_S)
@@ -193,7 +193,7 @@ def test_it_expires_whole_after_a_kill_at_any_point_of_a_step(rig: Rig, row: Row
 
 
 @rows()
-def test_while_the_cluster_is_down_and_afterwards(rig: Rig, row: Row) -> None:
+def test_outage_raises_or_misses_and_service_resumes_afterwards(rig: Rig, row: Row) -> None:
     """A cache misses, after the first time at once. Everything else raises an error instead of finding nothing."""
     model = Model(rig, row, "name")
     model.step()
@@ -218,7 +218,7 @@ def has_cause(error: BaseException | None, kind: type[BaseException]) -> bool:
 
 
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
-def test_pickled_into_another_process(nodes, prefix, case) -> None:
+def test_integration_works_when_pickled_into_another_process(nodes, prefix, case) -> None:
     """It works there. If the cluster is down, a cache misses and everything else raises an error."""
     with case.kind.connect(nodes, prefix=prefix, **case.settings) as made:
         use(case, made, "a")

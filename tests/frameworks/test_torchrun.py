@@ -46,7 +46,7 @@ def test_the_first_state_wins(backend):
     assert backend.set_state(b"second") == (b"first", token, False)
 
 
-def test_a_state_follows_the_one_that_was_read(backend):
+def test_set_state_requires_the_current_token(backend):
     _, first, _ = backend.set_state(b"1")
     _, second, is_ours = backend.set_state(b"2", first)
     assert is_ours and second != first
@@ -55,7 +55,7 @@ def test_a_state_follows_the_one_that_was_read(backend):
     assert backend.set_state(b"3", second)[::2] == (b"3", True)
 
 
-def test_the_calls_of_a_store(store):
+def test_basic_store_operations(store):
     assert not store.check(["a"])
     store.set("a", "1")
     assert store.get("a") == b"1" and store.check(["a"])
@@ -84,7 +84,7 @@ def test_a_store_waits_for_keys(store):
     timer.join()
 
 
-def test_errors_are_those_of_torch(nodes):
+def test_errors_use_the_torch_exception_types(nodes):
     client = SyncDHTClient()
     client.connect(nodes)
     backend = DHTRendezvousBackend(client, run_id="job")
@@ -110,7 +110,7 @@ def test_every_option_is_honoured_or_reported_and_none_fails_the_job(nodes, pref
     assert "have no effect: identiy, is_host, read_timeout, store_type, timeout. " in caplog.text
 
 
-def test_a_finished_job_says_so(nodes, prefix):
+def test_finished_job_raises_rendezvous_closed(nodes, prefix):
     for _ in range(2):
         job = RendezvousParameters("dht", nodes, "job", 1, 1, "127.0.0.1", prefix=prefix, last_call_timeout=1)
         handler = get_rendezvous_handler(job)
@@ -190,7 +190,7 @@ def children(process: int) -> list[int]:
     return [int(each) for some in found for each in some]
 
 
-def test_training_survives_its_first_host(nodes, tmp_path):
+def test_training_survives_the_loss_of_its_first_host(nodes, tmp_path):
     """Three agents simulate three hosts. The rank 0 agent is killed, and a fourth replaces it."""
     command = [sys.executable, "-m", "torch.distributed.run", "--nnodes=3", "--nproc-per-node=1", "--max-restarts=3"]
     command += [

@@ -125,7 +125,7 @@ async def work(client: DHTClient) -> None:
 
 @pytest.mark.long
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="prometheus is not installed: make system-packages")
-async def test_every_query_has_an_answer_while_a_node_is_down(tmp_path: Path) -> None:
+async def test_every_query_returns_data_while_a_node_is_down(tmp_path: Path) -> None:
     async with LocalCluster(3, tmp_path, settings=OFTEN) as cluster, DHTClient() as client:
         pages = [cluster.node(i).announced["http_address"] for i in range(3)]
         async with prometheus(tmp_path, pages) as server:

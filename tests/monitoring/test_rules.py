@@ -22,7 +22,7 @@ RULES = ROOT / "configs/monitoring/dht.rules.yml"
     ],
     ids=["the configuration is valid", "alerts fire in time"],
 )
-def test_promtool(command: tuple[str | Path, ...]) -> None:
+def test_rules_pass_promtool(command: tuple[str | Path, ...]) -> None:
     done = subprocess.run(["promtool", *command], capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 

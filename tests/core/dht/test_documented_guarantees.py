@@ -128,7 +128,7 @@ async def test_reads_do_not_change_whether_a_key_is_under_consensus(level: str) 
 
 
 @pytest.mark.parametrize("level", LEVELS)
-async def test_conditional_writes_have_one_winner_at_every_level(level: str) -> None:
+async def test_conditional_writes_have_one_winner_at_every_consistency_level(level: str) -> None:
     async with Cluster(3) as cluster:
         clients = [await cluster.client(i) for i in range(3)]
 
@@ -276,7 +276,7 @@ async def paused(cluster: Cluster, **options: Any) -> AsyncIterator[None]:
         taking.cancel()
 
 
-async def test_a_snapshot_has_a_write_at_one_only_if_its_replica_took_part() -> None:
+async def test_snapshot_has_a_consistency_one_write_only_if_its_replica_took_part() -> None:
     async with on_disks() as (cluster, disks, client):
         cluster.rule(lambda src, dst, m: LOST if isinstance(m, ReplicaPut | ReplicaWrite) and dst != "n0" else None)
         await client.put("k", b"1", consistency="ONE")

@@ -11,7 +11,7 @@ README = (REPOSITORY / "README.md").read_text(encoding="utf-8")
 DESCRIBED = runpy.run_path(str(REPOSITORY / "scripts/metadata.py"))["described"]
 
 
-def test_links_lead_to_the_repository_or_nowhere() -> None:
+def test_readme_links_point_to_the_repository_or_are_removed() -> None:
     page = "https://example.org/agi-hpc"
     links = re.findall(r"\]\(([^)]+)\)", DESCRIBED(README, page, "1.2"))
     assert len(links) > 20 and all(link.startswith(f"{page}/blob/v1.2/") for link in links)

@@ -22,13 +22,13 @@ assert DHTClient.__module__.startswith("agi.core.dht.client")
 """
 
 
-def test_every_name_is_there_and_shown() -> None:
+def test_every_export_resolves_and_is_listed() -> None:
     assert {*dht.__all__} <= {*dir(dht)}
     for name in dht.__all__:
         assert getattr(dht, name) is getattr(dht, name)
 
 
-def test_a_name_that_does_not_exist() -> None:
+def test_unknown_name_raises_attribute_error() -> None:
     with pytest.raises(AttributeError, match=r"module 'agi.core.dht' has no attribute 'DHTCleint'"):
         _ = dht.DHTCleint
     with pytest.raises(ImportError, match="cannot import name 'DHTCleint'"):
@@ -62,7 +62,7 @@ except ImportError as error:
 
 
 @pytest.mark.parametrize(("beside", "said"), [(True, "lab.seed"), (False, "run_seed tests agi.core.dht itself")])
-def test_the_package_names_the_place_of_what_tests_itself(tmp_path: Path, beside: bool, said: str) -> None:
+def test_moved_lab_modules_resolve_or_name_their_new_location(tmp_path: Path, beside: bool, said: str) -> None:
     environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3]) if beside else ""}
     done = subprocess.run(
         [sys.executable, "-c", FROM_THE_LAB], cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=60,

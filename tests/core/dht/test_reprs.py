@@ -14,7 +14,7 @@ from agi.core.dht.ring.transition import JointRing, SurvivorRing
 from agi.core.dht.types import Consistency, Node
 
 
-async def test_clients_locks_and_nodes() -> None:
+async def test_repr_of_clients_locks_and_nodes() -> None:
     client = DHTClient()
     assert repr(client) == "<DHTClient: not connected>"
     async with Cluster(2, factor=1) as cluster:
@@ -33,12 +33,12 @@ async def test_clients_locks_and_nodes() -> None:
     assert repr(client) == "<DHTClient: closed, was connected to dht>"
 
 
-def test_those_for_threads() -> None:
+def test_repr_of_blocking_clients_and_locks() -> None:
     assert repr(SyncDHTClient()) == "<SyncDHTClient: not connected>"
     assert repr(SyncLock(DHTClient().lock("l", ttl=1), lambda call: call)) == "<SyncLock 'l': was not acquired>"
 
 
-def test_a_batch_says_what_may_have_happened_to_it() -> None:
+def test_repr_of_a_batch_shows_its_possible_outcome() -> None:
     batch = Batch(BatchKind.PUT, Consistency.QUORUM, 1.0, 0, Futures(BatchKind.PUT, 0.0, lambda *_: 0.0, ClientCalls()))
     batch.keys += [b"secret", b"k"]
     assert repr(batch) == "<Batch: PUT of 2 keys at QUORUM, waiting, tries 0>"
@@ -47,7 +47,7 @@ def test_a_batch_says_what_may_have_happened_to_it() -> None:
     assert repr(batch) == "<Batch: PUT of 2 keys at QUORUM, waiting, tries 1, may have been carried out>"
 
 
-def test_rings() -> None:
+def test_repr_of_rings() -> None:
     nodes = [Node(f"n{number}", "127.0.0.1", 7000) for number in range(9)]
     before, after = Ring(nodes[:2], factor=2), Ring(nodes, factor=2)
     assert repr(before) == "<Ring: 2 replicas on n0, n1>"

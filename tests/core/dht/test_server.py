@@ -75,7 +75,7 @@ def test_server_startup(run: Run, tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("run", [asyncio.run, system.run], ids=["asyncio", "best"])
-def test_a_start_that_fails_or_is_given_up_leaves_nothing(run: Run, tmp_path: Path) -> None:
+def test_failed_or_cancelled_start_leaks_nothing(run: Run, tmp_path: Path) -> None:
     async def main() -> None:
         before = around()
         with socket.create_server(("127.0.0.1", 0)) as taken:
@@ -117,7 +117,7 @@ def test_join_cluster(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-async def test_wrong_settings(tmp_path: Path) -> None:
+async def test_invalid_settings_are_refused(tmp_path: Path) -> None:
     server = server_at(tmp_path)
     server.config.settings = {"storage.engine": "x"}
     config = DHTServerConfig("a", "127.0.0.1", 0, str(tmp_path), settings={"node.numa": "0"})
@@ -131,7 +131,7 @@ async def test_wrong_settings(tmp_path: Path) -> None:
     await server.stop()
 
 
-async def test_a_node_whose_disk_had_no_room_for_a_sync_starts_again(
+async def test_node_restarts_after_a_sync_failed_on_a_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Network file systems and quotas may report a full disk only then."""

@@ -32,7 +32,7 @@ def _nodes() -> Iterator[tuple[str, ast.AST]]:
     return ((name, node) for name, text in _texts().items() for node in ast.walk(ast.parse(text)))
 
 
-def test_files_of_tests_have_names_of_their_own() -> None:
+def test_test_files_have_unique_names() -> None:
     """Without that pytest cannot load them together."""
     names = Counter(path.name for path in (ROOT / "tests").rglob("test_*.py"))
     assert [name for name, count in names.items() if count > 1] == []
@@ -42,7 +42,7 @@ def _classes() -> Iterator[ast.ClassDef]:
     return (node for _, node in _nodes() if isinstance(node, ast.ClassDef))
 
 
-def test_the_map_names_functions_that_exist() -> None:
+def test_architecture_doc_cites_existing_functions() -> None:
     known = {f"{node.name}.{getattr(part, 'name', '')}" for node in _classes() for part in node.body}
     named = set(re.findall(r"`([A-Z]\w+\.\w+)`", (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")))
     assert named and named <= known
@@ -54,7 +54,7 @@ def _lines() -> Iterator[tuple[str, str]]:
             yield f"{name}:{number}", line
 
 
-def test_a_module_says_what_it_does() -> None:
+def test_every_module_has_a_docstring() -> None:
     bare = [name for name, text in _texts().items() if text and not re.match(r'(#.*\n)*r?""" ?\S', text)]
     assert bare == [], "a module opens with what it does"
 
@@ -70,11 +70,11 @@ def test_a_module_logs_under_its_own_name() -> None:
         assert all(f"{module}.".startswith(f"{logger}.") for logger in loggers), name
 
 
-def test_nothing_is_left_for_later() -> None:
+def test_no_todo_comments() -> None:
     assert [place for place, line in _lines() if LEFT_FOR_LATER.search(line)] == []
 
 
-def test_a_waiver_has_its_reason() -> None:
+def test_every_lint_waiver_has_a_reason() -> None:
     assert [place for place, line in _lines() if (found := WAIVER.search(line)) and not found[1]] == []
 
 

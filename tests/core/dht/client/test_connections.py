@@ -52,14 +52,14 @@ async def test_short_commands_need_one_node() -> None:
         await until(lambda: len(linked(client)) >= KEPT)
 
 
-async def test_nodes_on_this_machine_come_first(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_prefers_nodes_on_its_own_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "127.0.0.1" in own_hosts("127.0.0.1:7000") and "localhost" in own_hosts("n1:7000")
     monkeypatch.setattr(connections, "own_hosts", lambda address: ("n5", "n6", "n7"))
     async with Cluster(NODES) as cluster:
         assert linked(await cluster.client(fresh=True)) == {"n5", "n6", "n7"}
 
 
-async def test_when_nodes_die_others_get_links() -> None:
+async def test_client_connects_to_other_nodes_when_its_nodes_die() -> None:
     async with Cluster(NODES) as cluster:
         client = await cluster.client(fresh=True)
         first = linked(client)

@@ -20,7 +20,7 @@ from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, FRAGMENTS_MAX, RU
 from agi.core.dht.redis.resp.replies import NO_LIST
 
 
-async def test_a_long_list_works_as_a_short_one() -> None:
+async def test_long_list_behaves_like_a_short_one() -> None:
     rng = random.Random(5)
     async with Cluster(3) as cluster:
         client = await cluster.client()

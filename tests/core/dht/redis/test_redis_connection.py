@@ -52,7 +52,7 @@ async def test_replies_are_buffered_until_the_whole_pipeline_is_sent() -> None:
         assert not Connection.unread
 
 
-async def test_replies_past_the_limit_end_the_connection_with_a_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_replies_above_the_limit_close_the_connection_with_a_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "REPLIES_BYTES_MAX", 1_000_000)
     monkeypatch.setattr(connection, "STALLED_S", 0.2)
     async with Cluster(1, factor=1) as cluster:
@@ -72,7 +72,7 @@ async def test_invalid_command_aborts_multi_even_if_it_is_never_queued() -> None
         )
 
 
-async def test_a_pipeline_runs_to_its_end_although_the_client_has_closed() -> None:
+async def test_pipeline_completes_although_the_client_has_disconnected() -> None:
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
         port = ask.session.port
@@ -110,7 +110,7 @@ async def test_client_kill_with_an_invalid_filter_closes_nothing() -> None:
         assert ask.session.ends
 
 
-async def test_a_slow_transaction_keeps_its_client_from_timing_out(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_transaction_sends_keepalive_output_to_its_client(monkeypatch: pytest.MonkeyPatch) -> None:
     """The client hears from the port while EXEC runs, and gets the usual replies."""
     started, resumed = asyncio.Event(), asyncio.Event()
 

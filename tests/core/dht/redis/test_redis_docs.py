@@ -132,7 +132,7 @@ async def test_no_write_is_acknowledged_without_a_quorum() -> None:
             assert all(str(reply).startswith(("LOADING", "ERR UNKNOWN")) for reply in await ask.together(*commands))
 
 
-async def test_a_command_that_keeps_losing_fails_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_command_that_keeps_conflicting_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1, factor=1) as cluster:
         ask, now = Caller(await cluster.client()), asyncio.get_running_loop().time
 

@@ -191,7 +191,7 @@ async def test_invalid_command_aborts_its_transaction() -> None:
         assert await ask("EXISTS a") == 0
 
 
-async def test_a_pipeline_answers_as_single_commands_do() -> None:
+async def test_pipeline_gives_the_same_replies_as_single_commands() -> None:
     async with Cluster(3) as cluster:
         ask = Caller(await cluster.client())
         commands = [
@@ -322,7 +322,7 @@ async def test_oversized_input_is_rejected_with_a_redis_error() -> None:
             await run(ask.session, "SET", [b"SET", b"s", 2 * half + b"x", b"GET"])
 
 
-async def test_strings_over_the_limit_of_a_value_are_read_whole() -> None:
+async def test_strings_above_the_value_limit_are_read_in_full() -> None:
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
         ask = Caller(client)

@@ -39,7 +39,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
     ids=lambda commands: commands[:30],
 )
-async def test_a_long_command_starts_again_in_a_thread(monkeypatch: pytest.MonkeyPatch, commands: str) -> None:
+async def test_long_command_is_restarted_in_a_thread(monkeypatch: pytest.MonkeyPatch, commands: str) -> None:
     """It must give the same results as on the loop, although its first run was interrupted."""
     async with Cluster(1, factor=1) as cluster:
         ask, results, on_loop = Caller(await cluster.client(timeout=60)), [], []

@@ -116,7 +116,7 @@ async def test_a_transaction_across_databases_is_atomic() -> None:
         assert await writer("GET n") == b"5"
 
 
-async def test_commands_without_keys_run_around_the_commit_or_are_refused() -> None:
+async def test_keyless_commands_run_before_or_after_the_commit_or_are_refused() -> None:
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
         commands = ("GET a", "DBSIZE", "SET a 1", "CLIENT GETNAME", "SELECT 99", "SET b 1", "DBSIZE", "GET a")
@@ -161,7 +161,7 @@ async def test_a_blocking_pop_prefers_its_earlier_keys(pop: str) -> None:
             await pushing
 
 
-async def test_clients_behind_one_that_wants_another_type_are_served() -> None:
+async def test_waiter_for_another_type_does_not_block_later_waiters() -> None:
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
         waiting = []

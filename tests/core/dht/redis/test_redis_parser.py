@@ -74,7 +74,7 @@ def test_unauthenticated_client_may_send_only_small_requests() -> None:
     assert parser.feed(b"") == [[b"x" * 20_000]]
 
 
-def test_other_protocols_get_an_answer_of_their_own() -> None:
+def test_other_protocols_get_a_protocol_specific_error() -> None:
     for data, answer in (
         (b"GET / HTTP/1.1\r\n", HTTP_ANSWER),
         (b"POST /x HTTP/1.0\r\n", HTTP_ANSWER),

@@ -54,7 +54,7 @@ async def test_every_subscriber_receives_each_message_once_and_in_order() -> Non
         assert messages_of(callers[2]) == [message for message in sent for _ in range(2)] + [b"last"]
 
 
-async def test_a_dead_node_and_one_without_a_port_stop_no_message() -> None:
+async def test_publishing_works_despite_a_dead_node_and_one_without_a_redis_port() -> None:
     async with Cluster(3) as cluster:
         callers = await ports_of(cluster)
         await callers[0]("SSUBSCRIBE c")
@@ -115,7 +115,7 @@ class _Unread:
         self.ended = True
 
 
-def test_a_subscriber_that_reads_nothing_loses_its_connection() -> None:
+def test_subscriber_that_never_reads_is_disconnected() -> None:
     connection = Connection.__new__(Connection)
     connection._transport = transport = _Unread()
     for _ in range(40):
@@ -250,7 +250,9 @@ class _Pipe(_Unread):
 
 
 @pytest.mark.parametrize("drain_s", [1, 1000])
-async def test_a_flood_waits_for_the_ports_of_other_nodes(monkeypatch: pytest.MonkeyPatch, drain_s: float) -> None:
+async def test_publish_flood_is_throttled_by_the_ports_of_other_nodes(
+    monkeypatch: pytest.MonkeyPatch, drain_s: float
+) -> None:
     """A port that hangs delays the publishers only once."""
     monkeypatch.setattr(relay, "WINDOW_BYTES", 5_000)
     monkeypatch.setattr(relay, "BUFFERED_MAX", 20_000)

@@ -82,7 +82,7 @@ def test_random_members_are_the_current_ones(monkeypatch: pytest.MonkeyPatch, ad
         assert sorted(run(loaded, f"{draw} k 100")) == sorted(loaded.items["k"].value or ())
 
 
-def test_a_search_that_stops_early_finds_what_a_whole_one_does(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lpos_with_early_exit_matches_a_full_search(monkeypatch: pytest.MonkeyPatch) -> None:
     rng, results = random.Random(1), []
     members = rng.choices([b"a", b"b", b"c"], (1, 3, 20), k=200)
     commands = [

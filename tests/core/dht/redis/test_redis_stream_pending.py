@@ -64,7 +64,7 @@ async def test_any_number_of_pending_entries_keeps_the_record_small() -> None:
         ], "no chunk is orphaned"
 
 
-async def test_pending_entries_go_where_their_stream_goes() -> None:
+async def test_pending_entries_are_renamed_and_deleted_with_their_stream() -> None:
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
         await filled(ask, 1000, "a")

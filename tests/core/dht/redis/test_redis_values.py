@@ -36,7 +36,7 @@ def test_key_mapping_is_one_to_one_and_preserves_plain_keys() -> None:
     assert name_of("grün".encode()) == "grün" and name_of(b"k", "resp:db1:") == "resp:db1:k"
 
 
-def test_keys_that_the_store_cannot_have_are_refused() -> None:
+def test_keys_that_the_store_cannot_represent_are_refused() -> None:
     for key in (b"x" * 1025, b"\xff" * 300):
         with pytest.raises(RedisError):
             name_of(key)
@@ -109,7 +109,7 @@ def test_replies_are_encoded_in_resp2_and_resp3() -> None:
     assert encode(RedisError("ERR two\r\nlines")) == b"-ERR two  lines\r\n"
 
 
-def test_ranges_are_read_as_in_redis() -> None:
+def test_range_arguments_are_parsed_as_in_redis() -> None:
     for title, wanted in (("BITPOS", 0), ("BITCOUNT", 0)):  # Only BITPOS has bits between -1 and -3 of one byte.
         words = [b"0"] * (title == "BITPOS") + [b"-1", b"-3"]
         assert ONE_KEY[title].run(Item(b"\x0f"), 0, *words) == wanted

@@ -23,7 +23,7 @@ async def command(*words):
     assert await asyncio.to_thread(main, [str(word) for word in words]) == 0
 
 
-async def test_it_restores_into_a_directory_and_into_a_cluster(tmp_path):
+async def test_released_backup_restores_into_a_directory_and_into_a_cluster(tmp_path):
     folder = backup("0.8.0", tmp_path) / "backup"
     expected = json.loads((tmp_path / "expected.json").read_text())
     assert len(expected["keys"]) > 290

@@ -29,7 +29,7 @@ pytestmark = pytest.mark.heavy
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-async def test_todays_nodes_hold_all_that_a_released_version_acknowledged(version: str, tmp_path: Path) -> None:
+async def test_current_nodes_read_all_data_acknowledged_by_a_released_version(version: str, tmp_path: Path) -> None:
     """The nodes restart on other ports. One had missed writes, and another was killed. One now enables encryption."""
     expected = json.loads((data(version, tmp_path) / "expected.json").read_text())
     write_keys(tmp_path / "node.key", [new_key()])

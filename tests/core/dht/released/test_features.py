@@ -117,7 +117,7 @@ def test_pickled_results_still_load(directory: Path) -> None:
     assert (results["QueueStatus"].waiting, results["DeadJob"].body) == (MEMBERS + 2, b"poison")
 
 
-def test_a_released_client_shares_a_local_mode_directory_with_todays(tmp_path: Path) -> None:
+def test_released_and_current_clients_share_a_local_mode_directory(tmp_path: Path) -> None:
     with SyncDHTClient.open(tmp_path / "state") as client:
         client.queue("jobs").add(b"from today")
         environment = {**os.environ, "PYTHONPATH": str(package("0.7.1", tmp_path))}

@@ -28,7 +28,7 @@ all. `votes_later` was always False in a simulation."""
 
 
 @pytest.mark.parametrize("part", describe.STILL)
-def test_all_that_a_released_version_offers_is_there(part: str) -> None:
+def test_released_api_is_still_available(part: str) -> None:
     # A call may have come between a log event's name and the logger.
     now = list(describe.texts()) if part == "log events" else describe.STILL[part]()
     takes = functools.cache(describe.takes)
@@ -45,7 +45,7 @@ def test_all_that_a_released_version_offers_is_there(part: str) -> None:
 @pytest.mark.heavy
 @pytest.mark.long
 @pytest.mark.timeout(300)
-async def test_nodes_and_commands_show_all_that_those_of_the_released_versions_do() -> None:
+async def test_nodes_and_commands_still_output_every_released_field() -> None:
     now = await describe.running()
     problems = [
         problem
@@ -71,11 +71,11 @@ async def test_nodes_and_commands_show_all_that_those_of_the_released_versions_d
         ("(*keys)", "(keys)", "*keys is gone"),
     ],
 )
-def test_a_call_that_is_not_taken_any_more_is_named(then: str, now: str, problem: str | None) -> None:
+def test_incompatible_signature_change_is_reported(then: str, now: str, problem: str | None) -> None:
     assert next(refused(then, now), None) == problem
 
 
-def test_whatever_is_gone_is_named_with_its_place() -> None:
+def test_removed_item_is_reported_with_its_path() -> None:
     then = {"metrics": {"dht_ready": {"labels": ["node"]}, "dht_keys": {}}}
     assert list(lost(then, {"metrics": {"dht_ready": {"labels": []}}})) == [
         "metrics: dht_ready: labels: node is gone",

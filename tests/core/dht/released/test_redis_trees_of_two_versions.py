@@ -29,7 +29,7 @@ async def eventually(is_done: Callable[[], Awaitable[bool]]) -> None:
             await asyncio.sleep(0.2)
 
 
-async def test_a_released_node_neither_meets_a_tree_at_its_port_nor_collects_its_nodes(tmp_path: Path) -> None:
+async def test_large_collections_stay_safe_beside_a_released_node(tmp_path: Path) -> None:
     async def ask(node: int, *words: object) -> object:
         port = cluster.node(node).announced["redis_port"]
         with redis.Redis(port=port, socket_timeout=60, retry=Retry(ConstantBackoff(0.1), 100)) as caller:

@@ -73,9 +73,7 @@ async def _calling(package: Path | None, name: str, addresses: list[str]) -> Asy
     "version", [VERSIONS[-1], *(pytest.param(each, marks=pytest.mark.long) for each in VERSIONS[:-1])]
 )
 @pytest.mark.long
-async def test_a_cluster_is_upgraded_node_by_node_and_one_goes_back_without_a_failed_call(
-    version: str, tmp_path: Path
-) -> None:
+async def test_rolling_upgrade_and_one_rollback_fail_no_call(version: str, tmp_path: Path) -> None:
     old = package(version, tmp_path)
     async with Mixed(tmp_path, old, old, old) as cluster, DHTClient() as client:
         await client.connect(cluster.addresses)

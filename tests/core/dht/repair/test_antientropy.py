@@ -85,7 +85,7 @@ class Watch:
 # --- repairing missed writes
 
 
-async def test_what_one_replica_lacks_reaches_it_without_a_read() -> None:
+async def test_missing_records_are_repaired_without_a_read() -> None:
     async with Cluster(3, settings=OFTEN) as cluster:
         at_ms = wall_ms() - OLD_MS
         keys = [f"k{i}" for i in range(60)]
@@ -104,7 +104,7 @@ async def test_what_one_replica_lacks_reaches_it_without_a_read() -> None:
         assert not cluster.fatal
 
 
-async def test_after_a_partition_the_side_that_was_cut_off_catches_up() -> None:
+async def test_partitioned_side_catches_up_after_healing() -> None:
     settings = {**OFTEN, "dht.network.timeout_ms": 300}
     async with Cluster(3, settings=settings) as cluster:
         client = await cluster.client(0, 1)
@@ -128,7 +128,7 @@ async def test_after_a_partition_the_side_that_was_cut_off_catches_up() -> None:
         assert await client.get("deleted", consistency="ALL") is None
 
 
-async def test_with_more_nodes_than_replicas_only_replicas_of_a_key_get_it() -> None:
+async def test_repair_sends_a_key_only_to_its_replicas() -> None:
     async with Cluster(5, settings=OFTEN) as cluster:
         keys = [f"k{i}" for i in range(80)]
         for i, key in enumerate(keys):
@@ -314,7 +314,7 @@ async def test_busy_node_is_not_compared_again_until_its_writes_have_aged(
 
 @pytest.mark.parametrize("young_from", [None, 1], ids=["a turn", "a round"])
 @pytest.mark.parametrize("skew_ms", [5000, 3_600_000])
-async def test_a_clock_that_was_set_back_does_not_keep_old_records_young(skew_ms: int, young_from: int | None) -> None:
+async def test_clock_set_back_does_not_make_old_records_look_recent(skew_ms: int, young_from: int | None) -> None:
     settings = {**NEVER, "dht.versions.max_clock_skew_ms": skew_ms}
     async with Cluster(2, factor=2, settings=settings) as cluster:
         cluster.plant(0, "k", b"v", at_ms=wall_ms())

@@ -190,7 +190,7 @@ async def test_a_tree_build_continues_after_a_clean_restart(monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("cause", ["another version", "a full disk"])
-async def test_scans_do_not_skip_a_key_that_came_back_unnoticed(cause: str) -> None:
+async def test_scans_do_not_skip_a_key_rewritten_directly_in_the_store(cause: str) -> None:
     async with Cluster(1, factor=1, settings=SETTINGS) as cluster:
         client, store = await cluster.client(), cluster.stores[0]
         await client.delete_many(KEYS)

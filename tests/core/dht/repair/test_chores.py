@@ -48,7 +48,7 @@ class Directory:
         await chores.save()
 
 
-def test_long_work_is_done_in_bounded_shares_of_short_runs() -> None:
+def test_long_work_progresses_in_bounded_slices_across_short_runs() -> None:
     async def main(sim: Simulation) -> None:
         directory, done, closes_s = Directory(sim), list[int](), list[float]()
         for _ in range(19):
@@ -73,7 +73,7 @@ def test_long_work_is_done_in_bounded_shares_of_short_runs() -> None:
     run_simulation(main, seed=1, limit_s=1e6)
 
 
-def test_a_clean_run_stores_nothing_and_a_clock_set_back_costs_one_period() -> None:
+def test_successful_chore_persists_nothing_and_a_clock_set_back_delays_one_period() -> None:
     async def main(sim: Simulation) -> None:
         directory, runs = Directory(sim), list[str]()
 

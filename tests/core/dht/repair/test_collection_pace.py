@@ -20,7 +20,7 @@ SETTINGS = {"dht.reclaim.interval_ms": 3_600_000, "dht.reclaim.lag_ms": 0}
 
 @pytest.mark.parametrize("live", [0, 5_000_000])
 @pytest.mark.parametrize("offered", [1000, 20_000, 200_000])
-def test_the_store_levels_off_at_any_load(live: int, offered: int) -> None:
+def test_store_size_stabilizes_at_any_load(live: int, offered: int) -> None:
     """A model in steps of a second. A cycle reads 50,000 records a second, then removes 5,000 a second."""
     pacer, sizes = CollectionPacer(), list[int]()
     written = removed = to_read = to_remove = 0
@@ -50,7 +50,7 @@ def test_overwrites_and_plain_inserts_are_not_growth() -> None:
         assert not (pacer.is_due or pacer.is_behind)
 
 
-async def test_growth_brings_a_round_forward_that_collects_everything(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_growth_triggers_an_early_round_that_collects_everything(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.repair.reclaim.RETIRE_MAX", 20)
     async with Cluster(3, settings=SETTINGS) as cluster:
         client, leader = await cluster.client(), cluster.node(0)

@@ -292,7 +292,7 @@ async def test_a_restart_resumes_dropping_handed_over_data_despite_damage(tmp_pa
 
 
 @pytest.mark.usefixtures("hurried")
-async def test_a_change_names_damage_on_the_only_replica_and_completes_once_it_is_given_up(
+async def test_change_reports_damage_on_the_only_replica_and_completes_once_the_loss_is_accepted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     async with on_disk(tmp_path, 2, factor=1) as cluster:
@@ -354,7 +354,7 @@ async def test_a_removal_that_waits_for_damage_completes_with_the_reachable_copi
         assert await client.get_many(list(ITEMS), consistency="ALL") == ITEMS
 
 
-async def test_a_key_is_not_given_up_outside_the_range_or_while_its_only_copy_is_down(tmp_path: Path) -> None:
+async def test_loss_is_not_accepted_outside_the_range_or_while_the_only_copy_is_down(tmp_path: Path) -> None:
     async with on_disk(tmp_path, 2, factor=2) as cluster:
         client = await cluster.client(0)
         await client.put_many({"a": VALUE, "b": VALUE}, consistency="ALL")
@@ -370,7 +370,7 @@ async def test_a_key_is_not_given_up_outside_the_range_or_while_its_only_copy_is
         assert node.replica.is_damaged(b"b")
 
 
-async def test_giving_up_does_not_skip_the_only_replica_that_can_list_lost_keys(tmp_path: Path) -> None:
+async def test_accepting_a_loss_does_not_skip_the_only_replica_that_can_list_lost_keys(tmp_path: Path) -> None:
     async with on_disk(tmp_path, 2, factor=2) as cluster:
         await cluster.down(1)
         restorer = cluster.node(0).antientropy.scrubber._restorer

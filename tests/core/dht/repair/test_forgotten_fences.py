@@ -41,7 +41,7 @@ async def collect_after(cluster: Cluster, ms: int) -> None:
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-async def test_nothing_is_left_of_finished_jobs_after_a_day(nodes: int) -> None:
+async def test_lock_and_fence_records_are_collected_after_a_day(nodes: int) -> None:
     async with Cluster(nodes, settings=SETTINGS) as cluster:
         client, fences = await cluster.client(), []
         for job in map(str, range(5)):
@@ -137,7 +137,7 @@ async def test_the_one_phase_commit_of_an_older_client_is_checked_too() -> None:
             await client.transact(write, fence=former)
 
 
-async def test_tombstones_stay_for_made_up_tokens() -> None:
+async def test_tombstones_stay_for_tokens_that_no_lock_issued() -> None:
     async with Cluster(1, settings=SETTINGS) as cluster:
         client = await cluster.client()
         await client.delete("k", fence=Fence("elsewhere", 7))
@@ -156,7 +156,7 @@ async def test_tombstones_stay_while_a_replica_is_too_old_to_check_tokens() -> N
         assert all(cluster.held("k"))
 
 
-async def test_a_record_that_knows_of_no_holder_vouches_for_no_token() -> None:
+async def test_lock_record_without_a_holder_validates_no_token() -> None:
     async with Cluster(1, settings=SETTINGS) as cluster:
         client = await cluster.client()
         former, _ = await two_holders(client)

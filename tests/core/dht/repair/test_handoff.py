@@ -132,7 +132,7 @@ def rocks(folder: Path) -> Callable[[int], RecordStore]:
 # --- what a returning replica gets
 
 
-async def test_a_node_that_was_down_gets_everything_without_any_read() -> None:
+async def test_returning_node_receives_all_missed_writes_without_a_read() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(0, 1)
         await client.put_many({f"gone{i}": b"old" for i in range(20)}, consistency="ALL")
@@ -161,7 +161,7 @@ async def test_a_node_that_was_down_gets_everything_without_any_read() -> None:
         assert all(dropped(node) == {} for node in cluster.living())
 
 
-async def test_replay_is_in_the_order_of_the_writes_and_sends_only_the_newest_of_a_key() -> None:
+async def test_replay_is_in_write_order_and_sends_only_the_newest_record_per_key() -> None:
     async with Cluster(3) as cluster:
         client = await through(cluster, 0)
         await cluster.down(2)
@@ -186,7 +186,7 @@ async def test_no_hint_where_all_replicas_answered_or_had_something_newer() -> N
         assert all(node.handoff.hints.stored == 0 for node in cluster.living())
 
 
-async def test_a_hint_does_not_replace_what_is_newer() -> None:
+async def test_hint_does_not_overwrite_a_newer_record() -> None:
     async with Cluster(3) as cluster:
         client = await through(cluster, 0)
         await cluster.down(2)
@@ -437,7 +437,7 @@ async def test_failing_target_keeps_its_hints_and_is_retried_with_backoff(
         assert core.hints.replayed == 1 and core._retry == {}
 
 
-async def test_a_target_that_is_slow_does_not_keep_another_from_its_hints(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_target_does_not_delay_hints_for_another(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handoff, "REPLY_TIMEOUT_S", 0.05)
     monkeypatch.setattr(handoff, "BATCH_HINTS_MAX", 1)
     async with Cluster(5, factor=5) as cluster:
@@ -523,7 +523,7 @@ async def test_a_damaged_hint_is_not_served_but_counted(tmp_path: Path) -> None:
         assert dropped(await cluster.up(0)) == {}  # It was removed.
 
 
-async def test_hints_that_the_store_does_not_take_are_kept_in_memory_and_saved_later(
+async def test_hints_refused_by_the_store_stay_in_memory_and_are_saved_later(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(handoff, "SAVE_RETRY_S", 0.01)
@@ -547,7 +547,7 @@ async def test_hints_that_the_store_does_not_take_are_kept_in_memory_and_saved_l
         assert cluster.held("k")[2] == cluster.held("k")[0]
 
 
-async def test_a_node_with_another_disk_gets_no_hints_of_the_old_one() -> None:
+async def test_node_with_a_new_disk_gets_no_hints_for_the_old_one() -> None:
     async with Cluster(3) as cluster:
         client = await through(cluster, 0)
         await cluster.down(2)

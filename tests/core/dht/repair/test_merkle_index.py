@@ -186,7 +186,7 @@ async def test_keys_are_found_by_adjacent_and_by_sparse_tokens(kept: LoneIndex, 
 
 
 @pytest.mark.parametrize("kept", [DiskStore], indirect=True)  # The other store does not have it.
-async def test_what_is_not_synced_is_not_fetched(kept: LoneIndex) -> None:
+async def test_fetch_waits_until_a_record_is_synced(kept: LoneIndex) -> None:
     kept.bench.write(record(b"synced", b"v", NOW_MS))
     await kept.bench.land()
     kept.bench.write(record(b"flying", b"v", NOW_MS))
@@ -342,7 +342,7 @@ def test_all_nodes_split_ranges_at_the_same_tokens() -> None:
     assert all(a[1] + 1 == b[0] for a, b in pairwise(ordered))
 
 
-async def test_trees_over_a_store_that_takes_records_after_their_sync(tmp_path: Path) -> None:
+async def test_trees_stay_correct_on_a_redis_store(tmp_path: Path) -> None:
     with redis_server(tmp_path) as server:
         store = RedisStore(server.url, "n", token_bytes("xxh3"))
         await store.open()

@@ -116,7 +116,7 @@ async def test_replica_that_missed_a_delete_gets_the_tombstone_before_it_is_recl
         assert cluster.held("k") == [None] * 3
 
 
-async def test_no_round_while_a_replica_is_down_and_one_when_it_is_back() -> None:
+async def test_rounds_pause_while_a_replica_is_down_and_resume_when_it_returns() -> None:
     async with Cluster(3, settings=SETTINGS) as cluster:
         client = await cluster.client()
         await client.put("k", b"v1", consistency=Consistency.ALL)
@@ -130,7 +130,7 @@ async def test_no_round_while_a_replica_is_down_and_one_when_it_is_back() -> Non
         assert cluster.held("k") == [None] * 3
 
 
-async def test_an_old_put_hint_or_repair_does_not_bring_back_what_was_reclaimed() -> None:
+async def test_old_put_hint_or_repair_does_not_resurrect_a_reclaimed_key() -> None:
     async with Cluster(3, settings=SETTINGS) as cluster:
         client = await cluster.client()
         old = pack(b"k", b"v1", from_ms(now_ms()), 7)
@@ -196,7 +196,7 @@ async def step(cluster: Cluster, i: int, what: int, version: int, leader: int = 
     await cluster.node(leader).calls.call(cluster.names[i], ReclaimStep(0, epoch, what, version, []))
 
 
-async def test_steps_out_of_order_or_of_the_future_are_refused() -> None:
+async def test_out_of_order_and_future_steps_are_refused() -> None:
     async with Cluster(3, settings=SETTINGS) as cluster:
         version = from_ms(now_ms() - 1)
         with pytest.raises(InvalidRequest, match="has not caught up"):
@@ -490,6 +490,6 @@ async def test_tombstone_overwritten_concurrently_is_not_reclaimed() -> None:
         assert await client.get("k") is None
 
 
-def test_errors_of_steps_survive_the_wire() -> None:
+def test_step_errors_round_trip_over_the_wire() -> None:
     for error in (ClockSkew("a"), InvalidRequest("b"), NotReady("c"), Unavailable("d")):
         assert type(from_wire(*error.to_wire())) is type(error)

@@ -84,7 +84,7 @@ async def test_second_scan_skips_the_gaps_that_the_first_found(bench: Bench, kin
         assert b"k00100x" in dict(page.items) and store.met <= most
 
 
-async def test_a_clock_that_is_set_back_brings_expired_records_back(bench: Bench) -> None:
+async def test_gap_cache_does_not_hide_records_after_the_clock_is_set_back(bench: Bench) -> None:
     bench.write(*(record(b"k%05d" % at, b"1", 1000, expires_ms=NOW_MS) for at in range(100)))
     assert (await scan(bench)).items == [] and len(bench.replica.gaps) == 1
     assert len((await scan(bench, now_ms=NOW_MS - 1)).items) == 2

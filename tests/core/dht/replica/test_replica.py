@@ -170,7 +170,7 @@ async def test_merging_in_any_order_gives_the_same_records(memory: Bench) -> Non
         assert memory.store.read([b"k"]) == [max(packed for _, packed in versions)]
 
 
-async def test_one_key_twice_in_a_batch_keeps_the_newer(memory: Bench) -> None:
+async def test_duplicate_key_in_a_batch_keeps_the_newer_record(memory: Bench) -> None:
     first, second = record(b"k", b"1", 1000), record(b"k", b"2", 2000)
     assert memory.write(first, second) == [OK]
     assert memory.store.read([b"k"]) == [second[1]]
@@ -179,7 +179,7 @@ async def test_one_key_twice_in_a_batch_keeps_the_newer(memory: Bench) -> None:
     assert [key for key, _ in page.items] == [b"j", b"k"]  # The key is indexed once.
 
 
-async def test_want_live_reports_what_a_reader_would_have_seen(memory: Bench) -> None:
+async def test_want_live_reports_which_keys_were_live_before_the_write(memory: Bench) -> None:
     memory.write(
         record(b"live", b"1", 1000),
         record(b"dead", b"", 1000, flags=TOMBSTONE),
@@ -271,7 +271,7 @@ async def test_acknowledgement_is_sent_after_its_sync(disk: Bench) -> None:
 
 
 @pytest.mark.parametrize("disk", [DiskStore], indirect=True)  # Scans of the other store miss unsynced records.
-async def test_a_read_of_what_is_not_synced_waits_and_others_do_not(disk: Bench) -> None:
+async def test_only_reads_of_unsynced_keys_wait(disk: Bench) -> None:
     disk.write(record(b"old", b"1", 999))
     await disk.land()
     flying, opened = record(b"a", b"1", 1000), record(b"b", b"1", 1001)
@@ -294,7 +294,7 @@ async def test_a_read_of_what_is_not_synced_waits_and_others_do_not(disk: Bench)
 
 
 @pytest.mark.parametrize("disk", [DiskStore], indirect=True)  # Scans of the other store miss unsynced records.
-async def test_a_failed_sync_fails_all_that_waited_and_stops_the_store(disk: Bench) -> None:
+async def test_failed_sync_fails_all_waiters_and_stops_the_store(disk: Bench) -> None:
     disk.write(record(b"safe", b"1", 999))
     await disk.land()
     flying = record(b"a", b"1", 1000)
@@ -393,7 +393,7 @@ async def test_group_that_hits_a_full_disk_at_its_sync_fails_alone(disk: Bench) 
     assert stored == [OK] and disk.fatal == []
 
 
-async def test_registers_are_synced_and_in_order_where_plain_writes_are_not(disk: Bench) -> None:
+async def test_register_writes_are_synced_in_order_even_if_plain_writes_are_not(disk: Bench) -> None:
     disk.replica._grouped, disk.replica.token_of = False, lambda key: 0
     assert disk.write(record(b"plain", b"1", 1000)) == [OK] and disk.store.syncs == []
     older, newer = (register_of(b"k", ballot(ms, 7), State(ms, b"v")) for ms in (1, 2))

@@ -79,7 +79,7 @@ async def test_cluster_forms_although_the_stores_are_down_at_first() -> None:
     assert all({"vote", "topology"} <= set(store.refused) for store in stores)
 
 
-async def test_epoch_is_announced_again_if_making_room_for_it_timed_out(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_epoch_is_announced_again_if_dropping_stale_data_timed_out(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(3) as cluster:
         node = cluster.node(1)
         later = node.known_topology.next(node.known_topology.members, "later", 0)

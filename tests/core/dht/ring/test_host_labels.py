@@ -44,7 +44,7 @@ def test_labelling_never_moves_the_keys_of_existing_members() -> None:
     assert relabelled > 100
 
 
-def test_the_hosts_that_may_fail_match_brute_force() -> None:
+def test_host_fault_tolerance_matches_brute_force() -> None:
     rng = random.Random(2)
     for _ in range(200):
         members, factor = labelled([], random_members(rng)), rng.choice((3, 5))
@@ -61,7 +61,7 @@ def test_the_hosts_that_may_fail_match_brute_force() -> None:
 
 @pytest.mark.parametrize("hosts", ["aabbcc", "aaaabc", "abcabc", "aaabbbcd", "abcdd"])
 @pytest.mark.parametrize("founders", [1, 3, 8])
-def test_keys_and_voters_survive_any_host_however_the_cluster_grew(hosts: str, founders: int) -> None:
+def test_keys_and_voters_survive_the_loss_of_any_host_however_the_cluster_grew(hosts: str, founders: int) -> None:
     nodes = on_hosts(hosts)
     topology = topology_of(labelled([], nodes[:founders]))
     for joiner in nodes[founders:]:
@@ -87,7 +87,7 @@ def test_an_older_cluster_with_shared_hosts_stays_as_it_is_until_it_is_spread() 
     assert not can_spread(topology_of([replace(nodes[0], rack="r"), *nodes[1:]]))
 
 
-def test_a_backup_that_is_restored_on_one_host_has_nothing_to_spread_over() -> None:
+def test_backup_restored_on_one_host_cannot_be_spread() -> None:
     members = labelled([], on_hosts("aaabbbccc"))
     assert not can_spread(topology_of([replace(member, address=f"z{member.address[1:]}") for member in members]))
 
@@ -106,5 +106,5 @@ def test_a_label_stays_with_its_host_when_addresses_change() -> None:
     assert misplaced([replace(first, address="b:7000"), *others]) == ["n1"]
 
 
-def test_the_names_of_the_loopback_interface_are_one_host() -> None:
+def test_loopback_names_count_as_one_host() -> None:
     assert {host_of(address) for address in ("LocalHost:1", "127.0.0.1:2", "[::1]:3")} == {"localhost"}

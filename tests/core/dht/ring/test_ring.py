@@ -122,7 +122,7 @@ def test_join_order_does_not_matter(nodes: list[Node], algorithm: str, factor: i
 
 @settings(max_examples=100)
 @given(members(), st.integers(1, 5))
-def test_replicas_are_distinct_and_as_many_as_can_be(nodes: list[Node], factor: int) -> None:
+def test_replicas_are_distinct_and_as_many_as_possible(nodes: list[Node], factor: int) -> None:
     ring = Ring(nodes, "xxh3", factor)
     for part in ring.partitions():
         assert len(set(part.replicas)) == len(part.replicas) == min(factor, len(nodes))
@@ -215,7 +215,7 @@ def test_without_labels_a_replica_set_changes_only_by_the_node_that_joins(
 
 
 @pytest.mark.parametrize("algorithm", HASH_ALGORITHMS)
-def test_a_join_moves_its_fair_share_and_a_leave_is_the_mirror(algorithm: str) -> None:
+def test_join_moves_a_fair_share_and_leave_reverses_it(algorithm: str) -> None:
     ring = HashRing([node(f"n{i}") for i in range(9)], algorithm)
     before = {key: ring.get_node(key).node_id for key in KEYS}
     ring.add_node(node("joiner"))
@@ -296,7 +296,7 @@ def test_load_distribution() -> None:
 
 
 @pytest.mark.parametrize(("virtual_nodes", "weight", "points"), [(150, 1.5, 225), (150, 0.001, 1), (1, 1, 1)])
-def test_points_of_a_node(virtual_nodes: int, weight: float, points: int) -> None:
+def test_vnode_count_follows_weight_and_virtual_nodes(virtual_nodes: int, weight: float, points: int) -> None:
     assert Ring([node("a", weight=weight, virtual_nodes=virtual_nodes)]).vnode_count == points
 
 
@@ -326,7 +326,7 @@ def test_partitions_cover_every_token_once(nodes: list[Node], algorithm: str) ->
 
 @settings(max_examples=80)
 @given(members(), st.integers(0, TOKENS - 1))
-def test_partition_holds_its_token_and_its_ends_belong_to_it(nodes: list[Node], token: int) -> None:
+def test_partition_contains_its_token_and_both_ends(nodes: list[Node], token: int) -> None:
     ring = Ring(nodes, "xxh3", 2)
     part = ring.partition_at(token)
     assert any(first <= token <= last for first, last in part.ranges())
@@ -469,7 +469,7 @@ def test_an_empty_ring_has_no_replicas() -> None:
         ring.get_partition("k")
 
 
-def test_a_ring_that_a_program_builds_may_be_empty() -> None:
+def test_application_built_ring_may_be_empty() -> None:
     ring = HashRing()
     ring.remove_node("nobody")
     assert ring.get_node("k") is None and ring.get_partition("nobody") == []
@@ -485,7 +485,7 @@ def test_a_node_may_be_changed_before_it_joins() -> None:
     assert ring.vnode_count == 300 and ring.get_node("k") is member
 
 
-def test_the_partition_of_a_nodes_name() -> None:
+def test_get_partition_accepts_a_node_id_or_a_key() -> None:
     ring = HashRing([node(name, virtual_nodes=9) for name in "abc"])
     assert ring.get_partition("a") == ring.get_partition(node_id="a") != []
     assert ring.get_partition("a:1") == ring.get_partition(b"a:1") == ring.get_arc("a:1")
@@ -493,14 +493,14 @@ def test_the_partition_of_a_nodes_name() -> None:
 
 
 @pytest.mark.parametrize("weight", [0, -1, float("nan"), float("inf")])
-def test_wrong_weight(weight: float) -> None:
+def test_invalid_weight_is_refused(weight: float) -> None:
     with pytest.raises(ConfigError, match="weight must be above 0"):
         HashRing().add_node(node("a", weight=weight))
     with pytest.raises(ConfigError, match="weight must be above 0"):
         Ring([node("a", weight=weight)])
 
 
-def test_wrong_rings() -> None:
+def test_invalid_rings_are_refused() -> None:
     with pytest.raises(ConfigError, match="virtual_nodes at least 1"):
         Ring([node("a", virtual_nodes=0)])
     with pytest.raises(ConfigError, match="must be at most 65536; got 70000"):
@@ -515,7 +515,7 @@ def test_wrong_rings() -> None:
         token_bytes("sha256")
 
 
-def test_wrong_calls() -> None:
+def test_invalid_calls_are_refused() -> None:
     ring = HashRing([node("a")])
     with pytest.raises(InvalidRequest, match="no node 'b'"):
         ring.remove_node("b")

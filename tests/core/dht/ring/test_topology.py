@@ -34,32 +34,32 @@ def test_equal_members_in_any_order_are_the_same_topology() -> None:
         {"state": "leaving"},
     ],
 )
-def test_any_difference_is_another_digest(change: dict[str, object]) -> None:
+def test_any_difference_changes_the_digest(change: dict[str, object]) -> None:
     fields = {name: getattr(MEMBERS[0], name) for name in Member.__struct_fields__}
     assert first([Member(**{**fields, **change}), *MEMBERS[1:]]).digest != first(MEMBERS).digest
     assert first(MEMBERS, factor=2).digest != first(MEMBERS).digest
 
 
-def test_it_survives_packing() -> None:
+def test_topology_round_trips_through_encoding() -> None:
     topology = first(MEMBERS)
     again = unpack(topology.packed)
     assert again == topology and again.digest == topology.digest and again.by_id["n2"] == MEMBERS[2]
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x93\x01\x02\x03", b"[]", first(MEMBERS).packed[:-1]])
-def test_what_cannot_be_read_is_a_typed_error(data: bytes) -> None:
+def test_undecodable_topology_raises_a_typed_error(data: bytes) -> None:
     with pytest.raises(StorageCorrupt):
         unpack(data)
 
 
 @pytest.mark.parametrize(("nodes", "factor", "replicas"), [(1, 3, 1), (2, 3, 2), (3, 3, 3), (4, 3, 3), (4, 1, 1)])
-def test_replicas_are_the_factor_or_all_nodes_while_there_are_fewer(nodes: int, factor: int, replicas: int) -> None:
+def test_replica_count_is_the_factor_capped_by_the_node_count(nodes: int, factor: int, replicas: int) -> None:
     topology = first(MEMBERS[:nodes], factor)
     assert topology.replica_count == replicas
     assert len(topology.ring().replicas(b"key")) == replicas
 
 
-def test_the_ring_follows_from_the_topology_alone() -> None:
+def test_ring_depends_only_on_the_topology() -> None:
     ring, again = first(MEMBERS).ring(), unpack(first(MEMBERS[::-1]).packed).ring()
     keys = [b"key%d" % i for i in range(500)]
     assert [ring.replicas(key) for key in keys] == [again.replicas(key) for key in keys]
@@ -71,7 +71,7 @@ def test_the_ring_follows_from_the_topology_alone() -> None:
 
 
 @pytest.mark.parametrize("field", ["node_id", "disk_id", "address"])
-def test_members_that_cannot_be_told_apart_are_refused(field: str) -> None:
+def test_indistinguishable_members_are_refused(field: str) -> None:
     fields = {name: getattr(MEMBERS[0], name) for name in Member.__struct_fields__}
     twin = Member(**{**fields, **{name: f"other-{name}" for name in ("node_id", "disk_id")}, "address": "x:7000"})
     first([*MEMBERS, twin]).check_unique()

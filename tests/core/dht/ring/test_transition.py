@@ -131,7 +131,7 @@ async def test_a_write_needs_a_quorum_of_both_sets() -> None:
         assert len(set(cluster.held(moved.key))) == 1
 
 
-async def test_what_a_replica_of_either_set_missed_becomes_a_hint() -> None:
+async def test_write_missed_by_a_replica_of_either_set_becomes_a_hint() -> None:
     async with Cluster(4) as cluster:
         moved = moving(await changing(cluster), "n0")
         wire = await cluster.wire(0)
@@ -142,7 +142,7 @@ async def test_what_a_replica_of_either_set_missed_becomes_a_hint() -> None:
         await until(lambda: {target.node for target in hints.pending()} == {moved.gone, moved.comes})
 
 
-async def test_a_write_is_restamped_above_what_one_of_the_new_replicas_holds() -> None:
+async def test_write_is_restamped_above_the_version_of_a_new_replica() -> None:
     async with Cluster(4, settings={"dht.versions.max_clock_skew_ms": 600_000}) as cluster:
         moved = moving(await changing(cluster), "n0")
         wire = await cluster.wire(0)
@@ -170,7 +170,7 @@ async def test_a_read_repairs_a_quorum_of_both_sets_before_it_answers() -> None:
         quiet()
 
 
-async def test_a_read_asks_only_who_is_in_both_sets_and_all_others_once_one_of_those_fails() -> None:
+async def test_read_queries_replicas_of_both_sets_first_and_falls_back_to_the_rest() -> None:
     async with Cluster(4, settings={"dht.requests.hedge_budget": 0.0}) as cluster:
         moved = moving(await changing(cluster), "n0")
         for name in ("n0", moved.gone, *moved.kept):
@@ -225,7 +225,7 @@ async def test_a_read_needs_a_quorum_of_both_sets(lacking: str) -> None:
         assert type(error) is Unavailable and (error.needed, error.answered) == (2, 1)
 
 
-async def test_a_read_at_one_does_not_take_the_word_of_a_replica_that_is_still_being_filled() -> None:
+async def test_read_at_one_does_not_trust_a_replica_that_is_still_streaming() -> None:
     async with Cluster(4) as cluster:
         moved = moving(await changing(cluster), "n0")
         for name in ("n0", moved.gone, *moved.kept):
@@ -251,7 +251,7 @@ async def test_requests_fail_immediately_where_too_few_of_one_set_are_connected(
         assert value_of(await wire.ask(get(moved.key, ONE))) is None
 
 
-async def test_sets_with_the_same_names_in_different_roles_are_kept_apart() -> None:
+async def test_batch_groups_distinguish_old_and_new_replica_roles() -> None:
     weights = (0.25, 0.5, 2.0, 4.0)
     members = [Member(f"n{i}", f"d{i}", f"h{i}:1", next_weight=weight) for i, weight in enumerate(weights)]
     topology = Topology("c", 1, 2, 2, 64, "xxh3", tuple(members), ("n0",), "x")
@@ -398,7 +398,7 @@ async def test_an_expired_request_is_not_restarted() -> None:
         assert {message.epoch for _, message in seen} == {1}
 
 
-async def test_what_restarts_waits_for_replicas_that_are_not_connected_yet() -> None:
+async def test_restarted_request_waits_for_replicas_that_are_not_connected_yet() -> None:
     async with Cluster(4) as cluster:
         assert cluster.topology is not None
         topology = leaving(cluster.topology)
@@ -446,7 +446,7 @@ async def test_a_write_that_all_refuse_after_a_restart_may_be_stored_anyway() ->
         assert type(error) is OutcomeUnknown and "no space" in str(error)
 
 
-async def test_replicas_still_waited_for_at_a_change_get_hints_for_what_is_answered() -> None:
+async def test_change_turns_pending_replica_writes_of_acknowledged_puts_into_hints() -> None:
     async with Cluster(4) as cluster:
         assert cluster.topology is not None
         moved = moving(leaving(cluster.topology), "n0")
@@ -482,7 +482,7 @@ async def test_a_read_in_repair_restarts_as_a_read() -> None:
         assert len(holders & set(replicas.old)) >= 2 and len(holders & set(replicas.new)) >= 2
 
 
-async def test_a_coordinator_that_missed_the_change_is_told_and_restarts() -> None:
+async def test_coordinator_that_missed_the_change_is_notified_and_restarts() -> None:
     async with Cluster(4) as cluster:
         await changing(cluster, "n0")
         wire = await cluster.wire(0)
@@ -541,7 +541,7 @@ async def test_a_scan_covers_and_repairs_both_sets() -> None:
         assert [name for name in held if held[name] == new] == sorted({"n0", moved.gone, moved.comes})
 
 
-async def test_a_scan_with_one_replica_for_each_key_repairs_the_one_that_takes_over() -> None:
+async def test_scan_with_factor_one_repairs_the_new_owner() -> None:
     async with Cluster(4, factor=1) as cluster:
         topology = await changing(cluster)
         ring = topology.ring()
@@ -556,7 +556,7 @@ async def test_a_scan_with_one_replica_for_each_key_repairs_the_one_that_takes_o
         assert {name for name, r in zip(cluster.names, cluster.held(key.decode()), strict=True) if r} == {*replicas}
 
 
-async def test_a_scan_at_one_asks_the_replicas_that_are_filled() -> None:
+async def test_scan_at_one_queries_only_replicas_with_complete_data() -> None:
     async with Cluster(4, factor=1) as cluster:
         await changing(cluster)
         seen: list[str] = []
@@ -573,7 +573,7 @@ async def test_a_scan_at_one_asks_the_replicas_that_are_filled() -> None:
 
 
 @pytest.mark.parametrize("late", ["told", "refused"])
-async def test_a_scan_in_flight_begins_again_at_a_change(late: str) -> None:
+async def test_in_flight_scan_restarts_on_a_membership_change(late: str) -> None:
     """With `refused`, the coordinator learns of the change only from a replica's refusal."""
     async with Cluster(4) as cluster:
         client = await cluster.client()

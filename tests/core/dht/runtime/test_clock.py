@@ -103,9 +103,7 @@ def test_a_new_process_resumes_from_the_persisted_time() -> None:
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_times_to_live_hold_after_all_clocks_were_set_back(
-    restarts: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_ttls_stay_correct_after_all_clocks_are_set_back(restarts: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.replica.identity.TIME_KEPT_S", 0.01)
     async with Cluster(3, settings={"dht.reclaim.interval_ms": 0}) as cluster:
         client = await cluster.client()
@@ -132,7 +130,7 @@ async def test_times_to_live_hold_after_all_clocks_were_set_back(
 
 
 @pytest.mark.parametrize("way", ["client", "coordinator", "consensus"])
-async def test_a_time_to_live_given_right_after_all_clocks_jumped_is_kept(way: str) -> None:
+async def test_ttl_set_right_after_all_clocks_jumped_is_honoured(way: str) -> None:
     """As after all machines were suspended together: no node knows yet that the other clocks jumped too."""
     async with Cluster(3, settings={"dht.reclaim.interval_ms": 0}) as cluster:
         client = await cluster.client()
@@ -158,7 +156,7 @@ async def test_a_time_to_live_given_right_after_all_clocks_jumped_is_kept(way: s
                 assert 50_000 < expires_ms_of(record) - cluster.clocks[0].wall_ms() <= 61_000
 
 
-async def test_a_put_after_a_node_s_sleep_is_newer_than_what_the_others_wrote_meanwhile() -> None:
+async def test_put_after_a_node_wakes_is_newer_than_writes_made_during_its_sleep() -> None:
     async with Cluster(3, settings={"dht.reclaim.interval_ms": 0}) as cluster:
         wires = [await cluster.wire(i) for i in range(3)]
         slept, others = cluster.clocks[0], cluster.clocks[1:]

@@ -34,7 +34,7 @@ def bound(monkeypatch: pytest.MonkeyPatch) -> list[set[int]]:
     return calls
 
 
-def test_a_process_is_never_given_more_processors(tmp_path: Path, bound: list[set[int]]) -> None:
+def test_binding_never_widens_the_cpu_affinity(tmp_path: Path, bound: list[set[int]]) -> None:
     root = machine(tmp_path, node0="0-2,8-10", node1="3-7", node2="", node12="11")
     assert numa.own_domains(root) == [0, 1]
     numa.bind(0, root)

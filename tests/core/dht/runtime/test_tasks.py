@@ -40,7 +40,7 @@ async def test_a_task_that_loses_a_cancellation_is_cancelled_again(monkeypatch: 
     await tasks.cancel_all([])
 
 
-async def test_all_results_come_in_order_and_the_first_error_ends_the_rest() -> None:
+async def test_results_are_ordered_and_the_first_error_cancels_the_rest() -> None:
     async def after(turns: int, result: int) -> int:
         for _ in range(turns):
             await asyncio.sleep(0)
@@ -56,7 +56,7 @@ async def test_all_results_come_in_order_and_the_first_error_ends_the_rest() -> 
     assert asyncio.all_tasks() == before
 
 
-async def test_a_failure_on_the_way_out_does_not_hide_the_cancellation() -> None:
+async def test_failure_during_cleanup_does_not_hide_the_cancellation() -> None:
     async def fails() -> None:
         try:
             await asyncio.sleep(60)

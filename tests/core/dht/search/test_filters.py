@@ -16,7 +16,7 @@ from agi.core.dht.protocol.formats.metadata import decode, from_json, pack_field
 from agi.core.dht.search.filters import Filter, FlatFilter
 
 
-def test_filters_answer_as_plain_python_does() -> None:
+def test_filters_match_a_plain_python_model() -> None:
     rng, matched = random.Random(1), 0
     items = [random_fields(rng) for _ in range(60)]
     for fields in items:

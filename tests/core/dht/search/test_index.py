@@ -242,7 +242,7 @@ def test_search_needs_permission_to_read_its_whole_range() -> None:
 
 
 @pytest.mark.parametrize("size", [1280, 5120])
-async def test_a_listing_takes_as_many_passes_at_any_size(size: int) -> None:
+async def test_listing_takes_a_constant_number_of_passes(size: int) -> None:
     """Each pass costs time in proportion to all rows."""
     index, keys = Index(Definition(1)), [b"c:%05d" % number for number in range(size)]
     value = record(b"c:", 1, [1.0])
@@ -257,7 +257,7 @@ async def test_a_listing_takes_as_many_passes_at_any_size(size: int) -> None:
     assert listed == keys and passes.call_count <= 40
 
 
-async def test_pages_that_were_listed_ahead_miss_no_write(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_prefetched_pages_miss_no_write(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.search.index.AHEAD_SHARE", 3)
     monkeypatch.setattr(columns, "SLICE_ROWS", 16)
     rng, index, model = random.Random(1), Index(Definition(1)), dict[bytes, int]()

@@ -48,7 +48,7 @@ def test_a_write_does_not_visit_a_thousand_unrelated_collections() -> None:
     assert len(indexes.state()) == 1000 and len(compared) == 2
 
 
-def test_what_a_full_disk_refuses_changes_no_index() -> None:
+def test_write_refused_by_a_full_disk_changes_no_index() -> None:
     """The index is notified of a write before the store accepts it."""
 
     async def main(sim: Simulation) -> None:

@@ -24,7 +24,7 @@ def lines_of(log: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in log.read_text("utf-8").splitlines()]
 
 
-async def test_the_log_names_users_and_what_they_may_not_do(tmp_path: Path) -> None:
+async def test_audit_log_records_users_and_their_denied_requests(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path / "certs")
     certificates.make("ann", "reader")
     certificates.make("bob", "writer")
@@ -55,7 +55,7 @@ async def test_a_signature_reveals_a_rewritten_log(tmp_path: Path) -> None:
     assert changed.signed == 0 and "n0 witnessed a different line" in changed.problems[0]
 
 
-async def test_a_full_disk_does_not_end_a_node_that_signs_its_log(
+async def test_full_disk_does_not_stop_a_node_that_signs_its_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agi.core.dht.node.auth.audit_witnesses.HEADS_S", 0.01)

@@ -30,7 +30,7 @@ def test_nodes_that_start_together_on_an_empty_directory_get_one_ca(tmp_path: Pa
     identity_of(folder / "admin.pem").check()
 
 
-def test_what_a_killed_start_left_is_completed(tmp_path: Path) -> None:
+def test_interrupted_ca_creation_is_completed(tmp_path: Path) -> None:
     _, made = open_authority(tmp_path, "dht")
     assert made
     (tmp_path / "ca.crt").unlink()
@@ -51,7 +51,7 @@ def test_what_a_killed_start_left_is_completed(tmp_path: Path) -> None:
     ],
 )
 @pytest.mark.posix
-def test_a_key_is_read_if_its_mode_or_its_directory_keeps_others_out(
+def test_key_is_read_only_if_its_file_or_directory_is_private(
     folder: int, mode: int, reached_by: str, tmp_path: Path
 ) -> None:
     path = Certificates(tmp_path).make("ann", "reader")
@@ -109,7 +109,7 @@ def test_a_node_issues_its_certificate_and_renews_it(tmp_path: Path, monkeypatch
     assert identity.refresh() and identity.parts != first
 
 
-def test_a_node_without_the_ca_takes_the_certificate_that_was_made_for_it(tmp_path: Path) -> None:
+def test_node_without_the_ca_uses_its_preissued_certificate(tmp_path: Path) -> None:
     own = Certificates(tmp_path / "kept apart")
     there = tmp_path / "certs"
     there.mkdir()

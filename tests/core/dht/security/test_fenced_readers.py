@@ -23,7 +23,7 @@ async def read(client: DHTClient, fence: Fence) -> None:
     await client.transact(lambda tx: tx.get("key"), fence=fence)
 
 
-async def test_a_user_who_may_only_read_a_key_cannot_make_it_belong_to_a_lock(tmp_path: Path) -> None:
+async def test_read_only_user_cannot_bind_a_key_to_a_lock(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     certificates.make("ann", "agent")
     async with Cluster(1, certificates=certificates) as cluster:
@@ -62,7 +62,7 @@ async def test_readers_with_other_locks_leave_a_key_protected(nodes: int, reader
         await client.put("key", b"1", fence=current)
 
 
-async def test_readers_keep_tokens_that_no_lock_has_issued() -> None:
+async def test_fenced_reads_keep_tokens_that_no_lock_has_issued() -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client()
         for fence in (Fence("mine", 2), Fence("other", 7)):

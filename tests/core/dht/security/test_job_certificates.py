@@ -42,7 +42,7 @@ def test_the_last_process_of_a_host_removes_the_directory(root: Path) -> None:
     assert list(root.iterdir()) == []
 
 
-def test_the_next_job_removes_what_a_killed_one_left() -> None:
+def test_next_job_removes_the_directory_of_a_killed_one() -> None:
     killed, young, alive = new_path(), new_path(), begun()
     for folder in (killed, young):
         folder.mkdir()
@@ -83,7 +83,7 @@ def test_hosts_without_a_node_find_the_identity_in_the_home_directory(
     assert not found.parent.parent.exists()
 
 
-def test_a_copy_for_an_earlier_node_of_the_same_address_is_forgotten() -> None:
+def test_cached_identity_of_an_earlier_node_at_the_same_address_is_removed() -> None:
     folder = begun()
     folder.write({"admin.pem": "key"})
     folder.share()
@@ -96,7 +96,7 @@ def test_a_copy_for_an_earlier_node_of_the_same_address_is_forgotten() -> None:
 
 
 @pytest.mark.parametrize("before", [{}, {"AGI_DHT_IDENTITY": "ann.pem"}])
-def test_the_identity_of_a_job_is_for_its_own_nodes(before: dict[str, str]) -> None:
+def test_job_identity_is_used_only_for_its_own_nodes(before: dict[str, str]) -> None:
     folder = begun()
     inside = before | environment(folder.path, before)
     for addresses in (NODES, ["localhost:5001"]):

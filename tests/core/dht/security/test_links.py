@@ -67,7 +67,7 @@ async def test_an_identity_of_another_cluster_is_refused_though_the_ca_is_the_sa
     assert "node n7 belongs to cluster 'other', and this is 'dht'" in await refused(cluster, node, hello)
 
 
-async def test_a_hello_counts_only_with_its_certificate(cluster: Cluster) -> None:
+async def test_hello_must_match_its_certificate(cluster: Cluster) -> None:
     own = cluster.certificates
     assert own is not None
     as_node, as_n2 = Hello(PROTOCOL_VERSION, "node", "client"), Hello(PROTOCOL_VERSION, "node", "n2")
@@ -98,7 +98,7 @@ async def test_a_client_refuses_a_user_certificate_from_a_server(cluster: Cluste
 
 
 @pytest.mark.posix
-async def test_a_unix_socket_takes_this_user_alone(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unix_socket_admits_only_the_same_user(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.getuid", lambda: 12345)
     said = await refused(cluster, None, address=f"unix:{cluster.node(0).unix_path}")
     assert "speaks TLS only" in said

@@ -72,7 +72,7 @@ DISGUISES = {
 
 
 @pytest.mark.parametrize("disguise", DISGUISES)
-def test_the_key_of_an_ca_stays_in_its_file(disguise: str, tmp_path: Path) -> None:
+def test_ca_key_stays_in_its_file(disguise: str, tmp_path: Path) -> None:
     top = site_authority()
     key, certificate = site_authority(above=top)
     parts = [packed(key, PrivateFormat.TraditionalOpenSSL), certificate, top[1], site_authority()[1]]
@@ -115,7 +115,7 @@ def test_an_external_ca_works_or_reports_why_not(key: PrivateKeyTypes, why: str,
         use(tmp_path)
 
 
-def test_a_leaked_key_is_named_and_goes_no_further(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_leaked_key_is_reported_and_not_copied_further(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """An earlier version has copied it into ca.crt and into identities."""
     key, certificate = site_authority()
     write_key(tmp_path, certificate + packed(key))

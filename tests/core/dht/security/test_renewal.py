@@ -67,7 +67,7 @@ ALSO_AUTHORITIES = ["empty", "half written", "random bytes", "of another authori
 @pytest.mark.parametrize(
     ("file", "kind"), [("n0.pem", kind) for kind in BAD] + [("ca.crt", kind) for kind in ALSO_AUTHORITIES]
 )
-def test_a_bad_new_file_leaves_the_certificate_before_in_use(file: str, kind: str, tmp_path: Path) -> None:
+def test_invalid_new_file_leaves_the_previous_certificate_in_use(file: str, kind: str, tmp_path: Path) -> None:
     why, worse = BAD[kind]
     own = Certificates(tmp_path / "own")
     folder = given(tmp_path, own)
@@ -150,7 +150,7 @@ def test_a_not_yet_valid_certificate_is_checked_again(tmp_path: Path, monkeypatc
     assert identity.refresh() and identity.principal.until > time.time() + 8 * 86400
 
 
-async def test_a_node_logs_a_bad_certificate_once_and_goes_on(tmp_path: Path) -> None:
+async def test_node_logs_a_bad_certificate_once_and_keeps_running(tmp_path: Path) -> None:
     folder = given(tmp_path, Certificates(tmp_path / "own"))
     good = (folder / "n0.pem").read_bytes()
     guard = Guard(node_identity(folder, "dht", "n0", [], plain=False), "dht")

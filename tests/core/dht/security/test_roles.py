@@ -67,7 +67,7 @@ async def test_permissions_are_the_same_on_every_path(cluster: Cluster, coordina
     assert await reader.get("k") == b"1"
 
 
-async def test_a_lone_thread_has_the_permissions_of_its_client(cluster: Cluster) -> None:
+async def test_fast_path_enforces_the_permissions_of_its_client(cluster: Cluster) -> None:
     await (await cluster.client()).put("k", b"1")
 
     def alone() -> None:

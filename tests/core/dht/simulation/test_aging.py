@@ -33,7 +33,7 @@ LEAVE_NOTHING = {
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", PROFILES)
-def test_the_store_levels_off_and_ends_up_empty(name: str) -> None:
+def test_store_size_stabilizes_and_ends_up_empty(name: str) -> None:
     findings = age(PROFILES[name], list(features.FEATURES))
     assert not findings, "\n".join(findings)
 

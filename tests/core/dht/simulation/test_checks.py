@@ -105,7 +105,7 @@ def test_a_forbidden_history_is_found(name: str) -> None:
     assert story.verdict() == [check]
 
 
-def test_acknowledged_counts_writes_of_a_quorum() -> None:
+def test_acknowledged_count_includes_only_quorum_writes() -> None:
     story = Story().put("a", 0, 1).delete(2, 3).put("b", 4, 5, **ONE).put("c", 6, 7, **UNKNOWN).get("a", 8, 9)
     assert story.history.acknowledged() == 2
 
@@ -126,5 +126,5 @@ def test_a_finding_names_the_calls() -> None:
         ([("a", b"1"), ("a", b"1"), ("b", b"2")], False),
     ],
 )
-def test_a_scan_at_rest_is_the_live_set_in_order(found: list[tuple[str, bytes]], good: bool) -> None:
+def test_scan_of_an_idle_cluster_must_equal_the_live_keys_in_order(found: list[tuple[str, bytes]], good: bool) -> None:
     assert (check_scan(found, {"a": b"1", "b": b"2"}) == []) is good

@@ -97,7 +97,7 @@ def test_no_seed_violates_a_guarantee() -> None:
 @pytest.mark.heavy
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [1, 2, 4])
-def test_members_come_and_go_on_shared_hosts(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_membership_changes_work_on_shared_hosts(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Treats the nodes as running on four hosts, so that they get host labels (T15)."""
     for module in ("ring.hosts", "membership.joins"):
         monkeypatch.setattr(f"agi.core.dht.{module}.host_of", lambda address: f"h{sum(address.encode()) % 4}")
@@ -108,7 +108,7 @@ def test_members_come_and_go_on_shared_hosts(seed: int, monkeypatch: pytest.Monk
 @pytest.mark.heavy
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_members_come_and_go_in_every_way() -> None:
+def test_every_kind_of_membership_change_is_exercised() -> None:
     """Covers the events that are too rare for each of the runs above."""
     counts: Counter[str] = Counter()
     rare = [name for name in RARE if name not in ("wide batches", "retired")]
@@ -138,7 +138,7 @@ def test_a_mutant_is_caught(mutant: Mutant) -> None:
 @pytest.mark.long
 @pytest.mark.heavy
 @pytest.mark.parametrize("seed", [4, 5, 7])
-def test_sweeps_that_take_every_lock_for_abandoned_release_none_that_is_held(seed: int) -> None:
+def test_sweeps_release_no_held_lock_even_if_all_look_abandoned(seed: int) -> None:
     with all_locks_look_abandoned():
         report = run_seed(seed, profile=Profile.CONSENSUS)
     assert not report.findings, str(report)
@@ -472,7 +472,7 @@ def test_a_cluster_that_cannot_connect_is_described() -> None:
     _in_cluster(body)
 
 
-def test_a_machine_that_came_back_resets_links_that_it_no_longer_knows() -> None:
+def test_restarted_machine_resets_links_that_it_no_longer_knows() -> None:
     class Ends:
         def __init__(self) -> None:
             self.closed: list[tuple[float, object]] = []
@@ -553,7 +553,7 @@ def test_many_seeds_print_totals_and_failures_print_a_replay_command(
     assert f"replay it with `make sim SEED={caught}`" in capsys.readouterr().out
 
 
-def test_a_run_in_which_nothing_went_wrong_has_tested_nothing(capsys: pytest.CaptureFixture[str]) -> None:
+def test_run_without_any_faults_fails_as_untested(capsys: pytest.CaptureFixture[str]) -> None:
     drawn = map(Scenario.draw, range(1, 100))
     calm = next(each.seed for each in drawn if each.profile is Profile.CALM and not each.faults_from_start)
     assert command.main(["--seeds", "1", "--first", str(calm), "--jobs", "1"]) == 1
@@ -562,7 +562,7 @@ def test_a_run_in_which_nothing_went_wrong_has_tested_nothing(capsys: pytest.Cap
 
 @pytest.mark.long
 @pytest.mark.heavy
-def test_seeds_run_in_many_processes_as_in_one() -> None:
+def test_parallel_and_serial_runs_of_seeds_agree() -> None:
     seeds = REPLAYED[:2]
     assert [report.hash for report in command.run_seeds(seeds, 2, Profile.CALM)] == [
         report.hash for report in command.run_seeds(seeds, 1, Profile.CALM)

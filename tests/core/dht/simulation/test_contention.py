@@ -69,7 +69,7 @@ class _Sets:
         (VersionConflict("x"), Completion.FAIL),
     ],
 )
-def test_each_try_of_an_update_is_a_compare_and_set(error: DHTError | None, outcome: Completion) -> None:
+def test_each_update_attempt_is_a_compare_and_set(error: DHTError | None, outcome: Completion) -> None:
     ticks = iter(range(1000))
     history = OperationHistory(lambda: next(ticks))
     work = ConditionalWork("c", history, [], [], random.Random(1), fresh_values(), 0.0, lambda: 0.0, ["s"])
@@ -126,7 +126,7 @@ def test_a_set_changes_by_one_member_and_stays_small() -> None:
     assert set(sizes) == set(range(MEMBERS_MAX + 1))
 
 
-def test_seeds_of_consensus_have_sets_and_locks_and_holders_that_are_stopped() -> None:
+def test_consensus_seeds_include_sets_locks_and_paused_holders() -> None:
     drawn = [Scenario.draw(seed, Profile.CONSENSUS) for seed in range(1, 41)]
     assert {scenario.workload.sets for scenario in drawn} == {0, 1}
     with_locks = [scenario for scenario in drawn if scenario.workload.locking is not None]

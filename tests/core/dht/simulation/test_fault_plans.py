@@ -39,7 +39,7 @@ from agi.core.dht.testing import (
 # --- fault plans
 
 
-def test_a_plan_is_drawn_from_its_seed_and_keeps_its_bounds() -> None:
+def test_plan_is_determined_by_its_seed_and_stays_within_bounds() -> None:
     hosts = ["n1", "n2", "n3", "n4", "n5"]
     mix = FaultMix(down_max=2)
     plans = [FaultPlan.draw(random.Random(seed), hosts, safety_s=60.0, mix=mix) for seed in range(20)]
@@ -137,7 +137,7 @@ def test_the_driver_injects_faults_and_heals_them() -> None:
     assert all(counts.values()), counts
 
 
-def test_healing_lifts_what_would_last_longer() -> None:
+def test_healing_ends_faults_that_are_still_active() -> None:
     async def body(sim: Simulation) -> None:
         network = SimNetwork(sim.loop, sim.stream("network"))
         names = ["n1", "n2", "n3"]
@@ -176,7 +176,7 @@ def test_healing_lifts_what_would_last_longer() -> None:
     simulate(body)
 
 
-def test_the_coordinator_of_the_moment_is_isolated() -> None:
+def test_isolation_fault_targets_the_current_coordinator() -> None:
     async def body(sim: Simulation) -> None:
         network = SimNetwork(sim.loop, sim.stream("network"))
         for name in ("n1", "n2", "n3", "c1"):
@@ -215,7 +215,7 @@ def test_the_coordinator_of_the_moment_is_isolated() -> None:
     simulate(body)
 
 
-def test_hosts_are_held_up_one_after_the_other_and_go_on_one_by_one() -> None:
+def test_swizzle_clogs_and_releases_hosts_one_at_a_time() -> None:
     mix = FaultMix(every_s={FaultKind.SWIZZLE: 2.0}, for_s=(1.0, 2.0))
     plan = FaultPlan.draw(random.Random(3), ["n1", "n2", "n3", "n4"], safety_s=20.0, mix=mix)
     assert {len(fault.hosts) for fault in plan.faults} == {1}
@@ -236,7 +236,7 @@ def test_hosts_are_held_up_one_after_the_other_and_go_on_one_by_one() -> None:
     simulate(body)
 
 
-def test_hosts_of_clients_are_stopped_and_set_too_and_healed() -> None:
+def test_client_hosts_are_paused_skewed_and_healed_too() -> None:
     async def body(sim: Simulation) -> None:
         network = SimNetwork(sim.loop, sim.stream("network"))
         for name in ("n1", "n2", "c1"):
@@ -366,7 +366,7 @@ def test_a_seed_replays_in_any_process_and_seeds_differ(tmp_path: Path) -> None:
     assert len(paths[0].read_text().splitlines()) > 1000
 
 
-def test_entropy_of_the_system_is_seeded_and_given_back() -> None:
+def test_system_entropy_is_seeded_and_restored() -> None:
     async def body(sim: Simulation) -> tuple[object, ...]:
         return uuid.uuid4(), secrets.token_hex(8), os.urandom(4), random.getrandbits(32)
 
@@ -375,7 +375,7 @@ def test_entropy_of_the_system_is_seeded_and_given_back() -> None:
     assert secrets.token_hex(8) != secrets.token_hex(8)
 
 
-def test_one_stream_does_not_disturb_another() -> None:
+def test_random_streams_are_independent() -> None:
     async def body(sim: Simulation) -> None:
         first, second = sim.stream("a"), sim.stream("b")
         first.random()

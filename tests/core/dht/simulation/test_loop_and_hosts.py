@@ -17,7 +17,7 @@ from agi.core.dht.testing import Deadlock, LimitReached, SimClock, Simulation, S
 # --- the loop
 
 
-def test_time_jumps_and_a_day_costs_nothing() -> None:
+def test_virtual_time_skips_ahead_without_real_delay() -> None:
     async def body(sim: Simulation) -> list[float]:
         loop = asyncio.get_running_loop()
         seen = [loop.time()]
@@ -129,7 +129,7 @@ def test_exception_that_is_retrieved_does_not_fail() -> None:
     assert simulate(body).value == "lost"
 
 
-def test_main_exception_comes_through_with_seed_and_hidden_failures() -> None:
+def test_main_exception_propagates_with_the_seed_and_hidden_failures() -> None:
     keep: list[asyncio.Task[None]] = []
 
     async def body(sim: Simulation) -> None:
@@ -236,7 +236,7 @@ def test_kill_drops_pending_callbacks_timers_and_cleanup() -> None:
     assert simulate(body).value == ([], 12.0)
 
 
-def test_what_is_buried_after_the_end_makes_no_noise(recwarn: pytest.WarningsRecorder) -> None:
+def test_teardown_of_leftover_tasks_emits_no_warnings(recwarn: pytest.WarningsRecorder) -> None:
     unraisable: list[object] = []
     before, sys.unraisablehook = sys.unraisablehook, unraisable.append
 

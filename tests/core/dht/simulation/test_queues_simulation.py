@@ -38,6 +38,6 @@ def test_a_mutant_is_caught(name: str) -> None:
 
 
 @pytest.mark.parametrize("scenario", sorted({catch for _, catch in PLANTED.values()} - {simulated}, key=str))
-def test_without_a_bug_nothing_is_caught(scenario: object) -> None:
+def test_scenarios_pass_without_a_mutant(scenario: object) -> None:
     assert callable(scenario)
     scenario(1)

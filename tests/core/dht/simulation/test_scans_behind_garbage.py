@@ -95,7 +95,7 @@ def test_short_runs_read_the_garbage_once_and_collect_it_after_the_lag(
         run_simulation(main, seed=1)
 
 
-def test_a_resumed_collection_returns_to_what_was_too_recent_before() -> None:
+def test_resumed_collection_revisits_tombstones_that_were_too_recent() -> None:
     async def main(sim: Simulation) -> None:
         world = World(sim, 1)
 

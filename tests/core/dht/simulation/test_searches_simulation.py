@@ -24,7 +24,7 @@ SEEDS_MAX = 30
 
 
 @pytest.mark.parametrize("seed", [2, 5])
-def test_searches_keep_their_promise_under_faults(seed: int) -> None:
+def test_searches_keep_their_guarantees_under_faults(seed: int) -> None:
     report = run_searches(seed)
     assert not report.findings, str(report)
     assert report.counts["searches"] > 3
@@ -48,7 +48,7 @@ def test_mutants_that_need_rare_timing_are_caught_by_direct_tests(monkeypatch: p
         with plant(), pytest.raises(AssertionError):
             direct.test_a_new_index_answers_only_once_it_has_every_acknowledged_write(monkeypatch)
     with never_corrected(), pytest.raises(AssertionError):
-        direct.test_what_a_full_disk_refuses_changes_no_index()
+        direct.test_write_refused_by_a_full_disk_changes_no_index()
 
 
 async def test_mutants_of_upgrades_and_paging_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:

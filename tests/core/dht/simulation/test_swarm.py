@@ -27,7 +27,7 @@ TIME = re.compile(r"(^|_)M?S(_|$)")
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("seed", [*range(1, 7), *(pytest.param(n, marks=pytest.mark.long) for n in range(7, 61))])
-def test_a_seed_finds_nothing(seed):
+def test_swarm_seeds_pass(seed):
     report = run_swarm(seed)
     assert not report.findings, str(report)
 

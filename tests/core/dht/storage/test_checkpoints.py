@@ -58,7 +58,7 @@ async def export(checkpoints, name, target):
 
 
 @pytest.mark.parametrize("obstacle", OBSTACLES)
-async def test_a_checkpoint_has_the_writes_before_its_barrier_whatever_happens_to_the_files(tmp_path, obstacle):
+async def test_checkpoint_has_all_writes_before_its_barrier_whatever_happens_to_the_files(tmp_path, obstacle):
     rng, model, expected = random.Random(1), {}, {}
     async with opened(tmp_path / "store") as store:
 

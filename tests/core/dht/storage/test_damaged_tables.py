@@ -188,7 +188,7 @@ async def test_damaged_promises_are_never_given_up(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("room", [3, 7, 9, 500])
-async def test_rocksdb_reads_a_removal_at_any_offset_of_a_block(tmp_path: Path, room: int) -> None:
+async def test_rocksdb_reads_a_manifest_removal_entry_at_any_block_offset(tmp_path: Path, room: int) -> None:
     _, tables = await filled(tmp_path, random.Random(1), "keys")
     path = manifest.manifest_of(tmp_path)
     size = path.stat().st_size

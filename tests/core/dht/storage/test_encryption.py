@@ -111,7 +111,7 @@ async def test_existing_plaintext_is_encrypted_in_the_background(
     assert found_in(folder, b"value of ") == []
 
 
-async def test_the_pass_resumes_once_a_damaged_table_has_healed(
+async def test_encryption_pass_resumes_once_a_damaged_table_has_healed(
     tmp_path: Path, key_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(encrypt_existing, "DAMAGE_PAUSE_S", 0.01)
@@ -180,7 +180,7 @@ async def test_a_changed_or_moved_record_is_not_served(tmp_path: Path, key_file:
         assert await all_hints(store) == ([hint(2)], [hint(1).name])
 
 
-async def test_the_wrong_key_or_none_is_an_error_of_its_own(tmp_path: Path, key_file: Path) -> None:
+async def test_wrong_or_missing_key_raises_a_specific_error(tmp_path: Path, key_file: Path) -> None:
     folder = tmp_path / "data"
     async with opened(folder, key_file) as store:
         await store.apply(inserts({b"k": rec(b"k")}))
@@ -228,7 +228,7 @@ async def test_plaintext_cannot_be_reenabled_without_the_key(tmp_path: Path, key
             pass
 
 
-async def test_a_running_store_takes_a_new_key(tmp_path: Path, key_file: Path) -> None:
+async def test_running_store_accepts_a_new_key(tmp_path: Path, key_file: Path) -> None:
     folder, [old] = tmp_path / "data", read_keys(key_file)
     new = new_key()
     async with opened(folder, key_file) as store:
@@ -272,7 +272,7 @@ async def test_many_starts_leave_few_data_keys(tmp_path: Path, key_file: Path, m
 
 
 @pytest.mark.posix
-def test_a_key_file_is_for_its_owner_alone(tmp_path: Path, key_file: Path) -> None:
+def test_key_file_must_be_private_to_its_owner(tmp_path: Path, key_file: Path) -> None:
     assert key_file.stat().st_mode & 0o777 == 0o600
     key_file.chmod(0o644)
     [_] = read_keys(key_file)  # Its directory's permissions keep other users out.

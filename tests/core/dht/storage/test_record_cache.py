@@ -13,7 +13,7 @@ def look(cache: RecordCache, key: bytes) -> bytes | None:
     return cache.young.get(key) or cache.old(key)
 
 
-def test_it_keeps_what_was_put_last() -> None:
+def test_cache_keeps_the_most_recently_put_records() -> None:
     cache = RecordCache(1 << 16)
     cache.put({b"a": b"1", b"b": b"2"})
     cache.put({b"a": b"3"})
@@ -35,7 +35,7 @@ def test_used_records_stay_and_unused_ones_are_evicted() -> None:
     assert len(cache) <= 200
 
 
-def test_all_that_fits_is_kept_in_the_young_generation() -> None:
+def test_working_set_that_fits_stays_in_the_young_generation() -> None:
     cache = RecordCache(200 * (ENTRY_OVERHEAD_BYTES + 100))
     rng = random.Random(1)
     keys = [b"%d" % number for number in range(140)]
@@ -48,7 +48,7 @@ def test_all_that_fits_is_kept_in_the_young_generation() -> None:
     assert missed == len(keys) == len(cache.young)
 
 
-def test_of_large_records_the_headers_are_kept() -> None:
+def test_only_headers_of_large_records_are_cached() -> None:
     cache = RecordCache(1 << 16)
     large = {b"%d" % number: bytes([number]) * (RECORD_BYTES_MAX + 1) for number in range(20)}
     cache.put(large | {b"small": b"s"})

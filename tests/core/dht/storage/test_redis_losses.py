@@ -65,7 +65,7 @@ async def assert_fails(store: RedisStore, told: list[StorageError], why: str) ->
 
 @pytest.mark.parametrize("command", ["FLUSHALL", "DEL node:records"])
 @pytest.mark.parametrize("call", ["none", "write", "fact"])
-async def test_a_running_node_notices_soon_that_its_records_are_gone(
+async def test_running_node_soon_detects_that_its_records_are_gone(
     server: RedisServer, command: str, call: str
 ) -> None:
     told: list[StorageError] = []
@@ -105,7 +105,7 @@ async def test_safe_settings_at_startup_alone_are_not_trusted(server: RedisServe
 
 
 @pytest.mark.parametrize("last", ["record", "promise", "fact"])
-async def test_a_server_that_comes_back_with_an_older_state_is_noticed(tmp_path: Path, last: str) -> None:
+async def test_server_restarted_with_an_older_state_is_detected(tmp_path: Path, last: str) -> None:
     folder, copy = tmp_path / "data", tmp_path / "copy"
     folder.mkdir()
     told: list[StorageError] = []
@@ -141,7 +141,7 @@ async def test_node_does_not_start_on_partial_data(server: RedisServer, part: st
             pass
 
 
-async def test_a_server_that_is_told_to_evict_is_not_used_until_that_is_undone(
+async def test_server_is_not_used_while_eviction_is_enabled(
     server: RedisServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(redis_store, "CHECK_INTERVAL_S", 0.0)
@@ -169,7 +169,7 @@ async def test_a_server_that_is_told_to_evict_is_not_used_until_that_is_undone(
         await assert_fails(store, told, "")
 
 
-async def test_a_server_that_stops_syncing_may_not_restart_from_then_on(
+async def test_server_that_stops_syncing_is_not_trusted_after_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(redis_store, "CHECK_INTERVAL_S", 0.01)
@@ -209,7 +209,7 @@ async def test_aof_is_trusted_only_after_its_rewrite(server: RedisServer, monkey
             await assert_fails(store, told, "restarted")
 
 
-async def test_a_node_votes_on_any_server(server: RedisServer) -> None:
+async def test_promise_is_stored_before_it_is_acknowledged_on_any_server(server: RedisServer) -> None:
     """A server that may lose a vote is not trusted after it restarts."""
     async with opened(server.url) as store:
         replica = Replica(store, HLC(), SystemClock(), Metrics(), max_clock_skew_ms=1)

@@ -142,7 +142,7 @@ async def test_two_nodes_on_one_server_do_not_see_each_other(server: RedisServer
         assert await all_promises(a) == {b"key": promise(1)}
 
 
-async def test_all_of_a_node_is_under_its_prefix(server: RedisServer) -> None:
+async def test_all_keys_of_a_node_are_under_its_prefix(server: RedisServer) -> None:
     async with opened(server.url, "cluster:node 1") as store:
         await store.apply(inserts({b"key": rec(b"key", expires_ms=5)}))
         await store.put_meta("identity", b"x")
@@ -210,7 +210,7 @@ async def test_a_full_server_refuses_writes_and_serves_reads(server: RedisServer
         assert await store.get(b"a") == rec(b"a", hlc=2)
 
 
-async def test_past_its_limit_the_node_takes_only_deletions(server: RedisServer) -> None:
+async def test_store_above_its_limit_accepts_only_deletions(server: RedisServer) -> None:
     async with opened(server.url, max_mb=16) as store:
         content = {b"%d" % at: rec(b"%d" % at, bytes(1 << 20)) for at in range(15)}
         await store.apply(inserts(content))
@@ -226,7 +226,7 @@ async def test_past_its_limit_the_node_takes_only_deletions(server: RedisServer)
             await store.apply(inserts({b"more": rec(b"more", b"1")}))
 
 
-async def test_data_that_does_not_fit_the_memory_is_not_opened_in_part(
+async def test_store_that_does_not_fit_in_memory_is_not_opened_partially(
     server: RedisServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with opened(server.url) as store:
@@ -301,7 +301,7 @@ async def test_a_restart_that_loses_nothing_fails_no_call(tmp_path: Path) -> Non
             assert await store.count() == Count(3, True)
 
 
-async def test_a_write_that_failed_cannot_land_on_a_newer_one(server: RedisServer) -> None:
+async def test_failed_write_cannot_overwrite_a_newer_one(server: RedisServer) -> None:
     async with linked(server) as link, opened(link.url, timeout_s=0.3) as store, raw(server.url) as client:
         await store.apply(inserts({b"a": rec(b"a")}))
         link.broken = True
@@ -313,7 +313,7 @@ async def test_a_write_that_failed_cannot_land_on_a_newer_one(server: RedisServe
         assert await client.hget("node:records", "a") == rec(b"a", b"newer", hlc=3)  # type: ignore[misc]
 
 
-async def test_a_write_of_a_dead_process_cannot_land_on_a_newer_one(
+async def test_write_of_a_dead_process_cannot_overwrite_a_newer_one(
     server: RedisServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(redis_store, "SILENT_S", 2)
@@ -406,7 +406,7 @@ async def test_a_restart_from_an_old_snapshot_is_refused_until_cleared(tmp_path:
             assert await store.count() == Count(0, True)
 
 
-async def test_a_server_that_syncs_always_may_restart(tmp_path: Path) -> None:
+async def test_server_that_always_syncs_is_trusted_after_a_restart(tmp_path: Path) -> None:
     with redis_server(tmp_path, "--appendonly", "yes", "--appendfsync", "always") as server:
         told: list[StorageError] = []
         async with opened(server.url) as store:
@@ -467,7 +467,7 @@ async def test_a_server_that_may_evict_the_records_is_refused(tmp_path: Path, co
                 assert await store.count() == Count(0, True)
 
 
-async def test_a_server_that_hides_its_settings_may_not_restart(tmp_path: Path) -> None:
+async def test_server_that_hides_its_settings_is_not_trusted_after_a_restart(tmp_path: Path) -> None:
     with redis_server(tmp_path, "--appendonly", "yes", "--appendfsync", "always") as server:
         url = server.url.replace("//", "//guest:any@")
         for start in range(2):
@@ -544,7 +544,7 @@ def test_a_bad_url_is_a_configuration_error() -> None:
             asyncio.run(attempt(url))
 
 
-def test_without_the_client_library_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_client_library_gives_install_instructions(monkeypatch: pytest.MonkeyPatch) -> None:
     real = builtins.__import__
 
     def missing(name: str, *rest: Any, **more: Any) -> Any:

@@ -284,7 +284,9 @@ async def test_a_read_only_disk_is_refused(small_disk: Path) -> None:
 
 @pytest.mark.root
 @as_root
-async def test_large_records_on_a_full_disk(small_disk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_disk_refuses_large_records_and_loses_none(
+    small_disk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(value_files, "FILE_BYTES", 1 << 20)
     monkeypatch.setattr(rocksdb, "RESUME_INTERVAL_S", 0.02)
 

@@ -37,7 +37,7 @@ async def _cached_by_a_scan(folder: Path) -> int:
 
 
 @pytest.mark.parametrize("gaps", [(1,), (1, 2, 3), (31,), (1,) * 10 + (91,) * 30])
-async def test_a_run_of_keys_in_token_order_is_read_and_purged_without_lookups(
+async def test_consecutive_keys_in_token_order_are_read_and_purged_without_lookups(
     tmp_path: Path, gaps: tuple[int, ...]
 ) -> None:
     token_of = token_bytes("xxh3")

@@ -233,7 +233,7 @@ async def test_a_sync_works_whatever_the_mode(tmp_path: Path, mode: WalSync) -> 
             store.write(RecordBatch(promises={b"a": promise(3)}))
 
 
-async def test_syncs_beside_the_interval_sync_queue_up(tmp_path: Path) -> None:
+async def test_syncs_queue_behind_the_interval_sync(tmp_path: Path) -> None:
     async with opened(tmp_path / "a", WalSync.INTERVAL, wal_sync_interval_ms=1) as store:
         engine = store._engine
         assert engine is not None

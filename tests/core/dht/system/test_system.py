@@ -32,7 +32,7 @@ from agi.core.dht.transport.sockets import bind
 on_macos = pytest.mark.skipif(system.NAME != "macOS", reason="needs macOS")
 
 
-async def test_what_needs_linux_is_refused_in_one_line(
+async def test_linux_only_features_are_refused_in_one_line(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(system, "UNSUPPORTED", portable.LINUX_ONLY)
@@ -94,7 +94,7 @@ def test_resident_memory_is_in_bytes() -> None:
     assert len(block) < held < system.physical_memory()
 
 
-def test_the_portable_inner_port_tells_its_callers_apart() -> None:
+def test_portable_inner_port_identifies_each_caller() -> None:
     async def connect() -> None:
         loop = asyncio.get_running_loop()
         with socket.create_server(("127.0.0.1", 0)) as server:
@@ -117,7 +117,7 @@ def test_the_portable_secret_file_is_private_and_removed() -> None:
     assert not Path(path).parent.exists()
 
 
-def test_files_of_the_finder_are_not_foreign(tmp_path: Path) -> None:
+def test_finder_files_do_not_count_as_foreign(tmp_path: Path) -> None:
     names = [".DS_Store", "._.DS_Store", ".fseventsd"]
     for name in names:
         (tmp_path / name).touch()
@@ -163,7 +163,7 @@ def test_a_store_from_a_macos_archive_opens(tmp_path: Path) -> None:
 
 @pytest.mark.posix
 @pytest.mark.long
-def test_a_node_with_a_full_backlog_is_not_taken_for_one_of_another_host(tmp_path: Path) -> None:
+def test_node_with_a_full_backlog_is_not_mistaken_for_one_on_another_host(tmp_path: Path) -> None:
     with SyncDHTClient.open(tmp_path, timeout=60), contextlib.ExitStack() as waiting:
         node = listener(str(tmp_path))
         os.kill(node, signal.SIGSTOP)

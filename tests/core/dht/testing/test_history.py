@@ -18,7 +18,7 @@ def ticking() -> OperationHistory:
     return OperationHistory(itertools.count(10, 5).__next__)
 
 
-def test_the_lines_are_those_of_the_documented_format() -> None:
+def test_lines_follow_the_documented_format() -> None:
     history = ticking()
     write = history.invoke("c1", Function.WRITE, "cart", {"items": [1, 2.5, None]})
     add = history.invoke(2, "incr", "hits", 3)
@@ -67,7 +67,7 @@ RESULTS: dict[str, st.SearchStrategy[Any]] = {
 
 @settings(max_examples=60)
 @given(st.data())
-def test_a_history_comes_back_from_its_lines(data: st.DataObject) -> None:
+def test_history_round_trips_through_its_lines(data: st.DataObject) -> None:
     history = OperationHistory(itertools.accumulate(itertools.repeat(data.draw(st.integers(0, 10)))).__next__)
     running: dict[int | str, Any] = {}
     for _ in range(data.draw(st.integers(0, 12))):
@@ -87,7 +87,7 @@ def test_a_history_comes_back_from_its_lines(data: st.DataObject) -> None:
     assert list(again.lines()) == list(history.lines())
 
 
-def test_a_file_comes_back_and_is_replaced_as_a_whole(tmp_path: Path) -> None:
+def test_history_file_round_trips_and_is_replaced_atomically(tmp_path: Path) -> None:
     path = tmp_path / "run.jsonl"
     history = ticking()
     history.invoke("a", "write", "k", "line\nbreak\u2028and more").ok()
@@ -106,7 +106,7 @@ def test_a_file_comes_back_and_is_replaced_as_a_whole(tmp_path: Path) -> None:
         OperationHistory.read(tmp_path / "missing")
 
 
-def test_no_events_are_a_history(tmp_path: Path) -> None:
+def test_empty_history_is_valid(tmp_path: Path) -> None:
     ticking().write(tmp_path / "none.jsonl")
     assert OperationHistory.read(tmp_path / "none.jsonl").operations == []
 
@@ -238,7 +238,7 @@ def test_a_call_that_is_invalid_is_refused_and_changes_nothing() -> None:
     history.invoke("a", "read", "k").ok(1)
 
 
-def test_a_clock_that_goes_back_is_noticed() -> None:
+def test_clock_going_backwards_is_detected() -> None:
     times = iter((5, 4, 5, 3, 6))
     history = OperationHistory(times.__next__)
     handle = history.invoke("a", "read", "k")
@@ -251,7 +251,7 @@ def test_a_clock_that_goes_back_is_noticed() -> None:
     assert [(op.invoked_ns, op.returned_ns) for op in history.operations] == [(5, 5), (6, None)]
 
 
-def test_a_value_that_is_changed_later_stays_as_it_was() -> None:
+def test_recorded_value_is_unaffected_by_later_mutation() -> None:
     history = ticking()
     value: list[Any] = [1, {"x": [2]}]
     handle = history.invoke("a", "write", "k", value)

@@ -153,7 +153,7 @@ def test_non_linearizable_histories_are_rejected(name: str) -> None:
     assert verdict(WRONG[name]) is Verdict.VIOLATION
 
 
-def test_keys_are_apart_and_so_are_a_lock_and_a_register() -> None:
+def test_each_key_and_model_is_checked_independently() -> None:
     history = OperationHistory(itertools.count().__next__)
     history.invoke("a", "write", "x", 1).ok()
     history.invoke("a", "lock", "x").ok(4)
@@ -168,7 +168,7 @@ def test_keys_are_apart_and_so_are_a_lock_and_a_register() -> None:
     assert [(wrong.model, wrong.key) for wrong in result.violations] == [("lock", "x"), ("register", "y")]
 
 
-def test_no_operation_is_left_out_in_silence() -> None:
+def test_unknown_operation_is_refused() -> None:
     stray = RecordedOperation(0, "a", "append", "k", "x", 0, 0, Completion.OK, None, 1, 1)
     with pytest.raises(MalformedHistory, match="append"):
         check([stray])
@@ -177,7 +177,7 @@ def test_no_operation_is_left_out_in_silence() -> None:
 # --- what is shown of a violation
 
 
-def test_a_violation_shows_the_smallest_prefix_and_what_was_possible() -> None:
+def test_violation_shows_the_smallest_prefix_and_the_possible_values() -> None:
     history = told(
         "a write 1; a ok; b write 2; c write 3; b ok; c ok; d write 4; d info; "
         "r read; e write 5; r ok 1; e ok; r read; r ok 5; r read; r ok 9"
@@ -194,14 +194,14 @@ def test_a_violation_shows_the_smallest_prefix_and_what_was_possible() -> None:
     assert "#3" not in shown and "#5 process e: write 5, pending" in shown
 
 
-def test_the_window_begins_with_the_earliest_that_overlaps() -> None:
+def test_violation_window_starts_at_the_earliest_overlapping_operation() -> None:
     (violation,) = check(
         told("a write 1; a ok; b write 2; c write 3; r read; c ok; b ok; r ok 4").operations
     ).violations
     assert violation.window_ns == (3_000_000, 8_000_000)
 
 
-def test_a_long_history_fails_where_it_went_wrong() -> None:
+def test_long_history_reports_the_failing_operation() -> None:
     history = atomic(random.Random(5), count=3000, keys=1, unknown=0.0)
     reads = [op for op in history.operations if op.f == "read" and op.outcome is Completion.OK]
     lies = [reads[len(reads) // 2], reads[-1]]
@@ -359,7 +359,7 @@ def histories(draw: st.DrawFn, invoked: dict[str, st.SearchStrategy[Any]], count
 @pytest.mark.parametrize(
     ("invoked", "count_max", "examples"), [(REGISTER, 6, 500), (LOCK, 6, 250)], ids=["register", "lock"]
 )
-def test_the_verdict_is_that_of_trying_every_order(
+def test_verdict_matches_brute_force_over_all_orders(
     invoked: dict[str, st.SearchStrategy[Any]], count_max: int, examples: int
 ) -> None:
     verdicts: Counter[bool] = Counter()
@@ -461,7 +461,7 @@ def atomic(
 
 
 @pytest.mark.heavy
-def test_the_verdict_is_that_of_a_plain_search() -> None:
+def test_verdict_matches_an_unoptimized_search() -> None:
     verdicts: Counter[bool] = Counter()
     for seed in range(400):
         rng = random.Random(seed)
@@ -542,7 +542,7 @@ def many_at_once(history: OperationHistory) -> int:
 
 
 @pytest.mark.parametrize("happened", [many_unknown, many_equal, many_twice, many_at_once])
-def test_what_cannot_matter_is_not_tried(happened: Callable[[OperationHistory], int]) -> None:
+def test_irrelevant_operations_are_pruned_from_the_search(happened: Callable[[OperationHistory], int]) -> None:
     history = OperationHistory(itertools.count().__next__)
     gone = happened(history)
     assert check(history.operations, limit=2000).verdict is Verdict.LINEARIZABLE
@@ -552,7 +552,7 @@ def test_what_cannot_matter_is_not_tried(happened: Callable[[OperationHistory], 
     assert result.violations[0].failing.process == "z"
 
 
-def test_a_slow_operation_among_thousands() -> None:
+def test_one_slow_operation_among_thousands_is_checked_quickly() -> None:
     history = OperationHistory(itertools.count().__next__)
     slow = history.invoke("slow", "write", "k", "late")
     for number in range(5000):

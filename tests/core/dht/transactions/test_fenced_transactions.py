@@ -50,7 +50,7 @@ async def test_a_former_holders_transaction_is_refused(nodes: int, successor: st
         assert await client.get_many(["a", "b"]) == {"a": b"1", "b": b"1"}
 
 
-async def test_a_lock_that_changes_hands_during_the_commit_refuses_it(nodes: int) -> None:
+async def test_transaction_is_refused_if_its_lock_is_taken_over_during_the_commit(nodes: int) -> None:
     async with Cluster(nodes) as cluster:
         client, other = await cluster.client(), await cluster.client()
         former = await fence_of_a_turn(client)
@@ -95,7 +95,7 @@ async def test_a_former_holders_write_just_before_the_fence_causes_a_rerun(nodes
         assert await client.transact(overtaken, fence=await fence_of_a_turn(client)) == b"late"
 
 
-async def test_reading_a_key_does_not_make_it_belong_to_the_lock(nodes: int) -> None:
+async def test_reading_a_key_does_not_bind_it_to_the_lock(nodes: int) -> None:
     async with Cluster(nodes) as cluster:
         client = await cluster.client()
         one, two, owner = [await fence_of_a_turn(client, name) for name in ("one", "two", "owner")]

@@ -133,7 +133,7 @@ async def test_the_large_values_of_its_group_do_not_cost_a_function_its_snapshot
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-async def test_a_reader_passes_the_locks_for_which_its_clients_writer_times_out(nodes: int) -> None:
+async def test_reader_is_not_blocked_by_locks_on_which_a_writer_of_its_client_times_out(nodes: int) -> None:
     async with Cluster(nodes) as cluster:
         client, steps = await cluster.client(), (await cluster.client())._steps
         slow = steps.new_attempt(0, steps.monotonic() + 20)
@@ -148,7 +148,7 @@ async def test_a_reader_passes_the_locks_for_which_its_clients_writer_times_out(
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-async def test_closing_the_client_ends_its_transactions_at_once_with_true_outcomes(nodes: int) -> None:
+async def test_closing_the_client_aborts_its_transactions_with_accurate_outcomes(nodes: int) -> None:
     async with Cluster(nodes) as cluster:
         other = await cluster.client()
         for iterations in range(45):
@@ -181,7 +181,7 @@ async def test_a_full_store_refuses_a_transaction_before_it_commits(nodes: int) 
 
 
 @pytest.mark.parametrize("refused_by", ["coordinator", "replicas"])
-async def test_a_value_without_room_at_the_anchor_fails_only_its_own_transaction(refused_by: str) -> None:
+async def test_value_that_does_not_fit_at_the_anchor_fails_only_its_own_transaction(refused_by: str) -> None:
     class Store(MemoryStore):
         def write(self, batch) -> None:
             if any(len(record) > 10_000 for record in batch.records.values()):
@@ -217,7 +217,7 @@ async def test_a_wide_transaction_commits_beside_small_ones() -> None:
         assert sum(map(int, (await client.get_many(keys)).values())) == 128 + 2 * small
 
 
-async def test_the_locks_of_a_dead_client_are_removed_although_nobody_waits() -> None:
+async def test_locks_of_a_dead_client_are_removed_even_without_waiters() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await client._steps.new_attempt(0, client._steps.monotonic() + 1).take([b"a", b"b"])
@@ -226,7 +226,7 @@ async def test_the_locks_of_a_dead_client_are_removed_although_nobody_waits() ->
                 await asyncio.sleep(0.5)
 
 
-async def test_a_function_that_loops_on_a_contradiction_runs_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_function_that_loops_on_inconsistent_reads_is_rerun(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.transactions.attempt.RECHECK_BYTES", 0)
     async with Cluster(3) as cluster:
         client = await cluster.client()
@@ -257,7 +257,7 @@ async def test_repeated_reads_yield_to_the_event_loop() -> None:
         await client.transact(spin)
 
 
-async def test_timeouts() -> None:
+async def test_transaction_timeout_is_distinct_from_the_functions_own_timeout_error() -> None:
     async with Cluster(3) as cluster:
         client, own, values = await cluster.client(), TimeoutError("the model did not answer"), itertools.count()
 

@@ -30,7 +30,7 @@ from agi.core.dht.transactions.attempt import Attempt, Conflict, NewValue
 from agi.core.dht.types import Fence
 
 
-async def test_all_is_written_or_nothing() -> None:
+async def test_transaction_writes_all_keys_or_none() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await client.put_many({"a": b"5", "b": b"0", "gone": b"x"})
@@ -117,7 +117,7 @@ async def _add(tx: Transaction, keys: list[str]) -> None:
         tx.put(key, b"%d" % (int(value or 0) + 1))
 
 
-async def test_many_that_want_the_same_keys_all_succeed() -> None:
+async def test_contending_transactions_all_succeed() -> None:
     """A read-only transaction over all keys also completes, although others keep changing them."""
     async with Cluster(3) as cluster:
         client, keys = await cluster.client(), [f"k{i}" for i in range(6)]
@@ -129,7 +129,7 @@ async def test_many_that_want_the_same_keys_all_succeed() -> None:
         assert sum([int(await client.get(key) or 0) for key in keys]) == 6 + 80
 
 
-async def test_a_client_that_dies_delays_others_for_a_moment() -> None:
+async def test_dead_client_delays_others_only_briefly() -> None:
     async with Cluster(3) as cluster:
         dying, client = await cluster.client(), await cluster.client()
         await client.put_many({"a": b"1", "b": b"1"})
@@ -145,7 +145,7 @@ async def test_a_client_that_dies_delays_others_for_a_moment() -> None:
         assert await client.get("a") == b"2"
 
 
-async def test_a_fence_and_an_expected_version() -> None:
+async def test_fence_and_expected_version_are_enforced() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
 
@@ -206,7 +206,7 @@ async def test_invalid_transactions_are_refused() -> None:
         assert await client.get("k0") is None
 
 
-async def test_a_transaction_that_is_over_takes_no_write() -> None:
+async def test_finished_transaction_refuses_writes() -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client()
         kept: list[Transaction] = []
@@ -223,7 +223,7 @@ async def test_a_transaction_that_is_over_takes_no_write() -> None:
             kept[0].put("a", b"lost")
 
 
-async def test_a_node_of_an_earlier_version_is_named() -> None:
+async def test_error_names_the_node_that_is_too_old() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         cluster.upgrade()
@@ -232,7 +232,7 @@ async def test_a_node_of_an_earlier_version_is_named() -> None:
         assert await client.get("a") is None
 
 
-def test_threads() -> None:
+def test_blocking_transactions_work_from_many_threads() -> None:
     def move(tx: SyncTransaction) -> int:
         count = int(tx.get("a") or 0) + 1
         tx.put("a", b"%d" % count)
@@ -289,7 +289,7 @@ async def test_transactions_lock_a_contended_key_in_arrival_order() -> None:
         assert order == sorted(order)
 
 
-async def test_a_node_that_lets_a_transaction_wait_is_not_taken_for_dead() -> None:
+async def test_node_that_queues_a_transaction_is_not_treated_as_dead() -> None:
     async with Cluster(3) as cluster:
         others, client = await cluster.client(), await cluster.client(host="patient")
         asked: list[str] = []

@@ -131,24 +131,24 @@ def test_wire_constants() -> None:
     assert types.KEY_BYTES_MAX == 1024
 
 
-def test_every_message_has_a_sample_and_survives_the_wire() -> None:
+def test_every_message_has_a_sample_and_round_trips() -> None:
     assert {type(message) for message in SAMPLES} == set(KIND_OF)
     assert FrameReader().feed(STREAM) == SAMPLES
 
 
-def test_a_stream_cut_in_two_at_every_byte() -> None:
+def test_stream_split_at_every_byte_decodes() -> None:
     for at in range(len(STREAM) + 1):
         reader = FrameReader()
         assert reader.feed(STREAM[:at]) + reader.feed(STREAM[at:]) == SAMPLES, at
 
 
-def test_a_stream_of_single_bytes() -> None:
+def test_stream_of_single_bytes_decodes() -> None:
     reader = FrameReader()
     assert [message for byte in STREAM for message in reader.feed(bytes([byte]))] == SAMPLES
 
 
 @given(cuts=st.lists(st.integers(0, len(STREAM)), max_size=12))
-def test_a_stream_cut_anywhere(cuts: list[int]) -> None:
+def test_randomly_split_stream_decodes(cuts: list[int]) -> None:
     reader = FrameReader()
     edges = [0, *sorted(cuts), len(STREAM)]
     got = [message for a, b in itertools.pairwise(edges) for message in reader.feed(STREAM[a:b])]
@@ -177,7 +177,7 @@ def _feed_all(data: bytes, step: int) -> list[Message]:
 
 
 @given(data=st.binary(max_size=300), step=st.integers(1, 300))
-def test_random_bytes_raise_nothing_but_the_two_errors(data: bytes, step: int) -> None:
+def test_random_bytes_raise_only_the_declared_errors(data: bytes, step: int) -> None:
     try:
         _feed_all(data, step)
     except DHTError as error:
@@ -185,7 +185,7 @@ def test_random_bytes_raise_nothing_but_the_two_errors(data: bytes, step: int) -
 
 
 @given(kind=st.sampled_from(sorted(KINDS)), body=st.binary(max_size=200))
-def test_random_bodies_raise_nothing_but_a_mismatch(kind: int, body: bytes) -> None:
+def test_random_bodies_raise_only_protocol_mismatch(kind: int, body: bytes) -> None:
     frame = struct.pack("<IBB", len(body) + 2, MAGIC, kind) + body
     try:
         (message,) = FrameReader().feed(frame)
@@ -200,7 +200,7 @@ def test_random_bodies_raise_nothing_but_a_mismatch(kind: int, body: bytes) -> N
     changes=st.lists(st.tuples(st.integers(0, 400), st.integers(0, 255)), min_size=1, max_size=4),
     step=st.integers(1, 64),
 )
-def test_mutated_frames_raise_nothing_but_the_two_errors(
+def test_mutated_frames_raise_only_the_declared_errors(
     sample: Message, changes: list[tuple[int, int]], step: int
 ) -> None:
     frame = bytearray(encode(sample))
@@ -231,7 +231,7 @@ def test_well_formed_bodies_of_the_wrong_shape_are_a_mismatch(kind: int, body: o
     assert type(message) is KINDS[kind]
 
 
-def test_a_body_nested_without_end_is_a_mismatch() -> None:
+def test_deeply_nested_body_raises_protocol_mismatch() -> None:
     body = b"\x91" * 100_000
     with pytest.raises(ProtocolMismatch):
         FrameReader().feed(struct.pack("<IBB", len(body) + 2, MAGIC, 10) + body)
@@ -268,7 +268,7 @@ def test_invalid_frames_raise_protocol_mismatch(data: bytes) -> None:
         FrameReader().feed(data)
 
 
-def test_the_frame_limit_holds_exactly() -> None:
+def test_frame_limit_is_exact() -> None:
     overhead = len(encode(messages.QueryReply(id=1, body=bytes(1 << 20)))) - (1 << 20) - 4
     largest = messages.QueryReply(id=1, body=bytes(FRAME_BYTES_MAX - overhead))
     frame = encode(largest)

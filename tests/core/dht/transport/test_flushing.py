@@ -8,7 +8,7 @@ from unittest.mock import Mock
 from agi.core.dht.transport.native import NativeTransport
 
 
-async def test_a_socket_that_uvloop_has_closed() -> None:
+async def test_socket_closed_by_uvloop_does_not_block_other_flushes() -> None:
     transport = NativeTransport()
     closed, open_ = [Mock(**{"get_extra_info.return_value": None}) for _ in range(2)]
     closed.write.side_effect = RuntimeError("unable to perform operation: the handler is closed")

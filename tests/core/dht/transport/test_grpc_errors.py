@@ -128,7 +128,7 @@ async def test_a_long_or_broken_text_does_not_lose_the_error(service: tuple[Serv
 
 
 @large_grpc_messages
-async def test_the_largest_value_fits_into_a_call_and_a_larger_message_is_typed(
+async def test_largest_value_fits_in_a_call_and_a_larger_message_raises_a_typed_error(
     service: tuple[Service, DHTStub],
 ) -> None:
     request = dht_pb2.PutRequest(key="k" * 1024, value=bytes(VALUE_BYTES_MAX))

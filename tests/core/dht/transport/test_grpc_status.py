@@ -25,5 +25,5 @@ def test_a_long_text_fits_into_the_metadata_in_any_language(sign: str) -> None:
     assert len(detail) * 4 / 3 < ERROR_MESSAGE_BYTES_MAX * 1.5
 
 
-def test_a_short_text_stays() -> None:
+def test_short_text_is_not_truncated() -> None:
     assert _cut_for_status("没有这样的键 (100%)") == "没有这样的键 (100%)"

@@ -286,7 +286,7 @@ async def test_an_unknown_disk_is_accepted_with_an_epoch_that_lists_it() -> None
         await (await cluster.wire(0, hello=known)).ask(Query(0, "status", 1000))
 
 
-async def test_the_first_message_is_a_hello_and_replies_are_no_requests() -> None:
+async def test_first_message_must_be_a_hello_and_replies_are_not_treated_as_requests() -> None:
     async with Cluster(1, factor=1) as cluster:
         wire = await cluster.wire(0)
         wire.link.send(ReplicaWriteReply(1))
@@ -324,7 +324,7 @@ async def test_large_frames_take_the_bulk_links_and_small_ones_do_not_wait_for_t
                 assert len(peer.links) == 2
 
 
-async def test_frames_are_sent_on_the_link_of_their_size() -> None:
+async def test_frames_are_routed_to_links_by_size() -> None:
     async with Cluster(2) as cluster:
         peer = cluster.node(0).peers.connected["n1"]
         sent: list[tuple[int, bytes]] = []

@@ -38,7 +38,7 @@ def test_replies_that_cannot_be_sent_are_logged_with_their_peer_and_cause_no_flo
     assert lines == [{**line, "held_back": held_back} for held_back in (0, 0, 3)]
 
 
-def test_a_sender_learns_whether_its_reply_left() -> None:
+def test_deliver_reports_whether_the_reply_was_sent() -> None:
     sent = []
     assert deliver(sent.append, Ping())
     assert sent == [Ping()]

@@ -70,7 +70,7 @@ def test_a_table_without_a_heartbeat_always_misses(tmp_path: Path, monkeypatch: 
     assert reader.get(b"k") is None and not writer.path.exists()
 
 
-def test_new_values_push_out_old_ones_and_none_is_taken_for_another(tmp_path: Path) -> None:
+def test_new_values_evict_old_ones_without_key_confusion(tmp_path: Path) -> None:
     writer = _writer(tmp_path, size=64 * 1024)
     reader = TableReader(writer.path, RUN)
     rng = random.Random(5)
@@ -118,7 +118,7 @@ while found < 20_000:
 """
 
 
-def test_another_process_never_reads_a_mixture(tmp_path: Path) -> None:
+def test_another_process_never_reads_a_torn_entry(tmp_path: Path) -> None:
     writer = _writer(tmp_path, size=64 * 1024)
     with subprocess.Popen([sys.executable, "-c", READS, writer.path], stdout=subprocess.PIPE) as reading:
         assert reading.stdout is not None and reading.stdout.readline() == b"ready\n"
@@ -129,7 +129,7 @@ def test_another_process_never_reads_a_mixture(tmp_path: Path) -> None:
         assert reading.returncode == 0
 
 
-def test_files_that_are_no_table_of_that_process_are_refused(tmp_path: Path) -> None:
+def test_foreign_files_are_refused(tmp_path: Path) -> None:
     writer = _writer(tmp_path)
     with pytest.raises(ValueError, match="not the shared-memory table of the expected node process"):
         TableReader(writer.path, RUN + 1)

@@ -61,7 +61,7 @@ def numbers(handler: Recorder) -> list[int]:
     return [message.id for _, message in handler.heard if not isinstance(message, Hello)]
 
 
-async def test_large_frames_leave_by_ucx_once_both_sides_know_it(ucx_transport: Callable[..., UcxTransport]) -> None:
+async def test_large_frames_use_ucx_once_both_sides_support_it(ucx_transport: Callable[..., UcxTransport]) -> None:
     one, other = ucx_transport(), ucx_transport(bytes_min=50_000)
     async with linked(one, other) as (link, near, far):
         sizes = [10, 60_000, 49_000, 3_000_000, 20, 50_001]
@@ -171,7 +171,7 @@ def test_a_library_that_pip_installed_is_found(ucx_transport, tmp_path: Path, mo
     assert type(create_transport("ucx")) is UcxTransport
 
 
-async def test_ucx_and_certificates_exclude_each_other() -> None:
+async def test_ucx_and_tls_are_mutually_exclusive() -> None:
     with pytest.raises(ConfigError, match=r"network\.transport .* and .*security\.certs .* cannot be combined"):
         load_config(None, {}, {"network.transport": "ucx", "security.certs": "certs"})
     client = DHTClient(transport="infiniband")

@@ -23,7 +23,7 @@ def _found(ranges: Ranges, key: bytes) -> list[tuple[bytes, bytes]]:
 
 
 @given(st.lists(st.tuples(SPANS, st.booleans()), max_size=30), st.lists(KEYS.filter(bool), min_size=1, max_size=10))
-def test_a_key_finds_all_ranges_around_it_from_the_inside_out(
+def test_key_finds_all_enclosing_ranges_innermost_first(
     steps: list[tuple[tuple[bytes, bytes], bool]], keys: list[bytes]
 ) -> None:
     ranges, known = Ranges(), dict[tuple[bytes, bytes], Range]()
@@ -55,5 +55,5 @@ def test_a_key_finds_all_ranges_around_it_from_the_inside_out(
         (b"a" * 1025, b"a" * 1024 + b"b", False),
     ],
 )
-def test_only_keys_and_prefixes_of_clients_are_ranges(start: bytes, end: bytes, allowed: bool) -> None:
+def test_only_client_keys_and_prefixes_are_valid_ranges(start: bytes, end: bytes, allowed: bool) -> None:
     assert is_range(start, end) is allowed

@@ -46,7 +46,7 @@ def _gone(version: int) -> bytes:
     return pack(KEY, b"", version, 7, flags=TOMBSTONE)
 
 
-def test_one_report_is_not_enough_and_a_third_adds_nothing(told: Told) -> None:
+def test_delivery_needs_two_reports_and_a_third_adds_nothing(told: Told) -> None:
     told.report("a", _put(1))
     assert told.events == [] and told.reconciler.to_read(SETTLE_S) == [KEY]
     told.report("bc", _put(1))
@@ -91,7 +91,7 @@ def test_a_moving_key_needs_both_replica_sets_and_one_epoch(told: Told) -> None:
     assert told.events == [(1, b"1")] and told.reconciler.to_read(0) == [KEY]
 
 
-def test_read_settles_earlier_reports_but_not_later_ones(told: Told) -> None:
+def test_read_supersedes_earlier_reports_but_not_later_ones(told: Told) -> None:
     told.report("a", _put(1), 1.0)
     told.report("b", _put(3), 3.0)
     told.reconciler.settled(KEY, None, began=2.0)
@@ -110,7 +110,7 @@ def test_read_that_found_nothing_does_not_undo_a_later_delivery(told: Told) -> N
     assert len(told.events) == 2, "a late report brings nothing back"
 
 
-def test_a_key_that_a_page_lacks_is_read(told: Told) -> None:
+def test_reported_key_missing_from_a_listing_page_is_read(told: Told) -> None:
     told.report("ab", _put(1))
     told.reconciler.passed("d", (b"", b"z"), [], 1.0)
     told.reconciler.passed("a", (b"l", b"z"), [], 1.0)
@@ -136,7 +136,7 @@ def test_a_value_confirmed_after_its_deletion_was_omitted_is_read_again(told: To
     assert told.events[-1] == (2, None) and told.reconciler.to_read(9) == []
 
 
-def test_register_is_delivered_by_its_votes(told: Told) -> None:
+def test_register_is_delivered_based_on_its_votes(told: Told) -> None:
     def vote(number: int, version: int, value: bytes | None) -> bytes:
         return register_of(KEY, ballot(number, 1), State(version, value))
 
@@ -153,7 +153,7 @@ def test_register_is_delivered_by_its_votes(told: Told) -> None:
     assert told.events[2:] == [(3, None)]
 
 
-def test_a_large_value_is_read(told: Told) -> None:
+def test_large_value_is_fetched_after_its_header_is_reported(told: Told) -> None:
     record = _put(1)
     header = record[:FLAGS] + bytes((CUT,)) + record[FLAGS + 1 : HEADER]
     told.report("abc", header)
@@ -203,9 +203,7 @@ def test_expired_key_that_awaits_its_read_is_rescheduled_ever_less_often(
     assert told.reconciler.to_read(2) == [KEY], "it was still live"
 
 
-def test_a_backlog_of_reads_is_not_checked_whole_after_each_of_them(
-    told: Told, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_read_backlog_is_not_rescanned_after_each_read(told: Told, monkeypatch: pytest.MonkeyPatch) -> None:
     reconciler, count = told.reconciler, 20 * READ_KEYS
     for key in map(b"%d".__mod__, range(count)):
         reconciler.report("a", key, pack(key, b"", 1, 7), 0.0)
