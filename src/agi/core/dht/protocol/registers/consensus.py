@@ -1,4 +1,4 @@
-"""Per-key CASPaxos: the acceptor's rules, the proposer's round, and a register's state and history (R1 to R11).
+"""Per-key CASPaxos: the acceptor's rules, the proposer's round, and a register's state and history (R1 to R12).
 
 In CASPaxos (Rystsov, 2018) a register has no log. A round reads the newest value, modifies it, and gets the result
 accepted. The acceptors are the key's replicas, and a quorum is a majority of each of its replica sets (T5). This
@@ -560,6 +560,10 @@ class Round:
         """The record that this Paxos round asks the replicas to accept. Empty until `propose` is called."""
         self._answered: set[str] = set()
         self._failed: set[str] = set()
+
+    def has_sole_acceptor(self, replica: str) -> bool:
+        """Whether no other replica votes in this round. That is never so during a transition."""
+        return len(self._sets) == 1 and tuple(self._sets[0]) == (replica,)
 
     def promised(self, replica: str, record: bytes | None) -> bool:
         """Counts a replica's promise and its stored record. Returns whether a quorum has promised."""
