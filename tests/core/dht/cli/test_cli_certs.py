@@ -55,7 +55,7 @@ def test_certs_prints_the_next_step_of_a_ca_rotation(run_cli: Any, tmp_path: Pat
         (("show",), "does not exist"),
     ],
 )
-def test_wrong_names_are_refused(run_cli: Any, tmp_path: Path, arguments: tuple[str, ...], why: str) -> None:
+def test_invalid_names_are_refused(run_cli: Any, tmp_path: Path, arguments: tuple[str, ...], why: str) -> None:
     done = run_cli("certs", *arguments, "--certs", str(tmp_path / "none"))
     assert done.code in (10, 11) and why in done.err
     assert not (tmp_path / "none").exists()

@@ -440,7 +440,7 @@ def test_bad_input_is_one_line_and_an_exit_code(
         ["scan", "-0"], ["scan", "-0", "--keys-only", "--json"], ["load", "/", "--encoding", "cp1252"],
     ],
 )  # fmt: skip
-def test_wrong_usage_is_exit_code_2(dht: Any, arguments: list[str]) -> None:
+def test_usage_error_exits_with_code_2(dht: Any, arguments: list[str]) -> None:
     ended = dht(*arguments, stdin=b"")
     assert ended.code == 2 and "Usage: agi-dht" in ended.err + ended.text and "Traceback" not in ended.err
 

@@ -105,7 +105,7 @@ def test_fence_rejects_a_former_holder(dht: Any) -> None:
     assert dht("delete", "c:k", "c:l", "--fence", "c:3:9").code == 2
 
 
-def test_wrong_arguments_run_nothing(dht: Any, tmp_path: Path) -> None:
+def test_invalid_arguments_run_nothing(dht: Any, tmp_path: Path) -> None:
     made = tmp_path / "made"
     for arguments in (["--ttl", "0"], ["--ttl", "-1"], ["--ttl", "nan"], ["--timeout", "-1"], ["--grace", "nan"]):
         assert dht("lock", "c:4", *arguments, "--", "touch", str(made)).code == 10, arguments

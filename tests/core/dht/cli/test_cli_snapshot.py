@@ -412,7 +412,7 @@ def test_snapshot_commands_are_audited_without_their_data():
     assert describe(Query(1, "restore_records@n1", 0, b"values"))[:3] == (WRITES, "restore_records@n1", ())
 
 
-async def test_an_interrupted_restore_serves_nothing_until_it_is_repeated(backup, command, monkeypatch):
+async def test_interrupted_restore_serves_nothing_until_it_is_rerun(backup, command, monkeypatch):
     monkeypatch.setattr(restore, "BATCH_RECORDS", 50)
     older = BackupDirectory(backup).survey()[0][0].info.name
     async with Cluster(3, loopback=True) as target:

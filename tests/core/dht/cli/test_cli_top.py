@@ -108,7 +108,7 @@ def test_terminal_is_restored_after_a_signal(terminal: Terminal, number: signal.
     assert _is_as_before(terminal) and terminal.process.wait(WAIT_S) == 128 + number
 
 
-def test_it_can_be_suspended(terminal: Terminal) -> None:
+def test_top_can_be_suspended(terminal: Terminal) -> None:
     terminal.until(b"node v")
     terminal.process.send_signal(signal.SIGTSTP)
     assert _is_as_before(terminal)

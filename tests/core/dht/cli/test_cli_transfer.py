@@ -174,7 +174,7 @@ def test_json_lines_are_loaded_and_each_invalid_one_is_reported(dht: Any, tmp_pa
     }  # fmt: skip
 
 
-def test_a_line_that_never_ends_is_skipped_whole(dht: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unterminated_oversized_line_is_skipped(dht: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(formats, "LINE_MAX", 50)
     long, short = (b'{"key": "t:%s", "value": "%s"}\n' % each for each in ((b"long", b"x" * 500), (b"short", b"v")))
     went = dht("load", "-", stdin=short + long + short + long)

@@ -256,7 +256,7 @@ async def test_concurrent_updates_of_a_chunked_value_are_all_applied(monkeypatch
 
 
 @pytest.mark.usefixtures("small_chunks")
-async def test_calls_that_wait_for_a_failing_change_time_out_with_it() -> None:
+async def test_calls_queued_behind_a_failing_update_time_out_with_it() -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client()
         values, attempts = large_values.LargeValues(client), list[int]()
@@ -338,7 +338,7 @@ async def test_value_with_missing_chunks_raises_but_can_be_overwritten() -> None
 
 
 @large_grpc_messages
-async def test_grpc_and_the_console_show_the_value_or_say_that_it_is_omitted() -> None:
+async def test_grpc_and_the_console_show_the_value_or_mark_it_as_omitted() -> None:
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
         client, stub, middle = await cluster.client(timeout=WAIT_S), served.stub, b"ab" * 600_000
         await client.put(KEY, OLD, ttl_seconds=100)

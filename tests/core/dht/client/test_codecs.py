@@ -261,7 +261,7 @@ def test_arrays_round_trip_and_are_writable(array: Any) -> None:
     ],
     ids=["list", "bytes", "objects", "object field", "masked", "strings"],
 )
-def test_arrays_refuses_what_it_cannot_restore(value: Any) -> None:
+def test_arrays_codec_refuses_values_that_it_cannot_restore(value: Any) -> None:
     with pytest.raises(InvalidValue, match="the Arrays codec requires"):
         Arrays().encode(value)
 

@@ -246,7 +246,7 @@ async def test_retry_finds_a_write_whose_reply_was_lost() -> None:
         heard()
 
 
-async def test_retry_that_cannot_determine_the_outcome_says_so() -> None:
+async def test_retry_reports_an_outcome_that_it_cannot_determine() -> None:
     async with Cluster(3) as cluster:
         client, other = await connected(cluster), await cluster.client(host="other")
         key = key_of(0, cluster)

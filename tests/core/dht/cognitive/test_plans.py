@@ -228,7 +228,7 @@ async def test_plans_may_be_messages_of_another_package(client: DHTClient) -> No
         await theirs.put(PlanGraph(plan_id="p2"))
 
 
-async def test_wrong_arguments_change_nothing(client: DHTClient) -> None:
+async def test_invalid_arguments_change_nothing(client: DHTClient) -> None:
     plans = PlanCache(client)
 
     async def wrong() -> Any:

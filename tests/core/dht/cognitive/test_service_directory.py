@@ -50,7 +50,7 @@ async def test_follow_tracks_the_instances_of_a_service(cluster: Cluster, client
         await entry.__aexit__(None, None, None)
 
 
-async def test_wrong_arguments_change_nothing(client: DHTClient) -> None:
+async def test_invalid_arguments_change_nothing(client: DHTClient) -> None:
     wrong: list[tuple[type[Exception], tuple[Any, ...], dict[str, Any]]] = [
         (InvalidKey, ("", "h", 1), {}),
         (InvalidKey, ("a", "h", 1), {"instance": "x" * 513}),

@@ -548,7 +548,7 @@ def test_data_is_named_after_the_host_if_the_address_is_detected() -> None:
             assert not config.finds_address and config.store_name() == config.node_id()
 
 
-def test_a_container_without_a_name_of_its_own_keeps_its_directory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_container_with_a_generated_hostname_keeps_its_directory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "gethostname", lambda: "3f2a1b9c0d4e")
     config = load_config(None, {}, {"cluster.bootstrap_nodes": "h:7000"})
     contained = {"/.dockerenv"}

@@ -420,7 +420,7 @@ async def test_an_address_in_use_cannot_be_listened_on(wire: Wire) -> None:
     await _settled(wire, pair)
 
 
-async def test_a_closed_listener_keeps_its_links_and_takes_no_more(wire: Wire) -> None:
+async def test_closed_listener_keeps_its_links_and_accepts_no_new_ones(wire: Wire) -> None:
     pair = await wire.pair()
     await pair.listener.close()
     with pytest.raises(ConnectFailed):

@@ -186,7 +186,7 @@ async def test_late_replies_are_harmless() -> None:
 
 
 @pytest.mark.parametrize("ahead_s", [300, -300])
-async def test_a_put_begun_after_an_acknowledged_one_wins_whatever_the_clocks_say(ahead_s: int) -> None:
+async def test_put_started_after_an_acknowledged_one_wins_regardless_of_clocks(ahead_s: int) -> None:
     async with Cluster(3, settings={"dht.versions.max_clock_skew_ms": 600_000}) as cluster:
         cluster.clocks[0].ahead_ms = ahead_s * 1000
         wires = [await cluster.wire(i) for i in range(3)]

@@ -61,7 +61,7 @@ async def test_holder_that_cannot_renew_loses_the_lock_before_another_can_take_i
         assert events == ["held", "lost", "knows", "taken"]
 
 
-async def test_lock_lost_replaces_only_its_own_cancellation() -> None:
+async def test_lock_lost_replaces_only_the_cancellation_that_it_caused() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         current = asyncio.current_task()

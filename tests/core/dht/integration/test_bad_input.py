@@ -153,7 +153,7 @@ async def test_duplicate_node_id_is_refused(tmp_path: Path, certs: tuple[str, ..
 # --- settings
 
 
-async def test_a_wrong_configuration_file_names_its_line(tmp_path: Path) -> None:
+async def test_invalid_configuration_file_error_gives_the_line(tmp_path: Path) -> None:
     path = tmp_path / "dht.yaml"
     path.write_text("dht:\n  network:\n    port: 0\n    prot: 1\n", encoding="utf-8")
     ended = await refused(tmp_path, "--config", path)
@@ -383,7 +383,7 @@ async def test_invalid_calls_raise_typed_errors_and_write_nothing(tmp_path: Path
         await serves(running)
 
 
-async def test_wrong_addresses_and_clusters_at_the_client(tmp_path: Path) -> None:
+async def test_client_reports_bad_addresses_and_a_wrong_cluster(tmp_path: Path) -> None:
     async with node(tmp_path) as running:
         for address in ("localhost", "localhost:", "localhost:0", "localhost:65536", "::1:7000", "a b:1", ""):
             with pytest.raises(InvalidAddress):

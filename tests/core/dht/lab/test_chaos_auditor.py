@@ -135,7 +135,7 @@ def test_the_version_of_an_acknowledged_write_may_be_learnt_by_reading(story: St
 # --- what is not
 
 
-def test_a_lost_write_is_noticed(story: Story) -> None:
+def test_lost_write_is_detected(story: Story) -> None:
     story.put(b"a", version=10)
     story.put(b"b", version=20)
     story.final(b"a", 10)
@@ -149,7 +149,7 @@ def test_acknowledged_write_with_an_absent_key_is_detected_as_lost(story: Story)
     assert story.kinds == [PromiseKind.LOST]
 
 
-def test_a_lost_write_of_unknown_version_is_noticed(story: Story) -> None:
+def test_lost_write_of_unknown_version_is_detected(story: Story) -> None:
     story.put(b"a", version=10)
     story.put(b"b")
     story.final(b"a", 10)
@@ -180,14 +180,14 @@ def test_a_value_that_was_read_must_not_disappear(story: Story) -> None:
 
 
 @pytest.mark.parametrize("at_the_end", [True, False])
-def test_a_resurrected_value_is_noticed(story: Story, at_the_end: bool) -> None:
+def test_resurrected_value_is_detected(story: Story, at_the_end: bool) -> None:
     story.put(b"a", version=10)
     story.delete()
     (story.final if at_the_end else story.read)(b"a", 10)
     assert story.kinds == [PromiseKind.RESURRECTED]
 
 
-def test_a_value_that_comes_back_after_a_read_found_nothing_is_noticed(story: Story) -> None:
+def test_value_that_reappears_after_an_empty_read_is_detected(story: Story) -> None:
     story.put(b"a", version=10)
     story.delete(WriteOutcome.UNKNOWN)
     story.read(None)
@@ -196,7 +196,7 @@ def test_a_value_that_comes_back_after_a_read_found_nothing_is_noticed(story: St
 
 
 @pytest.mark.parametrize(("value", "version"), [(b"a", 10), (None, 0)])
-def test_a_stale_read_is_noticed(story: Story, value: bytes | None, version: int) -> None:
+def test_stale_read_is_detected(story: Story, value: bytes | None, version: int) -> None:
     story.put(b"a", version=10)
     story.put(b"b", version=20)
     story.read(value, version)
@@ -209,7 +209,7 @@ def test_a_value_that_was_never_written_is_detected(story: Story) -> None:
     assert story.kinds == [PromiseKind.PHANTOM]
 
 
-def test_a_value_that_was_reported_as_not_written_is_noticed(story: Story) -> None:
+def test_value_that_was_reported_as_not_written_is_detected(story: Story) -> None:
     story.put(b"a", version=10)
     story.put(b"b", WriteOutcome.FAILED)
     story.final(b"b", 20)
@@ -222,7 +222,7 @@ def test_decreasing_versions_are_detected(story: Story) -> None:
     assert story.kinds == [PromiseKind.ORDER]
 
 
-def test_a_write_that_changes_its_version_is_noticed(story: Story) -> None:
+def test_write_that_changes_its_version_is_detected(story: Story) -> None:
     story.put(b"a", version=10)
     story.read(b"a", 11)
     assert story.kinds == [PromiseKind.ORDER]
@@ -232,7 +232,7 @@ def test_a_write_that_changes_its_version_is_noticed(story: Story) -> None:
     "third",
     [Held("live", 9, 9), Held("absent"), Held("unreachable"), Held("tombstone", 10, 9), Held("live", 10, 8)],
 )
-def test_unequal_replicas_are_noticed(story: Story, third: Held) -> None:
+def test_diverged_replicas_are_detected(story: Story, third: Held) -> None:
     story.put(b"a", version=10)
     story.final(b"a", 10, {"n0": Held("live", 10, 9), "n1": Held("live", 10, 9), "n2": third})
     assert story.kinds == [PromiseKind.UNEQUAL]
@@ -245,7 +245,7 @@ def test_unknown_replicas_are_detected(story: Story) -> None:
     assert story.kinds == [PromiseKind.UNEQUAL]
 
 
-def test_a_scan_that_differs_from_the_reads_is_noticed(story: Story) -> None:
+def test_scan_that_differs_from_the_reads_is_detected(story: Story) -> None:
     read = {"a": b"1", "b": None, "c": b"3", "d": b"4"}
     story.auditor.scanned({"a": b"1", "b": b"2", "c": b"x"}, read, story.now)
     assert [(each.kind, each.subject) for each in story.auditor.violations] == [

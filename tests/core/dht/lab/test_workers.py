@@ -34,7 +34,7 @@ def test_results_are_ordered_and_worker_processes_are_recycled() -> None:
     assert max(map(pids.count, pids)) == 2
 
 
-def test_a_killed_process_is_noticed() -> None:
+def test_killed_process_is_detected() -> None:
     results = in_processes(partial(end_at, 3), range(100), jobs=1, works_each=100)
     assert [next(results) for _ in range(3)] == [0, 1, 2]
     with pytest.raises(BrokenProcessPool):

@@ -106,7 +106,7 @@ def test_member_picks_the_address_that_routes_to_its_peers() -> None:
         member.find_address("", Seat(0, 0, "n1", ["a..b"]))
 
 
-def test_a_node_is_told_its_peers_and_its_host_as_rack() -> None:
+def test_node_is_given_its_peers_and_its_host_as_rack() -> None:
     def settings(words: list[str]) -> set[str]:
         return {value for option, value in itertools.pairwise(words) if option == "--set"}
 

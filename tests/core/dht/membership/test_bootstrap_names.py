@@ -174,7 +174,7 @@ def test_joining_and_restarting_need_no_expected_count() -> None:
     assert world.rounds(3)["b"] == "formed" and len(origins(world)) == 1
 
 
-def test_nodes_that_advertise_one_name_are_told_apart() -> None:
+def test_nodes_that_advertise_one_name_are_distinguished() -> None:
     world = pods(2, "a:7000")
     world.names["a:7000"] = lambda asker: [address("a"), address("b")]
     said = world.rounds(9)

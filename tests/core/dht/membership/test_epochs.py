@@ -303,7 +303,7 @@ async def test_a_promise_outlives_a_restart() -> None:
         assert not reply.granted and reply.promised == (50, 7)
 
 
-async def test_an_answer_that_could_not_be_stored_is_not_given(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reply_is_not_sent_if_it_could_not_be_stored(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(3) as cluster:
         base = cluster.node(1).known_topology
         agreed = cluster.node(1).epochs.agreement

@@ -389,7 +389,7 @@ class Shown:
 
 
 @pytest.mark.usefixtures("hurried")
-async def test_status_says_what_is_missing(
+async def test_status_lists_the_reasons_for_under_replication(
     capsysbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(4, settings=NO_HINTS) as cluster:

@@ -217,7 +217,7 @@ async def test_interrupted_recovery_is_completed_by_the_next_operator() -> None:
         await cluster.settled()
 
 
-async def test_a_consent_that_could_not_be_stored_is_not_given(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_consent_is_not_sent_if_it_could_not_be_stored(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(5, settings=HASTY) as cluster:
         await maimed(cluster, 2, 3, 4)
 

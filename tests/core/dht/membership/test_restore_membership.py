@@ -78,7 +78,7 @@ async def test_a_joiner_that_does_not_know_of_the_restore_cannot_read_or_write()
 
 
 @pytest.mark.parametrize("running", [False, True])
-async def test_a_restored_directory_stays_apart_from_nodes_that_a_name_turns_out_to_reach(running):
+async def test_restored_directory_stays_isolated_from_other_nodes_behind_a_peer_name(running):
     """With one expected node, only the peers' replies show that it is not alone."""
     async with Cluster(1, factor=1, formed=running, settings={"dht.cluster.expected_nodes": 2 - running}) as cluster:
         store = cluster._store(1)

@@ -80,7 +80,7 @@ async def test_a_member_that_cannot_scan_what_it_holds_does_not_block_a_change()
         assert placed(cluster) and cluster.node(1).antientropy.scrubber.damaged
 
 
-async def test_a_member_that_cannot_store_an_epoch_says_that_it_does_not_serve() -> None:
+async def test_member_that_cannot_store_an_epoch_reports_not_serving() -> None:
     async with Cluster(3, store=lambda _: Worn()) as cluster:
         node, base = cluster.node(2), cluster.node(2).known_topology
         newer = base.next(base.members, "as before", 0)

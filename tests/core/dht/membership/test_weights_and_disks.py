@@ -135,7 +135,7 @@ async def test_wiped_disk_under_a_known_id_gets_advice_and_counts_towards_no_quo
         assert "n1" not in cluster.node(0).peers.connected
 
 
-async def test_a_wiped_disk_takes_the_place_of_the_old_one() -> None:
+async def test_wiped_disk_replaces_the_old_one() -> None:
     async with Cluster(4, settings=HASTY) as cluster:
         client = await filled(cluster)
         old = cluster.stores[1]

@@ -10,7 +10,7 @@ from agi.core.dht.types import BULK_VALUE_BYTES, PROTOCOL_VERSION, Consistency
 
 
 @pytest.mark.parametrize("runs", [("", ""), ("r1", "r2"), ("r1", "")], ids=["earlier clients", "two clients", "mixed"])
-async def test_a_large_answer_never_goes_to_another_client_of_the_same_name(runs: tuple[str, str]) -> None:
+async def test_large_reply_never_goes_to_another_client_of_the_same_name(runs: tuple[str, str]) -> None:
     async with Cluster(1) as cluster:
         await (await cluster.client()).put("k", bytes(2 * BULK_VALUE_BYTES))
         hellos = [Hello(PROTOCOL_VERSION, "client", "same", run_id=run) for run in runs]

@@ -196,7 +196,7 @@ async def test_an_undecodable_request_is_refused(one: Served, body: bytes) -> No
         assert (status, detail.code) == (INVALID, 10)
 
 
-async def test_a_node_that_is_not_ready_says_so() -> None:
+async def test_node_that_is_not_ready_returns_not_ready() -> None:
     methods = {
         "Get": pb.GetRequest(key="k"),
         "Put": pb.PutRequest(key="k"),

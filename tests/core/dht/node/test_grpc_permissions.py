@@ -85,7 +85,7 @@ async def test_each_role_can_call_only_its_permitted_methods(role: str, tmp_path
                 assert (status, detail.code) == (grpc.StatusCode.PERMISSION_DENIED, AccessDenied.code), name
 
 
-async def test_a_denied_key_fails_alone(tmp_path: Path) -> None:
+async def test_denied_key_does_not_fail_its_batch(tmp_path: Path) -> None:
     certificates, keys = Certificates(tmp_path), ["c:no", "c:ok1", "c:no2", "c:ok2"]
     certificates.make("ann", "partial")
     async with Cluster(1, certificates=certificates) as cluster:
@@ -112,7 +112,7 @@ async def test_a_denied_key_fails_alone(tmp_path: Path) -> None:
         assert await admin.scan("c:") == [("c:no", b"secret")]
 
 
-async def test_a_value_that_cannot_be_reassembled_fails_alone() -> None:
+async def test_value_that_cannot_be_reassembled_does_not_fail_its_batch() -> None:
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
         await (await cluster.client()).put("good", b"1")
         cluster.plant(

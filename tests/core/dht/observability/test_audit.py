@@ -85,7 +85,7 @@ def _repeat(lines: list[bytes]) -> None:
 
 
 @pytest.mark.parametrize("tamper", [_change, _remove, _swap, _remove_block, _repeat])
-def test_a_changed_log_is_noticed(tmp_path: Path, tamper: Callable[[list[bytes]], None]) -> None:
+def test_tampered_log_is_detected(tmp_path: Path, tamper: Callable[[list[bytes]], None]) -> None:
     log = opened(tmp_path)
     write(log, 0, 12)
     log.close()
@@ -124,7 +124,7 @@ def test_a_removed_file_is_replaced_and_reported(tmp_path: Path) -> None:
     assert checked(tmp_path).first == 5
 
 
-def test_a_log_goes_on_beside_the_empty_files_of_logrotate(tmp_path: Path) -> None:
+def test_log_continues_beside_empty_files_from_logrotate(tmp_path: Path) -> None:
     log = opened(tmp_path)
     write(log, 0, 3)
     file, moved = tmp_path / "audit-000001.log", tmp_path / "moved.log"

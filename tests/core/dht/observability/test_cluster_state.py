@@ -75,7 +75,7 @@ def test_top_distinguishes_unknown_metrics_from_zero() -> None:
     assert verdict_of(found).text == "No node answers, so the cluster's state is unknown."
 
 
-def test_a_node_that_waits_or_joins_says_so() -> None:
+def test_waiting_and_joining_nodes_show_their_state() -> None:
     answers = {"a": _answer(ready=False, waiting_for="too few peers"), "b": _answer()}
     found = summarize([_member("a"), _member("b", "joining")], answers)
     assert [(row["state"], row["error"]) for row in found["nodes"]] == [("waiting", "too few peers"), ("joining", "")]

@@ -176,7 +176,7 @@ def _crowd(client: DHTClient, timeout: float) -> asyncio.Future[list[dict[str, i
     return asyncio.gather(*(client.put_many(dict.fromkeys(half, b"v"), timeout=timeout) for half in halves))
 
 
-async def test_a_client_refuses_what_would_wait_too_long() -> None:
+async def test_client_sheds_calls_that_would_wait_too_long() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(coordinated=True, queue_s=0.05)
         lost = cluster.rule(lambda src, dst, message: LOST if isinstance(message, PutReply | ReplicaPutReply) else None)

@@ -39,7 +39,7 @@ def test_oversized_batch_evicts_all_others() -> None:
     assert table.get("a", 2) is None and table.get("a", 3) == "small"
 
 
-def test_a_dropped_batch_is_unknown_and_takes_no_room() -> None:
+def test_dropped_batch_is_forgotten_and_frees_its_space() -> None:
     table: RequestTable[str] = RequestTable(5)
     table.add("a", 1, "kept", 1)
     table.add("a", 2, "dropped", 4)

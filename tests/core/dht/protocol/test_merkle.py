@@ -133,7 +133,7 @@ def test_only_equal_writes_have_equal_hash_contributions() -> None:
     assert len(counted) == 7
 
 
-def test_a_shrunk_record_counts_as_the_record_that_it_was() -> None:
+def test_shrunk_record_has_the_same_hash_as_the_original() -> None:
     key = b"k"
     expired = record(key, 1, expires_ms=9)
     assert contribution(key, shrink(key, expired)) == contribution(key, expired)

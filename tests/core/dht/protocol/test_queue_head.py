@@ -26,7 +26,7 @@ def test_every_job_completes_under_random_commands(seed: int) -> None:
     do_all_jobs(seed)
 
 
-def test_jobs_begin_in_order_however_long_the_queue_is() -> None:
+def test_jobs_start_in_order_however_long_the_queue_is() -> None:
     store = PiecesAndHead(1, faults=False)
     jobs = [b"%08d" % number for number in range(3000)]
     for job in jobs:
@@ -53,7 +53,7 @@ def test_partly_claimed_chunk_stays_in_the_head() -> None:
     assert taken.run.id in store.pieces
 
 
-def test_jobs_of_a_dead_worker_come_first_again() -> None:
+def test_jobs_of_a_dead_worker_are_requeued_at_the_front() -> None:
     store = PiecesAndHead(4, faults=False)
     store.add(b"1", b"2", b"3")
     store.do(NextJobs("dies", [1, 2]))

@@ -237,7 +237,7 @@ def test_a_helper_relays_a_probe_and_its_answer() -> None:
     assert one.take(ProbeNack) == []
 
 
-def test_a_helper_that_gets_no_answer_says_so_in_time() -> None:
+def test_helper_without_a_reply_sends_a_timely_nack() -> None:
     one = One("b", "c")
     one.hear("b", IndirectProbe(77, "c"), via="the link")
     one.to(one.now + PACE.probe_timeout_s)
@@ -245,7 +245,7 @@ def test_a_helper_that_gets_no_answer_says_so_in_time() -> None:
     assert (receiver, nack.seq) == ("b", 77)
 
 
-def test_a_helper_without_a_link_says_so_immediately() -> None:
+def test_helper_without_a_link_sends_a_nack_immediately() -> None:
     one = One("b", "c", linked=False)
     one.keep(one.core.link_up("b", 1, 0.0))
     one.hear("b", IndirectProbe(77, "c"))
@@ -566,7 +566,7 @@ def test_equal_views_exchange_only_a_digest_and_differing_views_their_state() ->
     assert {c.node for c in sent.message.claims} == set("abcd")
 
 
-def test_a_large_state_comes_in_parts_and_is_asked_for_once() -> None:
+def test_large_view_state_is_sent_in_parts_and_requested_once() -> None:
     names = [f"m{i:04}" for i in range(3 * STATE_CLAIMS_MAX)]
     one = One(*names)
     one.hear(names[0], ViewDigest(0))

@@ -313,7 +313,7 @@ async def test_a_transaction_cannot_complete_a_job_that_is_lost_or_not_its_clien
     assert await other.get("orders") is None
 
 
-def test_threads_know_their_job_and_finish_it_themselves() -> None:
+def test_worker_threads_can_access_and_finish_their_current_job() -> None:
     cluster, ids = ThreadedCluster(1), Counter[str]()
     try:
         with cluster.client() as client:

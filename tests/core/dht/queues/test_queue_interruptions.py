@@ -56,7 +56,7 @@ async def test_a_cancelled_call_still_finishes_its_job(call: str, step: str, the
         assert (status.done, status.delayed) == ((1, 0) if call == "done" else (0, 1))
 
 
-async def test_a_worker_that_is_cancelled_while_it_reports_a_failure_makes_no_copy(client: DHTClient) -> None:
+async def test_worker_cancelled_while_reporting_a_failure_does_not_duplicate_the_job(client: DHTClient) -> None:
     queue = client.queue("jobs")
     await queue.add(b"job")
     stalled, resume = stall(queue, "_remove_job")
@@ -100,7 +100,7 @@ def test_a_function_that_cannot_run_jobs_is_refused_before_it_takes_one() -> Non
 
 @pytest.mark.parametrize("via", ["retry", "retry_dead"])
 @pytest.mark.parametrize("moves", [1, 2, 3, 6, backup.ROUNDS])
-async def test_a_dump_has_a_job_that_keeps_moving_or_reports_it(client: DHTClient, via: str, moves: int) -> None:
+async def test_dump_includes_or_reports_a_job_that_keeps_moving(client: DHTClient, via: str, moves: int) -> None:
     queue = client.queue("jobs", tries=100 if via == "retry" else 1)
     await queue.add(b"elusive")
     await fail_next(queue, delay=1000)

@@ -37,7 +37,7 @@ async def keys(client: DHTClient, prefix: str = "queue:") -> list[str]:
 
 
 @pytest.mark.parametrize("page_keys", [1, 3, queue_stats.PAGE_KEYS])
-def test_finished_queues_cost_no_requests_and_then_go_away(page_keys: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_finished_queues_cost_no_requests_and_are_then_removed(page_keys: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue_stats, "PAGE_KEYS", page_keys)
 
     @in_virtual_time(3)

@@ -278,7 +278,7 @@ async def test_range_that_outgrows_its_leaves_is_rebuilt_while_it_serves(monkeyp
         assert (await cluster.node(0).antientropy.exchange("n1")).differing == 0
 
 
-async def test_trees_are_built_after_a_restart_while_writes_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_trees_are_built_after_a_restart_while_writes_continue(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Demand, "busy", True)
     settings = {**NEVER, "dht.repair.build_keys_per_s": 2000}
     async with Cluster(3, settings=settings) as cluster:

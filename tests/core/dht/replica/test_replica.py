@@ -383,7 +383,7 @@ async def test_register_purge_and_its_promise_are_written_atomically(disk: Bench
     assert await retiring == []
 
 
-async def test_group_that_hits_a_full_disk_at_its_sync_fails_alone(disk: Bench) -> None:
+async def test_full_disk_at_sync_fails_only_that_group(disk: Bench) -> None:
     refused = disk.write(record(b"k", b"1", 1000))
     await turn()
     disk.store.syncs.pop(0)(StorageFull("no room"))
@@ -403,7 +403,7 @@ async def test_register_writes_are_synced_in_order_even_if_plain_writes_are_not(
     assert answers == [[OK], [OK]] and disk.store.read([b"k"]) == [newer]
 
 
-async def test_a_store_whose_sync_fails_stops_acknowledging_and_the_cluster_goes_on() -> None:
+async def test_store_whose_sync_fails_stops_acknowledging_and_the_cluster_continues() -> None:
     stores = [DiskStore() for _ in range(3)]
     async with Cluster(3, store=stores.__getitem__) as cluster:
         alive = asyncio.create_task(_land_all(stores))

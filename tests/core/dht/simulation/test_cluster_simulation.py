@@ -415,7 +415,7 @@ def test_an_acceptance_sent_before_it_is_durable_is_detected() -> None:
     _in_cluster(body)
 
 
-def test_a_round_that_goes_on_under_another_epoch_is_found() -> None:
+def test_round_that_continues_under_another_epoch_is_detected() -> None:
     first = next_ballot(ballot(5, 1)) or b""
     second = next_ballot(first) or b""
 

@@ -174,7 +174,7 @@ async def test_value_files_are_collected_again_after_a_rewrite(tmp_path: Path, m
         await until(lambda: not file.exists(), "the file is gone")
 
 
-async def test_damaged_promises_are_never_given_up(tmp_path: Path) -> None:
+async def test_damaged_promises_are_never_discarded(tmp_path: Path) -> None:
     async with opened(tmp_path) as store:
         store.write(RecordBatch(promises={key: random.Random(key).randbytes(16) for key in KEYS}))
         store._open_engine().flush()

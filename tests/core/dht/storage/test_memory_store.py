@@ -56,7 +56,7 @@ async def test_size_accounting_matches_process_memory(shape: tuple[int, int, int
     assert abs(counted - real) < 0.2 * real
 
 
-async def test_it_counts_every_byte_of_keys_and_records() -> None:
+async def test_size_counts_every_byte_of_keys_and_records() -> None:
     store, rng, held = MemoryStore(token_of), random.Random(1), dict[bytes, bytes]()
     await store.open()
     for number in range(2000):

@@ -373,7 +373,7 @@ async def test_store_stays_unavailable_without_permission_to_kill_old_connection
             assert await client.hget("node:records", "a") == rec(b"a", hlc=3)  # type: ignore[misc]
 
 
-async def test_a_restart_that_lost_writes_is_noticed(server: RedisServer) -> None:
+async def test_restart_that_lost_writes_is_detected(server: RedisServer) -> None:
     told: list[StorageError] = []
     async with opened(server.url) as store:
         store.on_failed = told.append

@@ -195,7 +195,7 @@ def test_the_port_cannot_be_taken_and_an_unrelated_file_is_kept(tmp_path: Path) 
         system.bind_local(tmp_path / "notes")
 
 
-def test_a_closed_connection_is_noticed() -> None:
+def test_closed_connection_is_detected() -> None:
     ours, theirs = socket.socketpair()
     with ours:
         assert not system.has_ended(ours)

@@ -489,7 +489,7 @@ def timed(operations: Sequence[RecordedOperation]) -> tuple[Result, float]:
 
 
 @pytest.mark.heavy
-def test_twenty_thousand_operations_take_seconds() -> None:
+def test_twenty_thousand_operations_are_checked_within_seconds() -> None:
     history = atomic(random.Random(1), count=20_000, keys=20, unknown=0.002)
     result, took_s = timed(history.operations)
     assert (result.verdict, result.objects, result.operations) == (Verdict.LINEARIZABLE, 20, 20_000)
