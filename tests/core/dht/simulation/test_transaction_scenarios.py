@@ -6,15 +6,19 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 from typing import Any
+from unittest import mock
 
 import mutants_transactions as mutants
 import pytest
 from cluster import Cluster
 
 from agi.core.dht.client import DHTClient, Transaction
+from agi.core.dht.coordinator import reads
 from agi.core.dht.errors import DHTError, OutcomeUnknown, TimedOut
+from agi.core.dht.protocol.formats.record import is_live
 from agi.core.dht.protocol.registers.consensus import COMMIT, COMMIT_ALL, RESOLVE, WINDOW, WRITE_INTENT
 from agi.core.dht.protocol.wire.messages import Op, OpResult
+from agi.core.dht.types import Consistency
 
 
 async def add(tx: Transaction) -> int:
@@ -38,11 +42,11 @@ def before_step(client: DHTClient, kind: int, action: Callable[[Op], Awaitable[o
 async def a_commit_arrives_after_the_transaction_was_aborted() -> None:
     async with Cluster(3) as cluster:
         client, other = await cluster.client(), await cluster.client()
-        reads = []
+        values = []
 
         async def abort_it(op: Op) -> None:
-            if not reads:
-                reads.append(await other.get("b"))
+            if not values:
+                values.append(await other.get("b"))
 
         before_step(client, COMMIT, abort_it)
         await client.transact(add)
@@ -303,6 +307,50 @@ async def keys_change_between_two_reads() -> None:
         assert seen == [(b"2", b"2")], "wrong result"
 
 
+async def an_absent_key_comes_and_goes_during_validation(level: Consistency = Consistency.QUORUM) -> None:
+    """One of "a" and "b" exists at all times, but each is absent whenever the transaction reads it."""
+    async with Cluster(3) as cluster:
+        client, other = await cluster.client(), await cluster.client()
+        await other.put("a", b"")
+        last_version, one_at_a_time = client._steps.last_version, asyncio.Lock()
+
+        async def hide(key: bytes) -> None:
+            await other.put("b" if key == b"a" else "a", b"", consistency=level)
+            await other.delete(key.decode(), consistency=level)
+
+        async def hide_and_read(key: bytes, seconds: float) -> tuple[int, bool]:
+            async with one_at_a_time:
+                await hide(key)
+                return await last_version(key, seconds)
+
+        client._steps.last_version = hide_and_read
+        attempt = client._steps.new_attempt(0, client._steps.monotonic() + 10)
+        for key in (b"a", b"b"):
+            await hide(key)
+            await attempt.load([key])
+        assert [each.value for each in attempt.seen.values()] == [None, None]
+        assert not await attempt.is_true(), "wrong result"
+
+
+async def an_absent_register_comes_and_goes_during_validation() -> None:
+    await an_absent_key_comes_and_goes_during_validation(Consistency.LINEARIZABLE)
+
+
+async def a_key_has_expired_by_one_clock_only() -> None:
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        await client.put("lease", b"", ttl_seconds=100)
+
+        async def take_over(tx: Transaction) -> None:
+            assert await tx.get("lease") is None
+            tx.put("owner", b"")
+
+        cluster.pass_time(100_200)
+        await client.transact(take_over)
+        with mock.patch.object(reads, "is_live", lambda record, now_ms: is_live(record, now_ms - 1000)):
+            assert await client.get("lease") is None, "wrong result"
+
+
 Scenario = Callable[[], Awaitable[None]]
 MUTANTS: list[tuple[Scenario, Callable[[], AbstractContextManager[Any]]]] = [
     (a_copy_catches_up_before_an_intent_is_resolved, mutants.holds_unheard),
@@ -310,6 +358,9 @@ MUTANTS: list[tuple[Scenario, Callable[[], AbstractContextManager[Any]]]] = [
     (a_commit_arrives_after_the_transaction_was_aborted, mutants.any_absence_fits),
     (the_nodes_clean_up_before_the_client_learns_of_its_commit, mutants.past_means_undone),
     (the_nodes_clean_up_before_the_client_learns_of_its_commit, mutants.released_unsure),
+    (an_absent_key_comes_and_goes_during_validation, mutants.tombstones_ignored),
+    (an_absent_register_comes_and_goes_during_validation, mutants.tombstones_ignored),
+    (a_key_has_expired_by_one_clock_only, mutants.expiry_undecided),
     (two_transactions_lock_the_same_keys, mutants.taken_crosswise),
     (a_heartbeat_arrives_after_the_transaction_was_aborted, mutants.taken_back),
     (a_heartbeat_arrives_after_the_transaction_was_aborted, mutants.ended_by_a_version),
@@ -336,3 +387,14 @@ async def test_the_scenario_passes(scenario: Scenario) -> None:
 async def test_the_scenario_catches_its_mutant(scenario: Scenario, mutant: Any) -> None:
     with mutant(), pytest.raises(AssertionError, match="wrong result"):
         await scenario()
+
+
+async def test_validating_an_absent_key_writes_nothing() -> None:
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+
+        async def copy(tx: Transaction) -> None:
+            tx.put("a", await tx.get("absent") or b"default")
+
+        await client.transact(copy)
+        assert cluster.held("absent") == [None] * 3

@@ -152,6 +152,7 @@ class Batch(BatchProgress):
         trace: the trace context to send with the request; empty if the call is not traced.
         decided: whether this reads keys under consensus that the replicas alone could not answer for. The read then
             goes to the node that coordinates those keys.
+        wants_tombstones: whether this read returns the tombstones of absent keys. Only a coordinator does that.
         witnesses: the ids of the replicas that gave the same reply, whose invalidations a client-side cache relies on
             (watch/cache_entries.py). Empty if a coordinator replied, and None if no cache needs them.
         writer, expires_ms: the writer id and expiry time of a put whose versions the client assigned.
@@ -170,6 +171,7 @@ class Batch(BatchProgress):
         "trace",
         "ttl_ms",
         "values",
+        "wants_tombstones",
         "witnesses",
         "writer",
     )
@@ -185,7 +187,7 @@ class Batch(BatchProgress):
         self.ops: list[Op] = []
         self.places: list[int] | None = None
         self.at: Remote | None = None
-        self.decided = False
+        self.decided = self.wants_tombstones = False
         self.bytes = 0
         self.trace = ""
         self.witnesses: Sequence[str] | None = None
@@ -206,7 +208,7 @@ class Batch(BatchProgress):
         """Builds the request for the batch's current coordinator."""
         number = self.asked.number
         if self.kind is GET:
-            return Get(number, self.consistency, timeout_ms, self.keys)
+            return Get(number, self.consistency, timeout_ms, self.keys, dead=self.wants_tombstones)
         if self.kind is PUT:
             put = Put(number, self.consistency, timeout_ms, self.keys, self.values, self.ttl_ms, retry)
             if self.versions:
@@ -226,6 +228,7 @@ class Batch(BatchProgress):
         part.moved, part.unsure, part.prolonged = self.moved, self.unsure, self.prolonged
         part.places, part.writer, part.expires_ms, part.at = [], self.writer, self.expires_ms, self.at
         part.trace, part.decided = self.trace, self.decided
+        part.wants_tombstones = self.wants_tombstones
         for index in indexes:
             part.keys.append(self.keys[index])
             part.places.append(index if self.places is None else self.places[index])

@@ -147,7 +147,7 @@ class Dispatcher:
                     if batch.at is not None and batch.at.links and not batch.at.silent:
                         self._ask(batch, batch.at)
                         return
-                    if self.reads.start(batch):
+                    if not batch.wants_tombstones and self.reads.start(batch):
                         return
             self._coordinate(batch, (batch.asked.node_id,))
         except Exception as error:  # noqa: BLE001  # The error affects only this batch.
