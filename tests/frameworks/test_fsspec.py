@@ -131,7 +131,7 @@ def _copy_in_worker(fs, file, number):
 
 
 @pytest.mark.parametrize("method", ["spawn", "fork"])
-def test_worker_processes(method, fs):
+def test_open_files_work_in_worker_processes(method, fs):
     fs.pipe("in", LARGE[: 3 * MIB])
     with fs.open("in") as file:
         file.seek(2 * MIB)
@@ -540,7 +540,7 @@ def test_a_failing_cluster_does_not_look_empty(fs, monkeypatch):
 # --- files are keys
 
 
-def test_ttls(options, client, prefix):
+def test_default_ttl_can_be_overridden_per_file(options, client, prefix):
     fs = fsspec.filesystem("dht", ttl_seconds=1000, **options)
     fs.mkdir("d"), fs.pipe("d/large", LARGE[: 2 * MIB]), fs.pipe("d/longer", b"", ttl_seconds=5000)
     with fs.open("d/forever", "wb", ttl_seconds=0):

@@ -102,7 +102,7 @@ def test_functions_run_without_the_cluster(nodes, prefix):
         assert memory.cache(numpy.square)(3) == 9
 
 
-def test_limits_are_refused(square):
+def test_reduce_size_is_refused(square):
     with pytest.raises(NotImplementedError, match="ttl_seconds"):
         Memory("results", backend="dht", verbose=0).reduce_size(bytes_limit="1M")
 

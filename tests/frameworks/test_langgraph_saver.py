@@ -157,7 +157,7 @@ def test_step_makes_a_fixed_number_of_calls(client, prefix) -> None:
     assert counted.calls == ["get", "get_many", "get_many"]
 
 
-def test_large_values(client, prefix) -> None:
+def test_large_values_round_trip(client, prefix) -> None:
     saver = DHTSaver(client, prefix=prefix)
     large = bytes(9 << 20)
     thread = {"configurable": {"thread_id": "1", "checkpoint_ns": ""}}

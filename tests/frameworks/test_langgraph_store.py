@@ -86,7 +86,7 @@ def test_reading_renews_the_ttl(client, prefix) -> None:
     assert later[0] > first[0] and later[1] > first[1] and later[2] is None
 
 
-def test_bad_input(client, prefix) -> None:
+def test_invalid_input_raises_and_stores_nothing(client, prefix) -> None:
     store = DHTStore(client, prefix=prefix)
     with pytest.raises(InvalidNamespaceError, match="namespace is too long"):
         store.put(("x" * 100,) * 12, "k", {})

@@ -57,7 +57,7 @@ async def test_a_run_continues_the_previous_conversation(client, prefix) -> None
     assert len(await session.get_items()) == 6
 
 
-async def test_bad_input(client, prefix) -> None:
+async def test_invalid_input_raises_and_stores_nothing(client, prefix) -> None:
     with pytest.raises(InvalidRequest, match=r"DHTSession\(client, 'ada'\)"):
         DHTSession(client)
     session = DHTSession(client, "ada", prefix=prefix)

@@ -163,7 +163,7 @@ STRATEGIES = (
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
-def test_limits(url: str, strategy: type[strategies.RateLimiter]) -> None:
+def test_limits_library_enforces_a_rate_limit(url: str, strategy: type[strategies.RateLimiter]) -> None:
     limiter = strategy(storage.storage_from_string(url))
     assert [limiter.hit(RateLimitItemPerMinute(3), "ann") for _ in range(5)] == [True, True, True, False, False]
     assert limiter.hit(RateLimitItemPerMinute(3), "bob")

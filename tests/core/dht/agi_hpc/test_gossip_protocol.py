@@ -124,7 +124,7 @@ async def test_a_stalled_process_accuses_no_peer() -> None:
     await gossip.stop()
 
 
-async def test_failing_application_callbacks(caplog) -> None:
+async def test_failing_callbacks_are_logged_and_detection_continues(caplog) -> None:
     async def ping(node_id: str) -> bool:
         raise OSError("no route")
 

@@ -165,7 +165,7 @@ async def test_backup_restores_into_a_directory_and_into_clusters_of_other_sizes
     assert contents(tmp_path / "backup") == before
 
 
-def test_local_mode(tmp_path, run_cli):
+def test_local_mode_backups_are_incremental_and_restorable(tmp_path, run_cli):
     state, backup, restored = (str(tmp_path / name) for name in ("state", "backup", "restored"))
     with SyncDHTClient.open(state) as client:
         client.put_many(DATA)

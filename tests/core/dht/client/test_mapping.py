@@ -113,7 +113,9 @@ def test_invalid_keys(client: SyncDHTClient) -> None:
         (MessagePack(type=dict[str, tuple[int, ...]]), {"a": (1, 2)}, msgspec.msgpack.encode({"a": (1, 2)})),
     ],
 )
-def test_codecs(client: SyncDHTClient, codec: Codec[Any], value: Any, stored: bytes) -> None:
+def test_values_round_trip_through_each_codec(
+    client: SyncDHTClient, codec: Codec[Any], value: Any, stored: bytes
+) -> None:
     view = client.map("c:", codec=codec)
     view["k"] = value
     assert client.get("c:k") == stored

@@ -353,7 +353,7 @@ def test_settings_are_named_as_they_were_typed(tmp_path: Path) -> None:
     assert load_config(path, {}, {}, options).typed(key) == f"{key} ({path}:3)"
 
 
-def test_unreadable_files(tmp_path: Path) -> None:
+def test_unreadable_file_is_reported_with_the_reason(tmp_path: Path) -> None:
     assert refused(tmp_path / "none.yaml") == f"{tmp_path / 'none.yaml'}: cannot be read: No such file or directory"
     path = tmp_path / "latin.yaml"
     path.write_bytes(b"dht: \xe9\n")

@@ -256,7 +256,7 @@ async def test_listings_are_scans_without_values(store: RecordStore) -> None:
         assert [*found, *page.items] == [(key, record[:HEADER], len(record)) for key, record in expected]
 
 
-async def test_the_last_token_of_the_ring(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_token_scans_include_the_first_and_last_token(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     ends = {b"first": bytes(8), b"last": b"\xff" * 8, b"last too": b"\xff" * 8}
     store = site.make()
     monkeypatch.setattr(store, "_token_of", ends.__getitem__)
@@ -329,7 +329,7 @@ async def test_a_purge_removes_every_trace(store: RecordStore) -> None:
 
 
 @pytest.mark.long
-async def test_a_hundred_thousand_keys(store: RecordStore) -> None:
+async def test_store_scans_and_counts_a_hundred_thousand_keys(store: RecordStore) -> None:
     content = many(100_000)
     items = list(content.items())
     for at in range(0, len(items), 5000):

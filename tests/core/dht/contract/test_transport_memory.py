@@ -108,7 +108,7 @@ async def test_network_policy_decides_between_refusal_and_timeout(two: Two) -> N
     await MemoryTransport(two.network, "b").connect("b:7000", Recorder())
 
 
-async def test_a_crash_with_notice(two: Two) -> None:
+async def test_crash_with_notice_closes_the_link_at_the_peer(two: Two) -> None:
     two.far.send(question(1))
     two.network.crash("b", notice_after_s=0.05)
     with pytest.raises(LinkClosed):

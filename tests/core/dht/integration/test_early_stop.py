@@ -52,7 +52,7 @@ async def ended_by(number: signal.Signals, words: list[str], sign: str, folder: 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.parametrize("module", ["agi.core.dht.server", "agi.core.dht.cli"])
-async def test_a_signal_during_imports(tmp_path: Path, module: str, number: signal.Signals) -> None:
+async def test_signal_during_imports_stops_the_node(tmp_path: Path, module: str, number: signal.Signals) -> None:
     words = [sys.executable, "-X", "importtime", "-m", module]  # This lists the imported modules on stderr.
     words += ["serve"] if module.endswith("cli") else []
     said = await ended_by(number, words, "agi.core.dht.runtime.signals", tmp_path)

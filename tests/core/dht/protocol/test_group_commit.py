@@ -204,7 +204,7 @@ TestGroupCommit = GroupCommitMachine.TestCase
 TestGroupCommit.settings = settings(max_examples=150, stateful_step_count=30)
 
 
-def test_the_worked_example() -> None:
+def test_writes_during_a_sync_form_the_next_group() -> None:
     commit: GroupCommit[str] = GroupCommit()
     assert commit.submit({b"a": b"1"}, [b"a"], "w1")
     assert not commit.submit({b"b": b"1"}, [b"b"], "w2")

@@ -117,7 +117,7 @@ class One:
 # --- rounds
 
 
-def test_heartbeat() -> None:
+def test_each_member_is_probed_once_per_shuffled_round() -> None:
     one = One(*"bcdefgh")
     rounds = [[one.next_probe()[0] for _ in range(7)] for _ in range(6)]
     assert all(sorted(each) == list("bcdefgh") for each in rounds), "a member was probed twice in one round"
@@ -177,7 +177,7 @@ def test_a_late_direct_answer_counts_until_the_round_is_over() -> None:
 
 
 @pytest.mark.parametrize("threshold", [1, 2, 3])
-def test_suspect_timeout(threshold: int) -> None:
+def test_member_is_suspected_after_consecutive_failed_probes(threshold: int) -> None:
     one = One(*"bcdefgh", pace=Pace(gossip_nodes=0, failure_threshold=threshold, awareness_max=0))
     for _ in range(threshold - 1):
         one.next_probe(answer=False, to="b")
@@ -338,7 +338,7 @@ def test_a_restart_is_known_from_the_hello_of_its_link() -> None:
 # --- suspicion, refutation, death
 
 
-def test_dead_timeout() -> None:
+def test_confirmations_shorten_the_time_until_a_suspect_is_dead() -> None:
     for accusers, longest in (((), 12.0), (("c",), 5.8), (("c", "d"), 2.0), (("c", "d", "e", "f"), 2.0)):
         one = One(*"bcdefgh", pace=Pace(gossip_nodes=0))
         one.hear("h", Gossip([claim("b", SUSPECT, by="h")]))

@@ -399,7 +399,7 @@ def test_remove_node_cleans_ring() -> None:
     assert {ring.get_node(key).node_id for key in KEYS[:100]} == {"a", "c"}
 
 
-def test_get_node_consistent() -> None:
+def test_primary_depends_only_on_the_members() -> None:
     """The primary of a key depends on the members alone."""
     one, other = HashRing([node("a"), node("b"), node("c")]), HashRing([node("c"), node("gone"), node("b")])
     other.add_node(node("a"))
@@ -416,7 +416,7 @@ def test_get_nodes_returns_replicas() -> None:
     assert sorted(n.node_id for n in ring.get_nodes("agent:1", 99)) == ["n0", "n1", "n2", "n3"]
 
 
-def test_partition_calculation() -> None:
+def test_arcs_cover_the_ring_and_contain_their_keys() -> None:
     """The arcs of all nodes cover the ring once, and each key is in an arc of its primary."""
     ring = HashRing([node(name, virtual_nodes=9) for name in "abc"])
     arcs = {name: ring.get_partition(node_id=name) for name in "abc"}
@@ -432,7 +432,7 @@ def test_partition_calculation() -> None:
     assert ring.get_partition(node_id="nobody") == []
 
 
-def test_a_ring_with_default_vnodes() -> None:
+def test_default_vnodes_applies_to_nodes_without_their_own_count() -> None:
     for ring in (HashRing(default_vnodes=10), HashRing(10)):
         assert ring.get_node("k") is None and ring.get_nodes("k") == []
         ring.remove_node("nobody")

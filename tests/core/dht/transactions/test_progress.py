@@ -298,7 +298,7 @@ async def test_a_task_that_outlives_the_function_may_start_a_transaction() -> No
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-async def test_keep_ttl(nodes: int) -> None:
+async def test_keep_ttl_preserves_the_expiry_in_a_transaction(nodes: int) -> None:
     async with Cluster(nodes) as cluster:
         client = await cluster.client()
         await client.put_many({"a": b"0", "deleted": b"0"}, ttl_seconds=100)
