@@ -179,8 +179,6 @@ file `reserve` of its data directory. When the disk or a quota is full, the node
 reclaims the deleted data, and resumes writes once there is room for the whole reserve and {size(reserve.SPARE_BYTES)} more.
 
 A node with less than {size(reserve.SHARE * reserve.STEP_BYTES)} of data has no reserve. It refuses deletions, too, until there is room for its log and {size(reserve.RESUME_SPARE_BYTES)} more.
-Data that filled the disk under a version before 0.5.0 has none either: free this much space before the upgrade, or the node does
-not start.
 
 Network file systems and some quotas report a full disk late, and may drop writes that they had accepted. The node therefore keeps
 its writes since the last sync, and replays them as soon as there is space. It may lose them if it is killed before that, and always
