@@ -1,57 +1,124 @@
 """Blocking sockets to the nodes, for the synchronous client's fast path (client/sync/fast_path.py).
 
-The event loop opens each socket, to the same address as the client's own links, and performs the Hello handshake. After
-that, only the thread that holds the lock of `BlockingCalls` sends and receives.
+The event loop opens each socket, to the same address as the client's own links, and performs the TLS and Hello
+handshakes. After that, only the thread that holds the lock of `BlockingCalls` sends and receives.
 """
 
 from __future__ import annotations
 
 import asyncio
 import socket
+import ssl
 from functools import cached_property
+from time import time
 
 import msgspec
 
 from agi.core.dht import system
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.client.core.session import ClientSession
-from agi.core.dht.errors import LinkClosed, ProtocolMismatch, TransportError
+from agi.core.dht.errors import IdentityRefused, LinkClosed, ProtocolMismatch, TransportError
+from agi.core.dht.protocol.access import NODE
 from agi.core.dht.protocol.wire.messages import Goodbye, Hello, Message, Ping, Pong
 from agi.core.dht.runtime.loop_affinity import keep_from_forks
+from agi.core.dht.security.identity import Identity, peer_principal
 from agi.core.dht.transport.codec import FrameReader, encode
 from agi.core.dht.types import parse_address
 
 OPEN_S = 1.0
 """The timeout for opening one socket."""
 RECEIVE_BYTES = 256 * 1024
+TLS_RECORD_BYTES = 16 * 1024
 _PONG = encode(Pong())
 
 
+class _TlsSession:
+    """The client's side of a TLS connection. It works on buffers, so a readable socket is the only sign of new data."""
+
+    def __init__(self, identity: Identity) -> None:
+        identity.check()
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tls = identity.client.wrap_bio(self._incoming, self._outgoing, server_hostname=identity.server_name)
+        self._until = 0.0
+        """When the node's certificate expires. TLS checks that only during the handshake."""
+
+    async def shake_hands(self, connected: socket.socket, node_id: str) -> None:
+        """Authenticates the peer as this node. Raises OSError, DHTError."""
+        loop = asyncio.get_running_loop()
+        while True:
+            try:
+                self._tls.do_handshake()
+                break
+            except ssl.SSLWantReadError:
+                await loop.sock_sendall(connected, self._outgoing.read())
+            if not self._incoming.write(await loop.sock_recv(connected, RECEIVE_BYTES)):
+                raise LinkClosed(f"{node_id} closed the link")
+        principal = peer_principal(self._tls.getpeercert() or {})
+        if principal is None or (principal.kind, principal.name) != (NODE, node_id):
+            raise IdentityRefused(f"the certificate must name the node {node_id}; got {principal}")
+        self._until = principal.until
+
+    def encrypt(self, frame: bytes) -> bytes:
+        """Returns the bytes to send. The first call includes the last message of the handshake."""
+        self._tls.write(frame)
+        return self._outgoing.read()
+
+    def decrypt(self, data: bytes) -> bytes:
+        """Returns the plaintext of the records that these bytes complete. Raises OSError, LinkClosed."""
+        if time() > self._until:
+            raise LinkClosed("the node's certificate has expired")
+        self._incoming.write(data)
+        parts = []
+        while self._incoming.pending:
+            try:
+                parts.append(self._tls.read(TLS_RECORD_BYTES))
+            except ssl.SSLWantReadError:
+                break
+            if not parts[-1]:
+                raise LinkClosed("the node ended the TLS session")
+        return b"".join(parts)
+
+
 class Wire:
-    """A socket to one node, after the Hello."""
+    """A socket to one node."""
 
-    __slots__ = ("_socket", "node", "reader")
+    __slots__ = ("_reader", "_socket", "_tls", "node")
 
-    def __init__(self, node: Remote, connected: socket.socket, reader: FrameReader) -> None:
+    def __init__(self, node: Remote, connected: socket.socket, tls: _TlsSession | None) -> None:
         self.node = node
-        self.reader = reader
+        self._reader = FrameReader()
         self._socket = connected
-        keep_from_forks(connected.fileno())
+        self._tls = tls
+
+    async def greet(self, hello: Hello) -> None:
+        """Performs the handshakes. Raises OSError, DHTError."""
+        if self._tls is not None:
+            await self._tls.shake_hands(self._socket, self.node.node_id)
+        self.send(encode(hello))
+        messages: list[Message] = []
+        while not messages:
+            messages = self._decode(await asyncio.get_running_loop().sock_recv(self._socket, RECEIVE_BYTES))
+        if not isinstance(messages[0], Hello) or messages[0].run_id != self.node.run_id:
+            raise ProtocolMismatch(f"a different process answered for {self.node.node_id}")
+        keep_from_forks(self.fileno())
 
     def fileno(self) -> int:
         return self._socket.fileno()
 
     def send(self, frame: bytes) -> None:
         """Sends a frame. Raises OSError if it does not fit the socket's buffer, after which the socket is unusable."""
-        if self._socket.send(frame) != len(frame):
+        data = frame if self._tls is None else self._tls.encrypt(frame)
+        if self._socket.send(data) != len(data):
             raise OSError(f"{self.node.node_id} reads too slowly")
 
     def receive(self) -> list[Message]:
         """Returns the messages that have arrived. Raises OSError, TransportError."""
-        data = self._socket.recv(RECEIVE_BYTES)
+        return self._decode(self._socket.recv(RECEIVE_BYTES))
+
+    def _decode(self, data: bytes) -> list[Message]:
         if not data:
             raise LinkClosed(f"{self.node.node_id} closed the link")
-        return self.reader.feed(data)
+        return self._reader.feed(data if self._tls is None else self._tls.decrypt(data))
 
     def close(self) -> None:
         self._socket.close()
@@ -122,30 +189,27 @@ class Wires:
 
     async def open(self, node: Remote) -> Wire:
         """Returns a new socket to a connected node. Raises OSError, DHTError."""
-        async with asyncio.timeout(OPEN_S):
-            return await self._greet(node, await _connect(_address(node)))
-
-    async def _greet(self, node: Remote, connected: socket.socket) -> Wire:
-        loop, reader = asyncio.get_running_loop(), FrameReader()
+        address, connections = _address(node), self._session.connections
+        if not address:
+            raise LinkClosed(f"{node.node_id} is not connected")
+        tls = None
+        if node.links[0].principal is not None:
+            assert connections.identity is not None
+            tls = _TlsSession(connections.identity)
         # The node grants the same permissions as on the client's other links.
-        hello = msgspec.structs.replace(self._session.connections.hello(), name=self._name, run_id="")
-        try:
-            await loop.sock_sendall(connected, encode(hello))
-            while True:
-                data = await loop.sock_recv(connected, RECEIVE_BYTES)
-                for message in reader.feed(data):
-                    if isinstance(message, Hello) and message.run_id == node.run_id:
-                        return Wire(node, connected, reader)
-                    raise ProtocolMismatch(f"a different process answered for {node.node_id}")
-                if not data:
-                    raise LinkClosed(f"{node.node_id} closed the link")
-        except BaseException:
-            connected.close()
-            raise
+        hello = msgspec.structs.replace(connections.hello(), name=self._name, run_id="")
+        async with asyncio.timeout(OPEN_S):
+            wire = Wire(node, await _connect(address), tls)
+            try:
+                await wire.greet(hello)
+            except BaseException:
+                wire.close()
+                raise
+        return wire
 
 
 def _address(node: Remote) -> str:
-    return node.links[0].plain_address if node.links else ""
+    return node.links[0].socket_address if node.links else ""
 
 
 async def _connect(address: str) -> socket.socket:

@@ -1,0 +1,92 @@
+"""The synchronous client's fast path over TLS."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import random
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from certificates import Certificates
+from cluster import Cluster, until
+
+from agi.core.dht import SyncDHTClient
+from agi.core.dht.client.sync import sockets
+from agi.core.dht.client.sync.fast_path import LONE_CALLS, BlockingCalls
+from agi.core.dht.errors import AccessDenied, IdentityRefused
+from agi.core.dht.transport.native import NativeTransport
+
+DAY_S = 86400
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
+    certificates = Certificates(tmp_path / "certs")
+    certificates.make("ann", "reader")
+    async with Cluster(1, certificates=certificates, sockets=tmp_path) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+async def reader(cluster: Cluster) -> AsyncIterator[SyncDHTClient]:
+    """A client of the user ann, whose socket for the fast path is open."""
+    assert cluster.certificates is not None
+    await (await cluster.client()).put("k", b"1")
+    transport = NativeTransport(identity=cluster.certificates.user("ann"))
+    client = SyncDHTClient(seed_transport=transport, data_transport=transport, unix=False)
+    try:
+        await asyncio.to_thread(client.connect, cluster.addresses)
+        await asyncio.to_thread(lambda: [client.get("k") for _ in range(LONE_CALLS)])
+        await until(lambda: _fast_path(client)._wires.by_node)
+        yield client
+    finally:
+        await asyncio.to_thread(client.close)
+
+
+def _fast_path(client: SyncDHTClient) -> BlockingCalls:
+    assert client._blocking is not None
+    return client._blocking
+
+
+@pytest.mark.parametrize("size", [1, 3 * sockets.TLS_RECORD_BYTES, 2 * sockets.RECEIVE_BYTES])
+async def test_a_thread_reads_over_its_own_socket(cluster: Cluster, reader: SyncDHTClient, size: int) -> None:
+    value = random.Random(size).randbytes(size)
+    await (await cluster.client()).put("k", value)
+    found: Any = None
+    for _ in range(50):  # A slow reply pauses the fast path.
+        if isinstance(found := await asyncio.to_thread(_fast_path(reader).get, b"k"), bytes):
+            break
+        await asyncio.sleep(0.1)
+    assert found.endswith(value)
+
+
+async def test_the_socket_has_the_permissions_of_its_user(cluster: Cluster, reader: SyncDHTClient) -> None:
+    (session,) = (session for session in cluster.node(0).sessions if session.name == _fast_path(reader)._trace)
+    assert [link.principal and link.principal.name for link in session.links] == ["ann"]
+    with pytest.raises(AccessDenied):
+        await asyncio.to_thread(reader.put, "k", b"2")
+
+
+async def test_the_certificate_must_name_the_expected_node(reader: SyncDHTClient) -> None:
+    wires = _fast_path(reader)._wires
+    other = copy.copy(next(iter(wires.by_node)))
+    other.node_id = "n1"
+    with pytest.raises(IdentityRefused, match="must name the node n1; got node n0"):
+        await wires.open(other)
+
+
+async def test_the_socket_closes_when_the_nodes_certificate_expires(
+    reader: SyncDHTClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (wire,) = _fast_path(reader)._wires.by_node.values()
+    monkeypatch.setattr(sockets, "time", lambda: time.time() + 2 * DAY_S)
+    for _ in range(50):
+        assert await asyncio.to_thread(reader.get, "k") == b"1"
+        if wire.fileno() < 0:
+            return
+        await asyncio.sleep(0.1)
+    pytest.fail("the socket is still open")
