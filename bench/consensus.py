@@ -32,6 +32,7 @@ from statistics import median
 from typing import Any
 
 import uvloop
+from bench import pages
 from bench.machine import provenance
 from bench.peers.base import importable, program
 from bench.peers.processes import HOST
@@ -345,6 +346,26 @@ def show(found: dict[str, Any]) -> None:
         )
 
 
+def publish(found: dict[str, Any], root: Path) -> None:
+    speeds, etcd = found["speed"], found["etcd"]
+    if isinstance(etcd, str):
+        raise SystemExit(f"the documentation needs the results of etcd, which is {etcd}")
+
+    def row(name: str, results: dict[int, dict[str, float]], *, ours: bool = True) -> list[str]:
+        cells = [name]
+        for callers in CALLERS:
+            puts = results[callers]["cpu_us"] / speeds["put"][callers]["cpu_us"]
+            cells.append(pages.rounded(results[callers]["per_s"]) + (f" ({puts:.1f})" if ours else ""))
+        return cells
+
+    heads = [pages.callers(count) for count in CALLERS]
+    rows = [row(name, speeds[name]) for name in ("put", "compare-and-set", "increment", "lock and unlock")]
+    pages.write(root, "consensus", pages.table(["operations per second (CPU time in puts)", *heads], rows))
+    rows = [row("each caller's own keys", speeds[TRANSACTION]), row("the same in etcd", etcd, ours=False)]
+    rows += [row(f"two of {count:,} accounts", speeds[f"{count:,} accounts"]) for count in ACCOUNTS]
+    pages.write(root, "transactions", pages.table(["transactions per second (CPU time in puts)", *heads], rows))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--storage", default="rocksdb", choices=("rocksdb", "memory"))
@@ -352,6 +373,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=2.0)
     parser.add_argument("--isolations", type=int, default=10, help="0 measures only the speed")
     parser.add_argument("--json", type=Path)
+    pages.add_option(parser)
     parser.add_argument("--came-from", default="", help=argparse.SUPPRESS)
     options = parser.parse_args()
     why = obstacle() if options.isolations else "--isolations is 0"
@@ -367,6 +389,8 @@ def main() -> None:
     show(found)
     if options.json is not None:
         options.json.write_text(json.dumps(found, indent=1))
+    if options.docs is not None:
+        publish(found, options.docs)
 
 
 if __name__ == "__main__":

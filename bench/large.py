@@ -27,12 +27,15 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import redis
+from bench import pages
 from bench.machine import provenance
 
 from agi.core.dht import SyncDHTClient
 
 MIB = 1 << 20
 PIECE_BYTES = 8 * MIB
+CALLS = {"put": "put {}", "get": "get {}", "array": "read {} into an array", "part": "read 1 MiB of {}"}
+HEAD = "CPU ms per MiB", "plain file", "Redis", "local mode", "relative to Redis", "our client's added memory, MiB"
 
 
 class Files:
@@ -173,12 +176,12 @@ def redis_server(folder: Path) -> Iterator[tuple[int, int]]:
             process.kill()
 
 
-def compare(stores: dict[str, tuple[ProcessPoolExecutor, int]], size: int, rounds: int) -> None:
+def compare(stores: dict[str, tuple[ProcessPoolExecutor, int]], size: int, rounds: int) -> Iterator[list[str]]:
     count = max(1, min(200, 48 * MIB // size))
     costs: dict[str, dict[str, list[Cost]]] = defaultdict(lambda: defaultdict(list))
     for number in range(rounds):
         keys = [f"{size}-{number}-{each}" for each in range(count)]
-        for what in ("put", "get", "array", "part")[: 4 if size > PIECE_BYTES else 2]:
+        for what in list(CALLS)[: 4 if size > PIECE_BYTES else 2]:
             for name, (pool, server) in stores.items():
                 costs[what][name].append(pool.submit(measure, what, size, keys, server).result())
     for what, found in costs.items():
@@ -187,7 +190,8 @@ def compare(stores: dict[str, tuple[ProcessPoolExecutor, int]], size: int, round
         pairs = zip(found["ours"], found["Redis"], strict=True)
         ratio = statistics.median(ours.cpu_ms / theirs.cpu_ms for ours, theirs in pairs)
         peak = max(cost.peak_mib for cost in found["ours"])
-        print(f"| {size >> 10} | {what} | {' | '.join(cells)} | {ratio:.2f} | {peak:.0f} |", flush=True)
+        length = f"{size >> 10} KiB" if size % MIB else f"{size // MIB} MiB"
+        yield [CALLS[what].format(length), *cells, f"{ratio:.2f}", f"{peak:.0f}"]
 
 
 def main() -> None:
@@ -195,8 +199,8 @@ def main() -> None:
     parser.add_argument("--sizes", default="64,1024,8192,131072", help="in KiB")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--stream", type=int, default=2048, help="in MiB; 0 skips it")
+    pages.add_option(parser)
     options = parser.parse_args()
-    print(provenance(), flush=True)
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         port, redis_pid = stack.enter_context(redis_server(folder))
@@ -210,17 +214,17 @@ def main() -> None:
         ):
             pool = ProcessPoolExecutor(1, get_context("spawn"), connect, (kind, str(place)))
             stores[name] = stack.enter_context(pool), server
-        print("| KiB | call | file, CPU ms per MiB | Redis | ours | ours / Redis | our client's peak, MiB |")
-        print("|--:|---|--:|--:|--:|--:|--:|")
-        for size in options.sizes.split(","):
-            compare(stores, int(size) << 10, options.rounds)
+        rows = [row for size in options.sizes.split(",") for row in compare(stores, int(size) << 10, options.rounds)]
         if options.stream:
             # A new process, because memory that earlier calls have freed would hide the peak.
             with ProcessPoolExecutor(1, get_context("spawn"), connect, (Ours, str(folder / "store"))) as pool:
                 costs = pool.submit(stream, options.stream, node_pid).result()
             for what, cost in zip(("write", "read"), costs, strict=True):
-                per_mib = cost.cpu_ms / options.stream
-                print(f"| {options.stream << 10} | streamed {what} | | | {per_mib:.2f} | | {cost.peak_mib:.0f} |")
+                per_mib = f"{cost.cpu_ms / options.stream:.2f}"
+                rows.append([f"{what} {options.stream} MiB as a stream", "", "", per_mib, "", f"{cost.peak_mib:.0f}"])
+    print(pages.table(HEAD, rows), provenance(), sep="\n")
+    if options.docs:
+        pages.write(options.docs, "large", pages.table(HEAD, rows))
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Measures the cost per key of a bulk load as the key count grows, compared with Redis Cluster and etcd.
 
-    python -m bench.load [--keys-max 3000000] [--peers ours-group,etcd] [--json FILE] [--docs docs/growth.md]
+    python -m bench.load [--keys-max 3000000] [--peers ours-group,etcd] [--json FILE]
 
 Each store starts empty and receives new keys in batches. After each stage the load pauses until the servers are idle,
 so that deferred work is attributed to the keys that caused it. Results are the CPU time of all servers and the client.
@@ -22,14 +22,13 @@ from pathlib import Path
 import msgspec
 import uvloop
 from bench.machine import busy_share, provenance
+from bench.pages import table
 from bench.peers.base import Calls, Peer, PeerFailed, missing
 from bench.peers.processes import cost
-from bench.peers.report import replace, table
 from bench.peers.systems import chosen
 
 from agi.core.dht.runtime.tasks import until_sigterm
 
-MARKS = "<!-- loads: begin, written by `make bench-load DOCS=...` -->", "<!-- loads: end -->"
 STAGES = (100_000, 300_000, 1_000_000, 3_000_000)
 CHOSEN = ("ours-group", "redis-cluster-glide-everysec", "etcd")
 CALLERS, BATCH_KEYS, VALUE_BYTES = 4, 1000, 100
@@ -199,7 +198,6 @@ def main() -> None:
     parser.add_argument("--keys-max", type=int, default=STAGES[-1], help="the last stage: %(default)s")
     parser.add_argument("--peers", default=",".join(CHOSEN), help="%(default)s")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the results to this file")
-    parser.add_argument("--docs", type=Path, metavar="FILE", help="replace the generated part of this Markdown file")
     given = parser.parse_args()
     try:
         peers = chosen(given.peers)
@@ -208,16 +206,12 @@ def main() -> None:
     if given.keys_max < BATCH_KEYS:
         parser.error(f"at least {BATCH_KEYS} keys")
     stages = (*(size for size in STAGES if size < given.keys_max), given.keys_max)
-    if given.docs is not None:
-        replace(given.docs, None, MARKS)  # Check the markers first, because a run is slow.
     logging.disable(logging.CRITICAL)  # Clients log each error that they also raise.
     command = "make bench-load" + (f" KEYS_MAX={given.keys_max}" if given.keys_max != STAGES[-1] else "")
     command += f" PEERS={given.peers}" if given.peers != ",".join(CHOSEN) else ""
     loads = uvloop.run(until_sigterm(_run(peers, stages, command)))
     if given.json is not None:
         given.json.write_bytes(msgspec.json.format(msgspec.json.encode(loads), indent=1) + b"\n")
-    if given.docs is not None:
-        replace(given.docs, text(loads), MARKS)
     print(text(loads))
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import random
-import re
 import sqlite3
 import statistics
 import tempfile
@@ -15,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import diskcache
+from bench import pages
 from bench.machine import provenance
 
 from agi.core.dht import SyncDHTClient
@@ -22,7 +22,6 @@ from agi.core.dht.local_mode.lock_files import listener
 
 VALUE = bytes(range(100))
 ROUNDS = 5
-TABLE = re.compile(r"(?<=<!-- bench-local -->\n).*?(?=<!-- end -->)", re.DOTALL)
 
 
 class SQLite:
@@ -107,18 +106,16 @@ def measure(open_store: Callable[[Path], Any], top: Path, calls: int) -> dict[st
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--calls", type=int, default=2000, help="the number of keys")
-    parser.add_argument("--docs", type=Path, help="a page whose table to replace")
+    pages.add_option(parser)
     options = parser.parse_args()
     columns = []
     for open_store in STORES.values():
         with tempfile.TemporaryDirectory() as top:
             columns.append(measure(open_store, Path(top), options.calls))
-    rows = [["", *STORES], ["---"] * (len(STORES) + 1)]
-    rows += [[name, *(column[name] for column in columns)] for name in columns[0]]
-    table = "".join(f"| {' | '.join(row)} |\n" for row in rows) + f"\n{provenance()}\n"
-    print(table, end="")
+    table = pages.table(["", *STORES], [[name, *(column[name] for column in columns)] for name in columns[0]])
+    print(table, provenance(), sep="\n")
     if options.docs:
-        options.docs.write_text(TABLE.sub(table, options.docs.read_text()))
+        pages.write(options.docs, "local", table)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Measures job queue throughput, compared with a Redis list (BLMOVE) and RQ.
+"""Measures job queue throughput, compared with a Redis list (BLMOVE).
 
     python -m bench.queues [--workers 1,8,32] [--seconds 5] [--json FILE]
     python -m bench.queues --waiting 1000,1000000
@@ -7,15 +7,13 @@ The second form reports the CPU time per job, for the nodes and the worker toget
 
 Jobs have 100 bytes and do no work, and each worker runs one at a time. Our queue has three RocksDB nodes. Redis is a
 single server that syncs each write, like the nodes. Its workers move a job to their own list and delete it there, so
-that a crashed worker's jobs could be recovered. Workers share a few processes, except RQ's, which cannot. Systems that
-are not installed are skipped.
+that a crashed worker's jobs could be recovered. Workers share a few processes. Redis is skipped if it is not installed.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import importlib.util
 import itertools
 import json
 import os
@@ -30,6 +28,7 @@ from pathlib import Path
 from socket import create_server
 from typing import Any
 
+from bench import pages
 from bench.machine import provenance
 
 from agi.core.dht import DHTClient
@@ -37,13 +36,9 @@ from agi.core.dht.local import LocalCluster
 
 JOB = b"x" * 100
 WAITING = 60_000
-RQ_WAITING = 4000
-"""RQ is slower, and its jobs take long to add."""
 PROCESSES = 4
 WARM_S = 3.0
 MEASURED, REST_S = 2000, 10.0
-RQ_WARM_S = 25.0
-"""Its workers begin one after the other."""
 
 
 # --- in the processes of workers
@@ -70,20 +65,12 @@ async def redis_workers(address: str, count: int) -> None:
     await asyncio.gather(*map(work, range(count)))
 
 
-def rq_worker(address: str) -> None:
-    from redis import Redis
-    from rq import Queue, SimpleWorker
-
-    server = Redis(port=int(address))
-    SimpleWorker([Queue(connection=server)], connection=server).work(logging_level="ERROR")
-
-
 # --- the measurement
 
 
 @contextmanager
 def workers(kind: str, address: str, count: int) -> Iterator[None]:
-    processes = count if kind == "rq" else min(count, PROCESSES)
+    processes = min(count, PROCESSES)
     shares = [count // processes + (place < count % processes) for place in range(processes)]
     started = [
         subprocess.Popen(
@@ -168,7 +155,8 @@ def redis_server() -> Iterator[int]:
     with closing(create_server(("127.0.0.1", 0))) as held:
         port = held.getsockname()[1]
     with tempfile.TemporaryDirectory() as folder:
-        options = ["--port", str(port), "--dir", folder, "--appendonly", "yes", "--appendfsync", "always", "--save", ""]
+        options = ["--bind", "127.0.0.1", "--port", str(port), "--dir", folder]
+        options += ["--appendonly", "yes", "--appendfsync", "always", "--save", ""]
         server = subprocess.Popen(["redis-server", *options], stdout=subprocess.DEVNULL)
         try:
             while subprocess.run(["redis-cli", "-p", str(port), "ping"], capture_output=True).returncode:
@@ -196,27 +184,10 @@ async def of_redis(count: int, seconds: float) -> float:
     return found
 
 
-async def of_rq(count: int, seconds: float) -> float:
-    from redis import Redis
-    from rq import Queue
-
-    with redis_server() as port:
-        queue = Queue(connection=Redis(port=port))
-        queue.enqueue_many([Queue.prepare_data("builtins.len", [JOB]) for _ in range(RQ_WAITING)])
-
-        async def done() -> int:
-            return -queue.count
-
-        with workers("rq", str(port), count):
-            return await rate(done, RQ_WARM_S, seconds)
-
-
 async def main(counts: list[int], seconds: float) -> dict[str, dict[int, float]]:
     kinds: dict[str, Callable[[int, float], Awaitable[float]]] = {"job queue": of_queue}
     if shutil.which("redis-server"):
-        kinds["Redis, BLMOVE"] = of_redis
-        if importlib.util.find_spec("rq"):
-            kinds["RQ"] = of_rq
+        kinds["Redis list with `BLMOVE` and `LREM`"] = of_redis
     found: dict[str, dict[int, float]] = {}
     for name, measure in kinds.items():
         found[name] = {}
@@ -233,13 +204,11 @@ if __name__ == "__main__":
     parser.add_argument("--json", type=Path)
     parser.add_argument("--waiting", help="report the CPU time per job with these backlog sizes")
     parser.add_argument("--as", dest="role", nargs=3, help=argparse.SUPPRESS)
+    pages.add_option(parser)
     given: Any = parser.parse_args()
     if given.role:
         kind, address, count = given.role
-        if kind == "rq":
-            rq_worker(address)
-        else:
-            asyncio.run((dht_workers if kind == "dht" else redis_workers)(address, int(count)))
+        asyncio.run((dht_workers if kind == "dht" else redis_workers)(address, int(count)))
     elif given.waiting:
         print(provenance(), flush=True)
         for waiting in map(int, given.waiting.split(",")):
@@ -249,3 +218,8 @@ if __name__ == "__main__":
         result = asyncio.run(main([int(count) for count in given.workers.split(",")], given.seconds))
         if given.json:
             given.json.write_text(json.dumps(result, indent=1) + "\n")
+        if given.docs:
+            rows = [[name, *map(pages.rounded, rates.values())] for name, rates in result.items()]
+            pages.write(
+                given.docs, "queues", pages.table(["jobs per second, by workers", *given.workers.split(",")], rows)
+            )

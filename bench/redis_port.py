@@ -5,7 +5,7 @@ collection size.
 
 Each job is enqueued and then run, and does no work. Our time is that of three RocksDB nodes and one port, above their
 idle time. Redis is one server that syncs each write, like the nodes. BullMQ needs NODE_PATH. `--beside` also runs the
-jobs on nodes from another version's source directory.
+jobs on nodes from another version's source directory. `--docs` measures only the jobs.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from typing import Any
 from unittest import mock
 
 import redis
+from bench import pages
 from bench.machine import provenance
 from redis.backoff import ConstantBackoff
 from redis.retry import Retry
@@ -131,6 +132,7 @@ def run_bullmq(port: int, jobs: int) -> None:
 
 
 PROGRAMS = {"rq": run_rq, "celery": run_celery, "dramatiq": run_dramatiq, "arq": run_arq, "bullmq": run_bullmq}
+TITLES = {"rq": "RQ", "celery": "Celery", "bullmq": "BullMQ"}
 
 
 def cpu_seconds(pid: int) -> float:
@@ -251,12 +253,30 @@ def command_costs(meter: Meter, native: SyncDHTClient, size: int) -> dict[str, f
     return costs
 
 
+def publish(costs: dict[str, dict[str, float]], jobs: int, root: Path) -> None:
+    ratios = [cost["port"] / cost["Redis"] for cost in costs.values()]
+    rows = [
+        ["Redis port", *(f"{cost['port']:.1f}" for cost in costs.values())],
+        ["Redis", *(f"{cost['Redis']:.2f}" for cost in costs.values())],
+        ["ratio", *(f"{ratio:.0f}" for ratio in ratios)],
+    ]
+    table = pages.table(["ms of CPU per job", *(TITLES.get(name, name) for name in costs)], rows)
+    pages.write(root, "redis", f"{table}\nMeans of {jobs} jobs.")
+    pages.write(
+        root,
+        "redis-headline",
+        f"Redis task queues such as Celery and RQ cost [{min(ratios):.0f} to {max(ratios):.0f} times]"
+        "(docs/redis.md#performance) a real Redis' CPU time.",
+    )
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--jobs", type=int, default=200)
     parser.add_argument("--programs", default=",".join(PROGRAMS))
     parser.add_argument("--sizes", default="1000,1000000")
     parser.add_argument("--beside", type=Path)
+    pages.add_option(parser)
     options = parser.parse_args()
     print(provenance(), flush=True)
     logging.disable(logging.WARNING)
@@ -264,9 +284,15 @@ def main() -> None:
         servers = {"port": ours, "Redis": real}
         if options.beside:
             servers[str(options.beside)], _ = stack.enter_context(our_port(options.beside))
+        per_job = {}
         for name in filter(None, options.programs.split(",")):
-            costs = ", ".join(f"{server} {ms:.2f}" for server, ms in job_costs(servers, name, options.jobs).items())
-            print(f"{name}, ms per job: {costs}", flush=True)
+            found = per_job[name] = job_costs(servers, name, options.jobs)
+            costs = ", ".join(f"{server} {ms:.2f}" for server, ms in found.items())
+            ratio = f"; ratio to --beside {found['port'] / found[str(options.beside)]:.2f}" if options.beside else ""
+            print(f"{name}, ms per job: {costs}{ratio}", flush=True)
+        if options.docs:
+            publish(per_job, options.jobs, options.docs)
+            return
         for server, meter in servers.items():
             costs = ", ".join(f"{name} {ms:.3f}" for name, ms in pipeline_costs(meter).items())
             print(f"{server}, ms per pipelined command: {costs}", flush=True)

@@ -1,6 +1,6 @@
 """Compares vector search with Chroma, PostgreSQL with pgvector, and Redis vector sets, in one run.
 
-    make bench-search SERVERS=/opt/servers/bin ITEMS=8000 DOCS=docs/search.md
+    make bench-search SERVERS=/opt/servers/bin ITEMS=8000
 
 Every store gets the same items and queries, and uses its defaults, except that Redis also syncs each write. SERVERS is
 a directory with `postgres`, its pgvector extension, and `redis-server` 8 or later. Chroma and `psycopg` come from PyPI.
@@ -8,7 +8,7 @@ Missing stores are skipped and reported. CPU time includes the client and the se
 
 A second table shows what a large collection's embeddings cost one node, with numpy alone and with faiss. A third
 shows what filters cost (bench/search_filters.py), and a fourth how soon a directory with a large collection answers
-(bench/search_start.py).
+(bench/search_start.py). `--docs` measures only the first two tables, and needs every store.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from bench import search_filters, search_start
+from bench import pages, search_filters, search_start
 from bench.machine import provenance
 
 from agi.core.dht import DHTClient, NewItem
@@ -44,7 +44,6 @@ K, DIMS, BATCH, QUERIES = 10, 384, 500, 200
 GROUPS = 400
 """A filter on one group selects 1 / GROUPS of the items."""
 LARGE = 100_000
-MARKS = "<!-- {}: begin, written by `make bench-search DOCS=...` -->", "<!-- {}: end -->"
 HEAD = (
     "| store | CPU us per put | CPU ms per search | latency, ms | recall@10 | recall@10 with a filter |\n"
     "|---|---|---|---|---|---|"
@@ -143,7 +142,7 @@ def this_store(folder: Path, data: Data, servers: Path | None) -> Iterator[str]:
 def chroma(folder: Path, data: Data, servers: Path | None) -> Iterator[str]:
     import chromadb
 
-    client = chromadb.PersistentClient(str(folder))
+    client = chromadb.PersistentClient(str(folder), chromadb.Settings(anonymized_telemetry=False))
     held = client.create_collection("notes", metadata={"hnsw:space": "cosine"})
 
     def put(start: int, end: int) -> None:
@@ -323,12 +322,6 @@ def _memory_bytes(pid: int) -> int:
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
-def _write(page: Path, name: str, lines: list[str]) -> None:
-    text, (begin, end) = page.read_text(), (mark.format(name) for mark in MARKS)
-    before, after = text.index(begin) + len(begin), text.index(end)
-    page.write_text(f"{text[:before]}\n\n{chr(10).join(lines)}\n\n{provenance()}\n\n{text[after:]}")
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--items", type=int, default=8000)
@@ -336,38 +329,43 @@ def main() -> None:
     parser.add_argument("--start-dir", type=Path, help="keeps those items here, for later runs of the same size")
     parser.add_argument("--servers", type=Path, help="the directory with the PostgreSQL and Redis binaries")
     parser.add_argument("--stores", default=",".join(STORES))
-    parser.add_argument("--docs", type=Path, help="writes the table into this page")
+    pages.add_option(parser)
     given = parser.parse_args()
     print(provenance(), flush=True)
 
-    def show(name: str, table: list[str]) -> None:
+    def show(table: list[str]) -> str:
         print(*table, "", sep="\n", flush=True)
-        if given.docs is not None:
-            _write(given.docs, name, table)
+        return "\n".join(table)
+
+    def skip(what: str, error: Exception) -> None:
+        if given.docs:
+            raise error
+        print(f"{what} is left out: {error}", file=sys.stderr)
 
     try:  # It comes first, since this process has no memory to spare yet.
-        show("large", large_collection())
-        data = Data.of(LARGE)
-        show("filters", asyncio.run(search_filters.table(data.vectors, data.queries)))
+        large = show(large_collection())
+        if given.docs:
+            pages.write(given.docs, "search-large", large)
+        else:
+            data = Data.of(LARGE)
+            show(asyncio.run(search_filters.table(data.vectors, data.queries)))
     except ImportError as error:
-        print(f"the large collection is left out: {error}", file=sys.stderr)
-    if given.start_items:
+        skip("the large collection", error)
+    if given.start_items and not given.docs:
         data = Data.of(given.start_items)
         with tempfile.TemporaryDirectory() as folder:
             search_start.fill(given.start_dir or Path(folder), data.vectors, data.queries, data.groups)
-            show("start", search_start.table(given.start_dir or Path(folder)))
+            show(search_start.table(given.start_dir or Path(folder)))
     data, lines = Data.of(given.items), [HEAD]
-    print(HEAD, flush=True)
     for name in filter(None, given.stores.split(",")):
         with tempfile.TemporaryDirectory() as folder:
             try:
-                for line in STORES[name](Path(folder), data, given.servers):
-                    print(line, flush=True)
-                    lines.append(line)
+                lines += STORES[name](Path(folder), data, given.servers)
             except (ImportError, FileNotFoundError) as error:
-                print(f"{name} is left out: {error}", file=sys.stderr)
-    if given.docs is not None and len(lines) > 1:
-        _write(given.docs, "search", lines)
+                skip(name, error)
+    text = show([*lines, "", f"{given.items:,} items of {DIMS} dimensions, stored in batches of {BATCH}."])
+    if given.docs:
+        pages.write(given.docs, "search", text)
 
 
 if __name__ == "__main__":

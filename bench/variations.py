@@ -1,6 +1,6 @@
 """Measures the CPU time of gets and puts across ordinary variations, to find the ones that leave the fast path.
 
-    python -m bench.variations [--rounds 7] [--calls 300] [--only TTL,TLS] [--docs FILE]
+    python -m bench.variations [--rounds 7] [--calls 300] [--only TTL,TLS] [--docs ROOT]
 
 A cell is the CPU time of the client and all nodes per call. Each variation alternates with the plain case (three nodes
 on RocksDB, TCP, 100-byte values), because the speed of a machine drifts. Linux only.
@@ -11,7 +11,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import itertools
-import re
 import subprocess
 import sys
 import tempfile
@@ -25,12 +24,12 @@ from statistics import median
 from typing import Any
 
 import uvloop
-from bench.peers.machine import hardware
+from bench import pages
+from bench.machine import provenance
 
 from agi.core.dht import DHTClient, SyncDHTClient, Transaction
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.local_mode.lock_files import listener
-from agi.core.dht.runtime.version import program_version
 
 VALUE = bytes(range(100))
 CALLERS = 32
@@ -38,7 +37,6 @@ CROWD_FACTOR = 8
 """The asyncio callers make this many times as many calls as the blocking one, since their calls are cheaper."""
 KEYS = 256
 COLUMNS = list(itertools.product(("get", "put"), ("blocking", f"{CALLERS} asyncio callers")))
-TABLE = re.compile(r"(?<=<!-- bench-variations -->\n).*?(?=<!-- end -->)", re.DOTALL)
 _fresh = itertools.count()
 
 
@@ -194,7 +192,7 @@ async def compare(plain: Case, case: Case, rounds: int, calls: int) -> list[str]
 
 
 async def measure(rounds: int, calls: int, only: list[str]) -> str:
-    rows = [["", *map(", ".join, COLUMNS)], ["---", *["--:"] * len(COLUMNS)]]
+    rows = []
     async with cluster() as plain:
         known = variations(plain)
         if unknown := set(only) - set(known):
@@ -203,11 +201,7 @@ async def measure(rounds: int, calls: int, only: list[str]) -> str:
             async with known[name]() as case:
                 rows.append([name, *await compare(plain, case, rounds, calls)])
             print(*rows[-1], sep="  ", file=sys.stderr)
-    table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
-    return (
-        f"{table}\nCPU time of the client and all nodes per call in us, and in parentheses the ratio to plain.\n"
-        f"Medians of {rounds} rounds with version {program_version()} on {'; '.join(hardware())}.\n"
-    )
+    return pages.table(["CPU us per call (ratio to plain)", *map(", ".join, COLUMNS)], rows)
 
 
 def main() -> None:
@@ -215,16 +209,14 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--calls", type=int, default=300, help="the blocking caller's calls per round")
     parser.add_argument("--only", type=lambda text: text.split(","), default=[], help="the rows to measure")
-    parser.add_argument("--docs", type=Path, help="a page whose table to replace")
+    pages.add_option(parser)
     given = parser.parse_args()
     if min(given.rounds, given.calls) < 1:
         parser.error(f"--rounds and --calls must be at least 1; got {given.rounds} and {given.calls}")
-    if given.docs and not TABLE.search(given.docs.read_text()):
-        parser.error(f"{given.docs} must have the lines <!-- bench-variations --> and <!-- end -->")
     text = uvloop.run(measure(given.rounds, given.calls, given.only))
-    print(text, end="")
+    print(text, provenance(), sep="\n")
     if given.docs:
-        given.docs.write_text(TABLE.sub(lambda _: text, given.docs.read_text()))
+        pages.write(given.docs, "variations", text)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Measures the CPU time of an operation, by part of the code, for a client and its nodes.
 
-    python -m bench.where [--storage memory,rocksdb] [--seconds 6] [--docs docs/benchmarks.md] [--json FILE]
+    python -m bench.where [--storage memory,rocksdb] [--seconds 6] [--json FILE]
 
 There are three nodes with N=3, QUORUM and 100-byte values, over TCP on loopback. The workloads are half puts and half
 gets, and conditional puts. During each, py-spy samples the client and one node, since the nodes share the work
@@ -61,7 +61,6 @@ PARTS = {
     LOOP: ("server",),
 }  # fmt: skip
 """Maps each part to its modules below agi.core.dht, by the beginning of their names. The longest match counts."""
-BEGIN, END = "<!-- measured -->", "<!-- end of what was measured -->"
 
 
 @dataclass(slots=True)
@@ -163,7 +162,6 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--storage", default="memory,rocksdb")
     parser.add_argument("--seconds", type=float, default=6.0)
-    parser.add_argument("--docs", type=Path, help=f"write the tables into this file, between {BEGIN} and {END}")
     parser.add_argument("--json", type=Path)
     given = parser.parse_args()
     found = {storage: uvloop.run(profile(storage, given.seconds)) for storage in given.storage.split(",")}
@@ -172,12 +170,6 @@ def main() -> None:
         lines += [f"### {'RocksDB, `wal_sync: group`' if storage == 'rocksdb' else 'Memory'}", "", *table(rows), ""]
     text = "\n".join(lines)
     print(text)
-    if given.docs is not None:
-        before, begin, rest = given.docs.read_text().partition(BEGIN)
-        _, end, after = rest.partition(END)
-        if not begin or not end:
-            parser.error(f"{given.docs} has no place for it between {BEGIN} and {END}")
-        given.docs.write_text(f"{before}{BEGIN}\n\n{text}\n{END}{after}")
     if given.json is not None:
         plain = {storage: {title: asdict(row) for title, row in rows.items()} for storage, rows in found.items()}
         given.json.write_text(json.dumps({"provenance": lines[0], "found": plain}, indent=1))

@@ -21,6 +21,8 @@ T = TypeVar("T")
 
 COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9")
 """A colour-blind-safe palette (Okabe and Ito, "Color Universal Design")."""
+INK = "#777e87"
+"""The colour of text and axes. Plots have no background, and this grey is legible on both white and dark pages."""
 MARKERS = ("o", "s", "^", "D", "v", "P")
 WIDTH_IN, HEIGHT_IN = 4.6, 4.2
 """The size of one panel."""
@@ -28,13 +30,17 @@ POINTS_MARKED_MAX = 12
 """A line with more points has no markers."""
 STYLE: dict[str, Any] = {
     "svg.fonttype": "none",  # Text stays text, which takes a tenth of the bytes and can be searched.
-    "font.size": 9,
+    "savefig.transparent": True,
+    **dict.fromkeys(
+        ("text.color", "axes.labelcolor", "axes.edgecolor", "xtick.color", "ytick.color", "grid.color"), INK
+    ),
+    "font.size": 10,
     "axes.grid": True,
     "grid.alpha": 0.3,
     "axes.spines.top": False,
     "axes.spines.right": False,
     "legend.frameon": False,
-    "legend.fontsize": 8,
+    "legend.fontsize": 9,
 }
 NO_METADATA = {"Date": None, "Creator": None, "Format": None, "Type": None}
 
@@ -83,7 +89,7 @@ class Plot:
 
     def axes(self, panel: int, title: str, x: str, y: str) -> Axes:
         axes = self.panels[panel]
-        axes.set_title(title, loc="left", fontsize=10)
+        axes.set_title(title, loc="left", fontsize=11)
         axes.set_xlabel(x)
         axes.set_ylabel(y)
         return axes
@@ -108,7 +114,7 @@ class Plot:
             y,
             label=label,
             gid=f"{self.name}-{series}",
-            color="#555555" if dashed else COLOURS[number],
+            color=INK if dashed else COLOURS[number],
             linestyle="--" if dashed else ":" if again else "-",
             linewidth=1.5,
             marker="" if dashed or len(x) > POINTS_MARKED_MAX else MARKERS[number],

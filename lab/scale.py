@@ -6,7 +6,7 @@
 
 lab/scale_members.py measures detection time, gossip, traffic and stalls in virtual time, so a seed gives the same
 results on every machine. lab/scale_ring.py measures the ring and the topology, and its timings depend on the machine.
-The results are in docs/growth.md.
+docs/growth.md describes the method.
 """
 
 from __future__ import annotations

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import msgspec
 import uvloop
-from bench.growth import plots, report
+from bench import pages
+from bench.growth import plots, report, summary
 from bench.growth.plan import DIMENSIONS, scope, shortage, sites
 from bench.growth.runner import Results, run
 from bench.growth.site import free_bytes
@@ -42,24 +43,23 @@ def main() -> None:
         "--folder", type=Path, default=Path(tempfile.gettempdir()), help="for the data of the run: %(default)s"
     )
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the results to this file")
-    parser.add_argument(
-        "--docs", type=Path, metavar="FILE", help="replace the generated part of this Markdown file, and its plots"
-    )
-    parser.add_argument("--read", type=Path, metavar="FILE", nargs="+", help="report on these results without a run")
+    parser.add_argument("--plots", type=Path, metavar="DIR", help="plot each dimension and its cost models here")
+    parser.add_argument("--read", type=Path, metavar="FILE", help="report on these results without a run")
+    pages.add_option(parser)
     given = parser.parse_args()
     try:
-        if given.docs is not None:
+        if given.docs or given.plots:
             check_plots()  # Checked first, because a run takes an hour.
-        runs = [_read(path) for path in given.read] if given.read else [_run(given)]
+        results = _read(given.read) if given.read else _run(given)
+        print(report.text(results))
         if given.json is not None:
-            _write(runs[0], given.json)
+            _write(results, given.json)
+        if given.plots is not None:
+            plots.write(results, given.plots)
         if given.docs is not None:
-            report.write(runs, given.docs)
-            for results in runs:
-                plots.write(results, given.docs.with_suffix(""))
+            summary.write(results, given.docs)
     except (PlotsUnavailable, ValueError, OSError) as error:
         parser.error(str(error) or f"{type(error).__name__}: a cluster did not become idle")
-    print("\n\n".join(map(report.text, runs)))
 
 
 def _read(path: Path) -> Results:

@@ -1,4 +1,4 @@
-"""The plots for docs/growth/results.md: one file per dimension, showing the results and their cost models."""
+"""The detailed plots: one file per dimension, showing the results and their cost models."""
 
 from __future__ import annotations
 

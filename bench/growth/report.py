@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from statistics import median
 from typing import TypeAlias
 
@@ -13,7 +12,6 @@ from bench.growth.runner import Point, Results
 from bench.growth.theory import RULES, SENTENCES, Verdict, interpolate, judge
 from bench.peers.stats import number
 
-BEGIN, END = "<!-- figures -->", "<!-- /figures -->"
 FIGURES: dict[str, Callable[[Point], list[float]]] = {
     "get CPU": lambda point: [sample.cpu_us for sample in point.get],
     "put CPU": lambda point: [sample.cpu_us for sample in point.put],
@@ -140,8 +138,8 @@ def faster(results: Results) -> list[str]:
     ]
 
 
-def text(results: Results, plots: str = "results") -> str:
-    """Returns the generated part of the document. It links to plots in the sibling directory `plots`."""
+def text(results: Results) -> str:
+    """Returns the whole report."""
     base = base_of(results)
     lines = [
         f"{results.provenance} The load average was {results.load} at the start.",
@@ -165,7 +163,6 @@ def text(results: Results, plots: str = "results") -> str:
         if judged:
             head = ["last point / first", "measured", "model", "slope", "model slope", "strain", "verdict"]
             lines += [*_table(head, [_verdict(each) for each in judged]), ""]
-        lines += [f"![{_title(dimension)}]({plots}/{dimension}.svg)", ""]
     return "\n".join(lines).rstrip()
 
 
@@ -200,14 +197,3 @@ def _table(head: list[str], rows: list[list[str]]) -> list[str]:
         return f"| {' | '.join(padded)} |"
 
     return [line(head), line(rule), *(line(row) for row in rows)]
-
-
-def write(runs: Sequence[Results], document: Path) -> None:
-    """Writes the results of these runs between the document's markers. Raises ValueError if they are missing."""
-    known = document.read_text()
-    before, begin, rest = known.partition(BEGIN)
-    _, end, after = rest.partition(END)
-    if not (begin and end):
-        raise ValueError(f"{document} has no lines {BEGIN} and {END}")
-    figures = "\n\n".join(text(results, document.stem) for results in runs)
-    document.write_text(f"{before}{BEGIN}\n{figures}\n{END}{after}")

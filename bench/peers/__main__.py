@@ -10,6 +10,7 @@ from pathlib import Path
 
 import msgspec
 import uvloop
+from bench import pages
 from bench.peers import report, summary
 from bench.peers.loads import BATCH_KEYS, FULL, QUICK, Plan
 from bench.peers.results import Results
@@ -21,6 +22,8 @@ from agi.core.dht.runtime.tasks import until_sigterm
 QUICK_BUDGET_S = 6.5 * 60
 """The last turn's end, the bare loop and the report take the rest of 8 minutes."""
 FULL_BUDGET_S = 6 * 3600.0
+DOCS_BUDGET_S = 5.5 * 60
+"""This benchmark's share of `make figures`."""
 QUICK_TURN_S, FULL_TURN_S = 40.0, 900.0
 QUICK_SKIPS = (
     *(peer.facts.name for peer in PEERS if peer.facts.name.endswith(("-always", "-fsync"))),
@@ -47,22 +50,25 @@ def main() -> None:
     parser.add_argument("--keys", type=int, help=f"how many, at least {BATCH_KEYS}: {FULL_KEYS}, quick {QUICK_KEYS}")
     parser.add_argument("--bare", type=Path, help="a program to compare with. bare.py describes its output")
     parser.add_argument("--json", type=Path, help="write the results to this file")
-    parser.add_argument("--docs", type=Path, help="replace the generated part of this Markdown file, and its plots")
+    pages.add_option(parser)
     parser.add_argument(
         "--from", type=Path, dest="source", metavar="FILE", help="report on these results without a run"
     )
     options = parser.parse_args()
+    if options.docs is not None and (options.quick or options.peers):
+        parser.error("--docs selects the peers and cells itself, so it excludes --quick and --peers")
     if options.source is not None:
         results = msgspec.json.decode(options.source.read_bytes(), type=Results)
     else:
         results = _run(parser, options)
     if options.json is not None:
         options.json.write_bytes(msgspec.json.format(msgspec.json.encode(results), indent=1) + b"\n")
+    print(report.text(results), flush=True)
     if options.docs is not None:
-        report.write(results, options.docs)
-        if options.docs.resolve() == summary.RESULTS:
-            summary.write(options.docs.read_text(encoding="utf-8"))
-    print(report.text(results))
+        try:
+            summary.write(results, options.docs)
+        except ValueError as error:
+            sys.exit(str(error))
 
 
 def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Results:
@@ -82,6 +88,10 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Result
             parser.error(str(error))
     plan = Plan(QUICK if quick else FULL, keys, seconds)
     budget, turn = (QUICK_BUDGET_S, QUICK_TURN_S) if quick else (FULL_BUDGET_S, FULL_TURN_S)
+    if options.docs is not None:
+        peers = tuple(peer for peer in PEERS if peer.facts.name in summary.OURS | summary.PEERS)
+        plan = Plan(summary.CELLS, keys, seconds)
+        budget = DOCS_BUDGET_S if rounds > 1 else budget
     logging.disable(logging.CRITICAL)  # Clients log each error that they also raise.
     choice = Options(plan, rounds, budget, turn, options.bare, _command(options), _say)
     results = uvloop.run(until_sigterm(run(peers, choice)))

@@ -1,4 +1,4 @@
-"""Formats a run as Markdown tables, and writes them into a document.
+"""Formats a run as Markdown tables.
 
 Each result is the median over the rounds, with the range in brackets. A dash marks a missing result, and the reasons
 follow the tables.
@@ -6,16 +6,15 @@ follow the tables.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from pathlib import Path
+from collections.abc import Sequence
 
-from bench.peers import bare, plots
+from bench.pages import table
+from bench.peers import bare
 from bench.peers.loads import SHARES, SMALL
 from bench.peers.ratios import COLUMNS, fastest, ratios, wins
 from bench.peers.results import Named, Results, values
 from bench.peers.stats import number, ratio, spread
 
-BEGIN, END = "<!-- peers: begin, written by `make bench-peers DOCS=...` -->", "<!-- peers: end -->"
 NONE = "-"
 COST_CELL = f"a/{SMALL}/32"
 MIXED = tuple(f"a/{SMALL}/{callers}" for callers in (1, 32, 256))
@@ -36,42 +35,11 @@ OF_ONE_CALL = {
 LOADS = {"a": "Workload a, half reads", "b": "Workload b, 95 % reads", "c": "Workload c, reads only"}
 
 
-class NoPlace(ValueError):
-    """The document lacks the markers for the generated report."""
-
-
-def write(results: Results, document: Path) -> list[Path]:
-    """Replaces the generated part of a document, and the plots beside it. Raises NoPlace, PlotsUnavailable."""
-    folder = document.with_suffix("")
-    replace(document, None)
-    written = plots.write(results, folder)
-    pictures = [f"![{path.stem}]({folder.name}/{path.name})" for path in written]
-    replace(document, "".join([text(results), "\n", "\n".join(pictures), "\n"]))
-    return written
-
-
-def replace(document: Path, generated: str | None, marks: tuple[str, str] = (BEGIN, END)) -> None:
-    """Replaces the text between a document's markers, or with None only checks that they exist. Raises NoPlace."""
-    text_before = document.read_text(encoding="utf-8")
-    head, begin, rest = text_before.partition(marks[0])
-    _, end, tail = rest.partition(marks[1])
-    if not begin or not end:
-        raise NoPlace(f"{document} lacks the lines {marks[0]!r} and {marks[1]!r}")
-    if generated is not None:
-        document.write_text("".join([head, begin, "\n\n", generated, "\n", end, tail]), encoding="utf-8")
-
-
 def text(results: Results) -> str:
-    """Returns the whole report without plots."""
+    """Returns the whole report."""
     parts = [_head(results), _fastest(results), _peers(results), _cpu(results), *_workloads(results), _others(results)]
     parts += [_ratios(results), _wins(results), _ceiling(results), _bounds(results), _absent(results)]
     return "\n".join(part for part in parts if part)
-
-
-def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Returns a Markdown table."""
-    lines = ["| " + " | ".join(row) + " |" for row in [head, ["---"] * len(head), *rows]]
-    return "\n".join(lines) + "\n"
 
 
 def cell_name(cell: str) -> str:

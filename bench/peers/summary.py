@@ -1,107 +1,111 @@
-"""Generates the summary tables in README.md and docs/benchmarks.md from the full results page.
-
-`make bench-peers DOCS=docs/benchmarks/results.md` does this after a run. To do it separately, run `python -m
-bench.peers.summary`.
-"""
+"""Writes the comparison into the documentation: the README's headline, our own throughput, and the table of peers."""
 
 from __future__ import annotations
 
 from pathlib import Path
+from statistics import median
 
-from bench.machine import MEASURED
-from bench.peers import report
+from bench import pages
+from bench.peers import plots
+from bench.peers.loads import SMALL, Cell
+from bench.peers.ratios import COLUMNS, fastest, ratios
+from bench.peers.report import MIXED, NONE
+from bench.peers.results import Named, Results, values
 
-ROOT = Path(__file__).parents[2]
-RESULTS = ROOT / "docs/benchmarks/results.md"
-MIXED, RATIOS = "### Workload a, half reads, 100 B", "### Our throughput relative to each peer"
-STORES = {
-    "ours, memory": "memory",
-    "ours, interval": "RocksDB, fsync every 100 ms (`wal_sync: interval`)",
-    "ours, group": "RocksDB, fsync before every answer (`wal_sync: group`)",
+CELLS = (
+    *(Cell("a", SMALL, callers) for callers in plots.CALLERS),
+    *(Cell(load, SMALL, 1) for load in ("batch_put", "batch_get")),
+)
+OURS = {
+    "ours-group": "fsync before every acknowledgement",
+    "ours-interval": "fsync every 100 ms",
+    "ours-memory": "in memory",
 }
-HEADLINE = {
-    "ours, memory": "in memory, 256 callers",
-    "ours, group": "fsync before every acknowledgement, 256 callers",
-}
-ETCD = "etcd (aetcd)"
 PEERS = {
-    "Redis Cluster 3+3, everysec": "Redis Cluster 3+3, redis-py",
-    "Redis Cluster 3+3, pipelined, everysec": "Redis Cluster 3+3, redis-py with pipelines",
-    "Redis Cluster 3+3, glide, everysec": "Redis Cluster 3+3, valkey-glide",
-    "Redis Cluster 3+3, WAIT 1, everysec": "Redis Cluster 3+3 with WAIT 1, redis-py",
-    "Redis Cluster 3+3, WAIT 1, pipelined, everysec": "Redis Cluster 3+3 with WAIT 1, redis-py with pipelines",
-    "Tarantool 1+2, write": "Tarantool with two replicas, asynctnt",
-    "etcd (aetcd)": "etcd, aetcd",
-    "NATS JetStream KV": "NATS JetStream KV, nats-py",
-    "ZooKeeper (threads)": "ZooKeeper, kazoo",
+    "tarantool-fsync": "Tarantool with fsync",
+    "redis-cluster-glide-always": "Redis Cluster with fsync, valkey-glide",
+    "redis-cluster-pipelined-always": "Redis Cluster with fsync, pipelined redis-py",
+    "etcd": "etcd, aetcd",
+    "etcd-rust": "etcd, etcd-client-py",
+    "tarantool-write": "Tarantool",
+    "redis-cluster-glide-everysec": "Redis Cluster, valkey-glide",
+    "redis-cluster-pipelined-everysec": "Redis Cluster, pipelined redis-py",
+    "redis-cluster-everysec": "Redis Cluster, redis-py",
+    "redis-cluster-wait-pipelined-everysec": "Redis Cluster with WAIT 1, pipelined redis-py",
+    "nats": "NATS JetStream KV",
 }
+"""The peers that the documentation shows, with their titles there."""
+CALLERS = [pages.callers(count) for count in plots.CALLERS]
 
 
-def section(page: str, heading: str) -> str:
-    """Returns the text below a heading, or an empty string if the run did not produce it."""
-    return page.partition(f"\n{heading}\n\n")[2].partition("\n### ")[0]
-
-
-def rows(page: str, heading: str) -> dict[str, list[str]]:
-    """Returns the cells of the table below a heading, by the first cell of each row."""
-    lines = [line.strip("| ").split(" | ") for line in section(page, heading).splitlines() if line.startswith("| ")]
-    return {name: [cell.strip("*") for cell in cells] for name, *cells in lines}
-
-
-def summaries(page: str) -> dict[str, str]:
-    """Returns the tables for each page, by its path."""
-    mixed, about, cpu = rows(page, MIXED), rows(page, "### What is compared"), rows(page, report.CPU)
-    compared = {pair.partition(" / ")[2]: cells for pair, cells in rows(page, RATIOS).items()}
-    speed = [
-        [name, *map(_rounded, mixed[key][:3]), f"{mixed[key][3]} ms"] for key, name in STORES.items() if key in mixed
+def write(results: Results, root: Path) -> None:
+    """Writes the blocks and the plot. Raises ValueError if a result is missing, because without it the headline could
+    name a peer that is not the fastest."""
+    missing = [
+        name
+        for name in (*OURS, *PEERS)
+        if name not in results.peers or not all(results.peers[name].cells.get(cell) for cell in MIXED)
     ]
-    peers = [
-        [name, *map(_ratio, compared[key]), "; ".join(about[key][:2])] for key, name in PEERS.items() if key in compared
-    ]
-    costs = [[name, *cpu[key]] for key, name in ({key: key for key in STORES} | PEERS).items() if key in cpu]
-    headline = [
-        [name, f"{_rounded(mixed[key][2])} operations per second"] for key, name in HEADLINE.items() if key in mixed
-    ]
-    if ETCD in compared:
-        low, *_, high = sorted(compared[ETCD][:3], key=float)
-        times = f"{_ratio(low)} to {_ratio(high)} times its throughput"
-        headline.append(["compared with etcd at equal durability, 1 to 256 callers", times])
-    callers = ["1 caller", "32 callers", "256 callers"]
-    measured = "".join(f"{line}\n" for line in page.splitlines() if line.startswith(MEASURED))
-    fastest = section(page, report.FASTEST)
-    parts = {
-        "README.md": [fastest, report.table(["", "result"], headline), measured],
-        "docs/benchmarks.md": [
-            measured,
-            report.table(["store", *callers, "p50 / p99 at 32 callers"], speed),
-            "## Compared with other stores\n",
-            fastest,
-            "Each value is our throughput divided by the peer's, in the same run and with the closest durability.\n",
-            report.table(["peer and client", *callers, "batch put", "batch get", "what the peer promises"], peers),
-            report.table(["us of CPU per operation, servers + client", *callers], costs) if costs else "",
-        ],
-    }
-    return {path: "\n".join(filter(None, texts)) for path, texts in parts.items()}
+    if missing:
+        raise ValueError(f"the documentation needs results of every store; got none or too few of {', '.join(missing)}")
+    (plot,) = plots.write(results, dict.fromkeys(OURS, "this store") | PEERS, root / pages.PLOTS)
+    pages.write(root, "headline", _headline(results), results.provenance)
+    pages.write(root, "throughput", _throughput(results), results.provenance)
+    pages.write(root, "peers", _peers(results), results.provenance, ("Throughput by number of callers", plot))
 
 
-def write(page: str, root: Path = ROOT) -> None:
-    """Replaces the generated part of each page. Raises report.NoPlace."""
-    for path, text in summaries(page).items():
-        report.replace(root / path, text)
+def _median(peer: Named, cell: str, field: str = "ops_per_s") -> str:
+    found = values(peer, cell, field)
+    return pages.rounded(median(found)) if found else NONE
 
 
-def _rounded(cell: str) -> str:
-    """Returns the median of a cell with three significant digits."""
-    median = float(cell.partition(" ")[0].replace(",", ""))
-    return f"{float(f'{median:.3g}'):,.0f}"
+def _promise(peer: Named) -> str:
+    return f"{peer.guarantee} ({peer.durability})"
 
 
-def _ratio(cell: str) -> str:
-    if cell == report.NONE:
-        return cell
-    value = float(cell)
-    return f"{value:.0f}" if value >= 100 else f"{value:.1f}"
+def _headline(results: Results) -> str:
+    titles = {results.peers[name].title: title for name, title in PEERS.items()}
+    rows, promises = [], {}
+    for ours in plots.CLASSES:
+        found = [each for cell in MIXED if (each := fastest(results, ours, cell))]
+        rows.append([f"**{OURS[ours]}**", *(_median(results.peers[ours], cell) for cell in MIXED)])
+        rows.append(["relative to the fastest peer", *(f"{ratio:.2f} ({titles[peer.title]})" for peer, ratio in found)])
+        promises |= {titles[peer.title]: _promise(peer) for peer, _ in found}
+    return (
+        pages.table(["operations per second", *CALLERS], rows)
+        + "\nBelow 1 the peer is faster. We acknowledge a write once two of three replicas have it."
+        + " The peers offer:\n\n"
+        + "".join(f"- {title}: {promise}.\n" for title, promise in promises.items())
+    )
 
 
-if __name__ == "__main__":
-    write(RESULTS.read_text(encoding="utf-8"))
+def _throughput(results: Results) -> str:
+    rows = []
+    for name, title in OURS.items():
+        ours = results.peers[name]
+        latency = " / ".join(_median(ours, MIXED[1], field) for field in ("p50_ms", "p99_ms"))
+        rows.append([title, *(_median(ours, cell) for cell in COLUMNS), latency])
+    return pages.table(["operations per second", *COLUMNS.values(), "p50 / p99 at 32 callers, ms"], rows)
+
+
+def _peers(results: Results) -> str:
+    parts = []
+    for ours in plots.CLASSES:
+        rows = [["this store", *["1"] * len(COLUMNS), _cpu(results.peers[ours]), _promise(results.peers[ours])]]
+        for name, title in PEERS.items():
+            if (peer := results.peers[name]).against == ours:
+                cells = [NONE if ratio is None else f"{ratio:.2f}" for ratio in ratios(results, name)]
+                rows.append([title, *cells, _cpu(peer), _promise(peer)])
+        head = ["store and client", *COLUMNS.values(), "CPU us, servers + client", "what it promises"]
+        parts += [f"**Our nodes {OURS[ours]}:**\n", pages.table(head, rows)]
+    rounds = sorted({len(results.peers[name].cells[MIXED[0]]) for name in (*OURS, *PEERS)})
+    versions = sorted({version for name in PEERS for version in results.peers[name].versions})
+    parts.append(
+        f"Medians of {' or '.join(map(str, rounds))} rounds of {results.seconds:g} s over {results.keys:,} keys,"
+        f" with {', '.join(versions)}."
+    )
+    return "\n".join(parts)
+
+
+def _cpu(peer: Named) -> str:
+    return " + ".join(_median(peer, MIXED[1], field) for field in ("server_cpu_us", "client_cpu_us"))

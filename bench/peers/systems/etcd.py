@@ -247,7 +247,7 @@ PEERS = (
             "etcd (aetcd)",
             ("aetcd",),
             ("aetcd", "grpcio"),
-            "batches are one transaction; its reads stand beside the ceiling of grpc.aio below",
+            "batches are one transaction",
         )
     ),
     Rust(

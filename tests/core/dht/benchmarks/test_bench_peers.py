@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from bench import pages
 from bench.machine import provenance
 from bench.peers import bare, ratios, report, stats, summary
 from bench.peers.base import Calls, Facts, Peer, PeerFailed, Running, missing
@@ -402,32 +403,6 @@ def test_report_warns_if_the_machine_was_busy() -> None:
     assert "**Provisional**" in report.text(found) and "5.4 a core" in report.text(found)
 
 
-def test_a_report_replaces_the_generated_part_of_a_document_and_nothing_else(tmp_path: Path) -> None:
-    document = tmp_path / "benchmarks.md"
-    document.write_text(f"# Head\n\n{report.BEGIN}\nof yesterday\n{report.END}\n\nTail\n")
-    plots = report.write(compared(), document)
-    once = document.read_text()
-    assert once.startswith("# Head\n") and once.endswith("\n\nTail\n") and "yesterday" not in once
-    for plot in plots:
-        assert plot.read_text().lstrip().startswith("<?xml") and f"benchmarks/{plot.name}" in once
-    first = [plot.read_bytes() for plot in plots]
-    report.write(compared(), document)
-    assert document.read_text() == once and [plot.read_bytes() for plot in plots] == first
-    document.write_text("# No marks\n")
-    with pytest.raises(report.NoPlace):
-        report.write(compared(), document)
-
-
-def test_the_readme_and_the_page_of_benchmarks_show_the_results_of_the_last_run(tmp_path: Path) -> None:
-    pages = ("README.md", "docs/benchmarks.md")
-    (tmp_path / "docs").mkdir()
-    for page in pages:
-        (tmp_path / page).write_text((summary.ROOT / page).read_text())
-    summary.write(summary.RESULTS.read_text(), tmp_path)
-    for page in pages:
-        assert (tmp_path / page).read_text() == (summary.ROOT / page).read_text(), "python -m bench.peers.summary"
-
-
 def test_headline_names_the_fastest_replicated_peer_and_its_guarantees() -> None:
     def peer(title: str, against: str, *speeds: float) -> Named:
         return named(title, against, {cell: [sample(ops)] for cell, ops in zip(report.MIXED, speeds, strict=True)})
@@ -443,28 +418,45 @@ def test_headline_names_the_fastest_replicated_peer_and_its_guarantees() -> None
     )
     found.peers["alone"].replicated = False
     found.peers["tarantool"].guarantee = "may lose writes"
-    pages = summary.summaries(report.text(found))
-    for page in pages.values():
-        assert (
-            "| fsync every 100 ms | 0.25 (Tarantool 1+2, write) | 0.80 (Tarantool 1+2, write)"
-            " | 2.00 (Redis Cluster 3+3, glide, everysec) |"
-        ) in page
-        assert "- Tarantool 1+2, write: may lose writes (some)." in page and MEASURED in page
-    details = pages["docs/benchmarks.md"]
-    assert "| Tarantool with two replicas, asynctnt | 0.2 | 0.8 | 3.0 | - | - | may lose writes; some |" in details
-    assert "| Redis Cluster 3+3, valkey-glide | 10 + 5 | 10 + 5 | 10 + 5 |" in details
+    text = report.text(found)
+    assert (
+        "| fsync every 100 ms | 0.25 (Tarantool 1+2, write) | 0.80 (Tarantool 1+2, write)"
+        " | 2.00 (Redis Cluster 3+3, glide, everysec) |"
+    ) in text
+    assert "- Tarantool 1+2, write: may lose writes (some)." in text and MEASURED in text
 
 
-def test_the_summary_names_peers_that_exist() -> None:
-    titles = {peer.facts.title + (" (threads)" if peer.facts.threads else "") for peer in PEERS}
-    assert {*summary.PEERS, *summary.STORES} <= titles
+def test_the_documentation_gets_the_fastest_peer_and_refuses_a_partial_run(tmp_path: Path) -> None:
+    speeds = {"ours-interval": 1000, "tarantool-write": 4000, "etcd": 250}
+    found = results(
+        **{
+            about.name: named(
+                about.title, about.against, {cell: [sample(speeds.get(about.name, 100))] for cell in report.MIXED}
+            )
+            for about in (peer.facts for peer in PEERS)
+            if about.name in summary.OURS | summary.PEERS
+        }
+    )
+    found.peers["tarantool-write"].guarantee = "may lose writes"
+    page = tmp_path / "README.md"
+    page.write_text("".join(f"<!-- figures: {n} -->\n<!-- /figures -->\n" for n in ("headline", "throughput", "peers")))
+    summary.write(found, tmp_path)
+    headline, _, peers = (block[2] for _, block in pages.blocks(tmp_path))
+    assert "1,000 |\n| relative to the fastest peer | 0.25 (Tarantool) |" in headline
+    assert "| 0.40 (etcd, aetcd) |" in headline and "- Tarantool: may lose writes (some)." in headline
+    assert "| Redis Cluster, valkey-glide | 10.00 | 10.00 | 10.00 | - | - | 10 + 5 | some (some) |" in peers
+    assert "(docs/benchmarks/callers.svg)" in peers and MEASURED in peers
+    assert 'id="callers-etcd"' in (tmp_path / "docs/benchmarks/callers.svg").read_text()
+    del found.peers["tarantool-write"].cells[report.MIXED[0]]
+    with pytest.raises(ValueError, match="too few of tarantool-write"):
+        summary.write(found, tmp_path)
 
 
 def test_every_benchmark_states_its_version_and_machine() -> None:
     assert re.fullmatch(r"Measured with version \d+\.\d+\.\d+\S* on [\d-]+: \d+ x .*Python 3.*ms\.", provenance())
     parts = {"machine", "bare_quorum", "search_filters", "search_start"}
-    programs = [path for path in (summary.ROOT / "bench").glob("*.py") if path.stem not in parts]
-    programs += (summary.ROOT / "bench").glob("*/runner.py")
+    programs = [path for path in (pages.ROOT / "bench").glob("*.py") if path.stem not in parts]
+    programs += (pages.ROOT / "bench").glob("*/runner.py")
     assert [path.name for path in programs if not re.search(r"provenance[()]", path.read_text())] == []
 
 

@@ -8,16 +8,14 @@ from itertools import pairwise
 from pathlib import Path
 from xml.etree import ElementTree
 
-import msgspec
 import pytest
-from bench.growth import plots, report, theory
+from bench.growth import plots, report, summary, theory
 from bench.growth.measure import Sample
 from bench.growth.plan import DIMENSIONS, Base, Cell, Data, Site, scope, shortage, sites
 from bench.growth.runner import Point, Results, run
 from bench.growth.site import Filled, Start
 from bench.growth.theory import RULES, SENTENCES, Rule, constant, fit, interpolate, itself, judge, slope
 
-DOCS = Path(__file__).parents[4] / "docs"
 BASE = Base()
 
 # --- theory
@@ -236,7 +234,7 @@ def test_report_shows_every_dimension_and_flags_growth_above_its_model() -> None
     sound = report.text(_results())
     assert "No metric grows faster than its model." in sound
     for dimension in DIMENSIONS:
-        assert SENTENCES[dimension] in sound and f"results/{dimension}.svg" in sound
+        assert SENTENCES[dimension] in sound
     assert "6 Overloaded" not in sound and "12 Overloaded" in sound  # two rounds of gets and puts
     lines = sound.splitlines()
     assert all(a.count("|") == b.count("|") for a, b in pairwise(lines) if a.startswith("|") and b.startswith("|"))
@@ -257,19 +255,17 @@ def test_node_count_verdicts_need_the_measured_cost_of_smaller_frames() -> None:
     assert report.verdicts(results, "nodes") == []
 
 
-def test_report_is_inserted_between_the_markers_of_its_document(tmp_path: Path) -> None:
-    document = tmp_path / "growth.md"
-    document.write_text(f"before\n{report.BEGIN}\nold\n{report.END}\nafter\n")
-    report.write([_results()], document)
-    said = document.read_text()
-    assert said.startswith("before\n") and said.endswith("\nafter\n") and "\nold\n" not in said
-    report.write([_results()], document)
-    assert document.read_text() == said
-    report.write([_results(), _results()], document)
-    assert document.read_text().count("\n### Callers\n") == 2
-    document.write_text("no marks")
-    with pytest.raises(ValueError, match="has no lines"):
-        report.write([_results()], document)
+def test_the_documentation_gets_the_resources_per_node_and_the_cost_per_call(tmp_path: Path) -> None:
+    page, results = tmp_path / "README.md", _results(put_us=250.0)
+    page.write_text("".join(f"<!-- figures: {name} -->\n<!-- /figures -->\n" for name in ("capacity", "growth")))
+    summary.write(results, tmp_path)
+    said = page.read_text()
+    assert "| 100,000 | 87 MiB | 9.54 MiB | 100 bytes | 0.43 | 1.5 s |" in said
+    assert "| put, all keys in use | 100 | 250 |" in said and said.count("version 1.2.3") == 2
+    assert "growth-nodes-3" in _series(tmp_path / "docs/benchmarks/growth.svg")
+    del results.dimensions["memory"]
+    with pytest.raises(ValueError, match="got no memory"):
+        summary.write(results, tmp_path)
 
 
 def test_plots_have_every_metric_and_are_reproducible(tmp_path: Path) -> None:
@@ -289,15 +285,6 @@ def test_plots_have_every_metric_and_are_reproducible(tmp_path: Path) -> None:
 def _series(path: Path) -> set[str]:
     groups = ElementTree.parse(path).getroot().iter("{http://www.w3.org/2000/svg}g")
     return {name for group in groups if (name := group.get("id", "")).startswith(f"{path.stem}-")}
-
-
-def test_the_document_shows_the_stored_results() -> None:
-    kept = sorted((DOCS / "growth").glob("*.json"))
-    runs = [msgspec.json.decode(path.read_bytes(), type=Results) for path in kept]
-    said = (DOCS / "growth" / "results.md").read_text()
-    assert said.split(f"{report.BEGIN}\n")[1].split(f"\n{report.END}")[0] == "\n\n".join(map(report.text, runs))
-    shown = sorted(re.findall(r"\(results/([\w-]+\.svg)\)", said))
-    assert shown == sorted(path.name for path in (DOCS / "growth" / "results").glob("*.svg"))
 
 
 # --- a run
