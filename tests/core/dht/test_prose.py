@@ -55,8 +55,7 @@ def test_every_cited_rule_is_in_the_rule_book() -> None:
 
 
 def test_prose_uses_plain_words() -> None:
-    pages = [page for page in PAGES if page.name != "CHANGELOG.md"]  # Old entries keep their wording.
-    assert list(_lines([*CODE, *pages], UNCLEAR)) == []
+    assert list(_lines([*CODE, *PAGES], UNCLEAR)) == []
 
 
 def test_the_page_of_limits_is_current() -> None:
