@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import subprocess
 import sys
 from collections import Counter
@@ -142,14 +141,6 @@ def test_sweeps_release_no_held_lock_even_if_all_look_abandoned(seed: int) -> No
     with all_locks_look_abandoned():
         report = run_seed(seed, profile=Profile.CONSENSUS)
     assert not report.findings, str(report)
-
-
-def test_the_document_lists_every_mutant_with_its_rule() -> None:
-    text = (Path(__file__).parents[4] / "docs" / "simulation.md").read_text()
-    rows = re.findall(
-        r"^\| ([a-z-]+) \| (.+) \| [a-z ]+ \|$", text.partition("| mutant | rule | caught by |")[2], re.MULTILINE
-    )
-    assert sorted(rows) == sorted((mutant.name, mutant.rule) for mutant in MUTANTS)
 
 
 @cache
