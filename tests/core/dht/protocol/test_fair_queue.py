@@ -22,59 +22,59 @@ from agi.core.dht.protocol.wire.messages import Op
 
 
 def test_writes_are_taken_in_arrival_order() -> None:
-    line: WaitQueue[str] = WaitQueue(ReturnTimes())
-    assert not line and line.take(0.0) is None
+    queue: WaitQueue[str] = WaitQueue(ReturnTimes())
+    assert not queue and queue.take(0.0) is None
     for client in (b"a", b"b", b"c"):
-        assert line.join(client, f"write of {client!r}", 0.0) is None
-    assert line.join(b"b", "newer", 0.0) == "write of b'b'"
-    assert [line.take(0.0) for _ in range(4)] == ["write of b'a'", "newer", "write of b'c'", None]
-    assert not line
+        assert queue.join(client, f"write of {client!r}", 0.0) is None
+    assert queue.join(b"b", "newer", 0.0) == "write of b'b'"
+    assert [queue.take(0.0) for _ in range(4)] == ["write of b'a'", "newer", "write of b'c'", None]
+    assert not queue
 
 
 def test_refused_client_gets_a_temporary_reservation() -> None:
-    line: WaitQueue[int] = WaitQueue(ReturnTimes())
-    line.join(b"a", 1, 0.0)
-    line.join(b"b", 2, 0.0)
-    assert line.take(0.0) == 1
-    line.come_back(b"a", 0.0)
-    assert line.take(BACK_S / 2) is None and line.due() == BACK_S
-    line.join(b"a", 3, BACK_S / 2)
-    assert [line.take(BACK_S / 2) for _ in range(2)] == [3, 2]
-    line.come_back(b"a", 0.0)
-    line.join(b"b", 4, 0.0)
-    assert line.take(BACK_S) == 4, "it did not come back"
-    assert not line
+    queue: WaitQueue[int] = WaitQueue(ReturnTimes())
+    queue.join(b"a", 1, 0.0)
+    queue.join(b"b", 2, 0.0)
+    assert queue.take(0.0) == 1
+    queue.reserve_turn(b"a", 0.0)
+    assert queue.take(BACK_S / 2) is None and queue.due() == BACK_S
+    queue.join(b"a", 3, BACK_S / 2)
+    assert [queue.take(BACK_S / 2) for _ in range(2)] == [3, 2]
+    queue.reserve_turn(b"a", 0.0)
+    queue.join(b"b", 4, 0.0)
+    assert queue.take(BACK_S) == 4, "it did not come back"
+    assert not queue
 
 
 def test_distant_client_gets_a_longer_reservation() -> None:
     times = ReturnTimes()
     for turn, (until, took_s) in enumerate([(BACK_S, 0.2), (0.4, 0.01), (BACK_S, 9.0), (BACK_S, 0.4), (0.5, 0.4)]):
-        line: WaitQueue[int] = WaitQueue(times)
-        line.come_back(b"a", 10.0 * turn)
-        assert line.due() == pytest.approx(10.0 * turn + until)
-        line.join(b"a", 1, 10.0 * turn + took_s)
+        queue: WaitQueue[int] = WaitQueue(times)
+        queue.reserve_turn(b"a", 10.0 * turn)
+        assert queue.due() == pytest.approx(10.0 * turn + until)
+        queue.join(b"a", 1, 10.0 * turn + took_s)
 
 
 def test_queued_write_times_out_and_its_client_keeps_its_place() -> None:
-    line: WaitQueue[int] = WaitQueue(ReturnTimes())
+    queue: WaitQueue[int] = WaitQueue(ReturnTimes())
     for at, client in enumerate((b"a", b"b", b"c")):
-        line.join(client, at, 0.1 * at)
-    assert line.due() == HELD_S and line.held_too_long(HELD_S - 0.01) == []
-    assert line.held_too_long(0.1 + HELD_S) == [0, 1]
-    line.join(b"b", 11, 0.3)
-    line.join(b"a", 10, 0.3)
-    assert [line.take(0.3) for _ in range(3)] == [10, 11, 2]
+        queue.join(client, at, 0.1 * at)
+    assert queue.due() == HELD_S and queue.take_overdue(HELD_S - 0.01) == []
+    assert queue.take_overdue(0.1 + HELD_S) == [0, 1]
+    queue.join(b"b", 11, 0.3)
+    queue.join(b"a", 10, 0.3)
+    assert [queue.take(0.3) for _ in range(3)] == [10, 11, 2]
 
 
 def test_only_the_first_reservation_sets_the_deadline() -> None:
-    line: WaitQueue[int] = WaitQueue(ReturnTimes())
-    line.join(b"a", 1, 0.0)
-    line.join(b"b", 2, 0.0)
-    assert line.held_too_long(HELD_S) == [1, 2]
-    line.join(b"a", 3, HELD_S + 0.04)
+    queue: WaitQueue[int] = WaitQueue(ReturnTimes())
+    queue.join(b"a", 1, 0.0)
+    queue.join(b"b", 2, 0.0)
+    assert queue.take_overdue(HELD_S) == [1, 2]
+    queue.join(b"a", 3, HELD_S + 0.04)
     late = HELD_S + BACK_S + 0.01
-    assert line.due() > late, "b is late, but a is the first"
-    assert line.take(late) == 3 and line.take(late) is None and not line
+    assert queue.due() > late, "b is late, but a is the first"
+    assert queue.take(late) == 3 and queue.take(late) is None and not queue
 
 
 def test_only_an_outdated_update_is_refused_early_with_the_current_value() -> None:

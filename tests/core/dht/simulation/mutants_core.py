@@ -656,7 +656,7 @@ def conflict_on_a_value_not_chosen() -> AbstractContextManager[object]:
 
     def hasty(self: Any, key: Any, base: Any) -> None:
         propose(self, key, base)
-        for waiting, result in zip(key.taken, key.results, strict=True):
+        for waiting, result in zip(key.round_ops, key.results, strict=True):
             if result.error is not None:
                 self._answer(waiting, result)
 

@@ -97,5 +97,5 @@ class TokenChecks:
         for waiting in self._waiting.pop(fence):
             if result.error is not None:
                 self._fail(waiting, from_wire(*result.error))
-            elif not waiting.over:
+            elif not waiting.answered:
                 self._again(waiting.op.key, [waiting])

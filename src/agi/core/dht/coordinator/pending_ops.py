@@ -19,44 +19,73 @@ class PendingOp:
     """An operation on a consensus key that is waiting for its Paxos round to finish.
 
     Attributes:
-        planned: the version that the current round would give the key by applying it.
-        sent: the lowest version with which it was sent in an Accept request, or 0.
-        seen: the last operation recorded in the key before this one was applied. It helps to determine whether this one
-            took effect (`outcome` in protocol/registers/consensus.py).
+        planned_version: the version that the current round would give the key by applying it, or 0 if it changes
+            nothing.
+        first_sent_version: its `planned_version` when it was first sent in an Accept request, or 0 if it never was.
+            From then on it may take effect even if its round fails.
+        newest_seen: the newest entry in the key's history when this operation was last found not to be in it, or None
+            before the first check (`outcome` in protocol/registers/consensus.py).
         stale_after: the time, in `Clock.boottime`, after which another node may have executed it.
+        answered: whether `answer` has been called. The operation stays in its queues, which skip it.
     """
 
-    __slots__ = ("answer", "number", "op", "over", "planned", "seen", "sent", "stale_after")
+    __slots__ = (
+        "answer",
+        "answered",
+        "first_sent_version",
+        "newest_seen",
+        "number",
+        "op",
+        "planned_version",
+        "stale_after",
+    )
 
     def __init__(self, number: int, op: Op, answer: Answer, stale_after: float) -> None:
         self.number = number
         self.op = op
         self.answer = answer
         self.stale_after = stale_after
-        self.seen: Done | None = None
-        self.sent = 0
-        self.planned = 0
-        self.over = False
+        self.newest_seen: Done | None = None
+        self.first_sent_version = 0
+        self.planned_version = 0
+        self.answered = False
 
 
 class KeyRounds:
-    """A coordinator's consensus state for one key: the Paxos round in progress, and the operations queued for the
-    next."""
+    """A coordinator's state for one register: the Paxos round in progress, and the operations queued for the next.
 
-    __slots__ = ("alarm", "attempts", "key", "line", "queue", "resting", "results", "round", "taken")
+    Attributes:
+        queue: the operations that wait for a round.
+        round_ops: the operations of the current round. They stay here while it is restarted.
+        results: for each of `round_ops`, the result to report once the proposal is chosen.
+        attempts: how often the round has been restarted.
+        backoff_timer: starts the next round. No other round begins while it is set.
+        wait_queue: the clients that wait for their turn to update a contended key. Created on first use.
+        wait_queue_timer: fires at the next deadline of `wait_queue`.
+    """
+
+    __slots__ = (
+        "attempts",
+        "backoff_timer",
+        "key",
+        "queue",
+        "results",
+        "round",
+        "round_ops",
+        "wait_queue",
+        "wait_queue_timer",
+    )
 
     def __init__(self, key: bytes) -> None:
         self.key = key
         self.queue: deque[PendingOp] = deque()
-        self.taken: list[PendingOp] = []
+        self.round_ops: list[PendingOp] = []
         self.results: list[OpResult | Blocked] = []
         self.round: Round | None = None
         self.attempts = 0
-        self.resting: asyncio.TimerHandle | None = None
-        self.line: WaitQueue[PendingOp] | None = None
-        """The FIFO queue in which clients wait for their turn to update this key when it is contended. Created on first
-        use."""
-        self.alarm: asyncio.TimerHandle | None = None
+        self.backoff_timer: asyncio.TimerHandle | None = None
+        self.wait_queue: WaitQueue[PendingOp] | None = None
+        self.wait_queue_timer: asyncio.TimerHandle | None = None
 
 
 def ignore(result: OpResult) -> None:

@@ -29,36 +29,42 @@ class Ballots:
         self._proposer = proposer
         self._keys: set[bytes] | None = None
         """The keys that have had a ballot in the millisecond `ms`, or None if no further key may use it."""
-        self._paid_at = -inf
+        self._caught_up_at = -inf
         """When the clock will have made up for the milliseconds that were taken early."""
 
     def exceed(self, other: bytes) -> None:
         """Makes all later rounds begin above this ballot."""
         if ms_of(other) >= self.ms:
-            self.ms, self._keys = ms_of(other), None
+            self.ms = ms_of(other)
+            self._keys = None  # Acceptors grant only a later millisecond.
 
     def pause_s(self, key: bytes, wall_ms: int, now: float) -> float:
         """Returns how long a new round of this key must wait so that ballots do not outrun the clock."""
-        return self._paid_at - now if self._paid_at > now and wall_ms <= self.ms and self._is_spent(key) else 0.0
+        if self._caught_up_at <= now or wall_ms > self.ms or not self._is_spent(key):
+            return 0.0  # The round may take another millisecond early, or needs none.
+        return self._caught_up_at - now
 
     def begin(self, key: bytes, wall_ms: int, now: float) -> bytes:
         """Returns the first ballot of a new round, which is above all that this proposer has used for the key."""
         if wall_ms > self.ms:
-            self.ms, self._keys = wall_ms, set()
+            self.ms = wall_ms
+            self._keys = set()
         elif self._is_spent(key):
-            self.ms, self._keys = self.ms + 1, set()
-            self._paid_at = max(self._paid_at, now - LEAD_S) + 0.001
+            # The next millisecond is taken early. As in a token bucket, a burst of LEAD_S is free.
+            self.ms += 1
+            self._keys = set()
+            self._caught_up_at = max(self._caught_up_at, now - LEAD_S) + 0.001
         assert self._keys is not None
         self._keys.add(key)
         return ballot(self.ms, self._proposer)
 
-    def overwrite(self, key: bytes, held: bytes | None, promise: bytes, wall_ms: int, now: float) -> bytes:
-        """Returns the ballot with which the sole acceptor of a key replaces its record `held`, given its highest
+    def overwrite(self, key: bytes, stored: bytes | None, promise: bytes, wall_ms: int, now: float) -> bytes:
+        """Returns the ballot with which the sole acceptor of a key replaces its record `stored`, given its highest
         promise (X12). If the record's round is this proposer's and still the highest, that round continues."""
-        if is_register(held):
-            round_ = round_of(held)
+        if is_register(stored):
+            round_ = round_of(stored)
             is_mine = int.from_bytes(round_[8:], "big") == self._proposer
-            if is_mine and round_ >= promise and (following := next_ballot(held[:BALLOT_BYTES])):
+            if is_mine and round_ >= promise and (following := next_ballot(stored[:BALLOT_BYTES])):
                 return following
             promise = max(promise, round_)
         self.exceed(promise)
@@ -67,4 +73,5 @@ class Ballots:
         return following
 
     def _is_spent(self, key: bytes) -> bool:
+        """Whether a new round of this key needs a later millisecond than `ms`."""
         return self._keys is None or key in self._keys or len(self._keys) >= SHARED_KEYS_MAX

@@ -82,7 +82,7 @@ ADD_IN_WINDOW = 13
 UNCONDITIONAL, IF_ABSENT, IF_VERSION, IF_EQUALS = 0, 1, 2, 3
 """The conditions under which a write applies: always, if the key is absent, if it has a given version or a given
 value."""
-_HARMLESS = (LOOK, RESOLVE, TRY_ABORT, FORGET, QUEUE)
+_IDEMPOTENT = (LOOK, RESOLVE, TRY_ABORT, FORGET, QUEUE)
 LOOK_NAME = bytes(16)
 """The operation id shared by all linearizable reads. They need no unique id, because retried reads are not
 deduplicated."""
@@ -142,20 +142,24 @@ def prepare_refusal(wanted: bytes, promise: bytes, record: bytes | None) -> byte
 
     `promise` is the key's stored promise, or empty, and `record` its stored record.
     """
-    accepted = round_of(record) if is_register(record) else b""
+    accepted = round_of(record) if is_register(record) else b""  # An acceptance implies a promise for its round.
     if wanted == promise and accepted < wanted:
         return None  # The message was delivered twice.
     highest = max(promise, accepted)
-    return None if wanted[:6] > highest[:6] else highest
+    # Only the milliseconds count, so a higher proposer id cannot preempt a round of the same millisecond.
+    if wanted[:6] > highest[:6]:
+        return None
+    return highest
 
 
-def accept_refusal(record: bytes, promise: bytes, held: bytes | None) -> bytes | None:
-    """Decides whether an acceptor grants a Paxos Accept for `record`, given the key's stored `promise` and record
-    (`held`). Returns None if the record should be stored, and otherwise the ballot that a retry must exceed."""
+def accept_refusal(record: bytes, promise: bytes, stored: bytes | None) -> bytes | None:
+    """Decides whether an acceptor grants a Paxos Accept for `record`, given the key's `promise` and its `stored`
+    record. Returns None if the record should be stored, and otherwise the ballot that a retry must exceed."""
     if round_of(record) < promise:
         return promise
-    if held is not None and held[:BALLOT_BYTES] > record[:BALLOT_BYTES] and is_register(held):
-        return max(promise, round_of(held))
+    # Within one round, the sequence number keeps a delayed Accept from replacing its successor.
+    if is_register(stored) and stored[:BALLOT_BYTES] > record[:BALLOT_BYTES]:
+        return max(promise, round_of(stored))
     return None
 
 
@@ -276,9 +280,9 @@ def state_of(record: bytes | None) -> State:
         return State()
     created_ms = created_ms_of(record)
     if not is_register(record):
-        gone = record[FLAGS] & ~EXPIRES
-        value, expires_ms = (None, 0) if gone else (record[HEADER:], expires_ms_of(record))
-        return State(hlc_of(record), value, expires_ms, created_ms)
+        if record[FLAGS] & ~EXPIRES:  # It is a tombstone, or has expired and lost its value.
+            return State(hlc_of(record), None, 0, created_ms)
+        return State(hlc_of(record), record[HEADER:], expires_ms_of(record), created_ms)
     body = _body_of(record)
     value, expires_ms = (None, 0) if record[FLAGS] & TOMBSTONE else (body.value, body.expires_ms)
     return State(
@@ -310,14 +314,19 @@ def register_of(key: bytes, ballot: bytes, state: State) -> bytes:
         state.sightings,
         state.fence.others if type(state.fence) is ReadFence else (),
     )
-    held = HELD if state.hold is not None or state.marks else 0
+    flags = REGISTER
+    if state.value is None:
+        flags |= TOMBSTONE
+    if state.hold is not None or state.marks:
+        flags |= HELD  # Abandoned transactions can then be found from the headers alone.
+    has_transaction_state = flags & HELD or state.abort_marker
     return pack(
         key,
-        (_NEWER if held or state.abort_marker else b"") + _encode(body),
+        (_NEWER if has_transaction_state else b"") + _encode(body),
         hlc=int.from_bytes(ballot[:8], "big"),
         writer=int.from_bytes(ballot[8:], "big"),
         created_ms=state.created_ms,
-        flags=REGISTER | held | (TOMBSTONE if state.value is None else 0),
+        flags=flags,
     )
 
 
@@ -374,19 +383,28 @@ def reclaimable_from(record: bytes) -> int | None:
     if not record[FLAGS] & REGISTER:
         return None
     body = _body_of(record)
-    expires_ms = 0 if record[FLAGS] & TOMBSTONE else body.expires_ms or None
-    if body.fence is not None:  # An expired value first becomes a tombstone, so that it does not wait for its token.
-        expires_ms = kept_until_ms(body.fence[1]) if record[FLAGS] & TOMBSTONE else None
-    if expires_ms is None or body.hold is not None or body.marks:
+    if body.hold is not None or body.marks:
+        return None  # A transaction still depends on it.
+    needed_until_ms: int | None
+    if record[FLAGS] & TOMBSTONE:
+        needed_until_ms = 0 if body.fence is None else kept_until_ms(body.fence[1])
+    elif body.expires_ms and body.fence is None:
+        needed_until_ms = body.expires_ms
+    else:
+        # The value never expires, or it is fenced. A fenced value first becomes a tombstone when it expires, so that it
+        # is not stored for as long as its token.
         return None
-    newest = abs(body.done[-1].version) if body.done else 0
-    return max(watermark_position(hlc_of(record)), body.version, body.abort_marker, newest, expires_ms << 16)
+    if needed_until_ms is None:
+        return None
+    ballot_version = watermark_position(hlc_of(record))
+    newest_op_version = abs(body.done[-1].version) if body.done else 0
+    return max(ballot_version, body.version, body.abort_marker, newest_op_version, needed_until_ms << 16)
 
 
 def is_reclaimable(record: bytes, watermark: int) -> bool:
     """Whether a consensus record may be garbage-collected at this watermark. Raises StorageCorrupt."""
-    least = reclaimable_from(record)
-    return least is not None and least <= watermark
+    needed = reclaimable_from(record)
+    return needed is not None and needed <= watermark
 
 
 def long_expired(key: bytes, record: bytes) -> bytes:
@@ -397,8 +415,11 @@ def long_expired(key: bytes, record: bytes) -> bytes:
 def fenced_until_ms(record: bytes) -> int | None:
     """Returns until when a tombstone under consensus stays for its fencing token (L5): 0 if it has none or is needed
     for a transaction, and None if it stays permanently. Raises StorageCorrupt."""
-    whole = len(record) > HEADER and record[FLAGS] & (REGISTER | TOMBSTONE | HELD) == REGISTER | TOMBSTONE
-    return kept_until_ms(fence[1]) if whole and (fence := _body_of(record).fence) is not None else 0
+    has_body = len(record) > HEADER
+    if not has_body or record[FLAGS] & (REGISTER | TOMBSTONE | HELD) != REGISTER | TOMBSTONE:
+        return 0
+    fence = _body_of(record).fence
+    return 0 if fence is None else kept_until_ms(fence[1])
 
 
 def unvoted(record: bytes) -> bytes:
@@ -437,9 +458,11 @@ def validate(op: Op) -> None:
         raise InvalidTTL(f"ttl must be 0 to {TTL_MS_MAX} ms; got {op.ttl_ms}")
     if not 0 <= op.expires_ms <= MS_MAX:
         raise InvalidTTL(f"expiry time must be 0 to {MS_MAX} ms after the Unix epoch; got {op.expires_ms}")
-    if (WRITE_INTENT <= op.kind <= FORGET or op.kind == COMMIT_ALL) is not (op.tx is not None):
-        rule = "a transaction step must name its" if op.tx is None else "a plain operation must not name a"
-        raise InvalidRequest(f"{rule} transaction")
+    is_transaction_step = WRITE_INTENT <= op.kind <= FORGET or op.kind == COMMIT_ALL
+    if is_transaction_step and op.tx is None:
+        raise InvalidRequest("a transaction step must name its transaction")
+    if not is_transaction_step and op.tx is not None:
+        raise InvalidRequest("a plain operation must not name a transaction")
     if op.kind in (ADD, ADD_IN_WINDOW) and not -(1 << 63) <= op.delta < 1 << 63:
         raise InvalidRequest(f"counter delta must fit in a signed 64-bit integer; got {op.delta}")
     if op.fence is not None and not (1 <= len(op.fence[0]) <= KEY_BYTES_MAX and 0 < op.fence[1] < 1 << 63):
@@ -453,8 +476,9 @@ def fence_after(op: Op, state: State) -> KeyFence | None:
     leaves the fence unchanged (L3). A transaction marks its reads with a `delta` of 1."""
     if op.fence is None:
         return state.fence
-    reads = op.delta == 1 if op.kind == LOOK else op.tx is not None and op.tx.keeps
-    return raised(state.fence, op.fence, reads=reads)
+    is_transaction_read = op.kind == LOOK and op.delta == 1
+    only_locks = op.kind != LOOK and op.tx is not None and op.tx.keeps
+    return raised(state.fence, op.fence, reads=is_transaction_read or only_locks)
 
 
 def overtaken(op: Op, record: bytes | None, now_ms: int) -> OpResult | None:
@@ -475,7 +499,7 @@ def overtaken(op: Op, record: bytes | None, now_ms: int) -> OpResult | None:
 
 
 def outcome(
-    op: Op, state: State, base: State, seen: Done | None, sent: int, floor: int, *, late: bool
+    op: Op, state: State, base: State, newest_seen: Done | None, first_sent_version: int, floor: int, *, late: bool
 ) -> OpResult | None:
     """Determines from a quorum's state whether an operation has already taken effect. Returns its result, an error, or
     None if it definitely has not and may be applied (R4).
@@ -492,45 +516,56 @@ def outcome(
 
     Args:
         state: `base`, the state that the round found, after applying the round's earlier operations.
-        seen: the newest operation that this coordinator saw at its previous check: NOTHING if there was none, or None
-            if this is the first check. Its version distinguishes it from a retry with the same id.
-        sent: the lowest version with which this coordinator has proposed the operation, or 0 if it has not.
+        newest_seen: the newest operation that this coordinator saw at its previous check: NOTHING if there was none,
+            or None if this is the first check. Its version distinguishes it from a retry with the same id.
+        first_sent_version: the lowest version with which this coordinator has proposed the operation, or 0.
         floor: the version up to which the key may have been reclaimed.
         late: whether LOOK_WITHIN_S has passed since the client sent the operation.
     """
-    if op.kind in _HARMLESS:  # Reads and idempotent operations are safe to apply again.
+    if op.kind in _IDEMPOTENT:  # Reads and idempotent operations are safe to apply again.
         return None
-    done = base.done
-    for known in done if state is base else (*done, *state.done):
-        if known.name == op.name:
-            if known.version > 0:
-                return OpResult(known.version, known.number)
-            version = state.version if state.value is not None else 0
-            return OpResult(version, 0, None, (known.number, "an earlier attempt of this operation was refused", 0, 0))
-    forgotten = abs(done[0].version) if done else floor
-    if len(done) < WINDOW:  # Entries can only have been lost by reclaiming a tombstone; later ones are higher.
-        forgotten = min(forgotten, floor)
-    if forgotten <= op.since:
-        return None
+
+    # The operation may be recorded. Both histories are searched, because this round's operations displace old entries.
+    history = base.done
+    for entry in history if state is base else (*history, *state.done):
+        if entry.name == op.name:
+            return _recorded_result(entry, state)
+
+    # It is not recorded, so it has either never taken effect or been displaced. Displaced entries are no newer than
+    # the oldest one that remains.
+    forgotten_up_to = abs(history[0].version) if history else floor
+    if len(history) < WINDOW:  # The history never overflowed, so only reclaiming a tombstone can have lost entries.
+        forgotten_up_to = min(forgotten_up_to, floor)
+    if forgotten_up_to <= op.since:
+        return None  # Its version would be above `since`, so it would still be recorded.
     if op.condition == IF_VERSION and op.version == state.version:
-        return None
+        return None  # It would have changed the version, and versions never recur.
+
     if not late and not op.retry:
-        hidden = bool(sent) and forgotten >= sent
-    elif seen is not None:
-        hidden = seen not in done
+        # Only this coordinator has had it, so it can only have taken effect with a version that was sent from here.
+        may_be_displaced = 0 < first_sent_version <= forgotten_up_to
+    elif newest_seen is not None:
+        # It had not taken effect at the previous check, so it would be recorded after `newest_seen`.
+        may_be_displaced = newest_seen not in history
     elif op.retry:
-        hidden = True
+        # The previous coordinator may have applied it at any time.
+        may_be_displaced = True
     else:
-        return OpResult(
-            error=Unavailable("not executed, because another node may be running the same operation").to_wire()
-        )
-    if hidden:
-        return OpResult(
-            error=OutcomeUnknown(
-                f"the operation may have taken effect, but {WINDOW} later operations or a delete have hidden its result"
-            ).to_wire()
-        )
-    return None
+        # This coordinator never proposed it, but is so late that the client may have failed over.
+        error = Unavailable("not executed, because another node may be running the same operation")
+        return OpResult(error=error.to_wire())
+    if not may_be_displaced:
+        return None
+    reason = f"the operation may have taken effect, but {WINDOW} later operations or a delete have hidden its result"
+    return OpResult(error=OutcomeUnknown(reason).to_wire())
+
+
+def _recorded_result(entry: Done, state: State) -> OpResult:
+    """Returns the result of an operation from its entry in the history."""
+    if entry.version > 0:
+        return OpResult(entry.version, entry.number)
+    current_version = state.version if state.value is not None else 0
+    return OpResult(current_version, 0, None, (entry.number, "an earlier attempt of this operation was refused", 0, 0))
 
 
 def newest_of(state: State) -> Done:
@@ -570,6 +605,7 @@ class Round:
         if self.accepting or replica in self._answered:
             return False
         self._answered.add(replica)
+        # Records compare as bytes: registers by ballot, and above all plain records (R2).
         if record is not None and (self.found is None or record > self.found):
             self.found = record
         return self._enough()
@@ -594,16 +630,28 @@ class Round:
         """Counts a replica that failed to reply. Returns whether a quorum has become impossible."""
         if replica not in self._answered:
             self._failed.add(replica)
-        return any(2 * (len(names) - sum(n in self._failed for n in names)) <= len(names) for names in self._sets)
+        for names in self._sets:
+            remaining = sum(name not in self._failed for name in names)
+            if remaining < _majority(names):
+                return True
+        return False
 
     def shortfall(self, *, reachable: bool = False) -> tuple[int, int]:
         """Returns (needed, answered) for the replica set that is furthest from a quorum. With `reachable`, the second
         number counts the replicas that have not failed."""
-        pairs = []
+        counts = []
         for names in self._sets:
-            had = sum(n not in self._failed if reachable else n in self._answered for n in names)
-            pairs.append((len(names) // 2 + 1, had))
-        return max(pairs, key=lambda pair: pair[0] - pair[1])
+            if reachable:
+                count = sum(name not in self._failed for name in names)
+            else:
+                count = sum(name in self._answered for name in names)
+            counts.append((_majority(names), count))
+        return max(counts, key=lambda pair: pair[0] - pair[1])
 
     def _enough(self) -> bool:
-        return all(2 * sum(n in self._answered for n in names) > len(names) for names in self._sets)
+        """Whether a majority of every replica set has answered (T5)."""
+        return all(len(self._answered.intersection(names)) >= _majority(names) for names in self._sets)
+
+
+def _majority(replicas: Sequence[str]) -> int:
+    return len(replicas) // 2 + 1

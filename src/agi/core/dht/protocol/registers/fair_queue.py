@@ -28,21 +28,22 @@ class ReturnTimes:
     """Tracks how long each client takes to retry, so that distant clients get longer reservations."""
 
     def __init__(self) -> None:
-        self._known: OrderedDict[bytes, tuple[float, float]] = OrderedDict()
+        self._clients: OrderedDict[bytes, tuple[float, float]] = OrderedDict()
         """For each client: when it was last given a turn, and how long its previous retry took."""
 
-    def invited(self, client: bytes, now: float) -> float:
+    def reserved(self, client: bytes, now: float) -> float:
         """Records that a client has the next turn, and returns when that reservation expires."""
-        _, took_s = self._known.pop(client, (now, 0.0))
-        self._known[client] = now, took_s
-        if len(self._known) > CLIENTS_MAX:
-            self._known.popitem(last=False)
+        _, took_s = self._clients.pop(client, (now, 0.0))
+        self._clients[client] = now, took_s
+        if len(self._clients) > CLIENTS_MAX:
+            self._clients.popitem(last=False)
         return now + max(BACK_S, min(2 * took_s, BACK_MAX_S))
 
-    def came(self, client: bytes, now: float) -> None:
-        since, _ = self._known.get(client, (-BACK_MAX_S, 0.0))
-        if now < since + BACK_MAX_S:  # A later write is unrelated, not a retry.
-            self._known[client] = since, now - since
+    def arrived(self, client: bytes, now: float) -> None:
+        """Records that a client's write has arrived."""
+        reserved_at, _ = self._clients.get(client, (-BACK_MAX_S, 0.0))
+        if now < reserved_at + BACK_MAX_S:  # A later write is unrelated, not a retry.
+            self._clients[client] = reserved_at, now - reserved_at
 
 
 class _QueueSlot(Generic[T]):
@@ -59,53 +60,56 @@ class _QueueSlot(Generic[T]):
 class WaitQueue(Generic[T]):
     """The FIFO wait queue of the clients that update one key."""
 
-    __slots__ = ("_places", "_times")
+    __slots__ = ("_retry_times", "_slots")
 
     def __init__(self, times: ReturnTimes) -> None:
-        self._places: OrderedDict[bytes, _QueueSlot[T]] = OrderedDict()
-        self._times = times
+        self._slots: OrderedDict[bytes, _QueueSlot[T]] = OrderedDict()
+        self._retry_times = times
 
     def __len__(self) -> int:
-        return len(self._places)
+        return len(self._slots)
 
     def join(self, client: bytes, write: T, now: float) -> T | None:
         """Enqueues a write. Returns the same client's earlier write if this one replaces it."""
-        self._times.came(client, now)
-        place = self._places.get(client)
-        if place is None:
-            self._places[client] = _QueueSlot(write, now + HELD_S)
+        self._retry_times.arrived(client, now)
+        slot = self._slots.get(client)
+        if slot is None:
+            self._slots[client] = _QueueSlot(write, now + HELD_S)
             return None
-        replaced, place.write, place.until = place.write, write, now + HELD_S
+        replaced = slot.write  # None if the position was reserved for this retry.
+        slot.write = write
+        slot.until = now + HELD_S
         return replaced
 
     def take(self, now: float) -> T | None:
         """Dequeues the next write. Returns None if there is none, or while the turn is reserved for a client's
         retry."""
-        while self._places:
-            client, place = next(iter(self._places.items()))
-            if place.write is None and now < place.until:
+        while self._slots:
+            client, slot = next(iter(self._slots.items()))
+            if slot.write is None and now < slot.until:
                 return None
-            del self._places[client]
-            if place.write is not None:
-                return place.write
+            del self._slots[client]  # If its reservation has expired, the client loses its position.
+            if slot.write is not None:
+                return slot.write
         return None
 
-    def come_back(self, client: bytes, now: float) -> None:
+    def reserve_turn(self, client: bytes, now: float) -> None:
         """Gives the next turn to a client whose write was refused."""
-        self._places[client] = _QueueSlot(None, self._times.invited(client, now))
-        self._places.move_to_end(client, last=False)
+        self._slots[client] = _QueueSlot(None, self._retry_times.reserved(client, now))
+        self._slots.move_to_end(client, last=False)
 
-    def held_too_long(self, now: float) -> list[T]:
+    def take_overdue(self, now: float) -> list[T]:
         """Removes and returns the writes that have waited too long. Their clients keep their positions."""
         writes = []
-        for client, place in self._places.items():
-            if place.write is not None and now >= place.until:
-                writes.append(place.write)
-                place.write, place.until = None, self._times.invited(client, now)
+        for client, slot in self._slots.items():
+            if slot.write is not None and now >= slot.until:
+                writes.append(slot.write)
+                slot.write = None
+                slot.until = self._retry_times.reserved(client, now)
         return writes
 
     def due(self) -> float:
         """Returns the next deadline of the queue, which must not be empty. Only the first client's reservation counts;
         the others are checked when they reach the front."""
-        first = next(iter(self._places.values()))
-        return min(place.until for place in self._places.values() if place is first or place.write is not None)
+        first = next(iter(self._slots.values()))
+        return min(slot.until for slot in self._slots.values() if slot is first or slot.write is not None)

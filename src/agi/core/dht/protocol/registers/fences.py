@@ -32,7 +32,11 @@ class ReadFence(NamedTuple):
 
     def may_have_dropped(self, fence: tuple[bytes, int]) -> bool:
         """Whether the key may have dropped a higher token of this fence's lock, to make room for other readers."""
-        return len(self.others) + 1 >= READERS_MAX and fence[0] not in self.tokens and fence[1] < self.others[-1][1]
+        lock, token = fence
+        if len(self.others) + 1 < READERS_MAX or lock in self.tokens:
+            return False
+        _, lowest_kept = self.others[-1]
+        return token < lowest_kept  # Every dropped token was at most this one.
 
 
 KeyFence: TypeAlias = tuple[bytes, int] | ReadFence
@@ -56,21 +60,30 @@ def may_be_forgotten(token: int, now_ms: int) -> bool:
     return is_issued(token) and physical_ms(token) + KEPT_MS // 2 <= now_ms
 
 
+def _highest_token(known: KeyFence | None, lock: bytes) -> int:
+    """Returns the highest token of this lock that a key remembers, or 0."""
+    if isinstance(known, ReadFence):
+        return known.tokens.get(lock, 0)
+    return known[1] if known is not None and known[0] == lock else 0
+
+
 def raised(known: KeyFence | None, fence: tuple[bytes, int], *, reads: bool) -> KeyFence:
     """Returns a key's fence after a fenced operation. `reads` means that a transaction reads or locks the key. Raises
     WrongFence, FenceRejected."""
     lock, token = fence
-    tokens = {} if known is None else known.tokens if isinstance(known, ReadFence) else {known[0]: known[1]}
-    if token < (latest := tokens.get(lock, 0)):
+    latest = _highest_token(known, lock)
+    if token < latest:
         raise FenceRejected(f"a later holder of the lock has used this key with token {latest}; got token {token}")
-    if known is None or isinstance(known, ReadFence):
+    if known is None or isinstance(known, ReadFence):  # The key belongs to no lock yet.
         if not reads:
-            return fence
-        first, *others = sorted((tokens | {lock: token}).items(), key=lambda each: -each[1])[:READERS_MAX]
-        return ReadFence(*first, tuple(others))
+            return fence  # The first fenced write claims it.
+        tokens = {} if known is None else known.tokens
+        tokens[lock] = token
+        highest_first = sorted(tokens.items(), key=lambda reader: -reader[1])
+        return ReadFence(*highest_first[0], tuple(highest_first[1:READERS_MAX]))
     if known[0] == lock:
         return fence
-    if reads:  # No holder of this lock can write the key.
+    if reads:  # No holder of this lock can write the key, so its token need not be kept.
         return known
     raise WrongFence(
         f"the key is fenced by {known[0].decode(errors='replace')}, not by {lock.decode(errors='replace')}: "

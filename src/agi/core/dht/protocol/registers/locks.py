@@ -83,15 +83,18 @@ def holder_of(value: bytes | None) -> str:
 
 def fence_refusal(fence: tuple[bytes, int], record: bytes | None) -> FenceRejected | None:
     """Returns an error unless a lock's plain record shows that the token's holder has had no successor."""
-    name, token = fence[0].decode(errors="replace"), fence[1]
+    lock_key, token = fence
+    name = lock_key.decode(errors="replace")
     lock = None if record is None else lock_in(record[HEADER:])
     # A withdrawn attempt on an absent lock leaves a record that knows of no holder at all.
     if record is None or lock is None or not (lock.holder or lock.token):
         if is_issued(token):
             return FenceRejected(f"{name} was deleted, or released over a day ago, so token {token} is no longer valid")
-        return None
-    latest = lock.token or (hlc_of(record) if lock.holder else 0)
-    return FenceRejected(f"a later holder acquired {name} with token {latest}; got {token}") if latest > token else None
+        return None  # The application made the token up, so no lock record is expected.
+    latest = lock.token or hlc_of(record)  # A newly acquired lock's token is the version of its record.
+    if latest > token:
+        return FenceRejected(f"a later holder acquired {name} with token {latest}; got {token}")
+    return None
 
 
 def lease_ms_of(ttl: object) -> int:
