@@ -165,8 +165,8 @@ dht:
     # reported in the startup message on stdout. (integer, 0 to 65535)
     port: 7000
 
-    # An extra port for nodes and Python clients up to version 0.6.1, which need one with TLS. auto: port + 1000 if it
-    # is free. 0: any free port with TLS, otherwise none. (auto or integer, 0 to 65535)
+    # An extra port for Python clients up to version 0.6.1, which need one with TLS. auto: port + 1000 if it is free.
+    # 0: any free port with TLS, otherwise none. (auto or integer, 0 to 65535)
     data_port: auto
 
     # An extra port for scrapers and probes configured for versions up to 0.6.1. auto: port + 2000 if it is free. 0:

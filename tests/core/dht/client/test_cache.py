@@ -6,12 +6,10 @@ import asyncio
 import gc
 from collections.abc import AsyncIterator, Sequence
 
-import msgspec
 import pytest
 from cluster import LOST, Cluster, ThreadedCluster, until
 
 from agi.core.dht import Cache, ClientClosed, InvalidKey, InvalidRequest
-from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.protocol.wire.messages import Follow, Get, Message, ReplicaPut, ReplicaRead, ReplicaWrite
 from agi.core.dht.watch.cache_entries import CacheEntries
 from agi.core.dht.watch.feeds import FeedPace
@@ -139,8 +137,7 @@ async def test_freshness_depends_on_the_replicas_that_answered_the_read(cluster:
 
 
 async def test_entries_expire_after_max_stale_without_invalidations(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = ClusterNode.hello
-    monkeypatch.setattr(ClusterNode, "hello", lambda self: msgspec.structs.replace(real(self), feeds=False))
+    monkeypatch.setattr("agi.core.dht.watch.feeds.FEEDS_MAX", 0)
     async with Cluster(3) as cluster:
         client, other = await cluster.client(), await cluster.client()
         await other.put("k", b"1")

@@ -327,14 +327,3 @@ async def test_retried_delete_reports_the_value_that_only_its_first_attempt_foun
         cluster.rule(lambda src, dst, m: LOST if isinstance(m, ReplicaDelete) and dst != "n0" else None)
         assert await client.delete("k") is True
         assert await client.get("k") is None
-
-
-async def test_nodes_without_support_for_direct_deletes_get_none() -> None:
-    async with Cluster(3) as cluster:
-        client = await cluster.client()
-        await client.put("k", b"1")
-        next(iter(client._core.live().cluster.up)).deletes = False
-        kinds: list[type[Message]] = []
-        cluster.rule(lambda src, dst, m: kinds.append(type(m)) if src == "client" else None)
-        assert await client.delete("k") is True
-        assert ReplicaDelete not in kinds

@@ -9,10 +9,8 @@ import pytest
 from cluster import LOST, Cluster
 
 from agi.core.dht import DHTClient, Entry, InvalidKey, InvalidRequest, InvalidTTL, Unavailable
-from agi.core.dht.coordinator import consensus
 from agi.core.dht.errors import OlderNode
-from agi.core.dht.protocol.registers.consensus import LOOK, TOUCH
-from agi.core.dht.protocol.wire.messages import Message, Op, Update, UpdateReply
+from agi.core.dht.protocol.wire.messages import Message, UpdateReply
 from agi.core.dht.types import TTL_MS_MAX
 
 
@@ -99,27 +97,6 @@ async def test_touch_without_a_majority_changes_nothing() -> None:
         await cluster.down(2)
         with pytest.raises(Unavailable):
             await client.touch("k", 60, timeout=0.5)
-
-
-async def test_touch_falls_back_to_rewriting_the_value_on_older_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
-    def validate(op: Op) -> None:
-        if op.kind > LOOK:
-            raise InvalidRequest(f"unknown operation {op.kind}, or condition {op.condition}")
-
-    monkeypatch.setattr(consensus, "validate", validate)
-    async with Cluster(3) as cluster:
-        client = await cluster.client()
-        refused: list[Message] = []
-
-        def rule(src: str, dst: str, message: Message) -> None:
-            if isinstance(message, Update) and any(op.kind == TOUCH for op in message.ops):
-                refused.append(message)
-
-        cluster.rule(rule)
-        await client.put("k", b"1")
-        touched = await asyncio.gather(client.touch("k", 60), client.incr("n"), client.touch("absent", 60))
-        assert touched == [True, 1, False] and refused
-        assert (await entry(client, "k")).expires_at is not None and await client.get("k") == b"1"
 
 
 async def test_an_initial_ttl_applies_only_to_the_increment_that_creates_the_counter() -> None:

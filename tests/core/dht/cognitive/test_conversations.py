@@ -23,7 +23,7 @@ from agi.core.dht import (
     Unavailable,
     VersionConflict,
 )
-from agi.core.dht.cognitive import MemoryIndex, Session, Sessions, SyncSessions, Turn, as_dict
+from agi.core.dht.cognitive import Session, Sessions, SyncSessions, Turn, as_dict
 from agi.core.dht.cognitive import sessions as module
 from agi.core.dht.cognitive import turns as known_turns
 
@@ -231,19 +231,6 @@ async def test_long_or_contended_session_is_deleted_manifest_first(
         assert await sessions.end("s")
     assert set(delete_many.call_args.args[0]) == chunks
     assert await held(client) == []
-
-
-async def test_sessions_and_memories_change_while_a_cluster_is_upgraded(cluster: Cluster, client: DHTClient) -> None:
-    sessions, memories = Sessions(client), MemoryIndex(client)
-    await sessions.create("s")
-    await sessions.append("s", said(0, 70))
-    await memories.put({"memory_type": "episode", "key": "e", "session_id": "old"})
-    cluster.upgrade()
-    assert await sessions.end("s") and not await sessions.end("s")
-    await memories.put({"memory_type": "episode", "key": "e", "session_id": "s"})
-    assert [ref.key for ref in await memories.newest("episode", session_id="s")] == ["e"]
-    assert await memories.newest("episode", session_id="old") == []
-    assert await memories.delete("episode", "e") and await held(client) == []
 
 
 async def test_the_first_append_of_a_process_reads_no_older_turns(

@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-import msgspec
 import pytest
 from cluster import WAIT_S, Cluster
 
 from agi.core.dht import DHTClient, InvalidKey, InvalidRequest, InvalidValue, NotFound, SyncDHTClient
 from agi.core.dht.cognitive import PlanGraph, SkillAction, SkillDefinition, SkillRegistry, SyncSkillRegistry
-from agi.core.dht.node.node import ClusterNode
 
 GRASP = SkillDefinition(
     skill_id="grasp",
@@ -112,8 +110,7 @@ async def test_zero_fresh_seconds_sees_all_writes_of_other_clients(client: DHTCl
 
 
 async def test_skills_are_scanned_if_watches_are_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = ClusterNode.hello
-    monkeypatch.setattr(ClusterNode, "hello", lambda self: msgspec.structs.replace(real(self), feeds=False))
+    monkeypatch.setattr("agi.core.dht.watch.feeds.FEEDS_MAX", 0)
     async with Cluster() as cluster:
         client = await cluster.client()
         here, there = SkillRegistry(client, fresh_seconds=0.5), SkillRegistry(client)

@@ -14,9 +14,9 @@ import msgspec
 import pytest
 from transport_harness import DEADLINE_S, PATIENT, WIRES, Recorder, Wire, large, question, until
 
-from agi.core.dht.errors import DHTError, HelloRefused, Overloaded, ProtocolMismatch
+from agi.core.dht.errors import DHTError, HelloRefused, OlderNode, Overloaded, ProtocolMismatch
 from agi.core.dht.protocol.wire.messages import Hello, Ping, Refused
-from agi.core.dht.transport import base, legacy_port, native
+from agi.core.dht.transport import base, native
 from agi.core.dht.transport import listener as accepting
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.codec import encode
@@ -95,7 +95,6 @@ async def test_a_refused_client_leaks_nothing_either(wire: Wire, without_collect
 async def test_an_older_node_is_recognized_if_it_speaks_before_the_hello(
     wire: Wire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    listener = await wire.listen(Doorkeeper())  # type: ignore[arg-type]
     transport = wire.transport("client", **PATIENT)
     connect = transport.connect
 
@@ -106,13 +105,12 @@ async def test_an_older_node_is_recognized_if_it_speaks_before_the_hello(
 
     async def slow_connect(address: str, *args: object) -> Link:
         link = await connect(address, *args)
-        await until(lambda: link.closed or address == listener.address)
+        await until(lambda: link.closed)
         return link
 
     monkeypatch.setattr(transport, "connect", slow_connect)
-    monkeypatch.setattr(legacy_port, "native_address", lambda *_: asyncio.sleep(0, listener.address))
     async with await asyncio.start_server(grpc_port, "127.0.0.1", 0) as server:
-        with pytest.raises(HelloRefused, match="not you"):
+        with pytest.raises(OlderNode, match="serves only gRPC"):
             await greet(transport, f"127.0.0.1:{server.sockets[0].getsockname()[1]}", HELLO, NullLinkHandler())
 
 

@@ -300,7 +300,7 @@ def _late(propose: Any, times: float) -> Any:
 
 
 async def test_nodes_that_cannot_search_are_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They run an earlier version, which closes the link on an unknown message, or lack numpy."""
+    """They lack numpy."""
     async with Cluster(3) as cluster:
         client = await cluster.client()
         notes = await filled(client, 20)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.errors import ChangeRefused, InvalidRequest
+from agi.core.dht.errors import ChangeRefused, InvalidRequest, OlderNode
 from agi.core.dht.membership.changes import MemberOrder
 from agi.core.dht.membership.joins import Joiner, plan_join
 from agi.core.dht.node import components
@@ -152,7 +152,7 @@ async def test_spreading_needs_enough_hosts_and_no_older_node(monkeypatch: pytes
     own_hello = components.own_hello
     monkeypatch.setattr(components, "own_hello", lambda *given: replace(own_hello(*given), per_host=0))
     async with Cluster(6) as cluster:
-        with pytest.raises(ChangeRefused, match="is down or older"):
+        with pytest.raises(OlderNode, match=r"needs version 0\.8 or later to spread"):
             await (await cluster.client()).spread()
 
 

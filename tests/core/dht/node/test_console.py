@@ -16,7 +16,6 @@ from agi.core.dht.node.http.console import WAITING_MAX, Console, refused
 from agi.core.dht.node.http.console_source import NodeSource
 from agi.core.dht.node.http.endpoints import _metrics
 from agi.core.dht.node.http.server import CONNECTIONS_MAX, Answer, HttpServer, PageRequest
-from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.protocol.access import Permissions, Principal
 from agi.core.dht.protocol.wire.messages import Message, Query
 from agi.core.dht.transport.sessions import PeerSession
@@ -176,8 +175,7 @@ async def test_the_key_view_long_polls_until_the_key_changes(monkeypatch: pytest
 
 
 async def test_the_key_view_falls_back_to_polling_without_watches(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = ClusterNode.hello
-    monkeypatch.setattr(ClusterNode, "hello", lambda self: msgspec.structs.replace(real(self), feeds=False))
+    monkeypatch.setattr("agi.core.dht.watch.feeds.FEEDS_MAX", 0)
     async with Cluster(3) as cluster:
         console = _console(cluster)
         await _ask(console, "/console/key", "key=k")

@@ -26,10 +26,7 @@ from agi.core.dht import (
 )
 from agi.core.dht.client.queues import queue as queues
 from agi.core.dht.client.queues import work_loop
-from agi.core.dht.coordinator import consensus
-from agi.core.dht.protocol.registers.consensus import QUEUE, validate
 from agi.core.dht.protocol.registers.queues import StoredJob, pack
-from agi.core.dht.protocol.wire.messages import Op
 from agi.core.dht.queues import admin
 from agi.core.dht.queues.admin import QueueStatus
 from agi.core.dht.queues.operations import BODY_BYTES_MAX
@@ -287,25 +284,6 @@ async def test_operators_inspect_and_repair_a_queue(client: DHTClient) -> None:
     await asyncio.sleep(0.01)
     assert await admin.repair(queue._adding, 0.005) == (0, 2)
     assert len(await bodies(queue, 100)) == 100
-
-
-async def test_nodes_of_earlier_versions_leave_the_head_to_clients(
-    client: DHTClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    refused = 0
-
-    def knows_no_queues(op: Op) -> None:
-        nonlocal refused
-        if op.kind == QUEUE:
-            refused += 1
-            raise InvalidRequest(f"unknown operation {op.kind}, or condition 0")
-        validate(op)
-
-    queue = client.queue("jobs")
-    await queue.add(b"new")
-    monkeypatch.setattr(consensus, "validate", knows_no_queues)
-    await queue.add(b"old")
-    assert await bodies(queue, 2) == [b"new", b"old"] and refused
 
 
 async def test_invalid_calls_explain_what_to_do(client: DHTClient) -> None:

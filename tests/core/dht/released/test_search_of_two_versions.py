@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from pathlib import Path
 
 import pytest
 from filter_model import holds, random_fields, random_filter
 from released.test_matched_text import run_released
-from released.test_upgrade import Mixed
+from released.test_upgrade import Mixed, run_python
 from released.unpacked import package
 
-from agi.core.dht import DHTClient, Hit, NewItem
+from agi.core.dht import DHTClient, Hit, NewItem, OlderNode
 
 pytestmark = [pytest.mark.heavy, pytest.mark.long]
 RELEASED_CLIENT = """
@@ -38,3 +39,28 @@ async def test_filters_and_pages_are_exact_with_two_older_nodes(tmp_path: Path) 
         for address in cluster.addresses[:2]:
             found = await run_released(tmp_path, RELEASED_CLIENT, address)
             assert found == [key for key in model if model[key].get("x") != "a"]
+
+
+RELEASED_COUNT = """
+import json, sys
+from agi.core.dht import DHTError, SyncDHTClient
+with SyncDHTClient.open(sys.argv[1]) as client:
+    try:
+        client.collection("c:", dims=2).count(where={"x": "a"})
+    except DHTError as error:
+        print(json.dumps([type(error).__name__, error.message]))
+"""
+
+
+@pytest.mark.long
+async def test_a_call_that_older_replicas_cannot_serve_fails_as_each_client_expects(tmp_path: Path) -> None:
+    old = package("0.7.1", tmp_path)
+    async with Mixed(tmp_path, None, old, old) as cluster, DHTClient(timeout=60) as client:
+        await client.connect(cluster.addresses)
+        await client.wait_healthy(60)
+        items = await client.collection("c:", dims=2)
+        with pytest.raises(OlderNode, match="to list or count items: finish the upgrade"):
+            async with asyncio.timeout(30):  # Neither the client nor the coordinator retries until the timeout.
+                await items.count(where={"x": "a"})
+        kind, message = await run_python(package("0.8.0", tmp_path), RELEASED_COUNT, cluster.addresses[0])
+        assert kind == "ProtocolMismatch" and message.endswith("to list or count items: finish the upgrade")

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
+import re
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -11,25 +13,52 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from grpc.aio import AioRpcError, insecure_channel
 from integration.process_harness import ONE_CLOCK
 from released import calls
-from released.unpacked import VERSIONS, package
+from released.unpacked import ROLLING, VERSIONS, package
 
-from agi.core.dht import DHTClient, ProtocolMismatch
+from agi.core.dht import DHTClient, OlderNode
 from agi.core.dht.client.api.membership import ChangeMonitor
-from agi.core.dht.cognitive import SkillRegistry
 from agi.core.dht.local import LocalCluster
-from agi.core.dht.proto.dht_pb2 import WatchRequest
-from agi.core.dht.proto.dht_pb2_grpc import DHTStub
+from agi.core.dht.transport.handshake import UPGRADE_PATH
 
 pytestmark = pytest.mark.heavy
 CALLS_MIN = 300
+WAIT_HEALTHY = """
+import sys
+from agi.core.dht import SyncDHTClient
+with SyncDHTClient() as client:
+    client.connect(sys.argv[1:])
+    client.wait_healthy(50)
+print("null")
+"""
+PUT_AND_PRINT_NATIVE_ADDRESS = """
+import json, sys
+from agi.core.dht import SyncDHTClient
+with SyncDHTClient() as client:
+    client.connect(sys.argv[1:])
+    client.put("k", b"v", consistency="ALL")
+    print(json.dumps(client.topology()["members"][0]["data_address"]))
+"""
 
 
 def _with(package: Path | None, command: list[str]) -> list[str]:
     """Returns the command with that package in place of today's."""
     return command if package is None else ["env", f"PYTHONPATH={package}", *command]
+
+
+async def run_python(package: Path, program: str, *arguments: str) -> Any:
+    """Runs a program with that package, and returns the JSON that it prints."""
+    command = _with(package, [sys.executable, "-c", program, *arguments])
+    process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
+    try:
+        async with asyncio.timeout(60):
+            out, _ = await process.communicate()
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+    return json.loads(out)
 
 
 class Mixed(LocalCluster):
@@ -47,6 +76,17 @@ class Mixed(LocalCluster):
         assert await self.stop_node(i) == 0
         self.runs[i] = package
         await self.start_node(i)
+
+
+class Outdated(Mixed):
+    """A cluster with nodes before 0.7. The current client refuses them, so a client of 0.8.0 checks their health."""
+
+    def __init__(self, folder: Path, *runs: Path | None) -> None:
+        super().__init__(folder, *runs)
+        self.between = package("0.8.0", folder)
+
+    async def wait_ready(self, timeout_s: float = 0) -> None:
+        await run_python(self.between, WAIT_HEALTHY, *self.addresses)
 
 
 @asynccontextmanager
@@ -69,10 +109,8 @@ async def _calling(package: Path | None, name: str, addresses: list[str]) -> Asy
             await process.wait()
 
 
-@pytest.mark.parametrize(
-    "version", [VERSIONS[-1], *(pytest.param(each, marks=pytest.mark.long) for each in VERSIONS[:-1])]
-)
 @pytest.mark.long
+@pytest.mark.parametrize("version", ROLLING)
 async def test_rolling_upgrade_and_one_rollback_fail_no_call(version: str, tmp_path: Path) -> None:
     old = package(version, tmp_path)
     async with Mixed(tmp_path, old, old, old) as cluster, DHTClient() as client:
@@ -112,39 +150,52 @@ async def test_data_moves_between_old_and_new_nodes(tmp_path: Path) -> None:
         assert {key: value for key, value in found.items() if value} == {k: items[k] for k in items.keys() - deleted}
 
 
-async def test_watches_work_with_one_old_node_and_are_refused_with_two(tmp_path: Path) -> None:
-    """No old node gets a message that it does not know, because it would close the link."""
-    old = package("0.4.0", tmp_path)
-    async with Mixed(tmp_path, old, old, None) as cluster, DHTClient() as client:
+@pytest.mark.long
+@pytest.mark.parametrize("version", [each for each in VERSIONS if each not in ROLLING])
+async def test_clients_before_0_7_keep_working_while_current_nodes_restart(version: str, tmp_path: Path) -> None:
+    old = package(version, tmp_path)
+    async with Mixed(tmp_path, None, None, None) as cluster, DHTClient() as client:
         await client.connect(cluster.addresses)
-        await client.put("plan:1", b"a")
-        for watch in (client.watch("plan:1"), client.watch(prefix="plan:")):
-            with pytest.raises(ProtocolMismatch, match=r"runs an earlier version, .*: upgrade it"):
-                await watch.next(30)
-        with pytest.raises(ProtocolMismatch):
-            async with client.copy("plan:"):
-                pass
-        async with insecure_channel(cluster.addresses[2]) as channel:
-            stream = DHTStub(channel).Watch(WatchRequest(prefix="plan:"))
-            with pytest.raises(AioRpcError, match="runs an earlier version"):
-                await stream.read()
-            stream.cancel()
-        async with client.cache("plan:") as cache, client.lock("turn"):
-            assert await cache.get("plan:1") == b"a"
-        skills = SkillRegistry(client)
-        await skills.register({"skill_id": "pour"})
-        assert len(await skills.find()) == 1, "it reads them as before"
+        async with _calling(old, "released", cluster.addresses) as released:
+            for i in range(3):
+                await cluster.change(i, None)
+                await client.wait_healthy(60)
+        assert released["package"].startswith(str(old))
+        assert released["failures"] == [] and released["calls"] > CALLS_MIN
+
+
+@pytest.mark.long
+async def test_a_cluster_before_0_7_is_upgraded_through_0_8_without_a_failed_call(tmp_path: Path) -> None:
+    old = package("0.6.1", tmp_path)
+    async with (
+        Outdated(tmp_path, old, old, old) as cluster,
+        _calling(old, "released", cluster.addresses) as released,
+    ):
+        for step, i in itertools.product((cluster.between, None), range(3)):
+            await cluster.change(i, step)
+            await cluster.wait_ready()
+    assert released["failures"] == [] and released["calls"] > CALLS_MIN
+
+
+@pytest.mark.long
+async def test_a_node_before_0_7_is_refused_with_the_upgrade_path(tmp_path: Path) -> None:
+    old = package("0.6.1", tmp_path)
+    async with Outdated(tmp_path, old, old) as cluster:
+        native_address = await run_python(old, PUT_AND_PRINT_NATIVE_ADDRESS, *cluster.addresses)
+        for address, reason in ((cluster.addresses[0], "serves only gRPC"), (native_address, "n0 must run version")):
+            async with DHTClient() as client, asyncio.timeout(30):  # The client does not retry until its timeout.
+                with pytest.raises(OlderNode, match=f"{reason}.*{re.escape(UPGRADE_PATH)}"):
+                    await client.connect([address], timeout=60)
+
         await cluster.change(1, None)
-        await client.wait_healthy(60)
-        async with client.copy("plan:") as plans, client.watch("plan:1") as watch:
-            assert (await watch.next(30)).value == plans["plan:1"] == b"a"
-            assert (await watch.next(30)).complete
-            await client.put("plan:1", b"b")
-            assert (await watch.next(30)).value == b"b"
-            await cluster.change(0, None)
-            await client.put("plan:1", b"c")
-            assert (await watch.next(30)).value == b"c"
-            await plans.catch_up(30)
-            assert plans["plan:1"] == b"c"
-        for i in range(3):
-            assert "not a frame" not in cluster.log(i).read_text()
+        refusal = f"n0 must run version 0.7 or later, but is older: {UPGRADE_PATH}"
+        async with asyncio.timeout(30):  # Each node tries to connect to the other.
+            for i, text in ((0, refusal), (1, refusal), (1, "serves only gRPC")):
+                while text not in cluster.log(i).read_text():  # noqa: ASYNC110  # A log file has no event.
+                    await asyncio.sleep(0.1)
+
+        await cluster.change(0, None)
+        async with DHTClient() as client:
+            await client.connect(cluster.addresses)
+            await client.wait_healthy(60)
+            assert await client.get("k", consistency="ALL") == b"v"

@@ -9,6 +9,8 @@ from pathlib import Path
 HERE = Path(__file__).parent
 VERSIONS = ("0.1.0", "0.4.0", "0.6.1", "0.7.1")
 """Applications and data from these versions must keep working. The versions in between were never deployed."""
+ROLLING = ("0.7.1", "0.8.0")
+"""Nodes of these versions can serve in one cluster with current ones."""
 
 
 def package(version: str, folder: Path) -> Path:

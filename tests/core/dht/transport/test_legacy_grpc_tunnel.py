@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -14,16 +15,16 @@ import pytest
 from certificates import Certificates
 from grpc import aio
 
-from agi.core.dht.errors import DHTError, HelloRefused
+from agi.core.dht.errors import DHTError, OlderNode
 from agi.core.dht.proto.dht_pb2 import Frame
 from agi.core.dht.proto.dht_pb2_grpc import DHTStub
-from agi.core.dht.protocol.wire.messages import Goodbye, Hello, Put, Refused
+from agi.core.dht.protocol.wire.messages import Goodbye, Hello, Put
 from agi.core.dht.security.identity import Identity
 from agi.core.dht.transport import base, native
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.codec import FrameReader, encode
 from agi.core.dht.transport.grpc import SERVER_OPTIONS, SERVICE_NAME, credentials_of
-from agi.core.dht.transport.handshake import NullLinkHandler, greet
+from agi.core.dht.transport.handshake import UPGRADE_PATH, NullLinkHandler, greet
 from agi.core.dht.transport.legacy_grpc_tunnel import CHUNK_BYTES_MAX, serve_exchange
 from agi.core.dht.transport.native import NativeTransport
 from agi.core.dht.types import PROTOCOL_VERSION
@@ -165,24 +166,9 @@ async def test_silence_and_a_peer_that_reads_nothing_end_the_link(monkeypatch: p
 
 
 @pytest.mark.parametrize("secured", [False, True])
-async def test_a_node_whose_port_speaks_grpc_alone_is_greeted_at_its_native_one(tmp_path: Path, secured: bool) -> None:
+async def test_a_node_that_serves_only_grpc_is_refused_with_the_upgrade_path(tmp_path: Path, secured: bool) -> None:
     certificates = Certificates(tmp_path) if secured else None
     theirs, ours = (certificates.node("n0"), certificates.user("client")) if certificates else (None, None)
-    members = bytes(300_000)  # In large clusters a Hello does not fit into the first windows of HTTP/2.
-    own = msgspec.structs.replace(HELLO, topology=members)
-    told = Hello(PROTOCOL_VERSION, "node", "n0", topology=members)
-    asked = Node(lambda: told)
-    listener = await NativeTransport(identity=theirs).listen("127.0.0.1:0", Node(lambda: told))
-    told.data_address = listener.address
-    async with serving(asked, theirs) as address:
-        link, hello = await greet(NativeTransport(identity=ours), address, own, NullLinkHandler())
-        assert hello.name == "n0" and link.peer == listener.address and asked.heard == [own]
-        if theirs is not None:
-            assert asked.link is not None and asked.link.principal is not None
-            assert asked.link.principal.name == "client"
-        link.close()
-        refusing = Node(lambda: Refused(HelloRefused("not you").to_wire()))
-        async with serving(refusing, theirs) as other:
-            with pytest.raises(HelloRefused, match="not you"):
-                await greet(NativeTransport(identity=ours), other, HELLO, NullLinkHandler())
-    await listener.close()
+    async with serving(Node(lambda: Hello(PROTOCOL_VERSION, "node", "n0")), theirs) as address:
+        with pytest.raises(OlderNode, match=f"older than version 0.7.*{re.escape(UPGRADE_PATH)}"):
+            await greet(NativeTransport(identity=ours), address, HELLO, NullLinkHandler())

@@ -7,7 +7,6 @@ import gc
 from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 
-import msgspec
 import pytest
 from certificates import Certificates
 from cluster import LOST, Cluster, KeptStore, ThreadedCluster, until
@@ -19,12 +18,10 @@ from agi.core.dht import (
     InvalidKey,
     InvalidRequest,
     Overloaded,
-    ProtocolMismatch,
     TimedOut,
     Unavailable,
     WatchEvent,
 )
-from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.protocol.roles import Role, RoleOrder, pack
 from agi.core.dht.protocol.wire.messages import (
     FRESH,
@@ -402,29 +399,6 @@ async def test_one_client_has_a_limit_of_watches(cluster: Cluster, monkeypatch: 
             await client.watch("b").next()
     async with client.watch("b"):
         pass
-
-
-async def test_cluster_of_older_nodes_raises_protocol_mismatch(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No node gets a message that it does not know, since it would close the link."""
-    real = ClusterNode.hello
-    old = {"n0"}
-    monkeypatch.setattr(
-        ClusterNode, "hello", lambda self: msgspec.structs.replace(real(self), feeds=self.node_id not in old)
-    )
-    async with Cluster(3) as cluster:
-        for node in cluster.living():
-            if node.node_id in old:
-                node._dispatch = {kind: on for kind, on in node._dispatch.items() if kind.__name__ != "Follow"}
-        client = await cluster.client()
-        async with client.watch("k") as watch:
-            await _beginning(watch)
-            await client.put("k", b"v")
-            assert (await watch.next(10)).value == b"v", "two of three replicas suffice"
-        old.add("n1")
-        second = await cluster.client()
-        with pytest.raises(ProtocolMismatch, match=r"n0 runs an earlier version, which .*: upgrade it"):
-            await second.watch("k").next(10)
-        assert await second.get("k") == b"v"
 
 
 async def test_a_watch_ends_with_its_client_its_block_or_its_last_reference(cluster: Cluster) -> None:

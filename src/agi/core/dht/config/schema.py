@@ -90,7 +90,7 @@ class NetworkConfig:
     data_port: int | None = knob(
         None,
         PORT_OR_AUTO,
-        "An extra port for nodes and Python clients up to version 0.6.1, which need one with TLS. `auto`: `port` + "
+        "An extra port for Python clients up to version 0.6.1, which need one with TLS. `auto`: `port` + "
         "1000 if it is free. 0: any free port with TLS, otherwise none.",
     )
     http_port: int | None = knob(

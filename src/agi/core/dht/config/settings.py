@@ -97,7 +97,7 @@ class Config:
 
     @property
     def data_port(self) -> int:
-        """The extra port for nodes and clients up to version 0.6.1, which had a separate port for the native protocol.
+        """The extra port for clients up to version 0.6.1, which had a separate port for the native protocol.
         A value above 65535 means that there is none."""
         return self._port_or_derived(self.network.data_port, DATA_PORT_OFFSET)
 

@@ -18,7 +18,7 @@ from typing import TypeAlias
 
 import structlog
 
-from agi.core.dht.errors import DHTError, ProtocolMismatch, StorageCorrupt, Unavailable
+from agi.core.dht.errors import DHTError, OlderNode, ProtocolMismatch, StorageCorrupt, Unavailable
 from agi.core.dht.protocol.formats.record import HEADER, hlc_of, is_sound, watermark_position
 from agi.core.dht.protocol.garbage.watermarks import is_dead_at
 from agi.core.dht.protocol.hlc import physical_ms
@@ -148,8 +148,10 @@ class Restorer:
         for name, low, high in shared:
             complete, after = False, None
             while not complete:
+                if name not in node.peers.usable:
+                    raise Unavailable(f"{name} must be up to list its keys")
                 if not can_stream(node, name):
-                    raise Unavailable(f"{name} must be up and run version 0.8.0 or later to list its keys")
+                    raise OlderNode(f"{name} needs version 0.8 or later to list its keys: finish the upgrade")
                 async with asyncio.timeout(self._timeout_s):
                     request = ArcRead(0, topology.epoch, f"scrub:{node.node_id}", low, high, after)
                     page = verified(await node.calls.call(name, request))

@@ -23,6 +23,7 @@ ERROR_MESSAGE_BYTES_MAX = 2048
 the ErrorDetail, and in the status, where percent-encoding triples every byte that is not printable ASCII."""
 
 _STATUS: tuple[tuple[type[DHTError], grpc.StatusCode], ...] = (  # The first matching class wins.
+    (errors.OlderNode, grpc.StatusCode.UNAVAILABLE),
     (errors.InvalidRequest, grpc.StatusCode.INVALID_ARGUMENT),
     (errors.Overloaded, grpc.StatusCode.RESOURCE_EXHAUSTED),
     (errors.StorageFull, grpc.StatusCode.RESOURCE_EXHAUSTED),
@@ -72,7 +73,8 @@ def status_of(kind: type[DHTError]) -> grpc.StatusCode:
 def to_status(error: DHTError, *, retryable: bool = False) -> tuple[grpc.StatusCode, tuple[tuple[str, bytes], ...]]:
     """Returns the status code and trailing metadata for a failed call."""
     detail = error_detail(error, retryable=retryable)
-    return status_of(type(error)), ((ERROR_METADATA_KEY, detail.SerializeToString()),)
+    kind = type(errors.from_wire(detail.code, "")) if isinstance(error, errors.OlderNode) else type(error)
+    return status_of(kind), ((ERROR_METADATA_KEY, detail.SerializeToString()),)
 
 
 async def abort(context: aio.ServicerContext[Any, Any], error: DHTError, *, retryable: bool = False) -> NoReturn:

@@ -1,4 +1,4 @@
-"""Tunnels native links through the gRPC call `Exchange`, with which clients and nodes up to 0.6.1 connect.
+"""Tunnels native links through the gRPC call `Exchange`, with which clients up to 0.6.1 connect.
 
 Each direction of the call is one byte stream, split into chunks. A flag marks the last chunk.
 """
@@ -27,7 +27,7 @@ CHUNK_BYTES_MAX = 1024 * 1024
 async def serve_exchange(
     wire: NativeTransport, handler: LinkHandler, chunks: AsyncIterator[Frame], context: Context
 ) -> None:
-    """Serves a client or node of version 0.6.1 or earlier, which sends native protocol frames through a streaming gRPC
+    """Serves a client of version 0.6.1 or earlier, which sends native protocol frames through a streaming gRPC
     call. Returns once that connection has closed and `handler` has been notified."""
     await context.send_initial_metadata(())
     link = NativeLink(wire, handler, accepted=True)

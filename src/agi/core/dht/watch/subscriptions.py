@@ -19,7 +19,6 @@ from agi.core.dht.errors import (
     DHTError,
     NotReady,
     Overloaded,
-    ProtocolMismatch,
     TransportError,
     Truncated,
     Unavailable,
@@ -82,14 +81,10 @@ class FollowedNode(Protocol):
 
     Attributes:
         links: the open links to it, if any.
-        feeds: whether it supports watches.
     """
 
     node_id: str
     links: list[Link]
-
-    @property
-    def feeds(self) -> bool: ...
 
 
 class View(Protocol):
@@ -292,10 +287,6 @@ class Subscription:
         if not node.links:
             feed.link = None
             self._owner.view.need(name)
-        elif not node.feeds:
-            feed.refused = ProtocolMismatch(
-                f"{name} runs an earlier version, which does not support watches: upgrade it"
-            )
         elif feed.link is not node.links[0]:
             if now >= feed.asked_at + (ASK_AGAIN_S if feed.refused is None else REFUSED_AGAIN_S):
                 feed.asked_at = now
@@ -633,9 +624,9 @@ class WatchManager:
         return majority(min(self.view.replica_count, nodes)) - 1
 
     def send(self, name: str, message: Message) -> bool:
-        """Sends a watch message, unless the node is disconnected or does not support watches (W14)."""
+        """Sends a watch message, unless the node is disconnected."""
         node = self.view.nodes.get(name)
-        if node is None or not node.links or not node.feeds:
+        if node is None or not node.links:
             return False
         try:
             node.links[0].send(message)

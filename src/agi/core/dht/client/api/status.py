@@ -13,7 +13,7 @@ from agi.core.dht.client.config import DHTConfig
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.client.core.node_requests import decode_reply
 from agi.core.dht.client.core.session import QUERY_TIMEOUT_S
-from agi.core.dht.errors import DHTError, InvalidRequest, NotReady
+from agi.core.dht.errors import DHTError, NotReady
 from agi.core.dht.protocol.wire.messages import Query
 from agi.core.dht.ring import HashRing
 from agi.core.dht.types import encode_key
@@ -72,9 +72,7 @@ class InspectionCalls(CallGroup):
         answers = await _query_all(self._core, "spans", trace_id.encode())
         for name, answer in answers:
             if silent is not None and isinstance(answer, DHTError):
-                silent[name] = (
-                    "its version does not record spans" if isinstance(answer, InvalidRequest) else str(answer)
-                )
+                silent[name] = str(answer)
         found: list[dict[str, Any]] = [span for _, answer in answers if isinstance(answer, list) for span in answer]
         return sorted(found, key=lambda span: int(span["began_us"]))
 

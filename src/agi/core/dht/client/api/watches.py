@@ -22,8 +22,7 @@ class WatchCalls(CallGroup):
         state or a newer one. The watch survives lost connections and node failures (docs/watch.md).
 
         Raises InvalidKey immediately. From the first `await` on it may raise AccessDenied, IdentityRefused, Overloaded
-        (1,024 watches are open), ProtocolMismatch (too many nodes run an older version), ClientClosed and, until the
-        snapshot is complete, Unavailable.
+        (1,024 watches are open), ClientClosed and, until the snapshot is complete, Unavailable.
         """
         if (key is None) == (prefix is None):
             raise InvalidRequest("watch needs exactly one of `key` and `prefix`")

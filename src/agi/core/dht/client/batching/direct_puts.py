@@ -175,8 +175,6 @@ class DirectPuts:
         self.alone = len(keys) == 1
         if not nodes or batch.versions:
             return False
-        if batch.kind is DELETE and not all(node.deletes for node in cluster.up):
-            return False
         size = sum(map(len, batch.values))
         if size > BYTES_MAX and (size > BATCH_BYTES_MAX or not all(node.is_near for node in nodes)):
             return False

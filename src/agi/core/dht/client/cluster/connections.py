@@ -301,8 +301,8 @@ class Connections:
     async def _connect(self, connection: _Connection) -> None:
         node = connection.node
         links, hello = await self._open_links(connection)
-        node.run_id, node.host_table, node.feeds = hello.run_id, hello.host_table, hello.feeds
-        node.deletes, node.searches, node.filters = hello.deletes, hello.searches, hello.filters
+        node.run_id, node.host_table = hello.run_id, hello.host_table
+        node.searches, node.filters = hello.searches, hello.filters
         node.list_filters = hello.list_filters
         node.links = links
         node.heard = self._ticks.now

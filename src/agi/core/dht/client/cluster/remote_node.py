@@ -55,7 +55,7 @@ class Remote:
         self.draining: list[Link] = []
         self.run_id = self.host_table = ""
         self.heard = self._asked = 0.0
-        self.silent = self.feeds = self.deletes = self.searches = self.filters = self.list_filters = False
+        self.silent = self.searches = self.filters = self.list_filters = False
         self.hlc = self._boottime_us = 0
         self._boottime_read_at = 0.0
         self._version = (0, 0.0)

@@ -56,7 +56,7 @@ class ViewForWatches:
         return (names.old, names.new) if isinstance(names, JointSet) else (names,)
 
     def read(self, request: Get) -> bool:
-        node = next((node for node in self._cluster.coordinators() if node.feeds and node.links), None)
+        node = next((node for node in self._cluster.coordinators() if node.links), None)
         if node is None:
             return False
         try:

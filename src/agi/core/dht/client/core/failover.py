@@ -58,7 +58,8 @@ async def _try_nodes(
                 if reply.error is None:
                     return reply
                 error, node_replied = from_wire(*reply.error), True
-                skip_backoff = isinstance(error, NotReady) and session.cluster.mark_unready(node.node_id)
+                if isinstance(error, NotReady) and error.retryable:
+                    skip_backoff = session.cluster.mark_unready(node.node_id)
             except TimedOut as silence:
                 error = error if node_replied else silence  # A short last attempt must not hide the real cause.
             except DHTError as failure:

@@ -19,7 +19,6 @@ import random
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
-from functools import partial
 from typing import NamedTuple, TypeAlias
 
 from agi.core.dht.client.batching.state_machine import MAYBE, WAKE_S
@@ -49,10 +48,6 @@ caller receives it."""
 
 REMEMBERED_BYTES, REMEMBERED_VALUE_BYTES = 4 * 1024 * 1024, 256 * 1024
 """The size limit of the cache of recent values, and of one value in it."""
-
-
-class OnStoredValue(partial[bytes | None]):
-    """An update function that takes a multi-key value's manifest, which saves reassembling the value."""
 
 
 class _KnownValue(NamedTuple):

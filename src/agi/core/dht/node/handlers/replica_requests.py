@@ -405,13 +405,8 @@ class ReplicaRequests:
         bytes_max = max(1, min(request.bytes_max, BATCH_BYTES_MAX))
         done = partial(self._answer_scan, session, link, request)
         start, end, now_ms = request.start, request.end, request.living_at
-        if now_ms:
-            living = LiveScan(self._replica, start, end, limit, bytes_max, now_ms, request.digest, request.reverse)
-            self._node.own(living.scan(done), "replica scan")
-        else:  # The sender runs an older version.
-            self._node.own(
-                self._replica.scan(start, end, limit, bytes_max, done, reverse=request.reverse), "replica scan"
-            )
+        living = LiveScan(self._replica, start, end, limit, bytes_max, now_ms, request.digest, request.reverse)
+        self._node.own(living.scan(done), "replica scan")
 
     def nearest(self, session: PeerSession, link: Link, request: ReplicaNearest) -> None:
         if self._debug:

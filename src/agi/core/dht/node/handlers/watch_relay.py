@@ -35,7 +35,6 @@ class _Loopback:
     """Lets a watch subscribe to changes on this node as it does on other nodes, without a network connection. It stands
     in for the peer, the connection and the session."""
 
-    feeds = True
     peer = "this node"
     key = ("node", "this one", "")
 

@@ -2,7 +2,6 @@
 
 The head record is a register. It contains the segments of waiting jobs (protocol/formats/chunked_list.py), the running
 jobs with their workers, and the idle workers. The key's coordinator applies each command within a consensus round.
-While the cluster still has older nodes, the client applies it with `update` instead. Both paths call `changed`.
 
 Commands may be delivered twice. A duplicate finds the effect of the original and gets the same reply (Q2).
 """

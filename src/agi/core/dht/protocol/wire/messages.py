@@ -102,16 +102,17 @@ class Hello(Message):
     """The time in ms by which the sender expires records. It follows the wall clock (`wall_ms`), but stays ahead for a
     while after that is set back."""
     feeds: bool = False
-    """Whether the sender supports watch subscriptions (`Follow`). An older node would close the connection on one."""
+    """The sender supports `Follow`. Every node sets it, because released clients check it."""
     found_ms: int = 0
     """The last timestamp that the sender had written to its data directory before this start, at least 1. Peers use it
-    to detect a directory that was rolled back. Older nodes send 0."""
+    to detect a directory that was rolled back."""
     transacts: bool = False
-    """The sender can read records that contain transaction state."""
+    """The sender can read records that contain transaction state. A node that does not set it is older than 0.7,
+    and is refused."""
     deletes: bool = False
-    """The sender supports `ReplicaDelete`. An older node would close the link on receiving it."""
+    """The sender supports `ReplicaDelete`. Every node sets it, because released clients check it."""
     searches: bool = False
-    """The sender supports `Nearest` and has the dependencies for vector search. An older node would close the link."""
+    """The sender supports `Nearest` and has the dependencies for vector search."""
     filters: bool = False
     """The sender supports the whole filter language, and the fields of `Nearest` from `after_score` on."""
     streams: bool = False
@@ -241,8 +242,7 @@ class Scan(Request):
 class ScanReply(Message):
     """One page of a scan, which may have fewer than `limit` keys or none.
 
-    `next` is the next page's `start` (its `end` if `reverse`), or empty if the scan is complete. An older node ignores
-    `reverse` and scans in ascending order.
+    `next` is the next page's `start` (its `end` if `reverse`), or empty if the scan is complete.
     """
 
     id: int
@@ -394,7 +394,7 @@ class Follow(Request):
     """If not 0, numbers a check that the watch is up to date: the node replies only after sending all earlier
     changes."""
     living: bool = False
-    """Whether that list may omit deleted and expired records (W8). An older node sends them anyway."""
+    """Whether that list may omit deleted and expired records (W8)."""
 
 
 class Followed(Message):
@@ -636,8 +636,8 @@ class ReplicaScanReply(Reply):
     digest: int = 0
     """A hash of the page of records (storage/base.py), if the request asked for one to compare replicas."""
     reverse: bool = False
-    """Whether the page is in descending key order. An older node always scans in ascending order."""
+    """Whether the page is in descending key order."""
     next: bytes = b""
     """If deleted and expired records were omitted: the key at which the next page begins, or ends if `reverse`."""
     living: bool = False
-    """Whether deleted and expired records were omitted from the page. An older node always includes them."""
+    """Whether deleted and expired records were omitted from the page."""
