@@ -24,8 +24,7 @@ def model(turns: Sequence[Turn], text: str) -> str:
 
 async def agent(addresses: list[str], session_id: str, said: list[str]) -> None:
     """One run of the agent. It keeps no local state."""
-    async with DHTClient() as client:
-        await client.connect(addresses)
+    async with DHTClient.open(",".join(addresses)) as client:
         sessions = Sessions(client)
         await sessions.create(session_id, exist_ok=True)
         for text in said:

@@ -13,8 +13,7 @@ VIEWS_EACH = 20
 
 
 async def main(addresses: list[str]) -> None:
-    async with DHTClient() as client:
-        await client.connect(addresses)
+    async with DHTClient.open(",".join(addresses)) as client:
         before = await client.incr("views", 0)
 
         async def worker() -> None:

@@ -14,8 +14,7 @@ from agi.core.dht.testing import Function, OperationHistory, Verdict, check_line
 
 
 async def count(history: OperationHistory, process: str, addresses: list[str]) -> None:
-    async with DHTClient() as client:
-        await client.connect(addresses)
+    async with DHTClient.open(",".join(addresses)) as client:
         for _ in range(10):
             operation = history.invoke(process, Function.INCR, "hits", 2)
             try:

@@ -24,8 +24,7 @@ async def lead(client: DHTClient, name: str) -> None:
 
 
 async def main(name: str, addresses: list[str]) -> None:
-    async with DHTClient() as client:
-        await client.connect(addresses)
+    async with DHTClient.open(",".join(addresses)) as client:
         for _ in range(TERMS):
             try:
                 await lead(client, name)

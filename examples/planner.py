@@ -22,8 +22,7 @@ async def main(name: str, addresses: list[str]) -> None:
             goal_text="make tea", steps=[PlanStep(index=i, description=step) for i, step in enumerate(steps)]
         )
 
-    async with DHTClient() as client:
-        await client.connect(addresses)
+    async with DHTClient.open(",".join(addresses)) as client:
         plan = await PlanCache(client, ttl_seconds=60).get_or_make(REQUEST, ask_the_model)
         print(f"{name} has the plan: {', '.join(step.description for step in plan.steps)}")
 
