@@ -40,7 +40,7 @@ async def _heard(cache: Cache) -> None:
     await until(lambda: len([feed for feed in hearing.feeds.values() if feed.proven > 0]) == 3)
 
 
-async def test_a_write_is_seen_though_it_began_before_the_first_read_of_the_cache(cluster: Cluster) -> None:
+async def test_cache_sees_a_write_that_started_before_its_first_read(cluster: Cluster) -> None:
     client = await cluster.client()
 
     def slow(src: str, dst: str, message: Message) -> Sequence[float] | None:

@@ -101,7 +101,7 @@ async def test_many_quick_puts_do_not_push_the_clocks_ahead() -> None:
         assert physical_ms(version) - cluster.clocks[0].wall_ms() < 50
 
 
-async def test_a_client_writes_above_what_coordinators_wrote_for_it() -> None:
+async def test_direct_put_gets_a_higher_version_than_earlier_coordinated_puts() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         cluster.see_ahead(0, 2_000)  # Only this node knows of that version, as a coordinator.

@@ -264,7 +264,7 @@ def test_plots_have_every_series_and_are_reproducible(
     assert again.read_bytes() == (tmp_path / "new" / "folder" / "stalls.svg").read_bytes()
 
 
-def test_without_matplotlib_the_command_says_so_immediately(
+def test_command_fails_immediately_without_matplotlib(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)

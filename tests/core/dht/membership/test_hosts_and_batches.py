@@ -292,7 +292,7 @@ async def test_nodes_still_rejoin_if_an_address_changes_while_they_are_spread() 
 
 
 @pytest.mark.parametrize("cancelled", [False, True])
-async def test_waiting_for_a_replacement_under_the_same_id_that_has_begun(cancelled: bool) -> None:
+async def test_client_can_wait_for_an_in_progress_replacement_under_the_same_id(cancelled: bool) -> None:
     per_node: dict[int, Any] = {0: {}}
     async with Cluster(3, settings=HASTY, per_node=per_node) as cluster:
         client = await filled(cluster)
@@ -312,7 +312,7 @@ async def test_waiting_for_a_replacement_under_the_same_id_that_has_begun(cancel
             assert (await waiting)["note"] == "done: n2 joins in its own place, with a new disk"
 
 
-def test_a_replacement_at_the_same_address_is_told_to_take_the_same_id() -> None:
+def test_replacement_at_the_same_address_is_advised_to_reuse_the_id() -> None:
     base = Topology.first("dht", 3, 8, "xxh3", [Member(f"n{i}", f"d{i}", f"n{i}:1") for i in range(3)])
     with pytest.raises(ChangeRefused, match=r"at the same address, n2:1: .*--node-id n2"):
         plan_join(base, [Joiner(Member("n9", "d9", "n2:1"), "n2")], lambda name: True)

@@ -50,7 +50,7 @@ async def bodies(queue: Queue, count: int) -> list[bytes]:
     return found
 
 
-async def test_jobs_begin_in_order_and_delayed_ones_when_they_are_due(client: DHTClient) -> None:
+async def test_jobs_start_in_order_and_delayed_ones_when_due(client: DHTClient) -> None:
     queue = client.queue("jobs")
     await queue.add(b"late", delay=0.1)
     await queue.add_many([b"1", b"2"])

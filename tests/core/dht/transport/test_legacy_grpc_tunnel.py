@@ -87,7 +87,7 @@ async def read_to_end(call: Any) -> tuple[list[Any], list[int], bool]:
     return heard, sizes, last
 
 
-async def test_a_link_carries_both_directions_and_ends_in_order() -> None:
+async def test_link_is_bidirectional_and_closes_cleanly() -> None:
     node = Node(lambda: HELLO)
     async with serving(node) as address, aio.insecure_channel(address, options=SERVER_OPTIONS) as channel:
         call = DHTStub(channel).Exchange()
@@ -131,7 +131,7 @@ async def test_only_a_flagged_last_chunk_is_a_clean_close(last: bool) -> None:
         assert (await node.ended is None) == last
 
 
-async def test_a_client_that_vanishes_or_talks_nonsense_ends_its_link_alone() -> None:
+async def test_vanished_or_misbehaving_client_closes_only_its_own_link() -> None:
     node = Node(lambda: HELLO)
     async with serving(node) as address, aio.insecure_channel(address) as channel:
         call = DHTStub(channel).Exchange()
@@ -146,7 +146,7 @@ async def test_a_client_that_vanishes_or_talks_nonsense_ends_its_link_alone() ->
         assert caught.value.code() is grpc.StatusCode.FAILED_PRECONDITION
 
 
-async def test_silence_and_a_peer_that_reads_nothing_end_the_link(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_silent_or_non_reading_peer_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(native, "HELLO_TIMEOUT_S", 0.2)
     monkeypatch.setattr(base, "UNREAD_PINGS", 8)
     watchful = {"ping_interval_s": 0.05, "idle_timeout_s": 60.0}

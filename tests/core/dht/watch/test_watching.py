@@ -88,7 +88,7 @@ async def test_change_to_an_unread_snapshot_entry_is_a_separate_event(cluster: C
         assert [(await watch.next()).value for _ in range(3)] == [b"1", None, b"2"]
 
 
-async def test_a_single_key_is_watched_at_its_replicas_alone() -> None:
+async def test_single_key_is_watched_only_at_its_replicas() -> None:
     async with Cluster(5) as cluster:
         client = await cluster.client()
         async with client.watch("turn") as watch:
@@ -211,7 +211,7 @@ async def test_lost_report_is_resent_although_later_ones_arrive(cluster: Cluster
         assert len(lost) == 3
 
 
-async def test_a_report_that_a_key_is_gone_does_not_overtake_the_key(cluster: Cluster) -> None:
+async def test_key_removal_report_does_not_overtake_an_earlier_report(cluster: Cluster) -> None:
     """The key was deleted, and its tombstone reclaimed, while its first report was in flight (W10)."""
     client, writer = await cluster.client(host="watcher"), await cluster.client()
     async with client.copy("") as copy:
@@ -360,7 +360,7 @@ async def test_a_store_in_another_process_is_read_after_its_write() -> None:
         assert client._core.live().watch_manager.reads < 5, "the feeds reported it"
 
 
-async def test_a_lost_request_to_list_is_repeated_as_such(cluster: Cluster) -> None:
+async def test_lost_listing_request_is_retried_as_a_listing(cluster: Cluster) -> None:
     client = await cluster.client()
     await client.put("k", b"v")
     lost = set()
@@ -401,7 +401,7 @@ async def test_one_client_has_a_limit_of_watches(cluster: Cluster, monkeypatch: 
         pass
 
 
-async def test_a_watch_ends_with_its_client_its_block_or_its_last_reference(cluster: Cluster) -> None:
+async def test_watch_closes_with_its_client_its_with_block_or_its_last_reference(cluster: Cluster) -> None:
     client = await cluster.client()
     watch_manager = client._core.live().watch_manager
     async with client.watch("k") as watch:
@@ -429,7 +429,7 @@ async def test_watch_that_cannot_start_fails_in_time(cluster: Cluster) -> None:
         await client.watch("k").next(30)
 
 
-async def test_what_a_coordinator_cannot_read_is_read_again(cluster: Cluster) -> None:
+async def test_failed_read_of_a_changed_value_is_retried(cluster: Cluster) -> None:
     client = await cluster.client(host="watcher")
     async with client.watch(prefix="") as watch:
         await _beginning(watch)
@@ -477,7 +477,7 @@ def nodes() -> Iterator[ThreadedCluster]:
     cluster.stop()
 
 
-def test_threads_have_plain_iterators_and_mappings(nodes: ThreadedCluster) -> None:
+def test_blocking_client_provides_plain_iterators_and_mappings(nodes: ThreadedCluster) -> None:
     with nodes.client() as client:
         client.put("plan:1", b"a")
         with client.watch(prefix="plan:") as watch, client.copy("plan:") as copy:
@@ -493,7 +493,7 @@ def test_threads_have_plain_iterators_and_mappings(nodes: ThreadedCluster) -> No
             watch.__reduce__()
 
 
-async def test_a_client_that_is_not_connected_says_so() -> None:
+async def test_unconnected_client_raises() -> None:
     with pytest.raises(ClientClosed, match="not connected"):
         await DHTClient().watch("k").next()
 
