@@ -97,7 +97,7 @@ async def test_a_new_replica_drops_plain_and_consensus_records_that_its_source_h
         client, node = await cluster.client(), cluster.node(0)
         await client.put("plain", b"1")
         await client.incr("counter")
-        mine = await node.migration._mine([(0, TOKENS - 1)], None)
+        mine = await node.migration._local_records([(0, TOKENS - 1)], None)
         for closed, left in ((from_ms(1000), 2), (from_ms(node.clock.wall_ms() + 1000), 0)):
             watermarks = mock.Mock(**{"at.return_value.closed": closed})
             await node.migration._drop_reclaimed(mine, [], watermarks)

@@ -56,8 +56,8 @@ def test_duplicate_replies_count_once_and_late_ones_are_ignored() -> None:
     proposer = Proposer([ABC], Ballot(1, 1), b"v")
     granted = AcceptorReply(True, AcceptorState(Ballot(1, 1)))
     assert proposer.promised("a", granted) is None
-    assert proposer.promised("a", granted) is None and proposer.answered == 1 and not proposer.asked
-    assert proposer.promised("b", granted) == Accept(Ballot(1, 1), b"v") and proposer.asked
+    assert proposer.promised("a", granted) is None and proposer.answered == 1 and not proposer.sent_accept
+    assert proposer.promised("b", granted) == Accept(Ballot(1, 1), b"v") and proposer.sent_accept
     assert proposer.promised("c", granted) is None
     assert proposer.accepted("a", granted) is None and proposer.accepted("a", granted) is None
     assert proposer.accepted("b", granted) == Chosen(b"v")
@@ -67,7 +67,7 @@ def test_duplicate_replies_count_once_and_late_ones_are_ignored() -> None:
 def test_a_refusal_ends_the_attempt_with_the_ballot_to_beat() -> None:
     proposer = Proposer([ABC], Ballot(1, 1), b"v")
     assert proposer.promised("a", AcceptorReply(False, AcceptorState(Ballot(5, 2)))) == Preempted(Ballot(5, 2))
-    assert proposer.promised("b", AcceptorReply(True, AcceptorState(Ballot(1, 1)))) is None and proposer.over
+    assert proposer.promised("b", AcceptorReply(True, AcceptorState(Ballot(1, 1)))) is None and proposer.finished
 
 
 def test_both_quorums_are_needed_and_a_shared_acceptor_counts_in_both() -> None:

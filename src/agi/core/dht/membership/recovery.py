@@ -39,7 +39,7 @@ SURVIVOR_TIMEOUT_S = 2.0
 PAUSE_S = 0.2
 """The average backoff before a disaster recovery retries a Paxos round that failed or was preempted."""
 
-Take = Callable[[str, AcceptorReply], Accept | Chosen | Preempted | None]
+CountReply = Callable[[str, AcceptorReply], Accept | Chosen | Preempted | None]
 
 
 class Recovery(Voter):
@@ -52,13 +52,10 @@ class Recovery(Voter):
         """Returns the surviving members, all of which must consent to a disaster recovery. Raises InvalidRequest, or
         ChangeRefused if no recovery is needed or a survivor is unreachable."""
         me = self._node.node_id
-        strangers = sorted(set(lost) - base.by_id.keys())
-        if strangers or not lost:
-            raise InvalidRequest(
-                f"there is no node {strangers[0]!r} in the cluster"
-                if strangers
-                else "at least one node must be listed as lost"
-            )
+        if not lost:
+            raise InvalidRequest("at least one node must be listed as lost")
+        if unknown := sorted(set(lost) - base.by_id.keys()):
+            raise InvalidRequest(f"there is no node {unknown[0]!r} in the cluster")
         if me in lost:
             raise InvalidRequest(
                 f"cannot declare {me} lost: it is running and received this command; remove it from the list of lost "
@@ -67,24 +64,26 @@ class Recovery(Voter):
         self._refuse_if_voters_reachable(base)
         self._refuse_if_connected(lost)
         # A node that was still joining is dropped and joins again, since no quorum depended on it yet.
-        left = [m.node_id for m in base.members if m.state != JOINING and m.node_id not in lost]
+        survivors = [m.node_id for m in base.members if m.state != JOINING and m.node_id not in lost]
         reached = self._reached()
-        missing = [name for name in left if name not in reached]
+        missing = [name for name in survivors if name not in reached]
         if missing:
+            # It may have the only copy of some data, which only an operator may give up.
             raise ChangeRefused(
                 f"{', '.join(missing)}: neither listed as lost nor reachable from {me}. Start the nodes that can be "
                 "started. List those that will never return as lost: data stored only on them is gone"
             )
-        return left
+        return survivors
 
     def _reached(self) -> set[str]:
         return {self._node.node_id, *self._node.peers.usable}
 
     def _refuse_if_voters_reachable(self, base: Topology) -> None:
-        there = [name for name in base.voters if name in self._reached()]
-        if len(there) >= majority(len(base.voters)):
+        """Those voters can still decide epochs, so a recovery would start a second history beside theirs."""
+        reachable = [name for name in base.voters if name in self._reached()]
+        if len(reachable) >= majority(len(base.voters)):
             raise ChangeRefused(
-                f"{self._node.node_id} reaches a majority of the voters ({', '.join(there)}): there is no need to "
+                f"{self._node.node_id} reaches a majority of the voters ({', '.join(reachable)}): there is no need to "
                 "recover, so remove the dead nodes instead"
             )
 
@@ -100,21 +99,23 @@ class Recovery(Voter):
     async def vote(self, request: EpochPrepare | EpochAccept) -> EpochReply:
         """Votes on a recovery and stores the vote. The reply carries a newer topology if this node has one. Raises
         ChangeRefused, ClusterError."""
-        async with self._turn():
+        async with self._acceptor_lock():
             mine = self._node.known_topology
             if isinstance(request, EpochPrepare):
                 base = unpack(request.base)
                 if base.origin != mine.origin:
                     raise ClusterError(f"the recovery belongs to a different cluster than {self._node.node_id}")
+                # A recovery must start from the newest topology that any survivor has, or it would undo a change.
                 if base.order > mine.order:
                     await self._adopt(base)
                     mine = base
                 elif base.order < mine.order:
                     return EpochReply(request.id, newer=mine.packed)
+                # Each survivor checks for itself, because the proposer may just be partitioned from the voters.
                 self._refuse_if_voters_reachable(mine)
             else:
                 value = unpack(request.value)
-                if mine.generation >= request.generation:
+                if mine.generation >= request.generation:  # This recovery is already decided.
                     return EpochReply(request.id, newer=mine.packed)
                 if value.order != (mine.generation + 1, mine.epoch + GENERATION_EPOCHS):
                     raise ChangeRefused(
@@ -126,9 +127,9 @@ class Recovery(Voter):
                     f"{self._node.node_id} is at a different recovery generation ({mine.generation}): run the recovery "
                     "again"
                 )
-            held = self.state
+            before = self.state
             reply = await self._answer(request, request.generation)
-            if isinstance(request, EpochAccept) and self.state is not held:
+            if isinstance(request, EpochAccept) and self.state is not before:
                 _log.critical("recovery_consented", generation=request.generation, note=value.note)
             return reply
 
@@ -144,14 +145,17 @@ class Recovery(Voter):
         """
         node = self._node
         deadline = node.clock.monotonic() + timeout_s
-        asked = False
+        may_be_accepted = False
         generation = node.known_topology.generation
         while True:
-            ballot, base = await self._next_ballot(), node.known_topology
+            ballot = await self._next_ballot()
+            base = node.known_topology
             if base.generation > generation:
                 return base  # Another proposer finished first.
             names = self.survivors(base, lost)
             wanted = base.recovered(lost, node.clock.wall_ms())
+            # Each survivor is a quorum set of its own, so all must consent. With a majority, two operators with
+            # different lists could both succeed.
             proposer = Proposer([frozenset((name,)) for name in names], ballot, wanted.packed)
             step: Accept | Chosen | Preempted | None = None
             error: DHTError = Unavailable("another recovery is in progress")
@@ -159,7 +163,7 @@ class Recovery(Voter):
                 prepare = EpochPrepare(0, wanted.epoch, ballot, base.packed, wanted.generation)
                 step = await self._ask(names, prepare, proposer.promised)
                 if isinstance(step, Accept):
-                    asked = True
+                    may_be_accepted = True
                     accept = EpochAccept(0, wanted.epoch, ballot, step.value, wanted.generation)
                     step = await self._ask(names, accept, proposer.accepted)
             except Unavailable as failure:
@@ -179,26 +183,28 @@ class Recovery(Voter):
             if isinstance(step, Preempted):
                 self._exceed(step.ballot)
             if node.clock.monotonic() >= deadline:
-                raise (OutcomeUnknown if asked else Unavailable)(
+                raise (OutcomeUnknown if may_be_accepted else Unavailable)(
                     f"the surviving nodes did not all confirm the recovery (generation {wanted.generation}): {error}"
                 )
             await asyncio.sleep(PAUSE_S * (0.5 + node.rng.random()))
 
     async def _ask(
-        self, names: list[str], request: EpochPrepare | EpochAccept, take: Take
+        self, names: list[str], request: EpochPrepare | EpochAccept, count_reply: CountReply
     ) -> Accept | Chosen | Preempted | None:
-        """Sends a Paxos request to every surviving member, and passes each reply to `take`. Returns the result that
-        decides the phase, or None if there is none or a member has a newer topology. Raises if any request fails."""
+        """Sends a Paxos request to every surviving member, and passes each reply to `count_reply`. Returns the result
+        that decides the phase, or None if there is none or a member has a newer topology. Raises if any request fails.
+        """
         answers = await all_of(self._ask_voter(name, request, SURVIVOR_TIMEOUT_S) for name in names)
         errors = [answer for answer in answers if isinstance(answer, DHTError)]
         if errors:
+            # A refusal tells the operator more than a timeout, and ends the retries.
             raise min(errors, key=lambda error: error.retryable)
         for name, answer in zip(names, answers, strict=True):
             assert isinstance(answer, EpochReply)
             if answer.newer:
                 await self._adopt(unpack(answer.newer))
                 return None
-            step = take(name, reply_of(answer))
+            step = count_reply(name, reply_of(answer))
             if step is not None:
                 return step
         return None

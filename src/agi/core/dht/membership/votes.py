@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from agi.core.dht.errors import DHTError, Unavailable
 from agi.core.dht.protocol.cluster.epoch_paxos import Acceptor, AcceptorReply, AcceptorState, Ballot
 from agi.core.dht.protocol.hlc import writer_id
+from agi.core.dht.protocol.invariants import violated
 from agi.core.dht.protocol.wire.node_messages import EpochAccept, EpochPrepare, EpochReply
 from agi.core.dht.replica.identity import MetadataItem, Promise
 from agi.core.dht.replica.node_state import NodeBase
@@ -57,23 +58,30 @@ class Voter(abc.ABC):
         topology if this node has one."""
 
     @contextlib.asynccontextmanager
-    async def _turn(self) -> AsyncIterator[None]:
+    async def _acceptor_lock(self) -> AsyncIterator[None]:
         """Serializes access to the acceptor, and loads its stored state on first use."""
         async with self._lock:
             if not self._loaded:
                 promise = await self._promise.load()
                 if promise is not None:
-                    ballots = Ballot(*promise.promised), Ballot(*promise.accepted)
-                    self.number, self._acceptor = promise.epoch, Acceptor(AcceptorState(*ballots, promise.value))
+                    stored = AcceptorState(Ballot(*promise.promised), Ballot(*promise.accepted), promise.value)
+                    self.number = promise.epoch
+                    self._acceptor = Acceptor(stored)
                 self._loaded = True
             yield
 
     async def _answer(self, request: EpochPrepare | EpochAccept, number: int) -> EpochReply:
         """Runs the Paxos acceptor on a Prepare or Accept: promises the ballot or accepts the value, unless a higher
         ballot was promised. Stores the new state durably before it returns the reply."""
-        if self.number != number:
-            self.number, self._acceptor = number, Acceptor()
-        before, ballot = self._acceptor.state, Ballot(*request.ballot)
+        if number < self.number:
+            # Only one decision's vote is stored, so this would erase a promise that a proposer relies on.
+            violated("T1", f"a voter must not return to a decision before {self.number}; got {number}")
+        if number > self.number:
+            # The previous decision is final, because this node has adopted its outcome.
+            self.number = number
+            self._acceptor = Acceptor()
+        before = self._acceptor.state
+        ballot = Ballot(*request.ballot)
         if isinstance(request, EpochPrepare):
             step = self._acceptor.prepare(ballot)
         else:
@@ -85,14 +93,14 @@ class Voter(abc.ABC):
             except BaseException:  # No reply has revealed the new state yet, so it is safe to revert.
                 self._acceptor.state = before
                 raise
-        said = step.reply.state
-        return EpochReply(request.id, step.reply.granted, said.promised, said.accepted, said.value)
+        current = step.reply.state
+        return EpochReply(request.id, step.reply.granted, current.promised, current.accepted, current.value)
 
     # --- ballots of this node's own proposals
 
     async def _next_ballot(self) -> Ballot:
         """Returns a new ballot. It includes the node and its boot counter, so no ballot is ever reused."""
-        async with self._turn():
+        async with self._acceptor_lock():
             self._counter = max(self._counter, self.state.promised.counter) + 1
             return Ballot(self._counter, writer_id(self._node.node_id, self._node.identity.boot))
 

@@ -44,6 +44,7 @@ import msgspec
 
 from agi.core.dht.errors import BootstrapConflict, ClusterError, HelloRefused
 from agi.core.dht.protocol.hlc import node_hash
+from agi.core.dht.protocol.invariants import violated
 from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.ring.hosts import labelled
 from agi.core.dht.ring.topology import Member, Topology, unpack
@@ -121,7 +122,7 @@ class Bootstrap:
         self._replaces = replaces
         self._expected = expected
         self._restored = restored
-        self._lists: dict[str, tuple[str, ...]] = {me.node_id: tuple(addresses)}
+        self._peer_lists: dict[str, tuple[str, ...]] = {me.node_id: tuple(addresses)}
         self._without = frozenset(without)
         self._first = first
         self._places: dict[str, tuple[str, ...]] = {}
@@ -129,14 +130,16 @@ class Bootstrap:
         is."""
         self._hellos: dict[str, Hello] = {}
         self._answers: dict[str, str] = {}
+        """The id of the node that replied at each address."""
         self._errors: dict[str, str] = {}
-        self._unfit: set[str] = set()
+        self._incompatible: set[str] = set()
         """Addresses at which an incompatible node replied. The cluster does not form while there are any, even if other
         addresses of the same DNS name work."""
         self._empty: set[str] = set()
         """Members of the backup whose copies are lost, and that are waiting to receive data from the others."""
-        self._found: dict[str, str] = {}
-        self._state: tuple[bool, list[tuple[str, str]]] | None = None
+        self._running_clusters: dict[str, str] = {}
+        """For each address at which a running cluster replied, the id of that cluster."""
+        self._cached_discovery: tuple[bool, list[tuple[str, str]]] | None = None
         """Caches whether peer discovery is complete (`settled`) and the nodes found (`members_seen`), because every
         handshake message contains both."""
         self.vote = vote
@@ -146,7 +149,7 @@ class Bootstrap:
         """The peer addresses that this node must contact to form the cluster: those in its own configuration and in its
         peers', in the order of discovery. Its own address and those declared dead are left out."""
         found: dict[str, None] = {}
-        for addresses in self._lists.values():
+        for addresses in self._peer_lists.values():
             found |= dict.fromkeys(addresses)
         return [address for address in found if address not in self._without and not self._is_me(address)]
 
@@ -163,9 +166,9 @@ class Bootstrap:
     def found(self, entry: str, addresses: Collection[str], error: str = "") -> None:
         """Records the `addresses` to which DNS resolved the configured peer address `entry`, or the lookup's `error`.
         Addresses that have replied before are kept, because a lookup may be partial or briefly empty."""
-        known = [place for place in self.places(entry) if place in self._answers or place in self._unfit]
+        known = [place for place in self.places(entry) if place in self._answers or place in self._incompatible]
         self._places[entry] = tuple(dict.fromkeys((*addresses, *known)))
-        self._state = None
+        self._cached_discovery = None
         if error:
             self._errors[entry] = error
         elif entry not in addresses:
@@ -183,36 +186,36 @@ class Bootstrap:
             entry
             for entry in self.addresses
             if (entry != self._me.address and not self._reached(entry))
-            or not self._unfit.isdisjoint(self.places(entry))
+            or not self._incompatible.isdisjoint(self.places(entry))
         ]
 
     @property
     def members_seen(self) -> list[tuple[str, str]]:
         """The (node id, disk id) of every node discovered so far through the peer lists, sorted."""
-        return self._now()[1]
+        return self._discovery()[1]
 
     @property
     def settled(self) -> bool:
-        return self._now()[0]
+        return self._discovery()[0]
 
-    def _now(self) -> tuple[bool, list[tuple[str, str]]]:
-        if self._state is None:
+    def _discovery(self) -> tuple[bool, list[tuple[str, str]]]:
+        if self._cached_discovery is None:
             seen = sorted((member.node_id, member.disk_id) for member in self._members())
-            self._state = not self._missing() and self._doubt() is None, seen
-        return self._state
+            self._cached_discovery = not self._missing() and self._doubt() is None, seen
+        return self._cached_discovery
 
     @property
     def joining(self) -> bool:
         """Whether this node has found a running cluster and is asking to join it."""
         # The cluster may have formed with this node's vote and removed the node before it learned the outcome. The node
         # then joins like any other.
-        origins = set(self._found.values())
+        origins = set(self._running_clusters.values())
         return len(origins) == 1 and (self.vote is None or origins == {self.vote.origin})
 
     def may_join_at(self, address: str) -> bool:
         """Whether this node may ask the peer at this address to admit it. That requires the peer to be in the only
         running cluster found so far, because asking the wrong cluster would start a pointless membership change."""
-        return self.joining and address in self._found
+        return self.joining and address in self._running_clusters
 
     def _members(self) -> list[Member]:
         members = [self._me]
@@ -271,12 +274,13 @@ class Bootstrap:
         for entry in entries:
             if len(reached := self._reached(entry)) > 1:
                 return _refused(f"{entry} is one name for several nodes ({_listed(sorted(reached))}): {advice}")
-        loose = [e for e in entries if e != self._me.address and not _is_one_machine(e, self.places(e))]
-        if loose and not self._hellos:
+        ambiguous = [e for e in entries if e != self._me.address and not _is_one_machine(e, self.places(e))]
+        if ambiguous and not self._hellos:
             return _refused(
-                f"{loose[0]} reaches only this node so far, and may be one name for several: {advice}, 1 if it is alone"
+                f"{ambiguous[0]} reaches only this node so far, and may be one name for several: {advice}, "
+                "1 if it is alone"
             )
-        if loose and not self._is_listed():
+        if ambiguous and not self._is_listed():
             return _refused(f"the lists of the other nodes have no name that reaches this one from here: {advice}")
         return None
 
@@ -327,22 +331,26 @@ class Bootstrap:
         """Whether another node's peer list contains an address that, as seen from here, leads to this node."""
         mine = {self._me.address}
         mine |= {entry for entry in self.addresses if self._me.node_id in self._reached(entry)}
-        return any(not mine.isdisjoint(entries) for name, entries in self._lists.items() if name != self._me.node_id)
+        return any(
+            not mine.isdisjoint(entries) for name, entries in self._peer_lists.items() if name != self._me.node_id
+        )
 
     def unreachable(self, address: str, reason: str, *, silent: bool = True) -> None:
         """Records that an address did not reply or, if not `silent`, that an incompatible node did. Earlier replies
         from that address are discarded."""
         self._errors[address] = reason
         if silent:
-            self._found.pop(address, None)
-        (self._unfit.discard if silent else self._unfit.add)(address)
-        self._state = None
+            self._running_clusters.pop(address, None)
+            self._incompatible.discard(address)
+        else:
+            self._incompatible.add(address)
+        self._cached_discovery = None
         name = self._answers.pop(address, "")
-        if name and name not in self._answers.values():
+        if name and name not in self._answers.values():  # Otherwise another address still reaches that node.
             self._hellos.pop(name, None)
             self._empty.discard(name)
             if name != self._me.node_id:
-                self._lists.pop(name, None)
+                self._peer_lists.pop(name, None)
 
     def answered(self, address: str, hello: Hello) -> StoreTopology | None:
         """Handles the handshake that a peer at this address returned. If the peer's cluster already has this node as a
@@ -358,10 +366,10 @@ class Bootstrap:
             raise
         if self._answers.get(address, hello.name) != hello.name:
             self.unreachable(address, "")  # The earlier node at this address is gone.
-        self._state = None
-        self._found.pop(address, None)
+        self._cached_discovery = None
+        self._running_clusters.pop(address, None)
         self._errors.pop(address, None)
-        self._unfit.discard(address)
+        self._incompatible.discard(address)
         self._answers[address] = hello.name
         return formed
 
@@ -373,17 +381,19 @@ class Bootstrap:
                     "one of them another --node-id"
                 )
             return None
+        # Versions and ballots identify their writer by this hash, so they would no longer be unique (V1).
         if node_hash(hello.name) == node_hash(self._me.node_id):
             raise ClusterError(f"the ids {hello.name!r} and {self._me.node_id!r} share a hash: choose another node id")
         if hello.topology:
             return self._formed(address, unpack(hello.topology))
-        if self._restored is not None and hello.replaces == hello.name in self._restored.by_id:
+        if self._restored is not None and hello.replaces == hello.name and hello.name in self._restored.by_id:
+            # An empty node must not found the cluster in place of a lost copy, or reads could miss writes.
             self._empty.add(hello.name)
             self._hellos.pop(hello.name, None)
             return None
         self._empty.discard(hello.name)
         self._hellos[hello.name] = hello
-        self._lists[hello.name] = tuple(hello.peers)
+        self._peer_lists[hello.name] = tuple(hello.peers)
         return None
 
     def _formed(self, address: str, topology: Topology) -> StoreTopology | None:
@@ -394,16 +404,18 @@ class Bootstrap:
                 "nodes' peer lists. To add a node to that cluster, run `agi-dht serve` on an empty directory"
             )
         if mine is None or (mine.disk_id != self._me.disk_id and self._replaces == mine.node_id):
-            self._found[address] = topology.origin
-            if len(set(self._found.values())) > 1:
-                same = sorted(place for place, origin in self._found.items() if origin == topology.origin)
-                others = sorted(self._found.keys() - set(same))
+            # The cluster runs without this node, which must therefore join it instead of voting.
+            self._running_clusters[address] = topology.origin
+            if len(set(self._running_clusters.values())) > 1:
+                same = sorted(place for place, origin in self._running_clusters.items() if origin == topology.origin)
+                others = sorted(self._running_clusters.keys() - set(same))
                 raise ClusterError(
                     f"these peers belong to two clusters: {_listed(same)} to one, {_listed(others)} to another. Start "
                     "this node with peers of the one that it is to join"
                 )
             raise HelloRefused(f"asking to join the cluster at {address}")
         if mine.disk_id != self._me.disk_id:
+            # Quorums counted the other disk, whose writes this one lacks (I1).
             raise ClusterError(
                 f"the cluster at {address} knows {mine.node_id} with another disk: start it with `--replace "
                 f"{mine.node_id}`, or remove {mine.node_id} first"
@@ -420,6 +432,8 @@ class Bootstrap:
 
     def voted(self, topology: Topology) -> None:
         """Records that this node's vote for the cluster's first topology is stored durably. It never votes again."""
+        if self.vote is not None and self.vote.digest != topology.digest:
+            violated("T11", f"a node must keep its vote for topology {self.vote.digest}; got {topology.digest}")
         self.vote = topology
 
     def step(self) -> StoreVote | StoreTopology | NotYet:
@@ -427,45 +441,56 @@ class Bootstrap:
         or keep waiting. Raises BootstrapConflict if the nodes' votes can never agree."""
         missing = self._missing()
         if missing:
-            said = "; ".join(f"{entry}: {self._why(entry)}" for entry in missing)
+            errors = "; ".join(f"{entry}: {self._why(entry)}" for entry in missing)
             here = {self._me.node_id}
             others = [entry for entry in self.addresses if entry != self._me.address and self._reached(entry) != here]
-            reason = f"waiting for {len(missing)} of {len(others)} configured peers ({said})"
+            reason = f"waiting for {len(missing)} of {len(others)} configured peers ({errors})"
             return NotYet(reason, incomplete=True, missing=tuple(missing))
         seen = self.members_seen
+        for hello in self._hellos.values():
+            if hello.settled and self._me.node_id not in {name for name, _ in hello.members_seen}:
+                # The others will form a cluster without this node, which can then join it.
+                return NotYet(f"{hello.name} does not list this node: waiting to be added")
+        if self.vote is None:
+            return self._vote_if_unanimous(seen)
+        return self._count_votes(self.vote, seen)
+
+    def _vote_if_unanimous(self, seen: list[tuple[str, str]]) -> StoreVote | NotYet:
+        """A vote cannot be taken back, so it waits until every node has finished discovery with the same result."""
+        if (doubt := self._doubt()) is not None:
+            return doubt
         unsure = [
             hello.name for hello in self._hellos.values() if not hello.settled or sorted(hello.members_seen) != seen
         ]
-        for hello in self._hellos.values():
-            if self._me.node_id not in {name for name, _ in hello.members_seen} and hello.settled:
-                return NotYet(f"{hello.name} does not list this node: waiting to be added")
-        if self.vote is None and (doubt := self._doubt()) is not None:
-            return doubt
-        if unsure and self.vote is None:
+        if unsure:
             return NotYet(f"waiting until {', '.join(sorted(unsure))} see the same {len(seen)} nodes")
-        if self.vote is None:
-            topology = self._first(self._founders())
-            topology.check_unique()
-            return StoreVote(topology)
+        topology = self._first(self._founders())
+        topology.check_unique()
+        return StoreVote(topology)
+
+    def _count_votes(self, vote: Topology, seen: list[tuple[str, str]]) -> StoreTopology | NotYet:
+        """The first topology is decided once all of its members have voted for it. Raises BootstrapConflict."""
         for hello in self._hellos.values():
-            if hello.vote and unpack(hello.vote).digest != self.vote.digest:
+            if hello.vote and unpack(hello.vote).digest != vote.digest:
+                # Neither node will ever change its vote, so waiting cannot help.
                 raise BootstrapConflict(
                     f"{hello.name} voted for a different first topology than this node: empty the data directories "
                     "of a cluster that never formed, or start every node with the same peers"
                 )
-        voted = {hello.name for hello in self._hellos.values() if hello.vote}
-        wanted = {member.node_id for member in self.vote.members if not member.disk_id.startswith(LOST)}
-        wanted.discard(self._me.node_id)
         disks = dict(seen)
-        changed = [m.node_id for m in self.vote.members if disks.get(m.node_id, m.disk_id) != m.disk_id]
+        changed = [m.node_id for m in vote.members if disks.get(m.node_id, m.disk_id) != m.disk_id]
         if changed:
+            # The vote names the old disk, which is no longer there to cast its own.
             raise BootstrapConflict(
                 f"the disk of {', '.join(changed)} changed after this node had voted: if no cluster has formed yet, "
                 "empty all data directories and start again"
             )
-        if wanted <= voted:
-            return StoreTopology(self.vote)
-        return NotYet(f"waiting for the vote of {', '.join(sorted(wanted - voted))}")
+        voted = {self._me.node_id} | {hello.name for hello in self._hellos.values() if hello.vote}
+        # The placeholder of a lost backup copy has no process that could vote.
+        needed = {member.node_id for member in vote.members if not member.disk_id.startswith(LOST)}
+        if needed <= voted:
+            return StoreTopology(vote)
+        return NotYet(f"waiting for the vote of {', '.join(sorted(needed - voted))}")
 
 
 def _refused(reason: str) -> NotYet:

@@ -76,10 +76,9 @@ class Acceptor:
     def prepare(self, ballot: Ballot) -> AcceptorStep:
         """Promises not to accept any lower ballot, unless a higher one was already promised."""
         if ballot <= self.state.promised:
-            # A duplicate of the promised Prepare is granted again.
-            return AcceptorStep(
-                None, AcceptorReply(ballot == self.state.promised and self.state.accepted < ballot, self.state)
-            )
+            # The first reply may have been lost, so a duplicate is granted again until its ballot has been accepted.
+            is_duplicate = ballot == self.state.promised and self.state.accepted < ballot
+            return AcceptorStep(None, AcceptorReply(is_duplicate, self.state))
         self.state = AcceptorState(ballot, self.state.accepted, self.state.value)
         return AcceptorStep(self.state, AcceptorReply(True, self.state))
 
@@ -88,7 +87,9 @@ class Acceptor:
         if ballot < self.state.promised:
             return AcceptorStep(None, AcceptorReply(False, self.state))
         if ballot == self.state.accepted:
+            # A ballot has only one value, so this is a duplicate and the value is already on disk.
             return AcceptorStep(None, AcceptorReply(True, self.state))
+        # Accepting also promises the ballot, because this acceptor may have missed its Prepare.
         self.state = AcceptorState(ballot, ballot, value)
         return AcceptorStep(self.state, AcceptorReply(True, self.state))
 
@@ -127,14 +128,15 @@ class Proposer:
         self._quorums = tuple(quorums)
         self.ballot = ballot
         self._value = value
-        self._found = AcceptorState()
+        self._highest_accepted = AcceptorState()
+        """The state of the promising acceptor that has accepted the highest ballot."""
         self._promised: set[str] = set()
         self._accepted: set[str] = set()
         self._proposed: bytes | None = None
-        self.over = False
+        self.finished = False
 
     @property
-    def asked(self) -> bool:
+    def sent_accept(self) -> bool:
         """Whether the proposer has reached Paxos phase 2 (Accept), so that an acceptor may have stored the value."""
         return self._proposed is not None
 
@@ -146,33 +148,38 @@ class Proposer:
 
     def promised(self, acceptor: str, reply: AcceptorReply) -> Accept | Preempted | None:
         """Handles a reply to Prepare. Late and duplicate replies are ignored."""
-        if self.over or self._proposed is not None:
+        if self.finished or self._proposed is not None:
             return None
         if not reply.granted:
             return self._preempted(reply)
         self._promised.add(acceptor)
-        if reply.state.accepted > self._found.accepted:
-            self._found = reply.state
+        if reply.state.accepted > self._highest_accepted.accepted:
+            self._highest_accepted = reply.state
         if not self._quorum(self._promised):
             return None
-        self._proposed = self._value if self._found.accepted == ZERO else self._found.value
+        if self._highest_accepted.accepted == ZERO:
+            # Any chosen value would have shown up in this quorum, so the proposer is free to choose.
+            self._proposed = self._value
+        else:
+            # This value may already be chosen, and the replies cannot tell. Proposing it again is safe either way.
+            self._proposed = self._highest_accepted.value
         return Accept(self.ballot, self._proposed)
 
     def accepted(self, acceptor: str, reply: AcceptorReply) -> Chosen | Preempted | None:
         """Handles a reply to Accept."""
-        if self.over or self._proposed is None:
+        if self.finished or self._proposed is None:
             return None
         if not reply.granted:
             return self._preempted(reply)
         self._accepted.add(acceptor)
         if not self._quorum(self._accepted):
             return None
-        self.over = True
+        self.finished = True
         return Chosen(self._proposed)
 
     def _quorum(self, answered: set[str]) -> bool:
         return all(2 * len(answered & acceptors) > len(acceptors) for acceptors in self._quorums)
 
     def _preempted(self, reply: AcceptorReply) -> Preempted:
-        self.over = True
+        self.finished = True
         return Preempted(reply.state.promised)
