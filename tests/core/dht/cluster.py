@@ -391,13 +391,6 @@ class Cluster:
 
     # --- faults
 
-    def upgrade(self) -> None:
-        """Makes each node treat its peers as version 0.6.1, which does not support transactions."""
-        for node in self.living():
-            for peer in node.peers.all.values():
-                assert isinstance(peer.hello, Hello)
-                peer.hello = msgspec.structs.replace(peer.hello, transacts=False)
-
     def rule(self, rule: Rule) -> Callable[[], None]:
         """Adds a message rule that takes precedence over older ones. Returns a function that removes it."""
         self._rules.insert(0, rule)

@@ -23,7 +23,7 @@ from served import (
     timed_out,
 )
 
-from agi.core.dht.errors import FenceRejected, OlderNode, VersionConflict
+from agi.core.dht.errors import FenceRejected, VersionConflict
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.registers.consensus import COUNTER_MAX, MOVE_AFTER_S, WINDOW, is_register
 from agi.core.dht.protocol.wire.messages import (
@@ -592,11 +592,6 @@ async def test_several_keys_change_atomically() -> None:
             served.stub.Transact(pb.TransactRequest(writes=[write(key="lock:a", value=b"")]), timeout=PATIENT_S)
         )
         assert status == INVALID
-        cluster.upgrade()
-        status, detail = await failure(
-            served.stub.Transact(pb.TransactRequest(writes=[write(key="c"), write(key="d")]), timeout=PATIENT_S)
-        )
-        assert (status, detail.code) == (UNAVAILABLE, OlderNode.code)
 
 
 @pytest.mark.parametrize("nodes", [1, 3])

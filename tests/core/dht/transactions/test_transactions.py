@@ -18,7 +18,6 @@ from agi.core.dht.errors import (
     FenceRejected,
     InvalidRequest,
     InvalidValue,
-    NotReady,
     OutcomeUnknown,
     TimedOut,
     VersionConflict,
@@ -221,15 +220,6 @@ async def test_finished_transaction_refuses_writes() -> None:
         await client.transact(change)
         with pytest.raises(InvalidRequest, match="has ended"):
             kept[0].put("a", b"lost")
-
-
-async def test_error_names_the_node_that_is_too_old() -> None:
-    async with Cluster(3) as cluster:
-        client = await cluster.client()
-        cluster.upgrade()
-        with pytest.raises(NotReady, match="run a version without transactions"):
-            await client.transact(lambda tx: _add(tx, ["a", "b"]), timeout=1)
-        assert await client.get("a") is None
 
 
 def test_blocking_transactions_work_from_many_threads() -> None:

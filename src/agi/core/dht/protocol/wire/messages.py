@@ -309,7 +309,7 @@ class Op(msgspec.Struct, array_like=True, gc=False):
     trace: str = ""
     """The correlation id that the coordinator puts on this operation's Paxos messages. If empty, `name` is used."""
     expires_ms: int = 0
-    """The absolute expiry time, if the caller gave one. Older nodes use `ttl_ms` instead."""
+    """The absolute expiry time, if the caller gave one."""
     tx: TransactionStep | None = None
     deadline_ms: int = 0
     """The time by the coordinator's clock after which it refuses the operation, or 0. Unlike a timeout, it holds
