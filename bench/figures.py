@@ -53,7 +53,7 @@ BENCHMARKS = {
         ("consensus", "transactions"),
         150,
     ),
-    "variations": Benchmark("bench.variations", "--rounds 3", "--rounds 1 --calls 4", ("variations",), 200),
+    "variations": Benchmark("bench.variations", "--rounds 5", "--rounds 1 --seconds 0.005", ("variations",), 200),
     "local": Benchmark("bench.local", "--calls 2000", "--calls 20", ("local",), 60),
     "large": Benchmark(
         "bench.large", "--sizes 64,1024,131072 --stream 512", "--sizes 9000 --rounds 1 --stream 2", ("large",), 120

@@ -1,9 +1,10 @@
 """Measures the CPU time of gets and puts across ordinary variations, to find the ones that leave the fast path.
 
-    python -m bench.variations [--rounds 7] [--calls 300] [--only TTL,TLS] [--docs ROOT]
+    python -m bench.variations [--rounds 5] [--seconds 0.1] [--only TTL,TLS] [--docs ROOT]
 
 A cell is the CPU time of the client and all nodes per call. Each variation alternates with the plain case (three nodes
-on RocksDB, TCP, 100-byte values), because the speed of a machine drifts. Linux only.
+on RocksDB, TCP, 100-byte values), because the speed of a machine drifts. Each sample takes a fixed time, so a run takes
+about two minutes even on a slow disk. Linux only.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -32,11 +33,9 @@ from agi.core.dht.local import LocalCluster
 from agi.core.dht.local_mode.lock_files import listener
 
 VALUE = bytes(range(100))
-CALLERS = 32
-CROWD_FACTOR = 8
-"""The asyncio callers make this many times as many calls as the blocking one, since their calls are cheaper."""
 KEYS = 256
-COLUMNS = list(itertools.product(("get", "put"), ("blocking", f"{CALLERS} asyncio callers")))
+CALLERS = {"blocking": 0, "1 asyncio caller": 1, "32 asyncio callers": 32}
+COLUMNS = list(itertools.product(("get", "put"), CALLERS))
 _fresh = itertools.count()
 
 
@@ -54,27 +53,30 @@ class Case:
         # The id of a process's CPU-time clock, as in clock_getcpuclockid(3).
         return time.process_time() + sum(time.clock_gettime((~pid << 3) | 2) for pid in self.pids)
 
-    async def cost_us(self, operation: str, callers: str, calls: int) -> float:
-        alone = callers == "blocking"
-        count = calls if alone else calls * CROWD_FACTOR
-        names = itertools.cycle(self.keys) if self.keys else (f"bench:new:{number}" for number in _fresh)
-        keys = list(itertools.islice(names, count))
-        client: Any = self.blocking if alone else self.client
+    async def cost_us(self, operation: str, callers: str, seconds: float) -> float:
+        tasks = CALLERS[callers]
+        keys = itertools.cycle(self.keys) if self.keys else (f"bench:new:{number}" for number in _fresh)
+        client: Any = self.client if tasks else self.blocking
         call = client.get if operation == "get" else partial(client.put, value=VALUE, ttl_seconds=self.ttl_s)
-        expected = VALUE if self.keys else None
 
-        async def caller(own: list[str]) -> list[object]:
-            return [await call(key) for key in own]
+        def turns() -> Iterator[str]:
+            until = time.monotonic() + seconds
+            yield next(keys)
+            while time.monotonic() < until:
+                yield next(keys)
+
+        async def caller() -> list[object]:
+            return [await call(key) for key in turns()]
 
         began = self.cpu_s()
-        if alone:
-            results = [await asyncio.to_thread(lambda: [call(key) for key in keys])]
+        if tasks:
+            results = [*itertools.chain(*await asyncio.gather(*(caller() for _ in range(tasks))))]
         else:
-            results = await asyncio.gather(*(caller(keys[first::CALLERS]) for first in range(CALLERS)))
+            results = await asyncio.to_thread(lambda: [call(key) for key in turns()])
         used_s = self.cpu_s() - began
-        if operation == "get" and any(found != expected for found in itertools.chain(*results)):
+        if operation == "get" and set(results) != {VALUE if self.keys else None}:
             raise AssertionError("a get returned a wrong value")
-        return used_s / count * 1e6
+        return used_s / len(results) * 1e6
 
 
 def _keys(name: str) -> list[str]:
@@ -182,16 +184,18 @@ def variations(plain: Case) -> dict[str, Callable[[], AbstractAsyncContextManage
     }
 
 
-async def compare(plain: Case, case: Case, rounds: int, calls: int) -> list[str]:
+async def compare(plain: Case, case: Case, rounds: int, seconds: float) -> list[str]:
     cells = []
     for column in COLUMNS:
-        pairs = [(await plain.cost_us(*column, calls), await case.cost_us(*column, calls)) for _ in range(rounds + 1)]
+        pairs = [
+            (await plain.cost_us(*column, seconds), await case.cost_us(*column, seconds)) for _ in range(rounds + 1)
+        ]
         del pairs[0]  # The first round opens connections.
         cells.append(f"{median(us for _, us in pairs):.0f} ({median(us / base for base, us in pairs):.1f})")
     return cells
 
 
-async def measure(rounds: int, calls: int, only: list[str]) -> str:
+async def measure(rounds: int, seconds: float, only: list[str]) -> str:
     rows = []
     async with cluster() as plain:
         known = variations(plain)
@@ -199,21 +203,21 @@ async def measure(rounds: int, calls: int, only: list[str]) -> str:
             raise SystemExit(f"--only must name some of {list(known)}; got {sorted(unknown)}")
         for name in only or known:
             async with known[name]() as case:
-                rows.append([name, *await compare(plain, case, rounds, calls)])
+                rows.append([name, *await compare(plain, case, rounds, seconds)])
             print(*rows[-1], sep="  ", file=sys.stderr)
     return pages.table(["CPU us per call (ratio to plain)", *map(", ".join, COLUMNS)], rows)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0])
-    parser.add_argument("--rounds", type=int, default=7)
-    parser.add_argument("--calls", type=int, default=300, help="the blocking caller's calls per round")
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--seconds", type=float, default=0.1, help="the length of one sample")
     parser.add_argument("--only", type=lambda text: text.split(","), default=[], help="the rows to measure")
     pages.add_option(parser)
     given = parser.parse_args()
-    if min(given.rounds, given.calls) < 1:
-        parser.error(f"--rounds and --calls must be at least 1; got {given.rounds} and {given.calls}")
-    text = uvloop.run(measure(given.rounds, given.calls, given.only))
+    if min(given.rounds, given.seconds) <= 0:
+        parser.error(f"--rounds and --seconds must be positive; got {given.rounds} and {given.seconds}")
+    text = uvloop.run(measure(given.rounds, given.seconds, given.only))
     print(text, provenance(), sep="\n")
     if given.docs:
         pages.write(given.docs, "variations", text)
