@@ -26,6 +26,7 @@ async def count():
             await served.put(key)
         counted = await served.stub.Count(pb.ScanRequest(prefix="a"))
         print(counted.keys, cluster.node(0).client_calls.operations["scan"].keys)
+        print((await served.stub.Persist(pb.PersistRequest(key="b"))).found)
 
 asyncio.run(count())
 """
@@ -100,10 +101,13 @@ def test_a_grpc_call_needs_a_proto_entry_and_a_table_row(copy: Path) -> None:
     dht = copy / "src/agi/core/dht"
     _put_before(dht / "proto/dht.proto", "  rpc BatchGet(", "  rpc Count(ScanRequest) returns (CountResponse);\n")
     _put_before(dht / "proto/dht.proto", "message ScanRequest {", "message CountResponse {\n  uint64 keys = 1;\n}\n\n")
+    # A conditional write whose request has none of the fields that identify a retry.
+    _put_before(dht / "proto/dht.proto", "  rpc BatchGet(", "  rpc Persist(PersistRequest) returns (TouchResponse);\n")
+    _put_before(dht / "proto/dht.proto", "message ScanRequest {", "message PersistRequest {\n  string key = 1;\n}\n\n")
     subprocess.run(
         [ROOT / "scripts/make_proto", "--write", Path(sys.executable).parent], cwd=copy, check=True, timeout=60
     )
-    assert "calls of dht.proto without a row in CALLS: Count" in _run(copy, CALL).stderr
+    assert "calls of dht.proto without a row in CALLS: Count, Persist" in _run(copy, CALL).stderr
     service = dht / "node/grpc/service.py"
     _put_before(
         service,
@@ -118,5 +122,16 @@ def test_a_grpc_call_needs_a_proto_entry_and_a_table_row(copy: Path) -> None:
         '    "BatchGet": CallRow(',
         '    "Count": CallRow(requests.scan, Service._count, "scan", ALL, "count", lambda it: [it.prefix]),\n',
     )
+    _put_before(
+        dht / "node/grpc/requests.py",
+        "def batch_get(",
+        "def persist(request: pb.PersistRequest, call: ServiceCall) -> messages.Update:\n"
+        "    return update(pb.TouchRequest(key=request.key), call)\n\n\n",
+    )
+    _put_before(
+        service,
+        '    "BatchGet": CallRow(',
+        '    "Persist": CallRow(requests.persist, Service._touch, "update", WRITES, "touch", _key),\n',
+    )
     done = _run(copy, CALL)
-    assert done.stdout.splitlines()[-1:] == ["2 1"], done.stderr
+    assert done.stdout.splitlines()[-2:] == ["2 1", "True"], done.stderr

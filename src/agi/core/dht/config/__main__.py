@@ -96,8 +96,12 @@ def _table(head: str, cells: Mapping[str, str]) -> list[str]:
 
 
 def _tables() -> list[str]:
-    """Returns the tables of common and tuning settings. Raises KeyError if a setting is in neither."""
+    """Returns the tables of common and tuning settings. Exits if config/tuning.py is out of date."""
     settings = {key.partition(".")[2]: row for key, row in KNOBS.items()}
+    if missing := [setting for setting in settings if setting not in (*COMMON, *CASES)]:
+        raise SystemExit(f"CASES in config/tuning.py must cover each setting; it lacks {', '.join(missing)}")
+    if unknown := [setting for setting in (*COMMON, *CASES) if setting not in settings]:
+        raise SystemExit(f"config/tuning.py must list only settings that exist; got {', '.join(unknown)}")
     common = {setting: f"{settings[setting].doc.partition('. ')[0].rstrip('.')}." for setting in COMMON}
     cases = {setting: CASES[setting] for setting in settings if setting not in common}
     return [_HEAD, *_table("meaning", common), _RULES, _TUNING, *_table("change it when", cases)]

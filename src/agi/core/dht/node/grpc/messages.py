@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, assert_never
 
 import grpc
 import xxhash
@@ -67,7 +67,7 @@ TRACE_METADATA_KEY = "x-correlation-id"
 
 Context: TypeAlias = "aio.ServicerContext[Any, Any]"
 Conditional: TypeAlias = (
-    "pb.PutRequest | pb.DeleteRequest | pb.CompareAndSetRequest | pb.IncrementRequest | pb.TouchRequest"
+    pb.PutRequest | pb.DeleteRequest | pb.CompareAndSetRequest | pb.IncrementRequest | pb.TouchRequest
 )
 """The gRPC write requests that may run through consensus. Put and Delete do so only with a condition or a fencing
 token; the others always do."""
@@ -277,11 +277,13 @@ def operation_of(request: Conditional | pb.GetRequest) -> Op:
                 raise InvalidRequest("if_absent and if_version are mutually exclusive")
             if request.if_absent:
                 op.condition = IF_ABSENT
-    else:
+    elif isinstance(request, pb.CompareAndSetRequest):
         op.condition = IF_EQUALS
         op.expected = check_value(request.expected) if request.HasField("expected") else None
         if request.HasField("value"):
             op.kind, op.value = PUT, check_value(request.value)
+    else:
+        assert_never(request)
     if not isinstance(request, pb.GetRequest | pb.DeleteRequest):
         op.ttl_ms = ttl_ms_of(request.ttl_ms)
         if op.ttl_ms and op.kind == REMOVE:

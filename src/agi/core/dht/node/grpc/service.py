@@ -24,10 +24,10 @@ import asyncio
 import contextlib
 import secrets
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from operator import attrgetter
-from typing import Any, NamedTuple, NoReturn, TypeVar, cast
+from typing import Any, NamedTuple, NoReturn, TypeVar, cast, get_type_hints
 
 import msgspec
 import structlog
@@ -716,18 +716,21 @@ class Service:
     async def _update(self, asked: messages.Update, call: ServiceCall, content: bytes = b"") -> messages.OpResult:
         """Runs a conditional write or counter update through consensus, under an id that deduplicates retries. Returns
         its result or raises its error."""
-        op, request = asked.ops[0], call.request
+        op = asked.ops[0]
         if call.claim is not None:
             op.expected = await stored_form(parts_reader(self._node, call), op.key, op.expected)
             return decided((await call.claim.apply([op], partial(self._run, call)))[0])
         client, number = self._write_id(call)
-        if request.retry and not request.client_id:
+        # A request type need not have these fields. Its callers then cannot retry it under the same id.
+        retry = getattr(call.request, "retry", False)
+        client_id = getattr(call.request, "client_id", "")
+        if retry and not client_id:
             raise InvalidRequest("a retry needs the client_id and the sequence of the first call")
         tried = OperationState(b"")
-        if request.client_id:
+        if client_id:
             tried = self._known(client, number, content or xxhash.xxh3_128_digest(msgspec.msgpack.encode(op)))
             op.name = name_of(client, number)
-            op.retry = request.retry or tried.unknown
+            op.retry = retry or tried.unknown
         else:
             op.name = secrets.token_bytes(NAME_BYTES)
         if tried.result is not None:
@@ -864,6 +867,27 @@ def _entries(request: pb.BatchPutRequest) -> list[str]:
     return [entry.key for entry in request.entries]
 
 
+def check_calls(rows: Mapping[str, CallRow]) -> None:
+    """Raises ImportError unless the table fits dht.proto. Otherwise a mistake would show only when the call is made."""
+    methods = pb.DESCRIPTOR.pool.FindServiceByName(SERVICE_NAME).methods_by_name
+    if missing := set(methods) - set(rows) - {"Exchange"}:
+        raise ImportError(f"calls of dht.proto without a row in CALLS: {', '.join(sorted(missing))}")
+    if unknown := set(rows) - set(methods):
+        raise ImportError(f"rows in CALLS without a call in dht.proto (run `make proto`): {', '.join(sorted(unknown))}")
+    for name, row in rows.items():
+        kind = pb.PutRequest if row.uploads else getattr(pb, methods[name].input_type.name)
+        accepted = get_type_hints(row.to_message).get("request", object)
+        if not issubclass(kind, accepted):
+            raise ImportError(f"{name}: {row.to_message.__name__}() must accept a {kind.__name__}; it takes {accepted}")
+        id_fields = {"client_id", "sequence", "retry"} & set(kind.DESCRIPTOR.fields_by_name)
+        if id_fields and not id_fields >= {"client_id", "sequence"}:
+            raise ImportError(f"{name}: a write id needs the fields client_id and sequence; got {sorted(id_fields)}")
+        try:
+            row.keys(kind())
+        except AttributeError as error:
+            raise ImportError(f"{name}: the row's `keys` must read fields of {kind.__name__}; got {error}") from None
+
+
 CALLS = {
     "Get": CallRow(requests.get, Service._get, "get", ALL, "get", _key),
     "Put": CallRow(requests.put, Service._put, "put", WRITES, "put", _key),
@@ -907,5 +931,4 @@ CALLS = {
 }
 """How each gRPC method is handled, by method name. Only `Exchange`, which tunnels the native protocol, is handled
 elsewhere."""
-if rest := {method.name for method in pb.DESCRIPTOR.services_by_name["DHT"].methods} - CALLS.keys() - {"Exchange"}:
-    raise ImportError(f"calls of dht.proto without a row in CALLS: {', '.join(sorted(rest))}")
+check_calls(CALLS)
