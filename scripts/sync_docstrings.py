@@ -1,7 +1,9 @@
-"""Copies the docstrings of the asyncio classes to their blocking versions: .venv/bin/python scripts/sync_docstrings.py
+"""Copies the docstrings of the asyncio classes to their blocking versions: `make generate`.
 
 Editors read docstrings from the source, so the blocking methods cannot inherit them at run time. Edit the asyncio
 method's docstring, or the tables below, and run this script. A test fails if the copies are stale.
+
+If `DHTClient` has a new coroutine method, this script also writes its blocking version, which only forwards the call.
 """
 
 import ast
@@ -12,6 +14,9 @@ import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, get_args, get_origin
+
+from agi.core.dht import DHTClient, SyncDHTClient
+from agi.core.dht.client.sync.data_calls import SyncDataCalls
 
 MODULES = [
     f"agi.core.dht.{name}"
@@ -113,6 +118,40 @@ def updated(module: Any) -> str:
     return "\n".join(lines)
 
 
+def forwarders(inner: type, outer: type) -> str:
+    """Returns the source of a blocking method for each public coroutine method of `inner` that `outer` lacks."""
+    added = ""
+    for name, method in inspect.getmembers(inner, inspect.iscoroutinefunction):
+        if name.startswith("_") or hasattr(outer, name):
+            continue
+        (node,) = ast.parse(textwrap.dedent(inspect.getsource(method))).body
+        assert isinstance(node, ast.AsyncFunctionDef)
+        if node.returns is None or not method.__doc__:
+            raise ValueError(f"{inner.__name__}.{name} must have a return type and a docstring")
+        passed = ", ".join(
+            {each.KEYWORD_ONLY: "{0}={0}", each.VAR_POSITIONAL: "*{0}", each.VAR_KEYWORD: "**{0}"}.get(
+                each.kind, "{0}"
+            ).format(each.name)
+            for each in list(inspect.signature(method).parameters.values())[1:]
+        )
+        lines = [
+            f"    def {name}({ast.unparse(node.args)}) -> {ast.unparse(node.returns)}:",
+            *_docstring(f"{outer.__name__}.{name}", inspect.getdoc(method) or ""),
+            f"{_INDENT}return self._call(self._inner.{name}({passed}))",
+        ]
+        added += "\n" + "\n".join(lines) + "\n"
+    return added
+
+
+def add_methods(kind: type, methods: str) -> None:
+    """Appends methods to a class in its source file."""
+    path, (body, first) = Path(inspect.getfile(kind)), inspect.getsourcelines(kind)
+    lines = path.read_text(encoding="utf-8").splitlines(keepends=True)
+    lines.insert(first - 1 + len(body), methods)
+    path.write_text("".join(lines), encoding="utf-8")
+
+
 if __name__ == "__main__":
     for each in map(importlib.import_module, MODULES):
         Path(inspect.getfile(each)).write_text(updated(each), encoding="utf-8")
+    add_methods(SyncDataCalls, forwarders(DHTClient, SyncDHTClient))

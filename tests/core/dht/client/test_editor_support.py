@@ -26,7 +26,7 @@ blocking_modules = pytest.mark.parametrize(
 
 @blocking_modules
 def test_blocking_methods_have_current_docstrings_in_their_source(module: Any) -> None:
-    assert SCRIPT["updated"](module) == inspect.getsource(module), "run scripts/sync_docstrings.py"
+    assert SCRIPT["updated"](module) == inspect.getsource(module), "run `make generate`"
     texts = {f"{kind.__name__}.{each.name}": ast.get_docstring(each) for kind, each in SCRIPT["methods"](module)}
     assert len(texts) > 10
     assert [name for name, text in texts.items() if not text or re.search(r"Works as|\bawait\b|async with", text)] == []
@@ -45,6 +45,24 @@ def test_blocking_methods_accept_and_forward_every_argument(module: Any) -> None
         assert ours == theirs, name
         used = {node.id for line in method.body for node in ast.walk(line) if isinstance(node, ast.Name)}
         assert {each[0] for each in ours} <= used, name
+
+
+def test_the_blocking_version_of_a_new_call_is_generated() -> None:
+    class Inner:
+        async def persist(self, key: str, /, *more: str, timeout: float | None = 2, **rest: int) -> tuple[Any, ...]:
+            """Removes a key's TTL."""
+            return key, more, timeout, rest
+
+    class Outer:
+        _inner, _call = Inner(), staticmethod(asyncio.run)
+
+    scope = {"Outer": Outer, "Any": Any}
+    exec("class Blocking(Outer):" + SCRIPT["forwarders"](Inner, Outer), scope)
+    blocking = scope["Blocking"]()
+    assert blocking.persist("a") == ("a", (), 2, {})
+    assert blocking.persist("a", "b", timeout=3, other=4) == ("a", ("b",), 3, {"other": 4})
+    assert blocking.persist.__doc__ == "Removes a key's TTL."
+    assert SCRIPT["forwarders"](DHTClient, SyncDHTClient) == "", "run `make generate`"
 
 
 def test_the_settings_of_open_are_the_arguments_of_the_constructor() -> None:
