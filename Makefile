@@ -32,7 +32,7 @@ STORAGE ?= memory,rocksdb
 , := ,
 list = $(subst $() ,$(,),$(strip $(subst $(,), ,$1)))
 
-.PHONY: run clean test test-quick test-oldest test-pythons test-macos test-frameworks test-nodejs test-redis test-redis-backlog bench-redis test-containers test-rdma test-wheels test-windows check format sim sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-tls bench-growth bench-load \
+.PHONY: run clean docs generate screenshot test-docs test test-quick test-oldest test-pythons test-macos test-frameworks test-nodejs test-redis test-redis-backlog bench-redis test-containers test-rdma test-wheels test-windows check format sim sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-tls bench-growth bench-load \
   bench-large bench-local bench-overload bench-peers bench-search bench-services bench-watch profile proto lock system-packages help
 
 help:  ## show this list
@@ -94,6 +94,9 @@ endif
 test-frameworks:  ## the integrations, with their frameworks' public test suites, in a separate environment: ONLY=langgraph
 	@scripts/system_packages frameworks
 	@scripts/test_frameworks "$(PYTHON)" dist/frameworks $(if $(ONLY),-k $(ONLY))
+
+test-docs: $(STAMP) docs system-packages  ## build the site, and check its API reference, and its diagrams in a browser
+	@$(BIN)/python -m pytest -n 0 tests/site
 
 test-nodejs: $(STAMP)  ## the Node.js example over gRPC, while its node is killed
 	@scripts/system_packages nodejs
@@ -235,9 +238,29 @@ sim-scale: $(STAMP)  ## failure detection and the ring at 10 to 5000 members: SI
 
 ##@ Maintain
 
+docs:  ## build the documentation site in dist/site, in a separate environment; SERVE=1 previews it at localhost:8000
+	@scripts/site/build "$(PYTHON)" dist/mkdocs $(if $(SERVE),serve,build)
+
+screenshot: $(STAMP)  ## retake docs/console.png from a cluster of three nodes; needs Chromium
+	@$(BIN)/python scripts/site/screenshot.py docs/console.png
+
+# Writes a Python program's output to a file, which stays intact if the program fails.
+write = @text=$$($(BIN)/python $2) && printf '%s\n' "$$text" >$1
+
+generate: proto  ## regenerate the gRPC code, the blocking client's methods and docstrings, the dashboards, and the reference pages
+	@$(BIN)/python scripts/sync_docstrings.py
+	@$(BIN)/ruff format -q src/agi/core/dht/client/sync
+	@$(BIN)/python scripts/dashboards.py configs/monitoring/grafana
+	$(call write,docs/configuration.md,-m agi.core.dht.config docs)
+	$(call write,configs/dht_config.yaml,-m agi.core.dht.config example)
+	$(call write,docs/errors.md,scripts/error_catalogue.py)
+	$(call write,docs/limits.md,scripts/limits_page.py)
+
 proto: $(STAMP)  ## regenerate the gRPC code from dht.proto
 	@scripts/make_proto --write "$(BIN)"
 
 lock: $(STAMP)  ## re-resolve the dependencies into requirements.lock (needs `uv`)
 	@uv pip compile pyproject.toml --extra redis --group dev --universal --python-version 3.11 \
 	  --generate-hashes --no-emit-index-url --no-emit-find-links --no-header --upgrade -o requirements.lock -q
+	@uv pip compile scripts/site/requirements.in --universal --python-version 3.11 \
+	  --generate-hashes --no-emit-index-url --no-emit-find-links --no-header --upgrade -o scripts/site/requirements.lock -q

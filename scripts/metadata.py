@@ -1,5 +1,5 @@
 """Build hooks: generate the description and links for a package index, where the README's relative links would break;
-and bundle the pages in docs/ for `agi-dht docs`.
+and bundle the pages in docs/ and the files that they link to, for `agi-dht docs`.
 
 The environment variable AGI_DHT_REPOSITORY holds the URL of the published repository, such as
 https://github.com/NAME/agi-hpc. Without it the description has no links to other files.
@@ -29,6 +29,23 @@ def described(readme: str, repository: str, version: str) -> str:
     return _LINK.sub(rf"[\1]({repository}/blob/v{version}/\2)" if repository else r"\1", readme)
 
 
+def linked_files(root: Path) -> set[str]:
+    """Returns the paths of the files outside docs/ and src/ that the pages link to, directly or through each other."""
+    root = root.resolve()
+    found: set[str] = set()
+    pending = list(root.glob("docs/*.md"))
+    while pending:
+        page = pending.pop()
+        for _, link in _LINK.findall(page.read_text(encoding="utf-8")):
+            target = (page.parent / link.partition("#")[0]).resolve()
+            for file in target.glob("[!.]*") if target.is_dir() else [target]:
+                path = file.relative_to(root).as_posix() if file.is_file() else None
+                if path is not None and path not in found and not path.startswith(("docs/", "src/")):
+                    found.add(path)
+                    pending += [file] if file.suffix == ".md" else []
+    return found
+
+
 class Description(MetadataHookInterface):
     PLUGIN_NAME = "description"
 
@@ -52,3 +69,5 @@ class Contents(BuildHookInterface[Any]):
         if version != "editable":  # There the pages are read where they lie.
             pages = Path(self.root, "docs").glob("*.md")
             build_data["force_include"].update({str(page): f"agi/core/dht/docs/{page.name}" for page in pages})
+            for path in linked_files(Path(self.root)):
+                build_data["force_include"][str(Path(self.root, path))] = f"agi/core/dht/docs/repository/{path}"

@@ -103,11 +103,6 @@ def test_catalogue_is_current() -> None:
     assert (REPOSITORY / "docs/errors.md").read_text(encoding="utf-8") == CATALOGUE["catalogue"]()
 
 
-def test_the_reference_of_the_clients_is_current() -> None:
-    written = runpy.run_path(str(REPOSITORY / "scripts/client_reference.py"))["reference"]()
-    assert (REPOSITORY / "docs/calls.md").read_text(encoding="utf-8") == written
-
-
 def test_the_grpc_contract_lists_every_code() -> None:
     contract = (REPOSITORY / "src/agi/core/dht/proto/dht.proto").read_text(encoding="utf-8")
     listed = re.search(r"// The stable error code: ([^;]*?)  uint32 code = 1;", contract)

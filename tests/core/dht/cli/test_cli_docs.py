@@ -1,5 +1,7 @@
 """`agi-dht docs`: the documentation bundled with the package."""
 
+import importlib
+import inspect
 import json
 import re
 import subprocess
@@ -9,10 +11,12 @@ from pathlib import Path
 
 import pytest
 
+from agi.core.dht import DHTClient, SyncDHTClient
 from agi.core.dht.cli import main
-from agi.core.dht.cli.commands.docs import pages, section
+from agi.core.dht.cli.commands.docs import pages, with_commands
 
 ROOT = Path(__file__).parents[4]
+command = importlib.import_module("agi.core.dht.cli.commands.docs")
 
 
 def test_docs_prints_a_page_a_section_or_the_page_list(capfdbinary):
@@ -47,22 +51,71 @@ def test_unknown_page_is_a_usage_error(capfdbinary):
     assert b"`agi-dht docs` lists them" in capfdbinary.readouterr().err
 
 
-def test_messages_name_pages_that_exist():
+def _follow_every_link(capfdbinary):
+    """Runs the commands that a terminal shows in place of links."""
+    shown = "".join(with_commands(path.read_text("utf-8"), f"docs/{path.name}") for path in pages().values())
+    names = {name.partition("#")[0] for name in re.findall(r" \(`agi-dht docs (\S+)`\)", shown)}
+    assert {"locks", "ARCHITECTURE.md", "examples/grpc_client.py", "src/agi/core/dht/proto/dht.proto"} <= names
+    for name in sorted(names):
+        assert main(["docs", name]) == 0, name
+        printed = capfdbinary.readouterr().out
+        assert printed == (ROOT / name).read_bytes() if (ROOT / name).is_file() else printed, name
+
+
+def test_every_link_becomes_a_command_that_works(capfdbinary):
+    _follow_every_link(capfdbinary)
+
+
+@pytest.mark.parametrize("name", ["../../README.md", "/README.md", "examples/../.git", "api#nothing", "api#_x"])
+def test_unknown_names_and_paths_outside_the_repository_are_refused(name, capfdbinary):
+    assert main(["docs", name]) == 2
+    assert capfdbinary.readouterr().out == b""
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("api#touch", "Resets a key's TTL"),
+        ("api#Queue.work", "work(self, function"),
+        ("api#cognitive.Sessions", "class Sessions"),
+        ("api#local.LocalCluster", "class LocalCluster"),
+        ("api#calls-by-task", "## Calls by task"),
+        ("calls", "# Python API"),  # This and the next two were on the page of earlier versions.
+        ("calls#valuereader", "class ValueReader"),
+        ("calls#acquire", "acquire(self"),
+    ],
+)
+def test_the_api_page_shows_docstrings(name, expected, capfdbinary):
+    assert main(["docs", name]) == 0
+    assert expected in capfdbinary.readouterr().out.decode()
+
+
+def test_the_api_page_lists_each_client_call_under_one_task():
+    tasks = pages()["api"].read_text("utf-8").partition("## Public import paths")[0]
+    listed = re.findall(r"`(\w+)`", " ".join(re.findall(r"^\|[^|]+\|([^|]+)\|", tasks, re.M)))
+    calls = {name for kind in (DHTClient, SyncDHTClient) for name, _ in inspect.getmembers(kind, inspect.isroutine)}
+    assert sorted(listed) == sorted(name for name in calls if not name.startswith("_")), "update docs/api.md"
+
+
+def test_messages_name_pages_that_exist(capfdbinary):
     """An installed package has no visible `docs` directory, so messages must refer to the command."""
     named = set()
     for path in (ROOT / "src").rglob("*.py"):
-        named |= set(re.findall(r"agi-dht docs ([a-z][\w#-]*)", path.read_text()))
+        named |= set(re.findall(r"agi-dht docs ([a-z][\w#./-]*\w)", path.read_text()))
     assert len(named) > 5
     for name in named:
-        page, _, anchor = name.partition("#")
-        text = pages()[page].read_text()
-        assert not anchor or section(text, anchor), name
+        assert main(["docs", name]) == 0, name
 
 
 @pytest.mark.heavy
-def test_an_installed_package_includes_the_pages(tmp_path):
+def test_an_installed_package_includes_the_pages_and_what_they_link_to(tmp_path, monkeypatch, capfdbinary):
     words = ["-m", "pip", "wheel", "-q", "--no-deps", "--no-build-isolation", "-w", str(tmp_path), str(ROOT)]
     subprocess.run([sys.executable, *words], check=True, timeout=100)
     (wheel,) = tmp_path.glob("*.whl")
-    names = {Path(name).stem for name in zipfile.ZipFile(wheel).namelist() if name.startswith("agi/core/dht/docs/")}
-    assert names == {path.stem for path in (ROOT / "docs").glob("*.md")}
+    with zipfile.ZipFile(wheel) as archive:
+        archive.extractall(tmp_path / "installed")
+    package = tmp_path / "installed/agi/core/dht"
+    monkeypatch.setattr(command, "_PACKAGE", package)
+    monkeypatch.setattr(command, "_PLACES", (package / "docs", tmp_path / "no-checkout/docs"))
+    assert set(pages()) == {path.stem for path in (ROOT / "docs").glob("*.md")}
+    _follow_every_link(capfdbinary)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import posixpath
 import re
 import sys
 from pathlib import Path
@@ -17,7 +18,9 @@ _PLACES = _PACKAGE / "docs", _PACKAGE.parents[3] / "docs"
 """The docs directory of an installed package, and that of a source checkout."""
 _HEADING = re.compile(r"^(#+) (.+)$", re.MULTILINE)
 _INDEX_ROW = re.compile(r"^\| \[[^\]]+\]\(([\w-]+)\.md\)", re.MULTILINE)
-_LINK = re.compile(r"\[([^\]]+)\]\((?!https?://)[^)]+\)")
+_LINK = re.compile(r"(?<![!\w\]])\[([^\]]+)\]\((?!https?://)([^)\s]+)\)")
+_RENAMED = {"calls": "api"}
+_SOURCES = "src/agi/core/dht/"
 
 
 def pages() -> dict[str, Path]:
@@ -26,6 +29,60 @@ def pages() -> dict[str, Path]:
         if found := {path.stem: path for path in sorted(place.glob("*.md"))}:
             return found
     return {}
+
+
+def _repository_file(path: str) -> Path | None:
+    """Returns a file or directory by its path in the repository, or None if there is none.
+
+    An installed package has only its sources, and the files that the pages link to (scripts/metadata.py).
+    """
+    if not re.fullmatch(r"\w[\w.-]*(/\w[\w.-]*)*", path):
+        return None
+    installed, checkout = _PLACES
+    if path.startswith(_SOURCES):
+        found = _PACKAGE / path.removeprefix(_SOURCES)
+    else:
+        found = (installed / "repository" if installed.is_dir() else checkout.parent) / path
+    return found if found.exists() else None
+
+
+def with_commands(text: str, origin: str) -> str:
+    """Replaces the relative links in the file `origin`, which a terminal cannot follow, with commands that do.
+
+    >>> with_commands("See [locks](locks.md) and [this](../examples/tune.py).", "docs/queue.md")
+    'See locks (`agi-dht docs locks`) and this (`agi-dht docs examples/tune.py`).'
+    """
+
+    def command(link: re.Match[str]) -> str:
+        if link[2].startswith("#"):
+            return link[1]
+        path = posixpath.normpath(posixpath.join(posixpath.dirname(origin), link[2]))
+        name = re.sub(r"^docs/([\w-]+)\.md", r"\1", path)
+        return f"{link[1]} (`agi-dht docs {name}`)"
+
+    return _LINK.sub(command, text)
+
+
+def described(name: str) -> str | None:
+    """Returns the signature and docstring of a name of the Python API, or None if there is no such name.
+
+    The name is relative to the package, as `Queue.work` is. The name of a method alone, such as `put`, is enough.
+    """
+    import pydoc
+
+    package = sys.modules["agi.core.dht"]
+    if not re.fullmatch(r"[a-zA-Z]\w*(\.[a-zA-Z]\w*)*", name):
+        return None
+    name = name.removeprefix(f"{package.__name__}.")
+    candidates = [f"DHTClient.{name}", *(each for each in package.__all__ if each.lower() == name), name]
+    for candidate in [*candidates, *(f"{each}.{name}" for each in package.__all__)]:
+        try:
+            found = pydoc.locate(f"{package.__name__}.{candidate}")
+        except pydoc.ErrorDuringImport as error:  # An integration whose framework is not installed.
+            raise click.ClickException(str(error.value)) from None
+        if found is not None:
+            return pydoc.plain(pydoc.render_doc(found, "%s"))
+    return None
 
 
 def section(text: str, anchor: str) -> str | None:
@@ -83,7 +140,8 @@ def _complete(context: click.Context, option: click.Parameter, incomplete: str) 
 def docs(page: str | None) -> None:
     """Show a page of the documentation.
 
-    Without a page, list the pages. In a terminal, they are grouped as in the index.
+    Without a page, list the pages. In a terminal, they are grouped as in the index. PAGE can also be a file that a page
+    links to, or `api#NAME` for a class or method of the Python API.
 
     --json prints {"pages": {name: title}, "groups": {heading: [name]}} or {"text"}.
 
@@ -92,35 +150,53 @@ def docs(page: str | None) -> None:
         agi-dht docs redis
 
         agi-dht docs client#codecs-of-your-own
+
+        agi-dht docs api#Queue.work
+
+        agi-dht docs examples/share_work.py
     """
     known = pages()
     if page is None:
         _list_pages(known)
         return
-    name, _, anchor = page.removeprefix("docs/").partition("#")
-    found = known.get(name.removesuffix(".md").lower())
-    if found is None:
-        raise click.BadParameter(f"there is no page {name!r}. `agi-dht docs` lists them", param_hint="PAGE")
-    text = found.read_text(encoding="utf-8")
-    if anchor and (part := section(text, anchor)) is None:
-        headings = ", ".join(heading[2] for heading in _HEADING.finditer(text))
-        raise click.BadParameter(f"{name} has no section {anchor!r}, only: {headings}", param_hint="PAGE")
-    text = part if anchor and part else text
+    text, origin = _read(page, known)
     if output.as_json():
         output.document({"text": text})
+    elif origin.endswith(".md") and sys.stdout.isatty():
+        _render(with_commands(text, origin))
     else:
-        _show(text)
-
-
-def _show(text: str) -> None:
-    """Prints raw Markdown, or renders it in a pager if stdout is a terminal."""
-    if not sys.stdout.isatty():
         output.write(text.encode())
-        return
+
+
+def _read(page: str, known: dict[str, Path]) -> tuple[str, str]:
+    """Returns the text that PAGE asks for, and the path of its file in the repository, if it has one."""
+    given, _, anchor = page.partition("#")
+    name = given.removeprefix("docs/").removesuffix(".md").lower()
+    name = _RENAMED.get(name, name)
+    origin = f"docs/{name}.md" if name in known else posixpath.normpath(given).removeprefix("../")
+    found = known.get(name) or _repository_file(origin)
+    if found is None:
+        raise click.BadParameter(f"there is no page {given!r}. `agi-dht docs` lists them", param_hint="PAGE")
+    if found.is_dir():
+        return "".join(f"{origin}/{each.name}\n" for each in sorted(found.glob("[!._]*"))), ""
+    text = found.read_text(encoding="utf-8", errors="replace")
+    if not anchor:
+        return text, origin
+    if (part := section(text, anchor)) is not None:
+        return part, origin
+    if name == "api" and (part := described(anchor)) is not None:
+        return part, ""
+    headings = ", ".join(heading[2] for heading in _HEADING.finditer(text))
+    what = "name or section" if name == "api" else "section"
+    raise click.BadParameter(f"{given} has no {what} {anchor!r}, only: {headings}", param_hint="PAGE")
+
+
+def _render(text: str) -> None:
+    """Renders Markdown in a pager."""
     from rich.console import Console
     from rich.markdown import Markdown
 
     os.environ.setdefault("LESS", "-FR")  # Without -R, less shows colours as raw escape codes.
     console = Console(width=min(output.width(), 110))
     with console.pager(styles=True):
-        console.print(Markdown(_LINK.sub(r"\1", text)))
+        console.print(Markdown(text))
