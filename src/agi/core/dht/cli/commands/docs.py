@@ -173,8 +173,11 @@ def _read(page: str, known: dict[str, Path]) -> tuple[str, str]:
     given, _, anchor = page.partition("#")
     name = given.removeprefix("docs/").removesuffix(".md").lower()
     name = _RENAMED.get(name, name)
-    origin = f"docs/{name}.md" if name in known else posixpath.normpath(given).removeprefix("../")
-    found = known.get(name) or _repository_file(origin)
+    origin = posixpath.normpath(given).removeprefix("../")
+    if name in known and origin != "SECURITY.md":  # That file in the root differs from a page only in case.
+        origin, found = f"docs/{name}.md", known.get(name)
+    else:
+        found = _repository_file(origin)
     if found is None:
         raise click.BadParameter(f"there is no page {given!r}. `agi-dht docs` lists them", param_hint="PAGE")
     if found.is_dir():
