@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import sys
 import textwrap
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from itertools import groupby
 
-from agi.core.dht.config.field_types import AUTO, Knob
-from agi.core.dht.config.settings import ENVIRONMENT, KNOBS, ROOT, Config, as_text
+from agi.core.dht.config.field_types import Knob
+from agi.core.dht.config.settings import KNOBS, ROOT, Config, as_text
 from agi.core.dht.config.tuning import CASES, COMMON
 
 _HEAD = """\
@@ -34,7 +34,8 @@ closest valid key.
 
 ## Environment variables
 
-Every setting has a variable `DHT_<GROUP>_<KEY>`. Two also have a short name: `DHT_PORT` is `network.port`, and
+Every setting has a variable `DHT_<GROUP>_<KEY>`, such as `DHT_STORAGE_WAL_SYNC` for `storage.wal_sync`. Two also have a
+short name: `DHT_PORT` is `network.port`, and
 `DHT_PEERS` is `cluster.bootstrap_nodes`. Lists are comma-separated. Every variable that starts with `DHT_` is treated
 as a setting, except those that Kubernetes and Docker set for a service named `dht` or `dht-...`.
 
@@ -59,7 +60,7 @@ one, and its log says so. For other settings an empty variable is treated as uns
 _TUNING = """\
 ## For tuning
 
-The defaults suit most clusters. Change a setting only if you see the symptom beside it. Each is described below.
+The defaults suit most clusters. Change a setting only if you see the symptom beside it.
 """
 
 
@@ -84,15 +85,14 @@ def _costs(row: Knob) -> str:
     return " ".join(costs)
 
 
-def _table(head: str, cells: Mapping[str, str]) -> list[str]:
-    """Returns a Markdown table of settings, with links, defaults and one extra column."""
-    lines = [f"| setting | default | {head} |", "|---|---|---|"]
-    for setting, cell in cells.items():
-        group, _, name = setting.partition(".")
-        default = _default(group, name)
-        unit = "" if default == AUTO else KNOBS[f"{ROOT}.{setting}"].unit
-        lines.append(f"| [{setting}](#{group}{name}) | {f'`{default}` {unit}'.strip()} | {cell} |")
-    return [*lines, ""]
+def _link(setting: str) -> str:
+    return f"[{setting}](#{setting.replace('.', '')})"
+
+
+def _default_with_unit(setting: str) -> str:
+    group, _, name = setting.partition(".")
+    default, unit = _default(group, name), KNOBS[f"{ROOT}.{setting}"].unit
+    return f"`{default}` ({unit})" if unit else f"`{default}`"
 
 
 def _tables() -> list[str]:
@@ -102,9 +102,13 @@ def _tables() -> list[str]:
         raise SystemExit(f"CASES in config/tuning.py must cover each setting; it lacks {', '.join(missing)}")
     if unknown := [setting for setting in (*COMMON, *CASES) if setting not in settings]:
         raise SystemExit(f"config/tuning.py must list only settings that exist; got {', '.join(unknown)}")
-    common = {setting: f"{settings[setting].doc.partition('. ')[0].rstrip('.')}." for setting in COMMON}
-    cases = {setting: CASES[setting] for setting in settings if setting not in common}
-    return [_HEAD, *_table("meaning", common), _RULES, _TUNING, *_table("change it when", cases)]
+    lines = [_HEAD, "| setting | default | meaning |", "|---|---|---|"]
+    for setting in COMMON:
+        meaning = settings[setting].doc.partition(". ")[0].rstrip(".")
+        lines.append(f"| {_link(setting)} | {_default_with_unit(setting)} | {meaning}. |")
+    lines += ["", _RULES, _TUNING, "| setting | change it when |", "|---|---|"]
+    lines += [f"| {_link(setting)} | {CASES[setting]} |" for setting in settings if setting not in COMMON]
+    return [*lines, ""]
 
 
 def docs() -> str:
@@ -112,12 +116,10 @@ def docs() -> str:
     for group, description, rows in _groups():
         lines += [f"## {ROOT}.{group}", "", *textwrap.wrap(description, 118, break_on_hyphens=False), ""]
         for name, row in rows:
-            variables = [f"`{var}`" for var, key in ENVIRONMENT.items() if key == f"{ROOT}.{group}.{name}"]
-            unit = f" Unit: {row.unit}." if row.unit else ""
-            head = f"Default: `{_default(group, name)}`. {row.kind.accepts[0].upper()}{row.kind.accepts[1:]}.{unit}"
-            body = [f"{head} Environment: {', '.join(reversed(variables))}.", row.doc, _costs(row)]
+            accepts = row.kind.accepts[0].upper() + row.kind.accepts[1:]
+            head = f"Default: {_default_with_unit(f'{group}.{name}')}. {accepts}."
             lines += [f"### {group}.{name}", ""]
-            for paragraph in filter(None, body):
+            for paragraph in filter(None, [head, row.doc, _costs(row)]):
                 lines += [*textwrap.wrap(paragraph, 118, break_on_hyphens=False), ""]
     return "\n".join(lines).rstrip("\n") + "\n"
 
