@@ -48,7 +48,7 @@ BENCHMARKS = {
     "redis": Benchmark("bench.redis_port", "--jobs 200", "--jobs 3", ("redis-headline", "redis"), 150),
     "consensus": Benchmark(
         "bench.consensus --isolations 0",
-        "--rounds 3 --seconds 0.6",
+        "--rounds 3 --seconds 0.8",
         "--rounds 1 --seconds 0.05",
         ("consensus", "transactions"),
         150,

@@ -37,7 +37,7 @@ from agi.core.dht.local import LocalCluster
 JOB = b"x" * 100
 WAITING = 60_000
 PROCESSES = 4
-WARM_S = 3.0
+START_TIMEOUT_S, WARM_S = 60.0, 1.5
 MEASURED, REST_S = 2000, 10.0
 
 
@@ -86,12 +86,20 @@ def workers(kind: str, address: str, count: int) -> Iterator[None]:
             process.wait()
 
 
-async def rate(done: Callable[[], Awaitable[int]], warm_s: float, seconds: float) -> float:
-    """Returns the number of jobs completed per second, after a warm-up."""
-    await asyncio.sleep(warm_s)
+async def rate(done: Callable[[], Awaitable[int]], seconds: float) -> float:
+    """Returns the number of jobs completed per second, once the workers have started and warmed up. `done`
+    counts up from minus the number of jobs."""
+    before = await done()
+    async with asyncio.timeout(START_TIMEOUT_S):
+        while await done() == before:  # noqa: ASYNC110  # Other processes do the work.
+            await asyncio.sleep(0.1)
+    await asyncio.sleep(WARM_S)
     first, began = await done(), time.monotonic()
     await asyncio.sleep(seconds)
-    return round((await done() - first) / (time.monotonic() - began), 1)
+    last = await done()
+    if last == 0:
+        raise RuntimeError(f"jobs must be waiting until the end of the measurement; none was left after {seconds:g} s")
+    return round((last - first) / (time.monotonic() - began), 1)
 
 
 async def of_queue(count: int, seconds: float) -> float:
@@ -102,10 +110,10 @@ async def of_queue(count: int, seconds: float) -> float:
             await queue.add_many([JOB] * WAITING)
 
             async def done() -> int:
-                return (await queue.status()).done
+                return (await queue.status()).done - WAITING
 
             with workers("dht", ",".join(nodes.addresses), count):
-                found = await rate(done, WARM_S, seconds)
+                found = await rate(done, seconds)
             await client.close()
     return found
 
@@ -179,7 +187,7 @@ async def of_redis(count: int, seconds: float) -> float:
             return -int(await server.llen("jobs"))
 
         with workers("redis", str(port), count):
-            found = await rate(done, WARM_S, seconds)
+            found = await rate(done, seconds)
         await server.aclose()
     return found
 
