@@ -32,7 +32,7 @@ STORAGE ?= memory,rocksdb
 , := ,
 list = $(subst $() ,$(,),$(strip $(subst $(,), ,$1)))
 
-.PHONY: run clean docs generate screenshot test-docs test test-quick test-oldest test-pythons test-macos test-frameworks test-nodejs test-redis test-redis-backlog bench-redis test-containers test-rdma test-wheels test-windows check format sim sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-tls bench-growth bench-load \
+.PHONY: figures figures-setup bench-backup bench-variations run clean docs generate screenshot test-docs test test-quick test-oldest test-pythons test-macos test-frameworks test-nodejs test-redis test-redis-backlog bench-redis test-containers test-rdma test-wheels test-windows check format sim sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-tls bench-growth bench-load \
   bench-large bench-local bench-overload bench-peers bench-search bench-services bench-watch profile proto lock system-packages help
 
 help:  ## show this list
@@ -171,30 +171,40 @@ test-pythons:  ## the quick tests on other Python versions, each in its own envi
 
 ##@ Benchmark
 
+figures-setup: $(STAMP)  ## install the stores and libraries that `make figures` compares with; needs root on Debian, and micromamba
+	@scripts/figures_setup "$(VENV)" dist/peers dist/servers
+
+figures:  ## regenerate every measured figure in the documentation, on an idle machine: ONLY=peers,redis, SMOKE=1
+	@[ -d dist/peers/node_modules ] || { echo "run make figures-setup first" >&2; exit 1; }
+	@NODE_PATH=$(abspath dist/peers/node_modules) env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX=$(abspath dist/bytecode) \
+	  dist/peers/bin/python -m bench.figures $(if $(ONLY),--only $(call list,$(ONLY))) $(if $(SMOKE),--smoke)
+
 bench: $(STAMP)  ## throughput with the memory store and RocksDB; BARE=bench/bare_quorum.py to compare, ROUNDS, SECONDS, STORAGE, JSON=file
 	@$(BIN)/python -m bench.limit $(if $(BARE),--bare $(BARE)) --rounds $(or $(ROUNDS),7) \
 	  --seconds $(or $(SECONDS),3) --storage $(call list,$(STORAGE)) $(if $(JSON),--json $(JSON))
 
-bench-peers: $(STAMP)  ## compare with Redis, Tarantool, etcd, NATS, ...: QUICK=1, PEERS=a,b, ROUNDS, SECONDS, BARE=program, JSON, DOCS=file
+bench-peers: $(STAMP)  ## compare with Redis, Tarantool, etcd, NATS, ...: QUICK=1, PEERS=a,b, ROUNDS, SECONDS, BARE=program, JSON
 	@scripts/bench_peers "$(VENV)" dist/peers
 	@dist/peers/bin/python -m bench.peers $(if $(QUICK),--quick) $(if $(PEERS),--peers $(call list,$(PEERS))) $(if $(ROUNDS),--rounds $(ROUNDS)) \
-	  $(if $(SECONDS),--seconds $(SECONDS)) $(if $(BARE),--bare $(BARE)) $(if $(JSON),--json $(JSON)) \
-	  $(if $(DOCS),--docs $(DOCS)) $(if $(FROM),--from $(FROM))
+	  $(if $(SECONDS),--seconds $(SECONDS)) $(if $(BARE),--bare $(BARE)) $(if $(JSON),--json $(JSON)) $(if $(FROM),--from $(FROM))
 
 bench-consensus: $(STAMP) system-packages  ## compare-and-set, counters, locks and transactions against puts; a partitioned node: ROUNDS, SECONDS, JSON
 	@$(BIN)/python -m bench.consensus --rounds $(or $(ROUNDS),5) --seconds $(or $(SECONDS),2) $(if $(JSON),--json $(JSON))
 
+bench-variations: $(STAMP)  ## CPU time of gets and puts with a TTL, TLS, a node down and other variations: ROUNDS
+	@$(BIN)/python -m bench.variations $(if $(ROUNDS),--rounds $(ROUNDS))
+
 bench-overload: $(STAMP)  ## load at three times capacity, then at half: SECONDS, JSON
 	@$(BIN)/python -m bench.overload --seconds $(or $(SECONDS),15) $(if $(JSON),--json $(JSON))
 
-bench-services: $(STAMP)  ## agent sessions and plans while a node is killed; job queues against Redis and RQ: ROUNDS, SECONDS, CLIENTS, WORKERS, JSON
+bench-services: $(STAMP)  ## agent sessions and plans while a node is killed; job queues against Redis: ROUNDS, SECONDS, CLIENTS, WORKERS, JSON
 	@$(BIN)/python -m bench.services --rounds $(or $(ROUNDS),5) --seconds $(or $(SECONDS),5) --clients $(or $(CLIENTS),1) \
 	  $(if $(JSON),--json $(JSON))
 	@$(BIN)/python -m bench.queues --workers $(or $(WORKERS),1,8,32) --seconds $(or $(SECONDS),5)
 
-bench-local: $(STAMP)  ## local mode against sqlite3 and diskcache: CALLS, DOCS=docs/local-mode.md
+bench-local: $(STAMP)  ## local mode against sqlite3 and diskcache: CALLS
 	@[ -d dist/diskcache ] || $(BIN)/python -m pip install -q --disable-pip-version-check --target dist/diskcache diskcache
-	@PYTHONPATH=$(abspath dist/diskcache) $(BIN)/python -m bench.local --calls $(or $(CALLS),2000) $(if $(DOCS),--docs $(DOCS))
+	@PYTHONPATH=$(abspath dist/diskcache) $(BIN)/python -m bench.local --calls $(or $(CALLS),2000)
 
 bench-large:  ## large values against Redis and plain files, and a Zarr array, in the environment of test-frameworks: SIZES (KiB), ROUNDS
 	@dist/frameworks/bin/python -m bench.large $(if $(SIZES),--sizes $(call list,$(SIZES))) $(if $(ROUNDS),--rounds $(ROUNDS))
@@ -209,27 +219,27 @@ bench-redis:  ## server CPU per job of Redis task queues, and per command by col
 bench-watch: $(STAMP)  ## notification latency and CPU time with many watchers: WATCHERS, PUTS
 	@$(BIN)/python -m bench.watching --watchers $(or $(WATCHERS),100) --puts $(or $(PUTS),200)
 
-bench-search: $(STAMP)  ## vector search against Chroma, pgvector and Redis: SERVERS=directory of their binaries, ITEMS, DOCS=docs/search.md
-	@$(BIN)/python -m bench.search --items $(or $(ITEMS),8000) $(if $(SERVERS),--servers $(SERVERS)) $(if $(DOCS),--docs $(DOCS))
+bench-search: $(STAMP)  ## vector search against Chroma, pgvector and Redis: SERVERS=directory of their binaries, ITEMS
+	@$(BIN)/python -m bench.search --items $(or $(ITEMS),8000) $(if $(SERVERS),--servers $(SERVERS))
 
 bench-tls: $(STAMP)  ## throughput with and without TLS, and the cost of authorization: ROUNDS, SECONDS, JSON
 	@$(BIN)/python -m bench.tls $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(SECONDS),--seconds $(SECONDS)) \
 	  $(if $(JSON),--json $(JSON))
 
-bench-growth: $(STAMP)  ## scalability: DIMENSIONS=nodes,keys, KEYS_MAX=10000000, QUICK=1, JSON=file, DOCS=docs/growth/results.md
+bench-growth: $(STAMP)  ## scalability: DIMENSIONS=nodes,keys, KEYS_MAX=10000000, QUICK=1, JSON=file, PLOTS=folder
 	@$(BIN)/python -m bench.growth $(if $(QUICK),--quick) $(if $(DIMENSIONS),--dimensions $(call list,$(DIMENSIONS))) \
 	  $(if $(KEYS_MAX),--keys-max $(KEYS_MAX)) $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(SECONDS),--seconds $(SECONDS)) \
-	  $(if $(FOLDER),--folder $(FOLDER)) $(if $(JSON),--json $(JSON)) $(if $(DOCS),--docs $(DOCS)) \
+	  $(if $(FOLDER),--folder $(FOLDER)) $(if $(JSON),--json $(JSON)) $(if $(PLOTS),--plots $(PLOTS)) \
 	  $(if $(READ),--read $(READ))
 
-bench-load: $(STAMP)  ## cost per key in bulk loads of up to 3,000,000 keys, against Redis Cluster and etcd: KEYS_MAX, PEERS, JSON, DOCS=docs/growth.md
+bench-load: $(STAMP)  ## cost per key in bulk loads of up to 3,000,000 keys, against Redis Cluster and etcd: KEYS_MAX, PEERS, JSON
 	@scripts/bench_peers "$(VENV)" dist/peers
 	@dist/peers/bin/python -m bench.load $(if $(KEYS_MAX),--keys-max $(KEYS_MAX)) $(if $(PEERS),--peers $(call list,$(PEERS))) \
-	  $(if $(JSON),--json $(JSON)) $(if $(DOCS),--docs $(DOCS))
+	  $(if $(JSON),--json $(JSON))
 
-profile: $(STAMP)  ## CPU profile of an operation, with py-spy: STORAGE, SECONDS, DOCS=docs/benchmarks.md, JSON
+profile: $(STAMP)  ## CPU profile of an operation, with py-spy: STORAGE, SECONDS, JSON
 	@[ -d dist/py-spy ] || $(BIN)/python -m pip install -q --disable-pip-version-check --target dist/py-spy "py-spy>=0.4"
-	@PATH="$(abspath dist/py-spy/bin):$$PATH" $(BIN)/python -m bench.where --storage $(call list,$(STORAGE)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(DOCS),--docs $(DOCS)) \
+	@PATH="$(abspath dist/py-spy/bin):$$PATH" $(BIN)/python -m bench.where --storage $(call list,$(STORAGE)) $(if $(SECONDS),--seconds $(SECONDS)) \
 	  $(if $(JSON),--json $(JSON))
 
 sim-scale: $(STAMP)  ## failure detection and the ring at 10 to 5000 members: SIZES, PRESET, JOBS, RESULT=file, PLOTS=folder

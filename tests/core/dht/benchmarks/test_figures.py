@@ -33,7 +33,7 @@ def test_every_block_was_measured_with_this_minor_version() -> None:
 def test_a_block_is_replaced_wherever_it_is_and_gets_a_label(tmp_path: Path) -> None:
     (tmp_path / "docs").mkdir()
     (tmp_path / "README.md").write_text("<!-- figures: a -->\nkept\n<!-- /figures -->\n")
-    page = tmp_path / "docs/page.md"
+    page = tmp_path / "docs" / "page.md"
     page.write_text("before\n<!-- figures: b -->\nold\n<!-- /figures -->\nafter\n")
     for _ in range(2):
         pages.write(tmp_path, "b", "new\n", "Measured with version 1.2.3 on 2026-01-01: a machine.")
