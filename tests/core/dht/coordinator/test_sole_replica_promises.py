@@ -95,7 +95,7 @@ async def test_one_of_several_replicas_stores_its_promise_when_it_is_asked_alone
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A reply has room for one record, so the coordinator asks each replica separately for the second."""
-    monkeypatch.setattr(acceptor, "SHOWN_BYTES_MAX", 1)
+    monkeypatch.setattr(acceptor, "REPLY_BYTES_MAX", 1)
     async with Cluster(2, store=RecordingStore) as cluster:
         await (await cluster.client()).put_many({"a": b"1", "b": b"1"})
         with mock.patch.object(cluster.node(0).acceptor, "prepare", wraps=cluster.node(0).acceptor.prepare) as prepare:

@@ -394,7 +394,7 @@ async def test_full_disk_at_sync_fails_only_that_group(disk: Bench) -> None:
 
 
 async def test_register_writes_are_synced_in_order_even_if_plain_writes_are_not(disk: Bench) -> None:
-    disk.replica._grouped, disk.replica.token_of = False, lambda key: 0
+    disk.replica._groups_plain_writes, disk.replica.token_of = False, lambda key: 0
     assert disk.write(record(b"plain", b"1", 1000)) == [OK] and disk.store.syncs == []
     older, newer = (register_of(b"k", ballot(ms, 7), State(ms, b"v")) for ms in (1, 2))
     answers = [disk.write((b"k", older), mode=REPAIR), disk.write((b"k", newer), mode=REPAIR)]

@@ -31,17 +31,22 @@ class CleanupIndex:
     def note(self, token: int, record: bytes, *, whole: bool = False) -> None:
         """Notes a stored record that has flags. Unless it is `whole`, only its header is used, which does not tell when
         a register expires. Raises StorageCorrupt."""
-        flags, due_ms = record[FLAGS], 0
         if not whole:
             self.noted += 1
-        elif flags & TOMBSTONE:
-            if (until_ms := fenced_until_ms(record)) is None:
-                return
-            due_ms = until_ms
-        if flags & REGISTER and whole and not flags & (TOMBSTONE | HELD):
-            if not (due_ms := expiry_of(record)):
-                return
-        elif flags & EXPIRES and not flags & (TOMBSTONE | REGISTER):
+        flags = record[FLAGS]
+        due_ms = 0  # Tombstones, transaction state and registers of unknown expiry are due at once.
+        if flags & TOMBSTONE:
+            if whole:
+                kept_until_ms = fenced_until_ms(record)
+                if kept_until_ms is None:
+                    return  # Its fencing token stays permanently (L5).
+                due_ms = kept_until_ms
+        elif flags & REGISTER:
+            if whole and not flags & HELD:
+                due_ms = expiry_of(record)
+                if not due_ms:
+                    return  # It is live, and never expires.
+        elif flags & EXPIRES:
             due_ms = expires_ms_of(record)
         cell = token >> CELL_BITS
         if self.cells.get(cell, due_ms) >= due_ms:
@@ -51,13 +56,16 @@ class CleanupIndex:
         """Returns the token ranges that must be scanned at this time, in order. If many cells are due, a range may
         include up to `gap` cells in a row that are not."""
         due = sorted([cell for cell, due_ms in self.cells.items() if due_ms <= now_ms])
-        gap = gap if len(due) > RUN_CELLS else 0
+        if len(due) <= RUN_CELLS:
+            gap = 0  # A few separate scans cost less than reading the cells between them.
         runs: list[list[int]] = []
         for cell in due:
-            if runs and runs[-1][1] >= cell - 1 - gap and cell - runs[-1][0] < RUN_CELLS:
-                runs[-1][1] = cell
-            else:
-                runs.append([cell, cell])
+            if runs:
+                first, last = runs[-1]
+                if cell - last - 1 <= gap and cell - first < RUN_CELLS:
+                    runs[-1][1] = cell
+                    continue
+            runs.append([cell, cell])
         return [(first << CELL_BITS, (last + 1 << CELL_BITS) - 1) for first, last in runs]
 
     def due_share(self, now_ms: int) -> float:

@@ -15,6 +15,7 @@ Growth counts only new records that can become garbage, so overwrites and plain 
 from __future__ import annotations
 
 from math import inf
+from typing import NamedTuple
 
 from agi.core.dht.protocol.registers.consensus import ADD, ADD_IN_WINDOW, COMMIT, COMMIT_ALL, IF_VERSION, PUT
 from agi.core.dht.protocol.wire.messages import Op
@@ -44,6 +45,14 @@ def may_slow(keys: list[bytes]) -> bool:
     return not any(key.startswith(b"queue:") and b":worker" in key for key in keys)
 
 
+class _Counts(NamedTuple):
+    """The arguments of `CollectionPacer.observe`."""
+
+    records: int
+    removed: int
+    flagged: int
+
+
 class CollectionPacer:
     """The pacer of one node. Times are monotonic.
 
@@ -59,19 +68,23 @@ class CollectionPacer:
         self.active = self.has_garbage = False
         self.began = -inf
         self.delayed = 0
-        self._first: tuple[int, int, int] | None = None
-        self._latest = 0, 0, 0
+        self._at_cycle_start: _Counts | None = None
+        self._latest = _Counts(0, 0, 0)
         self._free_at = -inf
+        """When the last delayed reply is due. The next one queues behind it."""
 
     def observe(self, records: int, removed: int, flagged: int) -> None:
         """Takes the number of stored records, and the running totals of records that collection has removed and of
         writes whose records have an expiry, a tombstone or consensus state."""
-        self._latest = records, removed, flagged
-        self._first = self._first or self._latest
+        self._latest = _Counts(records, removed, flagged)
+        if self._at_cycle_start is None:  # Before the first cycle, growth counts from startup.
+            self._at_cycle_start = self._latest
 
     def begin(self, now: float) -> None:
         """Notes that a cycle begins."""
-        self._first, self.began, self.has_garbage = self._latest, now, False
+        self._at_cycle_start = self._latest
+        self.began = now
+        self.has_garbage = False
 
     @property
     def is_due(self) -> bool:
@@ -86,7 +99,11 @@ class CollectionPacer:
     @property
     def share(self) -> float:
         """The time that collection may claim per second of other work."""
-        return 8.0 if self.is_behind else 1.0 if self.hurries else 0.2 if self.active else 0.0
+        if self.is_behind:
+            return 8.0
+        if self.hurries:
+            return 1.0
+        return 0.2 if self.active else 0.0
 
     @property
     def is_behind(self) -> bool:
@@ -99,12 +116,20 @@ class CollectionPacer:
             return 0.0
         self.delayed += keys
         self._free_at = max(self._free_at, now)
-        delay_s = self._free_at - now + keys / SLOWED_KEYS_PER_S
-        self._free_at = max(self._free_at, now + min(delay_s, longest_s))
-        return min(delay_s, longest_s)
+        # The reply must arrive before its deadline, even if that exceeds the rate.
+        delay_s = min(self._free_at - now + keys / SLOWED_KEYS_PER_S, longest_s)
+        self._free_at = max(self._free_at, now + delay_s)
+        return delay_s
 
     def _has_grown(self, share: float, credit: float) -> bool:
-        if self._first is None:
+        """Whether the store has gained possible garbage of this share of its size since the cycle began. Each record
+        removed meanwhile allows `credit` further ones."""
+        start = self._at_cycle_start
+        if start is None:
             return False
-        records, removed, flagged = (now - then for now, then in zip(self._latest, self._first, strict=True))
-        return min(records + removed, flagged) > max(GROWTH_LEAST, share * self._first[0]) + credit * removed
+        removed = self._latest.removed - start.removed
+        inserted = self._latest.records - start.records + removed
+        # Inserts without flags never become garbage, and flagged overwrites add no record. Each count is thus a bound.
+        possible_garbage = min(inserted, self._latest.flagged - start.flagged)
+        allowed = max(GROWTH_LEAST, share * start.records) + credit * removed
+        return possible_garbage > allowed

@@ -73,14 +73,14 @@ class Gaps:
 
     def at(self, key: bytes) -> Gap | None:
         """Returns the cached range of dead keys that contains this key, or None."""
-        place = bisect_right(self._lows, key) - 1
-        return self._gaps[place] if place >= 0 and key < self._gaps[place].high else None
+        index = bisect_right(self._lows, key) - 1
+        return self._gaps[index] if index >= 0 and key < self._gaps[index].high else None
 
     def before(self, end: bytes) -> Gap | None:
         """Returns the cached range of dead keys that contains the keys just before `end`, or None. Used by reverse
         scans."""
-        place = bisect_left(self._lows, end) - 1
-        return self._gaps[place] if place >= 0 and end <= self._gaps[place].high else None
+        index = bisect_left(self._lows, end) - 1
+        return self._gaps[index] if index >= 0 and end <= self._gaps[index].high else None
 
     def begin(self) -> dict[bytes, bytes]:
         """Registers a scan of the store. Returns a dict that collects concurrent writes until `end` is called."""
@@ -93,7 +93,7 @@ class Gaps:
         """Finishes a scan: caches the ranges of dead keys that it `found`, then splits them around the keys `written`
         meanwhile, which the scan may have missed."""
         if not any(walk is written for walk in self._walks):
-            return
+            return  # The cache was reset during the scan.
         self._walks = [walk for walk in self._walks if walk is not written]
         for gap in found:
             self.add(gap)
@@ -105,20 +105,23 @@ class Gaps:
         if gap.low >= gap.high:
             return
         gaps, lows = self._gaps, self._lows
-        first, last = bisect_right(lows, gap.low), bisect_left(lows, gap.high)
+        # Overlapping ranges are dropped whole, because the counts and checksums of their remainders are unknown.
+        first = bisect_right(lows, gap.low)
+        last = bisect_left(lows, gap.high)
         if first and gaps[first - 1].high > gap.low:
             first -= 1
         del gaps[first:last], lows[first:last]
-        if first and len(both := joined(gaps[first - 1], gap)) == 1:
+        # The range absorbs its neighbours on both sides if they are adjacent and small.
+        if first and len(merged := joined(gaps[first - 1], gap)) == 1:
             first -= 1
-            (gap,) = both
+            (gap,) = merged
             del gaps[first], lows[first]
-        if first < len(gaps) and len(both := joined(gap, gaps[first])) == 1:
-            (gap,) = both
+        if first < len(gaps) and len(merged := joined(gap, gaps[first])) == 1:
+            (gap,) = merged
             del gaps[first], lows[first]
         if gap.keys < KEYS_LEAST:
             return
-        if len(gaps) >= GAPS_MAX:
+        if len(gaps) >= GAPS_MAX:  # Scans rebuild the ranges that still matter, so no eviction order is kept.
             gaps.clear()
             lows.clear()
             first = 0
@@ -135,13 +138,13 @@ class Gaps:
     def _split(self, records: Mapping[bytes, bytes]) -> None:
         lows, gaps = self._lows, self._gaps
         if not lows or not records or min(records) >= gaps[-1].high or max(records) < lows[0]:
-            return
+            return  # The whole batch lies outside the cached ranges.
         for key, record in records.items():
-            place = bisect_right(lows, key) - 1
-            if place < 0 or key >= gaps[place].high or is_permanently_dead(record):
+            index = bisect_right(lows, key) - 1
+            if index < 0 or key >= gaps[index].high or is_permanently_dead(record):
                 continue
-            gap = gaps.pop(place)
-            del lows[place]
+            gap = gaps.pop(index)
+            del lows[index]
             if not gap.registers:  # With registers, the checksum sums of the two halves would be unknown.
                 half = gap.keys // 2
                 self.add(gap._replace(low=key + b"\0", keys=half))

@@ -45,6 +45,7 @@ class Watermark(NamedTuple):
     reclaimed: int = 0
 
     def over(self, other: Watermark) -> Watermark:
+        """Returns the higher of the two versions for each step."""
         return Watermark(*map(max, self, other))
 
 
@@ -110,21 +111,23 @@ class Watermarks:
         return self._merged([(first, last, None) for first, last in spans])
 
     def _merged(self, changes: Iterable[tuple[int, int, Watermark | None]]) -> Watermarks:
+        """Returns a copy with these disjoint token ranges raised to the given watermark, or removed if it is None."""
         changes = sorted(changes, key=lambda change: change[:2])
-        cuts = sorted(
-            {first for first, _, _ in (*self.spans, *changes)} | {last + 1 for _, last, _ in (*self.spans, *changes)}
-        )
+        # Between two neighbouring boundaries, neither the old watermark nor the change varies.
+        ranges = (*self.spans, *changes)
+        boundaries = sorted({first for first, _, _ in ranges} | {last + 1 for _, last, _ in ranges})
         merged: list[tuple[int, int, Watermark]] = []
-        at = 0
-        for first, end in pairwise(cuts):
+        next_change = 0
+        for first, end in pairwise(boundaries):
             watermark = self.at(first)
-            while at < len(changes) and changes[at][1] < first:
-                at += 1
-            if at < len(changes) and changes[at][0] <= first:
-                change = changes[at][2]
+            while next_change < len(changes) and changes[next_change][1] < first:
+                next_change += 1
+            if next_change < len(changes) and changes[next_change][0] <= first:
+                change = changes[next_change][2]
                 watermark = NONE if change is None else watermark.over(change)
             if watermark == NONE:
                 continue
+            # Joining equal neighbours keeps the map from fragmenting round after round.
             if merged and merged[-1][1] == first - 1 and merged[-1][2] == watermark:
                 merged[-1] = (merged[-1][0], end - 1, watermark)
             else:

@@ -3,7 +3,7 @@
 A reply that reveals a write is sent only after the sync that made the write durable (D1, D2). This applies to
 acknowledgements and to reads that saw the write. After a failed sync, nothing is ever acknowledged again.
 
-There are two groups: `flying` is being synced, while `open` collects the next writes. If no sync is in flight, the
+There are two groups: `syncing` is being synced, while `open` collects the next writes. If no sync is in flight, the
 first write tells the driver to call `depart` at the end of the event loop iteration, which commits all writes that have
 arrived by then. The driver performs the effects in order, reports each sync's result with `synced` or `failed`, and
 calls `depart` again one iteration later.
@@ -94,24 +94,27 @@ class GroupCommit(Generic[T]):
     def __init__(self, bytes_max: int = GROUP_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
         self._open: _Group[T] = _Group()
-        self._flying: _Group[T] | None = None
+        self._syncing: _Group[T] | None = None
         self.error: DHTError | None = None
         self.groups = 0
         self.writes = 0
-        self._last = self._expected = 0
-        self._pausing = -1
+        self._previous_replies = 0
+        self._expected_replies = 0
+        """The size of the larger of the last two groups, or 0 if syncs are too fast to be worth waiting for writes."""
+        self._paused_group = -1
+        """The value of `groups` at the last pause. Each group pauses at most once."""
 
     @property
     def idle(self) -> bool:
         """Whether no write is queued or being synced, so that everything a reader can see is durable."""
-        return self._flying is None and not self._open.replies and not self._open.records and not self._open.promises
+        return self._syncing is None and not self._open.replies and not self._open.records and not self._open.promises
 
     def pending(self) -> tuple[str, int] | None:
         """For diagnosing stalled writes: returns a description of what they are waiting for, and the number of commits
         started so far (0 after a fatal error). Returns None if no write is waiting."""
         if self.error is not None:
             return f"the store rejects writes since a commit failed ({self.error.message}); restart the node", 0
-        if self._flying is not None:
+        if self._syncing is not None:
             return "a sync has not returned; check the disk", self.groups
         return None if self.idle else ("a commit group was never sent to the store; restart the node", self.groups)
 
@@ -119,8 +122,8 @@ class GroupCommit(Generic[T]):
         """Returns a key's record if it was written but is not durable yet, or None. A read that uses this record must
         hold back its reply with `park` until the record is synced."""
         found = self._open.records.get(key)
-        if found is None and self._flying is not None:
-            found = self._flying.records.get(key)
+        if found is None and self._syncing is not None:
+            found = self._syncing.records.get(key)
         return found
 
     @property
@@ -132,7 +135,7 @@ class GroupCommit(Generic[T]):
     def unsynced(self) -> Mapping[bytes, bytes]:
         """All records that are not durable yet, whether queued or being synced. Some stores expose them only after the
         sync."""
-        return self._open.records if self._flying is None else self._flying.records | self._open.records
+        return self._open.records if self._syncing is None else self._syncing.records | self._open.records
 
     def submit(
         self,
@@ -153,12 +156,12 @@ class GroupCommit(Generic[T]):
         size = sum(map(len, records.values())) + HEADER * len(records)
         if promises:
             size += sum(len(key) + len(promise) for key, promise in promises.items()) + HEADER * len(promises)
-        if group.bytes and group.bytes + size > self._bytes_max:
+        if group.bytes and group.bytes + size > self._bytes_max:  # An empty group takes a write of any size.
             raise Overloaded(f"{group.bytes} bytes are already waiting to be written to disk")
         if group.records:
             group.records.update(records)
         else:
-            group.records = records
+            group.records = records  # This saves a copy, so the caller must not use the dict again.
         group.inserts += inserts
         if promises:
             if group.promises:
@@ -168,19 +171,25 @@ class GroupCommit(Generic[T]):
         group.bytes += size
         group.replies.append(reply)
         self.writes += len(records)
-        return self._flying is None and len(group.replies) in (1, self._expected)
+        if self._syncing is not None:
+            return False  # The driver calls `depart` after that sync.
+        # The first write schedules the commit, and the last expected one ends a pause early.
+        return len(group.replies) in (1, self._expected_replies)
 
     def depart(self, paused: int | None = None) -> Commit | Pause | None:
         """Starts committing the queued writes (returns `Commit`), or asks to wait briefly for more (`Pause`). Returns
         None if there is nothing to do now. Call it at the end of an event loop iteration, or with `paused` when a pause
         ends."""
-        if self._flying is not None or not self._open.replies or paused not in (None, self.groups):
+        if self._syncing is not None or not self._open.replies:
             return None
-        if paused is not None or len(self._open.replies) >= self._expected:
+        if paused is not None:
+            # If the group has filled up and left during its pause, the timer must not cut the next group's short.
+            return self._start_commit() if paused == self.groups else None
+        if len(self._open.replies) >= self._expected_replies:
             return self._start_commit()
-        if self._pausing == self.groups:
-            return None
-        self._pausing = self.groups
+        if self._paused_group == self.groups:
+            return None  # It is already waiting.
+        self._paused_group = self.groups
         return Pause(self.groups)
 
     def park(self, reply: T) -> None:
@@ -188,20 +197,21 @@ class GroupCommit(Generic[T]):
         if self.error is not None:
             raise self.error
         assert not self.idle, "no group would depart for this reply, and all later writes would queue behind it"
-        if self._flying is not None and not self._open.records and not self._open.promises:
-            self._flying.replies.append(reply)
+        if self._syncing is not None and not self._open.records and not self._open.promises:
+            self._syncing.replies.append(reply)  # The running sync covers all that the reply can reveal.
         else:
             self._open.replies.append(reply)
 
     def synced(self, *, patient: bool = False) -> Release[T]:
         """Reports that the running commit is durable, and returns the replies that may now be sent. `patient` means
         that syncs are so slow that the next commit should wait briefly for more writes."""
-        landed, self._flying = self._flying, None
-        assert landed is not None
-        count = len(landed.replies)
-        self._expected = max(count, self._last) if patient else 0
-        self._last = count
-        return Release(landed.replies)
+        group = self._syncing
+        assert group is not None
+        self._syncing = None
+        count = len(group.replies)
+        self._expected_replies = max(count, self._previous_replies) if patient else 0
+        self._previous_replies = count
+        return Release(group.replies)
 
     def failed(self, error: DHTError, *, fatal: bool) -> Fail[T]:
         """Reports that the running commit failed, and returns the replies that must fail with it. The queued writes
@@ -212,12 +222,14 @@ class GroupCommit(Generic[T]):
         """
         if fatal:
             self.error = error
-        replies = (self._flying.replies if self._flying is not None else []) + self._open.replies
+        replies = (self._syncing.replies if self._syncing is not None else []) + self._open.replies
         keys = tuple(self.unsynced)
-        self._flying, self._open = None, _Group()
+        self._syncing = None
+        self._open = _Group()
         return Fail(replies, error, keys)
 
     def _start_commit(self) -> Commit:
-        self._flying, self._open = self._open, _Group()
+        self._syncing = self._open
+        self._open = _Group()
         self.groups += 1
-        return Commit(self._flying.records, self._flying.inserts, self._flying.promises)
+        return Commit(self._syncing.records, self._syncing.inserts, self._syncing.promises)
