@@ -123,7 +123,7 @@ TIMES: dict[str, tuple[float, ...]] = {
     "client.cluster.connections.UNUSED_S": (0.3, 2.0),
     "client.core.base.HOLD_S": (0.0001, 0.02),
     "client.core.session.REFRESH_S": (0.3,),
-    "coordinator.transactions.LOOK_AGAIN_S": (0.002,),
+    "coordinator.transactions.POLL_FIRST_S": (0.002,),
     "coordinator.transactions.PATIENCE_S": (0.03,),
     "node.queue_stats.POLL_S": (0.5,),
     "queues.operations.TAKEOVER_S": (0.05,),
@@ -153,7 +153,7 @@ LIMITS: dict[str, tuple[float, ...]] = {
     "protocol.registers.fair_queue.CLIENTS_MAX": (1, 2),
     "protocol.replication.group_commit.GROUP_BYTES_MAX": (2048, 8192),  # The liveness check writes about 1 KiB at once.
     "protocol.registers.queues.IN_FLIGHT_MAX": (2, 4),
-    "protocol.registers.transactions.MARKS_MAX": (2, 4),
+    "protocol.registers.transactions.COMMIT_RECORDS_MAX": (2, 4),
     "repair.merkle_responder.SERVING_MAX": (1, 2),
     "repair.reclaim.STEPS_MAX": (1, 2),
     "replica.acceptor.PROMISES_MAX": (16, 64),

@@ -11,10 +11,10 @@ import pytest
 
 from agi.core.dht.coordinator.transactions import (
     BULK_PATIENCE_S,
+    CLEANUP_AT_ONCE,
     RESOLVE_AT_ONCE,
     RESOLVE_TRIES,
     RESOLVED_PER_S,
-    TIDY_AT_ONCE,
     IntentResolver,
     _IntentWaiters,
 )
@@ -45,7 +45,7 @@ async def test_a_lock_is_removed_only_once_its_transaction_is_silent(heartbeats)
             answer(OpResult(beat, ALIVE) if beat > op.tx.beat else OpResult(0, ABORTED))
 
     resolver = IntentResolver(SimpleNamespace(monotonic=lambda: now), random.Random(1), run, None, None)
-    lock = Intent(name=b"name", anchor=b"anchor", version=1, since=1, value=None, expires_ms=0, keeps=True, beat=0)
+    lock = Intent(name=b"name", anchor=b"anchor", version=1, since=1, value=None, expires_ms=0, lock_only=True, beat=0)
     while now < 20 and not resolved_at:
         resolver._drop_if_orphaned(b"key", lock)
         now, beat = now + ABANDONED_S, beat + heartbeats
@@ -58,12 +58,12 @@ async def test_a_lock_is_removed_only_once_its_transaction_is_silent(heartbeats)
 @pytest.mark.parametrize("failures", [RESOLVE_TRIES - 1, RESOLVE_TRIES])
 async def test_a_wide_commit_record_is_removed_once_each_key_is_resolved(failures):
     keys, tries, in_flight = [b"%d" % number for number in range(1000)], Counter(), asyncio.Queue(RESOLVE_AT_ONCE)
-    clock, mark = SimpleNamespace(monotonic=lambda: 0.0), CommitRecord(b"name", keys)
+    clock, commit = SimpleNamespace(monotonic=lambda: 0.0), CommitRecord(b"name", keys)
     resolver = IntentResolver(
         clock, random.Random(1), lambda op, _, answer: in_flight.put_nowait((op, answer)), None, None
     )
-    resolver._complete(b"anchor", mark)
-    resolver._complete(b"anchor", mark)  # The next check finds the same commit record.
+    resolver._complete(b"anchor", commit)
+    resolver._complete(b"anchor", commit)  # The next check finds the same commit record.
     while resolver._completing:
         op, answer = await in_flight.get()
         assert op.kind == RESOLVE
@@ -80,24 +80,26 @@ async def test_the_cleanup_leaves_a_bulk_transaction_to_its_client():
     now, ops = 0.0, []
     clock = SimpleNamespace(monotonic=lambda: now)
     resolver = IntentResolver(clock, random.Random(1), lambda op, _, answer: ops.append((op, answer)), None, None)
-    hold = Intent(name=b"name", anchor=b"anchor", version=1, since=1, value=b"", expires_ms=0, keeps=False, beat=0)
-    for number in range(TIDY_AT_ONCE):
-        resolver.tidy(b"%d" % number, Op(CLEANUP_NAME, b"%d" % number, LOOK), 1)
-    assert not resolver.room_to_tidy()
+    intent = Intent(
+        name=b"name", anchor=b"anchor", version=1, since=1, value=b"", expires_ms=0, lock_only=False, beat=0
+    )
+    for number in range(CLEANUP_AT_ONCE):
+        resolver.clean_up(b"%d" % number, Op(CLEANUP_NAME, b"%d" % number, LOOK), 1)
+    assert not resolver.room_to_clean_up()
     while ops:
         ops.pop()[1](OpResult())
     for outcome in (OpResult(BULK_BEAT + 9, ALIVE), OpResult(0, COMMITTED)):
-        assert resolver.room_to_tidy() == TIDY_AT_ONCE
-        resolver._end(b"key", _IntentWaiters(hold, now))
+        assert resolver.room_to_clean_up() == CLEANUP_AT_ONCE
+        resolver._abort_or_apply(b"key", _IntentWaiters(intent, now))
         ops.pop()[1](outcome)
-        assert not resolver.room_to_tidy()
+        assert not resolver.room_to_clean_up()
         now += BULK_PATIENCE_S
-    resolver._end(b"other", _IntentWaiters(hold, now))
-    assert [(op.kind, op.tx.happened) for op, _ in ops] == [(RESOLVE, True)] * 2
+    resolver._abort_or_apply(b"other", _IntentWaiters(intent, now))
+    assert [(op.kind, op.tx.committed) for op, _ in ops] == [(RESOLVE, True)] * 2
 
-    mark = CommitRecord(b"name", [b"%d" % number for number in range(10 * RESOLVED_PER_S)])
-    record = register_of(b"anchor", b"\x80" * 16, State(1, b"", 0, 0)._replace(marks=(mark,)))
+    commit = CommitRecord(b"name", [b"%d" % number for number in range(10 * RESOLVED_PER_S)])
+    record = register_of(b"anchor", b"\x80" * 16, State(1, b"", 0, 0)._replace(commit_records=(commit,)))
     for now, is_taken_over in ((BULK_PATIENCE_S + 9, False), (BULK_PATIENCE_S + 11, True)):
-        resolver.tidy(b"anchor", Op(CLEANUP_NAME, b"anchor", LOOK), now)
-        resolver.chose(b"anchor", record)
+        resolver.clean_up(b"anchor", Op(CLEANUP_NAME, b"anchor", LOOK), now)
+        resolver.on_chosen(b"anchor", record)
         assert bool(resolver._completing) == is_taken_over

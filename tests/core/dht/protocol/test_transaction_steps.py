@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from agi.core.dht.protocol.registers.consensus import COMMIT, RESOLVE, TRY_ABORT, WRITE_INTENT, State
 from agi.core.dht.protocol.registers.operations import apply
-from agi.core.dht.protocol.registers.transactions import ABORTED, COMMITTED, PAST, met
+from agi.core.dht.protocol.registers.transactions import ABORTED, COMMITTED, PAST, blocking_intent
 from agi.core.dht.protocol.wire.messages import Op, OpResult, TransactionStep
 
 FIRST, SECOND = b"1" * 16, b"2" * 16
@@ -22,23 +22,23 @@ def step(
 def test_a_removed_intent_is_never_restored() -> None:
     """A heartbeat may arrive after the transaction was aborted, even if the key is otherwise unchanged (X8)."""
     held, result = step(START, WRITE_INTENT, TransactionStep(FIRST, b"anchor", 5), b"new")
-    assert result.error is None and held.hold is not None
+    assert result.error is None and held.intent is not None
     freed, _ = step(held, RESOLVE, TransactionStep(FIRST))
-    assert freed.hold is None and freed.value == b"old"
+    assert freed.intent is None and freed.value == b"old"
     late, result = step(freed, WRITE_INTENT, TransactionStep(FIRST, b"anchor", 5, beat=1), b"new")
-    assert result.error is not None and late.hold is None
+    assert result.error is not None and late.intent is None
 
 
 def test_a_transaction_with_intents_never_waits() -> None:
     """Of two transactions that want each other's keys, one is refused at once."""
     held, _ = step(START, WRITE_INTENT, TransactionStep(FIRST, b"anchor", 5), b"new")
-    assert held.hold is not None
+    assert held.intent is not None
     greedy = Op(b"x" * 16, b"key", WRITE_INTENT, version=10, tx=TransactionStep(SECOND))
-    assert met(greedy, held, 0) is None
+    assert blocking_intent(greedy, held, 0) is None
     after, result = apply(greedy, b"key", held, 1000, lambda least: least + 1)
-    assert result.error is not None and after.hold == held.hold
+    assert result.error is not None and after.intent == held.intent
     in_order = Op(b"y" * 16, b"key", WRITE_INTENT, tx=TransactionStep(SECOND, waits=True))
-    assert met(in_order, held, 0) == held.hold
+    assert blocking_intent(in_order, held, 0) == held.intent
 
 
 def test_try_abort_decides_once() -> None:

@@ -45,16 +45,16 @@ def intents_skipped_by_scans():
 
 def denied_lock_counts():
     """X7: a key counts as locked although the lock was denied, so its reads are never validated."""
-    take = Attempt._take
+    take = Attempt._wait_for_lock
 
     async def count_anyway(self, key):
         try:
             return await take(self, key)
         except AccessDenied:
-            self._held[key] = None
+            self._intent_keys[key] = None
             raise
 
-    return mock.patch.object(Attempt, "_take", count_anyway)
+    return mock.patch.object(Attempt, "_wait_for_lock", count_anyway)
 
 
 def roles_assumed_current():

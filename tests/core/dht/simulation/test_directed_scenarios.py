@@ -162,7 +162,7 @@ async def the_commit_record_of_an_unwritten_anchor_is_removed_before_end() -> No
         async def resolve() -> None:
             await other.get("b")
             async with asyncio.timeout(50):
-                while any(state_of(record).marks for record in cluster.held("a")):
+                while any(state_of(record).commit_records for record in cluster.held("a")):
                     await other.get("a", consistency="LINEARIZABLE")
                     await asyncio.sleep(0.5)
 

@@ -75,7 +75,7 @@ def intents_discarded():
     """B6: an intent is applied if its anchor has the commit record. Here none is."""
 
     def discard(self, key, record):
-        return register_of(key, record[:16], state_of(record)._replace(hold=None, marks=()))
+        return register_of(key, record[:16], state_of(record)._replace(intent=None, commit_records=()))
 
     return mock.patch.object(SnapshotMerge, "_resolved", discard)
 

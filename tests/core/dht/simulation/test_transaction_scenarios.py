@@ -16,6 +16,7 @@ from agi.core.dht.client import DHTClient, Transaction
 from agi.core.dht.coordinator import reads
 from agi.core.dht.errors import DHTError, OutcomeUnknown, TimedOut
 from agi.core.dht.protocol.formats.record import is_live
+from agi.core.dht.protocol.invariants import InvariantViolation, observe_violations
 from agi.core.dht.protocol.registers.consensus import COMMIT, COMMIT_ALL, RESOLVE, WINDOW, WRITE_INTENT
 from agi.core.dht.protocol.wire.messages import Op, OpResult
 from agi.core.dht.types import Consistency
@@ -79,7 +80,7 @@ async def two_transactions_lock_the_same_keys() -> None:
 
         async def lock() -> None:
             attempt = steps.new_attempt(0, steps.monotonic() + 1)
-            await attempt.take([b"a", b"b"])
+            await attempt.lock_keys([b"a", b"b"])
             attempt.release()
 
         began = steps.monotonic()
@@ -92,7 +93,7 @@ async def a_heartbeat_arrives_after_the_transaction_was_aborted() -> None:
         client = await cluster.client()
         version = await client.put("a", b"1")
         attempt = client._steps.new_attempt(0, client._steps.monotonic() + 10)
-        await attempt.take([b"a", b"b"])
+        await attempt.lock_keys([b"a", b"b"])
         attempt._stop_beats()
         await client.incr("b")
         assert (await client.get_entry("a")).version == version, "wrong result"
@@ -235,7 +236,7 @@ async def a_client_stops_in_a_slow_function() -> None:
     async with Cluster(3) as cluster:
         frozen, other = await cluster.client(), await cluster.client()
         attempt = frozen._steps.new_attempt(0, frozen._steps.monotonic() + 60)
-        await attempt.take([b"a", b"b"])
+        await attempt.lock_keys([b"a", b"b"])
         await asyncio.sleep(1.01)
         attempt._stop_beats()
         with suppress(DHTError):
@@ -273,7 +274,7 @@ async def a_client_stops_after_it_announced_a_long_silence() -> None:
     async with Cluster(3) as cluster:
         frozen, other = await cluster.client(), await cluster.client()
         attempt = frozen._steps.new_attempt(0, frozen._steps.monotonic() + 60)
-        await attempt.take([b"a", b"b"])
+        await attempt.lock_keys([b"a", b"b"])
         await attempt.announce_silence(8)
         attempt._stop_beats()
         began = frozen._steps.monotonic()
@@ -329,7 +330,7 @@ async def an_absent_key_comes_and_goes_during_validation(level: Consistency = Co
             await hide(key)
             await attempt.load([key])
         assert [each.value for each in attempt.seen.values()] == [None, None]
-        assert not await attempt.is_true(), "wrong result"
+        assert not await attempt.validate(), "wrong result"
 
 
 async def an_absent_register_comes_and_goes_during_validation() -> None:
@@ -355,7 +356,6 @@ Scenario = Callable[[], Awaitable[None]]
 MUTANTS: list[tuple[Scenario, Callable[[], AbstractContextManager[Any]]]] = [
     (a_copy_catches_up_before_an_intent_is_resolved, mutants.holds_unheard),
     (a_commit_arrives_after_the_transaction_was_aborted, mutants.end_bars_nothing),
-    (a_commit_arrives_after_the_transaction_was_aborted, mutants.any_absence_fits),
     (the_nodes_clean_up_before_the_client_learns_of_its_commit, mutants.past_means_undone),
     (the_nodes_clean_up_before_the_client_learns_of_its_commit, mutants.released_unsure),
     (an_absent_key_comes_and_goes_during_validation, mutants.tombstones_ignored),
@@ -387,6 +387,13 @@ async def test_the_scenario_passes(scenario: Scenario) -> None:
 async def test_the_scenario_catches_its_mutant(scenario: Scenario, mutant: Any) -> None:
     with mutant(), pytest.raises(AssertionError, match="wrong result"):
         await scenario()
+
+
+async def test_an_assertion_stops_the_late_commit_that_a_mutant_lets_through() -> None:
+    violations: list[InvariantViolation] = []
+    with mutants.any_absence_fits(), observe_violations(violations.append), pytest.raises(DHTError):
+        await a_commit_arrives_after_the_transaction_was_aborted()
+    assert {violation.rule for violation in violations} == {"X3"}
 
 
 async def test_validating_an_absent_key_writes_nothing() -> None:

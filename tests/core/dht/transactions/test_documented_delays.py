@@ -27,7 +27,7 @@ async def test_a_frozen_client_delays_others_briefly(
         await other.incr(key)
         usual_s = CLOCK.monotonic() - began
         attempt = frozen._steps.new_attempt(0, CLOCK.monotonic() + 60)
-        await attempt.take([b"a", b"b"])
+        await attempt.lock_keys([b"a", b"b"])
         await asyncio.sleep(running_s)
         attempt._schedule_beat = lambda: None
         attempt._stop_beats()

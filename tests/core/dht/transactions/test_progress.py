@@ -137,7 +137,7 @@ async def test_reader_is_not_blocked_by_locks_on_which_a_writer_of_its_client_ti
     async with Cluster(nodes) as cluster:
         client, steps = await cluster.client(), (await cluster.client())._steps
         slow = steps.new_attempt(0, steps.monotonic() + 20)
-        await slow.take([b"a", b"b"])
+        await slow.lock_keys([b"a", b"b"])
         writer = asyncio.ensure_future(client.transact(add, timeout=3))
         await asyncio.sleep(0.1)
         assert await client.transact(lambda tx: asyncio.gather(tx.get("a"), tx.get("b")), timeout=1) == [None, None]
@@ -220,7 +220,7 @@ async def test_a_wide_transaction_commits_beside_small_ones() -> None:
 async def test_locks_of_a_dead_client_are_removed_even_without_waiters() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
-        await client._steps.new_attempt(0, client._steps.monotonic() + 1).take([b"a", b"b"])
+        await client._steps.new_attempt(0, client._steps.monotonic() + 1).lock_keys([b"a", b"b"])
         async with asyncio.timeout(20):
             while any(record and record[FLAGS] & HELD for key in "ab" for record in cluster.held(key)):  # noqa: ASYNC110
                 await asyncio.sleep(0.5)

@@ -133,7 +133,7 @@ async def test_dead_client_delays_others_only_briefly() -> None:
         dying, client = await cluster.client(), await cluster.client()
         await client.put_many({"a": b"1", "b": b"1"})
         attempt = Attempt(dying._steps, dying._core.pace()[0], dying._steps.monotonic() + 5, 0.1, None)
-        await attempt.take([b"a", b"b"])
+        await attempt.lock_keys([b"a", b"b"])
         attempt._stop_beats()
         began = asyncio.get_running_loop().time()
         assert await client.get("b", timeout=5) == b"1"
@@ -259,7 +259,7 @@ async def test_an_unknown_outcome_before_commit_is_not_raised_to_the_caller() ->
         steps = SimpleNamespace(operate=operate, monotonic=client._steps.monotonic, later=client._steps.later)
         attempt = Attempt(steps, 0, steps.monotonic() + 5, 0.1, None)
         with pytest.raises(Conflict):
-            await attempt.take([b"a"])
+            await attempt.lock_keys([b"a"])
 
 
 async def test_transactions_lock_a_contended_key_in_arrival_order() -> None:
@@ -270,7 +270,7 @@ async def test_transactions_lock_a_contended_key_in_arrival_order() -> None:
         async def take(number: int) -> None:
             await asyncio.sleep(number * 0.003)
             attempt = Attempt(client._steps, client._core.pace()[0], client._steps.monotonic() + 10, 0.1, None)
-            await attempt.take([b"k"])
+            await attempt.lock_keys([b"k"])
             order.append(number)
             await asyncio.sleep(0.03)
             attempt.release()
@@ -292,7 +292,7 @@ async def test_node_that_queues_a_transaction_is_not_treated_as_dead() -> None:
 
         async def take(by: DHTClient, held_s: float) -> None:
             attempt = Attempt(by._steps, by._core.pace()[0], by._steps.monotonic() + 10, 0.1, None)
-            await attempt.take([b"k"])
+            await attempt.lock_keys([b"k"])
             await asyncio.sleep(held_s)
             attempt.release()
 

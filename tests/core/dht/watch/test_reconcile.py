@@ -69,7 +69,7 @@ def test_key_is_reread_if_another_transaction_has_written_an_intent_since(told: 
     in between."""
 
     def held(name: bytes, number: int) -> bytes:
-        return register_of(KEY, ballot(number, 1), State(5, b"old", hold=Intent(name, b"anchor", 0, 0, b"new")))
+        return register_of(KEY, ballot(number, 1), State(5, b"old", intent=Intent(name, b"anchor", 0, 0, b"new")))
 
     told.report("abc", held(b"first", 1), 1.0)
     assert told.reconciler.to_read(1.0 + SETTLE_S) == [KEY]
@@ -129,7 +129,7 @@ def test_a_value_confirmed_after_its_deletion_was_omitted_is_read_again(told: To
     else:
         if confirmed_by == "a transaction's report":
             intent = Intent(bytes(16), b"anchor", 0, 0, b"1")
-            told.report("c", register_of(KEY, ballot(1, 1), State(hold=intent)), 3.0)
+            told.report("c", register_of(KEY, ballot(1, 1), State(intent=intent)), 3.0)
         told.report("c", _put(1), 4.0)
     assert told.events == [(1, b"1")] and told.reconciler.to_read(9) == [KEY]
     told.reconciler.settled(KEY, _gone(2), began=5.0)

@@ -150,7 +150,7 @@ class Index:
                     # While a transaction is writing the key, either the old or the new value may turn out to be its
                     # value, so both are indexed.
                     state = state_of(record)
-                    for each in (state, state.hold):
+                    for each in (state, state.intent):
                         if each is not None and each.value is not None:
                             self._decode(items, key, record, each.value, 0, each.expires_ms)
             except StorageCorrupt:

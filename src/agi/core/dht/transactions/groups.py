@@ -40,7 +40,7 @@ class GroupMember:
 
     Attributes:
         losses: how many conflicts it has lost. After one, its group locks the keys.
-        least: the lowest `since` for the attempt.
+        min_since: the lowest `since` for the attempt.
         called: set when its function may run, or when the group has failed before that.
         attempt, earlier: once its function may run, the group's attempt and the writes of the earlier members.
         writes: receives its function's writes.
@@ -51,19 +51,24 @@ class GroupMember:
     """
 
     __slots__ = (
-        "attempt", "called", "detached", "earlier", "ended", "failure", "keys", "least", "losses", "read_s", "reads",
-        "script_s", "until", "writes",
+        "attempt", "called", "detached", "earlier", "ended", "failure", "keys", "losses", "min_since", "read_s",
+        "reads", "script_s", "until", "writes",
     )  # fmt: skip
 
-    def __init__(self, keys: Collection[bytes], until: float, least: int, losses: int) -> None:
-        self.keys, self.until, self.least, self.losses = [*keys], until, least, losses
-        self.called, self.ended = asyncio.Event(), asyncio.Event()
+    def __init__(self, keys: Collection[bytes], until: float, min_since: int, losses: int) -> None:
+        self.keys = [*keys]
+        self.until = until
+        self.min_since = min_since
+        self.losses = losses
+        self.called = asyncio.Event()
+        self.ended = asyncio.Event()
         self.attempt: Attempt | None = None
         self.earlier: Writes = {}
         self.writes: asyncio.Future[Writes] = asyncio.get_running_loop().create_future()
         self.failure: Exception | None = None
         self.detached = False
-        self.reads, self.read_s, self.script_s = 0, 0.0, 0.0
+        self.reads = 0
+        self.read_s = self.script_s = 0.0
 
     def leave(self) -> None:
         """Withdraws, unless the group already has the member's writes."""
@@ -110,10 +115,10 @@ class GroupQueue:
         for key in keys:
             self._in_use[key] = self._in_use.get(key, 0) + 1
 
-    def free(self, keys: Collection[bytes], settling: asyncio.Future[None] | None) -> None:
-        """Undoes `use`, as soon as `settling` has resolved the intents."""
-        if settling is not None and not settling.done():
-            settling.add_done_callback(lambda _: self.free(keys, None))
+    def free(self, keys: Collection[bytes], resolving: asyncio.Future[None] | None) -> None:
+        """Undoes `use`, as soon as `resolving` has resolved the intents."""
+        if resolving is not None and not resolving.done():
+            resolving.add_done_callback(lambda _: self.free(keys, None))
             return
         for key in keys:
             if users := self._in_use.pop(key) - 1:
@@ -128,42 +133,52 @@ class GroupQueue:
     def _form(self) -> None:
         """Starts a group for each set of overlapping members whose keys are free. Each key is served in FIFO order."""
         self._forming = False
-        waiting, self._waiting, self._wanted = self._waiting, [], set()
+        waiting = self._waiting
+        self._waiting = []
+        self._wanted = set()
         groups: list[tuple[set[bytes], list[GroupMember]]] = []
         for member in waiting:
-            if member.writes.done():
+            if member.writes.done():  # It has left.
                 continue
+            # Keys that an earlier member still waits for count as busy, so that no member overtakes it.
             busy = self.is_busy(member.keys)
             overlapping = [group for group in groups if not busy and not group[0].isdisjoint(member.keys)]
             keys = set(member.keys).union(*(keys for keys, _ in overlapping))
             members = [*(each for _, members in overlapping for each in members), member]
-            if busy or (overlapping and (len(keys) > GROUP_KEYS_MAX or len(members) > GROUP_CALLS_MAX)):
+            is_too_large = len(keys) > GROUP_KEYS_MAX or len(members) > GROUP_CALLS_MAX
+            if busy or (overlapping and is_too_large):  # A member on its own may exceed the limit.
                 self._waiting.append(member)
                 self._wanted.update(member.keys)
             else:
+                # The member connects all groups that it overlaps, so they merge into one.
                 groups = [*(group for group in groups if group[0].isdisjoint(keys)), (keys, members)]
         for keys, members in groups:
             self.use(keys)
             self._steps.later(self._run(sorted(keys), members))
 
     async def _run(self, keys: list[bytes], members: list[GroupMember]) -> None:
+        """Runs a group's attempt, and gives every member the outcome."""
+        # Only a cancellation leaves this in place.
         failure: Exception | None = OutcomeUnknown("the transaction may or may not have committed: the client closed")
-        attempt, first = None, members[0]
+        attempt = None
+        first = members[0]
         try:
-            attempt = self._new_attempt(max(each.least for each in members), max(each.until for each in members))
+            attempt = self._new_attempt(max(each.min_since for each in members), max(each.until for each in members))
             if locks := any(each.losses for each in members):
                 first_retry = max(each.losses for each in members) == 1 and (self.locks_at_once or len(members) == 1)
-                await attempt.take(keys, first_retry=first_retry)
+                await attempt.lock_keys(keys, first_retry=first_retry)
             await attempt.prefetch(keys)
             # A slow function must not take over the locks on other members' keys.
             may_detach = not locks or set(first.keys).issuperset(keys)
             written = await self._run_functions(attempt, members, may_detach=may_detach)
             if first.detached:
-                attempt.until, attempt = first.until, None
+                # The slow function owns the attempt now, so it must not be released below.
+                attempt.until = first.until
+                attempt = None
                 return
-            more = [*written.keys() - keys]
-            self.use(more)
-            keys += more
+            undeclared = [*written.keys() - keys]
+            self.use(undeclared)
+            keys += undeclared
             await attempt.finish(written)
             failure = None
             self.combined += max(0, len(members) - 1)
@@ -174,22 +189,26 @@ class GroupQueue:
         finally:
             if attempt is not None:
                 attempt.release()
-            self.free(keys, None if attempt is None else attempt.settling)
+            self.free(keys, None if attempt is None else attempt.resolving)
             for member in members:
                 member.end(failure)
 
     async def _run_functions(self, attempt: Attempt, members: list[GroupMember], *, may_detach: bool) -> Writes:
         """Lets each function run, and returns their combined writes. Removes those from `members` that had no time."""
         written: Writes = {}
-        index, last_start, scripts_s = 0, math.inf, 0.0
+        index = 0
+        last_start = math.inf  # The first function always runs.
+        scripts_s = 0.0
         while index < len(members) and self._steps.monotonic() < last_start + min(scripts_s, SCRIPTS_S):
             member = members[index]
             if not member.writes.done():
-                member.attempt, member.earlier = attempt, written
+                member.attempt = attempt
+                member.earlier = written
                 await self._give_turn(member)
                 last_start = min(last_start, self._steps.monotonic() + FUNCTION_S)
                 scripts_s += member.script_s
             if not member.writes.done():
+                # It is too slow for a group. Only the first member has seen no uncommitted writes, and can go on alone.
                 del members[index]
                 if may_detach and not index:
                     member.detached = True
@@ -201,6 +220,7 @@ class GroupQueue:
             index += 1
             if len(written.keys() | attempt.used) > GROUP_KEYS_MAX:  # Each may add keys, such as outbox entries.
                 break
+        # Members that had no turn keep their place at the front of the queue.
         self._waiting[:0] = members[index:]
         self._wanted.update(key for member in members[index:] for key in member.keys)
         del members[index:]
@@ -209,9 +229,11 @@ class GroupQueue:
     async def _give_turn(self, member: GroupMember) -> None:
         """Waits until a member's function has returned, or has turned out to be slow. On a slow network its reads alone
         take longer than FUNCTION_S, and that is where a shared commit saves the most."""
-        began, left_s = self._steps.monotonic(), FUNCTION_S
+        began = self._steps.monotonic()
+        left_s = FUNCTION_S
         member.called.set()
         while left_s > 0.001 and not member.writes.done():  # Timers are no finer than that.
             await asyncio.wait((member.writes,), timeout=left_s)
             taken_s = self._steps.monotonic() - began
-            left_s = min(TURN_MAX_S - taken_s, FUNCTION_S if member.reads else FUNCTION_S + member.read_s - taken_s)
+            own_s = 0.0 if member.reads else taken_s - member.read_s  # A read in flight earns another full wait.
+            left_s = min(TURN_MAX_S - taken_s, FUNCTION_S - own_s)

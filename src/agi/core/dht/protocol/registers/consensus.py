@@ -30,6 +30,7 @@ import xxhash
 
 from agi.core.dht.errors import (
     UNREADABLE,
+    DHTError,
     InvalidRequest,
     InvalidTTL,
     InvalidValue,
@@ -188,7 +189,7 @@ class Intent(NamedTuple):
 
     `name` identifies this attempt of the transaction. It commits by writing the key `anchor`, provided that this key is
     still at `version` or, for version 0, has been absent since the version `since` (X3). `value` is None for a delete.
-    `keeps` means that the intent only locks the key. `beat` is a heartbeat counter that the client increments at the
+    A `lock_only` intent has no new value. `beat` is a heartbeat counter that the client increments at the
     anchor for as long as it has locks (X14).
     """
 
@@ -198,14 +199,14 @@ class Intent(NamedTuple):
     since: int
     value: bytes | None
     expires_ms: int = 0
-    keeps: bool = False
+    lock_only: bool = False
     beat: int = 0
 
     @property
     def admits_reads(self) -> bool:
         """Whether this is a lock that reads may pass (X13). Clients up to 0.7.1 lock with an empty value instead of
         None, and rely on reads being blocked."""
-        return self.keeps and self.value is None
+        return self.lock_only and self.value is None
 
 
 class CommitRecord(NamedTuple):
@@ -225,8 +226,8 @@ class Body(msgspec.Struct, array_like=True, gc=False):
     done: list[Done]
     value: bytes
     fence: tuple[bytes, int] | None = None
-    hold: Intent | None = None
-    marks: list[CommitRecord] = []
+    intent: Intent | None = None
+    commit_records: list[CommitRecord] = []
     abort_marker: int = 0
     is_read_fence: bool = False
     sightings: tuple[Sighting, ...] = ()
@@ -254,8 +255,8 @@ class State(NamedTuple):
     created_ms: int = 0
     done: tuple[Done, ...] = ()
     fence: KeyFence | None = None
-    hold: Intent | None = None
-    marks: tuple[CommitRecord, ...] = ()
+    intent: Intent | None = None
+    commit_records: tuple[CommitRecord, ...] = ()
     abort_marker: int = 0
     """Set when a transaction that would commit at this key is aborted, so that its delayed COMMIT fails. The key's
     current version refuses any transaction whose starting version (`since`) is below this number (X3)."""
@@ -292,8 +293,8 @@ def state_of(record: bytes | None) -> State:
         created_ms,
         tuple(body.done),
         ReadFence(*body.fence, body.other_readers) if body.is_read_fence and body.fence else body.fence,
-        body.hold,
-        tuple(body.marks),
+        body.intent,
+        tuple(body.commit_records),
         body.abort_marker,
         body.sightings,
     )
@@ -307,8 +308,8 @@ def register_of(key: bytes, ballot: bytes, state: State) -> bytes:
         list(state.done),
         state.value or b"",
         state.fence and (state.fence[0], state.fence[1]),
-        state.hold,
-        list(state.marks),
+        state.intent,
+        list(state.commit_records),
         state.abort_marker,
         type(state.fence) is ReadFence,
         state.sightings,
@@ -317,7 +318,7 @@ def register_of(key: bytes, ballot: bytes, state: State) -> bytes:
     flags = REGISTER
     if state.value is None:
         flags |= TOMBSTONE
-    if state.hold is not None or state.marks:
+    if state.intent is not None or state.commit_records:
         flags |= HELD  # Abandoned transactions can then be found from the headers alone.
     has_transaction_state = flags & HELD or state.abort_marker
     return pack(
@@ -349,7 +350,7 @@ def growth_of(before: State, after: State) -> int:
     the intent of a committed transaction must be resolved even in a full store."""
 
     def size(state: State) -> int:
-        return max(len(state.value or b""), len(state.hold.value or b"") if state.hold is not None else 0)
+        return max(len(state.value or b""), len(state.intent.value or b"") if state.intent is not None else 0)
 
     return size(after) - size(before)
 
@@ -363,7 +364,7 @@ def is_settled(record: bytes, now_ms: int) -> bool:
     if record[FLAGS] & UNVOTED:
         return False
     state = state_of(record)
-    if state.hold is not None and not state.hold.admits_reads:  # It may have committed at its anchor (X2).
+    if state.intent is not None and not state.intent.admits_reads:  # It may have committed at its anchor (X2).
         return False
     return not state.expires_ms or state.value is None or state.expires_ms > now_ms
 
@@ -383,7 +384,7 @@ def reclaimable_from(record: bytes) -> int | None:
     if not record[FLAGS] & REGISTER:
         return None
     body = _body_of(record)
-    if body.hold is not None or body.marks:
+    if body.intent is not None or body.commit_records:
         return None  # A transaction still depends on it.
     needed_until_ms: int | None
     if record[FLAGS] & TOMBSTONE:
@@ -469,6 +470,31 @@ def validate(op: Op) -> None:
         raise InvalidRequest("a fence must consist of a valid lock key and a positive 63-bit token")
     if len(op.turn) > NAME_BYTES:
         raise InvalidRequest(f"wait queue client id must be at most {NAME_BYTES} bytes; got {len(op.turn)}")
+
+
+def highest_version(op: Op, state: State) -> int:
+    """Returns the version that the operation's new version must exceed (R3). The history counts too, because intents
+    and refusals take a version without giving it to the key."""
+    newest_in_history = abs(state.done[-1].version) if state.done else 0
+    return max(state.version, state.abort_marker, op.since, newest_in_history)
+
+
+def history_with(state: State, entry: Done) -> tuple[Done, ...]:
+    """Returns the key's recent operations with one more. The oldest is displaced once there are WINDOW (R4)."""
+    return (*state.done, entry)[-WINDOW:]
+
+
+def with_refusal(state: State, op: Op, version: int, error: DHTError, now_ms: int) -> State:
+    """Records that an operation was refused, so that no other coordinator applies it later (R4)."""
+    created_ms = now_ms if state.value is None else state.created_ms  # A tombstone's age counts from the refusal.
+    return state._replace(done=history_with(state, Done(op.name, -version, error.code)), created_ms=created_ms)
+
+
+def expiry_after(op: Op, lives_from_ms: int) -> int:
+    """Returns the expiry time that a write asks for, or 0 for none. An absolute time overrides a TTL."""
+    if op.expires_ms:
+        return op.expires_ms
+    return lives_from_ms + op.ttl_ms if op.ttl_ms else 0
 
 
 def fence_after(op: Op, state: State) -> KeyFence | None:

@@ -8,6 +8,7 @@ import msgspec
 
 from agi.core.dht.errors import DHTError, InvalidRequest, NotACounter, Unavailable, VersionConflict
 from agi.core.dht.protocol.formats.record import LARGE_MARK
+from agi.core.dht.protocol.invariants import violated
 from agi.core.dht.protocol.registers.consensus import (
     ADD,
     ADD_IN_WINDOW,
@@ -25,11 +26,14 @@ from agi.core.dht.protocol.registers.consensus import (
     TOUCH,
     UNCONDITIONAL,
     UNKNOWN_OPERATION,
-    WINDOW,
     Done,
     State,
+    expiry_after,
     fence_after,
+    highest_version,
+    history_with,
     plain_of,
+    with_refusal,
 )
 from agi.core.dht.protocol.registers.queues import apply_encoded
 from agi.core.dht.protocol.registers.transactions import apply_step
@@ -50,12 +54,19 @@ def apply(
     finds no value to change. A fenced operation raises the key's fence, and with it the version, even if the value is
     unchanged.
     """
-    if state.expires_ms and state.value is not None and state.expires_ms <= now_ms and state.hold is None:
+    has_expired = state.value is not None and 0 < state.expires_ms <= now_ms
+    if has_expired and state.intent is None:  # An intent relies on the value, which therefore stays for now (X9).
+        # The expiry is chosen like a delete, so that no coordinator with a slower clock sees the value again (V4).
         version = tick(max(state.version, state.abort_marker))
-        state = State(version, None, 0, now_ms, state.done, state.fence, None, state.marks)
+        state = State(version, None, 0, now_ms, state.done, state.fence, None, state.commit_records)
+    lives_from_ms = now_ms + uncertainty_ms
     if op.tx is not None:
-        return apply_step(op, op.tx, state, now_ms, tick, now_ms + uncertainty_ms, floor)
-    result_record, is_late = None, 0 < op.deadline_ms < now_ms
+        return apply_step(op, op.tx, state, now_ms, tick, lives_from_ms, floor)
+
+    result_record = None
+    is_late = 0 < op.deadline_ms < now_ms
+    # A retried write has reached another coordinator too. That one must find its outcome in the history (R4).
+    is_retried_write = op.retry and op.kind != LOOK
     try:
         if is_late:
             raise Unavailable(f"{PAST_DEADLINE}; nothing was written")
@@ -64,38 +75,42 @@ def apply(
         if op.kind == QUEUE:
             value, result_record = apply_encoded(state.value, op.value, now_ms)
             op = msgspec.structs.replace(op, kind=EDIT, value=value)
-        after, number = _changed(op, state, now_ms, now_ms + uncertainty_ms)
+        after, number = _changed(op, state, now_ms, lives_from_ms)
     except DHTError as error:
-        # Only the client can compare a chunked value with the expected one.
+        # The current value saves a queued writer a read. And only the client can compare a chunked value with the
+        # expected one.
         is_chunked = op.condition == IF_EQUALS and state.value is not None and state.value.startswith(LARGE_MARK)
         result_record = plain_of(key, state) if op.turn or is_chunked else None
         result = OpResult(state.version if state.value is not None else 0, 0, result_record, error.to_wire())
-        if op.retry and op.kind != LOOK and (is_late or op.condition != IF_VERSION):
-            done = (*state.done, Done(op.name, -tick(_last(op, state)), error.code))[-WINDOW:]
-            state = state._replace(done=done, created_ms=now_ms if state.value is None else state.created_ms)
+        # A version never recurs, so every coordinator refuses it. But a slower clock may not have passed the deadline.
+        if is_retried_write and (is_late or op.condition != IF_VERSION):
+            state = with_refusal(state, op, tick(highest_version(op, state)), error, now_ms)
         return state, result
-    if after is None:
+
+    if after is None:  # A read, or a write that found no value to change.
         result_record = plain_of(key, state)
         if fence != state.fence:
             # A tombstone's age counts from the last update of its fence.
             created_ms = now_ms if state.value is None else state.created_ms
             state = state._replace(fence=fence, created_ms=created_ms)
-        if op.retry and op.kind != LOOK:
-            done = (*state.done, Done(op.name, tick(_last(op, state)), 0))[-WINDOW:]
-            state = state._replace(done=done, created_ms=now_ms)
+        if is_retried_write:
+            applied = Done(op.name, tick(highest_version(op, state)), 0)
+            state = state._replace(done=history_with(state, applied), created_ms=now_ms)
         return state, OpResult(state.version, 0, result_record)
-    version = tick(_last(op, state))
-    done = (*state.done, Done(op.name, version, number))[-WINDOW:]
-    after = after._replace(version=version, done=done, fence=fence, marks=state.marks)
+
+    if state.intent is not None:
+        # The proposer should have parked this write, whose new state would drop the intent.
+        violated("X4", f"a write must wait until the key's intent is resolved; got one of kind {op.kind}")
+    version = tick(highest_version(op, state))
+    done = history_with(state, Done(op.name, version, number))
+    # Other keys may still have intents that depend on the commit records (X5). The abort marker can go, because the
+    # new version is above it (X3).
+    after = after._replace(version=version, done=done, fence=fence, commit_records=state.commit_records)
     return after, OpResult(version, number, result_record)
 
 
-def _last(op: Op, state: State) -> int:
-    """Returns the version that the operation's new version must exceed."""
-    return max(state.version, state.abort_marker, op.since, abs(state.done[-1].version) if state.done else 0)
-
-
 def _check(op: Op, state: State) -> None:
+    """Raises VersionConflict if the operation's condition does not hold."""
     version = state.version if state.value is not None else 0
     if op.condition == IF_ABSENT and state.value is not None:
         raise VersionConflict("the key exists", version=version)
@@ -114,15 +129,17 @@ def _changed(op: Op, state: State, now_ms: int, lives_from_ms: int) -> tuple[Sta
     if op.kind == REMOVE:
         if state.value is None and op.condition != UNCONDITIONAL:
             return None, 0
+        # An unconditional delete always leaves a newer tombstone, as a plain delete does.
         return State(0, None, 0, now_ms), int(state.value is not None)
     if op.kind == TOUCH and state.value is None:
         return None, 0
-    expires_ms = op.expires_ms or (lives_from_ms + op.ttl_ms if op.ttl_ms else 0)
+    expires_ms = expiry_after(op, lives_from_ms)
     created_ms = now_ms if state.value is None else state.created_ms
     if op.kind == PUT:
         return State(0, op.value, expires_ms, created_ms), int(bool(op.turn))
     if op.kind == TOUCH:
-        if state.expires_ms and not 0 < expires_ms <= state.expires_ms and (state.value or b"").startswith(LARGE_MARK):
+        extends_ttl = state.expires_ms != 0 and (expires_ms == 0 or expires_ms > state.expires_ms)
+        if extends_ttl and (state.value or b"").startswith(LARGE_MARK):  # The manifest would outlive its chunks.
             raise InvalidRequest(
                 "the TTL of a chunked value can be extended only by a Python client or `agi-dht touch`"
             )
@@ -135,8 +152,8 @@ def _changed(op: Op, state: State, now_ms: int, lives_from_ms: int) -> tuple[Sta
     if not COUNTER_MIN <= number <= COUNTER_MAX:
         raise NotACounter(f"the counter would overflow 64 bits: the result would be {number}")
     if not op.ttl_ms or (op.kind == ADD_IN_WINDOW and state.value is not None):
-        expires_ms = state.expires_ms
-    elif op.ttl_ms == TTL_MS_MAX:
+        expires_ms = state.expires_ms  # A window's TTL counts from its first increment.
+    elif op.ttl_ms == TTL_MS_MAX:  # 0 keeps the expiry, so this value stands for removing it.
         expires_ms = 0
     return State(0, b"%d" % number, expires_ms, created_ms), number
 

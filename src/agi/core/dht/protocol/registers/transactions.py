@@ -14,7 +14,7 @@ A coordinator that has waited too long for an intent sends TRY_ABORT to the anch
 intent is applied. Otherwise TRY_ABORT leaves an abort marker, which makes a late COMMIT fail, and the intent is rolled
 back.
 
-A transaction that lost a conflict locks its keys in key order, with lock-only intents (`keeps`), before it runs again.
+A transaction that lost a conflict locks its keys in key order, with lock-only intents, before it runs again.
 It waits for each key in turn, and other writers then wait for it as long as it sends heartbeats to its anchor. Reads
 pass these locks.
 """
@@ -25,6 +25,7 @@ import math
 from collections.abc import Callable
 
 from agi.core.dht.errors import DHTError, Overloaded, VersionConflict
+from agi.core.dht.protocol.invariants import violated
 from agi.core.dht.protocol.registers.consensus import (
     CLEANUP_NAME,
     COMMIT,
@@ -33,18 +34,22 @@ from agi.core.dht.protocol.registers.consensus import (
     LOOK,
     RESOLVE,
     TRY_ABORT,
-    WINDOW,
     WRITE_INTENT,
     CommitRecord,
     Done,
     Intent,
     State,
+    expiry_after,
     fence_after,
+    highest_version,
+    history_with,
     plain_of,
+    with_refusal,
 )
+from agi.core.dht.protocol.registers.fences import KeyFence
 from agi.core.dht.protocol.wire.messages import Op, OpResult, TransactionStep
 
-MARKS_MAX = 64
+COMMIT_RECORDS_MAX = 64
 """Maximum number of commit records at one anchor, each for a transaction that may still have unresolved intents."""
 PAST, COMMITTED, ABORTED = 0, 1, 2
 """The results of TRY_ABORT: the transaction had already finished, it committed, or this call aborted it. PAST proves
@@ -65,6 +70,7 @@ SHOWN = 2
 def beat_announcing(silence_s: float) -> int:
     """Returns the heartbeat from which a transaction counts if it may be silent for this long. Nodes up to 0.8.0 take
     it for that of a bulk transaction."""
+    # The bits above the lowest 32 are the silence in tenths of a second.
     return math.ceil(10 * min(silence_s, SILENCE_MAX_S)) << 32
 
 
@@ -76,119 +82,181 @@ def announced_s(beat: int) -> float:
 class Blocked:
     """The result of an operation that must wait until an intent is resolved."""
 
-    __slots__ = ("hold",)
+    __slots__ = ("intent",)
 
-    def __init__(self, hold: Intent) -> None:
-        self.hold = hold
+    def __init__(self, intent: Intent) -> None:
+        self.intent = intent
 
 
-def met(op: Op, state: State, now_ms: int) -> Intent | None:
-    """Returns the intent that an operation must wait for, if any. A transaction waits only while it locks its keys in
-    key order, and is refused otherwise, so transactions cannot deadlock (X8)."""
-    hold = state.hold
-    if hold is None or (op.tx is not None and (not op.tx.waits or op.tx.name == hold.name)):
+def blocking_intent(op: Op, state: State, now_ms: int) -> Intent | None:
+    """Returns the intent that an operation must wait for, if any."""
+    intent = state.intent
+    if intent is None:
         return None
-    if op.kind == LOOK and hold.admits_reads and op.fence is None:
-        expired = 0 < state.expires_ms <= now_ms  # A locked key cannot expire yet (X9).
-        return hold if expired or (op.name == CLEANUP_NAME and op.key == hold.anchor) else None
-    return hold
+    if op.tx is not None:
+        # A transaction waits only while it locks its keys in key order, so transactions cannot deadlock. `apply_step`
+        # refuses its other writes (X8).
+        return intent if op.tx.waits and op.tx.name != intent.name else None
+    if op.kind != LOOK or op.fence is not None or not intent.admits_reads:
+        # A write, or a fence that a read raises, would change what the transaction relies on. And a write intent may
+        # already have committed at its anchor, which would make the current value stale (X2).
+        return intent
+    if 0 < state.expires_ms <= now_ms:
+        # A locked key cannot expire (X9), but a read must not return it past its expiry time either.
+        return intent
+    if op.name == CLEANUP_NAME and op.key == intent.anchor:
+        # Waiting here is how the cleanup aborts an abandoned transaction that only readers meet.
+        return intent
+    return None  # A lock has no new value yet, so the current one is still valid (X13).
 
 
-def waits_for_expiry(op: Op, hold: Intent) -> bool:
+def waits_for_expiry(op: Op, intent: Intent) -> bool:
     """Whether a blocked operation is a read that would pass this lock if the key were not past its expiry time."""
-    return op.kind == LOOK and hold.admits_reads and op.fence is None and op.name != CLEANUP_NAME
+    return op.kind == LOOK and intent.admits_reads and op.fence is None and op.name != CLEANUP_NAME
 
 
-def is_bound(version: int, since: int, state: State, floor: int) -> bool:
-    """Whether the key is still as the transaction read it: at this version, or absent if `version` is 0 (X3). Any later
-    state has a version above `since`, even after its tombstone was reclaimed."""
+def is_as_read(version: int, since: int, state: State, floor: int) -> bool:
+    """Whether the key is still as the transaction read it: at this version, or absent if `version` is 0 (X3). An abort
+    marker above `since` counts as a change."""
     if version:
         return state.value is not None and state.version == version and state.abort_marker <= since
-    return state.value is None and _least(state, floor) <= since
+    # Unlike a version, absence can recur. But every later tombstone is above `since`.
+    return state.value is None and _min_since(state, floor) <= since
 
 
-def _least(state: State, floor: int) -> int:
+def _min_since(state: State, floor: int) -> int:
     """Returns the lowest `since` with which a transaction may write this key."""
-    return max(state.abort_marker, 0 if state.value is not None else state.version or floor)
+    if state.value is not None:
+        return state.abort_marker
+    # A key without a tombstone may have had one at any version up to the floor.
+    return max(state.abort_marker, state.version or floor)
 
 
 def apply_step(
-    op: Op, part: TransactionStep, state: State, now_ms: int, tick: Callable[[int], int], lives_from_ms: int, floor: int
+    op: Op, step: TransactionStep, state: State, now_ms: int, tick: Callable[[int], int], lives_from_ms: int, floor: int
 ) -> tuple[State, OpResult]:
     """Applies a transaction step to a state, on behalf of `operations.apply`. `floor` is the version up to which the
     key may have been reclaimed."""
-    last = max(
-        state.version, state.abort_marker, op.since, part.since, abs(state.done[-1].version) if state.done else 0
-    )
-    if op.kind == RESOLVE:
-        return _resolve(part, state, now_ms, tick, last)
-    if op.kind == TRY_ABORT:
-        return _try_abort(part, state, now_ms, tick, last, floor)
     if op.kind == FORGET:
-        marks = tuple(mark for mark in state.marks if mark.name not in (part.keys or (part.name,)))
-        return state._replace(marks=marks), OpResult(state.version, int(len(marks) < len(state.marks)))
-    found = state.version if state.value is not None else 0
+        return _forget(step, state)
+    # New versions and abort markers must be above `step.since`, or a late step would not notice them (X3).
+    highest = max(highest_version(op, state), step.since)
+    if op.kind == RESOLVE:
+        return _resolve(step, state, now_ms, tick, highest)
+    if op.kind == TRY_ABORT:
+        return _try_abort(step, state, now_ms, tick, highest, floor)
+
+    # WRITE_INTENT and COMMIT are both conditional on what the transaction read.
+    current_version = state.version if state.value is not None else 0
     try:
         fence = fence_after(op, state)
-        _check(op, part, state, floor)
+        _check(op, step, state, floor)
     except DHTError as error:
         if op.retry and op.condition != IF_VERSION:
-            done = (*state.done, Done(op.name, -tick(last), error.code))[-WINDOW:]
-            state = state._replace(done=done, created_ms=now_ms if state.value is None else state.created_ms)
-        return state, OpResult(found, _least(state, floor), None, error.to_wire())
-    if op.kind == WRITE_INTENT and part.beat and state.hold is not None:
+            # Another coordinator has this step too, and could apply it once the key is free again (R4).
+            state = with_refusal(state, op, tick(highest), error, now_ms)
+        return state, OpResult(current_version, _min_since(state, floor), None, error.to_wire())
+
+    intent = state.intent
+    if intent is not None and intent.name != step.name:
+        # That intent may have committed, and would never be applied.
+        violated("X4", f"a step must not replace another transaction's intent; got one of kind {op.kind}")
+    if op.kind == WRITE_INTENT and step.beat and intent is not None:
         # Heartbeats are idempotent, and must not displace the operations that waiting writers look for (R4).
-        state = state._replace(hold=state.hold._replace(beat=max(part.beat, state.hold.beat)))
-        shown = part.waits and state.hold is not None and state.hold.keeps
-        return state, OpResult(found, SHOWN, plain_of(op.key, state)) if shown else OpResult(found, 1)
-    version = tick(last)
-    state = state._replace(fence=fence, done=(*state.done, Done(op.name, version, 1))[-WINDOW:])
-    value = None if part.gone else op.value
-    expires_ms = op.expires_ms or (lives_from_ms + op.ttl_ms if op.ttl_ms else 0)
-    if op.kind == WRITE_INTENT:
-        beat = 0 if state.hold is None else state.hold.beat
-        hold = Intent(part.name, part.anchor, part.version, part.since, value, expires_ms, part.keeps, beat)
-        result_record = plain_of(op.key, state) if part.waits else None
-        return state._replace(hold=hold), OpResult(found, SHOWN if part.waits else 1, result_record)
-    marks = (*state.marks, CommitRecord(part.name, part.keys)) if part.keys else state.marks
-    state = state._replace(hold=None, marks=marks)
-    if not part.keeps:
-        created_ms = now_ms if state.value is None or value is None else state.created_ms
-        state = state._replace(
-            version=version, value=value, expires_ms=expires_ms, created_ms=created_ms, abort_marker=0
-        )
-    return state, OpResult(version, 1)
+        state = state._replace(intent=intent._replace(beat=max(step.beat, intent.beat)))
+        if step.waits and intent.lock_only:  # The client is asking whether its request for the lock succeeded.
+            return state, OpResult(current_version, SHOWN, plain_of(op.key, state))
+        return state, OpResult(current_version, 1)
+
+    applied = Done(op.name, tick(highest), 1)
+    value = None if step.deletes else op.value
+    expires_ms = expiry_after(op, lives_from_ms)
+    if op.kind != WRITE_INTENT:
+        return _commit(step, state, applied, fence, value, expires_ms, now_ms)
+
+    # A lock that becomes a write intent keeps its heartbeat. The key's version stays, because its value has not
+    # changed.
+    beat = 0 if intent is None else intent.beat
+    intent = Intent(step.name, step.anchor, step.version, step.since, value, expires_ms, step.keeps, beat)
+    state = state._replace(intent=intent, fence=fence, done=history_with(state, applied))
+    if step.waits:  # The transaction has not read the key yet.
+        return state, OpResult(current_version, SHOWN, plain_of(op.key, state))
+    return state, OpResult(current_version, 1)
 
 
-def _check(op: Op, part: TransactionStep, state: State, floor: int) -> None:
+def _check(op: Op, step: TransactionStep, state: State, floor: int) -> None:
     """Raises if a WRITE_INTENT or COMMIT must be refused."""
-    own = state.hold is not None and state.hold.name == part.name
-    if not own and part.beat:
+    # The transaction's own intent has kept the key from changing, and an abort at this key would have removed it.
+    has_own_intent = state.intent is not None and state.intent.name == step.name
+    if not has_own_intent and step.beat:
+        # A heartbeat must not restore an intent that was rolled back (X8).
         raise VersionConflict("the transaction was aborted by another client", version=state.version)
-    if not own and not part.waits:
-        if state.hold is not None:
+    if not has_own_intent and not step.waits:  # A request for a lock has waited its turn, and has no read to check.
+        if state.intent is not None:
             raise VersionConflict("another transaction has a write intent on the key", version=state.version)
-        if not is_bound(op.version, part.since, state, floor):
+        if not is_as_read(op.version, step.since, state, floor):
             version = state.version if state.value is not None else 0
             raise VersionConflict("the key has changed since the transaction read it", version=version)
-    if op.kind == COMMIT and part.keys and len(state.marks) >= MARKS_MAX:
-        raise Overloaded(f"{MARKS_MAX} transactions anchored at this key still have unresolved intents")
+    if op.kind == COMMIT and step.keys and len(state.commit_records) >= COMMIT_RECORDS_MAX:
+        # No commit record may be dropped to make room (X5).
+        raise Overloaded(f"{COMMIT_RECORDS_MAX} transactions anchored at this key still have unresolved intents")
+
+
+def _commit(
+    step: TransactionStep,
+    state: State,
+    applied: Done,
+    fence: KeyFence | None,
+    value: bytes | None,
+    expires_ms: int,
+    now_ms: int,
+) -> tuple[State, OpResult]:
+    """Applies a COMMIT that has passed `_check`. The state that it returns is the commit point, once chosen."""
+    if state.intent is None and not step.waits and state.abort_marker > step.since:
+        # A waiter may already have rolled back some of the intents.
+        violated("X3", f"a commit must not pass abort marker {state.abort_marker}; got one since {step.since}")
+    commit_records = state.commit_records
+    if step.keys:  # Without other keys there is no intent whose waiter could ask for the outcome.
+        commit_records = (*commit_records, CommitRecord(step.name, step.keys))
+    state = state._replace(intent=None, commit_records=commit_records, fence=fence, done=history_with(state, applied))
+    if not step.keeps:  # Otherwise the anchor was only locked.
+        state = _with_value(state, applied.version, value, expires_ms, now_ms)
+    return state, OpResult(applied.version, 1)
+
+
+def _with_value(state: State, version: int, value: bytes | None, expires_ms: int, now_ms: int) -> State:
+    """Returns the state after a committed write, which takes the place of the transaction's intent."""
+    is_update = state.value is not None and value is not None
+    return state._replace(
+        version=version,
+        value=value,
+        expires_ms=expires_ms,
+        created_ms=state.created_ms if is_update else now_ms,
+        intent=None,
+        abort_marker=0,  # The new version is above the marker, so it refuses the same late commits (X3).
+    )
 
 
 def _resolve(
-    part: TransactionStep, state: State, now_ms: int, tick: Callable[[int], int], last: int
+    step: TransactionStep, state: State, now_ms: int, tick: Callable[[int], int], highest: int
 ) -> tuple[State, OpResult]:
-    hold = state.hold
-    if hold is None or hold.name != part.name:
+    """Applies or discards the transaction's intent. The result's `number` is 1 if the intent still existed (X6)."""
+    intent = state.intent
+    if intent is None or intent.name != step.name:
+        # The client and any number of waiters may resolve the same intent, and one of them already has.
         return state, OpResult(state.version, 0)
-    state = state._replace(hold=None)
-    if part.happened and not hold.keeps:
-        created_ms = now_ms if state.value is None or hold.value is None else state.created_ms
-        version = tick(max(last, hold.since))
-        state = state._replace(
-            version=version, value=hold.value, expires_ms=hold.expires_ms, created_ms=created_ms, abort_marker=0
-        )
-    return state, OpResult(state.version, 1)
+    if step.committed and not intent.lock_only:
+        version = tick(max(highest, intent.since))
+        return _with_value(state, version, intent.value, intent.expires_ms, now_ms), OpResult(version, 1)
+    return state._replace(intent=None), OpResult(state.version, 1)
+
+
+def _forget(step: TransactionStep, state: State) -> tuple[State, OpResult]:
+    """Removes commit records. A client lists several transactions in `keys`, and a node names one."""
+    names = step.keys or (step.name,)
+    remaining = tuple(record for record in state.commit_records if record.name not in names)
+    has_removed = len(remaining) < len(state.commit_records)
+    return state._replace(commit_records=remaining), OpResult(state.version, int(has_removed))
 
 
 def committed_in_one_phase(name: bytes, anchor: State) -> bool:
@@ -197,23 +265,40 @@ def committed_in_one_phase(name: bytes, anchor: State) -> bool:
 
 
 def _try_abort(
-    part: TransactionStep, state: State, now_ms: int, tick: Callable[[int], int], last: int, floor: int
+    step: TransactionStep, state: State, now_ms: int, tick: Callable[[int], int], highest: int, floor: int
 ) -> tuple[State, OpResult]:
-    if any(mark.name == part.name for mark in state.marks) or committed_in_one_phase(part.name, state):
+    """Reports a transaction's outcome at its anchor, after aborting it if it was undecided. COMMIT changes the same
+    register, so only one of the two can succeed."""
+    has_commit_record = any(record.name == step.name for record in state.commit_records)
+    if has_commit_record or committed_in_one_phase(step.name, state):
         return state, OpResult(state.version, COMMITTED)
-    own = state.hold is not None and state.hold.name == part.name
-    if own and part.keeps and state.hold is not None and state.hold.beat > part.beat:
-        return state, OpResult(state.hold.beat, ALIVE)
-    if part.version:
-        may_come = is_bound(part.version, part.since, state, 0)
+
+    own_intent = state.intent if state.intent is not None and state.intent.name == step.name else None
+    if own_intent is not None and step.keeps and own_intent.beat > step.beat:
+        # The client has sent a heartbeat since this waiter last asked, so it is slow rather than gone (X14).
+        return state, OpResult(own_intent.beat, ALIVE)
+
+    if own_intent is not None:
+        can_commit = True
+    elif step.version:
+        can_commit = is_as_read(step.version, step.since, state, 0)
     else:  # A key that exists now may be absent again when COMMIT arrives, unless its version is above `since`.
-        may_come = max(state.version, state.abort_marker) <= part.since
-    if not own and not may_come:
+        can_commit = max(state.version, state.abort_marker) <= step.since
+    if not can_commit:
+        # Any COMMIT will be refused without a marker. An earlier one may have succeeded and been cleaned up (X6).
         return state, OpResult(state.version, PAST)
+
     # The anchor may have been committed, deleted and garbage-collected since the transaction began (X6). The abort
     # marker is still needed, because a coordinator with a lower floor would accept a late COMMIT.
-    reclaimed = not own and not state.version and floor > part.since
-    # Keep the version, because the value has not changed (R3).
-    created_ms = now_ms if state.value is None else state.created_ms
-    state = state._replace(abort_marker=tick(last), hold=None if own else state.hold, created_ms=created_ms)
-    return state, OpResult(state.version, PAST if reclaimed else ABORTED)
+    may_be_reclaimed = own_intent is None and not state.version and floor > step.since
+    abort_marker = tick(highest)
+    if abort_marker <= step.since:
+        # The intents would be rolled back, and the transaction could still commit.
+        violated("X3", f"an abort marker must be above {step.since}; got {abort_marker}")
+    # The version stays, because the value has not changed (X9). A tombstone's age counts from its marker.
+    state = state._replace(
+        abort_marker=abort_marker,
+        intent=state.intent if own_intent is None else None,
+        created_ms=now_ms if state.value is None else state.created_ms,
+    )
+    return state, OpResult(state.version, PAST if may_be_reclaimed else ABORTED)

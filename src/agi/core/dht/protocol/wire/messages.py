@@ -262,9 +262,9 @@ class TransactionStep(msgspec.Struct, array_like=True, gc=False):
             `version` or, for version 0, has been absent since the version `since`.
         keys: for COMMIT, the other keys at which the transaction has staged a value (a write intent). For
             COMMIT_ALL, all of its keys, of which the first `Op.delta` are written.
-        happened: for RESOLVE, whether the transaction committed.
+        committed: for RESOLVE, whether the transaction committed.
         keeps: lock the key without changing its value. For TRY_ABORT, spare it if its heartbeat is past `beat`.
-        gone: delete the key. With `keeps`, let reads pass the lock.
+        deletes: delete the key. With `keeps`, let reads pass the lock.
         waits: wait for other transactions' intents on the key, and return its value afterwards.
         beat: a heartbeat counter that the client increments while it waits to lock further keys.
     """
@@ -274,9 +274,9 @@ class TransactionStep(msgspec.Struct, array_like=True, gc=False):
     version: int = 0
     since: int = 0
     keys: list[bytes] = []
-    happened: bool = False
+    committed: bool = False
     keeps: bool = False
-    gone: bool = False
+    deletes: bool = False
     waits: bool = False
     beat: int = 0
 
