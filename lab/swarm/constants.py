@@ -232,6 +232,7 @@ EXEMPT = {
     "replica.identity.HISTORY_EPOCHS_MAX",
     # Not varied yet. Only direct tests, `make sim-scale` and the benchmarks reach these.
     "coordinator.transactions.HEARTBEATS_MAX",
+    "client.sync.sockets.TLS_RECORD_BYTES",
     "protocol.replication.antientropy.NODES_MAX",
     "protocol.swim.broadcast.CLAIMS_BYTES_MAX",
     "protocol.swim.detector.ROUNDS_MAX",
