@@ -56,6 +56,9 @@ class Awaited:
             return functools.partial(self._call, attribute)
         return lambda *args, **kwargs: self._result(attribute(*args, **kwargs))
 
+    def __getitem__(self, key: str) -> Any:
+        return self._target[key]
+
     async def __aenter__(self) -> Any:
         return await self._call(self._target.__enter__)
 

@@ -66,6 +66,7 @@ def test_bench_leaves_existing_keys_unchanged(dht):
     done = dht(*BENCH)
     assert done.code == 0 and "measuring the running cluster" in done.err
     assert dht("scan", "bench", "--json").lines == before and len(before) == 2
+    assert dht("delete", "bench:00000007", "bench-cas:00000000").code == 0  # Other tests share the cluster.
 
 
 @pytest.mark.heavy

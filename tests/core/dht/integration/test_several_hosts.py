@@ -25,10 +25,10 @@ for host in sys.argv[1:]:
 """
 
 
-async def serve(stack: AsyncExitStack, folder: Path, host: Host, *more: str) -> NodeProcess:
+async def serve(stack: AsyncExitStack, folder: Path, host: Host, *more: str, peers: str = "") -> NodeProcess:
     """Starts a node as the README does, in a directory that all hosts share, like a home directory on an HPC
     cluster."""
-    peers = ",".join(f"{name}:7000" for name in NAMES if name != host.name)
+    peers = peers or ",".join(f"{name}:7000" for name in NAMES if name != host.name)
     running = await host.serve(folder, "--port", 7000, "--peers", peers, *more)
     stack.push_async_callback(running.end)
     return running
@@ -79,7 +79,7 @@ async def test_wildcard_host_binds_every_port_on_all_addresses(tmp_path: Path) -
         all_of_them = ",".join(f"{name}:7000" for name in NAMES)
         nodes = await asyncio.gather(
             *(
-                serve(stack, tmp_path, host, "--host", wildcard, "--peers", all_of_them)
+                serve(stack, tmp_path, host, "--host", wildcard, peers=all_of_them)
                 for host, wildcard in wildcards.items()
             )
         )
