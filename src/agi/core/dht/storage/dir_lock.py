@@ -21,7 +21,8 @@ def is_replaced(folder: Path, lock_file: os.stat_result) -> bool:
     try:
         if not system.DELETES_OPEN_FILES:  # Emptying the directory then leaves the lock file behind.
             (folder / "CURRENT").stat()
-        return not os.path.samestat((folder / "LOCK").stat(), lock_file)
+        # This runs before every sync, and building a Path costs several times as much as the system call.
+        return not os.path.samestat(os.stat(f"{folder}{os.sep}LOCK"), lock_file)  # noqa: PTH116
     except (FileNotFoundError, NotADirectoryError):
         return True
     except OSError:  # A network file system may be temporarily unavailable.
