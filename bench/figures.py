@@ -45,7 +45,7 @@ BENCHMARKS = {
         ("headline", "throughput", "peers"),
         420,
     ),
-    "redis": Benchmark("bench.redis_port", "--jobs 200", "--jobs 3", ("redis-headline", "redis"), 150),
+    "redis": Benchmark("bench.redis_port", "--jobs 150", "--jobs 3", ("redis-headline", "redis"), 150),
     "consensus": Benchmark(
         "bench.consensus --isolations 0",
         "--rounds 3 --seconds 0.8",

@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import argparse
 import gc
+from unittest import mock
 
 from bench import pages
 from bench.machine import provenance
 
 from agi.core.dht.config import load_config
+from lab import scale_members, scale_ring
 from lab.scale_members import measure_detection
 from lab.scale_ring import Shape, measure_ring
 
 
+# Large clusters get fewer repetitions than in `make sim-scale`, to fit into `make figures`.
+@mock.patch.multiple(scale_members, DEATHS_MIN=3, DEATHS_MEMBERS=1000, LEAVES=1, PEACE_S=10.0)
+@mock.patch.multiple(scale_ring, JOINS_MIN=1)
 def measure(members: int) -> dict[str, str]:
     gc.collect()
     gc.disable()  # The simulation makes little garbage, and collecting would double its run time.

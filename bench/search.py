@@ -80,12 +80,14 @@ class Data:
         return found / wanted
 
 
-def measured(name: str, data: Data, put: Put, search: Search, *servers: int) -> str:
-    count = len(data.vectors)
-    before = _cpu_s(servers)
-    for at in range(0, count, BATCH):
-        put(at, min(at + BATCH, count))
-    put_us = (_cpu_s(servers) - before) / count * 1e6
+def measured(name: str, data: Data, put: Put | None, search: Search, *servers: int) -> str:
+    """Returns a store's row. Without `put`, the store has the items already."""
+    count, put_us = len(data.vectors), ""
+    if put is not None:
+        before = _cpu_s(servers)
+        for at in range(0, count, BATCH):
+            put(at, min(at + BATCH, count))
+        put_us = f"{(_cpu_s(servers) - before) / count * 1e6:.0f}"
     search(data.queries[0], None)
     before, began = _cpu_s(servers), time.perf_counter()
     for query in data.queries:
@@ -93,7 +95,7 @@ def measured(name: str, data: Data, put: Put, search: Search, *servers: int) -> 
     took_ms = (time.perf_counter() - began) / QUERIES * 1e3
     cpu_ms = (_cpu_s(servers) - before) / QUERIES * 1e3
     recall, filtered = data.recall(search, lambda number: None), data.recall(search, lambda number: number % GROUPS)
-    return f"| {name} | {put_us:.0f} | {cpu_ms:.1f} | {took_ms:.1f} | {recall:.3f} | {filtered:.3f} |"
+    return f"| {name} | {put_us} | {cpu_ms:.1f} | {took_ms:.1f} | {recall:.3f} | {filtered:.3f} |"
 
 
 def _cpu_s(servers: tuple[int, ...]) -> float:
@@ -132,8 +134,7 @@ def this_store(folder: Path, data: Data, servers: Path | None) -> Iterator[str]:
                 return [int(hit.key) for hit in runner.run(notes.search(query, K, where=where, consistency=level))]
 
             yield measured("this store: three copies, quorum reads", data, put, search, *pids)
-            again = measured("", data, lambda start, end: None, lambda *asked: search(*asked, "one"), *pids)
-            yield again.replace("|  | 0 |", '| the same with `consistency="one"` | |')
+            yield measured('the same with `consistency="one"`', data, None, lambda *asked: search(*asked, "one"), *pids)
         finally:
             runner.run(client.close())
             runner.run(cluster.stop())

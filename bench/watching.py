@@ -59,8 +59,7 @@ async def watch(clients: int, puts: int, addresses: list[str]) -> None:
 
 def cpu_s(pid: int) -> float:
     """Returns the processor time of a process so far."""
-    fields = Path(f"/proc/{pid}/stat").read_text(encoding="ascii").rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / 100
+    return time.clock_gettime((~pid << 3) | 2)  # The id of its CPU clock on Linux; /proc counts in steps of 10 ms.
 
 
 async def main(watchers: int, processes: int, puts: int) -> None:

@@ -22,7 +22,7 @@ from agi.core.dht.runtime.tasks import until_sigterm
 QUICK_BUDGET_S = 6.5 * 60
 """The last turn's end, the bare loop and the report take the rest of 8 minutes."""
 FULL_BUDGET_S = 6 * 3600.0
-DOCS_BUDGET_S = 5.5 * 60
+DOCS_BUDGET_S = 5 * 60.0
 """This benchmark's share of `make figures`."""
 QUICK_TURN_S, FULL_TURN_S = 40.0, 900.0
 QUICK_SKIPS = (
