@@ -221,7 +221,7 @@ def test_a_command_leaves_the_environment_as_it_was(monkeypatch: pytest.MonkeyPa
 @pytest.mark.parametrize(
     ("words", "advised"), [(["b:2"], True), (["b:2,", "c:3"], True), (["b"], False), (["b:2", "--x"], False)]
 )
-def test_addresses_in_several_words_get_an_advice(
+def test_space_separated_addresses_get_a_hint(
     words: list[str], advised: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
     @click.command()
@@ -233,7 +233,7 @@ def test_addresses_in_several_words_get_an_advice(
 
 
 @pytest.mark.parametrize(("answered", "advice"), [(1, "; `agi-dht status` names the missing nodes"), (2, "")])
-def test_a_command_that_lacks_replicas_says_how_to_find_them(
+def test_command_that_lacks_replicas_explains_how_to_find_them(
     answered: int, advice: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     @click.command()
