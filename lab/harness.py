@@ -17,6 +17,7 @@ from agi.core.dht.testing.checks import Finding
 from agi.core.dht.testing.cluster import CONVERGE_S, SimCluster
 from agi.core.dht.testing.faults import FaultDriver, FaultKind
 from agi.core.dht.testing.host import Host
+from agi.core.dht.protocol.invariants import InvariantViolation, observe_violations
 from agi.core.dht.testing.loop import SimulationError
 from agi.core.dht.testing.scenario import Profile, Scenario, Turn
 from agi.core.dht.testing.simulation import Simulation, free_clients, quiet_logs, run_simulation
@@ -34,8 +35,13 @@ def guarded(
     limit_s: float,
     trace_path: Path | None,
 ) -> Report:
-    """Runs `main`, which fills in the report. An exception in the code under test becomes a finding too."""
-    with quiet_logs():
+    """Runs `main`, which fills in the report. An exception or a violated invariant in the code under test becomes a
+    finding too."""
+
+    def find(violation: InvariantViolation) -> None:
+        report.findings.append(Finding("invariant", str(violation)))
+
+    with quiet_logs(), observe_violations(find):
         try:
             run = run_simulation(main, seed=report.seed, limit_s=limit_s, steps_max=STEPS_MAX, trace_path=trace_path)
         except SimulationError as error:

@@ -51,6 +51,7 @@ from agi.core.dht.repair.merkle_index import MerkleIndex
 from agi.core.dht.repair.merkle_responder import MerkleResponder
 from agi.core.dht.repair.reclaim import CLOSE, RECLAIM, RETIRE, Reclaimer
 from agi.core.dht.replica import acceptor
+from agi.core.dht.replica.committer import Committer
 from agi.core.dht.replica.identity import Ledger, MetadataItem, Promise
 from agi.core.dht.replica.replica import Replica
 from agi.core.dht.ring import hosts
@@ -84,7 +85,11 @@ def acknowledge_before_persist() -> AbstractContextManager[Any]:
         reply(None)
         return effect
 
-    return mock.patch.object(GroupCommit, "submit", submit)
+    patches = ExitStack()
+    patches.enter_context(mock.patch.object(GroupCommit, "submit", submit))
+    # The node's own check would catch it for votes, before the simulation's checks get a chance.
+    patches.enter_context(mock.patch.object(Committer, "_confirm", lambda self, group, reply, error: reply(error)))
+    return patches
 
 
 def read_before_sync() -> AbstractContextManager[Any]:

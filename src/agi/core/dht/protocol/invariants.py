@@ -6,7 +6,7 @@
 Unlike `assert`, this also runs under `python -O`. Check before anything is written or sent, and once per batch where
 possible. A violation is always a bug in this node: bad input from a peer or a client gets an ordinary error instead.
 
-The node keeps running, because the same bug would otherwise stop every replica. The operation's caller sees a timeout.
+The node keeps running, because the same bug would otherwise stop every replica. The operation fails or times out.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ LOG_EVENT = "invariant_violated"
 
 
 class InvariantViolation(AssertionError):
-    """The node was about to break a safety rule. It is not a DHTError, so nothing retries it or counts it as a failed
-    replica."""
+    """The node was about to break a safety rule. It is not a DHTError, so it is caught only on purpose, to keep the
+    other operations of a batch going."""
 
     def __init__(self, rule: str, detail: str) -> None:
         super().__init__(rule, detail)

@@ -27,11 +27,13 @@ import struct
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
+from operator import lt
 from typing import NamedTuple, TypeAlias
 
 from agi.core.dht.errors import StorageCorrupt
 from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS, LATER, REGISTERED, TOMBSTONE, expires_ms_of
 from agi.core.dht.protocol.hlc import physical_ms
+from agi.core.dht.protocol.invariants import violated
 
 Span: TypeAlias = tuple[int, int]
 
@@ -133,6 +135,18 @@ class Watermarks:
             else:
                 merged.append((first, end - 1, watermark))
         return Watermarks(merged)
+
+    def check_follows(self, old: Watermarks) -> None:
+        """Checks that these watermarks may replace `old`: none falls, and each range's steps are in order (G1)."""
+        for _, _, watermark in self.spans:
+            if not watermark.reclaimed <= watermark.closed <= watermark.sealed:
+                violated("G1", f"a token range must be sealed, closed and reclaimed in that order; got {watermark}")
+        # A watermark can only begin to fall where an old range starts, or where a new one starts or ends.
+        tokens = [first for first, _, _ in (*old.spans, *self.spans)] + [last + 1 for _, last, _ in self.spans]
+        for token in tokens:
+            before, after = old.at(token), self.at(token)
+            if any(map(lt, after, before)):
+                violated("G1", f"the watermarks of token {token} must not fall below {before}; got {after}")
 
     @property
     def packed(self) -> bytes:

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from math import inf
 
-from agi.core.dht.protocol.registers.consensus import BALLOT_BYTES, ballot, is_register, ms_of, next_ballot, round_of
+from agi.core.dht.errors import StorageCorrupt
+from agi.core.dht.protocol.registers.consensus import BALLOT_BYTES, MS_MAX, ballot, is_register, ms_of, next_ballot, round_of
 
 SHARED_KEYS_MAX = 4096
 """Maximum number of keys whose rounds begin with the same ballot."""
@@ -60,7 +61,8 @@ class Ballots:
 
     def overwrite(self, key: bytes, stored: bytes | None, promise: bytes, wall_ms: int, now: float) -> bytes:
         """Returns the ballot with which the sole acceptor of a key replaces its record `stored`, given its highest
-        promise (X12). If the record's round is this proposer's and still the highest, that round continues."""
+        promise (X12). If the record's round is this proposer's and still the highest, that round continues.
+        Raises StorageCorrupt."""
         if is_register(stored):
             round_ = round_of(stored)
             is_mine = int.from_bytes(round_[8:], "big") == self._proposer
@@ -69,6 +71,8 @@ class Ballots:
             promise = max(promise, round_)
         self.exceed(promise)
         following = next_ballot(self.begin(key, wall_ms, now))
+        if self.ms > MS_MAX:  # No clock gets this far, so a peer or the store has supplied a damaged ballot.
+            raise StorageCorrupt(f"a ballot's time must be at most {MS_MAX} ms; got {self.ms}")
         assert following is not None, "a round begins with room in its sequence"
         return following
 

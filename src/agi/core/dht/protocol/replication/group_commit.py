@@ -29,6 +29,7 @@ from typing import Generic, NamedTuple, TypeVar
 
 from agi.core.dht.errors import DHTError, Overloaded
 from agi.core.dht.protocol.formats.record import HEADER
+from agi.core.dht.protocol.invariants import violated
 
 T = TypeVar("T")
 
@@ -97,6 +98,8 @@ class GroupCommit(Generic[T]):
         self._syncing: _Group[T] | None = None
         self.error: DHTError | None = None
         self.groups = 0
+        """How many commits have started. The open group will be number `groups + 1`."""
+        self.last_durable_group = 0
         self.writes = 0
         self._previous_replies = 0
         self._expected_replies = 0
@@ -196,7 +199,8 @@ class GroupCommit(Generic[T]):
         """Holds back a reply until everything that is unsynced now is synced."""
         if self.error is not None:
             raise self.error
-        assert not self.idle, "no group would depart for this reply, and all later writes would queue behind it"
+        if self.idle:  # No group would depart for this reply, and all later writes would queue behind it.
+            violated("D2", "a reply may wait for a sync only while a write is unsynced; got none")
         if self._syncing is not None and not self._open.records and not self._open.promises:
             self._syncing.replies.append(reply)  # The running sync covers all that the reply can reveal.
         else:
@@ -206,8 +210,10 @@ class GroupCommit(Generic[T]):
         """Reports that the running commit is durable, and returns the replies that may now be sent. `patient` means
         that syncs are so slow that the next commit should wait briefly for more writes."""
         group = self._syncing
-        assert group is not None
+        if group is None:  # A failed commit has no group any more, so this also catches a sync that was retried.
+            violated("D1", f"only a running commit can become durable; got a sync after commit {self.groups} had ended")
         self._syncing = None
+        self.last_durable_group = self.groups
         count = len(group.replies)
         self._expected_replies = max(count, self._previous_replies) if patient else 0
         self._previous_replies = count
