@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from agi.core.dht.client import DHTClient
+from agi.core.dht.protocol.invariants import InvariantViolation, observe_violations
 from agi.core.dht.testing.checks import Finding
 from agi.core.dht.testing.cluster import CONVERGE_S, SimCluster
 from agi.core.dht.testing.faults import FaultDriver, FaultKind
 from agi.core.dht.testing.host import Host
-from agi.core.dht.protocol.invariants import InvariantViolation, observe_violations
 from agi.core.dht.testing.loop import SimulationError
 from agi.core.dht.testing.scenario import Profile, Scenario, Turn
 from agi.core.dht.testing.simulation import Simulation, free_clients, quiet_logs, run_simulation

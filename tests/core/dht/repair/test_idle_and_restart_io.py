@@ -89,7 +89,7 @@ async def test_a_clean_restart_scans_only_for_tombstones_and_transactions() -> N
         with scanned(cluster.stores[1]) as keys:
             node = await cluster.up(1)
             await until(lambda: node.reclaimer.dead)
-        assert sorted(keys) == [b"held", b"k1"] and list(node.acceptor.left) == [b"held"]
+        assert sorted(keys) == [b"held", b"k1"] and list(node.acceptor.unresolved) == [b"held"]
         assert not node.antientropy.merkle.built
         await client.put_many(dict.fromkeys(KEYS[::2], b"w"), consistency="ALL")
         report = await node.antientropy.exchange("n0")

@@ -10,7 +10,15 @@ from __future__ import annotations
 from math import inf
 
 from agi.core.dht.errors import StorageCorrupt
-from agi.core.dht.protocol.registers.consensus import BALLOT_BYTES, MS_MAX, ballot, is_register, ms_of, next_ballot, round_of
+from agi.core.dht.protocol.registers.consensus import (
+    BALLOT_BYTES,
+    MS_MAX,
+    ballot,
+    is_register,
+    ms_of,
+    next_ballot,
+    round_of,
+)
 
 SHARED_KEYS_MAX = 4096
 """Maximum number of keys whose rounds begin with the same ballot."""

@@ -54,6 +54,7 @@ from agi.core.dht.protocol.formats.record import (
     pack,
     watermark_position,
 )
+from agi.core.dht.protocol.invariants import violated
 from agi.core.dht.protocol.registers.fences import KeyFence, ReadFence, kept_until_ms, raised
 from agi.core.dht.protocol.registers.locks import Sighting
 from agi.core.dht.protocol.wire.messages import Op, OpResult
@@ -638,6 +639,8 @@ class Round:
 
     def propose(self, record: bytes) -> None:
         """Starts the accept phase for this record."""
+        if self.accepting:
+            violated("R3", f"a round must propose only one value; got a second after ballot {self.ballot.hex()}")
         self.record = record
         self.ballot = record[:BALLOT_BYTES]
         self.accepting = True
