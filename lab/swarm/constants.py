@@ -224,6 +224,7 @@ EXEMPT = {
     "client.sync.fast_path.READ_BYTES_MAX",
     "client.sync.fast_path.VALUE_BYTES_MAX",
     "client.sync.sockets.RECEIVE_BYTES",
+    "client.sync.sockets.TLS_RECORD_BYTES",
     "search.faiss_index.BRING_BYTES",
     # Lengths of messages and histories for people.
     "client.cluster.view.NAMED_MAX",
@@ -232,7 +233,6 @@ EXEMPT = {
     "replica.identity.HISTORY_EPOCHS_MAX",
     # Not varied yet. Only direct tests, `make sim-scale` and the benchmarks reach these.
     "coordinator.transactions.HEARTBEATS_MAX",
-    "client.sync.sockets.TLS_RECORD_BYTES",
     "protocol.replication.antientropy.NODES_MAX",
     "protocol.swim.broadcast.CLAIMS_BYTES_MAX",
     "protocol.swim.detector.ROUNDS_MAX",
