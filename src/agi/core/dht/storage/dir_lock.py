@@ -21,8 +21,8 @@ def is_replaced(folder: Path, lock_file: os.stat_result) -> bool:
     try:
         if not system.DELETES_OPEN_FILES:  # Emptying the directory then leaves the lock file behind.
             (folder / "CURRENT").stat()
-        # This runs before every sync, and building a Path costs several times as much as the system call.
-        return not os.path.samestat(os.stat(f"{folder}{os.sep}LOCK"), lock_file)  # noqa: PTH116
+        found = os.stat(f"{folder}{os.sep}LOCK")  # noqa: PTH116  # every sync calls this, and a Path is slow to build
+        return not os.path.samestat(found, lock_file)
     except (FileNotFoundError, NotADirectoryError):
         return True
     except OSError:  # A network file system may be temporarily unavailable.
