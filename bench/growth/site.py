@@ -14,7 +14,6 @@ import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
 
 import msgspec
 from bench.growth.plan import Data, Site
@@ -22,6 +21,7 @@ from bench.growth.plan import Data, Site
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import BatchError, DHTError, OutcomeUnknown, Overloaded
 from agi.core.dht.local import LocalCluster
+from agi.core.dht.results import NodeStatistics
 from agi.core.dht.ring.transition import majority
 
 CALL_TIMEOUT_S = 30.0
@@ -238,12 +238,12 @@ async def settle(client: DHTClient) -> None:
             used = now
 
 
-def cpu_s(stats: dict[str, dict[str, Any]]) -> float:
+def cpu_s(stats: dict[str, NodeStatistics]) -> float:
     """Returns the CPU time of all nodes that answered."""
     return float(sum(node.get("cpu_s", 0.0) for node in stats.values()))
 
 
-def rss_bytes(stats: dict[str, dict[str, Any]]) -> int:
+def rss_bytes(stats: dict[str, NodeStatistics]) -> int:
     """Returns the memory of the largest node."""
     return max(int(node.get("rss_bytes", 0)) for node in stats.values())
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import DHTError
@@ -292,7 +291,7 @@ class Faults:
 
     async def _state_of(self, name: str) -> str:
         try:
-            topology: dict[str, Any] = await self._client.topology()
+            topology = await self._client.topology()
         except DHTError:
             return ""
         return next((str(member["state"]) for member in topology["members"] if member["node_id"] == name), "")

@@ -23,12 +23,15 @@ import threading
 from collections.abc import Coroutine, Mapping
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from agi.core.dht import system
 from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.errors import ConfigError, DHTError, NotReady
 from agi.core.dht.runtime.tasks import all_of
+
+if TYPE_CHECKING:
+    from agi.core.dht.results import NodeStatus
 
 T = TypeVar("T")
 
@@ -309,7 +312,7 @@ async def wait_ready(
             await asyncio.sleep(0.02)
 
 
-def _missing(status: dict[str, dict[str, Any]], running: list[str]) -> dict[str, str]:
+def _missing(status: dict[str, NodeStatus], running: list[str]) -> dict[str, str]:
     """Returns node id -> reason, for each node that is not yet ready and fully connected."""
     missing = {}
     for name in running:

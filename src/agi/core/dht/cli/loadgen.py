@@ -15,7 +15,7 @@ import random
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -23,6 +23,9 @@ from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import BatchError, ConfigError, DHTError
 from agi.core.dht.protocol.latency import quantile_ms
 from agi.core.dht.types import Consistency
+
+if TYPE_CHECKING:
+    from agi.core.dht.results import NodeStatistics
 
 WORKLOADS = {"a": 0.5, "b": 0.95, "c": 1.0}
 """The fraction of reads in each workload. The rest are writes."""
@@ -203,6 +206,6 @@ def _caller(client: DHTClient, load: Load, workload: str) -> Caller:
     raise ConfigError(f"unknown workload {workload!r}: use {', '.join(NAMES)}")
 
 
-def _cost(before: dict[str, Any], after: dict[str, Any], operations: int) -> NodeCost:
+def _cost(before: NodeStatistics, after: NodeStatistics, operations: int) -> NodeCost:
     cpu_s = after["cpu_s"] - before.get("cpu_s", 0.0)
     return NodeCost(round(cpu_s * 1e6 / operations, 2), round(after["rss_bytes"] / (1 << 20), 1))

@@ -5,20 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from agi.core.dht.replica.node_state import NodeBase
+from agi.core.dht.results import ChangePlan, PlannedMove, PlannedShare
 from agi.core.dht.ring import TOKENS, Ring
 from agi.core.dht.ring.topology import JOINING, LEAVING, Topology
 from agi.core.dht.ring.transition import JointRing, JointSet, majority
 
 
-async def plan(node: NodeBase, topology: Topology) -> dict[str, object]:
+async def plan(node: NodeBase, topology: Topology) -> ChangePlan:
     """Estimates how much data the membership change in `topology` would move, extrapolating keys and bytes from this
-    node's own data. The result has these fields:
-
-    - "note": a description of the change
-    - "arcs": the number of token ranges whose replicas change
-    - "moves": for each node id that gains data, {"arcs", "share": fraction of the ring, "keys", "bytes"}
-    - "shares": for each node id, the fraction of the ring that it replicates: {"before", "after", "ideal"}
-    """
+    node's own data."""
     ring = topology.ring()
     arcs, gains = 0, dict[str, list[int]]()
     own = 0
@@ -34,14 +29,14 @@ async def plan(node: NodeBase, topology: Topology) -> dict[str, object]:
                 gain[1] += part.width
     stats = await node.store.stats()
     keys, size = (stats.records / own, stats.bytes / own) if own else (0.0, 0.0)
-    moves = {
+    moves: dict[str, PlannedMove] = {
         name: {"arcs": count, "share": width / TOKENS, "keys": round(width * keys), "bytes": round(width * size)}
         for name, (count, width) in sorted(gains.items())
     }
     return {"note": topology.note, "arcs": arcs, "moves": moves, "shares": _shares(topology, ring)}
 
 
-def _shares(topology: Topology, ring: Ring | JointRing) -> dict[str, dict[str, float]]:
+def _shares(topology: Topology, ring: Ring | JointRing) -> dict[str, PlannedShare]:
     before = {member.node_id: member.weight for member in topology.members if member.state != JOINING}
     after = {m.node_id: m.next_weight or m.weight for m in topology.members if m.state != LEAVING}
     lost = {member.node_id: member.weight for member in topology.lost}
@@ -59,15 +54,8 @@ def _shares(topology: Topology, ring: Ring | JointRing) -> dict[str, dict[str, f
     }
 
 
-async def plan_recovery(
-    node: NodeBase, base: Topology, topology: Topology, survivors: Sequence[str]
-) -> dict[str, object]:
-    """Returns the effect of a recovery on the cluster: the fields of `plan`, and "cluster", "generation", "epoch",
-    "lost", "survivors", "voters", "gone_share" and "doubtful_share".
-
-    "gone_share" is the fraction of the ring that has lost all of its replicas, and "doubtful_share" the fraction that
-    has lost a majority of them.
-    """
+async def plan_recovery(node: NodeBase, base: Topology, topology: Topology, survivors: Sequence[str]) -> ChangePlan:
+    """Returns the effect of a recovery on the cluster."""
     lost = {member.node_id for member in topology.lost}
     gone = doubtful = 0
     for part in topology.ring_before().partitions():

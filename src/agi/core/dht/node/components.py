@@ -25,6 +25,7 @@ from agi.core.dht.repair.handoff import Handoff
 from agi.core.dht.repair.reclaim import Reclaimer
 from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.replica.sweeper import Sweeper
+from agi.core.dht.results import HostTolerance
 from agi.core.dht.ring.hosts import can_spread, shares_hosts, spare_hosts
 from agi.core.dht.ring.topology import JOINING, Topology
 from agi.core.dht.ring.transition import has_quorum, least_spare, majority
@@ -149,7 +150,7 @@ class NodeComponents(NodeBase):
             return 0
         return max(0, least_spare(self.ring, frozenset((self.node_id, *self.peers.usable))))
 
-    def host_tolerance(self) -> dict[str, int | bool]:
+    def host_tolerance(self) -> HostTolerance:
         """Returns how many more hosts can fail in this node's view, and whether `agi-dht spread` would help. Empty
         unless members share hosts."""
         topology = self.topology

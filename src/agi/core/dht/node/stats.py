@@ -15,6 +15,7 @@ from agi.core.dht import system
 from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.node.replication_status import lag_s, under_replication_reasons, without_quorum
 from agi.core.dht.observability.metrics import LATENCY_BUCKETS_S
+from agi.core.dht.results import NodeStatistics, RecentLoad
 from agi.core.dht.runtime.version import program_version
 
 SLOT_S = 10
@@ -24,10 +25,6 @@ SLOTS = 361
 REASONS_MAX = 16
 READS = ("get", "get_many", "scan")
 WRITES = ("put", "delete", "update", "put_many", "delete_many")
-COUNTS = ("reads", "writes", "read_keys", "write_keys", "failed", "replica_operations")
-HISTOGRAMS = ("read_latencies", "write_latencies", "replica_latencies")
-"""The names of the latency histograms in a snapshot. The read and write histograms cover only single-key client
-calls."""
 SIZE = len(LATENCY_BUCKETS_S) + 1
 
 
@@ -56,8 +53,8 @@ class NodeStats:
         self._slots.append((int(wall_s // SLOT_S), now, self._totals()))
 
     def _totals(self) -> array[float]:
-        """Returns the node's counters since its start as one flat array: CPU seconds, the counters named in COUNTS,
-        then the buckets of each histogram in HISTOGRAMS."""
+        """Returns the node's counters since its start as one flat array: the fields of `RecentLoad` from `cpu_s` on,
+        with the buckets of each histogram."""
         calls, metrics = self._node.client_calls.operations, self._node.metrics
         kinds = [[calls[name] for name in names if name in calls] for names in (READS, WRITES)]
         single = [[calls[name] for name in names if name in calls] for names in (READS[:1], WRITES[:3])]
@@ -71,7 +68,7 @@ class NodeStats:
         totals.extend(map(sum, zip(metrics.read_latency.counts, metrics.write_latency.counts, strict=True)))
         return totals
 
-    def now(self) -> dict[str, object]:
+    def now(self) -> NodeStatistics:
         """Returns the node's state, and its load over the last SLOT_S to 2 * SLOT_S seconds."""
         node = self._node
         reasons, topology = under_replication_reasons(node), node.topology
@@ -97,7 +94,7 @@ class NodeStats:
             "reclaim": node.reclaimer.state() if topology is not None else {},
             "disk_free_bytes": disk[0],
             "disk_bytes": disk[1],
-            "recent": {"seconds": max(0.001, node.clock.monotonic() - since), **_named(passed)},
+            "recent": _load(max(0.001, node.clock.monotonic() - since), passed),
         }
 
     def past(self, after: int = 0) -> dict[str, object]:
@@ -106,17 +103,27 @@ class NodeStats:
         slots, work = [slot for slot in self._slots if slot[0] > after], []
         for (number, since, before), (_, until, later) in pairwise(slots):
             row = [now - then for now, then in zip(later, before, strict=True)]
-            work.append({"slot": number, "seconds": round(until - since, 3), **_named(row)})
+            work.append({"slot": number, **_load(round(until - since, 3), row)})
         return {"slot_s": SLOT_S, "work": work}
 
 
-def _named(row: list[float]) -> dict[str, object]:
-    named: dict[str, object] = {"cpu_s": round(row[0], 3)}
-    named |= {name: int(value) for name, value in zip(COUNTS, row[1:], strict=False)}
-    first = 1 + len(COUNTS)
-    for place, name in enumerate(HISTOGRAMS):
-        named[name] = [int(value) for value in row[first + place * SIZE : first + (place + 1) * SIZE]]
-    return named
+def _load(seconds: float, row: list[float]) -> RecentLoad:
+    """Names the differences between two results of `NodeStats._totals`."""
+    cpu_s, *rest = row
+    reads, writes, read_keys, write_keys, failed, replica_operations, *buckets = map(int, rest)
+    return {
+        "seconds": seconds,
+        "cpu_s": round(cpu_s, 3),
+        "reads": reads,
+        "writes": writes,
+        "read_keys": read_keys,
+        "write_keys": write_keys,
+        "failed": failed,
+        "replica_operations": replica_operations,
+        "read_latencies": buckets[:SIZE],
+        "write_latencies": buckets[SIZE : 2 * SIZE],
+        "replica_latencies": buckets[2 * SIZE :],
+    }
 
 
 def rss_bytes() -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from agi.core.dht.protocol.replication.antientropy import ExchangeReport
+from agi.core.dht.results import ComparisonProgress
 from agi.core.dht.runtime.clock import Clock
 
 SHOWN_S = 1.0
@@ -35,7 +36,7 @@ class RepairProgress:
         if not self._total:
             self._total = self._left = tokens_left()
 
-    def state(self) -> dict[str, object] | None:
+    def state(self) -> ComparisonProgress | None:
         """Returns the peer, the share of the work that is done, the number of keys copied, and the estimated seconds
         left, which are None at first. Returns None while there is nothing to show."""
         elapsed_s = self._clock.monotonic() - self._began

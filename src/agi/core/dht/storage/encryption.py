@@ -29,6 +29,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from agi.core.dht.errors import DHTError, KeyFileUnusable, StorageCorrupt
 from agi.core.dht.protocol.formats.record import verify
 from agi.core.dht.protocol.replication.hints import Hint
+from agi.core.dht.results import EncryptionStatus
 from agi.core.dht.runtime.tasks import cancel_all
 from agi.core.dht.storage import data_keys
 from agi.core.dht.storage.base import Count, RecordStore
@@ -133,7 +134,7 @@ class RecordCipher:
             self._key = key
             self.key_id = key.id
 
-    def state(self) -> dict[str, object]:
+    def state(self) -> EncryptionStatus:
         return {"key": self.key_id, "whole": self.whole}
 
     # --- the hot path

@@ -86,7 +86,7 @@ class ClientBackend:
         self._client = client
 
     async def topology(self) -> dict[str, Any]:
-        return await self._client.topology()
+        return dict(await self._client.topology())
 
     async def ask(self, name: str, what: str, key: bytes = b"") -> Any:
         return await core_of(self._client).live().query(name, what, key, QUERY_TIMEOUT_S)

@@ -19,6 +19,7 @@ from agi.core.dht.types import parse_address
 
 if TYPE_CHECKING:
     from agi.core.dht.client import SyncDHTClient
+    from agi.core.dht.results import ChangePlan, ClusterTopology, MemberInfo
 
 PROGRESS_S = 2.0
 QUIET_S = 10.0
@@ -220,9 +221,11 @@ def replace(node: str, wait: float, dry_run: bool, host: bool = False) -> None:
         names = ",".join(member["node_id"] for member in dead)
         command = ["agi-dht", "serve", "--replace", names, "--peers", peers, "--port", str(port)]
         command += ["--per-host", str(len(dead))] if len(dead) > 1 else []
-        for label, usual in (("weight", 1.0), ("rack", ""), ("zone", "")):
-            if dead[0][label] != usual and not str(dead[0][label]).startswith(HOST_LABEL):
-                command += ["--set", f"node.{label}={dead[0][label]}"]
+        first = dead[0]
+        labels = (("weight", first["weight"], 1.0), ("rack", first["rack"], ""), ("zone", first["zone"], ""))
+        for label, value, usual in labels:
+            if value != usual and not str(value).startswith(HOST_LABEL):
+                command += ["--set", f"node.{label}={value}"]
         if not wait:
             if output.as_json():
                 output.document({**plan, "command": command})
@@ -245,7 +248,7 @@ def _resolve(client: SyncDHTClient, given: str, host: bool) -> str:
     return given if host and _members_named(given, host, client.topology()) else node_id(client, given)
 
 
-def _members_named(name: str, host: bool, topology: dict[str, Any]) -> list[dict[str, Any]]:
+def _members_named(name: str, host: bool, topology: ClusterTopology) -> list[MemberInfo]:
     """Returns the member `name`, or with `host` all members on that host in the order of their ports."""
     from agi.core.dht.client.api.membership import host_named
 
@@ -385,7 +388,7 @@ class ChangeProgress:
         output.note(f"{state['note']}: {state['arcs_done']} of {state['arcs']} token ranges, {brought}")
 
 
-def show_plan(plan: dict[str, Any]) -> None:
+def show_plan(plan: ChangePlan) -> None:
     if options.given("--dry-run"):
         options.warn_unused("--wait", when="with --dry-run")
     if output.as_json():
@@ -400,7 +403,7 @@ def show_plan(plan: dict[str, Any]) -> None:
     output.table(("node", "share now", "after", "ideal"), rows)
 
 
-def show_moves(plan: dict[str, Any]) -> None:
+def show_moves(plan: ChangePlan) -> None:
     rows = [
         (name, str(move["arcs"]), f"{move['share']:.1%}", str(move["keys"]), output.size_text(move["bytes"]))
         for name, move in plan["moves"].items()
@@ -408,7 +411,7 @@ def show_moves(plan: dict[str, Any]) -> None:
     output.table(("receiving node", "ranges", "of the ring", "est. keys", "est. bytes"), rows)
 
 
-def show_topology(topology: dict[str, Any]) -> None:
+def show_topology(topology: ClusterTopology) -> None:
     if output.as_json():
         output.document(topology)
         return

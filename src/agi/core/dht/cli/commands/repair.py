@@ -63,7 +63,9 @@ def repair(node: str | None, tokens: str | None, lose_data: bool = False) -> Non
             node and node_id(client, node), bounds, None if lose_data else progress.show, lose_data=lose_data
         )
     seconds = time.monotonic() - began
-    rows = [{"node_id": name, "error": state.get("error"), **state} for name, state in sorted(states.items())]
+    rows: list[dict[str, Any]] = [
+        {"node_id": name, "error": state.get("error"), **state} for name, state in sorted(states.items())
+    ]
     sums = {what: sum(row.get(what, 0) for row in rows) for what in _SUMS}
     complete = all(row["error"] is None and not row["failed"] for row in rows)
     if output.as_json():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from typing import Any
 
 import click
 
@@ -37,7 +38,7 @@ def ring() -> None:
     replicas = min(topology["factor"], len(built.nodes))
     primary, held = built.ownership(1), built.ownership(replicas)
     points = {node.node_id: Ring([node], built.hash_algorithm, 1).vnode_count for node in built.nodes}
-    rows = []
+    rows: list[dict[str, Any]] = []
     for member in topology["members"]:
         name = member["node_id"]
         told = {field: member[field] for field in ("address", "state", "reachable")}
@@ -91,7 +92,7 @@ def locate(key: str) -> None:
     encode_key(key)
     with connected() as client:
         located = client.locate(key)
-    replicas = [{"node_id": name, **held} for name, held in located["replicas"].items()]
+    replicas: list[dict[str, Any]] = [{"node_id": name, **held} for name, held in located["replicas"].items()]
     if output.as_json():
         for held in replicas:
             if "version" in held:

@@ -27,6 +27,7 @@ from agi.core.dht.storage.directory_kinds import has_store
 
 if TYPE_CHECKING:
     from agi.core.dht.backup.reader import OpenSnapshot
+    from agi.core.dht.results import SnapshotSummary
 
 
 def _path(context: click.Context, parameter: click.Parameter, value: str | None) -> Path | None:
@@ -110,7 +111,7 @@ def _transfer_progress() -> Iterator[Callable[[int, int], None]]:
         yield show
 
 
-def _report(taken: dict[str, Any], to: Path | None) -> None:
+def _report(taken: SnapshotSummary, to: Path | None) -> None:
     for node, reason in taken["absent"].items():
         output.note(f"the snapshot is complete without {node}: {reason}")
     for name, reason in taken.get("damaged", {}).items():

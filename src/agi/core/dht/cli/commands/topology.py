@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -12,6 +12,9 @@ from agi.core.dht.cli.commands.membership import ChangeProgress, show_moves, sho
 from agi.core.dht.cli.connection import FIND_TIMEOUT_S, cluster_options, connected, connection_options
 from agi.core.dht.cli.node_names import node_ids
 from agi.core.dht.types import MemberStatus
+
+if TYPE_CHECKING:
+    from agi.core.dht.results import ChangePlan, PastEpoch
 
 
 @click.group(invoke_without_command=True)
@@ -42,9 +45,9 @@ def topology(context: click.Context) -> None:
     timeout = connection_options().timeout
     history = histories(reachable, FIND_TIMEOUT_S if timeout is None else timeout) or history
     voters = set(found["voters"])
-    shown_of_each = ("node_id", "address", "state", "status")
-    members = [
-        {name: member[name] for name in shown_of_each} | {"voter": member["node_id"] in voters}
+    members: list[dict[str, Any]] = [
+        {name: member[name] for name in ("node_id", "address", "state", "status")}
+        | {"voter": member["node_id"] in voters}
         for member in found["members"]
     ]
     if output.as_json():
@@ -69,7 +72,7 @@ def topology(context: click.Context) -> None:
         output.line(f"no node that answered remembers the epochs before {history[0]['epoch']}")
 
 
-def _decided(past: dict[str, Any]) -> str:
+def _decided(past: PastEpoch) -> str:
     """Formats the time at which a version (epoch) of the cluster topology was agreed. The first version has no
     timestamp, because every node computes it independently and must get identical bytes."""
     return output.time_text(past["decided_ms"]) if past["decided_ms"] else "at formation"
@@ -122,7 +125,7 @@ def recover(lost: str, confirm: str | None, wait: float) -> None:
     output.note(f"nothing was changed. To begin the recovery, add --confirm {plan['cluster']}")
 
 
-def _show_recovery(plan: dict[str, Any]) -> None:
+def _show_recovery(plan: ChangePlan) -> None:
     output.line(f"cluster {plan['cluster']} would move to generation {plan['generation']}, epoch {plan['epoch']}")
     output.line(f"permanently lost: {', '.join(plan['lost'])}")
     output.line(f"survivors, which must all consent: {', '.join(plan['survivors'])}")

@@ -113,7 +113,7 @@ async def _run(recorder: SingleTraceRecorder, what: str, key: str, value: str | 
         except DHTError as failure:
             error = failure
         await asyncio.sleep(LATE_S)
-        recorder.spans += await client.spans(recorder.first.trace_id, silent=recorder.silent)
+        recorder.spans += map(dict, await client.spans(recorder.first.trace_id, silent=recorder.silent))
     return error
 
 

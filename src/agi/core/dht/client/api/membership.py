@@ -7,7 +7,7 @@ import contextlib
 import copy
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
@@ -17,6 +17,9 @@ from agi.core.dht.client.core.session import ClientSession
 from agi.core.dht.errors import ChangeRefused, DHTError, InvalidRequest, MakingRoom, StorageFull, TimedOut, Unavailable
 from agi.core.dht.observability.cluster_state import damage, missing, unchecked
 from agi.core.dht.ring.hosts import host_of
+
+if TYPE_CHECKING:
+    from agi.core.dht.results import ChangePlan, ClusterTopology
 
 POLL_S = 0.25
 PROGRESS_S = 1.0
@@ -87,18 +90,18 @@ class ChangeMonitor:
                 raise
             raise type(error)("; ".join([error.message, *self._damage])) from None
 
-    async def until_done(self, epoch: int, timeout: float) -> dict[str, Any]:
+    async def until_done(self, epoch: int, timeout: float) -> ClusterTopology:
         """Returns the topology once the change that started at `epoch` has completed or been rolled back. The caller
         must check which. Raises Unavailable."""
         unfinished = f"the change that started at epoch {epoch} is still in progress after {timeout:g} s"
         return await self._until(lambda topology: topology["epoch"] > epoch, timeout, unfinished)
 
-    async def until_gone(self, name: str, disk_id: str, timeout: float) -> dict[str, Any]:
+    async def until_gone(self, name: str, disk_id: str, timeout: float) -> ClusterTopology:
         """Returns the topology once no member has this disk id. Raises Unavailable, and ChangeRefused if the change
         that would have removed it was rolled back."""
         going = False
 
-        def over(topology: dict[str, Any]) -> bool:
+        def over(topology: ClusterTopology) -> bool:
             nonlocal going
             states = [member["state"] for member in topology["members"] if member["disk_id"] == disk_id]
             if topology["in_transition"]:
@@ -109,7 +112,7 @@ class ChangeMonitor:
         _check_gone(name, disk_id, after)
         return after
 
-    async def until_members(self, names: Collection[str], timeout: float) -> dict[str, Any]:
+    async def until_members(self, names: Collection[str], timeout: float) -> ClusterTopology:
         """Returns the topology once all of these nodes have joined. Raises Unavailable."""
         unfinished = f"not all of {', '.join(names)} have rejoined within {timeout:g} s; check that they are running"
         return await self._until(
@@ -119,15 +122,15 @@ class ChangeMonitor:
         )
 
     async def _until(
-        self, condition: Callable[[dict[str, Any]], bool], timeout: float, unfinished: str
-    ) -> dict[str, Any]:
+        self, condition: Callable[[ClusterTopology], bool], timeout: float, unfinished: str
+    ) -> ClusterTopology:
         now = asyncio.get_running_loop().time
         reported_at = now()
         try:
             async with asyncio.timeout(timeout):
                 while True:
                     with contextlib.suppress(DHTError):  # The node may be leaving; try another next time.
-                        topology: dict[str, Any] = await self._topology_of()
+                        topology: ClusterTopology = await self._topology_of()
                         if condition(topology) and not topology["in_transition"]:
                             return topology
                         if self._on_progress and topology["in_transition"] and now() - reported_at >= PROGRESS_S:
@@ -153,7 +156,7 @@ class ChangeMonitor:
         return found | {"left_s": None if None in estimates else max(estimates, default=None)}
 
 
-def host_named(name: str, topology: dict[str, Any]) -> str:
+def host_named(name: str, topology: ClusterTopology) -> str:
     """Returns the host of the member `name`, or else `name` as a host.
 
     Nodes advertise IP addresses by default, so a host's name may appear only in their ids, such as `dht-4:7000`.
@@ -164,7 +167,7 @@ def host_named(name: str, topology: dict[str, Any]) -> str:
     return named.pop() if len(named) == 1 and host not in hosts.values() else host
 
 
-def _check_gone(name: str, disk_id: str | None, topology: dict[str, Any]) -> None:
+def _check_gone(name: str, disk_id: str | None, topology: ClusterTopology) -> None:
     """Checks that a node has left the cluster, and raises ChangeRefused if it is still a member.
 
     The topology's description of the last change (`note`) cannot decide this, because it may already describe the next
@@ -178,7 +181,7 @@ def _check_gone(name: str, disk_id: str | None, topology: dict[str, Any]) -> Non
             raise ChangeRefused(f"{name} is still a member at epoch {topology['epoch']} ({topology['note']})")
 
 
-def _check_weight(name: str, weight: float, topology: dict[str, Any]) -> None:
+def _check_weight(name: str, weight: float, topology: ClusterTopology) -> None:
     """Raises ChangeRefused if the member's weight differs from `weight`."""
     for member in topology["members"]:
         if member["node_id"] == name and member["weight"] != weight:
@@ -229,7 +232,7 @@ class MembershipCalls(CallGroup):
         host: bool = False,
         timeout: float = 600.0,
         on_progress: Progress | None = None,
-    ) -> dict[str, Any]:
+    ) -> ClusterTopology:
         """Decommissions a live node, and returns the resulting topology.
 
         The cluster first streams the node's data to its new owners, and then the node exits. With `host`, all nodes on
@@ -257,7 +260,7 @@ class MembershipCalls(CallGroup):
         host: bool = False,
         timeout: float = 600.0,
         on_progress: Progress | None = None,
-    ) -> dict[str, Any]:
+    ) -> ClusterTopology:
         """Removes a dead node from the cluster, and returns the resulting topology.
 
         The surviving replicas stream its data to other nodes. Raises the same errors as `leave`.
@@ -272,7 +275,7 @@ class MembershipCalls(CallGroup):
 
     async def set_weight(
         self, node_id: str, weight: float, *, timeout: float = 600.0, on_progress: Progress | None = None
-    ) -> dict[str, Any]:
+    ) -> ClusterTopology:
         """Changes a node's weight, and returns the resulting topology.
 
         A node's share of the ring is proportional to its weight, and only the data for the difference moves. Raises the
@@ -280,7 +283,7 @@ class MembershipCalls(CallGroup):
         """
         return await self._change({"what": "weight", "node": node_id, "weight": float(weight)}, timeout, on_progress)
 
-    async def spread(self, *, timeout: float = 600.0, on_progress: Progress | None = None) -> dict[str, Any]:
+    async def spread(self, *, timeout: float = 600.0, on_progress: Progress | None = None) -> ClusterTopology:
         """Moves replicas that share a host to different hosts, and returns the resulting topology.
 
         All but one node of each host leave, and then rejoin with their host as their failure domain. Nothing happens if
@@ -291,7 +294,7 @@ class MembershipCalls(CallGroup):
 
     async def recover(
         self, lost: Sequence[str], *, confirm: str, timeout: float = 600.0, on_progress: Progress | None = None
-    ) -> dict[str, Any]:
+    ) -> ClusterTopology:
         """Recovers the cluster without the `lost` nodes, after a majority of the voters has been permanently lost.
 
         All remaining nodes must agree. Acknowledged writes that only the lost nodes had are gone, so check
@@ -308,7 +311,7 @@ class MembershipCalls(CallGroup):
 
     async def wait_replaced(
         self, node_id: str, *, timeout: float = 600.0, on_progress: Progress | None = None
-    ) -> dict[str, Any]:
+    ) -> ClusterTopology:
         """Waits until a member has been replaced, and returns the resulting topology.
 
         The replacement can be another node, or the same node with a new disk.
@@ -331,7 +334,7 @@ class MembershipCalls(CallGroup):
                 raise ChangeRefused(f"{node_id} was not replaced at epoch {after['epoch']} ({after['note']})")
         return after
 
-    async def cancel_change(self, *, timeout: float = 60.0) -> dict[str, Any]:
+    async def cancel_change(self, *, timeout: float = 60.0) -> ClusterTopology:
         """Rolls back the membership change in progress, if any, and returns the topology.
 
         The call that is waiting for that change raises ChangeRefused. A recovery cannot be cancelled: this call then
@@ -375,7 +378,7 @@ class MembershipCalls(CallGroup):
         zone: str = "",
         lost: Sequence[str] = (),
         host: bool = False,
-    ) -> dict[str, Any]:
+    ) -> ChangePlan:
         """Previews a membership change without starting it.
 
         `what` is "leave", "remove", "weight", "join", "replace", "spread" or "recover". The result has:
@@ -390,7 +393,7 @@ class MembershipCalls(CallGroup):
         """
         order = {"what": what, **await self._subject(node_id, host), "force": force, "lose_data": lose_data}
         order |= {"weight": float(weight), "rack": rack, "zone": zone, "lost": list(lost), "dry_run": True}
-        return await request_change(self._core.live(), self._others_than(node_id), order)
+        return cast("ChangePlan", await request_change(self._core.live(), self._others_than(node_id), order))
 
     async def _subject(self, name: str, host: bool) -> dict[str, Any]:
         """Returns the field of a command that names a node or its host. A host goes without a node, so that an older
@@ -416,7 +419,7 @@ class MembershipCalls(CallGroup):
                     on_progress({"note": str(error), "arcs": 0, "arcs_done": 0, "keys": 0, "bytes": 0, "left_s": None})
             await asyncio.sleep(POLL_S)
 
-    async def _change(self, order: dict[str, Any], timeout: float, on_progress: Progress | None) -> dict[str, Any]:
+    async def _change(self, order: dict[str, Any], timeout: float, on_progress: Progress | None) -> ClusterTopology:
         if (refusal := self._core.live().connections.local_mode.refusal) is not None:
             raise copy.copy(refusal)
         watch = ChangeMonitor(partial(fetch_topology, self._core), partial(fetch_status, self._core), on_progress)
@@ -426,7 +429,7 @@ class MembershipCalls(CallGroup):
 
     async def _see_through(
         self, order: dict[str, Any], watch: ChangeMonitor, timeout: float, on_progress: Progress | None
-    ) -> dict[str, Any]:
+    ) -> ClusterTopology:
         now = asyncio.get_running_loop().time
         end = now() + timeout
         begun = await self._request_when_ready(order, end, on_progress)

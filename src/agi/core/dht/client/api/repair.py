@@ -1,25 +1,16 @@
-"""On-demand anti-entropy repair. The client starts a repair on one node at a time and polls its progress.
-
-A progress report (repair/antientropy.py) has these fields:
-
-- "running", "peers" (the number of peers to compare with) and "done" (the number finished);
-- "ranges" and "differing_ranges";
-- "differences": keys that were stale on one side;
-- "young": keys skipped because they were being written;
-- "keys_sent", "keys_received", "bytes_sent" and "bytes_received";
-- "failed": the reason for each peer that failed;
-- "progress": None, or the "peer", "done" (0 to 1), "keys" and "left_s" of a comparison that has run for over a second;
-- after a repair with `lose_data`: the number of keys "given_up", and the names of those "dropped" and "replaced".
-"""
+"""On-demand anti-entropy repair. The client starts a repair on one node at a time and polls its progress."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from agi.core.dht.client.core.session import ClientSession
 from agi.core.dht.errors import DHTError, InvalidRequest, Overloaded
+
+if TYPE_CHECKING:
+    from agi.core.dht.results import RepairReport
 
 POLL_S = 0.1
 POLL_FAILURES_MAX = 20
@@ -33,7 +24,7 @@ async def run_repairs(
     tokens: tuple[int, int] | None,
     on_progress: Callable[[str, dict[str, Any]], object] | None,
     lose_data: bool,
-) -> dict[str, dict[str, Any]]:
+) -> dict[str, RepairReport]:
     """Repairs the nodes one at a time and returns the final report of each. Raises InvalidRequest."""
     key = b""
     if tokens is not None:
@@ -44,7 +35,7 @@ async def run_repairs(
     unknown = sorted(set(names) - session.cluster.nodes.keys())
     if unknown:
         raise InvalidRequest(f"there is no node {unknown[0]!r} in the cluster")
-    states: dict[str, dict[str, Any]] = {}
+    states: dict[str, RepairReport] = {}
     for name in names:
         try:
             states[name] = await _repair(session, name, "give_up" if lose_data else "repair", key, on_progress)
@@ -59,11 +50,11 @@ async def _repair(
     what: str,
     key: bytes,
     on_progress: Callable[[str, dict[str, Any]], object] | None,
-) -> dict[str, Any]:
+) -> RepairReport:
     async for state in states_of(session, name, what, key, "repair_state"):
         if on_progress is not None:
             on_progress(name, state)
-    return state
+    return cast("RepairReport", state)
 
 
 async def states_of(

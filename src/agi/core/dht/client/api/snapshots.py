@@ -13,7 +13,7 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import xxhash
@@ -50,6 +50,9 @@ from agi.core.dht.ring.topology import Topology, unpack
 from agi.core.dht.runtime.tasks import all_of, cancel_all, in_thread
 from agi.core.dht.types import real_number
 
+if TYPE_CHECKING:
+    from agi.core.dht.results import ClusterTopology, SnapshotSummary
+
 STEP_S = 60.0
 LIST_S = 5.0
 GRACE_S, PAUSE_GRACE_S = 2.0, 0.05
@@ -76,7 +79,7 @@ class SnapshotCalls(CallGroup):
         keep: int | None = None,
         max_pause: float = 1.0,
         on_progress: OnBytes | None = None,
-    ) -> dict[str, Any]:
+    ) -> SnapshotSummary:
         """Takes a snapshot of all data as of one instant, while the cluster keeps serving (docs/backup.md).
 
         It contains every write acknowledged at QUORUM before the call, and each transaction entirely or not at all.
@@ -114,7 +117,7 @@ class SnapshotCalls(CallGroup):
             folders = await taken.step("keep", taken.info.nodes, info=taken.info)
         await taken.confirm(folders)
         deleted = [] if keep is None else await _prune_nodes(core, taken.info, keep)
-        return taken.summary(folders) | {"folders": folders, "deleted": deleted}
+        return {**taken.summary(folders, deleted), "folders": folders}
 
 
 def node_error(doing: str, errors: dict[str, DHTError]) -> DHTError:
@@ -129,13 +132,13 @@ def node_error(doing: str, errors: dict[str, DHTError]) -> DHTError:
     return kind(f"{doing}: {'; '.join(f'{node}: {error.message}' for node, error in sorted(errors.items()))}")
 
 
-async def stable_topology(core: ClientCore) -> dict[str, Any]:
+async def stable_topology(core: ClientCore) -> ClusterTopology:
     """Returns the topology. Raises Unavailable during a membership change (B4)."""
     topology = await fetch_topology(core)
     if topology["in_transition"]:
         raise Unavailable(f"a membership change is in progress ({topology['note']}): try again when it has finished")
     if topology["epoch"] > core.live().cluster.epoch:
-        core.live().adopt(topology)
+        core.live().adopt(dict(topology))
     return topology
 
 
@@ -235,7 +238,7 @@ class SnapshotRound:
         packed = msgspec.msgpack.encode(SnapshotRead(self.name, file, offset))
         return await self._session.query(node, SNAPSHOT_READ, packed, STEP_S)
 
-    def summary(self, nodes: Collection[str]) -> dict[str, Any]:
+    def summary(self, nodes: Collection[str], deleted: list[str]) -> SnapshotSummary:
         return {
             "name": self.name,
             "taken_ms": self.info.taken_ms,
@@ -244,6 +247,7 @@ class SnapshotRound:
                 node: str(self.absent.get(node, "it took no part")) for node in self._members if node not in nodes
             },
             "pause_ms": round(self._paused_s * 1000, 1),
+            "deleted": deleted,
         }
 
 
@@ -288,7 +292,7 @@ class SnapshotTransfer:
         self._done = self._total = self._transferred = 0
         self._reading, self._checking = asyncio.Semaphore(READS_AT_ONCE), asyncio.Semaphore(CHECKS_AT_ONCE)
 
-    async def run(self, keep: int | None, *, confirm: bool) -> dict[str, Any]:
+    async def run(self, keep: int | None, *, confirm: bool) -> SnapshotSummary:
         taken = self._taken
         sizes = await taken.step("export", taken.info.nodes)
         self._total = sum(sum(files.values()) for files in sizes.values())
@@ -301,8 +305,8 @@ class SnapshotTransfer:
         if confirm:
             await taken.confirm(files)
         deleted, damaged = await in_thread(partial(self._backup.prune, manifest, keep))
-        figures = {"bytes": manifest.size, "transferred": self._transferred}
-        return taken.summary(files) | figures | {"deleted": deleted, "damaged": damaged}
+        summary = taken.summary(files, deleted)
+        return {**summary, "bytes": manifest.size, "transferred": self._transferred, "damaged": damaged}
 
     async def _copy_checkpoint(self, node: str, sizes: dict[str, int]) -> dict[str, BackupFile]:
         files = {}
@@ -373,7 +377,7 @@ class SnapshotTransfer:
 
 async def _back_up(
     taken: SnapshotRound, backup: BackupDirectory, keep: int | None, on_progress: OnBytes | None
-) -> dict[str, Any]:
+) -> SnapshotSummary:
     with taken.deleted_on_error():
         summary = await SnapshotTransfer(taken, backup, on_progress).run(keep, confirm=True)
     with contextlib.suppress(Unavailable):  # The remaining checkpoints expire.
@@ -454,7 +458,7 @@ async def delete_snapshot(core: ClientCore, info: SnapshotInfo) -> None:
 
 async def copy_snapshot(
     core: ClientCore, name: str, to: str | os.PathLike[str], keep: int | None, on_progress: OnBytes | None
-) -> dict[str, Any]:
+) -> SnapshotSummary:
     """Copies a snapshot from the nodes to a backup directory. Returns the same as `DHTClient.snapshot`."""
     info = await find_snapshot(core, name)
     if not is_complete(info):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from agi.core.dht.client.api.base import CallGroup
 from agi.core.dht.client.api.repair import run_repairs
@@ -17,6 +17,17 @@ from agi.core.dht.errors import DHTError, NotReady
 from agi.core.dht.protocol.wire.messages import Query
 from agi.core.dht.ring import HashRing
 from agi.core.dht.types import encode_key
+
+if TYPE_CHECKING:
+    from agi.core.dht.results import (
+        ClusterTopology,
+        KeyLocation,
+        NodeStatistics,
+        NodeStatus,
+        PastEpoch,
+        RepairReport,
+        SpanRecord,
+    )
 
 
 class InspectionCalls(CallGroup):
@@ -52,15 +63,15 @@ class InspectionCalls(CallGroup):
             self._rings = view.epoch, ring
         return ring
 
-    async def stats(self) -> dict[str, dict[str, Any]]:
+    async def stats(self) -> dict[str, NodeStatistics]:
         """Returns every node's counters by node id. A node that does not respond has `{"error": ...}`."""
         return {name: _or_error(answer) for name, answer in await _query_all(self._core, "stats")}
 
-    async def status(self) -> dict[str, dict[str, Any]]:
+    async def status(self) -> dict[str, NodeStatus]:
         """Returns every node's status by node id. A node that does not respond has `{"error": ...}`."""
         return await fetch_status(self._core)
 
-    async def spans(self, trace_id: str, *, silent: dict[str, str] | None = None) -> list[dict[str, Any]]:
+    async def spans(self, trace_id: str, *, silent: dict[str, str] | None = None) -> list[SpanRecord]:
         """Returns the spans that the nodes recorded for a trace, ordered by start time on the nodes' clocks.
 
         Each node keeps its most recent 1,000 spans.
@@ -73,24 +84,24 @@ class InspectionCalls(CallGroup):
         for name, answer in answers:
             if silent is not None and isinstance(answer, DHTError):
                 silent[name] = str(answer)
-        found: list[dict[str, Any]] = [span for _, answer in answers if isinstance(answer, list) for span in answer]
-        return sorted(found, key=lambda span: int(span["began_us"]))
+        found: list[SpanRecord] = [span for _, answer in answers if isinstance(answer, list) for span in answer]
+        return sorted(found, key=lambda span: span["began_us"])
 
-    async def topology(self) -> dict[str, Any]:
+    async def topology(self) -> ClusterTopology:
         """Returns the cluster's current epoch, settings and members, as reported by one node."""
         return await fetch_topology(self._core)
 
-    async def history(self) -> list[dict[str, Any]]:
+    async def history(self) -> list[PastEpoch]:
         """Returns the past topology epochs that one node retains, oldest first.
 
         Each has the fields generation, epoch, digest, note, decided_ms and voters.
         """
-        past: list[dict[str, Any]] = await _query_any(self._core, "history")
+        past: list[PastEpoch] = await _query_any(self._core, "history")
         return past
 
-    async def locate(self, key: str) -> dict[str, Any]:
+    async def locate(self, key: str) -> KeyLocation:
         """Returns a key's token and replicas, and what each replica stores for it."""
-        located: dict[str, Any] = await _query_any(self._core, "locate", encode_key(key))
+        located: KeyLocation = await _query_any(self._core, "locate", encode_key(key))
         return located
 
     async def repair(
@@ -100,7 +111,7 @@ class InspectionCalls(CallGroup):
         on_progress: Callable[[str, dict[str, Any]], object] | None = None,
         *,
         lose_data: bool = False,
-    ) -> dict[str, dict[str, Any]]:
+    ) -> dict[str, RepairReport]:
         """Runs anti-entropy repair now, on every node or only on `node_id`, and returns when it has finished.
 
         The result maps each node id to the counts of what was compared, sent and received, or to `{"error": ...}` if
@@ -117,14 +128,14 @@ class InspectionCalls(CallGroup):
         return await run_repairs(self._core.live(), names, tokens, on_progress, lose_data)
 
 
-async def fetch_status(core: ClientCore) -> dict[str, dict[str, Any]]:
+async def fetch_status(core: ClientCore) -> dict[str, NodeStatus]:
     """Returns every node's status by node id, or `{"error": ...}` for a node that does not respond."""
     return {name: _or_error(answer) for name, answer in await _query_all(core, "status")}
 
 
-async def fetch_topology(core: ClientCore) -> dict[str, Any]:
+async def fetch_topology(core: ClientCore) -> ClusterTopology:
     """Returns the topology as reported by any one node."""
-    topology: dict[str, Any] = await _query_any(core, "topology")
+    topology: ClusterTopology = await _query_any(core, "topology")
     return topology
 
 
@@ -150,9 +161,9 @@ async def _query_any(core: ClientCore, what: str, key: bytes = b"") -> Any:
                 raise
 
 
-def _or_error(answer: Any) -> dict[str, Any]:
+def _or_error(answer: Any) -> Any:
     if isinstance(answer, DHTError):
         return {"error": str(answer)}
     if isinstance(answer, BaseException):
         raise answer
-    return dict(answer)
+    return answer

@@ -7,26 +7,39 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from agi.core.dht.client.api.membership import Progress
 from agi.core.dht.client.api.snapshots import OnBytes
 from agi.core.dht.client.async_client import DHTClient
 from agi.core.dht.client.sync.bridge import SyncWrapper
 
+if TYPE_CHECKING:
+    from agi.core.dht.results import (
+        ChangePlan,
+        ClusterTopology,
+        KeyLocation,
+        NodeStatistics,
+        NodeStatus,
+        PastEpoch,
+        RepairReport,
+        SnapshotSummary,
+        SpanRecord,
+    )
+
 
 class SyncClusterCalls(SyncWrapper[DHTClient]):
     """The methods of `SyncDHTClient` for inspection, repair and membership changes."""
 
-    def stats(self) -> dict[str, dict[str, Any]]:
+    def stats(self) -> dict[str, NodeStatistics]:
         """Returns every node's counters by node id. A node that does not respond has `{"error": ...}`."""
         return self._call(self._inner.stats())
 
-    def status(self) -> dict[str, dict[str, Any]]:
+    def status(self) -> dict[str, NodeStatus]:
         """Returns every node's status by node id. A node that does not respond has `{"error": ...}`."""
         return self._call(self._inner.status())
 
-    def spans(self, trace_id: str, *, silent: dict[str, str] | None = None) -> list[dict[str, Any]]:
+    def spans(self, trace_id: str, *, silent: dict[str, str] | None = None) -> list[SpanRecord]:
         """Returns the spans that the nodes recorded for a trace, ordered by start time on the nodes' clocks.
 
         Each node keeps its most recent 1,000 spans.
@@ -37,18 +50,18 @@ class SyncClusterCalls(SyncWrapper[DHTClient]):
         """
         return self._call(self._inner.spans(trace_id, silent=silent))
 
-    def topology(self) -> dict[str, Any]:
+    def topology(self) -> ClusterTopology:
         """Returns the cluster's current epoch, settings and members, as reported by one node."""
         return self._call(self._inner.topology())
 
-    def history(self) -> list[dict[str, Any]]:
+    def history(self) -> list[PastEpoch]:
         """Returns the past topology epochs that one node retains, oldest first.
 
         Each has the fields generation, epoch, digest, note, decided_ms and voters.
         """
         return self._call(self._inner.history())
 
-    def locate(self, key: str) -> dict[str, Any]:
+    def locate(self, key: str) -> KeyLocation:
         """Returns a key's token and replicas, and what each replica stores for it."""
         return self._call(self._inner.locate(key))
 
@@ -59,7 +72,7 @@ class SyncClusterCalls(SyncWrapper[DHTClient]):
         on_progress: Callable[[str, dict[str, Any]], object] | None = None,
         *,
         lose_data: bool = False,
-    ) -> dict[str, dict[str, Any]]:
+    ) -> dict[str, RepairReport]:
         """Runs anti-entropy repair now, on every node or only on `node_id`, and returns when it has finished.
 
         The result maps each node id to the counts of what was compared, sent and received, or to `{"error": ...}` if
@@ -81,7 +94,7 @@ class SyncClusterCalls(SyncWrapper[DHTClient]):
         keep: int | None = None,
         max_pause: float = 1.0,
         on_progress: OnBytes | None = None,
-    ) -> dict[str, Any]:
+    ) -> SnapshotSummary:
         """Takes a snapshot of all data as of one instant, while the cluster keeps serving (docs/backup.md).
 
         It contains every write acknowledged at QUORUM before the call, and each transaction entirely or not at all. The
@@ -110,7 +123,7 @@ class SyncClusterCalls(SyncWrapper[DHTClient]):
         host: bool = False,
         timeout: float = 600.0,
         on_progress: Progress | None = None,
-    ) -> dict[str, Any]:
+    ) -> ClusterTopology:
         """Decommissions a live node, and returns the resulting topology.
 
         The cluster first streams the node's data to its new owners, and then the node exits. With `host`, all nodes on
@@ -137,7 +150,7 @@ class SyncClusterCalls(SyncWrapper[DHTClient]):
         host: bool = False,
         timeout: float = 600.0,
         on_progress: Progress | None = None,
-    ) -> dict[str, Any]:
+    ) -> ClusterTopology:
         """Removes a dead node from the cluster, and returns the resulting topology.
 
         The surviving replicas stream its data to other nodes. Raises the same errors as `leave`.
@@ -155,7 +168,7 @@ class SyncClusterCalls(SyncWrapper[DHTClient]):
 
     def set_weight(
         self, node_id: str, weight: float, *, timeout: float = 600.0, on_progress: Progress | None = None
-    ) -> dict[str, Any]:
+    ) -> ClusterTopology:
         """Changes a node's weight, and returns the resulting topology.
 
         A node's share of the ring is proportional to its weight, and only the data for the difference moves. Raises the
@@ -163,7 +176,7 @@ class SyncClusterCalls(SyncWrapper[DHTClient]):
         """
         return self._call(self._inner.set_weight(node_id, weight, timeout=timeout, on_progress=on_progress))
 
-    def spread(self, *, timeout: float = 600.0, on_progress: Progress | None = None) -> dict[str, Any]:
+    def spread(self, *, timeout: float = 600.0, on_progress: Progress | None = None) -> ClusterTopology:
         """Moves replicas that share a host to different hosts, and returns the resulting topology.
 
         All but one node of each host leave, and then rejoin with their host as their failure domain. Nothing happens if
@@ -174,7 +187,7 @@ class SyncClusterCalls(SyncWrapper[DHTClient]):
 
     def recover(
         self, lost: Sequence[str], *, confirm: str, timeout: float = 600.0, on_progress: Progress | None = None
-    ) -> dict[str, Any]:
+    ) -> ClusterTopology:
         """Recovers the cluster without the `lost` nodes, after a majority of the voters has been permanently lost.
 
         All remaining nodes must agree. Acknowledged writes that only the lost nodes had are gone, so check
@@ -201,7 +214,7 @@ class SyncClusterCalls(SyncWrapper[DHTClient]):
         zone: str = "",
         lost: Sequence[str] = (),
         host: bool = False,
-    ) -> dict[str, Any]:
+    ) -> ChangePlan:
         """Previews a membership change without starting it.
 
         `what` is "leave", "remove", "weight", "join", "replace", "spread" or "recover". The result has:
@@ -230,7 +243,7 @@ class SyncClusterCalls(SyncWrapper[DHTClient]):
 
     def wait_replaced(
         self, node_id: str, *, timeout: float = 600.0, on_progress: Progress | None = None
-    ) -> dict[str, Any]:
+    ) -> ClusterTopology:
         """Waits until a member has been replaced, and returns the resulting topology.
 
         The replacement can be another node, or the same node with a new disk.
@@ -240,7 +253,7 @@ class SyncClusterCalls(SyncWrapper[DHTClient]):
         """
         return self._call(self._inner.wait_replaced(node_id, timeout=timeout, on_progress=on_progress))
 
-    def cancel_change(self, *, timeout: float = 60.0) -> dict[str, Any]:
+    def cancel_change(self, *, timeout: float = 60.0) -> ClusterTopology:
         """Rolls back the membership change in progress, if any, and returns the topology.
 
         The call that is waiting for that change raises ChangeRefused. A recovery cannot be cancelled: this call then

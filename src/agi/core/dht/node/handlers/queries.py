@@ -45,6 +45,16 @@ from agi.core.dht.protocol.wire.snapshots import (
     SNAPSHOT_READ,
     decode_request,
 )
+from agi.core.dht.results import (
+    ClusterTopology,
+    FastTransports,
+    KeyLocation,
+    MemberInfo,
+    NodeStatistics,
+    NodeStatus,
+    ReplicaCopy,
+    SecurityStatus,
+)
 from agi.core.dht.runtime.tasks import answered
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.sessions import PeerSession
@@ -198,13 +208,13 @@ class Queries:
     async def _history(self) -> object:
         return [msgspec.to_builtins(past) for past in await self._node.ledger.history.load() or ()]
 
-    def topology(self) -> dict[str, object]:
+    def topology(self) -> ClusterTopology:
         """Returns the cluster's members, their addresses and the settings that a client needs to route requests. A
         member that this node has not connected to has no data address."""
         node = self._node
         topology = node.topology
         assert topology is not None
-        members = []
+        members: list[MemberInfo] = []
         for member in topology.members:
             if member.node_id == node.node_id:
                 hello: Hello | None = node.hello()
@@ -214,7 +224,14 @@ class Queries:
                 reachable = member.node_id in node.peers.connected
             members.append(
                 {
-                    **msgspec.structs.asdict(member),
+                    "node_id": member.node_id,
+                    "disk_id": member.disk_id,
+                    "address": member.address,
+                    "weight": member.weight,
+                    "rack": member.rack,
+                    "zone": member.zone,
+                    "state": member.state,
+                    "next_weight": member.next_weight,
                     "data_address": hello.data_address if hello is not None else "",
                     "http_address": hello.http_address if hello is not None else "",
                     "reachable": reachable,
@@ -243,16 +260,17 @@ class Queries:
             "counts_calls": node.node_id,
         }
 
-    async def status(self) -> dict[str, object]:
+    async def status(self) -> NodeStatus:
         """Returns this node's state and its view of its peers."""
         node = self._node
+        missing = node.bootstrap.missing if node.bootstrap is not None and node.topology is None else ()
         stats = await node.store.stats()
         return {
             "node_id": node.node_id,
             "address": node.address,
             "ready": not node.waiting_for,
             "waiting_for": node.waiting_for,
-            "missing_peers": node.bootstrap.missing if node.bootstrap is not None and node.topology is None else (),
+            "missing_peers": list(missing),
             "serves": node.topology is not None and not node.stopping and not node.write_trouble,
             "boot": node.identity.boot,
             "epoch": node.topology.epoch if node.topology is not None else 0,
@@ -281,10 +299,10 @@ class Queries:
             },
         }
 
-    def _fast_transports(self) -> dict[str, object]:
+    def _fast_transports(self) -> FastTransports:
         """Returns the state and traffic of shared memory and UCX, if they are configured."""
         table, traffic = self._node.table, self._node.traffic
-        found: dict[str, object] = {}
+        found: FastTransports = {}
         if table is not None:
             found["shared_memory"] = {"open": table.is_open, "values": table.published}
         if self._node.config.network.transport == "ucx":
@@ -292,7 +310,7 @@ class Queries:
             found["ucx"] = {"open": carried is not None, "bytes": carried or 0}
         return found
 
-    def _security(self) -> dict[str, object]:
+    def _security(self) -> SecurityStatus:
         """Returns the TLS mode, whether the node is exposed without authentication, and when its certificates
         expire."""
         node = self._node
@@ -300,11 +318,11 @@ class Queries:
         return {
             "tls": "off" if identity is None else "optional" if identity.plain else "required",
             "exposed": node.exposed,
-            "certificate_until": identity and identity.principal.until,
-            "authority_until": identity and identity.trusted_until,
+            "certificate_until": identity.principal.until if identity is not None else None,
+            "authority_until": identity.trusted_until if identity is not None else None,
         }
 
-    async def stats(self) -> dict[str, object]:
+    async def stats(self) -> NodeStatistics:
         node = self._node
         stats = await node.store.stats()
         metrics = node.metrics
@@ -326,7 +344,7 @@ class Queries:
             **self._stats.now(),
         }
 
-    async def locate(self, key: bytes) -> dict[str, object]:
+    async def locate(self, key: bytes) -> KeyLocation:
         """Returns a key's position on the hash ring (its token), the nodes that store it, and the state of each node's
         copy."""
         node = self._node
@@ -336,7 +354,7 @@ class Queries:
         held = await asyncio.gather(*(self._replica_state(name, key) for name in replicas))
         return {"token": ring.token(key), "replicas": dict(zip(replicas, held, strict=True))}
 
-    async def _replica_state(self, name: str, key: bytes) -> dict[str, object]:
+    async def _replica_state(self, name: str, key: bytes) -> ReplicaCopy:
         try:
             record = await self._read(name, key)
         except DHTError as error:

@@ -49,6 +49,7 @@ import structlog
 from agi.core.dht.errors import ConfigError, StorageClosed, StorageCorrupt, StorageError, StorageFull
 from agi.core.dht.protocol.formats.record import verify
 from agi.core.dht.protocol.replication.hints import Hint, pack_hint, unpack_hint
+from agi.core.dht.results import EncryptionStatus
 from agi.core.dht.runtime.memory_limit import BASE_BYTES, private_bytes
 from agi.core.dht.runtime.tasks import cancel_all, resolve
 from agi.core.dht.storage import data_keys
@@ -539,7 +540,7 @@ class RedisStore(MemoryStore):
 
     # --- statistics and metadata
 
-    def sealing(self) -> dict[str, object]:
+    def sealing(self) -> EncryptionStatus:
         return {} if self._cipher is None else self._cipher.state()
 
     async def count(self) -> Count:
