@@ -56,7 +56,7 @@ plugins:
             docstring_options: {warnings: false}  # One entry of `Args:` may describe several arguments.
             docstring_section_style: list
             extensions: [scripts/site/docstrings.py]
-            filters: ["!^_"]
+            filters: ["!^_", "!^(HasField|ClearField|WhichOneof|DESCRIPTOR|\\w+_FIELD_NUMBER|MetadataEntry)$"]  # and protobuf's own
             inherited_members: true
             line_length: 88
             members_order: source

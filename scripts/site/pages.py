@@ -20,8 +20,8 @@ from mkdocs.utils import get_relative_url
 
 ROOT = Path(__file__).parents[2]
 PACKAGE = "agi.core.dht"
-OWN_PAGE_MEMBERS = 40
-"""A class with more public members than this gets a page of its own."""
+CLIENTS = "DHTClient", "SyncDHTClient"
+"""These classes are large, so each has a page of its own."""
 
 _FENCE = re.compile(r"(^```.*?^```)", re.M | re.S)
 _LINK = re.compile(r"(?<=\]\()(?![a-z]+:)([^)\s#]+)(?=[#)])")
@@ -110,13 +110,12 @@ def _reference(overview: str) -> Iterator[tuple[str, str, str]]:
             links.append(f"[`{name}`][{first}]")
             if first != identifier:
                 continue
-            methods = [each for each in member.all_members if not each.startswith("_")] if member.is_class else []
-            if len(methods) <= OWN_PAGE_MEMBERS:
+            if name not in CLIENTS:
                 # Every error would repeat the members of DHTError.
                 options = "    options: {inherited_members: false}\n" if path.endswith(".errors") else ""
                 directives.append(f"::: {identifier}\n{options}")
                 continue
-            for method in methods:  # The first is DHTClient, which describes each call for both clients.
+            for method in member.all_members:  # The first is DHTClient, which describes each call for both clients.
                 _targets.setdefault(method, f"{identifier}.{method}")
             yield name, f"api/{identifier}.md", f"::: {identifier}\n    options: {{heading_level: 1}}\n"
         _targets[path] = path
@@ -175,9 +174,6 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
 
 def on_post_page(output: str, page: Page, **_: object) -> str:
     """Loads Mermaid, which takes 3 MB, only on pages with a diagram. It must precede the theme's script."""
-    output, diagrams = re.subn(
-        r'(<pre class="mermaid">.*?</pre>)', r'<div class="diagram">\1</div>', output, flags=re.S
-    )
-    if not diagrams:
+    if '<pre class="mermaid">' not in output:
         return output
     return output.replace("</head>", f'<script src="{get_relative_url(_MERMAID, page.url)}"></script></head>', 1)

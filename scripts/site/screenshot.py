@@ -17,17 +17,17 @@ LOAD_S = 90
 FLAGS = (
     *("--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking"),
     *("--disable-component-update", "--disable-sync", "--hide-scrollbars", "--virtual-time-budget=5000"),
-    "--window-size=1200,900",
+    "--window-size=1200,975",
 )
 
 
 async def use(client: DHTClient) -> None:
     rng = random.Random(1)
     while True:
-        await client.put_many({f"session:{rng.randrange(5000)}": rng.randbytes(200) for _ in range(5)})
-        await client.get_many([f"session:{rng.randrange(5000)}" for _ in range(20)])
-        await client.incr("visits")
-        await asyncio.sleep(0.05)
+        keys = [f"session:{rng.randrange(5000)}" for _ in range(20)]
+        await asyncio.gather(*(client.put(key, rng.randbytes(200)) for key in keys[:5]))
+        await asyncio.gather(*map(client.get, keys))
+        await asyncio.sleep(0.03)
 
 
 async def main(browser: str, picture: Path) -> None:

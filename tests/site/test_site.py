@@ -46,19 +46,25 @@ def _documented() -> set[str]:
 
 
 def _public(module: object) -> dict[str, object]:
-    own = [name for name, value in vars(module).items() if getattr(value, "__module__", "") == module.__name__]
+    defined = inspect.getmembers(module, lambda value: inspect.isclass(value) or inspect.isfunction(value))
+    own = [name for name, value in defined if value.__module__ == module.__name__]
     return {name: getattr(module, name) for name in getattr(module, "__all__", own) if not name.startswith("_")}
 
 
+def _is_defined_in(kind: type, member: object) -> bool:
+    return inspect.isroutine(member) and member.__qualname__.startswith(f"{kind.__qualname__}.")
+
+
 def _methods(kind: type) -> set[str]:
-    """Returns the public methods and properties of a class, without those of other packages' base classes."""
+    """Returns the public methods and properties that this package defines for a class. That leaves out stand-ins that
+    disable an inherited method, such as `SimLoop.sendfile`."""
     bases = [kind] if issubclass(kind, Exception) else kind.__mro__
     return {
         name
         for base in bases
         if base.__module__.startswith("agi.") and not hasattr(base, "DESCRIPTOR")
         for name, member in vars(base).items()
-        if not name.startswith("_") and (inspect.isroutine(member) or isinstance(member, property))
+        if not name.startswith("_") and (isinstance(member, property) or _is_defined_in(base, member))
     }
 
 
@@ -74,7 +80,7 @@ def test_the_reference_has_every_public_name_and_method() -> None:
             missing.append(path)
         elif isinstance(value, type):
             missing += {f"{described[0]}.{name}" for name in _methods(value)} - _documented()
-    assert missing == []
+    assert not missing, " ".join(sorted(missing))
 
 
 def test_the_reference_has_every_integration() -> None:
