@@ -45,21 +45,36 @@ LOAD = Load(keys=10_000, value_bytes=100, batch=1000)
 LOOP, OTHER = "event loop", "everything else"
 PARTS = {
     "sockets and frames": ("transport/native", "transport/base", "transport/handshake", "transport/memory"),
-    "encoding and decoding": ("transport/codec", "protocol/messages", "proto/"),
-    "records and versions": ("protocol/record", "protocol/hlc", "protocol/consensus", "runtime/clock"),
+    "encoding and decoding": ("transport/codec", "protocol/wire/", "proto/"),
+    "records and versions": (
+        "protocol/formats/record",
+        "protocol/hlc",
+        "protocol/registers/consensus",
+        "runtime/clock",
+    ),
     "client: calls and batches": ("client/",),
     "ring and placement": ("ring/",),
     "coordination and quorums": (
-        "coordinator/", "node/", "protocol/quorum", "protocol/dedup", "protocol/timers",
-        "protocol/admission", "protocol/latency",
+        "coordinator/",
+        "node/",
+        "protocol/replication/quorum",
+        "protocol/replication/dedup",
+        "protocol/timers",
+        "protocol/admission",
+        "protocol/latency",
     ),
     "replica and storage": (
-        "replica/", "repair/", "storage/", "protocol/group_commit", "protocol/hints", "protocol/merkle",
+        "replica/",
+        "repair/",
+        "storage/",
+        "protocol/replication/group_commit",
+        "protocol/replication/hints",
+        "protocol/replication/merkle",
     ),
     "metrics": ("observability/",),
     "the benchmark's callers": ("cli/loadgen",),
     LOOP: ("server",),
-}  # fmt: skip
+}
 """Maps each part to its modules below agi.core.dht, by the beginning of their names. The longest match counts."""
 
 

@@ -65,7 +65,7 @@ def _promise(peer: Named) -> str:
 
 def _headline(results: Results) -> str:
     titles = {results.peers[name].title: title for name, title in PEERS.items()}
-    rows, promises = [], {}
+    rows, promises = [], dict[str, str]()
     for ours in plots.CLASSES:
         found = [each for cell in MIXED if (each := fastest(results, ours, cell))]
         rows.append([f"**{OURS[ours]}**", *(_median(results.peers[ours], cell) for cell in MIXED)])

@@ -197,7 +197,8 @@ def _results(put_us: float = 100.0) -> Results:
     dimensions: dict[str, list[Point]] = {}
     for site in sites(scoped, DIMENSIONS):
         for cell in site.cells:
-            point = Point(cell.x, site.nodes, site.factor, cell.data.value_bytes, cell.callers, 10_000, 10_000)
+            keys = cell.data.keys
+            point = Point(cell.x, site.nodes, site.factor, cell.data.value_bytes, cell.callers, keys, keys)
             point.rss_bytes = [90_000_000 + 10 * cell.data.keys]
             point.filled = [Filled(2.0, 10_000, 80_000_000)]
             if cell.dimension != "memory":
