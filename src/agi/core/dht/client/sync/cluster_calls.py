@@ -181,7 +181,7 @@ class SyncClusterCalls(SyncWrapper[DHTClient]):
 
         All but one node of each host leave, and then rejoin with their host as their failure domain. Nothing happens if
         replicas are already spread. Raises the same errors as `leave`, and ChangeRefused if there are fewer hosts than
-        replicas, if nodes have a `node.rack`, or if a node is down or older than version 0.8.
+        replicas, if nodes have a `node.rack`, or if a node is down. Raises OlderNode if one is older than 0.8.
         """
         return self._call(self._inner.spread(timeout=timeout, on_progress=on_progress))
 
