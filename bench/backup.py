@@ -48,14 +48,14 @@ async def measure(title: str, cluster: LocalCluster, client: DHTClient, *argumen
     return json.loads(out)
 
 
-async def main(keys: int, nodes: int, folder: Path) -> None:
-    rng, source, backup = random.Random(1), folder / "keys.jsonl", folder / "backup"
+async def main(keys: int, nodes: int, directory: Path) -> None:
+    rng, source, backup = random.Random(1), directory / "keys.jsonl", directory / "backup"
     with source.open("w") as file:
         for number in range(keys):
             file.write(f'{{"key":"key:{number}","value":"{rng.randbytes(50).hex()}"}}\n')
     async with LocalCluster(nodes) as cluster, DHTClient.open(cluster.addresses[0], timeout=60) as client:
         await measure("load", cluster, client, "load", source)
-        await measure("dump", cluster, client, "dump", "--to", folder / "dump.jsonl")
+        await measure("dump", cluster, client, "dump", "--to", directory / "dump.jsonl")
         first = await measure("first backup", cluster, client, "snapshot", "--to", backup)
         await client.put_many(
             {f"key:{n}": rng.randbytes(50).hex().encode() for n in rng.sample(range(keys), keys // 100)}
@@ -67,7 +67,7 @@ async def main(keys: int, nodes: int, folder: Path) -> None:
             await client.put_many({f"key:{number}": b"changed" for number in range(100)})
             pauses.append((await client.snapshot(keep=1))["pause_ms"])
         say(f"pause: median {statistics.median(pauses):.0f} ms, longest {max(pauses):.0f} ms")
-        await measure("restore into a directory", cluster, client, "restore", backup, "--into", folder / "state")
+        await measure("restore into a directory", cluster, client, "restore", backup, "--into", directory / "state")
     async with LocalCluster(nodes) as cluster, DHTClient.open(cluster.addresses[0], timeout=60) as client:
         await measure("restore into a cluster", cluster, client, "restore", backup)
         if await client.get(f"key:{keys - 1}") is None:

@@ -87,7 +87,7 @@ async def connect(port: int, on_frame: Callable[[list[Any], Link], None]) -> Lin
 class Store:
     """The records of a node. With fsync, all waiting writes share one sync before they are acknowledged."""
 
-    def __init__(self, kind: str, folder: Path) -> None:
+    def __init__(self, kind: str, directory: Path) -> None:
         self.fsync = kind == "rocksdb-fsync"
         self.group: list[tuple[bytes, bytes, Callable[[], None]]] = []
         self.committing: asyncio.Task[None] | None = None
@@ -101,7 +101,7 @@ class Store:
 
             options = Options(raw_mode=True)
             options.create_if_missing(True)
-            self.database = Rdict(str(folder), options)
+            self.database = Rdict(str(directory), options)
             self.put, self.get = self.database.put, self.database.get
 
     def write(self, key: bytes, value: bytes, then: Callable[[], None]) -> None:
@@ -179,8 +179,8 @@ class Node:
                 state[0].send((state[1], VALUE, newest[8:] or None))
 
 
-async def serve(me: int, ports: list[int], store: str, folder: Path) -> None:
-    node = Node(Store(store, folder / str(me)))
+async def serve(me: int, ports: list[int], store: str, directory: Path) -> None:
+    node = Node(Store(store, directory / str(me)))
     server = await asyncio.get_running_loop().create_server(lambda: Link(node.on_request), "127.0.0.1", ports[me])
     node.peers = [await connect(port, node.on_reply) for other, port in enumerate(ports) if other != me]
     await server.serve_forever()
@@ -257,16 +257,16 @@ def main() -> None:
         me, *ports = map(int, options.node[:-1])
         uvloop.run(serve(me, ports, options.store, Path(options.node[-1])))
         return
-    ports, folder = free_ports(), tempfile.mkdtemp(prefix="bare-quorum-")
+    ports, directory = free_ports(), tempfile.mkdtemp(prefix="bare-quorum-")
     command = [sys.executable, __file__, "--store", options.store, "--node"]
-    nodes = [subprocess.Popen([*command, str(number), *map(str, ports), folder]) for number in range(NODES)]
+    nodes = [subprocess.Popen([*command, str(number), *map(str, ports), directory]) for number in range(NODES)]
     try:
         result = uvloop.run(measure(ports, options.seconds))
     finally:
         for process in nodes:
             process.kill()
             process.wait()
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
     if options.json:
         print(json.dumps({"store": options.store, **result}))
     else:

@@ -38,8 +38,8 @@ async def compare(peers: Sequence[Peer], rounds: int, seconds: float) -> dict[Ce
     async with AsyncExitStack() as stack:
         stores: list[Running] = []
         for peer in peers:
-            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="beside-", ignore_cleanup_errors=True))
-            store = await stack.enter_async_context(peer.running(Path(folder)))
+            directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="beside-", ignore_cleanup_errors=True))
+            store = await stack.enter_async_context(peer.running(Path(directory)))
             assert store.calls is not None
             await fill(store.calls, peer.facts, plan)
             await measure(store.calls, store.pids, replace(plan, seconds=WARM_S), CELLS[2], -1)

@@ -105,9 +105,9 @@ class Callers:
 
 async def measure(load: Load, callers: int) -> dict[str, Any]:
     found: dict[str, Any] = {}
-    with tempfile.TemporaryDirectory(prefix="dht-bench-") as folder:
+    with tempfile.TemporaryDirectory(prefix="dht-bench-") as directory:
         settings = {"repair.interval_ms": "3600000"}
-        cluster = LocalCluster(3, Path(folder), settings=settings, per_node={4: {"cluster.replaces": "n2"}})
+        cluster = LocalCluster(3, Path(directory), settings=settings, per_node={4: {"cluster.replaces": "n2"}})
         async with cluster, DHTClient(timeout=30.0) as client:
             await client.connect(cluster.addresses)
             await preload(client, load)
@@ -173,8 +173,8 @@ async def _moved(client: DHTClient, load: Load) -> dict[str, Any]:
 async def stream(load: Load) -> dict[str, Any]:
     """Measures the streaming rate to a new node without load, from the epoch that adds it until it serves requests."""
     settings = {"repair.interval_ms": "3600000"}
-    with tempfile.TemporaryDirectory(prefix="dht-bench-") as folder:
-        async with LocalCluster(3, Path(folder), settings=settings) as cluster, DHTClient(timeout=30.0) as client:
+    with tempfile.TemporaryDirectory(prefix="dht-bench-") as directory:
+        async with LocalCluster(3, Path(directory), settings=settings) as cluster, DHTClient(timeout=30.0) as client:
             await client.connect(cluster.addresses)
             await preload(client, load)
             await asyncio.sleep(CALM_S)
@@ -194,8 +194,8 @@ async def stream(load: Load) -> dict[str, Any]:
 async def repair(load: Load) -> dict[str, Any]:
     """Repairs n2 after it has missed some writes without hints, then once more when all replicas are equal."""
     settings = {"repair.interval_ms": "0", "hints.bytes_max_mb": "0"}
-    with tempfile.TemporaryDirectory(prefix="dht-bench-") as folder:
-        async with LocalCluster(3, Path(folder), settings=settings) as cluster, DHTClient(timeout=30.0) as client:
+    with tempfile.TemporaryDirectory(prefix="dht-bench-") as directory:
+        async with LocalCluster(3, Path(directory), settings=settings) as cluster, DHTClient(timeout=30.0) as client:
             await client.connect(cluster.addresses)
             keys = await _diverge(cluster, client, load)
             await asyncio.sleep(YOUNG_S)
@@ -223,9 +223,9 @@ async def repair(load: Load) -> dict[str, Any]:
 
 async def heal(load: Load) -> dict[str, Any]:
     """Like `repair`, but waits for background anti-entropy repair, with default settings except for hints."""
-    with tempfile.TemporaryDirectory(prefix="dht-bench-") as folder:
+    with tempfile.TemporaryDirectory(prefix="dht-bench-") as directory:
         settings = {"hints.bytes_max_mb": "0"}
-        async with LocalCluster(3, Path(folder), settings=settings) as cluster, DHTClient(timeout=30.0) as client:
+        async with LocalCluster(3, Path(directory), settings=settings) as cluster, DHTClient(timeout=30.0) as client:
             await client.connect(cluster.addresses)
             await _diverge(cluster, client, load)
             began = time.perf_counter()

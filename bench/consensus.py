@@ -95,8 +95,11 @@ async def beside(rounds: int, seconds: float) -> dict[int, dict[str, float]] | s
     import aetcd
 
     found: dict[int, list[Row]] = {}
-    with tempfile.TemporaryDirectory() as folder:
-        async with leader(Path(folder)) as (servers, port), aetcd.Client(HOST, port, timeout=CALL_TIMEOUT_S) as client:
+    with tempfile.TemporaryDirectory() as directory:
+        async with (
+            leader(Path(directory)) as (servers, port),
+            aetcd.Client(HOST, port, timeout=CALL_TIMEOUT_S) as client,
+        ):
             steps = client.transactions
 
             async def transfer(number: int) -> None:
@@ -123,9 +126,9 @@ def middle(rows: list[Row]) -> dict[str, float]:
 
 async def speed(storage: str, rounds: int, seconds: float) -> dict[str, Any]:
     found: dict[str, dict[int, list[Row]]] = {}
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as directory:
         client = DHTClient(unix=False, timeout=10)
-        async with LocalCluster(3, Path(folder), storage=storage) as cluster, client:
+        async with LocalCluster(3, Path(directory), storage=storage) as cluster, client:
             await client.connect(cluster.addresses)
             pids = [cluster.node(number).process.pid for number in range(3)]
             await client.put_many({f"account:{count}:{n}": b"0" for count in ACCOUNTS for n in range(count)})
@@ -240,10 +243,10 @@ async def isolation(count: int, came_from: str) -> dict[str, Any]:
     gaps: dict[str, list[float]] = {}
     calm: dict[str, list[float]] = {}
     waits: dict[str, Waits] = {}
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as directory:
         died: list[str] = []
         nodes = ChaosNodes(
-            Path(folder), network, lambda name, what: died.append(f"{name}: {what}"), lambda name, what: None
+            Path(directory), network, lambda name, what: died.append(f"{name}: {what}"), lambda name, what: None
         )
         for number in range(3):
             await nodes.add(f"n{number}")

@@ -47,9 +47,9 @@ def _settings(plain: bool) -> dict[str, str]:
 async def kills(nodes: int, count: int) -> dict[str, Any]:
     """Returns the seconds from a SIGKILL until every other node has declared the victim dead."""
     took: list[float] = []
-    with tempfile.TemporaryDirectory(prefix="dht-bench-") as folder:
+    with tempfile.TemporaryDirectory(prefix="dht-bench-") as directory:
         async with (
-            LocalCluster(nodes, Path(folder), settings=_settings(False)) as cluster,
+            LocalCluster(nodes, Path(directory), settings=_settings(False)) as cluster,
             DHTClient(timeout=10.0) as client,
         ):
             await client.connect(cluster.addresses)
@@ -85,13 +85,13 @@ async def _until(client: DHTClient, victim: int, nodes: int, wanted: str) -> Non
 
 async def starve(nodes: int, minutes: float, share: float, longest_s: float) -> dict[str, Any]:
     """Counts false deaths with one starved node, with Lifeguard and without."""
-    with tempfile.TemporaryDirectory(prefix="dht-bench-") as folder:
-        folders = [Path(folder) / name for name in ("lifeguard", "plain")]
-        for each in folders:
+    with tempfile.TemporaryDirectory(prefix="dht-bench-") as directory:
+        directories = [Path(directory) / name for name in ("lifeguard", "plain")]
+        for each in directories:
             each.mkdir()
         async with (
-            LocalCluster(nodes, folders[0], storage="memory", settings=_settings(False)) as guarded,
-            LocalCluster(nodes, folders[1], storage="memory", settings=_settings(True)) as plain,
+            LocalCluster(nodes, directories[0], storage="memory", settings=_settings(False)) as guarded,
+            LocalCluster(nodes, directories[1], storage="memory", settings=_settings(True)) as plain,
         ):
             await asyncio.sleep(3.0)
             pids = [cluster.node(nodes - 1).announced["pid"] for cluster in (guarded, plain)]

@@ -40,19 +40,19 @@ HEAD = "CPU ms per MiB", "plain file", "Redis", "local mode", "relative to Redis
 
 class Files:
     def __init__(self, place: str) -> None:
-        self._folder = Path(place)
+        self._directory = Path(place)
 
     def put(self, key: str, value: bytes) -> None:
-        with (self._folder / key).open("wb") as file:
+        with (self._directory / key).open("wb") as file:
             file.write(value)
             file.flush()
             os.fsync(file.fileno())
 
     def get(self, key: str, size: int) -> bytes | None:
-        return (self._folder / key).read_bytes()
+        return (self._directory / key).read_bytes()
 
     def read_into(self, key: str, buffer: memoryview, offset: int) -> None:
-        with (self._folder / key).open("rb") as file:
+        with (self._directory / key).open("rb") as file:
             file.seek(offset)
             file.readinto(buffer)
 
@@ -158,13 +158,13 @@ def stream(size_mib: int, server: int) -> tuple[Cost, Cost]:
 
 
 @contextlib.contextmanager
-def redis_server(folder: Path) -> Iterator[tuple[int, int]]:
+def redis_server(directory: Path) -> Iterator[tuple[int, int]]:
     """Yields the port and pid of a server. Its log is never rewritten, because a child's time would not be counted."""
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", "", "--appendonly", "yes"]
     command += ["--appendfsync", "always", "--auto-aof-rewrite-percentage", "0"]
-    with subprocess.Popen(command, cwd=folder, stdout=subprocess.DEVNULL) as process:
+    with subprocess.Popen(command, cwd=directory, stdout=subprocess.DEVNULL) as process:
         try:
             for _ in range(600):
                 with contextlib.suppress(OSError):
@@ -202,22 +202,22 @@ def main() -> None:
     pages.add_option(parser)
     options = parser.parse_args()
     with contextlib.ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        port, redis_pid = stack.enter_context(redis_server(folder))
-        stack.enter_context(SyncDHTClient.open(folder / "store"))
-        node_pid = json.loads((folder / "store" / "dht.open").read_text())["pid"]
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        port, redis_pid = stack.enter_context(redis_server(directory))
+        stack.enter_context(SyncDHTClient.open(directory / "store"))
+        node_pid = json.loads((directory / "store" / "dht.open").read_text())["pid"]
         stores = {}
         for name, kind, place, server in (
-            ("file", Files, folder, 0),
+            ("file", Files, directory, 0),
             ("Redis", Redis, port, redis_pid),
-            ("ours", Ours, folder / "store", node_pid),
+            ("ours", Ours, directory / "store", node_pid),
         ):
             pool = ProcessPoolExecutor(1, get_context("spawn"), connect, (kind, str(place)))
             stores[name] = stack.enter_context(pool), server
         rows = [row for size in options.sizes.split(",") for row in compare(stores, int(size) << 10, options.rounds)]
         if options.stream:
             # A new process, because memory that earlier calls have freed would hide the peak.
-            with ProcessPoolExecutor(1, get_context("spawn"), connect, (Ours, str(folder / "store"))) as pool:
+            with ProcessPoolExecutor(1, get_context("spawn"), connect, (Ours, str(directory / "store"))) as pool:
                 costs = pool.submit(stream, options.stream, node_pid).result()
             for what, cost in zip(("write", "read"), costs, strict=True):
                 per_mib = f"{cost.cpu_ms / options.stream:.2f}"

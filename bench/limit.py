@@ -99,9 +99,9 @@ async def compare(
     storage: str, bare: Path | None, rounds: int, seconds: float
 ) -> tuple[LimitResults, LimitResults | None]:
     mine, theirs = LimitResults(), LimitResults() if bare is not None else None
-    with tempfile.TemporaryDirectory(prefix="dht-bench-") as folder:
+    with tempfile.TemporaryDirectory(prefix="dht-bench-") as directory:
         client = DHTClient(unix=False, timeout=10)  # TCP, like the reference.
-        async with LocalCluster(3, Path(folder), storage=storage) as cluster, client:
+        async with LocalCluster(3, Path(directory), storage=storage) as cluster, client:
             await client.connect(cluster.addresses)
             await preload(client, LOAD)
             await measure(client, LOAD, "a", 32, 1.0)  # This warms up the cluster.

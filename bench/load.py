@@ -74,8 +74,8 @@ class Loads(msgspec.Struct):
 async def measure(peer: Peer, stages: tuple[int, ...], say: Callable[[str], None]) -> list[Stage]:
     """Loads a peer that starts empty. Raises PeerFailed, or errors of its client."""
     done: list[Stage] = []
-    with tempfile.TemporaryDirectory(prefix="load-", ignore_cleanup_errors=True) as folder:
-        async with peer.running(Path(folder)) as running:
+    with tempfile.TemporaryDirectory(prefix="load-", ignore_cleanup_errors=True) as directory:
+        async with peer.running(Path(directory)) as running:
             assert running.calls is not None
             first = 0
             for keys in stages:

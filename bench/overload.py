@@ -199,8 +199,8 @@ async def run(options: argparse.Namespace) -> dict[str, Any]:
         raise SystemExit("needs two processors: one for the nodes, one for the load")
     os.sched_setaffinity(0, cores[:1])  # Children inherit it.
     found: dict[str, Any] = {}
-    with tempfile.TemporaryDirectory() as folder:
-        async with LocalCluster(3, Path(folder), storage=options.storage) as cluster:
+    with tempfile.TemporaryDirectory() as directory:
+        async with LocalCluster(3, Path(directory), storage=options.storage) as cluster:
             os.sched_setaffinity(0, cores[1:2])
             async with DHTClient(unix=False, timeout=options.timeout) as client:
                 await client.connect(cluster.addresses)

@@ -103,8 +103,8 @@ async def rate(done: Callable[[], Awaitable[int]], seconds: float) -> float:
 
 
 async def of_queue(count: int, seconds: float) -> float:
-    with tempfile.TemporaryDirectory() as folder:
-        async with LocalCluster(3, Path(folder)) as nodes:
+    with tempfile.TemporaryDirectory() as directory:
+        async with LocalCluster(3, Path(directory)) as nodes:
             client = await DHTClient.open(",".join(nodes.addresses))
             queue = client.queue("bench")
             await queue.add_many([JOB] * WAITING)
@@ -121,8 +121,8 @@ async def of_queue(count: int, seconds: float) -> float:
 async def cpu_ms(waiting: int) -> float:
     """Returns the CPU time per job, from claim to acknowledgement, for one sequential worker. The nodes' idle CPU use
     is subtracted."""
-    with tempfile.TemporaryDirectory() as folder:
-        async with LocalCluster(3, Path(folder)) as nodes:
+    with tempfile.TemporaryDirectory() as directory:
+        async with LocalCluster(3, Path(directory)) as nodes:
             client = await DHTClient.open(",".join(nodes.addresses))
             queue = client.queue("bench")
             await queue.add_many(itertools.repeat(JOB, waiting + 2 * MEASURED))
@@ -162,8 +162,8 @@ def _cpu_s(nodes: LocalCluster) -> float:
 def redis_server() -> Iterator[int]:
     with closing(create_server(("127.0.0.1", 0))) as held:
         port = held.getsockname()[1]
-    with tempfile.TemporaryDirectory() as folder:
-        options = ["--bind", "127.0.0.1", "--port", str(port), "--dir", folder]
+    with tempfile.TemporaryDirectory() as directory:
+        options = ["--bind", "127.0.0.1", "--port", str(port), "--dir", directory]
         options += ["--appendonly", "yes", "--appendfsync", "always", "--save", ""]
         server = subprocess.Popen(["redis-server", *options], stdout=subprocess.DEVNULL)
         try:

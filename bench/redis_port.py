@@ -174,8 +174,8 @@ def real_redis() -> Iterator[Meter]:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     durable = ("--appendonly", "yes", "--appendfsync", "always", "--save", "")
-    with tempfile.TemporaryDirectory() as folder:
-        command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--dir", folder, *durable]
+    with tempfile.TemporaryDirectory() as directory:
+        command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--dir", directory, *durable]
         with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
             try:
                 yield Meter(port, [process.pid])

@@ -113,9 +113,9 @@ def _cpu_s(servers: tuple[int, ...]) -> float:
 # --- the stores
 
 
-def this_store(folder: Path, data: Data, servers: Path | None) -> Iterator[str]:
+def this_store(directory: Path, data: Data, servers: Path | None) -> Iterator[str]:
     with asyncio.Runner() as runner:
-        cluster, client = LocalCluster(3, folder), DHTClient()
+        cluster, client = LocalCluster(3, directory), DHTClient()
         runner.run(cluster.__aenter__())
         try:
             runner.run(client.connect(cluster.addresses))
@@ -140,10 +140,10 @@ def this_store(folder: Path, data: Data, servers: Path | None) -> Iterator[str]:
             runner.run(cluster.stop())
 
 
-def chroma(folder: Path, data: Data, servers: Path | None) -> Iterator[str]:
+def chroma(directory: Path, data: Data, servers: Path | None) -> Iterator[str]:
     import chromadb
 
-    client = chromadb.PersistentClient(str(folder), chromadb.Settings(anonymized_telemetry=False))
+    client = chromadb.PersistentClient(str(directory), chromadb.Settings(anonymized_telemetry=False))
     held = client.create_collection("notes", metadata={"hnsw:space": "cosine"})
 
     def put(start: int, end: int) -> None:
@@ -161,7 +161,7 @@ def chroma(folder: Path, data: Data, servers: Path | None) -> Iterator[str]:
     yield measured(f"Chroma {chromadb.__version__} in-process, one copy", data, put, search)
 
 
-def redis(folder: Path, data: Data, servers: Path | None) -> Iterator[str]:
+def redis(directory: Path, data: Data, servers: Path | None) -> Iterator[str]:
     from redis import Redis
 
     program = _program(servers, "redis-server")
@@ -172,13 +172,13 @@ def redis(folder: Path, data: Data, servers: Path | None) -> Iterator[str]:
         "--bind",
         "127.0.0.1",
         "--dir",
-        folder,
+        directory,
         "--appendonly",
         "yes",
         "--appendfsync",
         "always",
     ]
-    with _running([program, *settings], folder) as pid:
+    with _running([program, *settings], directory) as pid:
         client = Redis(port=port)
         _until(client.ping)
         version = client.info("server")["redis_version"]
@@ -203,17 +203,17 @@ def redis(folder: Path, data: Data, servers: Path | None) -> Iterator[str]:
         client.close()
 
 
-def postgres(folder: Path, data: Data, servers: Path | None) -> Iterator[str]:
+def postgres(directory: Path, data: Data, servers: Path | None) -> Iterator[str]:
     import psycopg
 
     program, port = _program(servers, "postgres"), _free_port()
     user = "nobody" if os.getuid() == 0 else None  # It refuses to run as root.
     if user:
-        shutil.chown(folder, user)
-    begin = [program.with_name("initdb"), "-D", folder / "data", "-U", "notes", "--auth=trust"]
-    subprocess.run(begin, user=user, cwd=folder, check=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-    settings = ["-D", folder / "data", "-p", port, "-k", folder, "-c", "listen_addresses=127.0.0.1"]
-    with _running([program, *settings], folder, user) as pid:
+        shutil.chown(directory, user)
+    begin = [program.with_name("initdb"), "-D", directory / "data", "-U", "notes", "--auth=trust"]
+    subprocess.run(begin, user=user, cwd=directory, check=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    settings = ["-D", directory / "data", "-p", port, "-k", directory, "-c", "listen_addresses=127.0.0.1"]
+    with _running([program, *settings], directory, user) as pid:
         place = f"host=127.0.0.1 port={port} user=notes dbname=postgres"
         held = _until(lambda: psycopg.connect(place, autocommit=True))
         held.execute("create extension vector")
@@ -252,10 +252,10 @@ def _free_port() -> int:
 
 
 @contextmanager
-def _running(command: list[object], folder: Path, user: str | None = None) -> Iterator[int]:
+def _running(command: list[object], directory: Path, user: str | None = None) -> Iterator[int]:
     words = [str(word) for word in command]
     quiet = subprocess.DEVNULL
-    server = subprocess.Popen(words, cwd=folder, user=user, stdout=quiet, stderr=quiet)
+    server = subprocess.Popen(words, cwd=directory, user=user, stdout=quiet, stderr=quiet)
     try:
         yield server.pid
     finally:
@@ -354,14 +354,14 @@ def main() -> None:
         skip("the large collection", error)
     if given.start_items and not given.docs:
         data = Data.of(given.start_items)
-        with tempfile.TemporaryDirectory() as folder:
-            search_start.fill(given.start_dir or Path(folder), data.vectors, data.queries, data.groups)
-            show(search_start.table(given.start_dir or Path(folder)))
+        with tempfile.TemporaryDirectory() as directory:
+            search_start.fill(given.start_dir or Path(directory), data.vectors, data.queries, data.groups)
+            show(search_start.table(given.start_dir or Path(directory)))
     data, lines = Data.of(given.items), [HEAD]
     for name in filter(None, given.stores.split(",")):
-        with tempfile.TemporaryDirectory() as folder:
+        with tempfile.TemporaryDirectory() as directory:
             try:
-                lines += STORES[name](Path(folder), data, given.servers)
+                lines += STORES[name](Path(directory), data, given.servers)
             except (ImportError, FileNotFoundError) as error:
                 skip(name, error)
     text = show([*lines, "", f"{given.items:,} items of {DIMS} dimensions, stored in batches of {BATCH}."])

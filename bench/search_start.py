@@ -30,20 +30,20 @@ HEAD = (
 Search = Callable[[Any, Any], object]
 
 
-def fill(folder: Path, vectors: Any, queries: Any, groups: Any) -> None:
+def fill(directory: Path, vectors: Any, queries: Any, groups: Any) -> None:
     """Fills both stores, except with the batches that an earlier run has stored."""
     from agi.core.dht import NewItem, SyncDHTClient
 
-    folder.mkdir(parents=True, exist_ok=True)
-    np.save(folder / "queries.npy", queries)
+    directory.mkdir(parents=True, exist_ok=True)
+    np.save(directory / "queries.npy", queries)
     batches = [range(at, min(at + BATCH, len(vectors))) for at in range(0, len(vectors), BATCH)]
-    with SyncDHTClient.open(folder / "state", timeout=60) as client:
+    with SyncDHTClient.open(directory / "state", timeout=60) as client:
         notes = client.collection("notes:", dims=vectors.shape[1])
         for some in batches:
             if not all(notes.get_many(map(str, some)).values()):
                 notes.put_many({str(n): NewItem(vectors[n], b"text %d" % n, _fields(n, groups)) for n in some})
     if importlib.util.find_spec("chromadb") is not None:
-        with _chroma_client(folder) as chroma:
+        with _chroma_client(directory) as chroma:
             held = chroma.get_or_create_collection("notes", metadata={"hnsw:space": "cosine"})
             for some in batches[held.count() // BATCH :]:
                 texts, metadatas = [f"text {n}" for n in some], [_fields(n, groups) for n in some]
@@ -54,36 +54,36 @@ def _fields(number: int, groups: Any) -> dict[str, Any]:
     return {"group": int(groups[number])}
 
 
-def table(folder: Path) -> list[str]:
+def table(directory: Path) -> list[str]:
     """Measures each store in a filled directory. Chroma is left out if it is not installed."""
     stores = dict(STORES)
     if importlib.util.find_spec("chromadb") is None:
         print(f"{stores.pop('chroma')} is left out: it is not installed", file=sys.stderr)
     lines = [HEAD]
     for name, title in stores.items():
-        command = [sys.executable, __file__, name, str(folder)]
+        command = [sys.executable, __file__, name, str(directory)]
         lines.append(f"| {title} | {subprocess.check_output(command, text=True, timeout=900).strip()} |")
     return lines
 
 
-def _chroma_client(folder: Path) -> Any:
+def _chroma_client(directory: Path) -> Any:
     import chromadb
 
-    return chromadb.PersistentClient(str(folder / "chroma"), chromadb.Settings(anonymized_telemetry=False))
+    return chromadb.PersistentClient(str(directory / "chroma"), chromadb.Settings(anonymized_telemetry=False))
 
 
 @contextmanager
-def _opened(store: str, folder: Path) -> Iterator[tuple[Search, list[int]]]:
+def _opened(store: str, directory: Path) -> Iterator[tuple[Search, list[int]]]:
     """Yields a search function, and the processes that serve it."""
     if store == "chroma":
-        held = _chroma_client(folder).get_collection("notes")
+        held = _chroma_client(directory).get_collection("notes")
         yield (lambda query, where: held.query(query_embeddings=[query], n_results=K, where=where)), []
         return
     from agi.core.dht import SyncDHTClient
 
-    with SyncDHTClient.open(folder / "state", read_only=store == "read-only", timeout=60) as client:
+    with SyncDHTClient.open(directory / "state", read_only=store == "read-only", timeout=60) as client:
         notes = client.collection("notes:")
-        node = [] if store == "read-only" else [json.loads((folder / "state/dht.open").read_text())["pid"]]
+        node = [] if store == "read-only" else [json.loads((directory / "state/dht.open").read_text())["pid"]]
         yield (lambda query, where: notes.search(query, K, where=where)), node
 
 
@@ -103,11 +103,11 @@ def process_cpu_s(pid: int) -> float:
     return time.clock_gettime(~pid << 3 | 2)
 
 
-def measure(store: str, folder: Path) -> str:
-    queries = np.load(folder / "queries.npy")
+def measure(store: str, directory: Path) -> str:
+    queries = np.load(directory / "queries.npy")
     importlib.import_module("chromadb" if store == "chroma" else "agi.core.dht.client.sync.client")
     imported_s = _cpu_s([])
-    with _opened(store, folder) as (search, nodes):
+    with _opened(store, directory) as (search, nodes):
         search(queries[0], None)
         first_s = _cpu_s(nodes)
         cells = [f"{first_s - imported_s:.2f}", f"{first_s:.2f}"]

@@ -118,8 +118,8 @@ async def planners(clients: list[DHTClient]) -> dict[str, float]:
 
 async def main(rounds: int, seconds: float, count: int) -> dict[str, dict[str, float]]:
     async with AsyncExitStack() as stack:
-        folder = stack.enter_context(tempfile.TemporaryDirectory())
-        cluster = await stack.enter_async_context(LocalCluster(3, Path(folder)))
+        directory = stack.enter_context(tempfile.TemporaryDirectory())
+        cluster = await stack.enter_async_context(LocalCluster(3, Path(directory)))
         await cluster.wait_ready()
         clients = [await stack.enter_async_context(DHTClient()) for _ in range(count)]
         for client in clients:

@@ -157,9 +157,11 @@ class Run:
 
 
 @contextlib.asynccontextmanager
-async def running(folder: Path, given: argparse.Namespace, per_node: dict[int, dict[str, str]]) -> AsyncIterator[Run]:
-    await asyncio.to_thread(folder.mkdir, parents=True, exist_ok=True)
-    cluster = LocalCluster(3, folder, settings=SETTINGS, per_node=per_node)
+async def running(
+    directory: Path, given: argparse.Namespace, per_node: dict[int, dict[str, str]]
+) -> AsyncIterator[Run]:
+    await asyncio.to_thread(directory.mkdir, parents=True, exist_ok=True)
+    cluster = LocalCluster(3, directory, settings=SETTINGS, per_node=per_node)
     try:
         await asyncio.gather(*map(cluster.start_node, range(3)))
         await cluster.wait_ready(120)

@@ -32,15 +32,15 @@ LOAD = Load(keys=10_000, value_bytes=100, batch=1000)
 async def compare(rounds: int, seconds: float) -> dict[str, dict[str, float]]:
     """Returns both clusters' calls per second and the median of their ratios, by number of callers."""
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
+        directory = Path(name)
         for each in ("plain", "tls"):
-            (folder / each).mkdir()
-        certs = folder / "certs"
+            (directory / each).mkdir()
+        certs = directory / "certs"
         admin = certs / "admin.pem"
         async with (
-            LocalCluster(3, folder / "plain", storage="memory") as plain,
+            LocalCluster(3, directory / "plain", storage="memory") as plain,
             LocalCluster(
-                3, folder / "tls", storage="memory", settings={"security.certs": str(certs)}, identity=admin
+                3, directory / "tls", storage="memory", settings={"security.certs": str(certs)}, identity=admin
             ) as secured,
             DHTClient(unix=False) as open_client,
             DHTClient(unix=False, identity=admin) as known_client,

@@ -26,9 +26,9 @@ def objective(trial: optuna.Trial) -> float:
     return x**2 + y
 
 
-def measure(address: str, folder: Path, rounds: int, trials: int) -> None:
+def measure(address: str, directory: Path, rounds: int, trials: int) -> None:
     optuna.logging.set_verbosity(optuna.logging.WARNING)
-    file = JournalFileBackend(str(folder / "journal.log"))
+    file = JournalFileBackend(str(directory / "journal.log"))
     with DHTJournalBackend.connect(address) as ours:
         studies = {
             name: optuna.create_study(storage=JournalStorage(backend), study_name=name)
@@ -54,8 +54,8 @@ def main() -> None:
     parser.add_argument("--trials", type=int, default=20)
     arguments = parser.parse_args()
     print(provenance(), flush=True)
-    with LocalCluster(3) as cluster, tempfile.TemporaryDirectory() as folder:
-        measure(cluster.addresses[0], Path(folder), arguments.rounds, arguments.trials)
+    with LocalCluster(3) as cluster, tempfile.TemporaryDirectory() as directory:
+        measure(cluster.addresses[0], Path(directory), arguments.rounds, arguments.trials)
 
 
 if __name__ == "__main__":

@@ -102,15 +102,15 @@ async def cluster(
 ) -> AsyncIterator[Case]:
     """Starts a cluster. With a `role` it uses TLS, and the role "agent" is restricted to the benchmark's keys."""
     async with AsyncExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        settings, certs = {}, folder / "certs"
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        settings, certs = {}, directory / "certs"
         if encrypted:
-            await _command("key-file", folder / "key")
-            settings["storage.key_file"] = str(folder / "key")
+            await _command("key-file", directory / "key")
+            settings["storage.key_file"] = str(directory / "key")
         if role:
             settings["security.certs"] = str(certs)
         admin = certs / "admin.pem" if role else None
-        running = await stack.enter_async_context(LocalCluster(nodes, folder, settings=settings, identity=admin))
+        running = await stack.enter_async_context(LocalCluster(nodes, directory, settings=settings, identity=admin))
         place, options = ",".join(running.addresses), dict[str, Any](unix=False)
         if role == "agent":
             permissions = "--read", "bench:", "--write", "bench:"
@@ -126,8 +126,8 @@ async def cluster(
 
 @asynccontextmanager
 async def local_mode() -> AsyncIterator[Case]:
-    with tempfile.TemporaryDirectory() as folder:
-        async with _connected(folder, lambda: [listener(folder)]) as case:
+    with tempfile.TemporaryDirectory() as directory:
+        async with _connected(directory, lambda: [listener(directory)]) as case:
             yield case
 
 

@@ -63,8 +63,8 @@ def cpu_s(pid: int) -> float:
 
 
 async def main(watchers: int, processes: int, puts: int) -> None:
-    with TemporaryDirectory(prefix="agi-dht-bench-") as folder:
-        async with LocalCluster(3, Path(folder), storage="memory") as cluster, DHTClient() as client:
+    with TemporaryDirectory(prefix="agi-dht-bench-") as directory:
+        async with LocalCluster(3, Path(directory), storage="memory") as cluster, DHTClient() as client:
             await client.connect(cluster.addresses)
             each = watchers // processes
             programs = [

@@ -106,9 +106,9 @@ def part_of(stack: str) -> str:
     return LOOP
 
 
-async def sampled(pid: int, seconds: float, folder: Path) -> Counter[str]:
+async def sampled(pid: int, seconds: float, directory: Path) -> Counter[str]:
     """Returns the samples of a process by part."""
-    raw = folder / f"{pid}.raw"
+    raw = directory / f"{pid}.raw"
     spy = shutil.which("py-spy", path=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
     if spy is None:
         raise SystemExit("py-spy is not installed: `make profile` does so, or pip install py-spy")
@@ -135,9 +135,9 @@ def cost(total_us: float, samples: Counter[str]) -> Cost:
 async def profile(storage: str, seconds: float) -> dict[str, Row]:
     rows: dict[str, Row] = {}
     with tempfile.TemporaryDirectory(prefix="dht-bench-") as name:
-        folder = Path(name)
+        directory = Path(name)
         client = DHTClient(unix=False, timeout=10)
-        async with LocalCluster(3, folder, storage=storage) as cluster, client:
+        async with LocalCluster(3, directory, storage=storage) as cluster, client:
             await client.connect(cluster.addresses)
             await preload(client, LOAD)
             await measure(client, LOAD, "a", 32, 1.0)  # This warms up the cluster.
@@ -145,8 +145,8 @@ async def profile(storage: str, seconds: float) -> dict[str, Row]:
             for title, workload, callers in WORKLOADS:
                 sample, theirs, ours = await asyncio.gather(
                     measure(client, LOAD, workload, callers, seconds + 1),
-                    sampled(pid, seconds, folder),
-                    sampled(os.getpid(), seconds, folder),
+                    sampled(pid, seconds, directory),
+                    sampled(os.getpid(), seconds, directory),
                 )
                 if sample.errors:
                     raise SystemExit(f"errors under load: {sample.errors}")

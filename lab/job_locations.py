@@ -29,9 +29,9 @@ def dumped_jobs(keys: QueueKeys, dump: Mapping[str, bytes]) -> set[str]:
     while runs:
         run = runs.pop()
         if run.level > PIECE:
-            runs += decode_index(dump[keys.piece(run.id)])
+            runs += decode_index(dump[keys.chunk_key(run.id)])
         else:
-            packed += run.members or members_of(dump[keys.piece(run.id)])[run.start : run.start + run.count]
+            packed += run.members or members_of(dump[keys.chunk_key(run.id)])[run.start : run.start + run.count]
     packed += [value for key, value in dump.items() if key.startswith(keys.later)]
     packed += [dead_record_of(value)[0] for key, value in dump.items() if key.startswith(keys.dead)]
     outbox = [job for key, value in dump.items() if key.startswith(keys.outbox) for job in outbox_entry_of(value).jobs]
@@ -62,7 +62,7 @@ async def _read(steps: QueueSteps, run: Segment, place: str, places: dict[str, s
     """Records the location of each job in a segment."""
     members = run.members
     if run.level != MEMBERS:
-        key = steps.keys.piece(run.id)
+        key = steps.keys.chunk_key(run.id)
         value = (await steps.store.get([key]))[key]
         if value is None:
             places[f"piece {run.id.hex()}"] = f"{place}, without their chunk"

@@ -56,7 +56,7 @@ def check() -> None:
 
 
 def write(
-    plots: Mapping[str, tuple[int, Callable[[Plot, T], None]]], figures: T, folder: Path, *, salt: str
+    plots: Mapping[str, tuple[int, Callable[[Plot, T], None]]], figures: T, directory: Path, *, salt: str
 ) -> list[Path]:
     """Writes an SVG file for each plot, creating the directory if needed. Raises PlotsUnavailable.
 
@@ -67,10 +67,10 @@ def write(
     import matplotlib.style
     from matplotlib.figure import Figure
 
-    folder.mkdir(parents=True, exist_ok=True)
+    directory.mkdir(parents=True, exist_ok=True)
     written = []
     for name, (panels, draw) in plots.items():
-        path = folder / f"{name}.svg"
+        path = directory / f"{name}.svg"
         with matplotlib.style.context({"svg.hashsalt": salt, **STYLE}):
             figure = Figure(figsize=(WIDTH_IN * panels, HEIGHT_IN), layout="constrained")
             draw(Plot(name, figure, panels), figures)

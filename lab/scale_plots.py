@@ -22,9 +22,9 @@ Scales: TypeAlias = "Sequence[Scale]"
 DETECTORS = ((True, "Lifeguard"), (False, "plain SWIM"))
 
 
-def write(scales: Scales, folder: Path) -> list[Path]:
+def write(scales: Scales, directory: Path) -> list[Path]:
     """Writes an SVG file for each of PLOTS, creating the directory if needed. Raises PlotsUnavailable."""
-    return write_plots(PLOTS, scales, folder, salt="scale")
+    return write_plots(PLOTS, scales, directory, salt="scale")
 
 
 def _sizes(plot: Plot, panel: int, scales: Scales, title: str, y: str) -> Axes:

@@ -29,12 +29,12 @@ PANELS: dict[str, tuple[tuple[str, str, tuple[str, ...]], ...]] = {
 }
 
 
-def write(results: Results, folder: Path) -> list[Path]:
+def write(results: Results, directory: Path) -> list[Path]:
     """Writes the plots, and returns their files. Raises PlotsUnavailable."""
     plots: dict[str, tuple[int, Callable[[Plot, Results], None]]] = {
         name: (len(PANELS.get(name, (CPU, TAIL))), partial(_draw, name)) for name in results.dimensions
     }
-    return write_plots(plots, results, folder, salt="growth")
+    return write_plots(plots, results, directory, salt="growth")
 
 
 def _draw(dimension: str, plot: Plot, results: Results) -> None:

@@ -61,13 +61,13 @@ class Results(msgspec.Struct):
 async def run(
     scope: Scope,
     sites: list[Site],
-    folder: Path,
+    directory: Path,
     budget_s: float,
     say: Callable[[str], None],
     keep: Callable[[Results], None],
 ) -> Results:
     """Runs all rounds, or as many complete ones as the budget allows, but at least one. Data is stored in a temporary
-    directory below `folder`. `keep` is called with the results after each cluster, so that they survive an
+    directory below `directory`. `keep` is called with the results after each cluster, so that they survive an
     interruption."""
     began = time.monotonic()
     base = scope.base
@@ -84,7 +84,7 @@ async def run(
         keys=base.keys,
         dimensions=_points(sites),
     )
-    with tempfile.TemporaryDirectory(prefix="dht-growth-", dir=folder) as name:
+    with tempfile.TemporaryDirectory(prefix="dht-growth-", dir=directory) as name:
         async with AsyncExitStack() as stack:
             clusters = []
             for site in sites:

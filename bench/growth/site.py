@@ -70,18 +70,18 @@ class Cluster:
     """The processes of a site. They keep their ports while this object lives. They also keep their data, unless they
     use the memory store."""
 
-    def __init__(self, site: Site, folder: Path) -> None:
+    def __init__(self, site: Site, directory: Path) -> None:
         self.site = site
-        self._folder = folder
+        self._directory = directory
         self._last = site.nodes - 1
         self._cluster = self._make()
         self.filled: Filled | None = None
 
     def _make(self) -> LocalCluster:
-        self._folder.mkdir(parents=True, exist_ok=True)
+        self._directory.mkdir(parents=True, exist_ok=True)
         return LocalCluster(
             self.site.nodes,
-            self._folder,
+            self._directory,
             storage=self.site.storage,
             settings={**SETTINGS, "replication.factor": str(self.site.factor)},
             per_node=dict.fromkeys(range(self._last), FAST_TREES),
@@ -156,8 +156,10 @@ class Cluster:
 
     def disk_bytes(self) -> int:
         """The size of all data directories together."""
-        folders = (self._folder / f"n{i}" for i in range(self.site.nodes))
-        return sum(path.stat().st_blocks * 512 for folder in folders for path in folder.rglob("*") if path.is_file())
+        directories = (self._directory / f"n{i}" for i in range(self.site.nodes))
+        return sum(
+            path.stat().st_blocks * 512 for directory in directories for path in directory.rglob("*") if path.is_file()
+        )
 
     def log_tails(self) -> str:
         """Returns the end of each node's log."""
@@ -264,7 +266,7 @@ async def _is_ready(address: str) -> bool:
         writer.close()
 
 
-def free_bytes(folder: Path) -> int:
+def free_bytes(directory: Path) -> int:
     """Returns the free space available to the user in this directory."""
-    space = os.statvfs(folder)
+    space = os.statvfs(directory)
     return space.f_bavail * space.f_frsize

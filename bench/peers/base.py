@@ -99,7 +99,7 @@ class Peer(Protocol):
     @property
     def facts(self) -> Facts: ...
 
-    def running(self, folder: Path) -> AbstractAsyncContextManager[Running]:
+    def running(self, directory: Path) -> AbstractAsyncContextManager[Running]:
         """Starts servers in an empty directory and connects a client. Raises PeerFailed, or the client's errors."""
 
 

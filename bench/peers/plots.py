@@ -18,9 +18,9 @@ CLASSES = {"ours-group": "Synced before the acknowledgement", "ours-interval": "
 CALLERS = (1, 32, 256)
 
 
-def write(results: Results, titles: Mapping[str, str], folder: Path) -> list[Path]:
+def write(results: Results, titles: Mapping[str, str], directory: Path) -> list[Path]:
     """Plots the throughput of the peers in `titles` by number of callers. Raises PlotsUnavailable."""
-    return write_plots({"callers": (len(CLASSES), partial(_callers, titles))}, results, folder, salt="peers")
+    return write_plots({"callers": (len(CLASSES), partial(_callers, titles))}, results, directory, salt="peers")
 
 
 def _callers(titles: Mapping[str, str], plot: Plot, results: Results) -> None:

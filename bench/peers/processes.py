@@ -39,8 +39,8 @@ class Servers:
         await servers.listening("etcd-0", port)
     """
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.folder = directory
         self.mark = secrets.token_hex(8)
         self._processes: dict[str, asyncio.subprocess.Process] = {}
 

@@ -31,9 +31,9 @@ class TakenBackup(NamedTuple):
 
 class BackupTaker:
     def __init__(
-        self, folder: Path, client: DHTClient, jobs: JobCounter, auditor: PromiseChecker, journal: RunJournal
+        self, directory: Path, client: DHTClient, jobs: JobCounter, auditor: PromiseChecker, journal: RunJournal
     ) -> None:
-        self._backup, self._restored = folder / "backup", folder / "restored"
+        self._backup, self._restored = directory / "backup", directory / "restored"
         self._client, self._jobs, self._auditor, self._journal = client, jobs, auditor, journal
         self._taken: list[TakenBackup] = []
 

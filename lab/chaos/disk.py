@@ -40,36 +40,36 @@ TOOLS = {"xfs_io": "xfsprogs", "mkfs.ext4": "e2fsprogs"}
 """The programs that a power loss needs, and the Debian package of each."""
 
 
-async def open_platters(folder: Path) -> None:
+async def open_platters(directory: Path) -> None:
     """Mounts the tmpfs that stores the ext4 images for the duration of the run.
 
     Keeping them in memory avoids the cost of a second file system underneath, and spares the machine's own disk.
     """
-    await asyncio.to_thread(folder.mkdir, exist_ok=True)
-    await command("mount", "-t", "tmpfs", "tmpfs", str(folder))
+    await asyncio.to_thread(directory.mkdir, exist_ok=True)
+    await command("mount", "-t", "tmpfs", "tmpfs", str(directory))
 
 
-async def close_platters(folder: Path) -> None:
-    await command("umount", "--lazy", str(folder))
+async def close_platters(directory: Path) -> None:
+    await command("umount", "--lazy", str(directory))
 
 
 class Disk:
     """One node's disk.
 
     Args:
-        folder: the mount point; `open` makes it if it is absent.
+        directory: the mount point; `open` makes it if it is absent.
         size_mb: its size.
         image: the file that holds the ext4. With None the disk is a tmpfs, which cannot lose power.
     """
 
-    def __init__(self, folder: Path, size_mb: int, image: Path | None) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, size_mb: int, image: Path | None) -> None:
+        self.folder = directory
         self.full = False
         self.freed_s = float("-inf")
         """When `free` last emptied it, by the loop's clock."""
         self._size_mb = size_mb
         self._image = image
-        self._ballast = folder / "ballast"
+        self._ballast = directory / "ballast"
         self._busy = asyncio.Lock()
         self._mounted = False
 
@@ -184,13 +184,13 @@ def _grow(file: int, size: int, block: int) -> int:
     return block
 
 
-async def obstacle(folder: Path) -> str:
+async def obstacle(directory: Path) -> str:
     """Returns why power loss cannot be injected here, or "" if it can. Call it inside the run's namespaces."""
     absent = [tool for tool in TOOLS if shutil.which(tool) is None]
     if absent:
         packages = " ".join(sorted({TOOLS[tool] for tool in absent}))
         return f"{', '.join(absent)} not found (apt-get install {packages})"
-    disk = Disk(folder / "trial", TRIAL_MB, folder / "trial.ext4")
+    disk = Disk(directory / "trial", TRIAL_MB, directory / "trial.ext4")
     synced, written = disk.folder / "synced", disk.folder / "written"
 
     async def no_processes() -> None:

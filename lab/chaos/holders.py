@@ -49,7 +49,7 @@ class Holders:
     """All processes that hold locks.
 
     Args:
-        folder: for histories and logs.
+        directory: for histories and logs.
         nodes: returns the addresses of the nodes that should run.
         locks: the names of the locks.
         on_raised: called as (process, what happened) when one fails, or does not end in time.
@@ -57,7 +57,7 @@ class Holders:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         nodes: Callable[[], Sequence[str]],
         locks: Sequence[str],
         seed: int,
@@ -67,7 +67,7 @@ class Holders:
         self.histories: list[Path] = []
         self.begun = 0
         """Number of processes that were started."""
-        self._folder = folder
+        self._directory = directory
         self._nodes = nodes
         self._locks = list(locks)
         self._seed = seed
@@ -77,7 +77,7 @@ class Holders:
         """Starts another holder process."""
         name = f"holder-{self.begun}"
         self.begun += 1
-        history, path = self._folder / f"{name}.jsonl", self._folder / f"{name}.log"
+        history, path = self._directory / f"{name}.jsonl", self._directory / f"{name}.log"
         self.histories.append(history)
         words = [*guard(), sys.executable, *PROGRAM]
         words += ["--name", name, "--nodes", ",".join(self._nodes()), "--locks", ",".join(self._locks)]

@@ -55,20 +55,20 @@ class JobCounter:
     """Adds jobs, kills their workers, and tracks which jobs were completed.
 
     Args:
-        folder: the directory for the workers' files.
+        directory: the directory for the workers' files.
         nodes: returns the addresses of the nodes that should be running.
     """
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         nodes: Callable[[], Sequence[str]],
         client: DHTClient,
         auditor: PromiseChecker,
         journal: RunJournal,
         rng: random.Random,
     ) -> None:
-        self._folder, self._nodes, self._queue = folder, nodes, queue_of(client)
+        self._directory, self._nodes, self._queue = directory, nodes, queue_of(client)
         self._auditor, self._journal, self._rng = auditor, journal, rng
         self._added: set[str] = set()
         self._killed = 0
@@ -97,9 +97,9 @@ class JobCounter:
 
     async def _worker(self, number: int, stop: asyncio.Event) -> None:
         """Repeatedly starts a worker process and kills it."""
-        with (self._folder / f"jobs-{number}.log").open("wb") as log:
+        with (self._directory / f"jobs-{number}.log").open("wb") as log:
             while not stop.is_set():
-                done = self._folder / f"jobs-{number}.done"
+                done = self._directory / f"jobs-{number}.done"
                 words = [*guard(), sys.executable, *PROGRAM, ",".join(self._nodes()), str(done)]
                 process = await asyncio.create_subprocess_exec(*words, stderr=log, start_new_session=True)
                 try:
@@ -118,7 +118,7 @@ class JobCounter:
 
     def completed(self) -> Counter[str]:
         """Returns how often the workers have completed each job so far."""
-        files = self._folder.glob("jobs-*.done")
+        files = self._directory.glob("jobs-*.done")
         return Counter(name for path in files for name in path.read_text(encoding="utf-8").split())
 
     async def judge(self, operator: DHTClient) -> None:

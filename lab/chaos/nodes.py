@@ -88,7 +88,7 @@ class ChaosNodes:
     """All nodes of a run.
 
     Args:
-        folder: the directory for data and logs.
+        directory: the directory for data and logs.
         network: None to use free ports on loopback.
         on_died: called with (node, description) when a node exits unexpectedly.
         on_event: called with (node, description) when a node exits for a valid reason.
@@ -98,7 +98,7 @@ class ChaosNodes:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         network: Network | None,
         on_died: Callable[[str, str], None],
         on_event: Callable[[str, str], None],
@@ -109,7 +109,7 @@ class ChaosNodes:
         self.all: dict[str, ChaosNode] = {}
         self.first: list[str] = []
         """Addresses of the nodes that form the cluster. Every node gets them as its peers."""
-        self._folder = folder
+        self._directory = directory
         self._network = network
         self._on_died = on_died
         self._on_event = on_event
@@ -125,9 +125,9 @@ class ChaosNodes:
         else:
             address = f"{await self._network.attach(name)}:{PORT}"
         disk = self._disk_of(name)
-        path = (disk.folder if disk is not None else self._folder) / f"data-{name}"
-        clock = SkewedClock(self._folder / f"clock-{name}") if self._clocks else None
-        node = ChaosNode(name, address, path, self._folder / f"{name}.log", disk, clock, held_port=held_port)
+        path = (disk.folder if disk is not None else self._directory) / f"data-{name}"
+        clock = SkewedClock(self._directory / f"clock-{name}") if self._clocks else None
+        node = ChaosNode(name, address, path, self._directory / f"{name}.log", disk, clock, held_port=held_port)
         self.all[name] = node
         if disk is not None:
             await disk.open()

@@ -59,19 +59,19 @@ class Chaos:
 
     Args:
         size: initial number of nodes.
-        folder: the directory for data and logs.
-        reports: the directory for reports; None to use `folder`.
+        directory: the directory for data and logs.
+        reports: the directory for reports; None to use `directory`.
     """
 
-    def __init__(self, given: argparse.Namespace, size: int, folder: Path, reports: Path | None) -> None:
+    def __init__(self, given: argparse.Namespace, size: int, directory: Path, reports: Path | None) -> None:
         began = time.monotonic()
         self.auditor = PromiseChecker()
-        self._reports = (reports or folder) / f"{size}-nodes"
+        self._reports = (reports or directory) / f"{size}-nodes"
         self.journal = RunJournal(lambda: time.monotonic() - began, self._report("jsonl"), say)
         self._given = given
         self._size = size
-        self._folder = folder
-        self._platters = folder / "platters"
+        self._directory = directory
+        self._platters = directory / "platters"
         self._network: namespaces.Network | None = None
         self._small = ""
         self._power = False
@@ -97,7 +97,7 @@ class Chaos:
             await self._detect_unsupported(stack)
             clocks = plan.ChaosFault.SKEW not in self._without
             nodes = self._nodes = ChaosNodes(
-                self._folder, self._network, self._died, self._event, self._disk_of, clocks=clocks
+                self._directory, self._network, self._died, self._event, self._disk_of, clocks=clocks
             )
             stack.push_async_callback(nodes.kill_all)
             self._small = f"n{rng.randrange(self._size)}" if self._network is not None else ""
@@ -106,7 +106,7 @@ class Chaos:
             nodes.first = [node.address for node in nodes.all.values()]
             for node in nodes.all.values():
                 node.wanted = True
-            self._holders = Holders(self._folder, nodes.wanted, histories.LOCKS, given.seed, self._client_raised)
+            self._holders = Holders(self._directory, nodes.wanted, histories.LOCKS, given.seed, self._client_raised)
             stack.push_async_callback(self._holders.kill_all)
             async with asyncio.TaskGroup() as group:
                 supervisor = group.create_task(nodes.supervise())
@@ -130,7 +130,7 @@ class Chaos:
             return
         await disks.open_platters(self._platters)
         stack.push_async_callback(disks.close_platters, self._platters)
-        power, clocks = await disks.obstacle(self._platters), await asyncio.to_thread(skew.obstacle, self._folder)
+        power, clocks = await disks.obstacle(self._platters), await asyncio.to_thread(skew.obstacle, self._directory)
         self._power = not power
         if power:
             self._lacks(plan.POWER, power)
@@ -148,7 +148,7 @@ class Chaos:
         if not small and not self._power:
             return None
         image = self._platters / f"{name}.ext4" if self._power else None
-        return Disk(self._folder / f"disk-{name}", disks.SMALL_MB if small else disks.LARGE_MB, image)
+        return Disk(self._directory / f"disk-{name}", disks.SMALL_MB if small else disks.LARGE_MB, image)
 
     async def _clients(self, stack: AsyncExitStack, rng: random.Random) -> None:
         given, journal, holders = self._given, self.journal, self._holders
@@ -176,8 +176,8 @@ class Chaos:
             for name in (f"b{number}" for number in range(BANKERS))
         ]
         jobs_rng = random.Random(f"{given.seed}:jobs")
-        jobs = JobCounter(self._folder, self._nodes.wanted, clients[0], self.auditor, journal, jobs_rng)
-        backups = BackupTaker(self._folder, operator, jobs, self.auditor, journal)
+        jobs = JobCounter(self._directory, self._nodes.wanted, clients[0], self.auditor, journal, jobs_rng)
+        backups = BackupTaker(self._directory, operator, jobs, self.auditor, journal)
         for _ in range(histories.HOLDERS):
             await holders.add()
         nodes_min = max(3, self._size - 1)
@@ -250,13 +250,13 @@ class Chaos:
         self.journal.say(f"{node} {what}")
 
 
-async def _run(given: argparse.Namespace, size: int, folder: Path, reports: Path | None) -> bool:
+async def _run(given: argparse.Namespace, size: int, directory: Path, reports: Path | None) -> bool:
     """Executes one run. Returns whether it found a violation."""
     task = asyncio.current_task()
     assert task is not None
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGTERM, task.cancel)
-    chaos = Chaos(given, size, folder, reports)
+    chaos = Chaos(given, size, directory, reports)
     loop.set_exception_handler(chaos.raised)
     await chaos.run()
     return bool(chaos.auditor.violations)
@@ -324,10 +324,10 @@ def main(argv: list[str] | None = None) -> int:
 
 def _one(given: argparse.Namespace, size: int) -> int:
     """Executes one run, and returns its exit code."""
-    folder = Path(tempfile.mkdtemp(prefix=f"dht-chaos-{os.getpid()}-"))
+    directory = Path(tempfile.mkdtemp(prefix=f"dht-chaos-{os.getpid()}-"))
     keep = True
     try:
-        violated = asyncio.run(_run(given, size, folder, given.report))
+        violated = asyncio.run(_run(given, size, directory, given.report))
         keep = given.keep or violated
     except (KeyboardInterrupt, asyncio.CancelledError):
         say("stopped; everything is undone")
@@ -341,9 +341,9 @@ def _one(given: argparse.Namespace, size: int) -> int:
         return 2
     finally:
         if keep:
-            say(f"data and logs are in {folder}")
+            say(f"data and logs are in {directory}")
         else:
-            shutil.rmtree(folder, ignore_errors=True)
+            shutil.rmtree(directory, ignore_errors=True)
     return 1 if violated else 0
 
 

@@ -27,11 +27,11 @@ def library() -> Path | None:
     return next(found, None)
 
 
-def obstacle(folder: Path) -> str:
-    """Returns why clocks cannot be skewed here, or "" if they can. The test writes a file into `folder`."""
+def obstacle(directory: Path) -> str:
+    """Returns why clocks cannot be skewed here, or "" if they can. The test writes a file into `directory`."""
     if library() is None:
         return f"libfaketime not found (apt-get install {PACKAGE})"
-    clock = SkewedClock(folder / "clock-trial")
+    clock = SkewedClock(directory / "clock-trial")
     clock.shift(TRIAL_S)
     shown = []
     for before in ([], clock.before()):

@@ -27,9 +27,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if given.folder and given.folder.exists():
         parser.error(f"--folder must be a new directory, because the model starts empty; {given.folder} exists")
     with contextlib.ExitStack() as stack:
-        folder = given.folder or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="soak-")))
-        folder.mkdir(parents=True, exist_ok=True)
-        soak = Soak(folder.absolute(), given.nodes, given.seconds, given.keys, given.seed)
+        directory = given.folder or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="soak-")))
+        directory.mkdir(parents=True, exist_ok=True)
+        soak = Soak(directory.absolute(), given.nodes, given.seconds, given.keys, given.seed)
         sys.stdout.write(f"soak with seed {given.seed} for {given.seconds:g} s\n")
         asyncio.run(soak.run())
     sys.stdout.write(f"{soak}\n")

@@ -36,7 +36,7 @@ _interface: ContextVar[str] = ContextVar("interface", default="judge")
 class Soak:
     """
     Args:
-        folder: an empty directory for the nodes' data and logs.
+        directory: an empty directory for the nodes' data and logs.
         nodes: the number of nodes, or 0 for local mode, which has no Redis port.
 
     Attributes:
@@ -45,8 +45,8 @@ class Soak:
         warnings: the number of warnings in the nodes' logs, by event.
     """
 
-    def __init__(self, folder: Path, nodes: int, seconds: float, keys: int, seed: int) -> None:
-        self.folder, self.nodes, self.seconds = folder, nodes, seconds
+    def __init__(self, directory: Path, nodes: int, seconds: float, keys: int, seed: int) -> None:
+        self.folder, self.nodes, self.seconds = directory, nodes, seconds
         self.rng = random.Random(seed)
         self.findings: Counter[str] = Counter()
         self.succeeded: defaultdict[str, Counter[str]] = defaultdict(Counter)

@@ -42,7 +42,7 @@ async def lose_chunk(caller: Caller) -> None:
         await queue.add_many(bodies[first : first + 2], timeout=caller.timeout)
     await queue._manager.flush()
     await admin.repair(queue._adding, older_than_s=-60)  # It may delete no chunk that the queue needs, however old.
-    chunks = [each async for each in client.iterate(QueueKeys(queue.name).piece(b""), timeout=caller.timeout)]
+    chunks = [each async for each in client.iterate(QueueKeys(queue.name).chunk_key(b""), timeout=caller.timeout)]
     chunk = caller.rng.choice(chunks)
     await client.delete(chunk.key, timeout=caller.timeout)
     _, lacks = await _dump(caller, queue.name)

@@ -10,18 +10,18 @@ from agi.core.dht import errors
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.protocol.access import READER, USER, Principal
-from agi.core.dht.protocol.roles import Role, RoleOrder, pack, table_of
+from agi.core.dht.protocol.roles import Role, RoleCommand, pack, table_of
 from lab.swarm.caller import Caller
 
 PROPAGATE_S = 2.0
 OWN = Role(read=("fresh:{user}:",), write=("fresh:{user}:",))
 INVALID = (
-    RoleOrder("set", READER, OWN),
-    RoleOrder("set", "open", Role(read=("fresh:{user}",))),
-    RoleOrder("set", "long", Role(read=("k" * 2000,))),
-    RoleOrder("remove", "unknown"),
-    RoleOrder("revoke", "not a name"),
-    RoleOrder("rename", "unknown"),
+    RoleCommand("set", READER, OWN),
+    RoleCommand("set", "open", Role(read=("fresh:{user}",))),
+    RoleCommand("set", "long", Role(read=("k" * 2000,))),
+    RoleCommand("remove", "unknown"),
+    RoleCommand("revoke", "not a name"),
+    RoleCommand("rename", "unknown"),
 )
 
 
@@ -34,7 +34,7 @@ async def change_roles(caller: Caller) -> None:
     own, shared, is_reader = f"fresh:{name}:key", caller.key(), bool(caller.rng.getrandbits(1))
     settled = world.strict and not world.grows and caller.rng.random() < 0.3
 
-    async def order(what: RoleOrder, client: DHTClient = caller.client) -> object:
+    async def order(what: RoleCommand, client: DHTClient = caller.client) -> object:
         session = core_of(client).live()
         table = await session.query(caller.rng.choice(sorted(session.cluster.nodes)), "access", pack(what))
         await asyncio.sleep(PROPAGATE_S * settled)
@@ -49,7 +49,7 @@ async def change_roles(caller: Caller) -> None:
     # Admins that compete may be told to try again, and a node may leave.
     with contextlib.suppress(errors.Unavailable, errors.OutcomeUnknown, errors.TransportError):
         await refused("an invalid role command", order(caller.rng.choice(INVALID)), errors.InvalidRequest)
-        if table_of(await order(RoleOrder("set", name, OWN))).roles.get(name) != OWN:
+        if table_of(await order(RoleCommand("set", name, OWN))).roles.get(name) != OWN:
             world.find("access", f"the role {name} is missing after it was set")
         user = Principal("dht", USER, name, (name, READER) if is_reader else (name,), since=caller.rng.choice((0, 1)))
         async with await caller.open_as(user) as guest:
@@ -59,18 +59,18 @@ async def change_roles(caller: Caller) -> None:
             if not is_reader:
                 await refused("a read of another's key", guest.get_many([own, shared]), errors.DHTError)
                 await refused("a scan of another's keys", guest.scan("k:", 1), errors.AccessDenied)
-            await refused("a role command of a user", order(RoleOrder("show"), guest), errors.AccessDenied)
+            await refused("a role command of a user", order(RoleCommand("show"), guest), errors.AccessDenied)
             try:
-                table = await order(RoleOrder("remove", name))
+                table = await order(RoleCommand("remove", name))
             except errors.InvalidRequest as error:
                 # Unlike a real link, a faulty simulated one may deliver the command twice, and the copy finds no role.
                 if world.strict or "there is no role" not in error.message:
                     raise
-                table = await order(RoleOrder("meet", name))  # Unlike "show", it reads the table under consensus.
+                table = await order(RoleCommand("meet", name))  # Unlike "show", it reads the table under consensus.
             if name in table_of(table).roles:
                 world.find("access", f"the role {name} still exists after it was removed")
             await refused("a write without a role", guest.put(own, b""), errors.AccessDenied, certain=settled)
-        await order(RoleOrder("revoke", name))
+        await order(RoleCommand("revoke", name))
 
         async def connect() -> None:
             assert caller.open_as is not None

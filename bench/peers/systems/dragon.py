@@ -50,14 +50,14 @@ class Dragon:
     facts: Facts
 
     @asynccontextmanager
-    async def running(self, folder: Path) -> AsyncIterator[Running]:
+    async def running(self, directory: Path) -> AsyncIterator[Running]:
         connected: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue(1)
         listener = await asyncio.start_server(
             lambda reader, writer: connected.put_nowait((reader, writer)), HOST, 0, limit=LINE_BYTES_MAX
         )
         port = listener.sockets[0].getsockname()[1]
         with _shared_memory():
-            async with listener, Servers(folder) as servers:
+            async with listener, Servers(directory) as servers:
                 # The launcher finds its parts, and `python3`, along PATH.
                 path = os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)])
                 load = Path(__file__).parents[1] / "dragon_load.py"

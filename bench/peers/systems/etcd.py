@@ -34,16 +34,16 @@ class LockLost(Exception):
 
 
 @asynccontextmanager
-async def leader(folder: Path) -> AsyncIterator[tuple[Servers, int]]:
+async def leader(directory: Path) -> AsyncIterator[tuple[Servers, int]]:
     """Starts three nodes, and yields the client port of their leader."""
-    async with Servers(folder) as servers:
+    async with Servers(directory) as servers:
         ports = free_ports(2 * NODES)
         clients, peers = ports[:NODES], ports[NODES:]
         members = ",".join(f"n{number}=http://{HOST}:{port}" for number, port in enumerate(peers))
         for number in range(NODES):
             client, peer = f"http://{HOST}:{clients[number]}", f"http://{HOST}:{peers[number]}"
             await servers.spawn(
-                f"etcd-{number}", "etcd", "--name", f"n{number}", "--data-dir", folder / f"n{number}",
+                f"etcd-{number}", "etcd", "--name", f"n{number}", "--data-dir", directory / f"n{number}",
                 "--listen-client-urls", client, "--advertise-client-urls", client,
                 "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
                 "--initial-cluster", members, "--initial-cluster-state", "new",
@@ -80,10 +80,10 @@ class Aetcd:
     facts: Facts
 
     @asynccontextmanager
-    async def running(self, folder: Path) -> AsyncIterator[Running]:
+    async def running(self, directory: Path) -> AsyncIterator[Running]:
         import aetcd
 
-        async with leader(folder) as (servers, port), aetcd.Client(HOST, port, timeout=CALL_TIMEOUT_S) as client:
+        async with leader(directory) as (servers, port), aetcd.Client(HOST, port, timeout=CALL_TIMEOUT_S) as client:
             yield Running(_aetcd_calls(client), servers.pids)
 
 
@@ -146,10 +146,10 @@ class Rust:
     facts: Facts
 
     @asynccontextmanager
-    async def running(self, folder: Path) -> AsyncIterator[Running]:
+    async def running(self, directory: Path) -> AsyncIterator[Running]:
         import etcd_client
 
-        async with leader(folder) as (servers, port):
+        async with leader(directory) as (servers, port):
             options = etcd_client.ConnectOptions().with_timeout(CALL_TIMEOUT_S)
             library = etcd_client.Client([f"http://{HOST}:{port}"], options)
             async with library.connect() as client:
@@ -210,10 +210,10 @@ class Ceiling:
     facts: Facts
 
     @asynccontextmanager
-    async def running(self, folder: Path) -> AsyncIterator[Running]:
+    async def running(self, directory: Path) -> AsyncIterator[Running]:
         import grpc
 
-        async with leader(folder) as (servers, port), grpc.aio.insecure_channel(f"{HOST}:{port}") as channel:
+        async with leader(directory) as (servers, port), grpc.aio.insecure_channel(f"{HOST}:{port}") as channel:
             call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/etcdserverpb.KV/Range")
             request = b"\x0a\x01-\x38\x01"  # RangeRequest: key (field 1) "-", serializable (field 7) true
             value = bytes(SMALL)

@@ -38,10 +38,10 @@ class Kademlia:
     facts: Facts
 
     @asynccontextmanager
-    async def running(self, folder: Path) -> AsyncIterator[Running]:
+    async def running(self, directory: Path) -> AsyncIterator[Running]:
         from kademlia.network import Server
 
-        async with Servers(folder) as servers:
+        async with Servers(directory) as servers:
             *ports, mine = free_ports(NODES + 1, udp=True)
             for number, port in enumerate(ports):
                 node: list[str | int] = [sys.executable, "-m", "bench.peers.nodes", "kademlia", port, *ports[:number]]

@@ -27,10 +27,10 @@ class Memcached:
     facts: Facts
 
     @asynccontextmanager
-    async def running(self, folder: Path) -> AsyncIterator[Running]:
+    async def running(self, directory: Path) -> AsyncIterator[Running]:
         import emcache
 
-        async with Servers(folder) as servers:
+        async with Servers(directory) as servers:
             (port,) = free_ports(1)
             await servers.spawn(
                 "memcached", "memcached", "-l", HOST, "-p", port, "-U", 0, "-m", MEMORY_MIB, "-u", getpass.getuser()

@@ -26,13 +26,13 @@ class Nats:
     facts: Facts
 
     @asynccontextmanager
-    async def running(self, folder: Path) -> AsyncIterator[Running]:
-        async with Servers(folder) as servers:
+    async def running(self, directory: Path) -> AsyncIterator[Running]:
+        async with Servers(directory) as servers:
             ports = free_ports(2 * NODES)
             clients, routes = ports[:NODES], ports[NODES:]
             for number in range(NODES):
-                config = folder / f"n{number}.conf"
-                config.write_text(_config(number, clients[number], routes[number], routes, folder))
+                config = directory / f"n{number}.conf"
+                config.write_text(_config(number, clients[number], routes[number], routes, directory))
                 await servers.spawn(f"nats-{number}", "nats-server", "-c", config)
             for number, port in enumerate(clients):
                 await servers.listening(f"nats-{number}", port)
@@ -45,12 +45,12 @@ class Nats:
                 await client.close()
 
 
-def _config(number: int, client: int, route: int, routes: list[int], folder: Path) -> str:
+def _config(number: int, client: int, route: int, routes: list[int], directory: Path) -> str:
     others = ", ".join(f'"nats://{HOST}:{port}"' for port in routes)
     return f"""
 server_name: n{number}
 listen: "{HOST}:{client}"
-jetstream {{ store_dir: "{folder / f"n{number}"}" }}
+jetstream {{ store_dir: "{directory / f"n{number}"}" }}
 cluster {{ name: peers, listen: "{HOST}:{route}", routes: [{others}] }}
 """
 

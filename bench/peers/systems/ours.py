@@ -26,10 +26,10 @@ class Ours:
     wal_sync: str = ""
 
     @asynccontextmanager
-    async def running(self, folder: Path) -> AsyncIterator[Running]:
+    async def running(self, directory: Path) -> AsyncIterator[Running]:
         settings = {"storage.wal_sync": self.wal_sync} if self.wal_sync else {}
         client = DHTClient(unix=False, timeout=CALL_TIMEOUT_S)
-        async with LocalCluster(NODES, folder, storage=self.storage, settings=settings) as cluster, client:
+        async with LocalCluster(NODES, directory, storage=self.storage, settings=settings) as cluster, client:
             await client.connect(cluster.addresses)
             pids = tuple(cluster.node(i).process.pid for i in range(NODES))
             yield Running(_calls(client), pids)

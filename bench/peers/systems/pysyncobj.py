@@ -70,8 +70,8 @@ class PySyncObj:
     facts: Facts
 
     @asynccontextmanager
-    async def running(self, folder: Path) -> AsyncIterator[Running]:
-        async with Servers(folder) as servers:
+    async def running(self, directory: Path) -> AsyncIterator[Running]:
+        async with Servers(directory) as servers:
             mine, *ports = free_ports(NODES)
             for number, port in enumerate(ports):
                 others = [mine, *(each for each in ports if each != port)]

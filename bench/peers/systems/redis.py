@@ -55,10 +55,10 @@ class Standalone:
     client: str
 
     @asynccontextmanager
-    async def running(self, folder: Path) -> AsyncIterator[Running]:
+    async def running(self, directory: Path) -> AsyncIterator[Running]:
         import redis.asyncio as client_library
 
-        async with Servers(folder) as servers:
+        async with Servers(directory) as servers:
             (port,) = free_ports(1)
             await _spawn(servers, "redis", port, self.fsync)
             await servers.listening("redis", port)
@@ -115,10 +115,10 @@ class Cluster:
     wait: bool
 
     @asynccontextmanager
-    async def running(self, folder: Path) -> AsyncIterator[Running]:
+    async def running(self, directory: Path) -> AsyncIterator[Running]:
         import redis.asyncio as client_library
 
-        async with Servers(folder) as servers:
+        async with Servers(directory) as servers:
             ports = free_ports(PRIMARIES * (1 + REPLICAS), also=BUS_ABOVE)
             options: list[str | int] = ["--cluster-enabled", "yes", "--cluster-node-timeout", NODE_TIMEOUT_MS]
             for number, port in enumerate(ports):
@@ -214,9 +214,9 @@ def _state(number: int, value: bytes) -> bytes:
 
 
 async def _spawn(servers: Servers, name: str, port: int, fsync: str, *options: str | int) -> None:
-    folder = servers.folder / name
-    await asyncio.to_thread(folder.mkdir)
-    basic: list[str | Path | int] = ["--port", port, "--bind", HOST, "--dir", folder, "--save", ""]
+    directory = servers.folder / name
+    await asyncio.to_thread(directory.mkdir)
+    basic: list[str | Path | int] = ["--port", port, "--bind", HOST, "--dir", directory, "--save", ""]
     await servers.spawn(name, "redis-server", *basic, "--appendonly", "yes", "--appendfsync", fsync, *options)
 
 

@@ -54,8 +54,8 @@ class Tarantool:
     wal_mode: str
 
     @asynccontextmanager
-    async def running(self, folder: Path) -> AsyncIterator[Running]:
-        async with Servers(folder) as servers:
+    async def running(self, directory: Path) -> AsyncIterator[Running]:
+        async with Servers(directory) as servers:
             primary, *replicas = free_ports(1 + REPLICAS)
             await self._spawn(servers, primary, "", SCHEMA)
             await (await _connect(primary, followers=0)).disconnect()

@@ -29,17 +29,17 @@ class ZooKeeper:
     facts: Facts
 
     @asynccontextmanager
-    async def running(self, folder: Path) -> AsyncIterator[Running]:
+    async def running(self, directory: Path) -> AsyncIterator[Running]:
         from kazoo.client import KazooClient
 
-        async with Servers(folder) as servers:
+        async with Servers(directory) as servers:
             ports = free_ports(3 * NODES)
             clients, members = ports[:NODES], list(zip(ports[NODES::2], ports[NODES + 1 :: 2], strict=True))
             for number in range(NODES):
-                await asyncio.to_thread(_configure, folder, number, clients[number], members)
+                await asyncio.to_thread(_configure, directory, number, clients[number], members)
                 await servers.spawn(
                     f"zookeeper-{number}", "java", "-cp", JAR, f"-Xmx{HEAP_MIB}m",
-                    "org.apache.zookeeper.server.quorum.QuorumPeerMain", folder / f"n{number}.cfg",
+                    "org.apache.zookeeper.server.quorum.QuorumPeerMain", directory / f"n{number}.cfg",
                 )  # fmt: skip
             for number, port in enumerate(clients):
                 await servers.listening(f"zookeeper-{number}", port)
@@ -54,12 +54,12 @@ class ZooKeeper:
                 threads.shutdown(wait=False, cancel_futures=True)
 
 
-def _configure(folder: Path, number: int, port: int, members: list[tuple[int, int]]) -> None:
-    data = folder / f"n{number}"
+def _configure(directory: Path, number: int, port: int, members: list[tuple[int, int]]) -> None:
+    data = directory / f"n{number}"
     data.mkdir()
     (data / "myid").write_text(f"{number + 1}\n")
     servers = "\n".join(f"server.{i + 1}={HOST}:{peer}:{election}" for i, (peer, election) in enumerate(members))
-    (folder / f"n{number}.cfg").write_text(f"""
+    (directory / f"n{number}.cfg").write_text(f"""
 tickTime=2000
 initLimit=10
 syncLimit=5
@@ -122,8 +122,8 @@ def _calls(client: Any, threads: ThreadPoolExecutor) -> Calls:
         _committed(await answer(transaction.commit_async()))
 
     async def fill(items: dict[str, bytes]) -> None:
-        for folder in {_path(key).rpartition("/")[0] for key in items}:
-            await answer(client.ensure_path_async(folder))
+        for directory in {_path(key).rpartition("/")[0] for key in items}:
+            await answer(client.ensure_path_async(directory))
         transaction = client.transaction()
         for key, value in items.items():
             transaction.create(_path(key), value)
@@ -144,9 +144,9 @@ def _calls(client: Any, threads: ThreadPoolExecutor) -> Calls:
         await loop.run_in_executor(threads, lock_and_release, name)
 
     async def scan(prefix: str) -> list[bytes]:
-        folder = _path(prefix).rstrip("/")
-        names = sorted(await answer(client.get_children_async(folder)))
-        found = await asyncio.gather(*(answer(client.get_async(f"{folder}/{name}")) for name in names))
+        directory = _path(prefix).rstrip("/")
+        names = sorted(await answer(client.get_children_async(directory)))
+        found = await asyncio.gather(*(answer(client.get_async(f"{directory}/{name}")) for name in names))
         return [value for value, _ in found]
 
     return Calls(

@@ -16,11 +16,11 @@ from agi.core.dht.protocol.formats.chunked_list import (
 from agi.core.dht.protocol.registers import queues
 from agi.core.dht.protocol.registers.queues import (
     AddJobs,
+    ChunkStored,
     IndexRead,
     InFlightJob,
     JobClaim,
     NextJobs,
-    PieceStored,
     QueueAnswer,
     QueueCommand,
     WorkersLeft,
@@ -38,7 +38,7 @@ class PiecesAndHead:
         self.value: bytes | None = None
         self.pieces: dict[bytes, bytes] = {}
         self.now_ms = 1000
-        self.late: list[PieceStored] = []
+        self.late: list[ChunkStored] = []
         self.old: list[NextJobs] = []
 
     def happens(self, share: float) -> bool:
@@ -69,7 +69,7 @@ class PiecesAndHead:
         if answer.move and not self.happens(0.03):  # Otherwise the mover has died.
             pieces, new = packed(answer.move, self.new_id)
             self.pieces.update(pieces)
-            stored = PieceStored(answer.moves, [run.named() for run in answer.move], new)
+            stored = ChunkStored(answer.moves, [run.named() for run in answer.move], new)
             if self.happens(0.07):
                 self.late.append(stored)
             else:

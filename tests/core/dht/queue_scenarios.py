@@ -251,11 +251,11 @@ async def jobs_move_during_a_dump(client: DHTClient) -> None:
     dump: dict[str, bytes] = {}
     async for whole in client.iterate_whole("queue:jobs:"):
         if not dump:
-            await queue._adding.look(await queue._adding.now_ms() + 2_000_000)
+            await queue._adding.sweep(await queue._adding.now_ms() + 2_000_000)
             for _ in range(30):
                 await fail_next(queue, delay=1000)
             await client._queues.flush()
-            await queue._adding.look(await queue._adding.now_ms() + 2_000_000)
+            await queue._adding.sweep(await queue._adding.now_ms() + 2_000_000)
         assert not whole.lacks
         dump[whole.entry.key.replace("jobs", "copy")] = whole.entry.value
     await client.put_many(dump)

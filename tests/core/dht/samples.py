@@ -102,7 +102,7 @@ SAMPLES: list[Message] = [
     node_messages.EpochAccept(id=9, epoch=2, ballot=(1, 7), value=b"u"),
     node_messages.EpochReply(id=9, granted=True, promised=(1, 7), accepted=(1, 7), value=b"u", newer=b"w"),
     node_messages.TopologyDigest(generation=1, epoch=2, digest="d"),
-    node_messages.TopologyNews(topology=b"t"),
+    node_messages.TopologyUpdate(topology=b"t"),
     node_messages.TreeRoot(id=10, epoch=1, trace="", first=0, last=(1 << 64) - 1, ranges=9, root=1 << 63, records=5),
     node_messages.TreeRootReply(id=10, totals=bytes(72), unknown=b"\x01"),
     node_messages.TreeNodes(

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from agi.core.dht import system
 from agi.core.dht.cli.transfer import files
-from agi.core.dht.cli.transfer.files import FolderWriter, UnusablePath
+from agi.core.dht.cli.transfer.files import DirectoryWriter, UnusablePath
 from agi.core.dht.errors import InvalidRequest
 
 
@@ -36,7 +36,7 @@ names = st.lists(st.sampled_from(["a", "b", ".", "..", "/", "é", "\0", "~", "\n
 def test_key_is_exported_to_its_own_file_or_refused_without_side_effects(keys: list[str]) -> None:
     with TemporaryDirectory() as around:
         folder = Path(around, "in", "folder")
-        with contextlib.closing(FolderWriter(folder, overwrite=False)) as writer:
+        with contextlib.closing(DirectoryWriter(folder, overwrite=False)) as writer:
             written: dict[str, bytes] = {}
             for number, key in enumerate(keys):
                 try:
@@ -73,7 +73,7 @@ def test_key_is_exported_to_its_own_file_or_refused_without_side_effects(keys: l
 )
 def test_unusable_paths_are_refused_with_a_reason(tmp_path: Path, name: str, why: str) -> None:
     folder = tmp_path / "out"
-    with contextlib.closing(FolderWriter(folder, overwrite=False)) as writer:
+    with contextlib.closing(DirectoryWriter(folder, overwrite=False)) as writer:
         writer.write("file", b"1")
         writer.write("folder/file", b"2")
         with pytest.raises(UnusablePath, match=why):
@@ -91,8 +91,8 @@ def test_links_in_the_directory_are_not_followed(tmp_path: Path) -> None:
     (folder / "file").symlink_to(outside / "precious")
     (folder / "old").write_bytes(b"old")
     with pytest.raises(InvalidRequest, match="not empty"):
-        FolderWriter(folder, overwrite=False)
-    with contextlib.closing(FolderWriter(folder, overwrite=True)) as writer:
+        DirectoryWriter(folder, overwrite=False)
+    with contextlib.closing(DirectoryWriter(folder, overwrite=True)) as writer:
         with pytest.raises(UnusablePath, match="a file or a symlink"):
             writer.write("way/precious", b"x")
         writer.write("file", b"2")  # The file replaces the symlink itself.
@@ -101,7 +101,7 @@ def test_links_in_the_directory_are_not_followed(tmp_path: Path) -> None:
             writer.write("old/deep", b"x")
     assert _tree(outside) == {"precious": b"1"} and _tree(folder) == {"file": b"2", "old": b"3"}
     with pytest.raises(InvalidRequest, match=r"old: File exists|old: Not a directory"):
-        FolderWriter(folder / "old", overwrite=True)
+        DirectoryWriter(folder / "old", overwrite=True)
 
 
 @pytest.mark.parametrize("overwrite", [False, True])
@@ -112,7 +112,7 @@ def test_keys_that_differ_only_in_case_never_share_a_path(
     def folded(call: Callable[..., object], *arguments: object, **options: object) -> object:
         return call(*(each.lower() if isinstance(each, str) else each for each in arguments), **options)
 
-    with contextlib.closing(FolderWriter(tmp_path, overwrite=overwrite)) as writer, monkeypatch.context() as patch:
+    with contextlib.closing(DirectoryWriter(tmp_path, overwrite=overwrite)) as writer, monkeypatch.context() as patch:
         for call in ("open", "mkdir", "stat", "rename"):
             patch.setattr(os, call, partial(folded, getattr(os, call)))
         writer.write(names[0], b"first")
@@ -123,7 +123,7 @@ def test_keys_that_differ_only_in_case_never_share_a_path(
 
 @pytest.mark.linux
 def test_disk_error_is_raised_and_leaves_no_partial_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    writer = FolderWriter(tmp_path / "out", overwrite=False)
+    writer = DirectoryWriter(tmp_path / "out", overwrite=False)
     real = os.open
 
     def full(path: str, *args: int, **kwargs: int) -> int:
@@ -169,7 +169,7 @@ def test_the_old_file_stays_until_its_replacement_is_synced(
 ) -> None:
     name = "n" * 255
     (tmp_path / name).write_bytes(b"old")
-    with contextlib.closing(FolderWriter(tmp_path, overwrite=True)) as writer:
+    with contextlib.closing(DirectoryWriter(tmp_path, overwrite=True)) as writer:
         with monkeypatch.context() as patched:
             fail(patched)
             with pytest.raises(error):
@@ -185,7 +185,7 @@ def test_the_old_file_stays_until_its_replacement_is_synced(
 
 def test_export_closes_directories_that_it_has_finished(tmp_path: Path) -> None:
     before = _open_files()
-    with contextlib.closing(FolderWriter(tmp_path / "out", overwrite=False)) as writer:
+    with contextlib.closing(DirectoryWriter(tmp_path / "out", overwrite=False)) as writer:
         for i in range(300):
             writer.write(f"d{i}/e/f", b"")
         assert _open_files() <= before + 3

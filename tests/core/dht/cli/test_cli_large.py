@@ -28,7 +28,7 @@ def client(cluster: Any) -> Iterator[SyncDHTClient]:
 
 def test_a_dump_reports_an_expiring_value_that_lacks_a_chunk(dht: Any, client: SyncDHTClient) -> None:
     client.put_large("big:damaged", bytes(2 << 20), ttl_seconds=1000)
-    client.delete(next(iter(client.iterate_keys(large.pieces_under("big:damaged")))))
+    client.delete(next(iter(client.iterate_keys(large.chunks_under("big:damaged")))))
     went = dht("dump", "big:")
     assert went.code == 26 and "incomplete: 'big:damaged'" in went.err
 
@@ -54,7 +54,7 @@ def test_a_value_may_look_like_a_manifest(value: bytes, dht: Any, client: SyncDH
 def test_only_valid_manifests_of_old_dumps_are_loaded_as_such(dht: Any, client: SyncDHTClient, tmp_path: Path) -> None:
     size = len(marked := large.MARK + b"hello")
     head = large.LargeHead(2 * size, size, "0" * 16)
-    rows = {"big:old": large.packed(head), **dict.fromkeys(head.pieces("big:old"), marked), "big:plain": marked}
+    rows = {"big:old": large.packed(head), **dict.fromkeys(head.chunk_names("big:old"), marked), "big:plain": marked}
     dumped = msgspec.json.encode([{"key": key, "value_base64": value} for key, value in rows.items()])
     (tmp_path / "file").write_bytes(marked)
     assert dht("load", "-", stdin=dumped).code == dht("load", str(tmp_path), "--prefix", "big:").code == 0

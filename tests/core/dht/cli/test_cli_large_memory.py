@@ -27,7 +27,7 @@ def client(cluster: Any) -> Iterator[SyncDHTClient]:
         client.connect(cluster.connect)
         yield client
         client.delete_large(KEY)
-        client.delete_prefix(large.pieces_under(KEY))
+        client.delete_prefix(large.chunks_under(KEY))
 
 
 def test_exports_stream_a_value_and_restart_if_it_is_replaced(
@@ -57,7 +57,7 @@ def test_exports_stream_a_value_and_restart_if_it_is_replaced(
 @pytest.mark.parametrize("name", [large.new_id(KEY, "0" * 16), "0" * 16])
 def test_a_manifest_is_loaded_only_with_all_of_its_chunks(name: str, dht: Any, client: SyncDHTClient) -> None:
     head = large.LargeHead(3, 2, name)
-    manifest, first, last = (KEY, large.packed(head)), *zip(head.pieces(KEY), (b"ab", b"c"), strict=True)
+    manifest, first, last = (KEY, large.packed(head)), *zip(head.chunk_names(KEY), (b"ab", b"c"), strict=True)
 
     def load(*rows: tuple[str, bytes]) -> tuple[int, bytes | None]:
         lines = msgspec.json.encode([{"key": key, "value_base64": value} for key, value in rows])
@@ -112,7 +112,7 @@ def test_journals_are_exported_in_parts_and_reported_if_one_is_missing(
     client.delete_prefix("chats:")
     assert dht("load", "-", stdin=rows).code == 0
     assert [wait(chat.newest()) for chat in chats] == [records, records[1:]]
-    client.delete(next(iter(client.iterate_keys(journals.piece("chats:a", "")))))
+    client.delete(next(iter(client.iterate_keys(journals.chunk_key("chats:a", "")))))
     dumped = dht("dump", "chats:")
     assert dumped.code == dht("load", "-", stdin=dumped.out).code == 26
     client.delete_prefix("chats:")

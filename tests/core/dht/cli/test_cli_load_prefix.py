@@ -50,8 +50,8 @@ async def test_collections_are_readable_under_a_prefix_without_the_original(ttl_
 
 
 def test_journals_move_and_chunked_manifests_are_refused() -> None:
-    chunk = journals.piece("a:b", "0" * 16)
-    assert columns("x:").pair("-", chunk, b"v") == LoadItem("-", journals.piece("x:a:b", "0" * 16), b"v")
+    chunk = journals.chunk_key("a:b", "0" * 16)
+    assert columns("x:").pair("-", chunk, b"v") == LoadItem("-", journals.chunk_key("x:a:b", "0" * 16), b"v")
     assert columns("x:").pair("-", "journal:of mine", b"v").key == "x:journal:of mine"
     manifest = large.packed(large.LargeHead(2, 1, large.new_id("k", "0" * 16)))
     assert "without --prefix" in columns("x:").pair("-", "k", manifest).error

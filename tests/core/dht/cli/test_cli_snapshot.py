@@ -32,7 +32,7 @@ from agi.core.dht.node.handlers.queries import Queries
 from agi.core.dht.node.http.prometheus import NodeSamples
 from agi.core.dht.parts.redis_trees import NODE_PREFIX
 from agi.core.dht.protocol.catalog import ACCESS, ROW_OF, WRITES
-from agi.core.dht.protocol.roles import Role, RoleOrder, pack, unpack_table
+from agi.core.dht.protocol.roles import Role, RoleCommand, pack, unpack_table
 from agi.core.dht.protocol.wire.messages import Query
 from agi.core.dht.redis.engine import endpoints
 from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE
@@ -387,7 +387,7 @@ async def test_only_admins_take_snapshots_and_roles_are_restored(tmp_path, nodes
     certificates.make("agent", "agents")
     async with nodes_on_disk(1, certificates=certificates) as source:
         admin, writer = await source.client(host="root"), await source.client(host="writer")
-        await admin._core.live().query("n0", "access", pack(RoleOrder("set", "agents", Role(read=("key:",)))))
+        await admin._core.live().query("n0", "access", pack(RoleCommand("set", "agents", Role(read=("key:",)))))
         await admin.put_many(DATA)
         with pytest.raises(errors.AccessDenied):
             await writer.snapshot()

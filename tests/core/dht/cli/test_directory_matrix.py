@@ -231,11 +231,11 @@ class Operator:
 
     def open(self):
         before = {*self.path.glob("dht.*")}
-        places = autostart.reach_folder(str(self.path))
+        places = autostart.reach_directory(str(self.path))
         if places[0].startswith("unix:"):
             return self._open()
         assert {*self.path.glob("dht.*")} == before
-        with mock.patch.object(autostart, "reach_folder", return_value=places):  # Spares the wait for the members.
+        with mock.patch.object(autostart, "reach_directory", return_value=places):  # Spares the wait for the members.
             try:
                 return self._open(connect_timeout=0.5)
             except DHTError as error:

@@ -14,7 +14,7 @@ from cluster import Cluster
 from agi.core.dht import AccessDenied, SyncDHTClient
 from agi.core.dht.cognitive import PlanCache, SkillRegistry
 from agi.core.dht.local_mode.new_store import NewStore
-from agi.core.dht.protocol.roles import Role, RoleOrder, pack
+from agi.core.dht.protocol.roles import Role, RoleCommand, pack
 
 SERVE = "--host 127.0.0.1 --port 0 --path new/store"
 COMMANDS = [
@@ -87,7 +87,7 @@ CALLS = {
 
 async def user(cluster, admin, writes):
     cluster.certificates.make("user", "partial")
-    await admin._core.live().query("n0", "access", pack(RoleOrder("set", "partial", Role(("",), (writes,), ()))))
+    await admin._core.live().query("n0", "access", pack(RoleCommand("set", "partial", Role(("",), (writes,), ()))))
     return await cluster.client(host="user")
 
 

@@ -86,7 +86,7 @@ class RedisServer:
     persisted."""
 
     def __init__(self, folder: Path, *options: str) -> None:
-        self._folder = folder
+        self._directory = folder
         self._options = options
         with socket.socket() as probe:
             probe.bind(("127.0.0.1", 0))
@@ -95,7 +95,7 @@ class RedisServer:
         self._process: subprocess.Popen[str] | None = None
 
     def start(self) -> None:
-        command = ["redis-server", "--port", str(self.port), "--bind", "127.0.0.1", "--dir", str(self._folder)]
+        command = ["redis-server", "--port", str(self.port), "--bind", "127.0.0.1", "--dir", str(self._directory)]
         command += ["--save", "", *(self._options or ("--appendonly", "no"))]
         self._process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
         assert self._process.stdout is not None
@@ -144,7 +144,7 @@ class Site:
         self.sealed = way == "sealed"
         self.files = way == "files"
         self.keeps = kind != "memory"
-        self._folder = folder / f"store{next(_numbers)}"
+        self._directory = folder / f"store{next(_numbers)}"
         self.redis_url = redis_url
         self._prefix = f"node{next(_numbers)}"
         self._key_file = folder / "node.key"
@@ -177,7 +177,7 @@ class Site:
             return MemoryStore(token_of)
         cipher = RecordCipher(self._key_file) if self.sealed else None
         if self.kind == "rocksdb":
-            store = RocksStore(self._folder, token_of, wal_sync=WalSync.NONE, cipher=cipher)
+            store = RocksStore(self._directory, token_of, wal_sync=WalSync.NONE, cipher=cipher)
             store.large_bytes = 0 if self.files else store.large_bytes
             return store
         return RedisStore(self.redis_url, self._prefix, token_of, cipher=cipher)

@@ -13,7 +13,7 @@ from cluster import CLOCK, Cluster
 from samples import SAMPLES
 
 from agi.core.dht.errors import DHTError, LinkClosed
-from agi.core.dht.membership.changes import MemberOrder
+from agi.core.dht.membership.changes import MemberCommand
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.protocol.formats.record import pack
 from agi.core.dht.protocol.registers.consensus import State, ballot, register_of
@@ -121,7 +121,7 @@ def fitting(cluster: Cluster) -> list[Message]:
         EpochAccept(7, 2, (1, 7), news),
         *(Query(8, what, 500, b"k") for what in ("topology", "history", "status", "stats", "locate", "repair_state")),
         Query(9, "repair", 500, bytes(16)),
-        Query(10, "change", 500, msgspec.msgpack.encode(MemberOrder("weight", "n1", 2.0))),
+        Query(10, "change", 500, msgspec.msgpack.encode(MemberCommand("weight", "n1", 2.0))),
         Scan(11, 2, 500, b"", b"", 10),
         ReplicaScan(12, 1, "", b"", b"", 10, 1000),
         ReplicaWrite(13, 1, "", REPAIR, [b"k"], [pack(b"k", b"v", 1 << 58, 7)]),

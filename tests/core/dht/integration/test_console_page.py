@@ -190,7 +190,7 @@ async def test_every_view_distinguishes_empty_unknown_stale_and_truncated_data(
     async with Cluster(3, settings=settings) as cluster, _tab(cluster, tmp_path) as tab:
         client = await cluster.client(timeout=WAIT_S)
         for node in cluster.living():
-            await node.queue_stats.look()
+            await node.queue_stats.poll()
         for view, (empty, _, _) in PANELS.items():
             await tab.shows(view, empty)
 
@@ -211,7 +211,7 @@ async def test_every_view_distinguishes_empty_unknown_stale_and_truncated_data(
         cluster.node(0).metrics.slow.extend([(1, "Put", 1, 1, "trace")] * 2)
         async with client.lock("a", ttl=600), client.lock("b", ttl=600):
             for node in cluster.living():
-                await node.queue_stats.look()
+                await node.queue_stats.poll()
             for view, (_, _, more) in PANELS.items():
                 await tab.shows(view, more)
 

@@ -17,7 +17,7 @@ from process_harness import NodeProcess, environment, start
 
 from agi.core.dht import DHTClient, SyncDHTClient
 
-TRIES_MAX = 10
+ATTEMPTS_MAX = 10
 """The test cannot reserve a port for a server that binds it alone. If another program takes it first, the test tries
 others."""
 PORTS = range(10_000, 29_000)
@@ -74,7 +74,7 @@ async def start_three(folder: Path, tmp: Path, ports: Sequence[int], order: Sequ
 @asynccontextmanager
 async def three_servers(folder: Path, tmp: Path, order: Sequence[int]) -> AsyncIterator[list[int]]:
     rng = random.Random(os.getpid())
-    for left in reversed(range(TRIES_MAX)):
+    for left in reversed(range(ATTEMPTS_MAX)):
         ports = three_ports(rng)
         try:
             nodes = await start_three(folder, tmp, ports, order)

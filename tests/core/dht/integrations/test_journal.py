@@ -16,7 +16,7 @@ from agi.core.dht.integrations import journal
 from agi.core.dht.integrations.journal import Journal
 from agi.core.dht.integrations.keyspace import OwnKeys
 from agi.core.dht.parts import declared, parts_below, parts_of
-from agi.core.dht.parts.journals import CHUNKS, MARK, JournalHead, RecordRun, opened, packed, piece
+from agi.core.dht.parts.journals import CHUNKS, MARK, JournalHead, RecordRun, chunk_key, opened, packed
 from agi.core.dht.parts.reserved import is_internal
 
 
@@ -222,7 +222,7 @@ async def test_the_manifest_stays_small_however_many_large_records_there_are(tin
         client = await cluster.client()
         old = RecordRun(1, 70, "0123456789abcdef")
         await client.put_many(
-            {"j": packed(JournalHead([old])), piece("j", old.id): msgspec.msgpack.encode([bytes(70)])}
+            {"j": packed(JournalHead([old])), chunk_key("j", old.id): msgspec.msgpack.encode([bytes(70)])}
         )
         held, records = Journal(client, "j", small_bytes=20), [bytes(70)]
         for number in range(60):

@@ -13,7 +13,7 @@ from cluster import Cluster
 from agi.core.dht import AccessDenied, BatchError, DHTClient, InvalidRequest
 from agi.core.dht.integrations.base import Integration
 from agi.core.dht.integrations.keyspace import FREE, NOTES, OwnKeys, _marker_key, is_word, owner, tagged
-from agi.core.dht.parts.journals import piece
+from agi.core.dht.parts.journals import chunk_key
 from agi.core.dht.parts.reserved import RESERVED_PREFIXES
 from agi.core.dht.redis.model.values import prefix_of
 from agi.core.dht.types import VALUE_BYTES_MAX
@@ -174,7 +174,7 @@ async def test_untagged_data_under_a_reserved_word_is_distinguished_from_interna
         await client.queue("mail").add(b"x" * 1000, key="once")
         await client.queue("mail").add(b"x", delay=100)
         await client.put_large("book", bytes(VALUE_BYTES_MAX + 1))
-        await client.put_many({piece("thread", "0" * 16): b"", f"{prefix_of(1)}a": b""})
+        await client.put_many({chunk_key("thread", "0" * 16): b"", f"{prefix_of(1)}a": b""})
         async with client.lock("job"):
             pass
         internal = [key async for key in client.iterate_keys("")]

@@ -11,7 +11,7 @@ import pytest
 from agi.core.dht.errors import ConfigError, ConnectFailed
 from agi.core.dht.launch import interfaces, member
 from agi.core.dht.launch.hosts import LaunchPlan, find_places, hosts_named, on_hosts
-from agi.core.dht.launch.messages import LaunchOrder, MemberPlace, Members, Seat
+from agi.core.dht.launch.messages import LaunchCommand, MemberPlace, Members, Seat
 from agi.core.dht.launch.nodes import LaunchedNodes
 
 PLACES = [
@@ -24,7 +24,7 @@ PLACES = [
 def test_a_slurm_job_uses_one_srun_without_inherited_options(tmp_path: Path) -> None:
     job = {"SLURM_JOB_ID": "7", "SLURM_JOB_NUM_NODES": "3", "PATH": f"{tmp_path}"}
     with pytest.raises(ConfigError, match="`srun` was not found in Slurm job 7"):
-        find_places(LaunchOrder(), 2, job)
+        find_places(LaunchCommand(), 2, job)
     srun = tmp_path / "srun"
     srun.write_text("#!/bin/sh\n")
     srun.chmod(0o755)
@@ -34,21 +34,21 @@ def test_a_slurm_job_uses_one_srun_without_inherited_options(tmp_path: Path) -> 
     )
     wishes = dict.fromkeys(meant_for_the_program.split(), "1")
     job |= {"SLURM_CONF": "/etc/slurm.conf", "SLURM_JOB_NODELIST": "n[1-3]", "SLURM_WORKING_CLUSTER": "c:n0:6817"}
-    places = find_places(LaunchOrder(network="ib0"), 2, {**job, **wishes})
+    places = find_places(LaunchCommand(network="ib0"), 2, {**job, **wishes})
     (command,) = places.commands
     assert command[0] == str(srun) and {"--nodes=3", "--ntasks=6", "--ntasks-per-node=2", "--wait=0"} <= {*command}
-    assert places.orders == [LaunchOrder(network="ib0")]
+    assert places.orders == [LaunchCommand(network="ib0")]
     assert (places.count, places.job, places.environment) == (6, "job-7", job)
     assert not [word for word in command if "oom" in word]
     srun.write_text("#!/bin/sh\necho '  --oom-kill-step=[0|1]  whether to kill the whole step'")
-    assert "--oom-kill-step=0" in find_places(LaunchOrder(), 2, job).commands[0]
+    assert "--oom-kill-step=0" in find_places(LaunchCommand(), 2, job).commands[0]
     for variable, launcher in {"SLURM_STEP_NUM_TASKS": "srun", "OMPI_COMM_WORLD_SIZE": "mpiexec"}.items():
         with pytest.raises(ConfigError, match=f"{launcher} has started this command several times: run it once"):
-            find_places(LaunchOrder(), 1, {**job, variable: "3"})
+            find_places(LaunchCommand(), 1, {**job, variable: "3"})
 
 
 def test_outside_of_a_job_all_nodes_are_on_this_host() -> None:
-    places = find_places(LaunchOrder(port=7000), 3, {})
+    places = find_places(LaunchCommand(port=7000), 3, {})
     assert places.count == 3 and places.where == "on this host (no Slurm job)"
     host = socket.gethostname()
     assert [order.seat for order in places.orders] == [Seat(rank, rank, host, []) for rank in range(3)]
@@ -85,7 +85,7 @@ def test_a_missing_host_file_is_named(tmp_path: Path) -> None:
 
 
 def test_a_remote_shell_starts_the_members_of_other_hosts() -> None:
-    places = on_hosts(["n1", "n2"], LaunchOrder(port=7000), 2, "ssh -F 'my config'", {})
+    places = on_hosts(["n1", "n2"], LaunchCommand(port=7000), 2, "ssh -F 'my config'", {})
     assert [command[:4] for command in places.commands] == [
         ["ssh", "-F", "my config", host] for host in ("n1", "n1", "n2", "n2")
     ]
@@ -111,29 +111,29 @@ def test_node_is_given_its_peers_and_its_host_as_rack() -> None:
         return {value for option, value in itertools.pairwise(words) if option == "--set"}
 
     members = Members("job-7", PLACES)
-    words = member.arguments(LaunchOrder(settings=["node.weight=2"]), PLACES[1], members)
+    words = member.arguments(LaunchCommand(settings=["node.weight=2"]), PLACES[1], members)
     assert " ".join(words).startswith(
         "--host 10.0.0.1 --port 5001 --node-id dht-1 --stop-with-stdin --peers 10.0.0.1:5000,10.0.0.2:5000 "
         "--storage memory"
     )
     assert {"node.rack=n1", "cluster.name=job-7", "network.http_port=0", "node.weight=2"} <= settings(words)
-    words = member.arguments(LaunchOrder(port=5000, path="/data", lock_wait_ms=7), PLACES[2], members)
+    words = member.arguments(LaunchCommand(port=5000, path="/data", lock_wait_ms=7), PLACES[2], members)
     assert words[words.index("--storage") + 1] == "rocksdb" and words[words.index("--path") + 1] == "/data/dht-2"
     assert {"node.rack=n2.site", "storage.lock_wait_ms=7"} <= settings(words)
     assert "network.http_port=0" not in settings(words)
-    assert "--peers" not in member.arguments(LaunchOrder(), PLACES[0], Members("job-7", PLACES[:1]))
+    assert "--peers" not in member.arguments(LaunchCommand(), PLACES[0], Members("job-7", PLACES[:1]))
 
 
 def test_nodes_of_one_host_share_its_memory() -> None:
-    shared = member.defaults(LaunchOrder(), PLACES[0], Members("c", PLACES))
+    shared = member.defaults(LaunchCommand(), PLACES[0], Members("c", PLACES))
     assert 16 <= int(shared["DHT_STORAGE_MEMORY_MAX_MB"]) <= member.memory_bytes() / 4 / 2**20
-    assert member.defaults(LaunchOrder(), PLACES[2], Members("c", PLACES)) == {"DHT_OBSERVABILITY_LOG_LEVEL": "error"}
+    assert member.defaults(LaunchCommand(), PLACES[2], Members("c", PLACES)) == {"DHT_OBSERVABILITY_LOG_LEVEL": "error"}
 
 
 def test_nodes_of_one_host_have_a_numa_domain_each(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(member, "own_domains", lambda: [0, 2])
     four = Members("c", [MemberPlace(rank, f"n{rank // 4}", "10.0.0.1:5000") for rank in range(8)])
-    assert [member.defaults(LaunchOrder(), place, four)["DHT_NODE_NUMA"] for place in four.places] == [*"02020202"]
+    assert [member.defaults(LaunchCommand(), place, four)["DHT_NODE_NUMA"] for place in four.places] == [*"02020202"]
 
 
 def test_port_is_reserved_exclusively_for_the_node() -> None:
@@ -155,6 +155,6 @@ def test_a_network_is_an_interface_or_a_range_of_addresses() -> None:
 
 
 def test_clients_get_addresses_of_different_hosts_first() -> None:
-    with LaunchedNodes(LaunchPlan("here", "job", [], [], {}, 0), LaunchOrder()) as nodes:
+    with LaunchedNodes(LaunchPlan("here", "job", [], [], {}, 0), LaunchCommand()) as nodes:
         nodes.members = PLACES
         assert nodes.connect == "10.0.0.1:5000,10.0.0.2:5000,10.0.0.1:5001"

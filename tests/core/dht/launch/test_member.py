@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from agi.core.dht.launch import member
-from agi.core.dht.launch.messages import LaunchOrder, MemberPlace, Members
+from agi.core.dht.launch.messages import LaunchCommand, MemberPlace, Members
 
 MEMBER = """
 import os, sys
@@ -69,6 +69,6 @@ sys.exit(supervisor.keep_running(["sh", "-c", "exit 3"], None, os.environ, lambd
 
 def test_a_restarted_in_memory_node_replaces_itself() -> None:
     members = Members("c", PLACES)
-    assert member.again(LaunchOrder(), PLACES[1], members) == ["--replace", "dht-1"]
-    assert member.again(LaunchOrder(path=str(Path("/data"))), PLACES[1], members) == []
-    assert member.again(LaunchOrder(), PLACES[0], Members("c", PLACES[:1])) is None
+    assert member.again(LaunchCommand(), PLACES[1], members) == ["--replace", "dht-1"]
+    assert member.again(LaunchCommand(path=str(Path("/data"))), PLACES[1], members) == []
+    assert member.again(LaunchCommand(), PLACES[0], Members("c", PLACES[:1])) is None

@@ -11,7 +11,7 @@ import pytest
 from agi.core.dht.errors import ConfigError, DHTError, NotReady
 from agi.core.dht.launch import nodes
 from agi.core.dht.launch.hosts import LaunchPlan
-from agi.core.dht.launch.messages import LaunchOrder, MemberPlace, Seat
+from agi.core.dht.launch.messages import LaunchCommand, MemberPlace, Seat
 from agi.core.dht.launch.nodes import LaunchedNodes
 
 FAILED = """echo '{"type":"failed","rank":1,"host":"n1","code":%d}'"""
@@ -20,11 +20,11 @@ STAY = "; read members; read end"
 
 
 def start(*scripts: str) -> LaunchedNodes:
-    """Starts members that read their LaunchOrder and run these scripts."""
+    """Starts members that read their LaunchCommand and run these scripts."""
     commands = [["sh", "-c", f"read order; {script}"] for script in scripts]
-    orders = [LaunchOrder(seat=Seat(rank, 0, f"n{rank}", [])) for rank in range(len(scripts))]
+    orders = [LaunchCommand(seat=Seat(rank, 0, f"n{rank}", [])) for rank in range(len(scripts))]
     return LaunchedNodes(
-        LaunchPlan("on two hosts", "job", commands, orders, dict(os.environ), len(scripts)), LaunchOrder()
+        LaunchPlan("on two hosts", "job", commands, orders, dict(os.environ), len(scripts)), LaunchCommand()
     )
 
 

@@ -18,10 +18,16 @@ from agi.core.dht.errors import (
     from_wire,
 )
 from agi.core.dht.membership import agreement, epochs
-from agi.core.dht.membership.changes import MemberOrder
+from agi.core.dht.membership.changes import MemberCommand
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.protocol.wire.messages import FRESH, Message, ReplicaRead, ReplicaWrite, ReplicaWriteReply
-from agi.core.dht.protocol.wire.node_messages import EpochAccept, EpochPrepare, EpochReply, TopologyDigest, TopologyNews
+from agi.core.dht.protocol.wire.node_messages import (
+    EpochAccept,
+    EpochPrepare,
+    EpochReply,
+    TopologyDigest,
+    TopologyUpdate,
+)
 from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.ring.topology import Member, Topology, choose_voters, unpack
 from agi.core.dht.transport.memory import MemoryTransport
@@ -111,9 +117,9 @@ async def test_a_node_that_missed_an_epoch_learns_it_from_digests(monkeypatch: p
 
         def lose_one(src: str, dst: str, message: Message) -> object:
             if dst == "n2" and (isinstance(message, EpochPrepare | EpochAccept) or not lost):
-                if isinstance(message, TopologyNews):
+                if isinstance(message, TopologyUpdate):
                     lost.append(message)
-                return LOST if isinstance(message, EpochPrepare | EpochAccept | TopologyNews) else None
+                return LOST if isinstance(message, EpochPrepare | EpochAccept | TopologyUpdate) else None
             return None
 
         cluster.rule(lose_one)  # type: ignore[arg-type]
@@ -132,7 +138,7 @@ async def test_a_voter_finishes_what_a_dead_proposer_began(monkeypatch: pytest.M
                 accepts.append(message)
             if dst == "n0" and isinstance(message, EpochReply) and accepts:
                 return LOST
-            return LOST if src == "n0" and isinstance(message, TopologyNews | TopologyDigest) else None
+            return LOST if src == "n0" and isinstance(message, TopologyUpdate | TopologyDigest) else None
 
         cluster.rule(lose_replies)  # type: ignore[arg-type]
         task = asyncio.ensure_future(propose(cluster.node(0), "orphan"))
@@ -267,7 +273,7 @@ async def test_a_client_cannot_change_the_topology() -> None:
     async with Cluster(3) as cluster:
         topology = cluster.node(0).known_topology
         forged = topology.next(topology.members[:1], "forged", 0)
-        for message in (TopologyNews(forged.packed), EpochPrepare(1, 2, (99, 1), topology.packed)):
+        for message in (TopologyUpdate(forged.packed), EpochPrepare(1, 2, (99, 1), topology.packed)):
             wire = await cluster.wire(0)
             wire.link.send(message)
             await until(lambda wire=wire: wire.closed)
@@ -327,11 +333,11 @@ async def test_a_node_that_missed_the_end_of_a_change_accepts_the_next_one() -> 
         lagging = cluster.node(3)
 
         def unheard(src: str, dst: str, message: Message) -> tuple[float, ...] | None:
-            news = isinstance(message, TopologyNews | TopologyDigest) and "n3" in (src, dst)
+            news = isinstance(message, TopologyUpdate | TopologyDigest) and "n3" in (src, dst)
             return LOST if news and lagging.known_topology.in_transition else None
 
         cluster.rule(unheard)
-        await lagging.changes.order(MemberOrder("leave", "n4"))
+        await lagging.changes.order(MemberCommand("leave", "n4"))
         await until(lambda: "n4" not in cluster.node(0).known_topology.by_id)
         assert lagging.known_topology.in_transition
-        assert (await lagging.changes.order(MemberOrder("leave", "n2")))["note"] == "n2 leaves"
+        assert (await lagging.changes.order(MemberCommand("leave", "n2")))["note"] == "n2 leaves"

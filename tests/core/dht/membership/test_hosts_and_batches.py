@@ -14,7 +14,7 @@ from structlog.testing import capture_logs
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import ChangeRefused, InvalidRequest, OlderNode
-from agi.core.dht.membership.changes import MemberOrder
+from agi.core.dht.membership.changes import MemberCommand
 from agi.core.dht.membership.joins import Joiner, plan_join
 from agi.core.dht.node import components
 from agi.core.dht.node.lifecycle.leave import leave_on_request
@@ -279,7 +279,7 @@ async def test_nodes_still_rejoin_if_an_address_changes_while_they_are_spread() 
     async with Cluster(6, settings=HASTY) as cluster:
         client = await filled(cluster)
         unblock = cluster.rule(blocked)
-        await cluster.node(0).changes.order(MemberOrder("spread"))
+        await cluster.node(0).changes.order(MemberCommand("spread"))
         await cluster.down(2)
         cluster.addresses[2] = "n2:7100"
         await cluster.up(2)

@@ -28,7 +28,7 @@ from agi.core.dht.protocol.wire.node_messages import (
     EpochAccept,
     EpochReply,
     TopologyDigest,
-    TopologyNews,
+    TopologyUpdate,
 )
 from agi.core.dht.ring.topology import GENERATION_EPOCHS
 from agi.core.dht.ring.transition import JointSet
@@ -200,7 +200,7 @@ async def test_interrupted_recovery_is_completed_by_the_next_operator() -> None:
             if isinstance(message, EpochReply) and src == "n1" and message.accepted != (0, 0):
                 replies.append(message)
                 return ()
-            return () if dst == "n1" and isinstance(message, TopologyNews | TopologyDigest) else None
+            return () if dst == "n1" and isinstance(message, TopologyUpdate | TopologyDigest) else None
 
         end = cluster.rule(unheard)
         with pytest.raises(OutcomeUnknown, match=r"did not all confirm the recovery \(generation 2\)"):

@@ -69,7 +69,7 @@ async def test_advertises_the_route_to_the_first_peer_and_listens_on_all(book: B
 async def test_falls_back_to_its_own_address_if_no_peer_resolves(
     book: Book, routes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(whereabouts, "PATIENCE_S", 0.05)
+    monkeypatch.setattr(whereabouts, "RESOLVE_WAIT_S", 0.05)
     monkeypatch.setattr(whereabouts, "RETRY_S", 0.02)
     book |= {"here": ["10.0.0.1"], "a": ["10.0.0.2"]}
     routes({})

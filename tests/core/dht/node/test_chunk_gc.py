@@ -15,12 +15,12 @@ GRACE_MS = int(chunk_gc.GRACE_S * 1000)
 async def store(client: DHTClient, key: str, *, number: int = 0, finished: bool = True) -> set[str]:
     """Writes the keys of a large value with five tiny chunks, and returns the chunks."""
     head = LargeHead(5, 1, new_id(key, f"{number:016x}"))
-    await client.put_many(dict.fromkeys(head.pieces(key), b"x"), consistency="ALL")
+    await client.put_many(dict.fromkeys(head.chunk_names(key), b"x"), consistency="ALL")
     if finished:
         await client.put(key, packed(head))
     else:
         await client.put(work_under(key) + head.id, key.encode())
-    return set(head.pieces(key))
+    return set(head.chunk_names(key))
 
 
 async def sweep(cluster: Cluster, after_ms: int) -> int:
@@ -64,7 +64,7 @@ async def test_copied_chunks_wait_for_their_manifest(monkeypatch: pytest.MonkeyP
             key: LargeHead(5, 1, new_id(key, "0" * 16))
             for key in ("has a value", "was deleted", "is restored", "is new")
         }
-        await client.put_many({chunk: b"x" for key, head in heads.items() for chunk in head.pieces(key)})
+        await client.put_many({chunk: b"x" for key, head in heads.items() for chunk in head.chunk_names(key)})
         monkeypatch.setattr(chunk_gc, "GRACE_S", 0)
         assert [await sweep(cluster, 0) for _ in range(2)] == [0, 0]
         await client.put_many({key: packed(head) for key, head in heads.items()})
@@ -88,7 +88,7 @@ async def test_a_short_lived_node_remembers_any_number_of_orphans() -> None:
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
         heads = {f"k{n}": LargeHead(1, 1, new_id(f"k{n}", "0" * 16)) for n in range(1100)}
-        await client.put_many({head.pieces(key)[0]: b"x" for key, head in heads.items()})
+        await client.put_many({head.chunk_names(key)[0]: b"x" for key, head in heads.items()})
         await client.put_many(dict.fromkeys(heads, b"small"))
         assert await sweep(cluster, 0) == 0
         await cluster.down(0)

@@ -334,7 +334,7 @@ async def test_finished_queues_do_not_hide_a_waiting_one(monkeypatch: pytest.Mon
             await client.queue(name).add(b"job")
             if name != "z" and (job := await client.queue(name).take()):
                 await job.done()
-        await cluster.node(0).queue_stats.look()
+        await cluster.node(0).queue_stats.poll()
         assert [(queue.name, queue.waiting) for queue in cluster.node(0).queue_stats.found] == [("a", 0), ("z", 1)]
 
 
@@ -345,7 +345,7 @@ async def test_users_see_only_the_queues_that_they_may_read(monkeypatch: pytest.
         client, node = await cluster.client(), cluster.node(0)
         for name in ("anns", "secret"):
             await client.queue(name).add(b"job")
-        await node.queue_stats.look()
+        await node.queue_stats.poll()
         request = PageRequest("/console/queues", "", LOCAL, "127.0.0.1", ann)
         page, session = await _console(cluster)(request), PeerSession("client", "c", "", False, ann, permissions)
         assert page is not None
@@ -382,7 +382,7 @@ async def test_each_queue_is_counted_by_exactly_one_node() -> None:
         await client.put("queue:", b"foreign data")
         await client.put("queue:strange", b"another one")
         for place in range(3):
-            await cluster.node(place).queue_stats.look()
+            await cluster.node(place).queue_stats.poll()
         _, told = await _ask(_console(cluster), "/console/queues")
         found = [(queue["name"], queue["waiting"], queue["running"], queue["delayed"]) for queue in told["queues"]]
         assert found == [("big jobs", 199, 1, 0), ("late", 0, 0, 1)]

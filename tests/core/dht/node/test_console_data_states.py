@@ -223,7 +223,7 @@ def test_lists_are_filtered_before_they_are_limited(monkeypatch: pytest.MonkeyPa
             keys.append(page["keys"])
             after = page["next"]
         assert keys == [["z:0", "z:1"], ["z:2"]]
-        await (node := cluster.node(0)).queue_stats.look()
+        await (node := cluster.node(0)).queue_stats.poll()
         for name, field, last in (("queues", "name", "z"), ("prefixes", "prefix", "z:")):
             everyone, ann = await panel(cluster, name), await panel(cluster, name, who=ANN)
             assert len(everyone[name]) == 2 and everyone["more"] >= 2 and last not in [r[field] for r in everyone[name]]

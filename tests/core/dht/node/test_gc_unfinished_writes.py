@@ -85,7 +85,7 @@ def test_unfinished_large_value_without_a_work_record_never_takes_effect_after_g
     @in_virtual_time(3)
     async def run(cluster: Cluster) -> None:
         client, head = await cluster.client(), LargeHead(3, 1, new_id("k", "0" * 16))
-        await client.put_many(dict.fromkeys(head.pieces("k"), b"x"))
+        await client.put_many(dict.fromkeys(head.chunk_names("k"), b"x"))
         await asyncio.sleep(0.1)
         version = await client.put_large("k", b"old")
         node, other = await crash_during(cluster, "k", core_of(client).write("k", packed(head), None, version, None))

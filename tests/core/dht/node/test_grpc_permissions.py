@@ -19,7 +19,7 @@ from agi.core.dht.errors import AccessDenied, StorageCorrupt
 from agi.core.dht.parts.redis_lists import LONG_LIST, MARK, SequenceHead
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment
-from agi.core.dht.protocol.roles import Role, RoleOrder, pack
+from agi.core.dht.protocol.roles import Role, RoleCommand, pack
 
 ENTRY = pb.BatchPutRequest.Entry(key="k", value=b"v")
 ITEM = pb.PutItemsRequest.Item(key="k", vector=[1, 0])
@@ -90,7 +90,7 @@ async def test_denied_key_does_not_fail_its_batch(tmp_path: Path) -> None:
     certificates.make("ann", "partial")
     async with Cluster(1, certificates=certificates) as cluster:
         admin, role = await cluster.client(), Role(("c:ok",), ("c:ok",))
-        await admin._core.live().query("n0", "access", pack(RoleOrder("set", "partial", role)))
+        await admin._core.live().query("n0", "access", pack(RoleCommand("set", "partial", role)))
         items = await admin.collection("c:", dims=1)
         await admin.put("c:no", b"secret")
         async with serving(cluster.node(0), caller=certificates.user("ann")) as served:

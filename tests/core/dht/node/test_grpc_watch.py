@@ -14,7 +14,7 @@ from served import INVALID, UNAVAILABLE, Served, failure, serving
 from wine import large_grpc_messages
 
 from agi.core.dht.proto import dht_pb2 as pb
-from agi.core.dht.protocol.roles import Role, RoleOrder, pack
+from agi.core.dht.protocol.roles import Role, RoleCommand, pack
 from agi.core.dht.watch import subscriptions
 
 
@@ -70,13 +70,13 @@ async def test_a_caller_watches_what_its_roles_allow(tmp_path: Path) -> None:
     async with Cluster(1, factor=1, certificates=certificates) as cluster:
         admin = await cluster.client()
         order = admin._core.live().query
-        await order("n0", "access", pack(RoleOrder("set", "agent", Role(("plan:",), (), ()))))
+        await order("n0", "access", pack(RoleCommand("set", "agent", Role(("plan:",), (), ()))))
         async with serving(cluster.node(0), caller=cluster.identity("ann")) as served:
             status, _ = await failure(_watch(served, prefix="").read())
             assert status is StatusCode.PERMISSION_DENIED
             stream = _watch(served, prefix="plan:")
             assert (await stream.read()).complete
-            await order("n0", "access", pack(RoleOrder("set", "agent", Role(("job:",), (), ()))))
+            await order("n0", "access", pack(RoleCommand("set", "agent", Role(("job:",), (), ()))))
             await asyncio.sleep(0.1)
             await admin.put("plan:1", b"secret")
             status, _ = await failure(stream.read())

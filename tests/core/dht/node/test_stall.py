@@ -17,7 +17,7 @@ from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.node.stall import STALL_S
 from agi.core.dht.observability.cluster_state import ClusterState
 from agi.core.dht.protocol.wire.messages import ReplicaRead
-from agi.core.dht.protocol.wire.node_messages import TopologyNews
+from agi.core.dht.protocol.wire.node_messages import TopologyUpdate
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.base import RecordBatch, SyncDone
 
@@ -99,7 +99,7 @@ async def test_a_committer_that_rejects_all_writes_is_reported(
 
 async def test_requests_that_wait_for_a_topology_are_reported_until_abandoned(cluster: Cluster) -> None:
     node, peer = cluster.node(0), cluster.node(1)
-    cluster.rule(lambda src, dst, message: LOST if isinstance(message, TopologyNews) else None)
+    cluster.rule(lambda src, dst, message: LOST if isinstance(message, TopologyUpdate) else None)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(1):
             await peer.calls.call("n0", ReplicaRead(0, node.epoch + 1, "", [b"k"]))

@@ -102,7 +102,7 @@ def test_prefix_role_grants_access_to_exactly_one_queue() -> None:
     may = Permissions((prefix,), (prefix,))
     for keys, allowed in ((jobs, True), (QueueKeys("jobs2"), False), (QueueKeys("jobs:2"), False)):
         assert may.does(Op(b"", keys.head.encode(), QUEUE)) is allowed
-        assert may.reads(keys.bell("w").encode()) is may.writes(keys.piece(b"p").encode()) is allowed
+        assert may.reads(keys.wake_key("w").encode()) is may.writes(keys.chunk_key(b"p").encode()) is allowed
     assert not Permissions((prefix,)).does(Op(b"", jobs.head.encode(), QUEUE)), "a read-only user cannot take jobs"
 
 

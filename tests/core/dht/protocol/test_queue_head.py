@@ -89,24 +89,24 @@ def test_a_worker_sweeps_for_delayed_jobs_when_the_first_is_due() -> None:
     store.do(JobsDue(10_000))
     store.do(JobsDue(20_000))
     store.now_ms = 9000
-    assert not store.do(NextJobs("a", [1])).look
+    assert not store.do(NextJobs("a", [1])).sweep
     store.now_ms = 10_000
-    first = store.do(NextJobs("a", [1])).look
+    first = store.do(NextJobs("a", [1])).sweep
     assert first
     store.do(JobsDue(10_000))
     answer = store.do(NextJobs("b", [1]))
-    assert not answer.look and 15_000 <= answer.look_ms < 16_000, "a is sweeping, but may crash"
+    assert not answer.sweep and 15_000 <= answer.sweep_ms < 16_000, "a is sweeping, but may crash"
     store.now_ms = 1000
-    assert store.do(NextJobs("b", [1])).look, "a clock that was ahead delays no sweep"
+    assert store.do(NextJobs("b", [1])).sweep, "a clock that was ahead delays no sweep"
     store.now_ms += 6000
-    assert store.do(NextJobs("b", [1])).look, "a has died"
+    assert store.do(NextJobs("b", [1])).sweep, "a has died"
     store.do(JobsDue(0, first))
     store.now_ms += 6000
-    last = store.do(NextJobs("b", [1])).look
+    last = store.do(NextJobs("b", [1])).sweep
     assert last > first, "a's sweep is complete, but b crashed during its own"
     store.do(JobsDue(0, last))
     store.now_ms += 6000
-    assert not store.do(NextJobs("b", [1])).look
+    assert not store.do(NextJobs("b", [1])).sweep
 
 
 def test_coordinator_applies_queue_commands_idempotently() -> None:

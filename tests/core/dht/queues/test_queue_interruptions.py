@@ -112,7 +112,7 @@ async def test_dump_includes_or_reports_a_job_that_keeps_moving(client: DHTClien
         left -= 1
         if left >= 0:
             await (
-                queue._adding.look(await queue._adding.now_ms() + 2_000_000) if via == "retry" else queue.retry_dead()
+                queue._adding.sweep(await queue._adding.now_ms() + 2_000_000) if via == "retry" else queue.retry_dead()
             )
         async for entry in outside(dump):
             yield entry
@@ -135,7 +135,7 @@ async def test_a_dump_of_a_busy_queue_is_complete_unless_its_marks_expire(client
         """A new job fails, is retried and succeeds, and the dump never sees it."""
         await queue.add(b"new")
         await fail_next(queue, delay=1000)
-        await queue._adding.look(await queue._adding.now_ms() + 2_000_000)
+        await queue._adding.sweep(await queue._adding.now_ms() + 2_000_000)
         job = await queue.take()
         assert job is not None
         await job.done()

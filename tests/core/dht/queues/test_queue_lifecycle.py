@@ -18,7 +18,7 @@ from agi.core.dht.node import queue_stats
 from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.protocol.formats.chunked_list import PIECE
 from agi.core.dht.protocol.registers.queues import JobsDue
-from agi.core.dht.protocol.roles import Role, RoleOrder, pack
+from agi.core.dht.protocol.roles import Role, RoleCommand, pack
 from agi.core.dht.queues import admin
 from agi.core.dht.queues.operations import QueueKeys
 
@@ -27,7 +27,7 @@ async def poll(cluster: Cluster) -> dict[str, tuple[int, int, int]]:
     """Returns the reported numbers of waiting, delayed and dead-lettered jobs."""
     await asyncio.sleep(0.05)  # Every replica gets the latest writes.
     for node in cluster.living():
-        await node.queue_stats.look()
+        await node.queue_stats.poll()
     rows = [row for node in cluster.living() for row in node.queue_stats.found]
     return {row.name: (row.waiting, row.delayed, row.dead) for row in rows}
 
@@ -49,7 +49,7 @@ def test_finished_queues_cost_no_requests_and_are_then_removed(page_keys: int, m
         await client.queue(names[0])._adding.change(JobsDue(1))  # Its delayed job has run already.
         await client.close()
         client = await cluster.client()
-        await client.put(QueueKeys(names[1]).piece(b"orphan"), b"left by a producer that crashed")
+        await client.put(QueueKeys(names[1]).chunk_key(b"orphan"), b"left by a producer that crashed")
         await poll(cluster)
         await poll(cluster)
         await cluster.down(0)
@@ -76,10 +76,10 @@ async def test_nodes_delete_the_old_orphaned_chunks_of_a_queue_in_use(cluster: C
     queue, bodies = client.queue("jobs"), [b"%d" % number + b" " * 600 for number in range(60)]
     for body in bodies:  # Each gets its own chunk, and there are enough for an index chunk.
         await queue.add(body)
-    await client.put(old := queue._keys.piece(b"old"), b"")
-    await client.put(queue._keys.piece(b"expanded index"), b"", ttl_seconds=3600)
+    await client.put(old := queue._keys.chunk_key(b"old"), b"")
+    await client.put(queue._keys.chunk_key(b"expanded index"), b"", ttl_seconds=3600)
     await asyncio.sleep(2)
-    await client.put(queue._keys.piece(b"about to be referenced"), b"")
+    await client.put(queue._keys.chunk_key(b"about to be referenced"), b"")
     before = set(await keys(client))
     with mock.patch.object(admin, "OLD_S", 1):
         await cluster.node(0).chores.run_now("queue_chunks")
@@ -94,11 +94,11 @@ def test_nodes_delete_old_chunks_of_queues_without_a_head(page_keys: int, monkey
     @in_virtual_time(5)
     async def run(cluster: Cluster) -> None:
         client, queues = await cluster.client(), [QueueKeys(name) for name in ("a", "a:b", "b")]
-        await client.put_many({each.piece(bytes([number])): b"" for each in queues for number in range(4)})
+        await client.put_many({each.chunk_key(bytes([number])): b"" for each in queues for number in range(4)})
         others = ["queue:", "queue:a:job-key:x:piece:1", "queue:a:notes", "queue:x:y:piece:1"]
         await client.put_many(dict.fromkeys(others, b""))
         await asyncio.sleep(2)
-        await client.put(young := queues[1].piece(b"about to be referenced"), b"")
+        await client.put(young := queues[1].chunk_key(b"about to be referenced"), b"")
         for node in cluster.living():
             await node.chores.run_now("queue_chunks")
         assert await keys(client) == sorted([*others, young])
@@ -175,7 +175,7 @@ async def test_a_refused_call_leaves_nothing_behind(user: str, tmp_path: Path) -
     certificates.make("ann", "worker")
     async with Cluster(1, factor=1, certificates=certificates) as cluster:
         client, role = await cluster.client(), Role(() if "write" in user else ("queue:",), ("queue:",), ())
-        await client._core.live().query("n0", "access", pack(RoleOrder("set", "worker", role)))
+        await client._core.live().query("n0", "access", pack(RoleCommand("set", "worker", role)))
         await (client.queue("jobs").add(b"job") if "write" in user else client.put("queue:jobs:head", b"foreign"))
         async with DHTClient.open(cluster.addresses[0], identity=str(tmp_path / "ann.pem")) as ann:
             queue = ann.queue("jobs")
@@ -209,7 +209,7 @@ async def test_the_sweep_keeps_the_chunks_below_a_missing_index(dead_lettered: b
         for number in range(300):
             await queue.add(b"%04d" % number + bytes(600))
         index = next(run for run in (await queue._adding.head()).runs if run.level > PIECE)
-        saved = await client.get(key := queue._keys.piece(index.id))
+        saved = await client.get(key := queue._keys.chunk_key(index.id))
         await client.delete(key)
 
         async def work(body: bytes) -> None:

@@ -15,7 +15,7 @@ from certificates import Certificates
 from cluster import Cluster, ThreadedCluster
 
 from agi.core.dht import SyncDHTClient
-from agi.core.dht.protocol.roles import Role, RoleOrder, pack
+from agi.core.dht.protocol.roles import Role, RoleCommand, pack
 
 WAIT_S = 40
 PRELUDE = """
@@ -144,7 +144,7 @@ async def test_the_lease_keeper_uses_the_certificate_of_a_restricted_user(patch:
     certificates = Certificates(tmp_path / "certs")
     certificates.make("ann", "worker")
     async with Cluster(1, factor=1, certificates=certificates) as cluster:
-        order = RoleOrder("set", "worker", Role(("queue:jobs:",), ("queue:jobs:",), ()))
+        order = RoleCommand("set", "worker", Role(("queue:jobs:",), ("queue:jobs:",), ()))
         await (await cluster.client())._core.live().query("n0", "access", pack(order))
         command = [sys.executable, "-c", patch + PRELUDE + OWN_ROLE, cluster.addresses[0], str(certificates.folder)]
         done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=WAIT_S)

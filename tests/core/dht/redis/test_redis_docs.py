@@ -19,7 +19,7 @@ from agi.core.dht.client.api.base import core_of
 from agi.core.dht.errors import AccessDenied, VersionConflict
 from agi.core.dht.parts.redis_trees import HEADS
 from agi.core.dht.protocol.access import USER, Principal
-from agi.core.dht.protocol.roles import Role, RoleOrder, pack
+from agi.core.dht.protocol.roles import Role, RoleCommand, pack
 from agi.core.dht.redis.datatypes import multi_key
 from agi.core.dht.redis.engine import endpoints, executor
 from agi.core.dht.redis.engine.command_table import LEFT_OUT, NODE_TOOLS
@@ -179,7 +179,7 @@ async def test_roles_need_the_documented_prefixes(tmp_path: Path) -> None:
     async with Cluster(1, factor=1, certificates=certificates) as cluster:
         admin, client = [await cluster.client(host=host) for host in ("client", "ann")]
         role = Role(("resp:db1:", "resp:channel:in", "resp:shard:in"), ("resp:db1:own", "resp:channel:out"))
-        await core_of(admin).live().query("n0", "access", pack(RoleOrder("set", "own", role)))
+        await core_of(admin).live().query("n0", "access", pack(RoleCommand("set", "own", role)))
         ann = Caller(admin)
         ann.session.keys, ann.session.who = Executor(client, ann.session.port.logins.own), Principal("dht", USER, "ann")
         await ann("SELECT 1")

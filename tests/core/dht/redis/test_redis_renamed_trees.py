@@ -18,7 +18,7 @@ from agi.core.dht.cli.transfer.rows import Columns
 from agi.core.dht.client.api.parts import EntryWithParts
 from agi.core.dht.node.orphan_gc import OrphanCollector
 from agi.core.dht.parts.redis_trees import NODE_PREFIX, nodes_under
-from agi.core.dht.protocol.roles import Role, RoleOrder, pack
+from agi.core.dht.protocol.roles import Role, RoleCommand, pack
 from agi.core.dht.redis import read
 from agi.core.dht.redis.engine import trees
 from agi.core.dht.redis.engine.executor import Executor
@@ -195,7 +195,9 @@ async def test_a_role_uses_a_renamed_tree_by_its_current_key_only(tmp_path: Path
         certificates.make(name, "own")
     async with Cluster(1, factor=1, certificates=certificates) as cluster:
         admin, ann, bob = [await cluster.client(host=host) for host in ("client", "ann", "bob")]
-        await admin._core.live().query("n0", "access", pack(RoleOrder("set", "own", Role(("{user}:",), ("{user}:",)))))
+        await admin._core.live().query(
+            "n0", "access", pack(RoleCommand("set", "own", Role(("{user}:",), ("{user}:",))))
+        )
         ask = Caller(admin)
         await ask(f"SADD ann:s {' '.join(map(str, range(100)))}")
         members = read(await ann.get("ann:s"))
@@ -209,7 +211,7 @@ async def test_a_role_uses_a_renamed_tree_by_its_current_key_only(tmp_path: Path
         as_bob, before = Caller(admin), await node_keys(admin)
         as_bob.session.keys = Executor(bob, ask.session.port.logins.own)
         reader = Role(("{user}:", "ann:"), ("{user}:",))
-        await admin._core.live().query("n0", "access", pack(RoleOrder("set", "own", reader)))
+        await admin._core.live().query("n0", "access", pack(RoleCommand("set", "own", reader)))
         for command in ("COPY bob:s ann:s", "RENAME bob:s ann:s", f"HSET ann:h {pairs(range(100))}"):
             with pytest.raises(AccessDenied):
                 await as_bob(command)

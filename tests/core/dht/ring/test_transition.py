@@ -28,7 +28,7 @@ from agi.core.dht.protocol.wire.messages import (
     ReplicaWriteReply,
     Scan,
 )
-from agi.core.dht.protocol.wire.node_messages import ArcListReply, ArcSumsReply, TopologyDigest, TopologyNews
+from agi.core.dht.protocol.wire.node_messages import ArcListReply, ArcSumsReply, TopologyDigest, TopologyUpdate
 from agi.core.dht.ring.topology import LEAVING, Member, Topology
 from agi.core.dht.ring.transition import JointSet
 from agi.core.dht.types import Consistency
@@ -497,7 +497,7 @@ async def test_coordinator_that_missed_the_change_is_notified_and_restarts() -> 
 @pytest.mark.parametrize("request_", [put("k", b"1", timeout_ms=300), get("k", timeout_ms=300)], ids=["put", "get"])
 async def test_a_stale_epoch_refusal_fetches_the_topology_instead_of_failing(request_: Any) -> None:
     async with Cluster(4) as cluster:
-        cluster.rule(lambda src, dst, m: LOST if isinstance(m, TopologyNews) and dst == "n0" else None)
+        cluster.rule(lambda src, dst, m: LOST if isinstance(m, TopologyUpdate) and dst == "n0" else None)
         asked: Counter[str] = Counter()
 
         def note(src: str, dst: str, message: Message) -> None:

@@ -12,7 +12,7 @@ from agi.core.dht.runtime import tasks
 
 
 async def test_a_task_that_loses_a_cancellation_is_cancelled_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tasks, "CANCEL_AGAIN_S", 0.01)
+    monkeypatch.setattr(tasks, "CANCEL_INTERVAL_S", 0.01)
     lost = 0
 
     async def deaf() -> None:
@@ -72,7 +72,7 @@ async def test_failure_during_cleanup_does_not_hide_the_cancellation() -> None:
 
 async def test_a_cancellation_waits_for_the_work_in_a_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     """Even when cancelled repeatedly, so that the caller can safely release what the work uses."""
-    monkeypatch.setattr(tasks, "CANCEL_AGAIN_S", 0.01)
+    monkeypatch.setattr(tasks, "CANCEL_INTERVAL_S", 0.01)
     may_end, ended = threading.Event(), threading.Event()
 
     def work() -> None:

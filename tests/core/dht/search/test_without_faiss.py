@@ -64,13 +64,13 @@ def test_helper_that_fails_to_start_is_retried_later(
     monkeypatch.setattr(faiss_index, "MODULE", "agi.core.dht.none")
     if fault == "it does not start in time":
         monkeypatch.setattr(faiss_index, "START_S", 0.0)
-    assert finds_all(vectors) and vectors._finder is None and not vectors._again_at, "one search starts no helper"
+    assert finds_all(vectors) and vectors._finder is None and not vectors._retry_at, "one search starts no helper"
     assert finds_all(vectors)
     if vectors._finder is not None:
         vectors._finder._process.wait(30)
         assert finds_all(vectors)
-    assert not vectors.has_process and vectors._again_at > 0
+    assert not vectors.has_process and vectors._retry_at > 0
     assert finds_all(vectors) and not vectors.has_process, "it waits before it tries again"
-    vectors._again_at = 0.0
+    vectors._retry_at = 0.0
     monkeypatch.setattr(faiss_index, "START_S", 60.0)
     assert finds_all(vectors) and vectors._finder is not None

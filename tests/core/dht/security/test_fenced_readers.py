@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from certificates import Certificates
 from cluster import Cluster
-from test_custom_roles import AGENT, RoleOrder, _order
+from test_custom_roles import AGENT, RoleCommand, _order
 
 from agi.core.dht import DHTClient, Fence, FenceRejected, WrongFence
 from agi.core.dht.protocol.registers.fences import READERS_MAX
@@ -28,7 +28,7 @@ async def test_read_only_user_cannot_bind_a_key_to_a_lock(tmp_path: Path) -> Non
     certificates.make("ann", "agent")
     async with Cluster(1, certificates=certificates) as cluster:
         admin = await cluster.client()
-        await _order(admin, RoleOrder("set", "agent", AGENT))
+        await _order(admin, RoleCommand("set", "agent", AGENT))
         ann = await cluster.client(host="ann")
         await admin.put("skill:a", b"1")
         former, current = [await turn(ann, "agent:ann:lock") for _ in range(2)]

@@ -9,7 +9,7 @@ import pytest
 
 from agi.core.dht.errors import ConfigError
 from agi.core.dht.security import job_certificates
-from agi.core.dht.security.job_certificates import ADDRESSES, JobFolder, environment, identity_for, new_path
+from agi.core.dht.security.job_certificates import ADDRESSES, JobDirectory, environment, identity_for, new_path
 
 pytestmark = pytest.mark.posix  # Only `agi-dht launch` creates these directories.
 
@@ -24,15 +24,15 @@ def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return job_certificates.ROOT
 
 
-def begun() -> JobFolder:
-    folder = JobFolder(new_path())
+def begun() -> JobDirectory:
+    folder = JobDirectory(new_path())
     folder.write({ADDRESSES: "\n".join(NODES)})
     return folder
 
 
 def test_the_last_process_of_a_host_removes_the_directory(root: Path) -> None:
     first = begun()
-    second = JobFolder(first.path)
+    second = JobDirectory(first.path)
     second.write(first.read())
     assert first.path.stat().st_mode & 0o777 == 0o700
     assert {file.stat().st_mode & 0o777 for file in first.path.iterdir()} == {0o600}
@@ -115,5 +115,5 @@ def test_a_directory_that_others_can_change_is_refused(root: Path) -> None:
     path.parent.mkdir()
     path.parent.chmod(0o777)
     with pytest.raises(ConfigError, match=r"others can change it\. Choose another with --certs, .* or .* with --open"):
-        JobFolder(path)
+        JobDirectory(path)
     assert identity_for(NODES, {}) == ""

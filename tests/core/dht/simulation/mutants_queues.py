@@ -32,11 +32,11 @@ from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment
 from agi.core.dht.protocol.registers import queues as queue
 from agi.core.dht.protocol.registers.queues import (
     AddJobs,
+    ChunkStored,
     InFlightJob,
     JobClaim,
     JobsDue,
     NextJobs,
-    PieceStored,
     QueueHead,
 )
 from agi.core.dht.queues import backup, operations
@@ -228,12 +228,12 @@ def whole_run_replaced() -> AbstractContextManager[Any]:
 def late_writer_deletes() -> AbstractContextManager[Any]:
     """Q6: only its writer's first command may delete a chunk. Here a retry does too."""
 
-    def careless(head: QueueHead, command: PieceStored, now_ms: int, answer: Any) -> None:
+    def careless(head: QueueHead, command: ChunkStored, now_ms: int, answer: Any) -> None:
         if head.moves != command.name:
             answer.gone.append(command.new.id)
-        queue._piece_stored(head, command, now_ms, answer)
+        queue._chunk_stored(head, command, now_ms, answer)
 
-    return mock.patch.dict(queue._CHANGES, {PieceStored: careless})
+    return mock.patch.dict(queue._CHANGES, {ChunkStored: careless})
 
 
 def lost_worker_goes_on() -> AbstractContextManager[Any]:
@@ -258,7 +258,7 @@ def nobody_told_of_delay() -> AbstractContextManager[Any]:
     change = QueueSteps.change
 
     async def careless(self: QueueSteps, command: Any) -> Any:
-        if isinstance(command, JobsDue) and command.ms and not command.look:
+        if isinstance(command, JobsDue) and command.ms and not command.sweep:
             return None
         return await change(self, command)
 

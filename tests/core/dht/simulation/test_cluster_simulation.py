@@ -28,7 +28,7 @@ from agi.core.dht.protocol.wire.messages import (
     RegisterPromises,
     ReplicaWrite,
 )
-from agi.core.dht.protocol.wire.node_messages import EpochPrepare, EpochReply, TopologyNews
+from agi.core.dht.protocol.wire.node_messages import EpochPrepare, EpochReply, TopologyUpdate
 from agi.core.dht.replica.identity import Ledger, Promise
 from agi.core.dht.ring.topology import Member, Topology
 from agi.core.dht.storage.base import RecordBatch
@@ -284,9 +284,9 @@ def test_a_hello_with_non_durable_state_is_detected() -> None:
         await store.put_meta("topology", second.packed)
         # n1 adopted the second one while this message was in flight.
         watch("n1", "n2", _hello(vote=b"v", topology=first.packed))
-        watch("n1", "n2", TopologyNews(second.packed))
+        watch("n1", "n2", TopologyUpdate(second.packed))
         assert len(cluster.findings) == 2
-        watch("n2", "n1", TopologyNews(first.next(first.members, "another", 0).packed))
+        watch("n2", "n1", TopologyUpdate(first.next(first.members, "another", 0).packed))
         assert [finding.check for finding in cluster.findings[2:]] == ["one epoch", "durable"]
 
     _in_cluster(body)

@@ -17,7 +17,7 @@ from simulated import Echo, batch_of, reopen, simulate
 from agi.core.dht.errors import ConnectFailed, StorageError, StorageFull
 from agi.core.dht.protocol.formats.record import pack
 from agi.core.dht.protocol.wire.messages import Goodbye, Query, ReplicaWrite
-from agi.core.dht.protocol.wire.node_messages import EpochPrepare, TopologyNews
+from agi.core.dht.protocol.wire.node_messages import EpochPrepare, TopologyUpdate
 from agi.core.dht.ring.topology import Member, Topology
 from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.testing import (
@@ -290,7 +290,7 @@ def test_a_client_suffers_partitions_delays_and_message_loss() -> None:
 
 def test_faults_drop_records_or_the_next_epoch_for_some_hosts() -> None:
     first = Topology.first("dht", 3, 8, "xxh3", [Member("a", "d", "a:7000")])
-    news = [TopologyNews(first.packed), TopologyNews(first.next(first.members, "second", 0).packed)]
+    news = [TopologyUpdate(first.packed), TopologyUpdate(first.next(first.members, "second", 0).packed)]
     write = ReplicaWrite(1, 1, "", 0, [b"k"], [pack(b"k", b"v", 7, 1)], False)
 
     async def body(sim: Simulation) -> None:

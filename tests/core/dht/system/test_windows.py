@@ -26,7 +26,7 @@ from wine import not_under_wine
 
 from agi.core.dht import DHTError, SyncDHTClient, system
 from agi.core.dht.local_mode import standby
-from agi.core.dht.local_mode.address import folder_of
+from agi.core.dht.local_mode.address import directory_of
 from agi.core.dht.local_mode.lock_files import SOCKET, listener
 from agi.core.dht.security.files import write_file
 
@@ -233,7 +233,7 @@ def test_an_open_value_file_can_be_deleted(tmp_path: Path) -> None:
     ],
 )
 def test_which_strings_are_windows_paths(text: str, folder: str | None) -> None:
-    assert folder_of(text) == folder
+    assert directory_of(text) == folder
 
 
 def test_a_client_leaves_the_signal_wakeups_of_the_application_alone() -> None:

@@ -108,7 +108,7 @@ def test_wire_constants() -> None:
         "EpochAccept": 71,
         "EpochReply": 72,
         "TopologyDigest": 73,
-        "TopologyNews": 74,
+        "TopologyUpdate": 74,
         "TreeRoot": 60,
         "TreeRootReply": 61,
         "TreeNodes": 62,

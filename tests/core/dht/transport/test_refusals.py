@@ -5,7 +5,7 @@ from __future__ import annotations
 from structlog.testing import capture_logs
 
 from agi.core.dht.runtime.clock import SystemClock
-from agi.core.dht.transport.refusals import AGAIN_S, REASONS_MAX, Refusals
+from agi.core.dht.transport.refusals import REASONS_MAX, RETRY_S, Refusals
 
 
 def test_each_reason_is_logged_once_and_then_rate_limited() -> None:
@@ -13,8 +13,8 @@ def test_each_reason_is_logged_once_and_then_rate_limited() -> None:
     assert refusals.left_out("garbage", 0.0) == 0
     assert refusals.left_out("another cluster", 0.1) == 0
     assert {refusals.left_out("garbage", 1.0) for _ in range(1000)} == {None}
-    assert refusals.left_out("garbage", AGAIN_S) == 1000
-    assert refusals.left_out("garbage", AGAIN_S + 1) is None
+    assert refusals.left_out("garbage", RETRY_S) == 1000
+    assert refusals.left_out("garbage", RETRY_S + 1) is None
 
 
 def test_unbounded_distinct_reasons_are_rate_limited_too() -> None:
@@ -22,7 +22,7 @@ def test_unbounded_distinct_reasons_are_rate_limited_too() -> None:
     lines = [refusals.left_out(f"a frame of {size} bytes", 0.0) for size in range(10_000)]
     assert sum(line is not None for line in lines) == REASONS_MAX + 1
     assert len(refusals._logged) == REASONS_MAX + 1
-    assert refusals.left_out("another cluster", 2 * AGAIN_S) == 0
+    assert refusals.left_out("another cluster", 2 * RETRY_S) == 0
     assert len(refusals._logged) == 1
 
 

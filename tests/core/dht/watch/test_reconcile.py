@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from agi.core.dht.protocol.formats.record import CUT, FLAGS, HEADER, TOMBSTONE, pack, shrink
 from agi.core.dht.protocol.registers.consensus import Intent, State, ballot, register_of, unvoted
-from agi.core.dht.watch.reconcile import EXPIRED_AGAIN_MS, READ_KEYS, SETTLE_S, Reconciler
+from agi.core.dht.watch.reconcile import EXPIRED_REREAD_MS, READ_KEYS, SETTLE_S, Reconciler
 
 KEY = b"k"
 NODES = ("a", "b", "c")
@@ -172,7 +172,7 @@ def test_expired_key_is_reread_until_gone_and_costs_no_memory(told: Told) -> Non
     told.reconciler.expired(10_999, 0.0)
     assert told.reconciler.to_read(9) == [KEY]
     told.reconciler.settled(KEY, _put(999, expires_ms=10_999), 1.0)
-    told.reconciler.expired(10_999 + EXPIRED_AGAIN_MS, 2.0)
+    told.reconciler.expired(10_999 + EXPIRED_REREAD_MS, 2.0)
     assert told.reconciler.to_read(9) == [KEY], "the node's clock was behind"
     told.reconciler.settled(KEY, shrink(KEY, _put(999, expires_ms=10_999)), 3.0)
     assert told.events[-1] == (999, None) and not told.reconciler._expires
@@ -196,10 +196,10 @@ def test_expired_key_that_awaits_its_read_is_rescheduled_ever_less_often(
     told.report("ab", record)
     monkeypatch.setattr(heapq, "heappush", pushes := Mock(wraps=heapq.heappush))
     for turn in range(100):
-        told.reconciler.expired(10_000 + turn * EXPIRED_AGAIN_MS, 0.0)
+        told.reconciler.expired(10_000 + turn * EXPIRED_REREAD_MS, 0.0)
     assert pushes.call_count == 8 and told.reconciler.to_read(0) == [KEY]
     told.reconciler.settled(KEY, record, 1.0)
-    told.reconciler.expired(10_000 + 200 * EXPIRED_AGAIN_MS, 2.0)
+    told.reconciler.expired(10_000 + 200 * EXPIRED_REREAD_MS, 2.0)
     assert told.reconciler.to_read(2) == [KEY], "it was still live"
 
 

@@ -22,7 +22,7 @@ from agi.core.dht import (
     Unavailable,
     WatchEvent,
 )
-from agi.core.dht.protocol.roles import Role, RoleOrder, pack
+from agi.core.dht.protocol.roles import Role, RoleCommand, pack
 from agi.core.dht.protocol.wire.messages import (
     FRESH,
     Changes,
@@ -451,7 +451,7 @@ async def test_permissions_are_checked_at_the_start_and_when_roles_change(tmp_pa
 
         async def allow(*prefixes: str) -> None:
             await admin._core.live().query(
-                "n0", "access", pack(RoleOrder("set", "agent", Role(prefixes, ("job:",), ())))
+                "n0", "access", pack(RoleCommand("set", "agent", Role(prefixes, ("job:",), ())))
             )
 
         await allow("job:", "plan:")

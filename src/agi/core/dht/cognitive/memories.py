@@ -88,10 +88,10 @@ class MemoryIndex:
 
         async def store(tx: Transaction) -> None:
             if new is not None:  # Part of the transaction, so that a refused reference does not fix the dimensions.
-                if (held := await tx.get(definition_key(prefix))) is None:
+                if (stored := await tx.get(definition_key(prefix))) is None:
                     tx.put(definition_key(prefix), new.packed)
                 else:
-                    check_current(prefix, held, new)
+                    check_current(prefix, stored, new)
             await _delete(tx, key)
             for name, value in values.items():
                 tx.put(name, value, ttl_seconds)

@@ -266,8 +266,8 @@ class PlanCache(Generic[V]):
         try:
             return await self._client.put(_claim(name), mine, if_absent=True, ttl_seconds=lease, timeout=timeout)
         except VersionConflict:
-            held = await self._client.get_entry(_claim(name))
-            return held.version if held is not None and held.value == mine else 0
+            stored = await self._client.get_entry(_claim(name))
+            return stored.version if stored is not None and stored.value == mine else 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -299,10 +299,10 @@ class PlanClaim(Generic[V]):
                 key, self._mine, if_version=self._version, ttl_seconds=self._lease, timeout=timeout
             )
         except VersionConflict:
-            held = await client.get_entry(key, timeout=timeout)
-            if held is None or held.value != self._mine:
+            stored = await client.get_entry(key, timeout=timeout)
+            if stored is None or stored.value != self._mine:
                 return False
-            self._version = held.version  # An earlier renewal took effect after all.
+            self._version = stored.version  # An earlier renewal took effect after all.
         return True
 
     async def release(self) -> None:

@@ -37,7 +37,7 @@ from agi.core.dht.cognitive.turns import (
     unknown,
 )
 from agi.core.dht.errors import AlreadyExists, DHTError, InvalidRequest, NotFound, VersionConflict
-from agi.core.dht.parts.sessions import HEAD_PREFIX, index, indexes, named, piece, pieces
+from agi.core.dht.parts.sessions import HEAD_PREFIX, chunk_key, chunk_names, index, indexes, named
 from agi.core.dht.proto.dht_cognitive_pb2 import Session, Turn, TurnIds, Turns
 from agi.core.dht.runtime.retry import TIMEOUT_S, retry_until_known
 from agi.core.dht.transactions.attempt import KEYS_MAX
@@ -111,12 +111,12 @@ class Sessions:
             try:
                 await self._client.put(key, value, if_absent=True, ttl_seconds=self._ttl, timeout=timeout)
             except VersionConflict:
-                held = await self.get(session_id)
-                if held is None:  # Deleted concurrently; retry.
+                stored = await self.get(session_id)
+                if stored is None:  # Deleted concurrently; retry.
                     raise
-                if held.incarnation != session.incarnation and not exist_ok:
+                if stored.incarnation != session.incarnation and not exist_ok:
                     raise AlreadyExists(f"the session {session_id!r:.80} already exists") from None
-                return held
+                return stored
             return session
 
         return await retry_until_known(attempt)
@@ -283,7 +283,7 @@ class Sessions:
         start = max(older.end, moved(session) - KNOWN_TURNS)
         lacking = [
             (first, end, name)
-            for first, end, name in pieces(session)
+            for first, end, name in chunk_names(session)
             if end > start or (place is not None and first <= place < end)
         ]
         for number in range(0, len(lacking), READ_CHUNKS):
@@ -323,7 +323,7 @@ class Sessions:
         If a chunk is missing, raises _SessionDeleted if the session is gone, and otherwise NotFound. With a TTL, the
         chunk is skipped instead, because versions up to 0.8.0 let chunks expire before their session.
         """
-        wanted = [(begin, name) for begin, end, name in pieces(session) if end > first]
+        wanted = [(begin, name) for begin, end, name in chunk_names(session) if end > first]
         values = await self._client.get_many([name for _, name in wanted])
         if missing := [name for name, value in values.items() if value is None]:
             again = await self._head(session.session_id)
@@ -341,7 +341,7 @@ class Sessions:
         must be a version that was actually stored."""
         first, count = moved(session), _movable(session)
         spare = session.recent[:count]
-        name = piece(session, first, first + count)
+        name = chunk_key(session, first, first + count)
         items = {name: Turns(turns=spare).SerializeToString()}
         older = self._older.get(session.session_id)
         if older is None or older.incarnation != session.incarnation:

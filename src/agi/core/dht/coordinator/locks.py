@@ -33,7 +33,7 @@ WAKE_S = 0.5
 PLACE_S = 3.0
 """How long a waiter keeps its position in a lock's queue between two wait requests, while it tries to acquire the
 lock."""
-LOOK_S = 2.0
+AGE_TIMEOUT_S = 2.0
 """The time allowed for the round that finds a lock's age."""
 
 
@@ -195,7 +195,7 @@ class LockWaitQueues:
             deliver(reply, LockWaitReply(request.id, known_ms=age_ms or 0))
 
         if request.key.startswith(LOCK_PREFIX) and self._state(request.key).version < request.version:
-            self._run(Op(LOOK_NAME, request.key, LOOK), self._clock.monotonic() + LOOK_S, report)
+            self._run(Op(LOOK_NAME, request.key, LOOK), self._clock.monotonic() + AGE_TIMEOUT_S, report)
         else:
             report()
 

@@ -20,7 +20,7 @@ from agi.core.dht import system
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import DHTError, OutcomeUnknown, StorageCorrupt, Unavailable
 from agi.core.dht.integrations.keyspace import OwnKeys
-from agi.core.dht.parts.journals import INDEX, RECORDS, JournalHead, RecordRun, named, new_id, opened, packed, piece
+from agi.core.dht.parts.journals import INDEX, RECORDS, JournalHead, RecordRun, chunk_key, named, new_id, opened, packed
 from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.types import VALUE_BYTES_MAX
 
@@ -134,7 +134,7 @@ class Journal:
             if not run.is_index:
                 last.append(run)
                 count -= run.count
-            elif (index := await self._dht.get(piece(self._key, run.id))) is not None:
+            elif (index := await self._dht.get(chunk_key(self._key, run.id))) is not None:
                 left += opened(index).runs
             else:
                 return None
@@ -149,7 +149,7 @@ class Journal:
             if not (seen := head.runs):
                 return None
             if seen[-1].is_index:
-                if (index := await self._dht.get(piece(self._key, seen[-1].id))) is None:
+                if (index := await self._dht.get(chunk_key(self._key, seen[-1].id))) is None:
                     retries.missed(seen[-1:])
                 elif await self._replace(head, [slice(len(seen) - 1, len(seen))], [opened(index).runs]):
                     await self._delete(seen[-1:])
@@ -245,7 +245,7 @@ class Journal:
                 parts = [[group[0][first : first + CHUNK_BYTES]] for first in range(0, len(group[0]), CHUNK_BYTES)]
             ids = [new_id(RECORDS) for _ in parts]
             for id, part in zip(ids, parts, strict=True):
-                await self._dht.put_many({piece(self._key, id): _encode(part)})
+                await self._dht.put_many({chunk_key(self._key, id): _encode(part)})
             runs.append(RecordRun(len(group), sum(map(len, group)), " ".join(ids)))
         return runs
 
@@ -254,13 +254,13 @@ class Journal:
         names = named(self._key, JournalHead([*runs]))
         found: dict[str, list[bytes]] = {}
         for first in range(0, len(names), CHUNKS_AT_ONCE):
-            held = await self._dht.get_many(names[first : first + CHUNKS_AT_ONCE])
-            found |= {name: _records(value) for name, value in held.items() if value is not None}
+            stored = await self._dht.get_many(names[first : first + CHUNKS_AT_ONCE])
+            found |= {name: _records(value) for name, value in stored.items() if value is not None}
         if len(found) < len(names):
             return None
         records: list[bytes] = []
         for run in runs:
-            parts = [found[piece(self._key, id)] for id in run.ids]
+            parts = [found[chunk_key(self._key, id)] for id in run.ids]
             if len(parts) > 1:
                 records.append(b"".join(part for [part] in parts))
             else:
@@ -282,7 +282,7 @@ class Journal:
         """Moves this span of a stored manifest's segments into an index."""
         runs = head.runs[span]
         index = RecordRun(_count(runs), sum(run.size for run in runs), new_id(INDEX))
-        await self._dht.put_many({piece(self._key, index.id): packed(JournalHead(runs))})
+        await self._dht.put_many({chunk_key(self._key, index.id): packed(JournalHead(runs))})
         if not await self._replace(head, [span], [[index]]):
             await self._delete([index])
 
@@ -313,7 +313,7 @@ class _Retries:
     def __init__(self, key: str) -> None:
         self._key = key
         self._deadline = time.monotonic() + CONTENDED_S
-        self._pieces: list[str] = []
+        self._chunks: list[str] = []
         self._misses = 0
 
     def missed(self, runs: Sequence[RecordRun]) -> None:
@@ -323,9 +323,9 @@ class _Retries:
         A writer removes a chunk from the manifest before deleting it, so if the cause is a concurrent write, the next
         read sees different chunks.
         """
-        pieces = [run.id for run in runs if run.id]
-        self._misses = self._misses + 1 if pieces == self._pieces else 1
-        self._pieces = pieces
+        chunks = [run.id for run in runs if run.id]
+        self._misses = self._misses + 1 if chunks == self._chunks else 1
+        self._chunks = chunks
         if self._misses >= READS_MAX:
             raise StorageCorrupt(
                 f"the journal {self._key!r:.80} has lost records: it references chunks that are missing"

@@ -54,7 +54,7 @@ from agi.core.dht.types import SCAN_LIMIT_MAX, VALUE_BYTES_MAX, Entry
 
 T = TypeVar("T")
 
-PATIENCE_S = 30.0
+RETRY_FOR_S = 30.0
 """How long calls are retried during node failures. It covers nodes that restart after 15 s."""
 NOTES = "journal::"
 """The key prefix of the markers that record whether an integration's prefix holds data from before 0.7.0.
@@ -105,16 +105,16 @@ class OwnKeys:
     Args:
         client: returns the client. It is called for every operation, because a forked process has a different client.
         prefix: the integration's prefix. With None, names are full keys.
-        patience_s: how long calls are retried.
+        retry_for_s: how long calls are retried.
 
     Attributes:
         ttl_seconds: the default TTL of writes.
     """
 
-    def __init__(self, client: Callable[[], DHTClient], prefix: str | None, patience_s: float = PATIENCE_S) -> None:
+    def __init__(self, client: Callable[[], DHTClient], prefix: str | None, retry_for_s: float = RETRY_FOR_S) -> None:
         self._client = client
         self._prefix = prefix or ""
-        self._patience_s = patience_s
+        self._retry_for_s = retry_for_s
         self.known_start = "" if prefix is None else None
         self.ttl_seconds: float | None = None
 
@@ -275,8 +275,8 @@ class OwnKeys:
         keys = [start + name for name in names]
         gone: dict[str, bool] = {}
         for some in _slices(keys):
-            held = await self._in_slices(some if whole else [], stored_values)
-            parts = [each for key, value in held.items() for each in _part_keys(key, value)]
+            stored = await self._in_slices(some if whole else [], stored_values)
+            parts = [each for key, value in stored.items() for each in _part_keys(key, value)]
             gone |= await self._delete(some)
             await self.delete_parts(parts)
         return {key[len(start) :]: there for key, there in gone.items()}
@@ -321,9 +321,9 @@ class OwnKeys:
         try:
             return await call(self._client(), None)
         except DHTError as error:
-            if not self._patience_s or not is_retryable(error):
+            if not self._retry_for_s or not is_retryable(error):
                 raise
-        return await retry_until_known(lambda timeout: call(self._client(), timeout), self._patience_s)
+        return await retry_until_known(lambda timeout: call(self._client(), timeout), self._retry_for_s)
 
     async def _in_slices(
         self, keys: list[str], call: Callable[[DHTClient, list[str], float | None], Awaitable[dict[str, T]]]
@@ -370,9 +370,9 @@ class OwnKeys:
             other = reserved_overlap(prefix if is_word(prefix) else tagged(prefix))
             if other is not None and not await self.call_with_retries(lambda client, _: self._is_in_use(client)):
                 raise InvalidRequest(f"a prefix must not overlap the store's own keys; {prefix!r:.80} overlaps {other}")
-            held = False
+            stored = False
             try:
-                held = await (
+                stored = await (
                     self._is_legacy_prefix(client)
                     if is_word(prefix)
                     else self.call_with_retries(lambda client, _: self._is_legacy_prefix(client))
@@ -383,7 +383,7 @@ class OwnKeys:
                 return prefix  # A `WORD:` prefix writes the marker only for the benefit of other prefixes.
             if len(starts) >= STARTS_MAX:
                 starts.clear()
-            starts[prefix] = prefix if held or is_word(prefix) else tagged(prefix)
+            starts[prefix] = prefix if stored or is_word(prefix) else tagged(prefix)
         return starts[prefix]
 
     async def _is_in_use(self, client: DHTClient) -> bool:
@@ -405,14 +405,14 @@ class OwnKeys:
         with contextlib.suppress(AccessDenied):
             if (known := await client.get(marker)) is not None:
                 return known == HELD
-        held = False
+        stored = False
         with contextlib.suppress(AccessDenied):  # Without permission for the marker, every process has to scan.
-            held = await self._has_legacy_keys(client)
+            stored = await self._has_legacy_keys(client)
             try:
-                await client.put(marker, HELD if held else FREE, if_absent=True)
+                await client.put(marker, HELD if stored else FREE, if_absent=True)
             except VersionConflict:
                 return await client.get(marker) == HELD
-        return held
+        return stored
 
     async def _has_legacy_keys(self, client: DHTClient) -> bool:
         """Returns whether the prefix holds any key written by a version before 0.7.0, by scanning it."""

@@ -40,12 +40,12 @@ class Slots:
     Args:
         start: the locks are named `start` followed by a number below `count`.
         lease_s: the slot of a crashed process is free after this time.
-        patience_s: how long calls are retried during node failures.
+        retry_for_s: how long calls are retried during node failures.
     """
 
-    def __init__(self, client: DHTClient, start: str, count: int, lease_s: float, patience_s: float) -> None:
+    def __init__(self, client: DHTClient, start: str, count: int, lease_s: float, retry_for_s: float) -> None:
         self.client = client
-        self._start, self._count, self._lease_s, self._patience_s = start, count, lease_s, patience_s
+        self._start, self._count, self._lease_s, self._retry_for_s = start, count, lease_s, retry_for_s
         self._random = random.Random()
         self._line: deque[asyncio.Future[Lock]] = deque()
         self._server: asyncio.Task[None] | None = None
@@ -86,9 +86,9 @@ class Slots:
         return f"{self._start}{self._random.randrange(self._count)}"
 
     async def _try(self, name: str) -> Lock | None:
-        return await retry_until_known(lambda _: self.client.try_lock(name, ttl=self._lease_s), self._patience_s)
+        return await retry_until_known(lambda _: self.client.try_lock(name, ttl=self._lease_s), self._retry_for_s)
 
-    def _next_in_line(self) -> asyncio.Future[Lock] | None:
+    def _next_waiter(self) -> asyncio.Future[Lock] | None:
         while self._line:
             if not (turn := self._line.popleft()).done():
                 return turn
@@ -96,7 +96,7 @@ class Slots:
 
     async def _serve(self) -> None:
         """Hands slots to the callers in the line, until it is empty. An error is passed to all of them."""
-        states = _SlotStates(self.client, self._start, self._count, self._patience_s)
+        states = _SlotStates(self.client, self._start, self._count, self._retry_for_s)
         follower: asyncio.Task[list[None]] | None = None
         try:
             await states.read()
@@ -105,7 +105,7 @@ class Slots:
                 ready = states.ready()
                 if some := self._random.sample(ready, min(len(ready), len(self._line))):
                     states.postpone(some)
-                    await all_of([self._try_for_line(name) for name in some])
+                    await all_of([self._try_for_waiters(name) for name in some])
                     continue
                 follower = follower or asyncio.get_running_loop().create_task(self._follow(states))
                 with contextlib.suppress(TimeoutError):
@@ -114,7 +114,7 @@ class Slots:
                 if follower.done():
                     follower.result()
         except Exception as error:  # noqa: BLE001  # The callers raise it.
-            while self._server is asyncio.current_task() and (turn := self._next_in_line()) is not None:
+            while self._server is asyncio.current_task() and (turn := self._next_waiter()) is not None:
                 turn.set_exception(error)
         finally:
             if self._server is asyncio.current_task():
@@ -131,12 +131,12 @@ class Slots:
             await LockControl(lock).acquire(wait=True)
             self._hand_out(lock)
 
-    async def _try_for_line(self, name: str) -> None:
+    async def _try_for_waiters(self, name: str) -> None:
         if (lock := await self._try(name)) is not None:
             self._hand_out(lock)
 
     def _hand_out(self, lock: Lock) -> None:
-        if (turn := self._next_in_line()) is None:
+        if (turn := self._next_waiter()) is None:
             self.release(lock)
         else:
             turn.set_result(lock)
@@ -149,8 +149,8 @@ class _SlotStates:
         changed: set whenever a slot becomes free.
     """
 
-    def __init__(self, client: DHTClient, start: str, count: int, patience_s: float) -> None:
-        self._client, self._start, self._patience_s = client, start, patience_s
+    def __init__(self, client: DHTClient, start: str, count: int, retry_for_s: float) -> None:
+        self._client, self._start, self._retry_for_s = client, start, retry_for_s
         self._clock = core_of(client).clock
         self._due = {f"{start}{number}": 0.0 for number in range(count)}
         self._versions = dict.fromkeys(self._due, 0)
@@ -168,7 +168,9 @@ class _SlotStates:
 
     async def read(self) -> None:
         keys = [_LOCKS + name for name in self._due]
-        found = await retry_until_known(lambda within: self._client.get_entries(keys, timeout=within), self._patience_s)
+        found = await retry_until_known(
+            lambda within: self._client.get_entries(keys, timeout=within), self._retry_for_s
+        )
         for key, entry in found.items():
             if entry is not None:
                 self._note(key, entry.value, entry.version)

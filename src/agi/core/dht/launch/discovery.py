@@ -121,12 +121,12 @@ def _discovery_file(name: str) -> Path:
     if not re.fullmatch(r"\w[\w.-]{0,63}", name, re.ASCII):
         raise ConfigError(f"--name must be 1 to 64 letters, digits, dots, hyphens or underscores; got {name!r}")
     try:
-        folder = shared_home() / "named"
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        directory = shared_home() / "named"
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     except (OSError, RuntimeError) as error:
         advice = "pass AGI_DHT_CONNECT to other jobs instead"
         raise ConfigError(f"--name requires a writable home directory: {error}; {advice}") from None
-    return folder / f"{name}.json"
+    return directory / f"{name}.json"
 
 
 def _read(file: Path) -> Notice | None:

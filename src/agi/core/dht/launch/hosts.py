@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 
 from agi.core.dht.errors import ConfigError
-from agi.core.dht.launch.messages import LaunchOrder, Seat
+from agi.core.dht.launch.messages import LaunchCommand, Seat
 from agi.core.dht.runtime.byte_order_mark import without_mark
 
 MEMBER = (sys.executable, "-m", "agi.core.dht.launch.member")
@@ -64,12 +64,12 @@ class LaunchPlan:
     where: str
     job: str
     commands: list[list[str]]
-    orders: list[LaunchOrder]
+    orders: list[LaunchCommand]
     environment: dict[str, str]
     count: int
 
 
-def find_places(order: LaunchOrder, per_host: int, environ: Mapping[str, str] = os.environ) -> LaunchPlan:
+def find_places(order: LaunchCommand, per_host: int, environ: Mapping[str, str] = os.environ) -> LaunchPlan:
     """Returns the commands that start `per_host` nodes on each host of the current Slurm job, or on this host outside a
     job. Raises ConfigError if `srun` is missing, or this process is one of several parallel tasks."""
     for variable, launcher in _TASKS.items():
@@ -102,7 +102,11 @@ def _help(srun: str) -> str:
 
 
 def on_hosts(
-    hosts: Sequence[str], order: LaunchOrder, per_host: int, remote_shell: str, environ: Mapping[str, str] = os.environ
+    hosts: Sequence[str],
+    command: LaunchCommand,
+    per_host: int,
+    remote_shell: str,
+    environ: Mapping[str, str] = os.environ,
 ) -> LaunchPlan:
     """Returns the commands that start `per_host` nodes on each of `hosts` through a remote shell such as `ssh`. If
     `remote_shell` is empty, all nodes start on this host."""
@@ -119,7 +123,7 @@ def on_hosts(
             # A remote shell re-parses its arguments, so quote them.
             commands.append([*shell, host, *map(shlex.quote, MEMBER)] if shell else list(MEMBER))
             seat = Seat(place * per_host + local, local, host, others)
-            orders.append(msgspec.structs.replace(order, seat=seat))
+            orders.append(msgspec.structs.replace(command, seat=seat))
     where = f"on {', '.join(hosts)}" if len(hosts) <= SHOWN else f"on {len(hosts)} hosts"
     return LaunchPlan(where, f"{here[:40]}-{os.getpid()}", commands, orders, dict(environ), len(orders))
 

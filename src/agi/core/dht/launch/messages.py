@@ -22,7 +22,7 @@ class Seat(msgspec.Struct):
     towards: list[str]
 
 
-class LaunchOrder(msgspec.Struct):
+class LaunchCommand(msgspec.Struct):
     """The node configuration that `agi-dht launch` sends to each node's supervisor process, as its first message.
 
     Attributes:

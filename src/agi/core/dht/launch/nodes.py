@@ -24,13 +24,13 @@ import msgspec
 from agi.core.dht.config import is_loopback
 from agi.core.dht.errors import ConfigError, DHTError, NotReady
 from agi.core.dht.launch.hosts import LaunchPlan
-from agi.core.dht.launch.messages import LaunchOrder, MemberPlace, Members, NodeFailed, node_id
+from agi.core.dht.launch.messages import LaunchCommand, MemberPlace, Members, NodeFailed, node_id
 from agi.core.dht.launch.stored import StoredCluster, cluster_name
 from agi.core.dht.local import wait_ready
 from agi.core.dht.runtime.signals import ignoring_warnings
 from agi.core.dht.runtime.tasks import first_of
 from agi.core.dht.security.authority import open_authority
-from agi.core.dht.security.job_certificates import ADDRESSES, IDENTITY, JobFolder, forget
+from agi.core.dht.security.job_certificates import ADDRESSES, IDENTITY, JobDirectory, forget
 from agi.core.dht.types import parse_address
 
 END_S = 30.0
@@ -51,7 +51,7 @@ class LaunchedNodes:
         members: each node's host and address, ordered by node index. Empty until all addresses are known.
     """
 
-    def __init__(self, places: LaunchPlan, order: LaunchOrder) -> None:
+    def __init__(self, places: LaunchPlan, order: LaunchCommand) -> None:
         self.members: list[MemberPlace] = []
         self._places = places
         self._logs = order.logs
@@ -60,7 +60,7 @@ class LaunchedNodes:
         if warning := stored.check_count(places.count):
             sys.stderr.write(f"{warning}\n")
         self._identity = f"{order.certs}/{IDENTITY}" if order.certs else None
-        self._folder = JobFolder(Path(order.certs)) if order.private else None
+        self._directory = JobDirectory(Path(order.certs)) if order.private else None
         if order.certs and not order.private:
             open_authority(Path(order.certs), self.cluster)
         self._read_fd, write_fd = os.pipe()
@@ -114,11 +114,11 @@ class LaunchedNodes:
         clients find them. Empty unless the certificates were generated for this launch."""
         addresses = [place.address for place in self.members]
         forget(addresses)
-        if self._folder is None:
+        if self._directory is None:
             return {}
-        self._folder.write({ADDRESSES: "\n".join(addresses)})
-        self._folder.share()
-        return self._folder.read()
+        self._directory.write({ADDRESSES: "\n".join(addresses)})
+        self._directory.share()
+        return self._directory.read()
 
     async def _gather(self, messages: asyncio.StreamReader, timeout_s: float) -> list[MemberPlace]:
         """Waits until every launched node has reported the address that it will listen on, and returns the reports
@@ -131,7 +131,7 @@ class LaunchedNodes:
                     found[place.rank] = place
         except TimeoutError:
             there = f"{len(found)} of {self._places.count} nodes were started {self._places.where}"
-            seats = [order.seat for order in self._places.orders if order.seat is not None]
+            seats = [command.seat for command in self._places.orders if command.seat is not None]
             silent = ", ".join(dict.fromkeys(seat.host for seat in seats if seat.rank not in found))
             raise NotReady(f"after {timeout_s:g} s {there}{silent and f', not on {silent}'}") from None
         return [found[rank] for rank in sorted(found)]
@@ -160,8 +160,8 @@ class LaunchedNodes:
         if self._read_fd >= 0:
             os.close(self._read_fd)
             self._read_fd = -1
-            if self._folder is not None:
-                self._folder.close()
+            if self._directory is not None:
+                self._directory.close()
 
     def _all_ended(self, within_s: float) -> bool:
         deadline = time.monotonic() + within_s

@@ -11,7 +11,7 @@ import xxhash
 
 from agi.core.dht.config import pairs_of
 from agi.core.dht.errors import ConfigError, FolderMismatch, StorageError
-from agi.core.dht.launch.messages import LaunchOrder, node_id
+from agi.core.dht.launch.messages import LaunchCommand, node_id
 from agi.core.dht.replica.identity import stored_cluster
 from agi.core.dht.ring.topology import JOINING, Topology
 from agi.core.dht.ring.transition import majority
@@ -34,11 +34,11 @@ class StoredCluster:
         self._path = path
         self.name = ""
         topologies: list[Topology] = []
-        for folder in launched_nodes(Path(path)) if path else ():
+        for directory in launched_nodes(Path(path)) if path else ():
             from agi.core.dht.storage.rocksdb.meta import read_meta  # A launch without data needs no RocksDB.
 
             with contextlib.suppress(StorageError):  # That node will report it.
-                name, topology = stored_cluster(partial(read_meta, folder))
+                name, topology = stored_cluster(partial(read_meta, directory))
                 self.name = self.name or name
                 topologies += [topology] if topology is not None else []
             if len(topologies) == DIRECTORIES_READ:
@@ -64,15 +64,15 @@ class StoredCluster:
         return f"{found}, so the cluster runs without {', '.join(sorted(missing))}" if missing else ""
 
 
-def cluster_name(order: LaunchOrder, stored: str, job: str) -> str:
+def cluster_name(command: LaunchCommand, stored: str, job: str) -> str:
     """Returns the name of the cluster to start. Raises ConfigError if its data, certificates and settings disagree.
 
     Without any of them, each launch gets the unique name `job`, so that no node joins another launch by mistake.
     """
-    certs = "" if order.private else order.certs
-    settings = {key.removeprefix("dht."): value for key, value in pairs_of(order.settings).items()}
+    certs = "" if command.private else command.certs
+    settings = {key.removeprefix("dht."): value for key, value in pairs_of(command.settings).items()}
     names = {
-        f"the data in {order.path} belongs to": stored,
+        f"the data in {command.path} belongs to": stored,
         f"the certificates in {certs} belong to": _certified_cluster(Path(certs, IDENTITY)) if certs else "",
         "--set cluster.name names": settings.get("cluster.name", ""),
     }
@@ -80,7 +80,7 @@ def cluster_name(order: LaunchOrder, stored: str, job: str) -> str:
     if len({*given.values()}) > 1:
         raise ConfigError(", but ".join(f"{source} cluster {name}" for source, name in given.items()))
     # The launcher may not see the nodes' directories, so the same path must always give the same name.
-    kept = order.path or certs
+    kept = command.path or certs
     return next(iter(given.values()), f"files-{xxhash.xxh3_64_hexdigest(kept.encode())}" if kept else job)
 
 

@@ -8,7 +8,7 @@ SCHEME = "file:"
 _PATH_PREFIXES = ("~", *(dots + separator for dots in ("", ".", "..") for separator in {"/", os.sep}))
 
 
-def folder_of(text: object) -> str | None:
+def directory_of(text: object) -> str | None:
     """Returns the absolute path if `text` refers to a directory, otherwise None.
 
     A directory is a path object, `file:...`, or a string that starts with `/`, `./`, `../` or `~`. On Windows it
@@ -34,6 +34,6 @@ def _has_drive(path: str) -> bool:
     return bool(drive) and rest.startswith(("/", os.sep))
 
 
-def address_of(folder: str) -> str:
+def address_of(directory: str) -> str:
     """Returns the address by which clients refer to a local-mode directory."""
-    return SCHEME + folder
+    return SCHEME + directory

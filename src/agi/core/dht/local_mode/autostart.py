@@ -37,7 +37,7 @@ _PYTHON_SETTINGS = ("PYTHONHOME", "PYTHONPYCACHEPREFIX", "PYTHONUSERBASE")
 """The interpreter settings that the node inherits. They locate libraries and compiled modules."""
 
 
-def reach_folder(folder: str, timeout_s: float = START_S, *, again: bool = False) -> list[str]:
+def reach_directory(directory: str, timeout_s: float = START_S, *, again: bool = False) -> list[str]:
     """Returns the addresses that serve the directory's data. Blocks while a node starts.
 
     This is the directory's socket or, if it belongs to a cluster member that is not running, the other members.
@@ -47,107 +47,111 @@ def reach_folder(folder: str, timeout_s: float = START_S, *, again: bool = False
 
     Raises StorageError or a subclass, ConnectFailed.
     """
-    if listener(folder) is not None:
-        return [_socket(folder)]
-    if again and not Path(folder, "CURRENT").exists():
-        raise FolderUnusable(f"{folder} was deleted or moved while it was in use")
+    if listener(directory) is not None:
+        return [_socket(directory)]
+    if again and not Path(directory, "CURRENT").exists():
+        raise FolderUnusable(f"{directory} was deleted or moved while it was in use")
     until = system.boottime() + timeout_s  # freezegun fakes `time.monotonic`, but only for some callers.
     try:
-        with _untouched_if_refused(folder) as before, starting(folder, timeout_s) as first:
-            if listener(folder) is not None:  # Another client started it first.
-                return [_socket(folder)]
+        with _untouched_if_refused(directory) as before, starting(directory, timeout_s) as first:
+            if listener(directory) is not None:  # Another client started it first.
+                return [_socket(directory)]
             if not first:
-                raise ConnectFailed(f"another process is opening {folder}, and did not finish within {timeout_s:g} s")
-            addresses = _start(folder, until)
-            if addresses != [_socket(folder)]:  # No node serves the directory here.
-                _remove_new(folder, (LOG, LOCK), before)
+                raise ConnectFailed(
+                    f"another process is opening {directory}, and did not finish within {timeout_s:g} s"
+                )
+            addresses = _start(directory, until)
+            if addresses != [_socket(directory)]:  # No node serves the directory here.
+                _remove_new(directory, (LOG, LOCK), before)
             return addresses
     except OSError as error:
-        message = f"cannot open {folder}: {error.strerror or error}"
+        message = f"cannot open {directory}: {error.strerror or error}"
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise StorageFull(message) from error
         if isinstance(error, PermissionError) and system.HAS_FILE_MODES:
-            message += f". To share it with a group, its owner must run `chmod -R g+rwX {folder}; chmod g+s {folder}`"
+            message += (
+                f". To share it with a group, its owner must run `chmod -R g+rwX {directory}; chmod g+s {directory}`"
+            )
         raise FolderUnusable(message) from error
 
 
-def _socket(folder: str) -> str:
-    return f"unix:{Path(folder, SOCKET)}"
+def _socket(directory: str) -> str:
+    return f"unix:{Path(directory, SOCKET)}"
 
 
 @contextlib.contextmanager
-def _untouched_if_refused(folder: str) -> Iterator[list[str]]:
+def _untouched_if_refused(directory: str) -> Iterator[list[str]]:
     """Creates the directory and yields its file names. Restores its previous state if it turns out to be unusable."""
-    place = Path(folder)
+    place = Path(directory)
     new = not place.exists()
-    check_data_directory(folder)
-    before = _prepare(folder)
+    check_data_directory(directory)
+    before = _prepare(directory)
     try:
         yield before
     except (FolderUnusable, FolderMismatch):
-        _remove_new(folder, (LOG, HOLDER, LOCK), before)
+        _remove_new(directory, (LOG, HOLDER, LOCK), before)
         if new:
             with contextlib.suppress(OSError):
                 place.rmdir()
         raise
 
 
-def _remove_new(folder: str, names: Iterable[str], before: Collection[str]) -> None:
+def _remove_new(directory: str, names: Iterable[str], before: Collection[str]) -> None:
     for name in names:
         if name not in before:
             with contextlib.suppress(OSError):
-                Path(folder, name).unlink()
+                Path(directory, name).unlink()
 
 
-def _prepare(folder: str) -> list[str]:
+def _prepare(directory: str) -> list[str]:
     """Creates the directory and lists it. Refuses one with unrelated files, because a store adds dozens of its own."""
     try:
-        system.make_private_directory(Path(folder), parents=True)
-        names = [path.name for path in Path(folder).iterdir()]
+        system.make_private_directory(Path(directory), parents=True)
+        names = [path.name for path in Path(directory).iterdir()]
     except FileExistsError:
-        what = "a file" if Path(folder).exists() else "a broken symbolic link"
-        raise FolderUnusable(f"{folder} is {what}; a store must be a directory") from None
+        what = "a file" if Path(directory).exists() else "a broken symbolic link"
+        raise FolderUnusable(f"{directory} is {what}; a store must be a directory") from None
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise
         raise FolderUnusable(
-            f"cannot open {folder}: {error.strerror or error}; choose a directory that you own"
+            f"cannot open {directory}: {error.strerror or error}; choose a directory that you own"
         ) from error
     if other := other_file(names):
-        raise FolderUnusable(f"{folder} holds other files, such as {other}: choose a new or empty directory")
-    if not (system.may_write(folder) and os.access(folder, os.X_OK)):
-        holder = holder_of(folder)
+        raise FolderUnusable(f"{directory} holds other files, such as {other}: choose a new or empty directory")
+    if not (system.may_write(directory) and os.access(directory, os.X_OK)):
+        holder = holder_of(directory)
         last = f"; process {holder['pid']} on {holder['host']} had it open last" if {"host", "pid"} <= {*holder} else ""
         way = (
             f"Connect to its node at {holder['address']}" if "address" in holder else "Choose a directory that you own"
         )
-        raise FolderUnusable(f"cannot open {folder}: no write permission{last}. {way}")
+        raise FolderUnusable(f"cannot open {directory}: no write permission{last}. {way}")
     return names
 
 
-def _start(folder: str, until: float) -> list[str]:
+def _start(directory: str, until: float) -> list[str]:
     """Starts the node and waits until it is serving. Raises its startup error, if any."""
     python, environment = _python(), _environment()
-    name = standby.standby_name(folder, (python, environment["PYTHONPATH"]))
+    name = standby.standby_name(directory, (python, environment["PYTHONPATH"]))
     woken = standby.wake(name)
-    report = b"" if woken is None else _read_report(woken, folder, until)
+    report = b"" if woken is None else _read_report(woken, directory, until)
     if not report:  # No process was on standby, or it was just exiting.
-        report = _read_report(_spawn(folder, python, environment, name), folder, until)
+        report = _read_report(_spawn(directory, python, environment, name), directory, until)
     if not report:
-        lines = Path(folder, LOG).read_text("utf-8", "replace").strip().splitlines()[-1:] or ["its log is empty"]
-        raise FolderUnusable(f"the node of {folder} did not start: {lines[0]:.300}")
+        lines = Path(directory, LOG).read_text("utf-8", "replace").strip().splitlines()[-1:] or ["its log is empty"]
+        raise FolderUnusable(f"the node of {directory} did not start: {lines[0]:.300}")
     answer = json.loads(report)
     if "error" in answer:
         raise from_wire(*answer["error"])
     members: list[str] = answer["members"]
-    return members or [_socket(folder)]
+    return members or [_socket(directory)]
 
 
-def _spawn(folder: str, python: str, environment: dict[str, str], standby_name: str) -> int:
+def _spawn(directory: str, python: str, environment: dict[str, str], standby_name: str) -> int:
     """Starts a node process, and returns the descriptor of its report."""
-    command = [python, "-P", "-m", "agi.core.dht.node.lifecycle.local_mode", folder]
-    with Path(folder, LOG).open("ab") as file:
-        share(folder, LOG)
+    command = [python, "-P", "-m", "agi.core.dht.node.lifecycle.local_mode", directory]
+    with Path(directory, LOG).open("ab") as file:
+        share(directory, LOG)
         source, reap = system.spawn_daemon(
             lambda report: [*command, str(report), standby_name], environment, file.fileno()
         )
@@ -156,7 +160,7 @@ def _spawn(folder: str, python: str, environment: dict[str, str], standby_name: 
     return source
 
 
-def _read_report(source: int, folder: str, until: float) -> bytes:
+def _read_report(source: int, directory: str, until: float) -> bytes:
     """Reads a node's report and closes the descriptor. The result is empty if the node exited without one."""
     try:
         report = system.read_report(source, time.monotonic() + until - system.boottime())
@@ -164,7 +168,8 @@ def _read_report(source: int, folder: str, until: float) -> bytes:
         os.close(source)
     if report is None:
         raise ConnectFailed(
-            f"the node of {folder} did not start in time; see {Path(folder, LOG)}, or pass a longer connect_timeout"
+            f"the node of {directory} did not start in time; see {Path(directory, LOG)}, "
+            "or pass a longer connect_timeout"
         )
     return report
 

@@ -39,7 +39,7 @@ RELEASE = "release"
 """The query with which a client announces that it is closing. The reply is whether the node closes the directory."""
 START_S, CLOSE_S = 30.0, 60.0
 """How long a client waits for a node to start, by default, and to close the directory."""
-LOOK_S = 0.02
+POLL_INTERVAL_S = 0.02
 
 _held: dict[tuple[int, int, str], object] = {}
 """The locks that threads of this process hold, by directory and name, because POSIX locks only exclude processes."""
@@ -47,29 +47,29 @@ system.at_fork(after_in_child=_held.clear)
 pause = threading.Event().wait
 
 
-def listener(folder: str) -> int | None:
+def listener(directory: str) -> int | None:
     """Returns the pid listening on the directory's socket, 0 if that pid is not visible, or None without a listener."""
-    return system.process_at(str(Path(folder, SOCKET)))
+    return system.process_at(str(Path(directory, SOCKET)))
 
 
-def holder_of(folder: str) -> dict[str, Any]:
+def holder_of(directory: str) -> dict[str, Any]:
     """Returns the `pid`, `host` and, if any, `address` that the directory's last node recorded."""
     try:
-        return dict(json.loads(Path(folder, HOLDER).read_text()))
+        return dict(json.loads(Path(directory, HOLDER).read_text()))
     except (OSError, ValueError, TypeError):
         return {}
 
 
-def record_holder(folder: str, address: str = "") -> None:
+def record_holder(directory: str, address: str = "") -> None:
     """Records that this process has the directory open."""
     holder = {"pid": os.getpid(), "host": socket.gethostname()}
     with contextlib.suppress(OSError):  # Best effort: it only helps diagnostics and clients on other hosts.
-        Path(folder, HOLDER).write_text(json.dumps({**holder, "address": address} if address else holder))
+        Path(directory, HOLDER).write_text(json.dumps({**holder, "address": address} if address else holder))
 
 
-def clear_holder(folder: str) -> None:
+def clear_holder(directory: str) -> None:
     with contextlib.suppress(OSError):
-        Path(folder, HOLDER).unlink()
+        Path(directory, HOLDER).unlink()
 
 
 def is_store_file(name: str) -> bool:
@@ -88,15 +88,15 @@ def other_file(names: Collection[str]) -> str:
     return min({*names} - {*ours}, default="")
 
 
-def is_read_only(folder: str) -> bool:
+def is_read_only(directory: str) -> bool:
     """Whether the directory contains a store that this process may read, but neither write nor reach a node of."""
-    database_lock, writable = Path(folder, "LOCK"), system.may_write(folder)
+    database_lock, writable = Path(directory, "LOCK"), system.may_write(directory)
     if writable and (system.may_write(database_lock) or not os.access(database_lock, os.F_OK)):
         return False
-    if not os.access(Path(folder, "CURRENT"), os.R_OK) or listener(folder) is not None:
+    if not os.access(Path(directory, "CURRENT"), os.R_OK) or listener(directory) is not None:
         return False
     # A node that is starting may be about to share its files, and one with an address can be reached there.
-    return not ((writable or "address" in holder_of(folder)) and in_use(Path(folder)))
+    return not ((writable or "address" in holder_of(directory)) and in_use(Path(directory)))
 
 
 @contextlib.contextmanager
@@ -113,7 +113,7 @@ def starting(folder: str, timeout_s: float, lock: str = LOCK) -> Iterator[bool]:
         while _held.setdefault(key, me) is not me or (file := _try_lock(folder, lock)) is None:
             if time.monotonic() >= until:
                 break
-            pause(LOOK_S)
+            pause(POLL_INTERVAL_S)
         yield file is not None
     finally:
         if file is not None:
@@ -122,14 +122,14 @@ def starting(folder: str, timeout_s: float, lock: str = LOCK) -> Iterator[bool]:
             del _held[key]
 
 
-def _try_lock(folder: str, name: str) -> int | None:
-    path = Path(folder, name)
+def _try_lock(directory: str, name: str) -> int | None:
+    path = Path(directory, name)
     try:
         file = os.open(path, os.O_RDWR | os.O_CREAT | system.O_PLAIN, 0o600)
     except PermissionError:
-        pause(LOOK_S)  # Another user may have just created it, and be about to share it.
+        pause(POLL_INTERVAL_S)  # Another user may have just created it, and be about to share it.
         file = os.open(path, os.O_RDWR | os.O_CREAT | system.O_PLAIN, 0o600)
-    share(folder, name)
+    share(directory, name)
     try:
         system.lock_for_process(file)
         if path.exists() and os.path.samestat(os.fstat(file), path.stat()):

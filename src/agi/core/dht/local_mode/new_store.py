@@ -15,8 +15,8 @@ class NewStore:
     """A context manager around the first use of a directory. It never touches a store that was there before, has a
     value, or is open."""
 
-    def __init__(self, folder: str | Path) -> None:
-        self._path = path = Path(folder).absolute()
+    def __init__(self, directory: str | Path) -> None:
+        self._path = path = Path(directory).absolute()
         try:
             self._created = [each for each in (path, *path.parents) if not each.exists()]
             self._keep = not self._created and any(is_store_file(each.name) for each in path.iterdir())
@@ -48,7 +48,7 @@ class NewStore:
             directory.rmdir()
 
 
-def _has_values(folder: Path) -> bool:
+def _has_values(directory: Path) -> bool:
     from agi.core.dht.storage.rocksdb.meta import has_values  # Clients do not load RocksDB.
 
-    return has_values(folder)
+    return has_values(directory)

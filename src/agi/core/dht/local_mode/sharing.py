@@ -16,6 +16,6 @@ def node_umask(folder: str, umask: int) -> int:
     return umask & ~files.shared_bits(directory)
 
 
-def share(folder: str, name: str) -> None:
+def share(directory: str, name: str) -> None:
     """Makes a file of this user's accessible to the directory's owner and writing group, as far as it may."""
-    files.share(Path(folder), Path(folder, name))
+    files.share(Path(directory), Path(directory, name))

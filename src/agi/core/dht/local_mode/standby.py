@@ -16,9 +16,9 @@ from agi.core.dht import system
 STANDBY_S = 2.0
 
 
-def standby_name(folder: str, program: Iterable[str]) -> str:
+def standby_name(directory: str, program: Iterable[str]) -> str:
     """Returns the standby socket's name. Clients share it only if their directory, program, user and mounts match."""
-    context = [folder, *program, *system.process_context()]
+    context = [directory, *program, *system.process_context()]
     return f"agi-dht-{xxhash.xxh3_128_hexdigest(ascii(context).encode())}"
 
 

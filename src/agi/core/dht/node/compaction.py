@@ -87,12 +87,12 @@ class Compaction:
         if not isinstance(node.ring, Ring):
             raise NotReady("garbage is not collected during a membership change; wait until it has finished")
         self._reclaimer.check_clock()
-        for tries_left in reversed(range(ROUND_TRIES)):
+        for attempts_left in reversed(range(ROUND_TRIES)):
             try:
                 await self._reclaimer.round(lag_ms)
                 break
             except NotReady:
-                if not tries_left:
+                if not attempts_left:
                     raise
                 await asyncio.sleep(RETRY_S)
         if down := self._reclaimer.replicas_down:

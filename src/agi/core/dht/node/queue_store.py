@@ -46,12 +46,12 @@ class NodeQueueStore:
     """The queue store that a node uses when it runs queue operations itself.
 
     Args:
-        patience_s: how long failed calls are retried.
+        retry_for_s: how long failed calls are retried.
     """
 
-    def __init__(self, node: NodeComponents, patience_s: float) -> None:
+    def __init__(self, node: NodeComponents, retry_for_s: float) -> None:
         self._node = node
-        self._patience_s = patience_s
+        self._retry_for_s = retry_for_s
         self._name = f"queue-{secrets.token_hex(8)}"
         self._numbers = iter(range(1, 1 << 62))
         self._rng = random.SystemRandom()
@@ -171,7 +171,7 @@ class NodeQueueStore:
         self._node.own(_quietly(steps), "queue")
 
     async def _known(self, attempt: Callable[[float], Awaitable[T]]) -> T:
-        return await retry_until_known(attempt, self._patience_s)
+        return await retry_until_known(attempt, self._retry_for_s)
 
     async def _operate(self, op: m.Op, timeout: float) -> m.OpResult:
         return decided(await self._node.ready_coordinator().proposer.operate(msgspec.structs.replace(op), timeout))

@@ -14,7 +14,7 @@ from agi.core.dht.errors import InvalidRequest, Unavailable
 from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.protocol.formats.record import is_sound
 from agi.core.dht.protocol.roles import unpack_table
-from agi.core.dht.protocol.wire.snapshots import RestoredRecords, RestoreOrder, decode_request
+from agi.core.dht.protocol.wire.snapshots import RestoreCommand, RestoredRecords, decode_request
 from agi.core.dht.replica.replica import OwnWrite
 
 _DATA_RANGES = (b"", b"resp:port-"), (b"resp:port.", b"resp:port:"), (b"resp:port;", None)
@@ -41,20 +41,20 @@ class RestoreTarget:
         self._set(name, finished)
 
     async def order(self, packed: bytes) -> dict[str, object]:
-        """Executes a `RestoreOrder`, and returns the node's state. Raises InvalidRequest, Unavailable."""
-        order, node = decode_request(packed, RestoreOrder), self._node
-        self._check_topology(order.digest)
-        if order.step == "begin":
-            if node.restoring not in ("", order.name):
+        """Executes a `RestoreCommand`, and returns the node's state. Raises InvalidRequest, Unavailable."""
+        command, node = decode_request(packed, RestoreCommand), self._node
+        self._check_topology(command.digest)
+        if command.step == "begin":
+            if node.restoring not in ("", command.name):
                 raise InvalidRequest(f"snapshot {node.restoring} is being restored here")
-            await self._store(order.name, False)
-        elif order.step == "finish" and self._finished != order.name:
-            self._check_begun(order.name)
-            if order.roles and node.roles is not None:
-                await node.roles.adopt(unpack_table(order.roles))
-            elif order.roles:  # The roles apply once the nodes have certificates.
-                await node.ledger.roles.store(order.roles)
-            await self._store(order.name, True)
+            await self._store(command.name, False)
+        elif command.step == "finish" and self._finished != command.name:
+            self._check_begun(command.name)
+            if command.roles and node.roles is not None:
+                await node.roles.adopt(unpack_table(command.roles))
+            elif command.roles:  # The roles apply once the nodes have certificates.
+                await node.ledger.roles.store(command.roles)
+            await self._store(command.name, True)
         await node.replica.wait_for_writes()
         used = [(await node.store.scan(start, end, 1, 0)).items for start, end in _DATA_RANGES]
         return {"restoring": node.restoring, "finished": self._finished, "empty": not any(used)}

@@ -25,7 +25,7 @@ import structlog
 
 from agi.core.dht.errors import UNREADABLE, DHTError, InvalidRequest, StorageCorrupt, StorageFull, Unavailable
 from agi.core.dht.node.components import NodeComponents
-from agi.core.dht.protocol.wire.snapshots import SnapshotInfo, SnapshotOrder, SnapshotRead, decode_request
+from agi.core.dht.protocol.wire.snapshots import SnapshotCommand, SnapshotInfo, SnapshotRead, decode_request
 from agi.core.dht.replica.identity import MetadataItem
 from agi.core.dht.storage.checkpoints import Checkpoints
 
@@ -55,9 +55,9 @@ class SnapshotBarrier:
         paused_at_ms, paused_s: when the pause began on the wall clock, and how long it lasted.
     """
 
-    def __init__(self, node: NodeComponents, order: SnapshotOrder) -> None:
+    def __init__(self, node: NodeComponents, command: SnapshotCommand) -> None:
         self._node = node
-        self.order = order
+        self.order = command
         self.prepared, self._cutting, self.ended = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
         self._paused_since: float | None = None
@@ -177,57 +177,57 @@ class NodeSnapshots:
         return store.checkpoints
 
     async def order(self, packed: bytes) -> object:
-        """Executes a `SnapshotOrder`. Raises InvalidRequest, Unavailable, StorageError kinds."""
-        order, checkpoints = decode_request(packed, SnapshotOrder), self._checkpoints
-        if order.step in ("prepare", "pause", "cut"):
-            return await self._advance(order)
-        if order.step == "export":
-            self._touch(order.name)
-            return await checkpoints.files(order.name)
-        if order.step == "delete":
-            await self._delete(order.name)
+        """Executes a `SnapshotCommand`. Raises InvalidRequest, Unavailable, StorageError kinds."""
+        command, checkpoints = decode_request(packed, SnapshotCommand), self._checkpoints
+        if command.step in ("prepare", "pause", "cut"):
+            return await self._advance(command)
+        if command.step == "export":
+            self._touch(command.name)
+            return await checkpoints.files(command.name)
+        if command.step == "delete":
+            await self._delete(command.name)
             return None
-        if order.step == "scrub":
+        if command.step == "scrub":
             checkpoints.forget_checksums()
             self._node.antientropy.scrubber.suspect_all()
             return None
-        if order.info is None:
-            raise InvalidRequest(f"the step {order.step!r} needs a description of the snapshot")
-        if order.step == "keep":
-            location = await checkpoints.keep(order.name, msgspec.json.encode(order.info))
-            self._used.pop(order.name, None)
+        if command.info is None:
+            raise InvalidRequest(f"the step {command.step!r} needs a description of the snapshot")
+        if command.step == "keep":
+            location = await checkpoints.keep(command.name, msgspec.json.encode(command.info))
+            self._used.pop(command.name, None)
             return location
-        self.confirmed_ms, self._rank = order.info.taken_ms, max(self._rank, order.info.rank)
+        self.confirmed_ms, self._rank = command.info.taken_ms, max(self._rank, command.info.rank)
         with contextlib.suppress(StorageFull):
             if self._rank != self.confirmed_ms:
                 await self._stored_rank.store(self._rank)
             await self._node.ledger.snapshot_ms.store(self.confirmed_ms)
-        _log.info("snapshot_taken", name=order.name)
+        _log.info("snapshot_taken", name=command.name)
         return None
 
-    async def _advance(self, order: SnapshotOrder) -> dict[str, object]:
+    async def _advance(self, command: SnapshotCommand) -> dict[str, object]:
         barrier = self._barrier
-        if barrier is None or barrier.order.name != order.name:
-            if order.step != "prepare" or order.name in self._deleted:
-                raise Unavailable(f"snapshot {order.name} is not prepared")
+        if barrier is None or barrier.order.name != command.name:
+            if command.step != "prepare" or command.name in self._deleted:
+                raise Unavailable(f"snapshot {command.name} is not prepared")
             if barrier is not None and barrier.abandoned:
                 await self._delete(barrier.order.name)
-            barrier = self._begin(order)
-        if order.step == "prepare":
+            barrier = self._begin(command)
+        if command.step == "prepare":
             await barrier.prepared.wait()
-        elif order.step == "pause":
+        elif command.step == "pause":
             barrier.pause()
         else:
             barrier.cut()
             await barrier.ended.wait()
         if barrier.failure:
             raise Unavailable(barrier.failure)
-        if order.step == "prepare":
+        if command.step == "prepare":
             barrier.check()
             return {"topology": self._node.known_topology.packed, "rank": self._rank}
         return {"paused_at_ms": barrier.paused_at_ms, "paused_s": barrier.paused_s}
 
-    def _begin(self, order: SnapshotOrder) -> SnapshotBarrier:
+    def _begin(self, command: SnapshotCommand) -> SnapshotBarrier:
         node = self._node
         if self._barrier is not None and not self._barrier.ended.is_set():
             raise Unavailable(f"snapshot {self._barrier.order.name} is in progress")
@@ -236,9 +236,9 @@ class NodeSnapshots:
         if damage := node.antientropy.scrubber.state():  # A restore could not use its checkpoint.
             alone = "; `agi-dht dump` exports its intact keys" if len(node.known_topology.members) == 1 else ""
             raise StorageCorrupt(f"its data is damaged: {damage[0]['error']}{alone}")
-        barrier = self._barrier = SnapshotBarrier(node, order)
+        barrier = self._barrier = SnapshotBarrier(node, command)
         node.own(barrier.run(self._checkpoints), "snapshot")
-        self._expire_later(order.name)
+        self._expire_later(command.name)
         return barrier
 
     async def _delete(self, name: str) -> None:

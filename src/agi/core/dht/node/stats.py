@@ -130,9 +130,9 @@ def rss_bytes() -> int:
     return system.resident_bytes()[0]
 
 
-def disk_space(folder: str) -> tuple[int, int]:
+def disk_space(directory: str) -> tuple[int, int]:
     """Returns the free and total bytes of a directory's file system, or zeros if the store has no directory."""
     try:
-        return system.disk_space(folder)[:2] if folder else (0, 0)
+        return system.disk_space(directory)[:2] if directory else (0, 0)
     except OSError:
         return 0, 0

@@ -86,7 +86,7 @@ class AuditLog:
     """Writes one node's audit log.
 
     Args:
-        folder: the directory for the `audit-NUMBER.log` files; created if missing.
+        directory: the directory for the `audit-NUMBER.log` files; created if missing.
         keep_bytes: the total size above which the oldest files are deleted.
 
     Attributes:
@@ -95,8 +95,8 @@ class AuditLog:
         trouble: why the last write failed, or empty if it succeeded.
     """
 
-    def __init__(self, folder: Path, keep_bytes: int) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, keep_bytes: int) -> None:
+        self._directory = directory
         self._node_id = ""
         self._keep_bytes = keep_bytes
         self._file_bytes = min(FILE_BYTES, keep_bytes // 4)
@@ -116,7 +116,7 @@ class AuditLog:
         """Resumes the last file or creates the first. Raises FolderUnusable or another StorageError."""
         self._node_id = node_id
         try:
-            system.make_private_directory(self._folder, parents=True)
+            system.make_private_directory(self._directory, parents=True)
             files = self._files()
             while files and not files[max(files)].stat().st_size:  # Left behind by a log rotation tool.
                 files.pop(max(files)).unlink()
@@ -127,14 +127,14 @@ class AuditLog:
                 self._begin()
         except OSError as error:
             way = "set audit.path to another folder, or audit.level to off"
-            raise FolderUnusable(f"cannot keep the audit log in {self._folder}: {error.strerror}; {way}") from error
+            raise FolderUnusable(f"cannot keep the audit log in {self._directory}: {error.strerror}; {way}") from error
 
     @property
     def is_open(self) -> bool:
         return self._descriptor >= 0
 
     def _files(self) -> dict[int, Path]:
-        found = {path.stem.removeprefix("audit-"): path for path in self._folder.glob(NAMES)}
+        found = {path.stem.removeprefix("audit-"): path for path in self._directory.glob(NAMES)}
         return {int(number): path for number, path in found.items() if number.isdigit()}
 
     def _resume(self, path: Path) -> None:
@@ -164,7 +164,7 @@ class AuditLog:
         """Starts the next file, after syncing the current one so that it cannot lose its tail."""
         if self._descriptor >= 0:
             system.sync_file(self._descriptor)
-        path = self._folder / f"audit-{self._number + 1:06}.log"
+        path = self._directory / f"audit-{self._number + 1:06}.log"
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | system.O_PLAIN, 0o600)
         before, self._descriptor = self._descriptor, descriptor
         self._number, self._size = self._number + 1, 0
@@ -213,7 +213,7 @@ class AuditLog:
         except OSError as error:
             kind = StorageFull if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG) else StorageError
             self._full = error.errno == errno.ENOSPC
-            self.trouble = f"the audit log in {self._folder} cannot be written: {error.strerror}"
+            self.trouble = f"the audit log in {self._directory} cannot be written: {error.strerror}"
             raise kind(f"the request cannot be written to the audit log: {error.strerror}") from None
         if self.trouble:
             self.trouble = ""
@@ -225,7 +225,7 @@ class AuditLog:
         """Clears a disk-full error once there is free space, even if nothing was written since."""
         if self.trouble and self._full:
             with contextlib.suppress(OSError):
-                if system.disk_space(self._folder)[0]:
+                if system.disk_space(self._directory)[0]:
                     self.trouble = ""
 
     @property
@@ -254,7 +254,7 @@ class AuditLog:
             there = files.get(self._number)
             ours = os.fstat(self._descriptor)
             if there is None or there.stat().st_ino != ours.st_ino or ours.st_size < self._size:
-                _log.error("audit_log_removed", file=f"audit-{self._number:06}.log", folder=str(self._folder))
+                _log.error("audit_log_removed", file=f"audit-{self._number:06}.log", folder=str(self._directory))
             elif self._size < self._file_bytes:
                 return
             self._begin()

@@ -271,8 +271,8 @@ class ClusterState:
     def _local_mode_advice(self) -> Iterator[str]:
         """Yields a warning that a local-mode store is not replicated, and how to grow it into a cluster."""
         for node in self.nodes:
-            if node["address"] == NOWHERE and (folder := node.get("data_folder")):
-                serve = f"agi-dht serve --path {shlex.quote(folder)}"
+            if node["address"] == NOWHERE and (directory := node.get("data_folder")):
+                serve = f"agi-dht serve --path {shlex.quote(directory)}"
                 yield f"if this disk fails, all data is lost. Serve the directory, and start two more nodes: {serve}"
 
     def _open_or_unchecked(self) -> Iterator[str]:

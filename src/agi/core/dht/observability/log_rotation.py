@@ -16,7 +16,7 @@ from typing import BinaryIO
 
 from agi.core.dht import system
 
-LOOK_S = 1.0
+POLL_INTERVAL_S = 1.0
 """How often to check whether the log file has been rotated. A missing file is created only on the second check, because
 logrotate may be about to create it."""
 LOG_BYTES_MAX = 1 << 20
@@ -92,7 +92,7 @@ class MovedFile:
         stderr if they wrote to the old one."""
         if self._path is None or (not self.check_now and time.monotonic() < self._check_at):
             return
-        check_now, self.check_now, self._check_at = self.check_now, False, time.monotonic() + LOOK_S
+        check_now, self.check_now, self._check_at = self.check_now, False, time.monotonic() + POLL_INTERVAL_S
         with contextlib.suppress(OSError):  # If the directory is gone or not writable, keep using the old file.
             before = os.fstat(self._descriptor)
             try:

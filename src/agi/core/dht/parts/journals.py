@@ -114,14 +114,14 @@ def new_id(kind: str) -> str:
     return secrets.token_hex(8)[1:] + kind
 
 
-def piece(key: str, id: str) -> str:
+def chunk_key(key: str, id: str) -> str:
     """Returns the key of the chunk with this id in the journal at `key`."""
     return f"{CHUNK_PREFIX}{key.replace('%', '%25').replace(':', '%3A')}:{id}"
 
 
 def named(key: str, head: JournalHead) -> list[str]:
     """Returns the keys of the chunks and indexes that a manifest references directly."""
-    return [piece(key, id) for run in head.runs for id in run.ids]
+    return [chunk_key(key, id) for run in head.runs for id in run.ids]
 
 
 def _named(key: str, value: bytes) -> list[str]:

@@ -45,14 +45,14 @@ def unescaped(text: str) -> str:
     return text.replace("%3A", ":").replace("%25", "%")
 
 
-def pieces_under(key: str) -> str:
+def chunks_under(key: str) -> str:
     """Returns the key prefix of the chunks that store the Redis list or stream at `key`."""
     return f"{CHUNK_PREFIX}{escaped(key)}:"
 
 
 def has_room(key: str) -> bool:
     """Whether the key is short enough for its chunk keys to fit within the key size limit."""
-    return len(pieces_under(key).encode()) + 2 * _ID_BYTES_MAX <= KEY_BYTES_MAX
+    return len(chunks_under(key).encode()) + 2 * _ID_BYTES_MAX <= KEY_BYTES_MAX
 
 
 def bytes_of(run: Segment) -> int:
@@ -73,18 +73,18 @@ def flattened(key: str, value: bytes, chunks: Mapping[str, bytes]) -> bytes:
     members: list[bytes] = []
     for run in segments_of(value):
         is_stored = run.level == PIECE
-        members += decoded[pieces_under(key) + run.id.hex()][run.start :][: run.count] if is_stored else run.members
+        members += decoded[chunks_under(key) + run.id.hex()][run.start :][: run.count] if is_stored else run.members
     return MARK + LONG_LIST.lower() + encode_chunk(members)
 
 
 def _named(key: str, value: bytes) -> list[str]:
     if not value.startswith(_HEADS):
         return []
-    return list(dict.fromkeys(pieces_under(key) + run.id.hex() for run in segments_of(value) if run.level == PIECE))
+    return list(dict.fromkeys(chunks_under(key) + run.id.hex() for run in segments_of(value) if run.level == PIECE))
 
 
-def _head(piece: str) -> str | None:
-    found = _CHUNK.fullmatch(piece)
+def _head(chunk: str) -> str | None:
+    found = _CHUNK.fullmatch(chunk)
     return found and unescaped(found["key"])
 
 

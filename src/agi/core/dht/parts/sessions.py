@@ -18,27 +18,27 @@ HEAD_PREFIX, CHUNK_PREFIX = "session:", "session-part:"
 _CHUNK = re.compile(r"session-part:(?P<id>.+):[0-9a-f]{16}:[0-9]{10,}-[0-9]{10,}(:i)?", re.DOTALL)
 
 
-def piece(session: Session, first: int, end: int) -> str:
+def chunk_key(session: Session, first: int, end: int) -> str:
     """Returns the key of the chunk that stores a session's conversation turns from position `first` up to `end`."""
     return f"{CHUNK_PREFIX}{session.session_id}:{session.incarnation:016x}:{first:010}-{end:010}"
 
 
-def pieces(session: Session) -> Iterator[tuple[int, int, str]]:
+def chunk_names(session: Session) -> Iterator[tuple[int, int, str]]:
     """Yields (first turn, end turn, key) for each chunk that a session references."""
     first = 0
     for count in session.parts:
-        yield first, first + count, piece(session, first, first + count)
+        yield first, first + count, chunk_key(session, first, first + count)
         first += count
 
 
-def index(piece: str) -> str:
+def index(chunk: str) -> str:
     """Returns the key of the index of turn ids that is stored next to this chunk of turns."""
-    return f"{piece}:i"
+    return f"{chunk}:i"
 
 
 def named(session: Session) -> list[str]:
     """Returns the keys of a session's chunks of older turns, and of its index of turn ids if it has one."""
-    return [*(name for _, _, name in pieces(session)), *indexes(session)]
+    return [*(name for _, _, name in chunk_names(session)), *indexes(session)]
 
 
 def indexes(session: Session) -> list[str]:
@@ -46,7 +46,7 @@ def indexes(session: Session) -> list[str]:
     if not 0 < session.indexed <= len(session.parts):
         return []
     end = sum(session.parts[: session.indexed])
-    return [index(piece(session, end - session.parts[session.indexed - 1], end))]
+    return [index(chunk_key(session, end - session.parts[session.indexed - 1], end))]
 
 
 def _named(key: str, value: bytes) -> list[str]:

@@ -55,7 +55,7 @@ class Table(msgspec.Struct, array_like=True, frozen=True):
     latest: int = 0
 
 
-class RoleOrder(msgspec.Struct, array_like=True, frozen=True):
+class RoleCommand(msgspec.Struct, array_like=True, frozen=True):
     """A command that changes the cluster's table of roles. `what` is `set` or `remove` for a role, `revoke` for a user,
     or `show`, which changes nothing. With `meet`, a node reports a certificate whose issue time is ahead of its clock.
 
@@ -73,7 +73,7 @@ EMPTY = Table()
 _encode = msgspec.msgpack.Encoder().encode
 
 
-def pack(table: Table | RoleOrder) -> bytes:
+def pack(table: Table | RoleCommand) -> bytes:
     return _encode(table)
 
 
@@ -87,9 +87,9 @@ def table_of(answer: object) -> Table:
     return msgspec.convert(answer, Table)
 
 
-def unpack_order(packed: bytes) -> RoleOrder:
+def unpack_command(packed: bytes) -> RoleCommand:
     """Decodes a role command. Raises InvalidRequest."""
-    return _decoded(packed, RoleOrder, "command")
+    return _decoded(packed, RoleCommand, "command")
 
 
 def _decoded(packed: bytes, kind: type[T], what: str) -> T:
@@ -99,25 +99,25 @@ def _decoded(packed: bytes, kind: type[T], what: str) -> T:
         raise InvalidRequest(f"role {what} is malformed or not supported by this version: {error}") from None
 
 
-def changed(table: Table, order: RoleOrder, now: int) -> Table:
+def changed(table: Table, command: RoleCommand, now: int) -> Table:
     """Returns the table of roles after applying a command, such as setting a role or revoking a user. Raises
     InvalidRequest."""
     roles, revoked, latest = dict(table.roles), dict(table.revoked), table.latest
-    if order.what == "set":
-        _check(order.name, order.role)
-        roles[order.name] = order.role
-    elif order.what == "remove":
-        if order.name not in roles:
-            raise InvalidRequest(f"there is no role {order.name!r} to remove")
-        del roles[order.name]
-    elif order.what == "revoke":
-        if not USER_NAME.fullmatch(order.name):
-            raise InvalidRequest(f"user name must be 1 to 64 letters, digits, '.', '_' or '-'; got {order.name!r}")
-        revoked[order.name] = max(now, latest, order.made, revoked.get(order.name, 0))
-    elif order.what == "meet":
-        latest = max(latest, order.made)
+    if command.what == "set":
+        _check(command.name, command.role)
+        roles[command.name] = command.role
+    elif command.what == "remove":
+        if command.name not in roles:
+            raise InvalidRequest(f"there is no role {command.name!r} to remove")
+        del roles[command.name]
+    elif command.what == "revoke":
+        if not USER_NAME.fullmatch(command.name):
+            raise InvalidRequest(f"user name must be 1 to 64 letters, digits, '.', '_' or '-'; got {command.name!r}")
+        revoked[command.name] = max(now, latest, command.made, revoked.get(command.name, 0))
+    elif command.what == "meet":
+        latest = max(latest, command.made)
     else:
-        raise InvalidRequest(f"unknown role command: {order.what!r}")
+        raise InvalidRequest(f"unknown role command: {command.what!r}")
     after = Table(table.number + 1, roles, revoked, latest)
     if len(pack(after)) > TABLE_BYTES_MAX:
         raise InvalidRequest(f"the role table would exceed {TABLE_BYTES_MAX} bytes: use {PLACEHOLDER} in prefixes")

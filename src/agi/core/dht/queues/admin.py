@@ -127,7 +127,7 @@ async def oldest_s(steps: QueueSteps, head: QueueHead) -> float:
     """Returns how long the next job has waited. Delayed ones count from when they were due."""
     run = head.again[0].run if head.again else head.runs[0] if head.runs else None
     while run is not None and run.level != MEMBERS:
-        key = steps.keys.piece(run.id)
+        key = steps.keys.chunk_key(run.id)
         value = (await steps.store.get([key]))[key]
         if value is None:  # The job has completed in the meantime.
             return 0.0
@@ -173,7 +173,7 @@ async def retry_dead(steps: QueueSteps) -> int:
 
 async def _retry_missing(steps: QueueSteps, key: str, reference: StoredJob, name: bytes) -> bool:
     """Requeues the jobs of a chunk that was missing. Returns False, and keeps their record, if it still is."""
-    chunk = steps.keys.piece(reference.id[:ID_SIZE])
+    chunk = steps.keys.chunk_key(reference.id[:ID_SIZE])
     start, level = int.from_bytes(reference.id[ID_SIZE:-1]), reference.id[-1]
     value = (await steps.store.get([chunk]))[chunk]
     if value is None:
@@ -207,13 +207,13 @@ async def repair(steps: QueueSteps, older_than_s: float = OLD_S) -> tuple[int, i
         left &= set(await steps.store.list_keys(steps.keys.outbox))
         await asyncio.sleep(RELAY_S / 20 if left else 0)  # Their clients may still be relaying them.
     answer = await steps.change(JobsDue(0, sweeps=True))  # The clock of this machine may be wrong.
-    await (steps.look(answer.now_ms, answer.look) if answer.look else steps.schedule_sweep())
+    await (steps.sweep(answer.now_ms, answer.sweep) if answer.sweep else steps.schedule_sweep())
     return len(dead), await delete_orphans(steps, answer.now_ms - 1000 * older_than_s)
 
 
 async def delete_orphans(steps: QueueSteps, before_ms: float) -> int:
     """Deletes the unreferenced chunks that were created before this time, and returns their number."""
-    chunks = set(await steps.store.list_keys(steps.keys.piece(b"")))
+    chunks = set(await steps.store.list_keys(steps.keys.chunk_key(b"")))
     named = await _named(steps) if chunks else None
     if named is None or chunks <= named:
         return 0
@@ -245,10 +245,10 @@ async def retire(steps: QueueSteps) -> QueueStatus:
     if found.delayed or found.dead:
         if head.finished_ms:
             await store.replace(keys.head, value, pack(msgspec.structs.replace(head, finished_ms=0)), None)
-        if found.delayed and not head.look_ms(now_ms):
+        if found.delayed and not head.sweep_ms(now_ms):
             await steps.schedule_sweep()
-    elif head.look_ms(now_ms):  # A producer may rely on this time, so clear it before another scan (Q8).
-        await store.replace(keys.head, value, pack(msgspec.structs.replace(head, due_ms=0, looking_until_ms=0)), None)
+    elif head.sweep_ms(now_ms):  # A producer may rely on this time, so clear it before another scan (Q8).
+        await store.replace(keys.head, value, pack(msgspec.structs.replace(head, due_ms=0, sweeping_until_ms=0)), None)
         await steps.schedule_sweep()
     elif not head.finished_ms:
         await store.replace(keys.head, value, pack(msgspec.structs.replace(head, finished_ms=now_ms)), None)
@@ -273,7 +273,7 @@ async def delete(steps: QueueSteps) -> None:
         for prefix in (keys.outbox, keys.later, keys.retry, keys.dead, keys.key("")):
             await _delete_keys(steps, found := await store.list_keys(prefix))
             is_empty = is_empty and not found
-        chunks += await store.list_keys(keys.piece(b""))
+        chunks += await store.list_keys(keys.chunk_key(b""))
         head = await steps.head()
         if is_empty and not head.ready and not head.taken:
             break
@@ -303,7 +303,7 @@ async def _named(steps: QueueSteps) -> set[str] | None:
             run = runs.pop()
             if run.level == MEMBERS:
                 continue
-            named.add(key := steps.keys.piece(run.id))
+            named.add(key := steps.keys.chunk_key(run.id))
             if run.level > PIECE:
                 value = (await steps.store.get([key]))[key]
                 if value is None and key == missing:

@@ -76,7 +76,15 @@ class QueueDump:
     @staticmethod
     def covers(keys: QueueKeys, key: str) -> bool:
         """Returns whether a scan must leave this key to the dump, which yields it if the copy needs it."""
-        moving = (keys.later, keys.dead, keys.outbox, keys.relay, keys.piece(b""), keys.worker(""), keys.bell(""))
+        moving = (
+            keys.later,
+            keys.dead,
+            keys.outbox,
+            keys.relay,
+            keys.chunk_key(b""),
+            keys.worker(""),
+            keys.wake_key(""),
+        )
         return key == keys.head or key.startswith(moving)
 
     async def entries(self) -> AsyncIterator[list[tuple[Entry, str]]]:
@@ -159,7 +167,7 @@ class QueueDump:
             runs, ids = [], list(wanted)
             self._chunks.update(ids)
             for start in range(0, len(ids), AT_ONCE):
-                names = {self._keys.piece(chunk): chunk for chunk in ids[start : start + AT_ONCE]}
+                names = {self._keys.chunk_key(chunk): chunk for chunk in ids[start : start + AT_ONCE]}
                 found = await self._store.get_entries(list(names))
                 for key, chunk in names.items():
                     if (entry := found[key]) is None:
@@ -201,7 +209,7 @@ class QueueDump:
         head.again = [again for again in head.again if self._pruned([again.run])]
         if any(key.startswith(self._keys.later) for key in self._dumped):
             head.due_ms = 1  # The copy starts with a sweep, which finds the real time.
-        lacks = f"{len(lost)} of its chunks are missing, such as {self._keys.piece(min(lost))!r}" if lost else ""
+        lacks = f"{len(lost)} of its chunks are missing, such as {self._keys.chunk_key(min(lost))!r}" if lost else ""
         return replace(stored, value=_encode(head)), lacks
 
     def _reachable(self, runs: list[Segment]) -> set[bytes]:
@@ -226,8 +234,8 @@ def _segments(head: QueueHead) -> list[Segment]:
 def _remove_workers(head: QueueHead) -> None:
     """Requeues the running jobs without counting an attempt, since their workers do not serve the copy."""
     head.requeue(head.taken)
-    head.due_ms = 1 if head.looking_until_ms else head.due_ms
-    head.taken, head.waiting, head.looking_until_ms, head.moves, head.moves_until_ms = [], [], 0, b"", 0
+    head.due_ms = 1 if head.sweeping_until_ms else head.due_ms
+    head.taken, head.waiting, head.sweeping_until_ms, head.moves, head.moves_until_ms = [], [], 0, b"", 0
 
 
 def merged(value: bytes | None, dumped: bytes, name: bytes) -> bytes:

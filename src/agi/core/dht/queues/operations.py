@@ -48,12 +48,12 @@ from agi.core.dht.protocol.formats.chunked_list import (
 )
 from agi.core.dht.protocol.registers.queues import (
     AddJobs,
+    ChunkStored,
     IndexRead,
     InFlightJob,
     JobClaim,
     JobsDue,
     NextJobs,
-    PieceStored,
     QueueAnswer,
     QueueCommand,
     QueueHead,
@@ -77,7 +77,7 @@ ERROR_BYTES = 1000
 """A dead-lettered job's error is truncated to this size."""
 INLINE_JOB_BYTES = 512
 """Larger jobs go straight into chunks, because many of them running would make the head record large."""
-PIECE_JOBS, PIECE_BYTES = 512, 256 * 1024
+CHUNK_JOBS, JOB_CHUNK_BYTES = 512, 256 * 1024
 ADD_JOBS, ADD_BYTES = 4096, 4 * 1024 * 1024
 """Larger additions are split into several commands."""
 KEY_S = 86400.0
@@ -105,7 +105,7 @@ INDEX_STAYS_S = 3600.0
 """How long an index chunk is kept after it was expanded, because a dump in progress may have read an older head
 record."""
 SWEEP_JOBS = 500
-KNOWN_PIECES = 8
+KNOWN_CHUNKS = 8
 
 
 class QueueStore(Protocol):
@@ -203,10 +203,10 @@ class OutboxEntry(msgspec.Struct, array_like=True):
         """Returns one entry with the jobs of both, or None if they must stay apart. Its size is limited, because each
         call encodes it again."""
         jobs = self.jobs + following.jobs
-        if self.delay_s != following.delay_s or len(jobs) > PIECE_JOBS or (jobs and (jobs[0].key or jobs[-1].key)):
+        if self.delay_s != following.delay_s or len(jobs) > CHUNK_JOBS or (jobs and (jobs[0].key or jobs[-1].key)):
             return None
         joined = OutboxEntry(jobs, self.delay_s)
-        return joined if len(joined.encode()) <= PIECE_BYTES else None
+        return joined if len(joined.encode()) <= JOB_CHUNK_BYTES else None
 
 
 outbox_entry_of = msgspec.msgpack.Decoder(OutboxEntry).decode
@@ -238,7 +238,7 @@ class QueueKeys:
             self.prefix = f"{KEYS}{quote(name, safe=' /@+=,')}:"
         except UnicodeEncodeError as error:
             raise InvalidKey(f"queue name must be valid Unicode: {error.reason}") from None
-        encode_key(self.piece(bytes(8)))
+        encode_key(self.chunk_key(bytes(8)))
         self.name = name
         self.head = f"{self.prefix}head"
         self.dead = f"{self.prefix}job-dead:"
@@ -261,13 +261,13 @@ class QueueKeys:
             return None, key + "\0"
         return keys if keys.prefix == prefix else None, prefix[:-1] + ";"  # ";" follows ":".
 
-    def piece(self, piece: bytes) -> str:
-        return f"{self.prefix}piece:{piece.hex()}"
+    def chunk_key(self, chunk: bytes) -> str:
+        return f"{self.prefix}piece:{chunk.hex()}"
 
     def worker(self, worker: str) -> str:
         return f"{self.prefix}worker:{worker}"
 
-    def bell(self, worker: str) -> str:
+    def wake_key(self, worker: str) -> str:
         return f"{self.prefix}worker-bell:{worker}"
 
     def key(self, key: str) -> str:
@@ -292,15 +292,15 @@ class QueueSteps:
     """The producer and worker operations of one queue.
 
     Args:
-        tries: a job is dead-lettered after this many failed attempts.
+        attempts: a job is dead-lettered after this many failed attempts.
     """
 
-    def __init__(self, store: QueueStore, keys: QueueKeys, tries: int) -> None:
+    def __init__(self, store: QueueStore, keys: QueueKeys, attempts: int) -> None:
         self.store = store
         self.keys = keys
-        self._tries = tries
+        self._attempts = attempts
         self._chunks: OrderedDict[bytes, asyncio.Future[list[bytes] | None]] = OrderedDict()
-        self._beats: dict[str, tuple[int, float]] = {}
+        self._heartbeats: dict[str, tuple[int, float]] = {}
         """For each other worker, its last heartbeat and when this process first saw it."""
         self._outbox_seen: dict[str | bytes, float] = {}
         """When this process first saw each outbox entry, and each renewal of another process's relay."""
@@ -391,18 +391,18 @@ class QueueSteps:
         await self.store.put({key: b""}, delay_s + RETRY_MARK_S)
         return key
 
-    async def append(self, jobs: list[bytes], name: bytes, look: int = 0) -> bool:
-        """Appends encoded jobs, deduplicated by the id `name`. For delayed jobs, `look` is the id of the sweep that
+    async def append(self, jobs: list[bytes], name: bytes, sweep: int = 0) -> bool:
+        """Appends encoded jobs, deduplicated by the id `name`. For delayed jobs, `sweep` is the id of the sweep that
         found them. Returns False, and adds nothing, if that sweep is over."""
         size = sum(map(len, jobs))
         if 2 * len(jobs) <= INLINE_MEMBERS and 2 * size <= INLINE_BYTES and max(map(len, jobs)) <= INLINE_JOB_BYTES:
-            return not (await self.change(AddJobs(name, jobs, look=look, fenced=bool(look)))).refused
+            return not (await self.change(AddJobs(name, jobs, sweep=sweep, fenced=bool(sweep)))).refused
         if not self._has_commanded:
             await self.head()  # A command needs read permission and a valid queue, and its refusal would orphan chunks.
-        pieces = {self.store.new_id(): part for part in _parts(jobs, PIECE_JOBS, PIECE_BYTES)}
-        await self.store.put({self.keys.piece(piece): encode_chunk(part) for piece, part in pieces.items()})
-        runs = [Segment(len(part), PIECE, piece) for piece, part in pieces.items()]
-        return not (await self.change(AddJobs(name, runs=runs, look=look, fenced=bool(look)))).refused
+        chunks = {self.store.new_id(): part for part in _parts(jobs, CHUNK_JOBS, JOB_CHUNK_BYTES)}
+        await self.store.put({self.keys.chunk_key(chunk): encode_chunk(part) for chunk, part in chunks.items()})
+        runs = [Segment(len(part), PIECE, chunk) for chunk, part in chunks.items()]
+        return not (await self.change(AddJobs(name, runs=runs, sweep=sweep, fenced=bool(sweep)))).refused
 
     # --- the transactional outbox (Q12)
 
@@ -467,8 +467,8 @@ class QueueSteps:
 
         async def renew() -> bool:
             nonlocal held
-            beat = self.store.new_id()
-            held = beat if await self.store.replace(key, held, beat, RELAY_S) == beat else None
+            heartbeat = self.store.new_id()
+            held = heartbeat if await self.store.replace(key, held, heartbeat, RELAY_S) == heartbeat else None
             return held is not None
 
         async def keep() -> None:
@@ -499,9 +499,9 @@ class QueueSteps:
             for lease, pairs in itertools.groupby(found, lambda pair: self.keys.relay_lease(pair[0])):
                 entries = dict(pairs)
                 if any(key in old or is_overdue(key) for key in entries):
-                    beat, relay = (await self.store.get([lease]))[lease], partial(self._relay_in_order, entries)
-                    if beat is None or is_overdue(beat):
-                        await self._with_lease(lease, relay, stale=beat)
+                    heartbeat, relay = (await self.store.get([lease]))[lease], partial(self._relay_in_order, entries)
+                    if heartbeat is None or is_overdue(heartbeat):
+                        await self._with_lease(lease, relay, stale=heartbeat)
             start = end
 
     # --- workers
@@ -525,8 +525,8 @@ class QueueSteps:
             answer = await self.change(NextJobs(worker, [number], list(ends), waits=waits, shared=shared, skips=skips))
             answer.lost = lost = answer.lost if lost is None else lost
             ends = ()
-            if answer.look:
-                self.store.later(self.look(answer.now_ms, answer.look))
+            if answer.sweep:
+                self.store.later(self.sweep(answer.now_ms, answer.sweep))
             if answer.open:
                 await self._open(answer.open)
             elif not answer.taken:
@@ -542,11 +542,11 @@ class QueueSteps:
         """Loads the content of a taken job. Returns None if its chunk is missing."""
         if (found := await self._packed(taken)) is None:
             return None
-        job, tries = job_of(found), taken.tries
+        job, attempts = job_of(found), taken.tries
         if taken.crashes:
-            crashes = [self.keys.spared(taken.run, crash + 1) for crash in range(min(tries, SPARED_CRASHES))]
-            tries -= sum(mark is not None for mark in (await self.store.get(crashes)).values())
-        return LoadedJob(taken.worker, taken.claim, job, job.tries + tries, taken.crashes)
+            crashes = [self.keys.spared(taken.run, crash + 1) for crash in range(min(attempts, SPARED_CRASHES))]
+            attempts -= sum(mark is not None for mark in (await self.store.get(crashes)).values())
+        return LoadedJob(taken.worker, taken.claim, job, job.tries + attempts, taken.crashes)
 
     async def mark_done(self, job: StoredJob) -> None:
         """Marks a job as done under its idempotency key, so that a duplicate of the job is skipped."""
@@ -574,11 +574,11 @@ class QueueSteps:
         if await self.is_committed(job.stored):
             return await self.end_committed(job)
         again = msgspec.structs.replace(job.stored, tries=job.tries + 1)
-        if again.tries < self._tries and delay_s <= 0:
+        if again.tries < self._attempts and delay_s <= 0:
             return not (await self.change(NextJobs(job.worker, failed=[job.claim]))).lost
         if not (before := await self.head()).is_assigned(job.worker, job.claim):
             return False  # Another worker has it now, or its queue was deleted.
-        if again.tries >= self._tries:
+        if again.tries >= self._attempts:
             written = [self.keys.dead_job(again)]
             await self._dead_letter(written[0], again, error)
         else:
@@ -596,7 +596,7 @@ class QueueSteps:
     async def _report_missing(self, run: Segment) -> None:
         """Dead-letters a reference to jobs whose chunk is missing, so that they can be retried once it is restored."""
         jobs = "1 job" if run.count == 1 else f"{run.count} jobs"
-        error = f"the queue is corrupt: the chunk {self.keys.piece(run.id)} with {jobs} is missing"
+        error = f"the queue is corrupt: the chunk {self.keys.chunk_key(run.id)} with {jobs} is missing"
         _log.error("%s", error)
         job = StoredJob(run.id + run.start.to_bytes(4) + run.level.to_bytes(1), b"")
         await self._dead_letter(f"{self.keys.dead}{job.id.hex()}{MISSING}", job, error)
@@ -617,7 +617,7 @@ class QueueSteps:
         if (job.crashes or job.tries) and await self.is_committed(job.stored):
             await self.end_committed(job)
             return None
-        if job.tries >= self._tries:
+        if job.tries >= self._attempts:
             await self.fail(replace(job, tries=job.tries - 1), "its workers died", 0)
             return None
         return job
@@ -635,20 +635,20 @@ class QueueSteps:
         members = await self._members(taken.run.id)
         return None if members is None else members[taken.run.start]
 
-    async def _members(self, piece: bytes) -> list[bytes] | None:
+    async def _members(self, chunk: bytes) -> list[bytes] | None:
         """Returns a chunk's jobs, cached so that the process reads each chunk only once."""
-        read = self._chunks.get(piece)
+        read = self._chunks.get(chunk)
         if read is None or (read.done() and (read.cancelled() or read.exception() or read.result() is None)):
-            read = self._chunks[piece] = asyncio.ensure_future(self._read(piece))
+            read = self._chunks[chunk] = asyncio.ensure_future(self._read(chunk))
             read.add_done_callback(lambda done: done.cancelled() or done.exception())  # Its readers may be gone.
-            while len(self._chunks) > KNOWN_PIECES:
+            while len(self._chunks) > KNOWN_CHUNKS:
                 self._chunks.popitem(last=False)
         if not read.done():
             await asyncio.wait([read])  # From Python 3.14, `shield` logs an error that a cancelled reader has missed.
         return read.result()
 
-    async def _read(self, piece: bytes) -> list[bytes] | None:
-        key = self.keys.piece(piece)
+    async def _read(self, chunk: bytes) -> list[bytes] | None:
+        key = self.keys.chunk_key(chunk)
         value = (await self.store.get([key]))[key]
         return None if value is None else members_of(value)
 
@@ -663,14 +663,16 @@ class QueueSteps:
         workers = dict.fromkeys([*(taken.worker for taken in head.taken), *head.waiting])
         asked = self.store.boottime()  # This process may stall while the reply is on its way.
         leases = await self.store.get([self.keys.worker(worker) for worker in workers]) if workers else {}
-        dead, known, now = [], self._beats, self.store.boottime()
-        self._beats = {}
+        dead, known, now = [], self._heartbeats, self.store.boottime()
+        self._heartbeats = {}
         for worker in workers:
             value = leases[self.keys.worker(worker)]
             lease = None if value is None else lease_of(value)
             if lease is not None:
-                beat, since = known.get(worker, (-1, 0.0))
-                self._beats[worker] = beat, since = (beat, since) if beat == lease.beat else (lease.beat, now)
+                heartbeat, since = known.get(worker, (-1, 0.0))
+                self._heartbeats[worker] = heartbeat, since = (
+                    (heartbeat, since) if heartbeat == lease.beat else (lease.beat, now)
+                )
             if lease is None or asked >= since + lease.lease_s:
                 dead.append(worker)
         if dead:
@@ -688,7 +690,7 @@ class QueueSteps:
     async def leave(self, worker: str) -> None:
         """Requeues all jobs of a worker that is shutting down, and deletes its lease."""
         await self.change(WorkersLeft([worker], died=False))
-        await self.store.delete([self.keys.worker(worker), self.keys.bell(worker)])
+        await self.store.delete([self.keys.worker(worker), self.keys.wake_key(worker)])
 
     async def now_ms(self) -> int:
         """Returns the current time on the clock that decides when delayed jobs are due."""
@@ -706,26 +708,26 @@ class QueueSteps:
         self._has_commanded = True
         if answer.wake:
             self.store.later(self.wake(answer.wake))
-        if answer.gone and not isinstance(command, IndexRead | PieceStored):
-            self.store.later(self.store.delete([self.keys.piece(piece) for piece in answer.gone]))
+        if answer.gone and not isinstance(command, IndexRead | ChunkStored):
+            self.store.later(self.store.delete([self.keys.chunk_key(chunk) for chunk in answer.gone]))
         if answer.move:
             self.store.later(self._move(answer))
         return answer
 
     async def wake(self, workers: list[str]) -> None:
-        await self.store.put({self.keys.bell(worker): self.store.new_id() for worker in workers}, WAKE_UP_S)
+        await self.store.put({self.keys.wake_key(worker): self.store.new_id() for worker in workers}, WAKE_UP_S)
 
     async def _move(self, answer: QueueAnswer) -> None:
         """Spills inline jobs or segments from the head record to a chunk."""
-        pieces, new = packed(answer.move, self.store.new_id)
-        await self.store.put({self.keys.piece(piece): value for piece, value in pieces.items()})
-        done = await self.change(PieceStored(answer.moves, [run.named() for run in answer.move], new))
+        chunks, new = packed(answer.move, self.store.new_id)
+        await self.store.put({self.keys.chunk_key(chunk): value for chunk, value in chunks.items()})
+        done = await self.change(ChunkStored(answer.moves, [run.named() for run in answer.move], new))
         if done.gone:  # Workers have taken all of these jobs in the meantime.
-            await self.store.delete([self.keys.piece(piece) for piece in pieces])
+            await self.store.delete([self.keys.chunk_key(chunk) for chunk in chunks])
 
     async def _open(self, index: bytes) -> None:
         """Expands an index chunk into the head record."""
-        key = self.keys.piece(index)
+        key = self.keys.chunk_key(index)
         value = (await self.store.get([key]))[key]
         if value is None:
             head = await self.head()
@@ -736,7 +738,7 @@ class QueueSteps:
         if (await self.change(IndexRead(index, decode_index(value)))).gone:
             self.store.later(self.store.put({key: value}, INDEX_STAYS_S))
 
-    async def look(self, now_ms: int, name: int = 0) -> None:
+    async def sweep(self, now_ms: int, name: int = 0) -> None:
         """Sweeps for delayed jobs and enqueues those that are due. `name` is the sweep's id, if the head record
         assigned it. The sweep stops if another client has taken it over, or if the queue was deleted."""
         later = self.keys.later
@@ -753,7 +755,7 @@ class QueueSteps:
         async def keep() -> None:
             while True:
                 await asyncio.sleep(RENEW_S)
-                await self.change(AddJobs(self.store.new_id(), look=name, fenced=True))
+                await self.change(AddJobs(self.store.new_id(), sweep=name, fenced=True))
 
         await first_of(sweep(), keep())
 

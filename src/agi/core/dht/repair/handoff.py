@@ -44,7 +44,7 @@ BACKOFF_MAX_S = 10.0
 AGE_CHECK_S = 60.0
 """How often the hints for unreachable targets are checked for expiry."""
 PAUSE_MIN_S = 0.001
-TELL_EVERY_S = 1.0
+NOTIFY_INTERVAL_S = 1.0
 """The minimum interval between notifications to a replica that hints for it were dropped."""
 SAVE_CHANGES_MAX = 1000
 SAVE_BYTES_MAX = 1024 * 1024
@@ -251,7 +251,7 @@ class Handoff:
                     _log.info("loss_not_told", peer=node, hints=count, error=str(error) or "no answer in time")
                 else:
                     self.hints.lost_reported(node, count)
-            await asyncio.sleep(TELL_EVERY_S)
+            await asyncio.sleep(NOTIFY_INTERVAL_S)
 
     async def _report_loss(self, node: str) -> None:
         since_ms = self.hints.lost_since_ms.get(node, 0)

@@ -14,7 +14,7 @@ from agi.core.dht.errors import from_wire
 
 T = TypeVar("T")
 
-CANCEL_AGAIN_S = 0.5
+CANCEL_INTERVAL_S = 0.5
 
 
 async def until_sigterm(work: Coroutine[Any, Any, T]) -> T:
@@ -35,7 +35,7 @@ async def cancel_all(tasks: Iterable[asyncio.Task[Any]]) -> None:
     while pending:
         for task in pending:
             task.cancel()
-        ended, _ = await asyncio.wait(pending, timeout=CANCEL_AGAIN_S)
+        ended, _ = await asyncio.wait(pending, timeout=CANCEL_INTERVAL_S)
         pending = [task for task in pending if task not in ended]
         for task in ended:
             if not task.cancelled():

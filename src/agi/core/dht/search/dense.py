@@ -153,8 +153,8 @@ def compared(metric: str, vectors: Array, query: Array) -> Array:
     """Returns each vector's similarity to `query` under `metric`; higher means closer. Cosine similarity requires unit
     vectors."""
     if metric == EUCLID:
-        away = vectors - query
-        scores: Array = -np.sqrt(_dots(away, away))
+        difference = vectors - query
+        scores: Array = -np.sqrt(_dots(difference, difference))
         return scores
     return _dots(vectors, query)
 
@@ -163,8 +163,8 @@ def _scores(metric: str, vectors: Array, query: Array) -> Array:
     """Like `compared`, but independent of the processor."""
     # Not `vecdot`: for long 64-bit vectors OpenBLAS starts threads, whose spinning stalls concurrent searches.
     if metric == EUCLID:
-        away = vectors.astype(float) - query.astype(float)
-        exact: Array = -np.sqrt(_einsum_dots(away, away))
+        difference = vectors.astype(float) - query.astype(float)
+        exact: Array = -np.sqrt(_einsum_dots(difference, difference))
     else:
         exact = _einsum_dots(vectors.astype(float), query.astype(float))
     scores = exact.astype(np.float32)

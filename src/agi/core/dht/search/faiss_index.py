@@ -51,7 +51,7 @@ TURN_S = 0.1
 ANSWER_S = 1.0
 """The time in seconds that the faiss helper process may take for one search."""
 START_S = 60.0
-AGAIN_S = 60.0
+RETRY_S = 60.0
 """Backoff before a failed helper is restarted."""
 OUTSIDE = 16
 """The faiss helper process is restarted, which retrains its quantizer, if more than one in this many vectors is outside
@@ -79,7 +79,7 @@ class FaissVectors(DenseVectors):
         changed."""
         self._turn = Lock()
         self._finder: CandidateFinder | None = None
-        self._again_at = 0.0
+        self._retry_at = 0.0
         self._searched = False
 
     @property
@@ -129,14 +129,14 @@ class FaissVectors(DenseVectors):
             if len(best) >= limit and float(scores[-1]) > bound:
                 return best, scores
         except OSError as error:  # Also a TimeoutError.
-            self._finder, self._again_at = None, time.monotonic() + AGAIN_S
-            _log.warning("faiss_failed", reason=repr(error), again_in_s=AGAIN_S)
+            self._finder, self._retry_at = None, time.monotonic() + RETRY_S
+            _log.warning("faiss_failed", reason=repr(error), again_in_s=RETRY_S)
         finally:
             self._turn.release()
         return None
 
     def _start(self) -> bool:
-        if time.monotonic() < self._again_at:
+        if time.monotonic() < self._retry_at:
             return False
         self._finder = CandidateFinder(self._dims, self._metric)
         step = max(1, self._rows * self._dims // SAMPLE)

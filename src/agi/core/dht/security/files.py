@@ -15,14 +15,14 @@ KEY_BYTES_MAX = 1 << 20
 
 
 @contextlib.contextmanager
-def typed_errors(folder: Path) -> Iterator[None]:
+def typed_errors(directory: Path) -> Iterator[None]:
     """Converts file system errors to ConfigError."""
     try:
         yield
     except OSError as error:
         reason = "not a directory" if isinstance(error, FileExistsError) else error.strerror or str(error)
         which = f" ({error.filename})" if error.filename else ""
-        raise ConfigError(f"certificate directory {folder}: {reason}{which}") from None
+        raise ConfigError(f"certificate directory {directory}: {reason}{which}") from None
 
 
 def read_secret(path: Path) -> bytes:
@@ -43,12 +43,12 @@ def read_secret(path: Path) -> bytes:
 def _reach(mode: int, path: Path) -> int:
     """Returns the permission bits that effectively apply to a file, given who can enter its directory. A world-readable
     key file, as Docker Compose creates, is safe in a private directory."""
-    folder = path.resolve().parent.stat()
-    if folder.st_uid not in (0, system.effective_user_id()):
+    directory = path.resolve().parent.stat()
+    if directory.st_uid not in (0, system.effective_user_id()):
         return mode
-    if not folder.st_mode & 0o011:
+    if not directory.st_mode & 0o011:
         return 0
-    return mode if folder.st_mode & 0o001 else (mode | mode << 3) & 0o070
+    return mode if directory.st_mode & 0o001 else (mode | mode << 3) & 0o070
 
 
 def rewrite_file(path: Path, content: bytes, mode: int) -> None:

@@ -28,7 +28,7 @@ ANY_NODE = "node.pem"
 """The file from which a node loads its key and certificate if the directory has none named after the node's id."""
 
 
-def node_identity(folder: Path, cluster: str, node_id: str, hosts: Sequence[str], *, plain: bool) -> Identity:
+def node_identity(directory: Path, cluster: str, node_id: str, hosts: Sequence[str], *, plain: bool) -> Identity:
     """Returns a node's identity, which renews automatically. Raises ConfigError, IdentityRefused.
 
     Args:
@@ -36,27 +36,31 @@ def node_identity(folder: Path, cluster: str, node_id: str, hosts: Sequence[str]
         plain: whether to accept plaintext connections too, and to fall back to plaintext if TLS fails.
     """
     principal = Principal(cluster, NODE, node_id)
-    if has_authority(folder) or not (folder / CA_CERTIFICATES).exists():
-        open_authority(folder, cluster)
-    return Identity(_reader(folder, principal, hosts), str(folder), names=principal, plain=plain)
+    if has_authority(directory) or not (directory / CA_CERTIFICATES).exists():
+        open_authority(directory, cluster)
+    return Identity(_reader(directory, principal, hosts), str(directory), names=principal, plain=plain)
 
 
-def _reader(folder: Path, principal: Principal, hosts: Sequence[str]) -> Callable[[], bytes | None]:
+def _reader(directory: Path, principal: Principal, hosts: Sequence[str]) -> Callable[[], bytes | None]:
     """Returns a function that loads or issues the node's certificate, and returns None if it is unchanged. The files
     may change at any time, because the directory may be mounted late."""
-    own, other, trusted = folder / f"{file_name(principal.name)}.pem", folder / ANY_NODE, folder / CA_CERTIFICATES
+    own, other, trusted = (
+        directory / f"{file_name(principal.name)}.pem",
+        directory / ANY_NODE,
+        directory / CA_CERTIFICATES,
+    )
     seen: object = None
     made_at: float | None = None
 
     def read() -> bytes | None:
         nonlocal seen, made_at
-        now = _state(folder / CA_KEY, trusted, own, other)
+        now = _state(directory / CA_KEY, trusted, own, other)
         # A certificate issued while the clock was ahead is not valid once the clock has been corrected.
         is_fresh = made_at is None or made_at - EARLY.total_seconds() / 2 < time.time() < made_at + RENEW_AFTER_S
         if now == seen and is_fresh:
             return None
-        if has_authority(folder):
-            packed = read_authority(folder).issue(principal, hosts, NODE_DAYS)
+        if has_authority(directory):
+            packed = read_authority(directory).issue(principal, hosts, NODE_DAYS)
             made_at = time.time()
         else:
             packed = _given(own if own.exists() else other, trusted, principal)

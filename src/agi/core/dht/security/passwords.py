@@ -25,12 +25,12 @@ PASSWORD_BYTES_MAX = 4096
 
 def sign(key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey, principal: Principal) -> str:
     """Returns a signed password for a user."""
-    told = principal.uri_with_expiry.encode()
+    claims = principal.uri_with_expiry.encode()
     if isinstance(key, rsa.RSAPrivateKey):
-        signature = key.sign(PURPOSE + told, padding.PKCS1v15(), hashes.SHA256())
+        signature = key.sign(PURPOSE + claims, padding.PKCS1v15(), hashes.SHA256())
     else:
-        signature = key.sign(PURPOSE + told, ec.ECDSA(hashes.SHA256()))
-    return base64.urlsafe_b64encode(told + b"\n" + signature).rstrip(b"=").decode()
+        signature = key.sign(PURPOSE + claims, ec.ECDSA(hashes.SHA256()))
+    return base64.urlsafe_b64encode(claims + b"\n" + signature).rstrip(b"=").decode()
 
 
 def user_of(password: str, trusted: bytes) -> Principal | None:
@@ -38,14 +38,14 @@ def user_of(password: str, trusted: bytes) -> Principal | None:
     if len(password) > PASSWORD_BYTES_MAX or not password.isascii():
         return None
     try:
-        told, _, signature = base64.urlsafe_b64decode(password + "=" * (-len(password) % 4)).partition(b"\n")
-        principal = principal_of([told.decode()])
+        claims, _, signature = base64.urlsafe_b64decode(password + "=" * (-len(password) % 4)).partition(b"\n")
+        principal = principal_of([claims.decode()])
     except (binascii.Error, ValueError):
         return None
     if principal is None or principal.kind != USER or principal.until <= time.time():
         return None
     for authority in certificates_in(trusted, "the authorities"):
-        if not validity_error(authority) and _has_signed(authority.public_key(), signature, PURPOSE + told):
+        if not validity_error(authority) and _has_signed(authority.public_key(), signature, PURPOSE + claims):
             return principal
     return None
 

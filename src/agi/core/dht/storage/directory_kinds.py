@@ -19,22 +19,22 @@ LAUNCHED = "dht-"
 """The prefix of the ids of launched nodes, which are also the names of their directories."""
 
 
-def has_store(folder: str | Path) -> bool:
+def has_store(directory: str | Path) -> bool:
     """Whether the directory has ever held a RocksDB store, as far as this user can tell."""
-    return _exists(Path(folder, "CURRENT"))
+    return _exists(Path(directory, "CURRENT"))
 
 
-def check_data_directory(folder: str | Path) -> None:
+def check_data_directory(directory: str | Path) -> None:
     """Raises FolderUnusable unless a node may use this directory, which need not exist."""
-    path = Path(folder)
+    path = Path(directory)
     _check_not_backup_or_restore(path)
     if not has_store(path) and launched_nodes(path):
         raise FolderUnusable(f"{path} has the directories of launched nodes: use `agi-dht launch --path {path}`")
 
 
-def check_launch_directory(folder: str | Path) -> None:
+def check_launch_directory(directory: str | Path) -> None:
     """Raises FolderUnusable unless `agi-dht launch` may keep its nodes' directories in this one."""
-    path = Path(folder)
+    path = Path(directory)
     _check_not_backup_or_restore(path)
     if has_store(path) and not launched_nodes(path):
         raise FolderUnusable(

@@ -31,9 +31,9 @@ RESUME_SPARE_BYTES, RESUME_SPARE_FILES = 2 * MIB, 16
 class Reserve:
     """A placeholder file that reserves disk space in a data directory, so that deletions still work on a full disk."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self._path = folder / "reserve"
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._path = directory / "reserve"
 
     @property
     def in_use(self) -> bool:
@@ -53,7 +53,7 @@ class Reserve:
 
     def delete_old_logs(self) -> bool:
         """Frees more space at startup by deleting RocksDB's old info logs. Returns whether there were any."""
-        logs = list(self._folder.glob("LOG.old.*"))
+        logs = list(self._directory.glob("LOG.old.*"))
         for log in logs:
             log.unlink()
         return bool(logs)
@@ -65,7 +65,7 @@ class Reserve:
         Returns whether it reached the target size. May run in any thread. Raises OSError, leaving the size unchanged.
         """
         size = self._path.stat().st_size if self._path.exists() else 0
-        wanted = min(_wanted(data_bytes), size + _free(self._folder) // 2) // STEP_BYTES * STEP_BYTES
+        wanted = min(_wanted(data_bytes), size + _free(self._directory) // 2) // STEP_BYTES * STEP_BYTES
         if wanted > size:
             self._grow(size, wanted)
         elif wanted == 0:
@@ -81,7 +81,7 @@ class Reserve:
         May run in any thread. Raises OSError, leaving the file empty.
         """
         wanted = _wanted(data_bytes)
-        if _free(self._folder) < wanted + SPARE_BYTES:
+        if _free(self._directory) < wanted + SPARE_BYTES:
             return False
         if wanted == 0:
             self._path.unlink(missing_ok=True)
@@ -111,11 +111,11 @@ def _wanted(data_bytes: int) -> int:
     return min(data_bytes // SHARE, BYTES_MAX) // STEP_BYTES * STEP_BYTES
 
 
-def _free(folder: Path) -> int:
-    return system.disk_space(folder)[0]
+def _free(directory: Path) -> int:
+    return system.disk_space(directory)[0]
 
 
-def has_room(folder: Path, log_bytes: int) -> bool:
+def has_room(directory: Path, log_bytes: int) -> bool:
     """Whether the disk has space and inodes to replay a WAL of this size. Raises OSError."""
-    free, _, inodes = system.disk_space(folder)
+    free, _, inodes = system.disk_space(directory)
     return free >= log_bytes + RESUME_SPARE_BYTES and (inodes is None or inodes >= RESUME_SPARE_FILES)

@@ -24,47 +24,47 @@ SNAPSHOTS = "snapshots"
 """The store's only subdirectory (storage/rocksdb/checkpoints.py)."""
 
 
-def set_aside(folder: Path) -> Path:
+def set_aside(directory: Path) -> Path:
     """Moves a removed node's data out of the way, so that the next start finds no data, and returns its new path.
     Raises OSError, StorageError."""
-    aside = _free(folder)
+    aside = _free(directory)
     try:
-        system.despite_conflicts(lambda: folder.rename(aside))
+        system.despite_conflicts(lambda: directory.rename(aside))
     except OSError:
-        (folder / UNFINISHED).mkdir(exist_ok=True)
-        return _move_files(folder)
+        (directory / UNFINISHED).mkdir(exist_ok=True)
+        return _move_files(directory)
     return aside
 
 
-def finish(folder: Path) -> None:
+def finish(directory: Path) -> None:
     """Finishes moving a removed node's files out of its data directory, if a crash interrupted `set_aside`. Raises
     OSError, StorageError."""
-    if (folder / UNFINISHED).exists():
-        _move_files(folder)
+    if (directory / UNFINISHED).exists():
+        _move_files(directory)
 
 
-def _move_files(folder: Path) -> Path:
-    unfinished = folder / UNFINISHED
-    for path in list(folder.iterdir()):
+def _move_files(directory: Path) -> Path:
+    unfinished = directory / UNFINISHED
+    for path in list(directory.iterdir()):
         if not path.is_dir() or path.name == SNAPSHOTS:  # Other directories are retired data or `lost+found`.
             path.rename(unfinished / path.name)
-    return unfinished.rename(_free(folder, inside=True))
+    return unfinished.rename(_free(directory, inside=True))
 
 
-def kept(folder: Path) -> list[Path]:
+def kept(directory: Path) -> list[Path]:
     """Returns the directories that hold this node's old data from earlier removals from a cluster, newest first."""
-    places = [*_places(folder, inside=False), *_places(folder, inside=True)]
+    places = [*_places(directory, inside=False), *_places(directory, inside=True)]
     return [Path(place) for place in reversed(places) if os.access(place, os.F_OK)]
 
 
-def _places(folder: Path, *, inside: bool) -> Iterator[str]:
+def _places(directory: Path, *, inside: bool) -> Iterator[str]:
     """Yields strings, because every start checks all of them, and as many Path objects would take milliseconds."""
     for number in range(1, SET_ASIDE_MAX):
-        yield f"{folder}{'/' if inside else '.'}removed-{number}"
+        yield f"{directory}{'/' if inside else '.'}removed-{number}"
 
 
-def _free(folder: Path, *, inside: bool = False) -> Path:
-    for path in map(Path, _places(folder, inside=inside)):
+def _free(directory: Path, *, inside: bool = False) -> Path:
+    for path in map(Path, _places(directory, inside=inside)):
         if not path.exists():
             return path
     raise StorageError(f"{SET_ASIDE_MAX - 1} retired data directories already exist: delete some of them")

@@ -133,9 +133,9 @@ def sync_file(file: int) -> None:
 sync_data = sync_file
 
 
-def finish_sync(folder: Path) -> None:
+def finish_sync(directory: Path) -> None:
     """The wheels of rocksdict call only fsync(2). A full sync of any file then flushes the drive's whole cache."""
-    handle = os.open(folder, os.O_RDONLY | O_PLAIN)
+    handle = os.open(directory, os.O_RDONLY | O_PLAIN)
     try:
         sync_file(handle)
     finally:

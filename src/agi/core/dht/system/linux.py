@@ -138,7 +138,7 @@ def sync_data(file: int) -> None:
     os.fdatasync(file)
 
 
-def finish_sync(folder: Path) -> None:
+def finish_sync(directory: Path) -> None:
     """Completes a sync by RocksDB in this directory, on systems where that does not reach the disk. Raises OSError."""
 
 

@@ -51,8 +51,8 @@ def secret_as_file(content: bytes) -> Iterator[str]:
     """The file is on disk for a moment, in a private directory."""
     import tempfile
 
-    with tempfile.TemporaryDirectory(prefix="agi-dht-") as folder:
-        path = Path(folder, "key")
+    with tempfile.TemporaryDirectory(prefix="agi-dht-") as directory:
+        path = Path(directory, "key")
         path.write_bytes(content)
         yield str(path)
 

@@ -311,9 +311,9 @@ def allocated_bytes(file: int) -> int:
     return os.fstat(file).st_blocks * 512
 
 
-def disk_space(folder: str | Path) -> tuple[int, int, int | None]:
+def disk_space(directory: str | Path) -> tuple[int, int, int | None]:
     """Returns a file system's free bytes, its size, and its free inodes if it limits them. Raises OSError."""
-    space = os.statvfs(folder)
+    space = os.statvfs(directory)
     return space.f_bavail * space.f_frsize, space.f_blocks * space.f_frsize, space.f_favail if space.f_files else None
 
 

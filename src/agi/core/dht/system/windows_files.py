@@ -90,7 +90,7 @@ def sync_file(file: int) -> None:
 sync_data = sync_file
 
 
-def finish_sync(folder: Path) -> None:
+def finish_sync(directory: Path) -> None:
     """RocksDB calls FlushFileBuffers, which reaches the drive."""
 
 
@@ -103,8 +103,8 @@ def allocated_bytes(file: int) -> int:
     return os.fstat(file).st_size
 
 
-def disk_space(folder: str | Path) -> tuple[int, int, int | None]:
-    size, _, free = shutil.disk_usage(folder)
+def disk_space(directory: str | Path) -> tuple[int, int, int | None]:
+    size, _, free = shutil.disk_usage(directory)
     return free, size, None
 
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field, replace
 from typing import TypeAlias
 
 from agi.core.dht.protocol.wire.messages import Message, ReplicaWrite
-from agi.core.dht.protocol.wire.node_messages import EpochPrepare, TopologyNews
+from agi.core.dht.protocol.wire.node_messages import EpochPrepare, TopologyUpdate
 from agi.core.dht.ring.topology import unpack
 from agi.core.dht.testing.disk import DiskFaults, SimDisk
 from agi.core.dht.testing.network import LinkFaults, SimNetwork
@@ -65,7 +65,7 @@ class FaultKind(enum.StrEnum):
     """`Fault.amount` percent of the messages sent by the fault's host are lost."""
 
 
-_EPOCH_MESSAGES = (TopologyNews, EpochPrepare)
+_EPOCH_MESSAGES = (TopologyUpdate, EpochPrepare)
 
 
 @dataclass(frozen=True, slots=True)
@@ -364,7 +364,7 @@ class FaultDriver:
     def _should_drop(self, dst: str, message: Message) -> bool:
         if isinstance(message, ReplicaWrite):
             return any(dst in fault.hosts and self._chance.randrange(100) < fault.amount for fault in self._deaf)
-        if isinstance(message, TopologyNews) and (order := unpack(message.topology).order) > self._newest:
+        if isinstance(message, TopologyUpdate) and (order := unpack(message.topology).order) > self._newest:
             self._newest = order
             for fault in self._untold:
                 self._late |= dict.fromkeys(fault.hosts, self._sim.now + fault.for_s)

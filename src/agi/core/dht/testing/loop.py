@@ -272,8 +272,8 @@ class SimLoop(asyncio.BaseEventLoop):
 
     def failures(self) -> list[BaseException]:
         """Returns the unhandled failures: reports to the exception handler, and unretrieved task exceptions."""
-        living = [process.tasks for process in self.processes if process.state is not ProcessState.DEAD]
-        tasks = [task for owned in (self.tasks, *living) for task in owned.failed()]
+        live = [process.tasks for process in self.processes if process.state is not ProcessState.DEAD]
+        tasks = [task for owned in (self.tasks, *live) for task in owned.failed()]
         return self._failures + [error for task in tasks if (error := task.exception()) is not None]
 
     def fail(self, error: BaseException) -> None:

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Protocol
 
 from agi.core.dht.errors import ChangeRefused, DHTError, InvalidRequest, Unavailable
-from agi.core.dht.membership.changes import MemberOrder
+from agi.core.dht.membership.changes import MemberCommand
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.protocol.swim.view import GONE
 from agi.core.dht.repair.antientropy import EVERYTHING
@@ -109,7 +109,7 @@ class Operators:
             if node.epochs.agreement is None or cluster.settling or self.resting:
                 continue
             what = rng.choice(("leave", "leave", "remove", "cancel"))
-            await self._send_command(node, MemberOrder(what, rng.choice(node.known_topology.members).node_id))
+            await self._send_command(node, MemberCommand(what, rng.choice(node.known_topology.members).node_id))
 
     async def _churn(self, node: ClusterNode, rng: random.Random, churn: Churn) -> None:
         """Requests one membership change after another through this node.
@@ -135,13 +135,13 @@ class Operators:
                     continue  # This transition is its own replacement.
                 if held_up or cluster.settling or not (churn.evicts or replaced):
                     await self._send_command(
-                        node, MemberOrder("cancel") if held_up else MemberOrder("remove", name, force=True)
+                        node, MemberCommand("cancel") if held_up else MemberCommand("remove", name, force=True)
                     )
             elif cluster.settling:
                 continue
             elif topology.in_transition:
                 if rng.random() < churn.cancel_share:
-                    await self._send_command(node, MemberOrder("cancel"))
+                    await self._send_command(node, MemberCommand("cancel"))
             elif not churn.rest_s or cluster.sim.now % (2 * churn.rest_s) < churn.rest_s:
                 force = rng.random() < churn.force_share
                 what, names = ("remove", dead) if dead and rng.getrandbits(1) else ("leave", list(topology.by_id))
@@ -151,11 +151,11 @@ class Operators:
                     names = [name for name in names if name not in cluster.scenario.joiners]
                 if not names:
                     continue
-                order = MemberOrder(what, rng.choice(names), force=force, weight=rng.choice((1.0, 2.0, 3.0)))
+                order = MemberCommand(what, rng.choice(names), force=force, weight=rng.choice((1.0, 2.0, 3.0)))
                 if not (dead and churn.evicts):  # Another change would restart the eviction timeout.
                     await self._send_command(node, order)
 
-    async def _send_command(self, node: ClusterNode, order: MemberOrder) -> None:
+    async def _send_command(self, node: ClusterNode, order: MemberCommand) -> None:
         self.ordered += 1
         removes = order.what == "remove"
         self._removing[order.node] += removes

@@ -1,7 +1,7 @@
 """Counts the links that a node refuses, and logs them with a rate limit.
 
 A scraper on the wrong port connects every second, and a misconfigured client retries for days. Each reason is therefore
-logged the first time, and then at most every AGAIN_S seconds, with the number of suppressed lines.
+logged the first time, and then at most every RETRY_S seconds, with the number of suppressed lines.
 
 >>> from agi.core.dht.runtime.clock import SystemClock
 >>> refusals = Refusals(SystemClock())
@@ -19,7 +19,7 @@ from agi.core.dht.runtime.clock import Clock
 
 _log = structlog.get_logger("agi.core.dht.transport.refusals")
 
-AGAIN_S = 10.0
+RETRY_S = 10.0
 REASONS_MAX = 16
 """The maximum number of distinct reasons for refusing a connection that get their own log rate limit. Further reasons
 share one."""
@@ -58,11 +58,11 @@ class Refusals:
         logged, otherwise the number of log lines suppressed since the last one."""
         logged = self._logged
         if reason not in logged and len(logged) >= REASONS_MAX:
-            logged = self._logged = {each: last for each, last in logged.items() if now < last[0] + AGAIN_S}
+            logged = self._logged = {each: last for each, last in logged.items() if now < last[0] + RETRY_S}
             if len(logged) >= REASONS_MAX:
                 reason = ""
-        at, count = logged.get(reason, (now - AGAIN_S, 0))
-        if now < at + AGAIN_S:
+        at, count = logged.get(reason, (now - RETRY_S, 0))
+        if now < at + RETRY_S:
             logged[reason] = at, count + 1
             return None
         logged[reason] = now, 0

@@ -18,7 +18,7 @@ from math import inf
 from typing import NamedTuple, Protocol
 
 from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS, HEADER, HELD, expires_ms_of
-from agi.core.dht.watch.reconcile import NOTHING, Stamp, is_news, stamp_of
+from agi.core.dht.watch.reconcile import NOTHING, Stamp, is_newer, stamp_of
 
 ENTRY_BYTES = 450
 """The memory overhead of one cache entry in bytes, in addition to its key and value."""
@@ -136,7 +136,7 @@ class CacheEntries:
             cluster_ms: the time by the nodes' clocks, or 0 if it is unknown.
         """
         key, stamp = reading.key, NOTHING if record is None else stamp_of(record)
-        outdated = is_news(reading.newest, stamp)
+        outdated = is_newer(reading.newest, stamp)
         ended_at, state, differed_at = self._ended.get(key, (-inf, stamp, -inf))
         if state != stamp:
             differed_at = ended_at
@@ -174,10 +174,10 @@ class CacheEntries:
         # The transaction of a write intent may already have committed at its anchor (X2).
         stamp = stamp_of(record) if record and not record[FLAGS] & HELD else UNKNOWN
         found = self._entries.get(key)
-        if found is not None and is_news(stamp, found.stamp):
+        if found is not None and is_newer(stamp, found.stamp):
             self._drop(key)
         for reading in self._reading.get(key, ()):
-            if is_news(stamp, reading.newest):
+            if is_newer(stamp, reading.newest):
                 reading.newest = stamp
 
     def passed(self, span: tuple[bytes, bytes], listed: Iterable[bytes]) -> None:

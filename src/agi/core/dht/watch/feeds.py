@@ -51,7 +51,7 @@ INLINE_BYTES = 4096
 """A watching client is sent only the header of a changed record that is larger than this. It reads the value separately
 if it needs it."""
 RETRY_S = 0.1
-LOOK_S = 0.5
+POLL_INTERVAL_S = 0.5
 
 KeyRange: TypeAlias = tuple[bytes, bytes]
 
@@ -490,7 +490,7 @@ class Feeds:
 
     def tick(self, now: float) -> None:
         """Drops the watches of clients that have not reconnected in time, and resends unacknowledged changes."""
-        if now < self._checked_at + LOOK_S or not self._owing:
+        if now < self._checked_at + POLL_INTERVAL_S or not self._owing:
             return
         self._checked_at = now
         for feed in list(self._owing):

@@ -43,8 +43,8 @@ from agi.core.dht.watch.ranges import of_key
 from agi.core.dht.watch.reconcile import READ_KEYS, Reconciler, Sets
 
 WATCHES_MAX = 1024
-ASK_AGAIN_S = 0.3
-REFUSED_AGAIN_S = 2.0
+REQUEST_INTERVAL_S = 0.3
+REFUSED_BACKOFF_S = 2.0
 """Backoff before retrying a node that refused a watch. Its copy of the access permissions may have been out of date."""
 TOOK_EACH = 1024
 """A watching client acknowledges a node's changes after this many keys, half of what may be unacknowledged."""
@@ -53,7 +53,7 @@ DOUBTS_MAX = 4096
 """Maximum number of keys whose reported changes await confirmation by a majority of replicas."""
 GONE_MAX = 4096
 """A watch that remembers this many deleted keys checks the nodes' progress more often, so it can forget them sooner."""
-PATIENCE_S = 1.0
+CONFIRM_WAIT_S = 1.0
 """After a node has lost its state for a watch, how long the client waits for the other nodes to confirm that no change
 was missed. After that, the node must resend all watched keys."""
 
@@ -244,7 +244,7 @@ class Subscription:
 
     def check_s(self, now: float) -> float:
         """Returns how many seconds may pass before each node is asked again to confirm that it has sent all changes."""
-        return self._owner.intervals.check_s if self.reconciler.gone < GONE_MAX else ASK_AGAIN_S
+        return self._owner.intervals.check_s if self.reconciler.gone < GONE_MAX else REQUEST_INTERVAL_S
 
     # --- the feeds
 
@@ -288,14 +288,14 @@ class Subscription:
             feed.link = None
             self._owner.view.need(name)
         elif feed.link is not node.links[0]:
-            if now >= feed.asked_at + (ASK_AGAIN_S if feed.refused is None else REFUSED_AGAIN_S):
+            if now >= feed.asked_at + (REQUEST_INTERVAL_S if feed.refused is None else REFUSED_BACKOFF_S):
                 feed.asked_at = now
                 self._owner.send(name, Follow(self.id, self.start, self.end))
-            self.next_at = min(self.next_at, feed.asked_at + ASK_AGAIN_S)
+            self.next_at = min(self.next_at, feed.asked_at + REQUEST_INTERVAL_S)
         elif not self._stopped:
             outdated = (not self.begun or self.wanted > self.delivered_until) and not self._counts(feed)
             if not feed.synced or feed.probe or now >= feed.proven + check_s or feed.proven < needed_since or outdated:
-                if now >= feed.asked_at + min(ASK_AGAIN_S, check_s):
+                if now >= feed.asked_at + min(REQUEST_INTERVAL_S, check_s):
                     if feed.synced:
                         self._probe(name, feed, now)
                     else:
@@ -332,7 +332,7 @@ class Subscription:
                     feed.synced, feed.whole_since, feed.proven = True, feed.renewed_at, feed.renewed_at
                     self._owner.spared += 1
                     return
-                if now < feed.renewed_at + PATIENCE_S:
+                if now < feed.renewed_at + CONFIRM_WAIT_S:
                     return
         if not feed.listing:
             feed.listing, feed.probe = True, 0

@@ -15,7 +15,7 @@ from agi.core.dht.errors import OutcomeUnknown, Unavailable
 from agi.core.dht.security.dns_and_env_names import IDENTITY_VARIABLE
 
 if TYPE_CHECKING:
-    from agi.core.dht.protocol.roles import RoleOrder, Table
+    from agi.core.dht.protocol.roles import RoleCommand, Table
 
 COMMAND_TIMEOUT_S = 10.0
 
@@ -48,9 +48,9 @@ def set_role(role: str, read: tuple[str, ...], write: tuple[str, ...], lock: tup
 
         agi-dht certs user ann --role agent
     """
-    from agi.core.dht.protocol.roles import Role, RoleOrder
+    from agi.core.dht.protocol.roles import Role, RoleCommand
 
-    _send_command(RoleOrder("set", role, Role(read, write, lock)))
+    _send_command(RoleCommand("set", role, Role(read, write, lock)))
 
 
 @access.command()
@@ -65,9 +65,9 @@ def remove(role: str) -> None:
 
         agi-dht access remove agent
     """
-    from agi.core.dht.protocol.roles import RoleOrder
+    from agi.core.dht.protocol.roles import RoleCommand
 
-    _send_command(RoleOrder("remove", role))
+    _send_command(RoleCommand("remove", role))
 
 
 @access.command()
@@ -85,22 +85,22 @@ def revoke(user: str) -> None:
 
         agi-dht access revoke ann
     """
-    from agi.core.dht.protocol.roles import RoleOrder
+    from agi.core.dht.protocol.roles import RoleCommand
     from agi.core.dht.security.authority import file_name, has_authority
     from agi.core.dht.security.revoked import latest_issue_time, remember
 
-    folder = Path(os.environ.get(IDENTITY_VARIABLE, "")).parent
-    identity = folder / f"{file_name(user)}.pem"
-    if not has_authority(folder):
-        _send_command(RoleOrder("revoke", user))
+    directory = Path(os.environ.get(IDENTITY_VARIABLE, "")).parent
+    identity = directory / f"{file_name(user)}.pem"
+    if not has_authority(directory):
+        _send_command(RoleCommand("revoke", user))
         return
     if not identity.exists():
-        output.note(f"{folder} has no identity for {user!r}; check the spelling, which is case-sensitive")
-    table = _send_command(RoleOrder("revoke", user, made=latest_issue_time(identity)))
+        output.note(f"{directory} has no identity for {user!r}; check the spelling, which is case-sensitive")
+    table = _send_command(RoleCommand("revoke", user, made=latest_issue_time(identity)))
     try:
         remember(identity, table.revoked[user])
     except OSError as error:
-        output.note(f"{folder} cannot be written ({error.strerror}): a new identity may need `certs user --after`")
+        output.note(f"{directory} cannot be written ({error.strerror}): a new identity may need `certs user --after`")
 
 
 @access.command()
@@ -118,12 +118,12 @@ def show() -> None:
 
         agi-dht access show
     """
-    from agi.core.dht.protocol.roles import CURRENT, RoleOrder
+    from agi.core.dht.protocol.roles import CURRENT, RoleCommand
 
     try:
-        _send_command(RoleOrder("show", CURRENT))
+        _send_command(RoleCommand("show", CURRENT))
     except (Unavailable, OutcomeUnknown) as error:
-        _send_command(RoleOrder("show"))
+        _send_command(RoleCommand("show"))
         output.note(f"this is one node's copy of the roles, which may be stale: {error}")
 
 
@@ -137,7 +137,7 @@ def _prefix_text(prefix: str) -> str:
     return (prefix if is_plain else repr(prefix)) or "(all)"
 
 
-def _send_command(order: RoleOrder) -> Table:
+def _send_command(order: RoleCommand) -> Table:
     """Sends a request to show or change access control to the first reachable node. Prints and returns the resulting
     roles and revoked users."""
     from agi.core.dht.cli.node_queries import ask_any

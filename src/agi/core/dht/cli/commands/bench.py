@@ -158,12 +158,12 @@ async def _cluster(connect: str | None, nodes: int, storage: str, settings: dict
     if connect is not None:
         yield addresses(connect, create=True)
         return
-    folder = Path(tempfile.mkdtemp(prefix="agi-dht-bench-"))
+    directory = Path(tempfile.mkdtemp(prefix="agi-dht-bench-"))
     try:
-        async with LocalCluster(nodes, folder, storage=storage, settings=settings) as cluster:
+        async with LocalCluster(nodes, directory, storage=storage, settings=settings) as cluster:
             yield cluster.addresses
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 async def _run(

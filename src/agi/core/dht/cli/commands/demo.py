@@ -48,24 +48,24 @@ def demo() -> None:
     SHA-256. The exit code is 0 only if all match. The demo cleans up after itself.
     """
     os.environ.pop(IDENTITY_VARIABLE, None)  # The demo's nodes have no certificates.
-    folder = Path(tempfile.mkdtemp(prefix="agi-dht-demo-"))
+    directory = Path(tempfile.mkdtemp(prefix="agi-dht-demo-"))
     try:
-        report = system.run(until_sigterm(_run(folder)))
+        report = system.run(until_sigterm(_run(directory)))
     except asyncio.CancelledError:
         raise DemoFailed("the demo was stopped by SIGTERM before it finished") from None
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
     if output.as_json():
         output.document(report)
 
 
-async def _run(folder: Path) -> dict[str, object]:
+async def _run(directory: Path) -> dict[str, object]:
     files = list(_library())
     total = sum(path.stat().st_size for _, path in files)
     empty = sum(not path.stat().st_size for _, path in files)
     output.note(f"{len(files)} files of the standard library, {output.size_text(total)}, {empty} of them empty")
     began = time.monotonic()
-    async with LocalCluster(3, folder) as cluster:
+    async with LocalCluster(3, directory) as cluster:
         output.note(f"three nodes on {', '.join(cluster.addresses)}: RocksDB, 3 replicas, quorums of 2")
         # These writes are idempotent, so it is safe to retry after an unknown outcome.
         async with DHTClient(timeout=CALL_TIMEOUT_S, retry_unknown=True) as client:
@@ -148,10 +148,10 @@ async def _main_job(
 def _library() -> Iterator[tuple[str, Path]]:
     """Yields (key to store it under, path) for every `.py` file of Python's standard library, in a fixed order."""
     root = Path(sysconfig.get_path("stdlib"))
-    for folder, folders, names in os.walk(root):
-        folders[:] = sorted(set(folders) - {"site-packages", "dist-packages", "__pycache__"})
+    for directory, directories, names in os.walk(root):
+        directories[:] = sorted(set(directories) - {"site-packages", "dist-packages", "__pycache__"})
         for name in sorted(names):
-            path = Path(folder, name)
+            path = Path(directory, name)
             if path.suffix == ".py" and path.is_file():
                 yield PREFIX + path.relative_to(root).as_posix(), path
 

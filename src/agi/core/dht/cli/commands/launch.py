@@ -26,7 +26,7 @@ from agi.core.dht.errors import ConfigError, DHTError
 from agi.core.dht.launch.discovery import LaunchClaim, Notice
 from agi.core.dht.launch.hosts import REMOTE_SHELL, LaunchPlan, find_places, hosts_named, on_hosts
 from agi.core.dht.launch.interfaces import check_network
-from agi.core.dht.launch.messages import LaunchOrder, MemberPlace
+from agi.core.dht.launch.messages import LaunchCommand, MemberPlace
 from agi.core.dht.launch.nodes import LaunchedNodes
 from agi.core.dht.runtime.memory_limit import JOB_VARIABLES
 from agi.core.dht.runtime.tasks import first_of, until_sigterm
@@ -181,7 +181,7 @@ def launch(
     if private and config.network.transport == "ucx":
         output.note("other users of the hosts can reach the nodes: network.transport=ucx does not support certificates")
         private = False
-    order = LaunchOrder(
+    order = LaunchCommand(
         network=network or "",
         port=port,
         path=path,
@@ -222,7 +222,7 @@ def launch(
 
 def _run(
     places: LaunchPlan,
-    order: LaunchOrder,
+    order: LaunchCommand,
     options: dict[str, str],
     wait: float,
     claim: LaunchClaim,
@@ -275,12 +275,12 @@ def _use_cluster(cluster: Notice, program: Sequence[str], members: Sequence[Memb
     output.flush()
 
 
-def _absolute(folder: str | None) -> str:
+def _absolute(directory: str | None) -> str:
     """Returns an absolute path, because the nodes may start in another working directory."""
-    if not folder:
+    if not directory:
         return ""
     # Shells leave the `~` of `--path=~/data` alone. Versions up to 0.8.0 then created a directory of that name.
-    expanded = folder if os.access(folder, os.F_OK) else os.path.expanduser(folder)  # noqa: PTH111  # Path's raises for an unknown user
+    expanded = directory if os.access(directory, os.F_OK) else os.path.expanduser(directory)  # noqa: PTH111  # Path's raises for an unknown user
     return str(Path(expanded).absolute())
 
 

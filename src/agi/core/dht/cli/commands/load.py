@@ -152,7 +152,7 @@ def load(
             if encoding or (key_field, value_field) != ("key", "value"):
                 raise click.BadParameter("--key-field, --value-field and --encoding apply only to files with rows")
             total = _count_files(path, glob)
-            items = _from_folder(path, prefix, glob)
+            items = _from_directory(path, prefix, glob)
         elif glob is not None:
             raise click.BadParameter("--glob applies only to directories")
         else:
@@ -183,13 +183,13 @@ def _refuse_stored_data(path: Path) -> None:
         raise InvalidRequest(f"nothing was loaded, because {advice}")
 
 
-def _count_files(folder: Path, pattern: str | None) -> int:
+def _count_files(directory: Path, pattern: str | None) -> int:
     """Raises InvalidRequest if there is no pattern, and the directory contains a backup or a data directory."""
     count = 0
-    for found in files.walk(folder, pattern):
+    for found in files.walk(directory, pattern):
         count += 1
         if pattern is None and found.path.name in input_kinds.MARKERS:
-            _refuse_stored_data((folder / found.name).parent)
+            _refuse_stored_data((directory / found.name).parent)
     return count
 
 
@@ -234,8 +234,8 @@ def _print_report(report: LoadReport) -> None:
         output.note(f"error: the import stopped after {report.loaded + len(report.failed)} items: {report.stopped}")
 
 
-def _from_folder(folder: Path, prefix: str, pattern: str | None) -> Iterator[LoadItem]:
-    for found in files.walk(folder, pattern):
+def _from_directory(directory: Path, prefix: str, pattern: str | None) -> Iterator[LoadItem]:
+    for found in files.walk(directory, pattern):
         if found.error or found.skipped:
             yield LoadItem(found.name, error=found.error, skipped=found.skipped)
             continue
@@ -350,7 +350,7 @@ def _restore_queue(
     from agi.core.dht.client.queues.queue import restore_head  # The client is slow to import, and --help has no need.
     from agi.core.dht.client.sync.bridge import runner_of, unwrap
 
-    if lost := [key for key in report.lost if key.startswith(keys.piece(b""))]:
+    if lost := [key for key in report.lost if key.startswith(keys.chunk_key(b""))]:
         _record_failure(
             report, progress, head.source, f"not written, because part of its value failed to import: {min(lost)!r}"
         )

@@ -83,10 +83,10 @@ def queue(name: str, add: BinaryIO | None, encoding: str | None, wait: bool, wha
         elif what == "dead":
             _list_dead(jobs)
         elif what == "repair":
-            workers, pieces = jobs.repair()
+            workers, chunks = jobs.repair()
             output.result(
-                {"workers": workers, "pieces": pieces},
-                f"requeued the jobs of {workers} dead workers, and deleted {pieces} orphaned chunks",
+                {"workers": workers, "pieces": chunks},
+                f"requeued the jobs of {workers} dead workers, and deleted {chunks} orphaned chunks",
             )
         elif not wait:
             _show(jobs.status())
@@ -142,10 +142,10 @@ def _list_dead(jobs: SyncQueue) -> None:
             details = {"key": job.key, "tries": job.tries, "error": job.error, "died_at": job.died_at}
             output.document({"id": job.id, **output.value_field(job.body), **details})
         else:
-            output.row(job.id, output.value_text(job.body[:SHOWN_BYTES]), f"after {_tries(job.tries)}: {job.error}")
+            output.row(job.id, output.value_text(job.body[:SHOWN_BYTES]), f"after {_attempts(job.tries)}: {job.error}")
 
 
-def _tries(count: int) -> str:
+def _attempts(count: int) -> str:
     return "1 attempt" if count == 1 else f"{count} attempts"
 
 
@@ -180,7 +180,7 @@ def _show(status: QueueStatus) -> None:
     since = f", the next one for {output.span_text(status.oldest_s)}" if status.waiting else ""
     output.line(f"{waits}{since}; {_counted(status.delayed)} delayed, {_counted(status.dead)} dead, {status.done} done")
     for job in status.running:
-        again = f", after {_tries(job.tries)} failed" if job.tries else ""
+        again = f", after {_attempts(job.tries)} failed" if job.tries else ""
         output.line(f"{job.worker} has been running a job for {output.span_text(job.seconds)}{again}")
     if status.idle:
         output.line("1 worker is idle" if status.idle == 1 else f"{status.idle} workers are idle")

@@ -41,10 +41,10 @@ def ring() -> None:
     rows: list[dict[str, Any]] = []
     for member in topology["members"]:
         name = member["node_id"]
-        told = {field: member[field] for field in ("address", "state", "reachable")}
+        summary = {field: member[field] for field in ("address", "state", "reachable")}
         shares = {"primary_share": primary[name], "replica_share": held[name], "virtual_nodes": points[name]}
         labels = {field: member[field] for field in ("weight", "rack", "zone")}
-        rows.append({"node_id": name, **told, **shares, **labels})
+        rows.append({"node_id": name, **summary, **shares, **labels})
     if output.as_json():
         shown = {name: topology[name] for name in ("cluster", "epoch", "factor")}
         output.document({**shown, "replicas": replicas, "hash_algorithm": topology["hash_algorithm"], "nodes": rows})

@@ -20,7 +20,7 @@ from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.api.restore import ClusterRestore, batches
 from agi.core.dht.client.sync.bridge import runner_of, unwrap
 from agi.core.dht.errors import BatchError, InvalidRequest, KeyFileUnusable, StorageCorrupt
-from agi.core.dht.local_mode.address import folder_of
+from agi.core.dht.local_mode.address import directory_of
 from agi.core.dht.protocol.wire.snapshots import SnapshotInfo
 from agi.core.dht.runtime.entry_point import FILE
 from agi.core.dht.storage.directory_kinds import has_store
@@ -287,9 +287,9 @@ def restore(backup: Path, into: Path | None, name: str | None, key_files: tuple[
 def _restore_cluster(opened: OpenSnapshot, show: Callable[[int], None]) -> None:
     from agi.core.dht.backup.restore import roles_of
 
-    folder = folder_of(connection_options()[0])
-    if opened.encrypted and folder is not None and not has_store(folder):  # Connecting would create one.
-        raise KeyFileUnusable(f"the snapshot is encrypted, but {folder} would store it as plaintext: use --into")
+    directory = directory_of(connection_options()[0])
+    if opened.encrypted and directory is not None and not has_store(directory):  # Connecting would create one.
+        raise KeyFileUnusable(f"the snapshot is encrypted, but {directory} would store it as plaintext: use --into")
     with connected(create=True) as client:
         run, core = runner_of(client), core_of(unwrap(client))
         if opened.encrypted and (plain := run(snapshots.unencrypted_nodes(core))):

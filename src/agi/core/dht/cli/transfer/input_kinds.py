@@ -55,5 +55,5 @@ def dump_advice(path: Path) -> str:
     return f"If `agi-dht dump` wrote it, use `agi-dht load {path}`"
 
 
-def _has(folder: Path, name: str) -> bool:
-    return os.access(folder / name, os.F_OK)
+def _has(directory: Path, name: str) -> bool:
+    return os.access(directory / name, os.F_OK)

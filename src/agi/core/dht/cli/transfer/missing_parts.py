@@ -90,20 +90,22 @@ def without_manifests(client: SyncDHTClient, items: Iterable[LoadItem]) -> Itera
             yield item
     for key, (item, head) in manifests.items():
         yield replace(item, value=b"", blocks=_chunks(client, key, head))
-        if large.CHUNKS.head(head.pieces(key, 0, 1)[0]) is None:  # The nodes collect only chunks that name their key.
+        if (
+            large.CHUNKS.head(head.chunk_names(key, 0, 1)[0]) is None
+        ):  # The nodes collect only chunks that name their key.
             with contextlib.suppress(DHTError):
                 runner_of(client)(ChunkStore(unwrap(client)).delete_orphans(key))
 
 
 def _chunks(client: SyncDHTClient, key: str, head: large.LargeHead) -> Iterator[bytes]:
     """Yields a manifest's chunks. Raises InvalidValue if any is missing."""
-    lacking, step = 0, large.READ_GROUP * head.piece_bytes
+    lacking, step = 0, large.READ_GROUP * head.chunk_bytes
     for start in range(0, head.size, step):
-        names = head.pieces(key, start, min(head.size, start + step))
+        names = head.chunk_names(key, start, min(head.size, start + step))
         found = client.get_many(names, consistency=Consistency.QUORUM)
         for number, name in enumerate(names):
             chunk = found[name] or b""
-            lacking += len(chunk) != min(head.piece_bytes, head.size - start - number * head.piece_bytes)
+            lacking += len(chunk) != min(head.chunk_bytes, head.size - start - number * head.chunk_bytes)
             if not lacking:
                 yield chunk
     if lacking:

@@ -35,7 +35,7 @@ from agi.core.dht.errors import (
     Unavailable,
     VersionConflict,
 )
-from agi.core.dht.parts.large import WORK_PREFIX, head_of, new_id, pieces_under, work_under
+from agi.core.dht.parts.large import WORK_PREFIX, chunks_under, head_of, new_id, work_under
 from agi.core.dht.protocol.formats.record import HEADER, hlc_of
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.registers.consensus import IF_ABSENT, IF_VERSION, PAST_DEADLINE, PUT, REMOVE
@@ -49,7 +49,7 @@ LEASE_MS = ABANDONED_MS * 3 // 4
 OUTLIVE_S = 60.0
 """Chunks expire this much later than their manifest, because a reader may have read the manifest just before it
 expired."""
-TRIES, PAUSE_S = 4, 0.1
+ATTEMPTS, PAUSE_S = 4, 0.1
 """The number of attempts to write or delete a large value's chunks and bookkeeping keys, and the base of the linear
 backoff between attempts."""
 
@@ -156,11 +156,11 @@ class ChunkStore:
             return await self._client.put(key, stored, left_s, timeout=terms.timeout)
         return (await self._core.write(key, stored, left_s, terms.version, terms.timeout, terms.fence)).version
 
-    async def discard(self, pieces: list[str], work: str) -> None:
+    async def discard(self, chunks: list[str], work: str) -> None:
         """Deletes the chunks of a write that was not committed. If that fails, they are garbage-collected later."""
         with contextlib.suppress(DHTError):
             try:
-                await self._remove(pieces, work)
+                await self._remove(chunks, work)
             except AccessDenied:  # Then it could not write the chunks either.
                 await self._remove([], work)
 
@@ -168,23 +168,23 @@ class ChunkStore:
         self, items: dict[str, bytes], ttl_seconds: float | timedelta | None = None, timeout: float | None = None
     ) -> dict[str, int]:
         """Writes the items at QUORUM. The writes are idempotent, so they are retried even after OutcomeUnknown."""
-        for tries in range(1, TRIES + 1):
+        for attempts in range(1, ATTEMPTS + 1):
             try:
                 return await self._client.put_many(
                     items, ttl_seconds=ttl_seconds, consistency=Consistency.QUORUM, timeout=timeout
                 )
             except BatchError as error:
-                await self._back_off(error, tries)
+                await self._back_off(error, attempts)
                 if ttl_seconds is None:  # Otherwise all are resent, because only their versions tell when they expire.
                     items = {name: items[name] for name in error.failed}
         raise AssertionError("unreachable: the last attempt raises")
 
-    async def _back_off(self, error: BatchError, tries: int) -> None:
+    async def _back_off(self, error: BatchError, attempts: int) -> None:
         """Backs off before the next attempt, or raises the underlying error if retrying would not help."""
         reason = next((each for each in error.failed.values() if not _is_transient(each)), _first_error(error))
-        if tries >= TRIES or not _is_transient(reason):
+        if attempts >= ATTEMPTS or not _is_transient(reason):
             raise reason from None
-        await asyncio.sleep(PAUSE_S * tries * (0.5 + self._core.rng.random()))
+        await asyncio.sleep(PAUSE_S * attempts * (0.5 + self._core.rng.random()))
 
     def left_s(self, terms: WriteTerms) -> float | None:
         """Returns what is left of the TTL, if there is one."""
@@ -216,11 +216,11 @@ class ChunkStore:
         while True:
             found, old = (0, None) if record is None else (hlc_of(record), record[HEADER:])
             if stored is None and old is None and terms.version is None:
-                version, pieces = 0, []
+                version, chunks = 0, []
                 break
             version = found if terms.version is None else terms.version
-            pieces = pieces_of(key, old) if version == found else []
-            if pieces and not work:
+            chunks = chunks_of(key, old) if version == found else []
+            if chunks and not work:
                 work, _ = await self.write_work_record(key, new_id(key, secrets.token_hex(8)))
                 own_work = True
             try:
@@ -243,7 +243,7 @@ class ChunkStore:
                 record = conflicting_record(error) or await core.read_linearizable(key, seconds)
         if work:
             with contextlib.suppress(DHTError):  # The value is stored; a later call cleans up the rest.
-                await self._remove(pieces, work)
+                await self._remove(chunks, work)
         return version, old
 
     async def write_work_record(self, key: str, name: str, version: int = 0) -> tuple[str, int]:
@@ -254,15 +254,15 @@ class ChunkStore:
             return work, physical_ms((await self._core.write(work, key.encode(), None, version, None)).version)
         return work, physical_ms((await self._store({work: key.encode()}))[work])
 
-    async def _remove(self, pieces: list[str], work: str) -> None:
-        for names in (pieces, [work]):
+    async def _remove(self, chunks: list[str], work: str) -> None:
+        for names in (chunks, [work]):
             left = names
-            for tries in range(1, TRIES + 1):
+            for attempts in range(1, ATTEMPTS + 1):
                 try:
                     await self._client.delete_many(left, consistency=Consistency.QUORUM)
                     break
                 except BatchError as error:
-                    await self._back_off(error, tries)
+                    await self._back_off(error, attempts)
                     left = list(error.failed)
 
     # --- cleanup after interrupted calls
@@ -279,7 +279,7 @@ class ChunkStore:
 
     async def delete_orphans(self, key: str) -> None:
         """Deletes a key's abandoned work records, and the chunks that neither its manifest nor a running call needs."""
-        pieces = [name async for name in self._client.iterate_keys(pieces_under(key), consistency=Consistency.QUORUM)]
+        chunks = [name async for name in self._client.iterate_keys(chunks_under(key), consistency=Consistency.QUORUM)]
         work, now_ms = await self.write_work_record(key, new_id(key, secrets.token_hex(8)))
         needed = set()
         async for other in self._client.iterate_entries(work_under(key), consistency=Consistency.QUORUM):
@@ -293,13 +293,13 @@ class ChunkStore:
         head = None if record is None else head_of(record[HEADER:])
         if head is not None:
             needed.add(head.id)
-        await self._remove([name for name in pieces if name.split(":")[3] not in needed], work)
+        await self._remove([name for name in chunks if name.split(":")[3] not in needed], work)
 
 
-def pieces_of(key: str, stored: bytes | None) -> list[str]:
+def chunks_of(key: str, stored: bytes | None) -> list[str]:
     """Returns the keys of a stored value's chunks."""
     head = head_of(stored)
-    return [] if head is None else head.pieces(key)
+    return [] if head is None else head.chunk_names(key)
 
 
 def _is_transient(error: DHTError) -> bool:

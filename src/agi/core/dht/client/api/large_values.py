@@ -17,7 +17,15 @@ from functools import partial
 from typing import TYPE_CHECKING, NoReturn, Self, TypeVar
 
 from agi.core.dht.client.api.base import CallGroup, KeyValueClient, core_of
-from agi.core.dht.client.api.chunk_store import ABANDONED_MS, OUTLIVE_S, TRIES, ChunkStore, Lease, WriteTerms, pieces_of
+from agi.core.dht.client.api.chunk_store import (
+    ABANDONED_MS,
+    ATTEMPTS,
+    OUTLIVE_S,
+    ChunkStore,
+    Lease,
+    WriteTerms,
+    chunks_of,
+)
 from agi.core.dht.client.arguments import byte_view, is_oversized, required_version
 from agi.core.dht.client.batching.state_machine import GET, PUT
 from agi.core.dht.client.core.base import Turn, entry_of, fence_of
@@ -282,7 +290,7 @@ class ValueWriter(Unsendable):
         self._begin()
         try:
             with byte_view(data, "value") as view:
-                at, size = 0, self._head.piece_bytes
+                at, size = 0, self._head.chunk_bytes
                 while at < len(view):
                     if len(self._chunks) >= GROUP:
                         await self._upload()
@@ -384,14 +392,14 @@ class ValueWriter(Unsendable):
         """Uploads the remaining chunks, and returns what to store under the key."""
         if self._rest:
             self._cut()
-        if self._size <= self._head.piece_bytes:
+        if self._size <= self._head.chunk_bytes:
             value, self._chunks = b"".join(self._chunks), []
             is_reserved = value.startswith(large.MARK)
-            return packed(LargeHead(len(value), self._head.piece_bytes, small=value)) if is_reserved else value
+            return packed(LargeHead(len(value), self._head.chunk_bytes, small=value)) if is_reserved else value
         await self._upload()
         await self._stop_renewing()
         self._lease.deadline_ms = await self._store.keep_work_record(self.key, self._head.id, ABANDONED_MS // 2)
-        return packed(LargeHead(self._size, self._head.piece_bytes, self._head.id, indexed_part(bytes(self._start))))
+        return packed(LargeHead(self._size, self._head.chunk_bytes, self._head.id, indexed_part(bytes(self._start))))
 
     async def _upload(self) -> None:
         chunks, self._chunks, head = self._chunks, [], self._head
@@ -400,11 +408,11 @@ class ValueWriter(Unsendable):
                 self._start += chunk[: INDEXED_BYTES_MAX - len(self._start)]
         if not head.id:
             await self._store.check_condition(self.key, self._terms)
-            head = self._head = LargeHead(0, head.piece_bytes, new_id(self.key, secrets.token_hex(8)))
+            head = self._head = LargeHead(0, head.chunk_bytes, new_id(self.key, secrets.token_hex(8)))
             self._work, self._began_ms = await self._store.write_work_record(self.key, head.id)
             self._renew_later()
-        self._head = LargeHead(head.size + sum(map(len, chunks)), head.piece_bytes, head.id)
-        named = dict(zip(self._head.pieces(self.key, head.size), chunks, strict=True))
+        self._head = LargeHead(head.size + sum(map(len, chunks)), head.chunk_bytes, head.id)
+        named = dict(zip(self._head.chunk_names(self.key, head.size), chunks, strict=True))
         expires_ms = await self._store.write_chunks(named, self._terms)
         self._lease.expires_ms = min(expires_ms, self._lease.expires_ms or expires_ms)
 
@@ -417,7 +425,7 @@ class ValueWriter(Unsendable):
             async with asyncio.timeout(CANCELLED_S if isinstance(error, asyncio.CancelledError) else None):
                 await self._stop_renewing()
                 if self._work:
-                    await self._store.discard(self._head.pieces(self.key), self._work)
+                    await self._store.discard(self._head.chunk_names(self.key), self._work)
 
     def _renew_later(self) -> None:
         """Keeps the work record fresh however slowly the value is written, unless the writer is garbage-collected."""
@@ -521,7 +529,7 @@ class LargeValues:
         async def attempt(entry: Entry | None, terms: WriteTerms) -> bool:
             if entry is None:
                 return False
-            chunks = pieces_of(key, entry.value)
+            chunks = chunks_of(key, entry.value)
             first = await self._core.read_entry(chunks[0], Consistency.QUORUM, timeout) if chunks else None
             if not chunks or (first is not None and first.expires_at is None):
                 await self._core.write(key, entry.value, ttl_seconds, entry.version, timeout)
@@ -547,7 +555,7 @@ class LargeValues:
         self, key: str, terms: WriteTerms, attempt: Callable[[Entry | None, WriteTerms], Awaitable[T]]
     ) -> T:
         """Calls `attempt` with the key's stored entry and with terms that require its version, until the write meets no
-        conflict. However long an attempt takes, at least TRIES are made.
+        conflict. However long an attempt takes, at least ATTEMPTS are made.
 
         A client's calls on one key take turns, because each would upload the value only for one of them to win.
         """
@@ -567,7 +575,7 @@ class LargeValues:
     async def _attempts(
         self, key: str, terms: WriteTerms, attempt: Callable[[Entry | None, WriteTerms], Awaitable[T]]
     ) -> T:
-        core, tries = self._core, 0
+        core, attempts = self._core, 0
         until = core.clock.monotonic() + core.seconds(terms.timeout)
         while True:
             entry = await core.read_entry(key, Consistency.LINEARIZABLE, terms.timeout)
@@ -575,8 +583,8 @@ class LargeValues:
             try:
                 return await attempt(entry, replace(terms, version=found) if terms.version is None else terms)
             except VersionConflict:
-                tries += 1
-                if terms.version is not None or (tries >= TRIES and core.clock.monotonic() >= until):
+                attempts += 1
+                if terms.version is not None or (attempts >= ATTEMPTS and core.clock.monotonic() >= until):
                     raise
 
     def _keeping_ttl(self, terms: WriteTerms, entry: Entry | None) -> WriteTerms:

@@ -294,14 +294,14 @@ class PartsStore:
             self.spool.seek(0)
             self.spool.truncate()
             self._places = {}
-        held = await self._fetch([part for _, names in named for part in names], timeout)
+        stored = await self._fetch([part for _, names in named for part in names], timeout)
         found = []
         for entry, own in named:
-            below = _below(held[name] for name in own)
-            names = await self._descend(below, held, timeout) + own
-            parts = [part for name in names if (part := held[name]) is not None]
+            below = _below(stored[name] for name in own)
+            names = await self._descend(below, stored, timeout) + own
+            parts = [part for name in names if (part := stored[name]) is not None]
             is_whole = len(parts) == len(names)
-            whole = EntryWithParts(entry, parts) if is_whole else await self._reread(entry, held, timeout)
+            whole = EntryWithParts(entry, parts) if is_whole else await self._reread(entry, stored, timeout)
             if whole is not None and whole.parts and self.spool is not None:
                 whole = SpooledParts(whole.entry, whole.parts, whole.lacks, file=self.spool, places=self._places)
             if whole is not None:
@@ -346,12 +346,12 @@ class PartsStore:
                 return None
             # A single replica may be missing some.
             names = await self._descend(parts_of(now.key, now.value), known, timeout, Consistency.QUORUM)
-            held = {name: known[name] for name in names}
-            parts = [part for part in held.values() if part is not None]
+            stored = {name: known[name] for name in names}
+            parts = [part for part in stored.values() if part is not None]
             if len(parts) == len(names):
                 break
             if now.version == entry.version:
-                lacks = next(name for name, part in held.items() if part is None)
+                lacks = next(name for name, part in stored.items() if part is None)
                 return EntryWithParts(
                     now, parts, f"{len(names) - len(parts)} of its {len(names)} parts are missing, such as {lacks!r}"
                 )

@@ -20,7 +20,7 @@ from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.errors import DHTError, FolderUnusable
 from agi.core.dht.protocol.formats.record import FLAGS, SHRUNK, TOMBSTONE
 from agi.core.dht.protocol.registers.consensus import is_register, state_of
-from agi.core.dht.protocol.wire.snapshots import RESTORE, RESTORE_RECORDS, RestoredRecords, RestoreOrder
+from agi.core.dht.protocol.wire.snapshots import RESTORE, RESTORE_RECORDS, RestoreCommand, RestoredRecords
 from agi.core.dht.ring.topology import Topology
 from agi.core.dht.runtime.tasks import all_of, cancel_all
 from agi.core.dht.types import BATCH_BYTES_MAX
@@ -106,7 +106,7 @@ class ClusterRestore:
         await cancel_all(self._sending)
 
     async def _order(self, step: Literal["check", "begin", "finish"], roles: bytes = b"") -> dict[str, Any]:
-        packed = msgspec.msgpack.encode(RestoreOrder(step, self._name, self._digest, roles))
+        packed = msgspec.msgpack.encode(RestoreCommand(step, self._name, self._digest, roles))
         replies, errors = await query_members(self._core.live(), self._topology.by_id, RESTORE, packed, STEP_S)
         if errors:
             raise node_error(self._failed, errors)

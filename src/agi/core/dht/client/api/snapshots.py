@@ -41,8 +41,8 @@ from agi.core.dht.protocol.wire.snapshots import (
     SNAPSHOT,
     SNAPSHOT_READ,
     ReplicaSets,
+    SnapshotCommand,
     SnapshotInfo,
-    SnapshotOrder,
     SnapshotRead,
     SnapshotStep,
 )
@@ -85,7 +85,7 @@ class SnapshotCalls(CallGroup):
         It contains every write acknowledged at QUORUM before the call, and each transaction entirely or not at all.
         The result has `name`, `taken_ms`, the `nodes` that took part, the `absent` ones with the reasons, the longest
         `pause_ms`, and the names of the snapshots that `keep` has `deleted`. It also has each node's directory in
-        `folders`, or with `to` the snapshot's size in `bytes`, how many of them were `transferred`, and the older
+        `directories`, or with `to` the snapshot's size in `bytes`, how many of them were `transferred`, and the older
         snapshots whose manifests are `damaged`.
 
         Raises Unavailable without a majority of every replica set or during a membership change, StorageCorrupt if
@@ -114,10 +114,10 @@ class SnapshotCalls(CallGroup):
             raise type(refusal)(f"a snapshot needs a writable store, or a backup directory: {refusal.message}")
         taken = await _take(core, round(seconds * 1000))
         with taken.deleted_on_error():
-            folders = await taken.step("keep", taken.info.nodes, info=taken.info)
-        await taken.confirm(folders)
+            directories = await taken.step("keep", taken.info.nodes, info=taken.info)
+        await taken.confirm(directories)
         deleted = [] if keep is None else await _prune_nodes(core, taken.info, keep)
-        return {**taken.summary(folders, deleted), "folders": folders}
+        return {**taken.summary(directories, deleted), "folders": directories}
 
 
 def node_error(doing: str, errors: dict[str, DHTError]) -> DHTError:
@@ -182,7 +182,7 @@ class SnapshotRound:
         timeout_s: float = STEP_S,
         **fields: Any,
     ) -> dict[str, Any]:
-        packed = msgspec.msgpack.encode(SnapshotOrder(step, self.name, **fields))
+        packed = msgspec.msgpack.encode(SnapshotCommand(step, self.name, **fields))
         return await self.gather(nodes, lambda node: self._session.query(node, SNAPSHOT, packed, timeout_s), grace_s)
 
     async def gather(
@@ -218,12 +218,14 @@ class SnapshotRound:
     async def report_damage(self, node: str) -> None:
         """Makes a node look for the damage that its checkpoint has, and repair it."""
         with contextlib.suppress(DHTError):  # Its scrub finds the damage later.
-            await self._session.query(node, SNAPSHOT, msgspec.msgpack.encode(SnapshotOrder("scrub", self.name)), LIST_S)
+            await self._session.query(
+                node, SNAPSHOT, msgspec.msgpack.encode(SnapshotCommand("scrub", self.name)), LIST_S
+            )
 
     def _cancel(self, nodes: Collection[str]) -> None:
         """Tells these nodes to resume and delete their checkpoints. Both also happen by themselves, but later."""
         for node in nodes:
-            self._session.notify(node, SNAPSHOT, msgspec.msgpack.encode(SnapshotOrder("delete", self.name)), STEP_S)
+            self._session.notify(node, SNAPSHOT, msgspec.msgpack.encode(SnapshotCommand("delete", self.name)), STEP_S)
 
     def deleted_on_error(self) -> contextlib.ExitStack[None]:
         def on_exit(kind: object, error: object, traceback: object) -> None:
@@ -450,7 +452,7 @@ async def find_snapshot(core: ClientCore, name: str) -> SnapshotInfo:
 
 
 async def delete_snapshot(core: ClientCore, info: SnapshotInfo) -> None:
-    packed = msgspec.msgpack.encode(SnapshotOrder("delete", info.name))
+    packed = msgspec.msgpack.encode(SnapshotCommand("delete", info.name))
     _, errors = await query_members(core.live(), info.nodes, SNAPSHOT, packed, STEP_S)
     if errors:
         raise node_error(f"cannot delete snapshot {info.name}", errors)

@@ -229,8 +229,8 @@ class DirectPuts:
         if put is None or node not in put.waiting:
             return
         if reply.superseded or reply.live:
-            told = [index for index, _ in reply.superseded or ()] + (reply.live or [])
-            if reply.error is None and any(not 0 <= index < put.size for index in told):
+            reported = [index for index, _ in reply.superseded or ()] + (reply.live or [])
+            if reply.error is None and any(not 0 <= index < put.size for index in reported):
                 reply.error = ProtocolMismatch(
                     f"the reply of {node.node_id} to a write refers to keys that were not in the request"
                 ).to_wire()

@@ -333,10 +333,10 @@ class Connections:
         node = connection.node
         taken = {other.reached_at for other in self._connections.values() if other.node.links}
         given = [address for address in self._cluster.given if address != node.address and address not in taken]
-        folder = next((address for address in given if address.startswith(SCHEME)), "")
-        if folder and self.local_mode.is_of(folder, node.node_id, alone=len(self._cluster.nodes) == 1):
+        directory = next((address for address in given if address.startswith(SCHEME)), "")
+        if directory and self.local_mode.is_of(directory, node.node_id, alone=len(self._cluster.nodes) == 1):
             try:
-                return await self._ask_name(node, folder, handler, CONNECT_TIMEOUT_S)
+                return await self._ask_name(node, directory, handler, CONNECT_TIMEOUT_S)
             except DHTError as error:
                 if node.address == NOWHERE:
                     raise

@@ -101,7 +101,7 @@ class Consumer:
                     worker.wake()
                 return Delivery(worker, job)
             worker.release(number)
-            if answer.look:  # Delayed jobs are due, and this client is enqueuing them.
+            if answer.sweep:  # Delayed jobs are due, and this client is enqueuing them.
                 until = max(until, loop.time() + ADDING_S)
             if loop.time() >= until:
                 return None
@@ -135,18 +135,18 @@ class Consumer:
     async def _wait(self, worker: QueueWorker, answer: QueueAnswer, until: float, halted: Callable[[], bool]) -> bool:
         """Waits until a job may be available. Returns False on timeout, or when halted."""
         loop, rng = asyncio.get_running_loop(), self.manager.core.rng
-        began, look_ms = loop.time() - answer.now_ms / 1000, answer.look_ms
+        began, sweep_ms = loop.time() - answer.now_ms / 1000, answer.sweep_ms
         while not halted():
-            look_at = loop.time() + POLL_S * (0.8 + 0.4 * rng.random())
-            if look_ms:
-                look_at = min(look_at, began + look_ms / 1000 + JITTER_S * rng.random())
-            if await worker.wait(min(look_at, until) - loop.time()) or worker.ended:
+            poll_at = loop.time() + POLL_S * (0.8 + 0.4 * rng.random())
+            if sweep_ms:
+                poll_at = min(poll_at, began + sweep_ms / 1000 + JITTER_S * rng.random())
+            if await worker.wait(min(poll_at, until) - loop.time()) or worker.ended:
                 return not halted()
             head = await self.steps.head()  # Reading the head is cheaper than a failed take.
             # The node's clock may have been behind when it replied. If ours is ahead, the take just finds nothing.
             now_ms = max(int(1000 * (loop.time() - began)), self.steps.store.wall_ms())
-            look_ms = head.look_ms(now_ms)
-            if head.ready or 0 < look_ms <= now_ms:
+            sweep_ms = head.sweep_ms(now_ms)
+            if head.ready or 0 < sweep_ms <= now_ms:
                 return not halted()
             if loop.time() >= until:
                 break
@@ -174,7 +174,7 @@ class Consumer:
         if await admin.is_drained(steps, now_ms, own):
             return True
         await steps.relay_abandoned()
-        if not 0 < head.look_ms(now_ms) <= now_ms:
+        if not 0 < head.sweep_ms(now_ms) <= now_ms:
             await steps.schedule_sweep()
         return False
 

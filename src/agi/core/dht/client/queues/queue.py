@@ -163,7 +163,7 @@ class Queue(Unsendable):
             raise InvalidRequest(f"tries must be a positive integer; got {tries!r:.40}")
         self.name = name
         self._manager = manager
-        self._tries = count
+        self._attempts = count
         self._keys = QueueKeys(name)
         self._adding = self._steps(TIMEOUT_S)
         self._patient = ClientQueueStore(manager.client, math.inf, manager.later)
@@ -175,9 +175,9 @@ class Queue(Unsendable):
     def __repr__(self) -> str:
         return f"<Queue {self.name!r}>"
 
-    def _steps(self, patience_s: float) -> QueueSteps:
+    def _steps(self, retry_for_s: float) -> QueueSteps:
         return QueueSteps(
-            ClientQueueStore(self._manager.client, patience_s, self._manager.later), self._keys, self._tries
+            ClientQueueStore(self._manager.client, retry_for_s, self._manager.later), self._keys, self._attempts
         )
 
     # --- producers

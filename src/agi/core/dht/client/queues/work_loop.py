@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
 from agi.core.dht.client.queues.isolation import Suspect, WorkCall
 from agi.core.dht.errors import InvalidRequest, JobLost
-from agi.core.dht.runtime.tasks import CANCEL_AGAIN_S, cancel_all, resolve
+from agi.core.dht.runtime.tasks import CANCEL_INTERVAL_S, cancel_all, resolve
 
 _log = logging.getLogger("agi.core.dht.client")
 
@@ -269,7 +269,7 @@ class WorkLoop:
             await asyncio.wait((task,), timeout=self._time_limit_s)
             if timed_out := not task.done():
                 task.cancel()  # Only once for now, because another cancellation would cut its cleanup short.
-                await asyncio.wait((task,), timeout=max(self._grace_s, CANCEL_AGAIN_S))
+                await asyncio.wait((task,), timeout=max(self._grace_s, CANCEL_INTERVAL_S))
         finally:
             delivery.abandoned = True
             del self._work_call.started[delivery]

@@ -34,7 +34,7 @@ POLL_S = 10.0
 """An idle worker polls the queue this often, in case the client that should have woken it has crashed."""
 LISTEN_S = 1.0
 """How long a worker waits for the watch on its wake-up key to be established."""
-WATCH_AGAIN_S = 1.0
+WATCH_RETRY_S = 1.0
 CLOSE_WAIT_S = 1.0
 """How long `close` waits to requeue this client's jobs. Any that remain are redelivered when the lease expires."""
 
@@ -312,14 +312,14 @@ class QueueWorker:
     async def _listen(self) -> None:
         while True:
             try:
-                async with self._manager.client.watch(self._steps.keys.bell(self.name)) as watch:
+                async with self._manager.client.watch(self._steps.keys.wake_key(self.name)) as watch:
                     async for event in watch:
                         self._listening.set()
                         if not event.complete and event.value is not None and not self.wake():
                             self._steps.store.later(self.pass_on())
             except DHTError as error:
                 _log.info("a worker cannot watch its wake-up key: %s", error)
-                await asyncio.sleep(WATCH_AGAIN_S)
+                await asyncio.sleep(WATCH_RETRY_S)
 
     async def pass_on(self) -> None:
         """Tells the queue that this worker is no longer waiting, so that another is woken if there are jobs."""

@@ -100,10 +100,10 @@ class DHTCache(CachesValues, BaseCache):
         await self._run(self._keys.delete_prefix("", _is_answer))
 
     async def _lookup(self, prompt: str, llm_string: str) -> RETURN_VAL_TYPE | None:
-        held = await self._keys.get(_name(prompt, llm_string))
-        if held is None:
+        stored = await self._keys.get(_name(prompt, llm_string))
+        if stored is None:
             return None
-        return _deserialize(held)
+        return _deserialize(stored)
 
     async def _update(self, prompt: str, llm_string: str, answers: RETURN_VAL_TYPE) -> None:
         await self._keys.put_many({_name(prompt, llm_string): _serialize([*answers])}, self.ttl_seconds)

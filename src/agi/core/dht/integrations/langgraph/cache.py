@@ -92,8 +92,8 @@ class DHTNodeCache(CachesValues, BaseCache[Any]):
             by_ttl.setdefault(ttl or self.ttl_seconds, {})[_name(key)] = _encode(self.serde.dumps_typed(value))
         return by_ttl
 
-    def _deserialize(self, keys: Sequence[FullKey], held: Mapping[str, bytes | None]) -> dict[FullKey, Any]:
-        return {key: self.serde.loads_typed(_typed(value)) for key in keys if (value := held[_name(key)]) is not None}
+    def _deserialize(self, keys: Sequence[FullKey], stored: Mapping[str, bytes | None]) -> dict[FullKey, Any]:
+        return {key: self.serde.loads_typed(_typed(value)) for key in keys if (value := stored[_name(key)]) is not None}
 
 
 def _name(key: FullKey) -> str:

@@ -334,19 +334,19 @@ class Steps:
         writes: list[tuple[StepPlace, list[tuple[Write, Typed]]]] = []
         ids, under = [*reversed(wanted)], self._writes_name(under)
         for first in range(0, len(ids), SCAN_LIMIT_MAX):
-            held = await self._keys.get_many([under + id for id in ids[first : first + SCAN_LIMIT_MAX]])
+            stored = await self._keys.get_many([under + id for id in ids[first : first + SCAN_LIMIT_MAX]])
             lists = {
                 name: [each for each in opened(value) if each.channel in wanted[_id(name)] or each.channel == PAGE_LINK]
-                for name, value in held.items()
+                for name, value in stored.items()
                 if value
             }
             for name, some in (await self._writes.load(lists)).items():
                 if some := [each for each in some if each[0].channel in wanted[_id(name)]]:
                     writes.append((StepPlace(place.thread, place.namespace, _id(name)), some))
-        held = await self._keys.get_many(seeds.values())
+        stored = await self._keys.get_many(seeds.values())
         if target is not None and not await self._unexpired({self._step(place): target}):
             raise InvalidRequest(f"thread {place.thread!r} expired or was deleted while it was being loaded")
-        return History({channel: typed(value) for channel, name in seeds.items() if (value := held[name])}, writes)
+        return History({channel: typed(value) for channel, name in seeds.items() if (value := stored[name])}, writes)
 
     async def iterate(
         self,
@@ -397,10 +397,10 @@ class Steps:
         """Returns those of the named checkpoints that exist, without channel values but with their pending writes, by
         key name."""
         both = {name: self._writes_name(name) for name in names}
-        held = await self._keys.get_many([*both, *both.values()])
-        steps = {name: _step(value) for name in both if (value := held[name]) is not None}
+        stored = await self._keys.get_many([*both, *both.values()])
+        steps = {name: _step(value) for name in both if (value := stored[name]) is not None}
         return {
-            name: (step, opened(writes) if (writes := held[both[name]]) else [])
+            name: (step, opened(writes) if (writes := stored[both[name]]) else [])
             for name, step in steps.items()
             if self._is_own(name, step)
         }
@@ -412,18 +412,18 @@ class Steps:
         missing values is being deleted or was left by a crashed writer, and is skipped unless `allow_missing`."""
         values = {name: self._value_names(step) for name, (step, _) in steps.items()}
         wanted = {value for each in values.values() for value in each.values()}
-        held = {key: typed(value) for key, value in (await self._keys.get_many(wanted)).items() if value}
+        stored = {key: typed(value) for key, value in (await self._keys.get_many(wanted)).items() if value}
         written = await self._writes.load({self._writes_name(name): writes for name, (_, writes) in steps.items()})
         unexpired = await self._unexpired({name: step for name, (step, _) in steps.items()})
         return [
             Found(
                 StepPlace(step.thread, step.namespace, _id(name)),
                 step,
-                {channel: held[value] for channel, value in values[name].items() if value in held},
+                {channel: stored[value] for channel, value in values[name].items() if value in stored},
                 written[self._writes_name(name)],
             )
             for name, (step, _) in steps.items()
-            if name in unexpired and (allow_missing or held.keys() >= {*values[name].values()})
+            if name in unexpired and (allow_missing or stored.keys() >= {*values[name].values()})
         ]
 
     # --- deleting and copying
@@ -439,21 +439,21 @@ class Steps:
         lease: str | None = None
         copied: dict[str, str] = {}
         async for page in self._keys.iterate_stored(old):
-            held = {entry.key: entry.value for entry in page if self._kind(entry.key) not in MARKERS}
-            for name, value in [*held.items()]:
+            stored = {entry.key: entry.value for entry in page if self._kind(entry.key) not in MARKERS}
+            for name, value in [*stored.items()]:
                 if value.startswith(MARK):
-                    held[name] = value = await self._keys.get(name) or b""
+                    stored[name] = value = await self._keys.get(name) or b""
                 if self._kind(name) == "h":
-                    heads[name] = held.pop(name)
+                    heads[name] = stored.pop(name)
                 elif self._kind(name) == "s" and value:
                     if not shows(_id(name), (step := _step(value)).lease):
-                        del held[name]
+                        del stored[name]
                         continue
                     lease = await self._lease_id(target) if lease is None else lease
-                    held[name] = _encode(msgspec.structs.replace(step, thread=target, lease=lease))
+                    stored[name] = _encode(msgspec.structs.replace(step, thread=target, lease=lease))
                     copied[name] = step.lease
             if copied:  # Steps come before their values.
-                await self._keys.put_many({new + name[len(old) :]: value for name, value in held.items() if value})
+                await self._keys.put_many({new + name[len(old) :]: value for name, value in stored.items() if value})
         shows = await self._visibility(source)
         if not all(shows(_id(name), written_under) for name, written_under in copied.items()):
             ids = {*map(_id, copied)}
@@ -477,9 +477,9 @@ class Steps:
         steps: dict[str, CheckpointStep] = {}
         last = ""
         async for names in _batches((n async for n in self._keys.iterate_keys(under) if self._kind(n) == "s"), PAGE):
-            held = await self._keys.get_many(names)
+            stored = await self._keys.get_many(names)
             for name in names:
-                if (value := held[name]) is None or not self._is_own(name, step := _step(value)):
+                if (value := stored[name]) is None or not self._is_own(name, step := _step(value)):
                     continue
                 if (group := name.rpartition(":")[0]) != last and steps:
                     yield steps

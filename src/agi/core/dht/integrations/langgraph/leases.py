@@ -201,8 +201,8 @@ class Leases:
 async def read_markers(keys: OwnKeys, thread: str, other: str) -> tuple[Markers, Entry | None]:
     """Returns a thread's markers, and the entry with the name `other`, in one request."""
     names = [thread + marker for marker in MARKERS]
-    held = await keys.get_entries([*names, other])
-    return Markers(*(held[name] for name in names)), held[other]
+    stored = await keys.get_entries([*names, other])
+    return Markers(*(stored[name] for name in names)), stored[other]
 
 
 class _Ended(Exception):

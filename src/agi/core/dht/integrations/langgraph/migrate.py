@@ -65,7 +65,7 @@ def _store(target: DHTSaver, copies: Iterable[Copy]) -> int:
     count = size = 0
     for copy in copies:
         thread, namespace, _ = place = copy.place
-        held, new = {}, {}
+        stored, new = {}, {}
         for channel, value in copy.values.items():
             digest = hashlib.sha256(b"%b\0%b" % (value[0].encode(), value[1])).digest()
             version = copy.versions.get(channel, "")
@@ -76,8 +76,8 @@ def _store(target: DHTSaver, copies: Iterable[Copy]) -> int:
             if (thread, namespace, channel, version) not in digests:
                 digests[thread, namespace, channel, version] = digest
                 new[channel] = value
-            held[channel] = version
-        step = CheckpointStep(thread, namespace, copy.checkpoint, copy.metadata, copy.parent, held)
+            stored[channel] = version
+        step = CheckpointStep(thread, namespace, copy.checkpoint, copy.metadata, copy.parent, stored)
         batch.append((place, step, new, copy.writes))
         heads[thread, namespace] = max(place, heads.get((thread, namespace), place))
         count += 1

@@ -119,22 +119,22 @@ class WriteLists:
 
     async def load(self, lists: Mapping[str, list[Write]]) -> dict[str, list[tuple[Write, Typed]]]:
         """Returns the writes of these stored lists with their values, by key. Omits writes that are being deleted."""
-        held: dict[str, bytes | None] = {}
+        stored: dict[str, bytes | None] = {}
         whole = {**lists}
         for key, writes in lists.items():
             if _is_paged(writes):  # One scan instead of a round trip for each page.
-                held |= {entry.key: entry.value async for entry in self._keys.iterate_entries(f"{key}:")}
+                stored |= {entry.key: entry.value async for entry in self._keys.iterate_entries(f"{key}:")}
                 pages = [writes]
-                while _is_paged(pages[-1]) and (page := held.get(f"{key}:{pages[-1][0].hash}")):
+                while _is_paged(pages[-1]) and (page := stored.get(f"{key}:{pages[-1][0].hash}")):
                     pages.append(opened(typed(page)[1]))
                 whole[key] = _deduplicated(
                     each for page in reversed(pages) for each in page if each.channel != PAGE_LINK
                 )
         large = {f"{key}:{each.hash}" for key, writes in whole.items() for each in writes if each.hash}
-        held |= await self._keys.get_many(sorted(large - held.keys()))
+        stored |= await self._keys.get_many(sorted(large - stored.keys()))
 
         def value_of(key: str, write: Write) -> Typed | None:
-            return typed(value) if (value := held[f"{key}:{write.hash}"]) else None
+            return typed(value) if (value := stored[f"{key}:{write.hash}"]) else None
 
         return {
             key: [(each, value) for each in writes if (value := each.value or value_of(key, each))]
@@ -164,8 +164,8 @@ def _is_paged(writes: list[Write]) -> bool:
 
 def _deduplicated(writes: Iterable[Write]) -> list[Write]:
     """Keeps the first of the writes with the same task and index, or the last if the index is negative."""
-    held: dict[tuple[str, int], Write] = {}
+    stored: dict[tuple[str, int], Write] = {}
     for each in writes:
-        if each.index < 0 or (each.task, each.index) not in held:
-            held[each.task, each.index] = each
-    return [*held.values()]
+        if each.index < 0 or (each.task, each.index) not in stored:
+            stored[each.task, each.index] = each
+    return [*stored.values()]

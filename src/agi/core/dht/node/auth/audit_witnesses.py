@@ -45,15 +45,15 @@ class AuditWitnesses:
 
     async def publish_loop(self) -> None:
         """Periodically sends the audit log's latest hash to the nodes that keep a copy of it, until cancelled."""
-        told = 0
+        reported = 0
         while True:
             await asyncio.sleep(HEADS_S)
             events = self._auditor.events
-            if events == told or not self._auditor.log.synced.number:
+            if events == reported or not self._auditor.log.synced.number:
                 continue
             try:
                 await self.tell()
-                told = events
+                reported = events
             except StorageError as error:  # The disk is full, so the log cannot grow until space is freed.
                 _log.warning("audit_head_not_written", error=str(error))
 

@@ -214,11 +214,11 @@ class LockCall:
     async def acquire(self) -> pb.LockLease:
         """Also raises LockHeld, or LockLost if an earlier attempt had the lock until just now."""
         request: pb.AcquireLockRequest = self._call.request
-        wait_s, within_s = request.wait_ms / 1000, self._call.patience_s
+        wait_s, within_s = request.wait_ms / 1000, self._call.budget_s
         if (left_s := self._call.context.time_remaining()) is None:
             within_s += wait_s
         else:
-            within_s = max(within_s, left_s - LAST_STEPS_S)  # `patience_s` is at most an hour.
+            within_s = max(within_s, left_s - LAST_STEPS_S)  # `budget_s` is at most an hour.
             wait_s = min(wait_s, max(within_s / 2, within_s - LAST_STEPS_S))
         lease_ms, until = request.lease_ms or LEASE_MS, self._clock.monotonic() + wait_s
         acquisition = _RepeatableAcquisition(self._store, self._key, self._holder, lease_ms)
@@ -237,14 +237,14 @@ class LockCall:
 
     async def renew(self) -> pb.LockLease:
         """Also raises LockLost."""
-        async with self._bounded(self._call.patience_s):
+        async with self._bounded(self._call.budget_s):
             return await self._renewed()
 
     async def release(self) -> pb.ReleaseLockResponse:
         """Also ends the holder's attempts. A write of theirs may be in flight, so a free lock gets a new version."""
         was_held = False
         self._store.leave_queue(self._key, self._holder, any_attempt=True)
-        async with self._bounded(self._call.patience_s):
+        async with self._bounded(self._call.budget_s):
             seen = first = await self._store.read_record(self._key, self._step_s)
             while seen.record.holder == self._holder or (not seen.record.holder and seen.version == first.version):
                 was_held |= bool(seen.record.holder)

@@ -146,11 +146,11 @@ class ServiceCall:
 
     __slots__ = (
         "batch",
+        "budget_s",
         "claim",
         "context",
         "levels",
         "number",
-        "patience_s",
         "peer",
         "permissions",
         "repeatable",
@@ -166,7 +166,7 @@ class ServiceCall:
         self.request = request
         self.number = number
         self.timeout_ms = max(1, int(left_ms - min(MARGIN_MS_MAX, left_ms / 4)))
-        self.patience_s = left_ms / 1000 - min(LAST_ANSWER_S, left_ms / 5000)
+        self.budget_s = left_ms / 1000 - min(LAST_ANSWER_S, left_ms / 5000)
         self.trace = trace
         self.levels = levels
         self.batch: CheckedKeys

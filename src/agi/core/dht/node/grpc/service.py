@@ -325,7 +325,7 @@ class Service:
         if claim.receipt.is_final:
             self._node.metrics.retries_deduplicated += 1
             return claim.receipt.replay()
-        call.patience_s -= (call.timeout_ms - claim.left_ms) / 1000
+        call.budget_s -= (call.timeout_ms - claim.left_ms) / 1000
         call.claim, call.timeout_ms, call.wrote = claim, claim.left_ms, claim.resumed
         try:
             response = await write()
@@ -453,7 +453,7 @@ class Service:
             now = self._call(call.request, call.context)  # Time has passed, and the roles may have changed.
             self._authorize(asked, now)
             asked.timeout_ms = call.timeout_ms = min(now.timeout_ms, int(streams.STEP_S * 1000))
-            call.patience_s = now.patience_s
+            call.budget_s = now.budget_s
             if not call.request.idempotency_key:
                 return (await write(content)).version
             return cast(pb.PutResponse, await self._once(call, content, partial(write, content))).version
@@ -597,7 +597,7 @@ class Service:
         value_bytes_max = call.request.value_bytes_max or WATCHED_BYTES_MAX
         self._in_flight -= 1
         try:
-            watches.open(asked.start, asked.end, listener, call.patience_s)
+            watches.open(asked.start, asked.end, listener, call.budget_s)
             while True:
                 await events.wait(lambda: len(events) > 0, None)
                 event = events.take()
@@ -797,7 +797,7 @@ class Service:
     async def _answer(self, future: asyncio.Future[Response], otherwise: type[DHTError], call: ServiceCall) -> Response:
         """Waits for the coordinator's reply to a gRPC call. If none has arrived shortly before the call's deadline,
         raises the error class `otherwise`."""
-        late = asyncio.get_running_loop().call_later(call.patience_s, self._time_out, future, otherwise)
+        late = asyncio.get_running_loop().call_later(call.budget_s, self._time_out, future, otherwise)
         self._waiting[future] = otherwise
         try:
             return await future

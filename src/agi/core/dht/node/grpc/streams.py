@@ -231,7 +231,7 @@ class Upload:
         self._head = LargeHead(head.size + len(data), CHUNK_BYTES, head.id)
         chunks = (bytes(data[at : at + CHUNK_BYTES]) for at in range(0, len(data), CHUNK_BYTES))
         ttl_s = None if self._expires is None else min(TTL_MS_MAX / 1000, self._left_s() + OUTLIVE_S)
-        await self._store.put(dict(zip(self._head.pieces(self._key, head.size), chunks, strict=True)), ttl_s)
+        await self._store.put(dict(zip(self._head.chunk_names(self._key, head.size), chunks, strict=True)), ttl_s)
 
     @property
     def _work(self) -> str:
@@ -267,7 +267,7 @@ class Upload:
     async def _remove(self, heads: Iterable[LargeHead]) -> None:
         """Deletes the chunks of these values, and then the work record."""
         for head in heads:
-            chunks = head.pieces(self._key)
+            chunks = head.chunk_names(self._key)
             for first in range(0, len(chunks), DELETE_KEYS):
                 await self._store.delete(chunks[first : first + DELETE_KEYS])
         if self._head.id:

@@ -35,19 +35,19 @@ def prefix_of(key: bytes) -> bytes:
     return b"" if found is None else found[0]
 
 
-async def prefixes(node: NodeBase, away: Collection[str] = ()) -> dict[str, object]:
+async def prefixes(node: NodeBase, down: Collection[str] = ()) -> dict[str, object]:
     """Returns a row of [prefix, keys, bytes, last modified in ms] for each key prefix, and whether the numbers are
     estimates.
 
     So that the results of all nodes add up, a key is counted only by its first replica, skipping the unreachable nodes
-    listed in `away`.
+    listed in `down`.
     """
     assert node.ring is not None
     ring = node.ring.after if isinstance(node.ring, JointRing) else node.ring
     mine = [
         part
         for part in ring.partitions()
-        if next((name for name in part.replicas if name not in away), "") == node.node_id
+        if next((name for name in part.replicas if name not in down), "") == node.node_id
     ]
     width = seen = keys = 0
     for part in mine:

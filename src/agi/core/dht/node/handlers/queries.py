@@ -19,7 +19,7 @@ from agi.core.dht.errors import (
     NotReady,
     Overloaded,
 )
-from agi.core.dht.membership.changes import MemberOrder
+from agi.core.dht.membership.changes import MemberCommand
 from agi.core.dht.node.auth.audit_witnesses import HEAD
 from agi.core.dht.node.auth.role_table import NUMBER, ORDER
 from agi.core.dht.node.components import NodeComponents
@@ -382,9 +382,9 @@ class Queries:
         return records[0]
 
 
-def _order(packed: bytes) -> MemberOrder:
+def _order(packed: bytes) -> MemberCommand:
     try:
-        return msgspec.msgpack.decode(packed, type=MemberOrder)
+        return msgspec.msgpack.decode(packed, type=MemberCommand)
     except UNREADABLE as error:
         raise InvalidRequest(f"malformed membership command: {error}") from None
 

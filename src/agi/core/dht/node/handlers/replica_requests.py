@@ -70,7 +70,7 @@ BEHIND_MS = 2500
 """How far the timestamp of a client's direct write with a TTL may be behind this node's clock. An older write is turned
 down, because its keys would expire early."""
 PARKED_S_MAX = 30.0
-ASK_AGAIN_S = 0.5
+REQUEST_INTERVAL_S = 0.5
 """While requests wait for a topology that this node does not have yet, how often it asks their coordinators for that
 topology."""
 
@@ -140,7 +140,7 @@ class ReplicaRequests:
         now = self._node.clock.monotonic()
         while self._parked and self._parked[0].since < now - PARKED_S_MAX:
             self._parked_bytes -= self._parked.popleft().bytes  # Its coordinator timed out long ago.
-        if not self._parked or now > self._asked + ASK_AGAIN_S:
+        if not self._parked or now > self._asked + REQUEST_INTERVAL_S:
             self._asked = now
             self._node.epochs.ask(session.name)
         size = _size(request)
@@ -405,8 +405,8 @@ class ReplicaRequests:
         bytes_max = max(1, min(request.bytes_max, BATCH_BYTES_MAX))
         done = partial(self._answer_scan, session, link, request)
         start, end, now_ms = request.start, request.end, request.living_at
-        living = LiveScan(self._replica, start, end, limit, bytes_max, now_ms, request.digest, request.reverse)
-        self._node.own(living.scan(done), "replica scan")
+        live = LiveScan(self._replica, start, end, limit, bytes_max, now_ms, request.digest, request.reverse)
+        self._node.own(live.scan(done), "replica scan")
 
     def nearest(self, session: PeerSession, link: Link, request: ReplicaNearest) -> None:
         if self._debug:

@@ -27,7 +27,7 @@ _log = structlog.get_logger("agi.core.dht.node.lifecycle.addresses")
 LOOPBACK = "127.0.0.1"
 HOST_TIMEOUT_S = 30.0
 RETRY_S = 0.5
-PATIENCE_S = 10.0
+RESOLVE_WAIT_S = 10.0
 """How long a node waits for a peer's name to resolve before falling back to the address of its own host name. If nodes
 start sequentially, the peers' names may not exist until this node is serving."""
 LOG_INTERVAL_S = 10.0
@@ -62,7 +62,7 @@ async def own_addresses(config: Config) -> list[str]:
         missing = "; ".join(str(answer) for answer in answers if isinstance(answer, ConnectFailed))
         if not missing or any(not is_loopback(address) for address in found):
             return sorted(found, key=is_loopback)
-        if loop.time() - started > PATIENCE_S:
+        if loop.time() - started > RESOLVE_WAIT_S:
             own = next((address for address in await _own_host_addresses(names) if not is_loopback(address)), "")
             if own:
                 _log.warning("address_guessed", address=own, reason=missing)

@@ -33,19 +33,19 @@ from agi.core.dht.types import parse_address
 _log = structlog.get_logger("agi.core.dht.node.lifecycle.data_dir")
 
 NODE_ID = "{node_id}"
-LOOK_S = 0.2
+POLL_INTERVAL_S = 0.2
 
 
-async def check_before_start(config: Config, folder: Path, address: str) -> None:
+async def check_before_start(config: Config, directory: Path, address: str) -> None:
     """Raises FolderUnusable or FolderMismatch if the node must not start on this directory. Unlike a start, it changes
     no file, and leaves the directory's local-mode node running."""
-    check_data_directory(folder)
-    if not has_store(folder):
+    check_data_directory(directory)
+    if not has_store(directory):
         return
     from agi.core.dht.storage.rocksdb.meta import StoredMetadata  # Other backends do not need RocksDB.
 
     try:
-        ledger = Ledger(await asyncio.to_thread(StoredMetadata, folder))
+        ledger = Ledger(await asyncio.to_thread(StoredMetadata, directory))
     except StorageError:  # Another process is changing the store, or opening it will report the error.
         return
     await ledger.check(config.node.id or await ledger.owner(), config, address)
@@ -76,7 +76,7 @@ async def find_data(config: Config, *, warn: bool = True) -> Config:
     if config.storage.backend == "redis":
         others = await _others_on_server(config)
     elif config.storage.backend == "rocksdb" and NODE_ID in config.storage.path:
-        others = await asyncio.to_thread(_others_in_folders, config)
+        others = await asyncio.to_thread(_others_in_directories, config)
     else:
         return config
     own = [other for other in others if other.last.host == config.store_name()]
@@ -99,7 +99,7 @@ async def find_data(config: Config, *, warn: bool = True) -> Config:
     raise FolderMismatch(f"{named} holds no data, but {found}. If that was this node under another name, {ways}")
 
 
-def _others_in_folders(config: Config) -> list[_Candidate]:
+def _others_in_directories(config: Config) -> list[_Candidate]:
     """Returns the directories of cluster members that used this port, unless this node's own directory has data."""
     if has_store(config.storage_path()):
         return []
@@ -111,20 +111,20 @@ def _others_in_folders(config: Config) -> list[_Candidate]:
     pattern = f"{glob.escape(before)}*_{config.network.port}"
     for path in sorted(glob.glob(pattern)):  # noqa: PTH207  # `before` may end mid-name
         name = path[len(before) :]
-        folder = Path(f"{path}{after.replace(NODE_ID, name)}").absolute()
-        if not has_store(folder):
+        directory = Path(f"{path}{after.replace(NODE_ID, name)}").absolute()
+        if not has_store(directory):
             continue
         try:
-            last = last_place(partial(read_meta, folder))
+            last = last_place(partial(read_meta, directory))
         except StorageError:
             last = LastPlace()  # Another node may be creating it. If not, an operator must check.
         if last is not None:
-            found.append(_Candidate(name, str(folder), last, in_use(folder)))
+            found.append(_Candidate(name, str(directory), last, in_use(directory)))
     return found
 
 
 async def _others_on_server(config: Config) -> list[_Candidate]:
-    """Like `_others_in_folders`, for the Redis backend."""
+    """Like `_others_in_directories`, for the Redis backend."""
     found = []
     prefix = _keys(config, "")
     for name, read, used in await other_namespaces(
@@ -158,13 +158,13 @@ async def keep_host(config: Config, store: RecordStore, port: int) -> None:
             await Ledger(store).keep_host(replace(config, kept_name="").store_name(port))
 
 
-async def wait_until_unlocked(folder: Path, wait_s: float) -> None:
+async def wait_until_unlocked(directory: Path, wait_s: float) -> None:
     """Waits up to `wait_s` for another process to release the data directory. After that, opening it fails."""
     loop = asyncio.get_running_loop()
     until = loop.time() + wait_s
     said = False
-    while loop.time() < until and in_use(folder):
+    while loop.time() < until and in_use(directory):
         if not said:
-            _log.warning("waiting_for_data_folder", data_folder=str(folder), reason="another process has it open")
+            _log.warning("waiting_for_data_folder", data_folder=str(directory), reason="another process has it open")
             said = True
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_INTERVAL_S)

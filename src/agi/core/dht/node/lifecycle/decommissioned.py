@@ -22,7 +22,7 @@ from agi.core.dht.node.lifecycle.tls_setup import certificate_of
 _log = structlog.get_logger("agi.core.dht.node.lifecycle.decommissioned")
 
 MARK = "left"
-LOOK_S = 0.5
+POLL_INTERVAL_S = 0.5
 
 
 def mark(config: Config, port: int) -> None:
@@ -52,7 +52,7 @@ async def stay_out(config: Config, port: int, ended: asyncio.Event) -> None:
         _log.warning("stays_out", reason=reason)
         while file.exists() and not ended.is_set():
             try:
-                await asyncio.wait_for(ended.wait(), LOOK_S)
+                await asyncio.wait_for(ended.wait(), POLL_INTERVAL_S)
             except TimeoutError:
                 if identity is not None:
                     with contextlib.suppress(DHTError):  # The previous certificate stays in use.

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import structlog
 
 from agi.core.dht.errors import ChangeRefused, DHTError
-from agi.core.dht.membership.changes import MemberOrder
+from agi.core.dht.membership.changes import MemberCommand
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.ring.hosts import by_host, host_of
 from agi.core.dht.ring.topology import LEAVING
@@ -46,13 +46,13 @@ async def leave_on_request(
             _log.error("not_left", reason=why, node_id=node.node_id)
 
 
-def _order(node: ClusterNode, together: range) -> MemberOrder:
+def _order(node: ClusterNode, together: range) -> MemberCommand:
     """Returns the command for the whole host if all of its members are leaving, and otherwise for this node alone."""
     host, port = host_of(node.address), parse_address(node.address)[1]
     mates = by_host(node.known_topology.members).get(host, [])
     if len(mates) > 1 and all(parse_address(mate.address)[1] - port in together for mate in mates):
-        return MemberOrder("leave", host=host)
-    return MemberOrder("leave", node.node_id)
+        return MemberCommand("leave", host=host)
+    return MemberCommand("leave", node.node_id)
 
 
 async def _try_leave(node: ClusterNode, together: range) -> str:

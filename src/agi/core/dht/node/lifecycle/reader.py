@@ -45,14 +45,16 @@ class DirectoryReader:
         self.wire = MemoryTransport(MemoryNetwork(), "localhost", idle_timeout_s=math.inf)
         self._cleanup = contextlib.AsyncExitStack()
 
-    async def open(self, folder: str) -> None:
+    async def open(self, directory: str) -> None:
         """Raises FolderUnusable, StorageCorrupt, KeyFileUnusable."""
-        check_data_directory(folder)
-        if not has_store(folder):
-            raise FolderUnusable(f"{folder} contains no store that this user may read, and read_only=True creates none")
+        check_data_directory(directory)
+        if not has_store(directory):
+            raise FolderUnusable(
+                f"{directory} contains no store that this user may read, and read_only=True creates none"
+            )
         async with contextlib.AsyncExitStack() as cleanup:
             cleanup.enter_context(library_logging())
-            node = await self._load(folder, cleanup)
+            node = await self._load(directory, cleanup)
             node.chores.enabled = False
             await node.start()
             cleanup.push_async_callback(node.stop)
@@ -61,12 +63,12 @@ class DirectoryReader:
             await cancel_all([task for task in node.tasks if task.get_name() != _TIMER_TASK])
             self._cleanup = cleanup.pop_all()
 
-    async def _load(self, folder: str, cleanup: contextlib.AsyncExitStack) -> ClusterNode:
+    async def _load(self, directory: str, cleanup: contextlib.AsyncExitStack) -> ClusterNode:
         defaults = load_config(None, {}, {})
         cache_mb = defaults.bytes_max("dht.storage.cache_size_mb") >> 20
         algorithm = defaults.ring.hash_algorithm
         while True:  # The store needs the hash algorithm, which is itself stored there.
-            self.store = store = SnapshotStore(Path(folder), token_bytes(algorithm), cache_mb)
+            self.store = store = SnapshotStore(Path(directory), token_bytes(algorithm), cache_mb)
             await store.open()
             cleanup.push_async_callback(store.close)
             ledger = Ledger(store)
@@ -75,14 +77,14 @@ class DirectoryReader:
                 return self._node(defaults, await ledger.owner() or "restored", "127.0.0.1:1")
             if topology is None:
                 await ledger.check_copy(defaults)
-                raise FolderUnusable(f"{folder} is not initialized yet: open it once without read_only")
+                raise FolderUnusable(f"{directory} is not initialized yet: open it once without read_only")
             if topology.hash_algorithm == algorithm:
                 break
             algorithm = topology.hash_algorithm
             await store.close()
         if len(topology.members) > 1:
             raise FolderUnusable(
-                f"{folder} belongs to a cluster of {len(topology.members)} nodes, so it may lack some writes and "
+                f"{directory} belongs to a cluster of {len(topology.members)} nodes, so it may lack some writes and "
                 "cannot be read alone: start its nodes with `agi-dht serve`, and connect to them"
             )
         settings = {

@@ -32,18 +32,18 @@ async def warn_of_tracked_keys(config: Config) -> None:
 def _tracked_keys(config: Config) -> list[str]:
     found = _tracked(config.key_file.parent, config.key_file.name) if config.key_file is not None else []
     if config.security.certs:
-        folder = Path(os.path.expanduser(config.security.certs)).absolute()  # noqa: PTH111  # as in Config
-        found += _tracked(folder, "*.key", "*.pem")
+        directory = Path(os.path.expanduser(config.security.certs)).absolute()  # noqa: PTH111  # as in Config
+        found += _tracked(directory, "*.key", "*.pem")
     return found
 
 
-def _tracked(folder: Path, *names: str) -> list[str]:
+def _tracked(directory: Path, *names: str) -> list[str]:
     """Returns the tracked files that match these patterns, or an empty list without git or a repository."""
     try:
-        if not any((parent / ".git").exists() for parent in (folder, *folder.parents)):
+        if not any((parent / ".git").exists() for parent in (directory, *directory.parents)):
             return []
         command = ["git", "ls-files", "-z", "--", *names]
-        said = subprocess.run(command, cwd=folder, capture_output=True, stdin=subprocess.DEVNULL, timeout=GIT_S)
+        said = subprocess.run(command, cwd=directory, capture_output=True, stdin=subprocess.DEVNULL, timeout=GIT_S)
     except (OSError, subprocess.SubprocessError):
         return []
-    return [str(folder / os.fsdecode(name)) for name in said.stdout.split(b"\0") if name]
+    return [str(directory / os.fsdecode(name)) for name in said.stdout.split(b"\0") if name]

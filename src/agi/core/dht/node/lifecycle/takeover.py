@@ -9,7 +9,7 @@ from pathlib import Path
 
 import structlog
 
-from agi.core.dht.local_mode.lock_files import LOOK_S, WANTED, holder_of, pause, starting
+from agi.core.dht.local_mode.lock_files import POLL_INTERVAL_S, WANTED, holder_of, pause, starting
 from agi.core.dht.storage.dir_lock import in_use
 
 _log = structlog.get_logger("agi.core.dht.node.lifecycle.takeover")
@@ -17,21 +17,21 @@ WAIT_S = 15.0
 
 
 @contextlib.contextmanager
-def taking_over(folder: str) -> Iterator[None]:
+def taking_over(directory: str) -> Iterator[None]:
     """Stops the directory's local-mode node, and keeps clients from starting another until the block exits.
 
     Blocks for up to WAIT_S.
     """
     with contextlib.ExitStack() as right:
         with contextlib.suppress(OSError):  # Opening the store reports it.
-            Path(folder).mkdir(parents=True, exist_ok=True)
-            right.enter_context(starting(folder, WAIT_S))
-            holder, wish = holder_of(folder), Path(folder, WANTED)
-            if holder and "address" not in holder and in_use(Path(folder)):
-                _log.info("takes_over", folder=folder, host=holder.get("host"), process=holder.get("pid"))
+            Path(directory).mkdir(parents=True, exist_ok=True)
+            right.enter_context(starting(directory, WAIT_S))
+            holder, wish = holder_of(directory), Path(directory, WANTED)
+            if holder and "address" not in holder and in_use(Path(directory)):
+                _log.info("takes_over", folder=directory, host=holder.get("host"), process=holder.get("pid"))
                 wish.touch()
                 right.callback(wish.unlink, missing_ok=True)
                 until = time.monotonic() + WAIT_S
-                while in_use(Path(folder)) and time.monotonic() < until:
-                    pause(LOOK_S)
+                while in_use(Path(directory)) and time.monotonic() < until:
+                    pause(POLL_INTERVAL_S)
         yield

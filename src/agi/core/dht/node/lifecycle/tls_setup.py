@@ -26,11 +26,15 @@ def certificate_of(config: Config, node_id: str, host: str) -> Identity | None:
     from agi.core.dht.security.node_certificate import node_identity  # Imported only when TLS is configured.
 
     hosts = [host, socket.gethostname(), "localhost", "127.0.0.1", "::1"]
-    folder = Path(os.path.expanduser(config.security.certs))  # noqa: PTH111  # Path's raises for an unknown user
-    admin = folder / f"{ADMIN}.pem"
-    with typed_errors(folder):
+    directory = Path(os.path.expanduser(config.security.certs))  # noqa: PTH111  # Path's raises for an unknown user
+    admin = directory / f"{ADMIN}.pem"
+    with typed_errors(directory):
         known = admin.exists()
-        identity = node_identity(folder, config.cluster.name, node_id, hosts, plain=config.security.mode == "optional")
+        identity = node_identity(
+            directory, config.cluster.name, node_id, hosts, plain=config.security.mode == "optional"
+        )
         if not known and admin.exists():
-            _log.info("certificates_made", folder=str(folder), advice=f"clients must authenticate: --identity {admin}")
+            _log.info(
+                "certificates_made", folder=str(directory), advice=f"clients must authenticate: --identity {admin}"
+            )
     return identity

@@ -154,15 +154,15 @@ def _neighbours(runs: list[Segment]) -> list[Segment]:
 def packed(old: list[Segment], new_id: Callable[[], bytes]) -> tuple[dict[bytes, bytes], Segment]:
     """Encodes the segments `old`, which are moving out of a list's head record, as chunks. Returns the chunks to store
     by id, and the single segment that references them from the head."""
-    pieces: dict[bytes, bytes] = {}
+    chunks: dict[bytes, bytes] = {}
     held = []
     for run in old:
         if run.level == MEMBERS:
-            pieces[piece := new_id()] = encode_chunk(run.members)
-            held.append(Segment(run.count, PIECE, piece))
+            chunks[chunk := new_id()] = encode_chunk(run.members)
+            held.append(Segment(run.count, PIECE, chunk))
         else:
             held.append(run)
     if len(held) == 1:
-        return pieces, held[0]
-    pieces[index := new_id()] = _encode(held)
-    return pieces, Segment(count_of(held), held[0].level + 1, index)
+        return chunks, held[0]
+    chunks[index := new_id()] = _encode(held)
+    return chunks, Segment(count_of(held), held[0].level + 1, index)

@@ -105,8 +105,8 @@ class QueueHead(msgspec.Struct, array_like=True):
         added: the ids of the most recent additions.
         due_ms: no delayed job is due before this time. 0 if unknown, which makes the next client that delays a job set
             it (Q8).
-        looking_until_ms: until this time, one client has the exclusive right to sweep for due jobs.
-        look: the id of that sweep, so that a slow client cannot take part in a later client's sweep (Q8). It derives
+        sweeping_until_ms: until this time, one client has the exclusive right to sweep for due jobs.
+        sweep: the id of that sweep, so that a slow client cannot take part in a later client's sweep (Q8). It derives
             from the time, so that a queue does not repeat the ids of a deleted one.
         moves, moves_until_ms: the id of the spill to a chunk that is in progress, and until when it is exclusive.
         moves_jobs: the number of inline jobs when it started. At four times as many, another client takes over.
@@ -123,12 +123,12 @@ class QueueHead(msgspec.Struct, array_like=True):
     waiting: list[str] = []
     added: list[bytes] = []
     due_ms: int = 0
-    looking_until_ms: int = 0
+    sweeping_until_ms: int = 0
     moves: bytes = b""
     moves_until_ms: int = 0
     moves_jobs: int = 0
     done: int = 0
-    look: int = 0
+    sweep: int = 0
     finished_ms: int = 0
     reported: dict[bytes, int] = {}
 
@@ -156,25 +156,25 @@ class QueueHead(msgspec.Struct, array_like=True):
 
     def is_swept(self, now_ms: int) -> bool:
         """Returns whether a client has the right to sweep. A later deadline was set by a clock that was ahead."""
-        return now_ms < self.looking_until_ms <= now_ms + SWEEP_MS
+        return now_ms < self.sweeping_until_ms <= now_ms + SWEEP_MS
 
-    def look_ms(self, now_ms: int) -> int:
+    def sweep_ms(self, now_ms: int) -> int:
         """Returns the time of the next sweep for delayed jobs, or 0 if none is known. Sweeps do not overlap, but the
         current sweeper may crash."""
         if self.is_swept(now_ms):
-            return self.looking_until_ms
-        return min(self.looking_until_ms, now_ms) or self.due_ms
+            return self.sweeping_until_ms
+        return min(self.sweeping_until_ms, now_ms) or self.due_ms
 
 
 class AddJobs(msgspec.Struct, array_like=True, tag="add"):
-    """Appends jobs: `jobs` inline, and `runs` in chunks that are already stored. For delayed jobs, `look` is the id of
+    """Appends jobs: `jobs` inline, and `runs` in chunks that are already stored. For delayed jobs, `sweep` is the id of
     the sweep that found them, whose deadline is then extended. With `fenced`, any sweep but the latest is refused.
     Older clients do not set it, because they would delete the refused jobs."""
 
     name: bytes
     jobs: list[bytes] = []
     runs: list[Segment] = []
-    look: int = 0
+    sweep: int = 0
     fenced: bool = False
 
 
@@ -213,15 +213,15 @@ class WorkersLeft(msgspec.Struct, array_like=True, tag="left"):
 
 
 class JobsDue(msgspec.Struct, array_like=True, tag="due"):
-    """Sets the time at which the next delayed job is due. `look` is the id of a sweep that has enqueued all due
+    """Sets the time at which the next delayed job is due. `sweep` is the id of a sweep that has enqueued all due
     jobs. With `sweeps`, the caller gets a sweep unless one is in progress."""
 
     ms: int
-    look: int = 0
+    sweep: int = 0
     sweeps: bool = False
 
 
-class PieceStored(msgspec.Struct, array_like=True, tag="stored"):
+class ChunkStored(msgspec.Struct, array_like=True, tag="stored"):
     """Replaces segments with the new chunk that stores them. `name` is the spill id from the reply that requested
     it."""
 
@@ -237,7 +237,7 @@ class IndexRead(msgspec.Struct, array_like=True, tag="read"):
     runs: list[Segment]
 
 
-QueueCommand: TypeAlias = AddJobs | NextJobs | WorkersLeft | JobsDue | PieceStored | IndexRead
+QueueCommand: TypeAlias = AddJobs | NextJobs | WorkersLeft | JobsDue | ChunkStored | IndexRead
 
 
 class QueueAnswer(msgspec.Struct, array_like=True):
@@ -249,8 +249,8 @@ class QueueAnswer(msgspec.Struct, array_like=True):
         wake: workers to wake.
         gone: unreferenced chunks to delete.
         open: an index chunk that must be read before another job can be taken.
-        look: the id of a sweep for delayed jobs that the caller must run, or 0.
-        look_ms: the time of the next sweep, or 0 if no delayed jobs are known.
+        sweep: the id of a sweep for delayed jobs that the caller must run, or 0.
+        sweep_ms: the time of the next sweep, or 0 if no delayed jobs are known.
         now_ms: the time at which the command was applied, by the applying process's clock.
         ready: the number of waiting jobs.
         move: segments that the caller must spill to a chunk, under the id `moves`.
@@ -262,8 +262,8 @@ class QueueAnswer(msgspec.Struct, array_like=True):
     wake: list[str] = []
     gone: list[bytes] = []
     open: bytes = b""
-    look: int = 0
-    look_ms: int = 0
+    sweep: int = 0
+    sweep_ms: int = 0
     ready: int = 0
     move: list[Segment] = []
     moves: bytes = b""
@@ -311,7 +311,7 @@ def changed(value: bytes | None, command: QueueCommand, now_ms: int) -> tuple[by
     head, answer = head_of(value), QueueAnswer()
     head.finished_ms = 0
     _CHANGES[type(command)](head, command, now_ms, answer)
-    answer.ready, answer.look_ms, answer.now_ms = head.ready, head.look_ms(now_ms), now_ms
+    answer.ready, answer.sweep_ms, answer.now_ms = head.ready, head.sweep_ms(now_ms), now_ms
     return _encode(head), answer
 
 
@@ -321,14 +321,14 @@ def changed(value: bytes | None, command: QueueCommand, now_ms: int) -> tuple[by
 def _add(head: QueueHead, command: AddJobs, now_ms: int, answer: QueueAnswer) -> None:
     if command.name in head.added:
         return
-    if command.fenced and command.look != head.look:
+    if command.fenced and command.sweep != head.sweep:
         answer.refused = True
         if len(head.added) < ADDED:  # Otherwise this may be a late duplicate, whose chunks are in use.
             answer.gone += [run.id for run in command.runs]
         return
     head.added = [*head.added[1 - ADDED :], command.name]
-    if head.looking_until_ms and command.look and command.look == head.look:
-        head.looking_until_ms = now_ms + SWEEP_MS
+    if head.sweeping_until_ms and command.sweep and command.sweep == head.sweep:
+        head.sweeping_until_ms = now_ms + SWEEP_MS
     if command.jobs:
         # A duplicate too old to be recognised must get a different segment id, or chunks would confuse the two.
         new_id = (int.from_bytes(command.name) + now_ms) % (1 << 64)
@@ -354,7 +354,7 @@ def _plan_move(head: QueueHead, name: bytes, now_ms: int, answer: QueueAnswer) -
         answer.move, answer.moves = move, name
 
 
-def _piece_stored(head: QueueHead, command: PieceStored, now_ms: int, answer: QueueAnswer) -> None:
+def _chunk_stored(head: QueueHead, command: ChunkStored, now_ms: int, answer: QueueAnswer) -> None:
     if head.moves != command.name:
         return  # A duplicate, or another client took over. The chunk may be in use, so keep it.
     head.moves, head.moves_until_ms = b"", 0
@@ -372,7 +372,7 @@ def _index_read(head: QueueHead, command: IndexRead, now_ms: int, answer: QueueA
 
 def _next(head: QueueHead, command: NextJobs, now_ms: int, answer: QueueAnswer) -> None:
     mine = {taken.number: taken for taken in head.taken if taken.worker == command.worker}
-    pieces: set[bytes] = set()
+    chunks: set[bytes] = set()
     for claim in (*command.ends, *command.aside, *command.failed):
         taken = mine.get(claim.number)
         if taken is None or taken.claim != claim:
@@ -384,7 +384,7 @@ def _next(head: QueueHead, command: NextJobs, now_ms: int, answer: QueueAnswer) 
             continue
         head.done += claim in command.ends
         if taken.run.level == PIECE:
-            pieces.add(taken.run.id)
+            chunks.add(taken.run.id)
     if command.back:
         back = set(command.back)
         returned = [mine.pop(number) for number in list(mine) if number in back]  # In the order of delivery.
@@ -404,9 +404,9 @@ def _next(head: QueueHead, command: NextJobs, now_ms: int, answer: QueueAnswer) 
         head.waiting.append(command.worker)
     elif head.ready and head.waiting and not answer.open:
         _wake(head, 1, answer)  # The worker that was woken for them may be dead (Q9).
-    if command.take and 0 < head.look_ms(now_ms) <= now_ms:
+    if command.take and 0 < head.sweep_ms(now_ms) <= now_ms:
         _start_sweep(head, now_ms, answer)
-    answer.gone += _unnamed(head, pieces)
+    answer.gone += _unnamed(head, chunks)
 
 
 def _take(head: QueueHead, command: NextJobs, number: int, now_ms: int, answer: QueueAnswer) -> InFlightJob | None:
@@ -414,8 +414,8 @@ def _take(head: QueueHead, command: NextJobs, number: int, now_ms: int, answer: 
     if len(head.taken) >= IN_FLIGHT_MAX:
         return None
     if head.again and (place := _first_allowed(head, command.skips)) is not None:
-        run, tries = head.again.pop(place)
-        taken = InFlightJob(command.worker, number, run, tries, now_ms, reported=head.reported.pop(place_of(run), 0))
+        run, attempts = head.again.pop(place)
+        taken = InFlightJob(command.worker, number, run, attempts, now_ms, reported=head.reported.pop(place_of(run), 0))
     elif (first := take_first(head.runs)) is not None:
         taken = InFlightJob(command.worker, number, first, 0, now_ms)
     else:
@@ -430,13 +430,13 @@ def _first_allowed(head: QueueHead, skips: int) -> int | None:
     return next((place for place, count in enumerate(crashes) if not 0 < skips <= count), None)
 
 
-def _unnamed(head: QueueHead, pieces: set[bytes]) -> list[bytes]:
+def _unnamed(head: QueueHead, chunks: set[bytes]) -> list[bytes]:
     """Returns those of the chunks that are no longer referenced. A running job keeps its chunk alive (Q4)."""
-    if not pieces:
+    if not chunks:
         return []
     named = {run.id for run in head.runs}
     named |= {taken.run.id for taken in head.taken} | {again.run.id for again in head.again}
-    return sorted(pieces - named)
+    return sorted(chunks - named)
 
 
 def _left(head: QueueHead, command: WorkersLeft, now_ms: int, answer: QueueAnswer) -> None:
@@ -451,17 +451,17 @@ def _left(head: QueueHead, command: WorkersLeft, now_ms: int, answer: QueueAnswe
 
 
 def _start_sweep(head: QueueHead, now_ms: int, answer: QueueAnswer) -> None:
-    head.due_ms, head.looking_until_ms = 0, now_ms + SWEEP_MS
-    answer.look = head.look = max(head.look + 1, now_ms)
+    head.due_ms, head.sweeping_until_ms = 0, now_ms + SWEEP_MS
+    answer.sweep = head.sweep = max(head.sweep + 1, now_ms)
 
 
 def _due(head: QueueHead, command: JobsDue, now_ms: int, answer: QueueAnswer) -> None:
-    before = head.due_ms, head.looking_until_ms
-    if command.look and command.look == head.look:
-        head.looking_until_ms = 0
+    before = head.due_ms, head.sweeping_until_ms
+    if command.sweep and command.sweep == head.sweep:
+        head.sweeping_until_ms = 0
     if command.ms and (not head.due_ms or command.ms < head.due_ms):
         head.due_ms = command.ms
-    if head.due_ms and before != (head.due_ms, head.looking_until_ms):
+    if head.due_ms and before != (head.due_ms, head.sweeping_until_ms):
         _wake(head, 1, answer)  # An idle worker must set its timer to the due time.
     if command.sweeps and not head.is_swept(now_ms):
         _start_sweep(head, now_ms, answer)
@@ -472,6 +472,6 @@ _CHANGES: dict[type[Any], Callable[[QueueHead, Any, int, QueueAnswer], None]] = 
     NextJobs: _next,
     WorkersLeft: _left,
     JobsDue: _due,
-    PieceStored: _piece_stored,
+    ChunkStored: _chunk_stored,
     IndexRead: _index_read,
 }

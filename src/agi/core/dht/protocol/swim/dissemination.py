@@ -322,10 +322,10 @@ class Dissemination(abc.ABC):
         failed, so that it can refute that, then `first` if given, and then queued updates."""
         urgent = [claim for claim in (self.accusation(node), first) if claim is not None]
         left = CLAIMS_BYTES_MAX - sum(map(claim_bytes, urgent))
-        news = self.queue.take(len(self.view.roster), left)
-        if urgent and news:
-            news = [claim for claim in news if claim.node != node and claim not in urgent]
-        return urgent + news
+        updates = self.queue.take(len(self.view.roster), left)
+        if urgent and updates:
+            updates = [claim for claim in updates if claim.node != node and claim not in urgent]
+        return urgent + updates
 
     def accusation(self, node: str) -> Claim | None:
         """Returns the claim that a member is suspected or gone, which it would have to refute, or None if there is

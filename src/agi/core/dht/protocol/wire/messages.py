@@ -462,7 +462,7 @@ class Query(Request):
     - "spans": the trace id
     - "locate": a key
     - "repair", "give_up" (damaged records): empty, or the first and last token
-    - "change": an encoded `MemberOrder`
+    - "change": an encoded `MemberCommand`
     - "missed": the time of the oldest missed write (repair/handoff.py)
     - "room": non-empty if the node will gain arcs (membership/changes.py)
     - "publish", "changes": see protocol/access.py

@@ -121,7 +121,7 @@ class EpochReply(Reply):
 
 
 class TopologyDigest(Message):
-    """Identifies the sender's current topology. A node with a newer one replies with TopologyNews, and a node with an
+    """Identifies the sender's current topology. A node with a newer one replies with TopologyUpdate, and a node with an
     older one requests it."""
 
     generation: int
@@ -137,7 +137,7 @@ class TopologyDigest(Message):
     later reveals that the directory was rolled back (I3)."""
 
 
-class TopologyNews(Message):
+class TopologyUpdate(Message):
     topology: bytes
 
 

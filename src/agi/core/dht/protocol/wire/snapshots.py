@@ -18,7 +18,7 @@ from agi.core.dht.ring.transition import has_quorum
 T = TypeVar("T")
 
 SNAPSHOT, SNAPSHOT_READ, RESTORE, RESTORE_RECORDS = "snapshot", "snapshot_read", "restore", "restore_records"
-"""The queries that carry a `SnapshotOrder`, a `SnapshotRead`, a `RestoreOrder` and `RestoredRecords`."""
+"""The queries that carry a `SnapshotCommand`, a `SnapshotRead`, a `RestoreCommand` and `RestoredRecords`."""
 RELAYED = frozenset((SNAPSHOT, SNAPSHOT_READ, RESTORE, RESTORE_RECORDS))
 AT = "@"
 """A node forwards the query "WHAT@NODE" for a client that cannot reach NODE, if WHAT is in RELAYED or is "status"."""
@@ -49,7 +49,7 @@ class SnapshotInfo(msgspec.Struct, frozen=True):
         return self.order_ms or self.taken_ms
 
 
-class SnapshotOrder(msgspec.Struct, frozen=True, omit_defaults=True):
+class SnapshotCommand(msgspec.Struct, frozen=True, omit_defaults=True):
     """One step of a snapshot at one node (node/snapshots.py).
 
     Attributes:
@@ -72,7 +72,7 @@ class SnapshotRead(msgspec.Struct, frozen=True, omit_defaults=True):
     offset: Annotated[int, msgspec.Meta(ge=0)] | None = None
 
 
-class RestoreOrder(msgspec.Struct, frozen=True, omit_defaults=True):
+class RestoreCommand(msgspec.Struct, frozen=True, omit_defaults=True):
     """One step of a restore at one node (node/restore_target.py). `roles` is the encoded role table, for "finish"."""
 
     step: Literal["check", "begin", "finish"]

@@ -60,21 +60,21 @@ def of_mapping(kind: type[dict[bytes, Any]], one: str, many: str, length: str, s
     def pick(item: Item, now: int, *words: bytes) -> Any:
         count = integer(words[0]) if words else 1
         with_values = options(words[1:], "WITHVALUES" if kind is dict else "WITHSCORES")
-        held = item.get(kind)
+        value = item.get(kind)
         found = picked(item, kind, count)
         if not words:
             return found[0] if found else None
-        return Pairs((member, held[member]) for member in found) if with_values else found
+        return Pairs((member, value[member]) for member in found) if with_values else found
 
     def run(item: Item, now: int, *members: bytes) -> Any:
-        held = preload(item.get(kind), members)
-        gone = sum(held.pop(member, None) is not None for member in members)
+        value = preload(item.get(kind), members)
+        gone = sum(value.pop(member, None) is not None for member in members)
         if gone:
-            item.put(held, members=members)
+            item.put(value, members=members)
         return gone
 
-    register_query(one, 3, kind, lambda held, member: held.get(member))
-    register_query(many, -3, kind, lambda held, *members: list(map(preload(held, members).get, members)))
+    register_query(one, 3, kind, lambda value, member: value.get(member))
+    register_query(many, -3, kind, lambda value, *members: list(map(preload(value, members).get, members)))
     register_query(length, 2, kind, len)
     command(-2, name=some)(pick)
     return run
@@ -106,30 +106,30 @@ def hincrbyfloat(item: Item, now: int, field: bytes, by: bytes) -> Any:
     delta = floating(by)
     if abs(delta) == float("inf"):
         raise RedisError("ERR value is NaN or Infinity")
-    held = item.get(dict).get(field, b"0")
-    floating(held, RedisError("ERR hash value is not a float"))
-    text = summed(held, number_text(delta))
+    value = item.get(dict).get(field, b"0")
+    floating(value, RedisError("ERR hash value is not a float"))
+    text = summed(value, number_text(delta))
     hset(item, now, field, text)
     return text
 
 
 def picked(item: Item, kind: type, count: int) -> list[bytes]:
     """Samples random members of a collection: distinct ones, or with replacement if `count` is negative."""
-    held = item.get(kind)
+    value = item.get(kind)
     if not INT_MIN // 2 <= count <= INT_MAX // 2:
         raise RedisError("ERR value is out of range")
-    if not held:
+    if not value:
         return []
     if -count > PICKED_MAX:
         raise RedisError(f"ERR value is out of range: a negative count must be at least -{PICKED_MAX}")
 
     def draw(rng: random.Random) -> list[int]:
-        ranks = range(len(held))
-        return rng.sample(ranks, min(count, len(held))) if count >= 0 else rng.choices(ranks, k=-count)
+        ranks = range(len(value))
+        return rng.sample(ranks, min(count, len(value))) if count >= 0 else rng.choices(ranks, k=-count)
 
-    if isinstance(held, LargeCollection):
-        return held.sample(draw)
-    if item.pool is None and len(held) > POOLED_MIN:
-        item.pool = MemberPool(held)
-    members = list(held) if item.pool is None else item.pool.members
+    if isinstance(value, LargeCollection):
+        return value.sample(draw)
+    if item.pool is None and len(value) > POOLED_MIN:
+        item.pool = MemberPool(value)
+    members = list(value) if item.pool is None else item.pool.members
     return [members[rank] for rank in draw(RANDOM)]

@@ -15,12 +15,12 @@ def _register_push(name: str) -> None:
     left, only_if_there = name[0] == "L", name[-1] == "X"
 
     def run(item: Item, now: int, *words: bytes) -> Any:
-        held = item.get(list)
-        if only_if_there and not held:
+        value = item.get(list)
+        if only_if_there and not value:
             return 0
-        held[0 if left else len(held) : 0 if left else len(held)] = reversed(words) if left else words
-        item.put(held)
-        return len(held)
+        value[0 if left else len(value) : 0 if left else len(value)] = reversed(words) if left else words
+        item.put(value)
+        return len(value)
 
     command(-3, writes=True, name=name)(run)
 
@@ -38,14 +38,14 @@ def _register_pop(name: str) -> None:
         count = integer(words[0], NOT_POSITIVE) if words else 1
         if count < 0:
             raise NOT_POSITIVE
-        held = item.get(list)
-        if not held:
+        value = item.get(list)
+        if not value:
             return NO_LIST if words else None
-        places = slice(0, count) if left else slice(max(0, len(held) - count), len(held))
-        taken: list[bytes] = held[places]
+        places = slice(0, count) if left else slice(max(0, len(value) - count), len(value))
+        taken: list[bytes] = value[places]
         if taken:
-            held[places] = ()
-            item.put(held)
+            value[places] = ()
+            item.put(value)
         if not left:
             taken.reverse()
         return taken if words else taken[0]
@@ -63,41 +63,41 @@ register_query("LLEN", 2, list, len)
 @command(4)
 def lrange(item: Item, now: int, first: bytes, last: bytes) -> Any:
     begin, end = integer(first), integer(last)
-    held = item.get(list)
-    return held[part(len(held), begin, end)]
+    value = item.get(list)
+    return value[part(len(value), begin, end)]
 
 
 @command(3)
 def lindex(item: Item, now: int, at: bytes) -> Any:
-    held = item.get(list)
-    if not held:
+    value = item.get(list)
+    if not value:
         return None
     place = integer(at)
-    return held[place : place + 1 or None][0] if -len(held) <= place < len(held) else None
+    return value[place : place + 1 or None][0] if -len(value) <= place < len(value) else None
 
 
 @command(4, writes=True)
 def lset(item: Item, now: int, at: bytes, value: bytes) -> Any:
-    held = item.get(list)
-    if not held:
+    stored = item.get(list)
+    if not stored:
         raise NO_KEY
     place = integer(at)
-    if not -len(held) <= place < len(held):
+    if not -len(stored) <= place < len(stored):
         raise RedisError("ERR index out of range")
-    held[place : place + 1 or None] = [value]
-    item.put(held)
+    stored[place : place + 1 or None] = [value]
+    item.put(stored)
     return OK
 
 
-def _find(held: Any, value: bytes, count: int, *, backwards: bool = False, within: int = 0) -> list[int]:
+def _find(stored: Any, value: bytes, count: int, *, backwards: bool = False, within: int = 0) -> list[int]:
     """Returns the indexes of the first `count` occurrences of a value among the first `within` members, where 0 means
     all. Like Redis, it stops early, so that draining a list with LREM is not quadratic."""
-    length = len(held)
+    length = len(stored)
     within = min(within or length, length)
     size = FIRST_SEARCHED if count else within
     while True:
         size = min(size, within)
-        members = held[length - size :][::-1] if backwards else held[:size]
+        members = stored[length - size :][::-1] if backwards else stored[:size]
         found = [place for place, other in enumerate(members) if other == value][: count or None]
         if size == within or len(found) == count:
             return [length - 1 - place for place in found] if backwards else found
@@ -108,38 +108,38 @@ def _find(held: Any, value: bytes, count: int, *, backwards: bool = False, withi
 def linsert(item: Item, now: int, where: bytes, pivot: bytes, value: bytes) -> Any:
     if where.upper() not in (b"BEFORE", b"AFTER"):
         raise SYNTAX
-    held = item.get(list)
-    if not (found := _find(held, pivot, 1)):
-        return -1 if held else 0
+    stored = item.get(list)
+    if not (found := _find(stored, pivot, 1)):
+        return -1 if stored else 0
     place = found[0] + (where.upper() == b"AFTER")
-    held[place:place] = [value]
-    item.put(held)
-    return len(held)
+    stored[place:place] = [value]
+    item.put(stored)
+    return len(stored)
 
 
 @command(4, writes=True)
 def lrem(item: Item, now: int, count: bytes, value: bytes) -> Any:
     most = integer(count)
-    held = item.get(list)
-    gone = sorted(_find(held, value, abs(most), backwards=most < 0))
+    stored = item.get(list)
+    gone = sorted(_find(stored, value, abs(most), backwards=most < 0))
     if gone:
-        if isinstance(held, Sequence):
-            held.remove(gone)
+        if isinstance(stored, Sequence):
+            stored.remove(gone)
         else:
-            held[gone[0] : gone[-1] + 1] = [other for other in held[gone[0] : gone[-1]] if other != value]
-        item.put(held)
+            stored[gone[0] : gone[-1] + 1] = [other for other in stored[gone[0] : gone[-1]] if other != value]
+        item.put(stored)
     return len(gone)
 
 
 @command(4, writes=True)
 def ltrim(item: Item, now: int, first: bytes, last: bytes) -> Any:
     begin, end = integer(first), integer(last)
-    held = item.get(list)
-    left = part(len(held), begin, end)
-    if left.stop - left.start < len(held):
-        held[left.stop :] = ()
-        held[: left.start] = ()
-        item.put(held)
+    value = item.get(list)
+    left = part(len(value), begin, end)
+    if left.stop - left.start < len(value):
+        value[left.stop :] = ()
+        value[: left.start] = ()
+        item.put(value)
     return OK
 
 

@@ -28,14 +28,14 @@ def _register_scan(name: str, kind: type) -> None:
         if (count := integer(found.get("COUNT", b"10"))) < 1:
             raise SYNTAX
         test = glob(found.get("MATCH", b"*"))
-        held = item.get(kind)
-        if isinstance(held, LargeCollection):
-            following, held = held.page(begin, max(count, PAGE))
-        members = [member for member in held if test.match(member)]
+        value = item.get(kind)
+        if isinstance(value, LargeCollection):
+            following, value = value.page(begin, max(count, PAGE))
+        members = [member for member in value if test.match(member)]
         if kind is dict and "NOVALUES" not in found:
-            members = [word for member in members for word in (member, held[member])]
+            members = [word for member in members for word in (member, value[member])]
         elif kind is Scores:
-            members = [word for member in members for word in (member, number_text(held[member]))]
+            members = [word for member in members for word in (member, number_text(value[member]))]
         return [b"%d" % following, members]
 
     command(-3, name=name)(run)

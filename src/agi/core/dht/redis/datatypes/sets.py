@@ -13,12 +13,12 @@ from agi.core.dht.redis.resp.replies import NOT_POSITIVE, SYNTAX
 
 def _register_update(name: str, change: Callable[[Any, tuple[bytes, ...]], None]) -> Run:
     def run(item: Item, now: int, *members: bytes) -> Any:
-        held = item.get(set)
-        before = len(held)
-        change(held, members)
-        if len(held) != before:
-            item.put(held, members=members)
-        return abs(len(held) - before)
+        value = item.get(set)
+        before = len(value)
+        change(value, members)
+        if len(value) != before:
+            item.put(value, members=members)
+        return abs(len(value) - before)
 
     return command(-3, writes=True, name=name)(run)
 
@@ -32,8 +32,8 @@ register_query("SISMEMBER", 3, set, lambda held, member: int(member in held))
 
 @command(-3)
 def smismember(item: Item, now: int, *members: bytes) -> Any:
-    held = preload(item.get(set), members)
-    return [int(member in held) for member in members]
+    value = preload(item.get(set), members)
+    return [int(member in value) for member in members]
 
 
 @command(-2)

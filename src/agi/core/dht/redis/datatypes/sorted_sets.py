@@ -18,8 +18,8 @@ RERANKED_MAX = 64
 """A write of at most this many members updates the cached order of a small sorted set. A larger one discards it."""
 
 
-def ranked(held: dict[bytes, float]) -> list[Entry]:
-    return sorted((score, member) for member, score in held.items())
+def ranked(value: dict[bytes, float]) -> list[Entry]:
+    return sorted((score, member) for member, score in value.items())
 
 
 class _SortedList:
@@ -44,24 +44,24 @@ Order: TypeAlias = _SortedList | LargeScores
 
 
 def _order(item: Item) -> Order:
-    held = item.get(Scores)
-    if isinstance(held, LargeScores):
-        return held
+    value = item.get(Scores)
+    if isinstance(value, LargeScores):
+        return value
     if item.ranked is None:
-        item.ranked = ranked(held)
+        item.ranked = ranked(value)
     return _SortedList(item.ranked)
 
 
 def _keeping_order(item: Item, members: Collection[bytes], write: Callable[[], Any]) -> Any:
     """Runs a write that changes only these members, and updates the cached order instead of sorting again."""
     order, item.ranked = item.ranked, None
-    if order is None or len(members) > RERANKED_MAX or type(held := item.value) is not Scores:
+    if order is None or len(members) > RERANKED_MAX or type(value := item.value) is not Scores:
         return write()
-    for member in held.keys() & members:
-        del order[bisect_left(order, (held[member], member))]
+    for member in value.keys() & members:
+        del order[bisect_left(order, (value[member], member))]
     reply = write()
-    for member in held.keys() & members:
-        insort(order, (held[member], member))
+    for member in value.keys() & members:
+        insort(order, (value[member], member))
     item.ranked = order
     return reply
 
@@ -97,10 +97,10 @@ def zadd(item: Item, now: int, *words: bytes) -> Any:
 
 
 def _add(item: Item, given: list[Entry], found: set[bytes]) -> Any:
-    held: Scores = preload(item.get(Scores), (member for _, member in given))
+    value: Scores = preload(item.get(Scores), (member for _, member in given))
     added, changed, result = 0, 0, None
     for score, member in given:
-        old = held.get(member)
+        old = value.get(member)
         if b"XX" in found if old is None else b"NX" in found:
             continue
         new = score + old if b"INCR" in found and old is not None else score
@@ -109,9 +109,9 @@ def _add(item: Item, given: list[Entry], found: set[bytes]) -> Any:
         if old is not None and ((b"GT" in found and new <= old) or (b"LT" in found and new >= old)):
             continue
         added, changed, result = added + (old is None), changed + (old is not None and old != new), new
-        held[member] = new
+        value[member] = new
     if added or changed:
-        item.put(held, members=(member for _, member in given))
+        item.put(value, members=(member for _, member in given))
     return result if b"INCR" in found else added + changed if b"CH" in found else added
 
 
@@ -131,11 +131,11 @@ def zrem(item: Item, now: int, *members: bytes) -> Any:
 def _register_rank(name: str, last_first: bool) -> None:
     def run(item: Item, now: int, member: bytes, *words: bytes) -> Any:
         with_score = options(words, "WITHSCORE")
-        held = item.get(Scores)
-        if (score := held.get(member)) is None:
+        value = item.get(Scores)
+        if (score := value.get(member)) is None:
             return NO_LIST if with_score else None
         place = _order(item).rank(score, member)
-        place = len(held) - 1 - place if last_first else place
+        place = len(value) - 1 - place if last_first else place
         return [place, score] if with_score else place
 
     command(-3, name=name)(run)

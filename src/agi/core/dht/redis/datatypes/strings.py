@@ -127,18 +127,18 @@ command(2, writes=True, name="DECR")(lambda item, now: incrby(item, now, b"-1"))
 
 @command(3, writes=True)
 def incrbyfloat(item: Item, now: int, by: bytes) -> Any:
-    held = item.get(bytes) if item.value is not None else b"0"
-    total = summed(held, by)
+    value = item.get(bytes) if item.value is not None else b"0"
+    total = summed(value, by)
     item.put(total)
     return total
 
 
-def summed(held: bytes, by: bytes) -> bytes:
+def summed(value: bytes, by: bytes) -> bytes:
     """Adds two numbers in decimal arithmetic, so that 0.1 + 0.2 is exactly 0.3. Raises RedisError."""
-    if abs(floating(held) + floating(by)) == float("inf"):
+    if abs(floating(value) + floating(by)) == float("inf"):
         raise RedisError("ERR increment would produce NaN or Infinity")
     with localcontext(prec=40):
-        total = Decimal(held.decode()) + Decimal(by.decode())
+        total = Decimal(value.decode()) + Decimal(by.decode())
         with contextlib.suppress(InvalidOperation):  # The number is too large for 17 decimals.
             total = total.quantize(Decimal("1e-17"))
     text = f"{total:f}"

@@ -15,7 +15,7 @@ from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.batching.state_machine import BatchKind
 from agi.core.dht.errors import DHTError
-from agi.core.dht.parts.redis_lists import has_room, pieces_under
+from agi.core.dht.parts.redis_lists import chunks_under, has_room
 from agi.core.dht.parts.redis_trees import NODE_ID_BYTES, nodes_under
 from agi.core.dht.protocol.formats.chunked_list import INLINE_BYTES, INLINE_MEMBERS, PIECE, Segment
 from agi.core.dht.protocol.formats.record import HEADER
@@ -28,7 +28,7 @@ from agi.core.dht.types import Consistency
 _log = structlog.get_logger("agi.core.dht.redis.engine.chunks")
 
 T = TypeVar("T")
-TRIES_MAX = 50
+ATTEMPTS_MAX = 50
 PENDING_MEMBERS, PENDING_LEAST = 512, 16
 """How many unacknowledged entries a stream keeps in its main record before they move to separate chunks: about
 PENDING_MEMBERS across all consumers, but at least PENDING_LEAST for each."""
@@ -91,7 +91,7 @@ class ChunkStore:
 
     async def read(self, name: str, ids: list[bytes]) -> None:
         """Loads chunks or tree nodes that are stored under a key's name into the cache. Raises ChunkGone, DHTError."""
-        prefix = nodes_under(name) if len(ids[0]) == NODE_ID_BYTES else pieces_under(name)
+        prefix = nodes_under(name) if len(ids[0]) == NODE_ID_BYTES else chunks_under(name)
         keys = {prefix + each.hex(): each for each in CHUNK_CACHE.lacking(ids)}
         client, found = await self._own(), dict.fromkeys(keys)
         for level in (Consistency.ONE, Consistency.QUORUM):  # Parts are immutable, so any replica that has one will do.
@@ -166,12 +166,12 @@ class ChunkStore:
             _log.info("pieces_not_moved", reason=error.message)
 
     async def _drop(self, name: str, ids: frozenset[bytes]) -> None:
-        await (await self._own()).delete_many([pieces_under(name) + each.hex() for each in ids])
+        await (await self._own()).delete_many([chunks_under(name) + each.hex() for each in ids])
 
     async def _move(self, name: str) -> None:
         """Moves members of a list or stream out of its main record into separate chunks, until the record is small."""
         await asyncio.sleep(self._rng.uniform(0, PAUSE_S))
-        for _ in range(TRIES_MAX):
+        for _ in range(ATTEMPTS_MAX):
             entry = await self._client.get_entry(name)
             value = None if entry is None else load(entry.value)
             if not self._is_too_large(value):
@@ -197,7 +197,7 @@ class ChunkStore:
     async def _store_chunks(self, name: str, value: Any) -> list[NewChunks]:
         new = await self.run(name, partial(new_chunks, value))
         packed = {key: each for made in new for key, each in made.packed.items()}
-        await put_parts(await self._own(), {pieces_under(name) + key.hex(): each for key, each in packed.items()})
+        await put_parts(await self._own(), {chunks_under(name) + key.hex(): each for key, each in packed.items()})
         CHUNK_CACHE.add(packed)
         return new
 

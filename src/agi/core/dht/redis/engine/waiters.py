@@ -131,12 +131,12 @@ class Waiters:
 
     def watch(self, names: Iterable[str]) -> bool:
         """Starts watches on these keys. Returns whether all are established; until then the caller must poll."""
-        told = True
+        notified = True
         for name in names:
-            told = told and name in self._watched
+            notified = notified and name in self._watched
             if name not in self._watches and len(self._watches) < self._most and time.monotonic() > self._backoff_until:
                 self._watches[name] = asyncio.get_running_loop().create_task(self._watch(name), name="watch")
-        return told
+        return notified
 
     async def _watch(self, name: str) -> None:
         """Wakes a key's waiters on each push. Stops after LINGER_S without a change, if no client is waiting."""

@@ -114,11 +114,11 @@ class Scripts:
             process = self._process or await self._start()
             until = time.monotonic() + SCRIPT_S
             result = await self._ask(process, _encode(work), until)
-            while result.missing_pieces or result.awaited_keys:
+            while result.missing_chunks or result.awaited_keys:
                 began = time.monotonic()
                 found: dict[bytes, bytes] | dict[str, KeyCopy] = {}
                 try:
-                    if ids := result.missing_pieces:
+                    if ids := result.missing_chunks:
                         assert load_chunks is not None
                         await load_chunks(ids)
                         found = CHUNK_CACHE.packed(ids)

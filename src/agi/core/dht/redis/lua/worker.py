@@ -206,7 +206,7 @@ class ScriptResult(msgspec.Struct, array_like=True):
         reply: the RESP-encoded reply.
         missing, missing_lists: the keys and KEYS patterns to load before the script is re-run.
         certain: how many of the first keys in `missing` it certainly needs. The others are guesses.
-        missing_pieces: if set, the script is only paused. It waits for these chunks, encoded as a map by id.
+        missing_chunks: if set, the script is only paused. It waits for these chunks, encoded as a map by id.
         awaited_keys: if set, the script is only paused. It waits for copies of these keys, as a map by name.
         used: the keys that it accessed.
         changed: the modified keys.
@@ -218,7 +218,7 @@ class ScriptResult(msgspec.Struct, array_like=True):
     missing: list[str] = []
     changed: dict[str, KeyCopy] = {}
     spent: bool = False
-    missing_pieces: list[bytes] = []
+    missing_chunks: list[bytes] = []
     missing_lists: list[bytes] = []
     publishes: list[list[bytes]] = []
     certain: int = 0
@@ -537,7 +537,7 @@ def _pause(request: ScriptResult) -> bytes:
 
 
 def _fetch(ids: list[bytes]) -> dict[bytes, bytes]:
-    return _decode_chunks(_pause(ScriptResult(b"", missing_pieces=ids)))
+    return _decode_chunks(_pause(ScriptResult(b"", missing_chunks=ids)))
 
 
 def _fetch_keys(names: list[str]) -> dict[str, KeyCopy]:

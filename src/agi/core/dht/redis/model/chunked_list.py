@@ -289,8 +289,8 @@ class NewChunks:
         return any(placed)
 
 
-def _put_members(runs: list[Segment], old: Segment, piece: bytes) -> bool:
-    """Replaces members that are kept in a list's main record with references to the new chunk `piece`, which holds
+def _put_members(runs: list[Segment], old: Segment, chunk: bytes) -> bool:
+    """Replaces members that are kept in a list's main record with references to the new chunk `chunk`, which holds
     copies of them.
 
     Other writers may have added or removed members since the chunk was built. Returns whether any member was replaced.
@@ -309,7 +309,7 @@ def _put_members(runs: list[Segment], old: Segment, piece: bytes) -> bool:
                 parts[-1].members.append(member)
             else:
                 if not parts or parts[-1].level == MEMBERS or found > at:
-                    parts.append(Segment(0, PIECE, piece, found))
+                    parts.append(Segment(0, PIECE, chunk, found))
                 at = found + 1
             parts[-1].count += 1
         if at:

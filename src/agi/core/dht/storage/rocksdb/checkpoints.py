@@ -74,10 +74,10 @@ class CheckpointDirectory(Checkpoints):
     """
 
     def __init__(
-        self, folder: Path, hold: Callable[[], AbstractAsyncContextManager[OpenStore]], *, writable: bool = True
+        self, directory: Path, hold: Callable[[], AbstractAsyncContextManager[OpenStore]], *, writable: bool = True
     ) -> None:
-        self._folder = folder.absolute()
-        self._root = self._folder / SNAPSHOTS
+        self._directory = directory.absolute()
+        self._root = self._directory / SNAPSHOTS
         self._hold, self._writable = hold, writable
         self._temporary: dict[str, _Pinned] = {}
         self._checksums: dict[tuple[object, ...], str] = {}
@@ -123,20 +123,20 @@ class CheckpointDirectory(Checkpoints):
     async def copy_to(self, path: Path) -> None:
         """Copies the store into a new directory. Raises StorageError."""
         await self._run(partial(path.mkdir, parents=True), f"cannot copy the store to {path}")
-        async with self._pin(StoreImage(self._folder, path), None) as pinned:
+        async with self._pin(StoreImage(self._directory, path), None) as pinned:
             await in_thread(partial(pinned.image.save, pinned.unsynced))
         pinned.close()
 
     def _make_directory(self, path: Path) -> None:
         for each in (self._root, path):
             each.mkdir(exist_ok=True)
-            share(self._folder, each)
+            share(self._directory, each)
 
     async def create(self, name: str, barrier: Barrier) -> None:
         path = self._path(name)
         if name in self._temporary or path.exists():
             raise StorageError(f"snapshot {name} already exists")
-        async with self._pin(StoreImage(self._folder, path), barrier) as pinned:
+        async with self._pin(StoreImage(self._directory, path), barrier) as pinned:
             self._temporary[name] = pinned
             if pinned.encrypting:
                 self._plaintext.add(name)

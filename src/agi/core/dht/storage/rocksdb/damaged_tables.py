@@ -58,7 +58,7 @@ class RocksDBTables(TableFiles):
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         token_of: Callable[[bytes], bytes],
         engine: Callable[[], Engine],
         write: Callable[[Engine, WriteBatch], None],
@@ -66,7 +66,7 @@ class RocksDBTables(TableFiles):
         reopen_soon: Callable[[str], object],
     ) -> None:
         self.damaged = {}
-        self._folder = folder
+        self._directory = directory
         self._token_of = token_of
         self._engine = engine
         self._write = write
@@ -82,7 +82,7 @@ class RocksDBTables(TableFiles):
         self.damaged, self._redundant = {}, None
         if engine.compactions_paused:
             with contextlib.suppress(OSError, *UNREADABLE):  # The damage is then found again.
-                self.damaged = msgspec.json.decode((self._folder / DAMAGED).read_bytes(), type=dict[str, str])
+                self.damaged = msgspec.json.decode((self._directory / DAMAGED).read_bytes(), type=dict[str, str])
             self._update(engine)
 
     def note(self, error: StorageError) -> bool:
@@ -112,9 +112,9 @@ class RocksDBTables(TableFiles):
             return
         with contextlib.suppress(OSError):
             if self.damaged:
-                (self._folder / DAMAGED).write_bytes(msgspec.json.encode(self.damaged))
+                (self._directory / DAMAGED).write_bytes(msgspec.json.encode(self.damaged))
             else:
-                (self._folder / DAMAGED).unlink(missing_ok=True)
+                (self._directory / DAMAGED).unlink(missing_ok=True)
         engine.pause_compactions(bool(self.damaged))
 
     def _levels(self, family: str) -> dict[str, int]:
@@ -178,7 +178,7 @@ class RocksDBTables(TableFiles):
 
         path, ranges = None, _key_ranges(opened)
         try:
-            path = await in_thread(partial(_checkpoint_path, self._folder / SNAPSHOTS))
+            path = await in_thread(partial(_checkpoint_path, self._directory / SNAPSHOTS))
             await self._checkpoint(path)
             remove_tables(manifest_of(path), family, levels)
             with contextlib.closing(Engine(path, MIB, read_only=True)) as without:
@@ -210,7 +210,7 @@ class RocksDBTables(TableFiles):
         redundant, self._redundant = self._redundant, None
         self._reopened.set()
         if redundant is not None:
-            manifest = manifest_of(self._folder)
+            manifest = manifest_of(self._directory)
             size = manifest.stat().st_size
             try:
                 remove_tables(manifest, *redundant)

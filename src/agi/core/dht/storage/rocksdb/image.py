@@ -25,15 +25,15 @@ PIN_ATTEMPTS = 100
 
 
 class StoreImage:
-    """The pinned files of the store in `folder`, until `close`. Links go into `target`, if that directory exists. All
-    methods block, may run in any thread, and raise OSError.
+    """The pinned files of the store in `directory`, until `close`. Links go into `target`, if that directory exists.
+    All methods block, may run in any thread, and raise OSError.
 
     Attributes:
         sizes: the size of each file, by name.
     """
 
-    def __init__(self, folder: Path, target: Path) -> None:
-        self._folder, self.target = folder, target
+    def __init__(self, directory: Path, target: Path) -> None:
+        self._directory, self.target = directory, target
         self.sizes: dict[str, int] = {}
         self._tables: LiveTables | None = None
         self._held: dict[str, int] = {}
@@ -57,10 +57,10 @@ class StoreImage:
                     raise
             if before is not None and self._position() == before:
                 return
-        raise StorageError(f"the MANIFEST in {self._folder} is missing, or changes too quickly to be copied")
+        raise StorageError(f"the MANIFEST in {self._directory} is missing, or changes too quickly to be copied")
 
     def _position(self) -> tuple[Path, int] | None:
-        manifest = manifest_of(self._folder)
+        manifest = manifest_of(self._directory)
         try:
             return manifest, manifest.stat().st_size
         except FileNotFoundError:  # RocksDB has just replaced it.
@@ -76,17 +76,17 @@ class StoreImage:
             self._pin_immutable(name)
         self._hold(manifest.name)
         self.sizes[manifest.name] = self._tables.end
-        for log in wal_files(self._folder):  # A log is complete once the next one exists.
+        for log in wal_files(self._directory):  # A log is complete once the next one exists.
             with contextlib.suppress(FileNotFoundError):  # It was obsolete.
                 self._hold(log.name)
         self._texts["CURRENT"] = f"{manifest.name}\n".encode()
         with contextlib.suppress(FileNotFoundError):
-            self._texts[MARKER] = (self._folder / MARKER).read_bytes()
+            self._texts[MARKER] = (self._directory / MARKER).read_bytes()
         self.sizes |= {name: len(text) for name, text in self._texts.items()}
 
     def pin_values(self, end: int | None = None) -> None:
         """Pins the value files numbered below `end` as they are now. Raises StorageError."""
-        for number, path in listed(self._folder).items():
+        for number, path in listed(self._directory).items():
             if path.name not in self._values and (end is None or number < end):
                 with contextlib.suppress(FileNotFoundError):  # It was obsolete.
                     self._pin_immutable(path.name)
@@ -96,8 +96,8 @@ class StoreImage:
     def _pin_immutable(self, name: str) -> None:
         try:
             if self.target.is_dir():
-                share(self._folder, self._folder / name)  # That is no longer possible once it has a second link.
-            os.link(self._folder / name, self.target / name)
+                share(self._directory, self._directory / name)  # That is no longer possible once it has a second link.
+            os.link(self._directory / name, self.target / name)
         except OSError:  # There are no hard links here, no space for one, or no right to link another user's file.
             self._hold(name)
         else:
@@ -111,7 +111,7 @@ class StoreImage:
                 f"without hard links, a snapshot keeps the store's files open, which needs a limit of more than "
                 f"{allowed} open files"
             )
-        self._held[name] = system.open_file(self._folder / name, os.O_RDONLY)
+        self._held[name] = system.open_file(self._directory / name, os.O_RDONLY)
         self.sizes[name] = self.status(name).st_size
 
     def _release(self, name: str) -> None:
@@ -125,7 +125,7 @@ class StoreImage:
         with self._lock:
             if name in self._held:
                 return os.fstat(self._held[name])
-            return ((self._folder if name in self._texts else self.target) / name).stat()
+            return ((self._directory if name in self._texts else self.target) / name).stat()
 
     def read(self, name: str, offset: int, size: int) -> bytes:
         """Returns part of a file, which is shorter at its end."""

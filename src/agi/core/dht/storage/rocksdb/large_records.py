@@ -49,15 +49,15 @@ _PLACE = REFERENCE_BYTES + _LENGTHS.size
 class LargeRecords:
     """The large records of one open store."""
 
-    def __init__(self, folder: Path, engine: Engine) -> None:
+    def __init__(self, directory: Path, engine: Engine) -> None:
         """Opens the value files, and rolls back references whose records were lost in a crash. Raises StorageError."""
         self._sync_s = 0.0
         """The duration of the last sync of the value files."""
         try:
-            self.files = ValueFiles(folder)
+            self.files = ValueFiles(directory)
             self._recover(engine)
         except Exception as error:
-            raise as_storage_error(error, f"cannot open the value files in {folder}", opening=True) from error
+            raise as_storage_error(error, f"cannot open the value files in {directory}", opening=True) from error
 
     def _recover(self, engine: Engine) -> None:
         if engine.values is None or engine.read_only:

@@ -35,19 +35,19 @@ def unpack_meta(name: str, stored: bytes | None) -> bytes | None:
 
 
 @contextlib.contextmanager
-def _read_only(folder: Path) -> Iterator[Rdict]:
+def _read_only(directory: Path) -> Iterator[Rdict]:
     try:
         options, access = Options(raw_mode=True), AccessType.read_only(False)
-        database = Rdict(str(folder), options, column_families={META: options}, access_type=access)
+        database = Rdict(str(directory), options, column_families={META: options}, access_type=access)
         with contextlib.closing(database):
             yield database
     except Exception as error:
-        raise as_storage_error(error, f"cannot read {folder}", opening=True) from error
+        raise as_storage_error(error, f"cannot read {directory}", opening=True) from error
 
 
-def has_values(folder: Path) -> bool:
+def has_values(directory: Path) -> bool:
     """Whether a closed store has any record other than a tombstone. Raises StorageError."""
-    with _read_only(folder) as database:
+    with _read_only(directory) as database:
         return any(stored[0] == MARK or not flags_of(stored) & TOMBSTONE for _, stored in walk(database, b""))
 
 
@@ -57,8 +57,8 @@ class StoredMetadata:
     A node may have the directory open at the same time, on this host or another. Raises StorageError.
     """
 
-    def __init__(self, folder: Path) -> None:
-        with _read_only(folder) as database, contextlib.closing(database.get_column_family(META)) as meta:
+    def __init__(self, directory: Path) -> None:
+        with _read_only(directory) as database, contextlib.closing(database.get_column_family(META)) as meta:
             self._stored = dict(walk(meta, stored_name("")))
 
     def get(self, name: str) -> bytes | None:
@@ -71,6 +71,6 @@ class StoredMetadata:
         raise StorageError(f"cannot store {name!r} in a read-only copy of the metadata")
 
 
-def read_meta(folder: Path, names: Sequence[str]) -> list[bytes | None]:
+def read_meta(directory: Path, names: Sequence[str]) -> list[bytes | None]:
     """Reads metadata from a data directory without locking it. Raises StorageError."""
-    return [*map(StoredMetadata(folder).get, names)]
+    return [*map(StoredMetadata(directory).get, names)]

@@ -100,12 +100,12 @@ class _SortedCopy:
         records, size: the number and total size of all records in the store.
     """
 
-    def __init__(self, folder: Path, low: bytes, high: bytes | None, records: int, size: int) -> None:
+    def __init__(self, directory: Path, low: bytes, high: bytes | None, records: int, size: int) -> None:
         self.ready = False
         self.loaded: dict[int, dict[bytes, bytes]] = {}
         self._low, self._high = low, ABOVE_KEYS if high is None else high
         self._records, self._size = records, size
-        self._file = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115  # `close` closes it
+        self._file = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115  # `close` closes it
         self._length = 0
         self._starts: list[bytes] = []
         """Where each bucket after the first begins. The first and the last are outside the range, and stay empty."""
@@ -215,12 +215,12 @@ class ReadAhead:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         engine: Callable[[], Engine],
         cipher: RecordCipher | None,
         short: Callable[[], bool],
     ) -> None:
-        self._folder = folder
+        self._directory = directory
         self._engine = engine
         self._cipher = cipher
         self._short = short
@@ -308,7 +308,7 @@ class ReadAhead:
         # While a store is being encrypted, a copy would spread its plaintext records.
         if not fits or not self._has_room(size) or (self._cipher is not None and not self._cipher.whole):
             return
-        self._copy = copy = _SortedCopy(self._folder, scan.low, scan.high, records, size)
+        self._copy = copy = _SortedCopy(self._directory, scan.low, scan.high, records, size)
         try:
             steps, work = copy.build(self._engine), 0
             while scan.active and not copy.closed and self._has_room(size):
@@ -328,4 +328,4 @@ class ReadAhead:
             self._progress.set()  # Another scan may be waiting for its turn.
 
     def _has_room(self, size: int) -> bool:
-        return not self._short() and shutil.disk_usage(self._folder).free >= FREE_BYTES + 2 * size
+        return not self._short() and shutil.disk_usage(self._directory).free >= FREE_BYTES + 2 * size

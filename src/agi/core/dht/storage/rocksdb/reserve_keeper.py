@@ -70,11 +70,11 @@ async def keep_reserve(
             collector.hurry()
 
 
-def can_reopen(folder: Path, engine: Engine | None) -> bool:
+def can_reopen(directory: Path, engine: Engine | None) -> bool:
     """Whether the disk has space to replay the WAL and create new files. Raises OSError."""
     if engine is not None and engine.displaced:  # Reopening would create an empty store.
-        raise OSError(f"{folder} was emptied, moved or replaced")
-    needed = min(wal_check.wal_bytes(folder), WRITE_BUFFERS_BYTES)
+        raise OSError(f"{directory} was emptied, moved or replaced")
+    needed = min(wal_check.wal_bytes(directory), WRITE_BUFFERS_BYTES)
     if engine is not None:  # Most of the WAL is already in tables; a replay writes only the rest.
         needed = min(needed, engine.numbers()["memtable_bytes"])
-    return has_room(folder, needed)
+    return has_room(directory, needed)

@@ -69,14 +69,14 @@ class SnapshotStore(RocksStore):
             if self._manifest_position() == before:
                 return engine, large
             engine.close_failed()
-        raise FolderUnusable(f"{self._folder} changes too quickly to be opened read-only; open it without read_only")
+        raise FolderUnusable(f"{self._directory} changes too quickly to be opened read-only; open it without read_only")
 
     def _open_files(self) -> tuple[Engine, LargeRecords]:
-        return open_complete(self._folder, self._block_cache_bytes, read_only=True)
+        return open_complete(self._directory, self._block_cache_bytes, read_only=True)
 
     def _manifest_position(self) -> tuple[Path, int] | None:
         try:
-            manifest = manifest_of(self._folder)
+            manifest = manifest_of(self._directory)
             return manifest, manifest.stat().st_size
         except OSError:  # Opening the database reports it.
             return None

@@ -16,14 +16,14 @@ class UnreplicatedStore(RocksStore):
     """A store that holds the only copy of its records."""
 
     def _open_files(self) -> tuple[Engine, LargeRecords]:
-        return open_complete(self._folder, self._block_cache_bytes, read_only=False)
+        return open_complete(self._directory, self._block_cache_bytes, read_only=False)
 
 
-def open_complete(folder: Path, cache_bytes: int, *, read_only: bool) -> tuple[Engine, LargeRecords]:
+def open_complete(directory: Path, cache_bytes: int, *, read_only: bool) -> tuple[Engine, LargeRecords]:
     """Opens a directory's database and value files. Raises FolderUnusable, StorageCorrupt, StorageFull."""
-    engine = Engine(folder, cache_bytes, read_only=read_only)
+    engine = Engine(directory, cache_bytes, read_only=read_only)
     try:
-        large = LargeRecords(folder, engine)
+        large = LargeRecords(directory, engine)
         large.check_complete(engine)
     except BaseException:
         engine.close_failed()

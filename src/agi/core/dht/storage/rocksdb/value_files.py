@@ -46,11 +46,11 @@ class ValueFiles:
         pins: for each open checkpoint, the number below which it needs the files.
     """
 
-    def __init__(self, folder: Path, readers_max: int | None = None) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, readers_max: int | None = None) -> None:
+        self._directory = directory
         self._readers_max = readers_max
         self.file_bytes = FILE_BYTES
-        self.live = {number: path.stat().st_size for number, path in listed(folder).items()}
+        self.live = {number: path.stat().st_size for number, path in listed(directory).items()}
         self.pins: dict[object, int] = {}
         self._sizes = dict(self.live)
         self._number = max(self.live, default=0)
@@ -61,7 +61,7 @@ class ValueFiles:
         self._readers: dict[int, int] = {}
 
     def path(self, number: int) -> Path:
-        return self._folder / f"values-{number:08d}.dat"
+        return self._directory / f"values-{number:08d}.dat"
 
     @property
     def newest(self) -> int:
@@ -192,7 +192,7 @@ class ValueFiles:
             finally:
                 os.close(handle)
         if synced[0] != self._synced[0]:
-            system.sync_path(self._folder)
+            system.sync_path(self._directory)
         self._synced = synced
         return struct.pack(">II", *synced)
 
@@ -201,7 +201,7 @@ class ValueFiles:
         first = int.from_bytes(position[:4], "big")
         for number in sorted(number for number in self.live if number >= first):
             system.sync_path(self.path(number))
-        system.sync_path(self._folder)
+        system.sync_path(self._directory)
 
     def forget_file(self, number: int) -> None:
         """Closes and stops tracking a file that is no longer referenced."""
@@ -242,9 +242,9 @@ class ValueFiles:
                 os.close(handle)
 
 
-def listed(folder: Path) -> dict[int, Path]:
+def listed(directory: Path) -> dict[int, Path]:
     """Returns the value files in a directory, by number."""
-    return {int(path.stem[7:]): path for path in folder.glob("values-*.dat")}
+    return {int(path.stem[7:]): path for path in directory.glob("values-*.dat")}
 
 
 def length_of(stored: bytes) -> int:

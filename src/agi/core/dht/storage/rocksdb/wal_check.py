@@ -50,29 +50,29 @@ def _holds_for_a_prefix(masked: int, data: bytes) -> bool:
     return False
 
 
-def wal_files(folder: Path) -> list[Path]:
+def wal_files(directory: Path) -> list[Path]:
     """The write-ahead logs of a store, oldest first."""
-    return sorted(path for path in folder.glob("*.log") if path.stem.isdigit())
+    return sorted(path for path in directory.glob("*.log") if path.stem.isdigit())
 
 
-def wal_bytes(folder: Path) -> int:
+def wal_bytes(directory: Path) -> int:
     total = 0
-    for path in wal_files(folder):
+    for path in wal_files(directory):
         with contextlib.suppress(FileNotFoundError):  # RocksDB may delete a flushed log at any time.
             total += path.stat().st_size
     return total
 
 
-def fsync_wal(folder: Path) -> None:
+def fsync_wal(directory: Path) -> None:
     """Syncs every WAL file directly, because RocksDB refuses to sync after a failed append. Raises OSError."""
-    for path in [*wal_files(folder), folder]:
+    for path in [*wal_files(directory), directory]:
         with contextlib.suppress(FileNotFoundError):  # RocksDB has already flushed this log to durable tables.
             system.sync_path(path)
 
 
-def check(folder: Path) -> None:
+def check(directory: Path) -> None:
     """Raises StorageCorrupt for corruption that would hang RocksDB's recovery or silently lose data. Raises OSError."""
-    for path in wal_files(folder):
+    for path in wal_files(directory):
         with path.open("rb") as log:
             number = 0
             while block := log.read(BLOCK_BYTES):
