@@ -75,7 +75,7 @@ def test_search_needs_one_pass_with_any_filter(metric: str, scale: float) -> Non
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lowers the threshold, so that a few thousand vectors count as a large collection."""
     monkeypatch.setattr(faiss_index, "LARGE", 1)
-    monkeypatch.setattr(faiss_index, "AGAIN_S", 0.0)
+    monkeypatch.setattr(faiss_index, "RETRY_S", 0.0)
     monkeypatch.setattr(faiss_index, "ANSWER_S", 10.0)
     monkeypatch.setattr(dense, "BLOCK_BYTES", 500 * 4 * DIMS)
 
