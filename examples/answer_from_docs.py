@@ -56,8 +56,7 @@ def paragraphs() -> dict[str, tuple[str, str]]:
 async def main() -> None:
     embed, texts = Embedder(), paragraphs()
     with tempfile.TemporaryDirectory() as folder:
-        async with LocalCluster(3, Path(folder)) as cluster, DHTClient() as client:
-            await client.connect(cluster.addresses)
+        async with LocalCluster(3, Path(folder)) as cluster, DHTClient.open(",".join(cluster.addresses)) as client:
             docs = await client.collection("docs:", dims=384, model=MODEL)
             for at in range(0, len(texts), 32):
                 some = dict([*texts.items()][at : at + 32])

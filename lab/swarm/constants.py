@@ -124,7 +124,7 @@ TIMES: dict[str, tuple[float, ...]] = {
     "client.core.base.HOLD_S": (0.0001, 0.02),
     "client.core.session.REFRESH_S": (0.3,),
     "coordinator.transactions.POLL_FIRST_S": (0.002,),
-    "coordinator.transactions.PATIENCE_S": (0.03,),
+    "coordinator.transactions.WAIT_MIN_S": (0.03,),
     "node.queue_stats.POLL_S": (0.5,),
     "queues.operations.TAKEOVER_S": (0.05,),
     "repair.reclaim.CALM_S": (0.3,),

@@ -10,10 +10,10 @@ from types import SimpleNamespace
 import pytest
 
 from agi.core.dht.coordinator.transactions import (
-    BULK_PATIENCE_S,
+    BULK_SILENCE_S,
     CLEANUP_AT_ONCE,
     RESOLVE_AT_ONCE,
-    RESOLVE_TRIES,
+    RESOLVE_ATTEMPTS,
     RESOLVED_PER_S,
     IntentResolver,
     _IntentWaiters,
@@ -29,7 +29,7 @@ from agi.core.dht.protocol.registers.consensus import (
     State,
     register_of,
 )
-from agi.core.dht.protocol.registers.transactions import ABORTED, ALIVE, BULK_BEAT, COMMITTED
+from agi.core.dht.protocol.registers.transactions import ABORTED, ALIVE, BULK_HEARTBEAT, COMMITTED
 from agi.core.dht.protocol.wire.messages import Op, OpResult
 from agi.core.dht.replica.acceptor import ABANDONED_S
 
@@ -52,10 +52,10 @@ async def test_a_lock_is_removed_only_once_its_transaction_is_silent(heartbeats)
     if heartbeats:
         assert not resolved_at
     else:
-        assert resolved_at and BULK_PATIENCE_S <= resolved_at[0] <= BULK_PATIENCE_S + ABANDONED_S
+        assert resolved_at and BULK_SILENCE_S <= resolved_at[0] <= BULK_SILENCE_S + ABANDONED_S
 
 
-@pytest.mark.parametrize("failures", [RESOLVE_TRIES - 1, RESOLVE_TRIES])
+@pytest.mark.parametrize("failures", [RESOLVE_ATTEMPTS - 1, RESOLVE_ATTEMPTS])
 async def test_a_wide_commit_record_is_removed_once_each_key_is_resolved(failures):
     keys, tries, in_flight = [b"%d" % number for number in range(1000)], Counter(), asyncio.Queue(RESOLVE_AT_ONCE)
     clock, commit = SimpleNamespace(monotonic=lambda: 0.0), CommitRecord(b"name", keys)
@@ -70,9 +70,9 @@ async def test_a_wide_commit_record_is_removed_once_each_key_is_resolved(failure
         tries[op.key] += 1
         fails = op.key.endswith(b"00") and tries[op.key] <= failures
         answer(OpResult(error=TimedOut("other replicas compete for the key").to_wire() if fails else None))
-    assert tries == {key: RESOLVE_TRIES if key.endswith(b"00") else 1 for key in keys}
+    assert tries == {key: RESOLVE_ATTEMPTS if key.endswith(b"00") else 1 for key in keys}
     last = [in_flight.get_nowait()[0].kind for _ in range(in_flight.qsize())]
-    assert last == ([FORGET] if failures < RESOLVE_TRIES else [])
+    assert last == ([FORGET] if failures < RESOLVE_ATTEMPTS else [])
 
 
 async def test_the_cleanup_leaves_a_bulk_transaction_to_its_client():
@@ -88,18 +88,18 @@ async def test_the_cleanup_leaves_a_bulk_transaction_to_its_client():
     assert not resolver.room_to_clean_up()
     while ops:
         ops.pop()[1](OpResult())
-    for outcome in (OpResult(BULK_BEAT + 9, ALIVE), OpResult(0, COMMITTED)):
+    for outcome in (OpResult(BULK_HEARTBEAT + 9, ALIVE), OpResult(0, COMMITTED)):
         assert resolver.room_to_clean_up() == CLEANUP_AT_ONCE
         resolver._abort_or_apply(b"key", _IntentWaiters(intent, now))
         ops.pop()[1](outcome)
         assert not resolver.room_to_clean_up()
-        now += BULK_PATIENCE_S
+        now += BULK_SILENCE_S
     resolver._abort_or_apply(b"other", _IntentWaiters(intent, now))
     assert [(op.kind, op.tx.committed) for op, _ in ops] == [(RESOLVE, True)] * 2
 
     commit = CommitRecord(b"name", [b"%d" % number for number in range(10 * RESOLVED_PER_S)])
     record = register_of(b"anchor", b"\x80" * 16, State(1, b"", 0, 0)._replace(commit_records=(commit,)))
-    for now, is_taken_over in ((BULK_PATIENCE_S + 9, False), (BULK_PATIENCE_S + 11, True)):
+    for now, is_taken_over in ((BULK_SILENCE_S + 9, False), (BULK_SILENCE_S + 11, True)):
         resolver.clean_up(b"anchor", Op(CLEANUP_NAME, b"anchor", LOOK), now)
         resolver.on_chosen(b"anchor", record)
         assert bool(resolver._completing) == is_taken_over

@@ -394,7 +394,7 @@ async def test_a_flush_is_atomic_whenever_a_process_is_killed(victim: str, comma
 async def test_unconfirmed_nodes_are_written_again(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
-        ask, put_many, losses = Caller(client), client.put_many, trees.STORE_TRIES + 1
+        ask, put_many, losses = Caller(client), client.put_many, trees.STORE_ATTEMPTS + 1
 
         async def lossy(items: dict[str, bytes], **options: Any) -> None:
             nonlocal losses

@@ -204,9 +204,9 @@ class Sessions:
                 except NeedsOlderTurns as behind:
                     older = await self._load_older(behind, older)
                 except _HeadFull:  # Re-read, because `added` may have seen turns that are not stored yet.
-                    held = await self._head(session_id)
-                    if held is not None and _movable(held):
-                        await self._move(held)
+                    current = await self._head(session_id)
+                    if current is not None and _movable(current):
+                        await self._move(current)
 
         self._appending[session_id] += 1
         try:
@@ -326,8 +326,8 @@ class Sessions:
         wanted = [(begin, name) for begin, end, name in chunk_names(session) if end > first]
         values = await self._client.get_many([name for _, name in wanted])
         if missing := [name for name, value in values.items() if value is None]:
-            again = await self._head(session.session_id)
-            if again is None or again.incarnation != session.incarnation:
+            reread = await self._head(session.session_id)
+            if reread is None or reread.incarnation != session.incarnation:
                 raise _SessionDeleted
             if not self._ttl:
                 raise NotFound(f"the session {session.session_id!r:.80} is missing the chunk {missing[0]!r}")

@@ -51,8 +51,8 @@ def _server() -> Any:
 async def _functions(server: Any) -> list[Any]:
     """Returns the functions behind a server's tools, resources and prompts. They distinguish servers that have the same
     name but different code."""
-    held = getattr(server, "local_provider", None)
-    if held is None:  # Older FastMCP versions have no local provider.
+    provider = getattr(server, "local_provider", None)
+    if provider is None:  # Older FastMCP versions have no local provider.
         return []
-    lists = held.list_tools, held.list_resources, held.list_resource_templates, held.list_prompts
+    lists = provider.list_tools, provider.list_resources, provider.list_resource_templates, provider.list_prompts
     return [getattr(each, "fn", each.name) for listed in lists for each in await listed()]

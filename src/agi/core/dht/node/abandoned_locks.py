@@ -62,8 +62,8 @@ class AbandonedLocks:
         proposer = node.ready_coordinator().proposer
         # Wall clocks only select the candidates. The lease is counted as a waiter counts it (L2).
         async with asyncio.timeout(ANSWER_S):
-            asked = LockWait(0, 0, key, state.version, node.node_id)
-            seen: LockWaitReply = await answered(lambda reply: proposer.lock_queues.start(asked, reply))
+            message = LockWait(0, 0, key, state.version, node.node_id)
+            seen: LockWaitReply = await answered(lambda reply: proposer.lock_queues.start(message, reply))
         if seen.known_ms < lock.lease_ms:
             return (lock.lease_ms - seen.known_ms) / 1000
         free = pack_lock(LockRecord("", 0, lock.token or state.version))

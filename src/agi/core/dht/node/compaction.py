@@ -16,7 +16,7 @@ from agi.core.dht.ring import Ring
 
 LAG_MS = 1000
 """Replaces a longer `reclaim.lag_ms`, so that keys that were just deleted are collected too."""
-ROUND_TRIES, RETRY_S = 20, 0.5
+ROUND_ATTEMPTS, RETRY_S = 20, 0.5
 """A round fails while Merkle trees are being built, as they are for a moment after a start."""
 
 
@@ -87,7 +87,7 @@ class Compaction:
         if not isinstance(node.ring, Ring):
             raise NotReady("garbage is not collected during a membership change; wait until it has finished")
         self._reclaimer.check_clock()
-        for attempts_left in reversed(range(ROUND_TRIES)):
+        for attempts_left in reversed(range(ROUND_ATTEMPTS)):
             try:
                 await self._reclaimer.round(lag_ms)
                 break

@@ -81,8 +81,8 @@ class NodeQueueStore:
 
     async def _records(self, keys: Collection[str]) -> list[bytes | None]:
         async def attempt(timeout: float) -> m.GetReply:
-            asked = m.Get(next(self._numbers), LEVEL, int(timeout * 1000), [key.encode() for key in keys])
-            reply: m.GetReply = await replied(self._node.ready_coordinator().get, asked, self._name)
+            message = m.Get(next(self._numbers), LEVEL, int(timeout * 1000), [key.encode() for key in keys])
+            reply: m.GetReply = await replied(self._node.ready_coordinator().get, message, self._name)
             return reply
 
         return (await self._known(attempt)).records
@@ -90,16 +90,16 @@ class NodeQueueStore:
     async def put(self, items: Mapping[str, bytes], ttl_s: float | None = None) -> None:
         async def attempt(timeout: float) -> m.PutReply:
             keys, ttl_ms = [key.encode() for key in items], int((ttl_s or 0) * 1000)
-            asked = m.Put(next(self._numbers), LEVEL, int(timeout * 1000), keys, list(items.values()), ttl_ms)
-            reply: m.PutReply = await replied(self._node.ready_coordinator().write, asked, self._name)
+            message = m.Put(next(self._numbers), LEVEL, int(timeout * 1000), keys, list(items.values()), ttl_ms)
+            reply: m.PutReply = await replied(self._node.ready_coordinator().write, message, self._name)
             return reply
 
         await self._known(attempt)
 
     async def delete(self, keys: Collection[str]) -> None:
         async def attempt(timeout: float) -> m.DeleteReply:
-            asked = m.Delete(next(self._numbers), LEVEL, int(timeout * 1000), [key.encode() for key in keys])
-            reply: m.DeleteReply = await replied(self._node.ready_coordinator().write, asked, self._name)
+            message = m.Delete(next(self._numbers), LEVEL, int(timeout * 1000), [key.encode() for key in keys])
+            reply: m.DeleteReply = await replied(self._node.ready_coordinator().write, message, self._name)
             return reply
 
         await self._known(attempt)
@@ -178,8 +178,8 @@ class NodeQueueStore:
 
     async def _page(self, start: bytes, end: bytes, limit: int, *, keys_only: bool = False) -> m.ScanReply:
         async def attempt(timeout: float) -> m.ScanReply:
-            asked = m.Scan(next(self._numbers), LEVEL, int(timeout * 1000), start, end, limit, keys_only)
-            reply: m.ScanReply = await replied(self._node.ready_coordinator().scan, asked, self._name)
+            message = m.Scan(next(self._numbers), LEVEL, int(timeout * 1000), start, end, limit, keys_only)
+            reply: m.ScanReply = await replied(self._node.ready_coordinator().scan, message, self._name)
             return reply
 
         return await self._known(attempt)

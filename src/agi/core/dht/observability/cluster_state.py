@@ -59,10 +59,10 @@ def verdict(
     if cut_off:
         return Headline("Too many nodes are missing: some keys cannot be read or written.", "bad")
     if copies <= 2:
-        held = f"{_NUMBERS[copies].capitalize()} cop{'y' if copies == 1 else 'ies'} of each key."
+        sentence = f"{_NUMBERS[copies].capitalize()} cop{'y' if copies == 1 else 'ies'} of each key."
         more = 3 - copies
         advice = f" With {_NUMBERS[more]} more node{'s' if more > 1 else ''}, any one can fail." if factor > 2 else ""
-        return Headline(held + advice, "warn" if copies < factor or not whole else "good")
+        return Headline(sentence + advice, "warn" if copies < factor or not whole else "good")
     if not tolerated:
         return Headline("All keys are available, but another node failure cannot be tolerated.", "warn")
     nodes = _counted(tolerated, "node").capitalize()

@@ -163,11 +163,11 @@ async def retry_dead(steps: QueueSteps) -> int:
         if key != current:  # A worker up to 0.7.1 wrote this key, and would write it again.
             await steps.store.put({current: msgspec.msgpack.encode([pack(job), dead.error, dead.died_at])})
             await steps.store.delete([key])
-        again = enqueued_at(msgspec.structs.replace(job, tries=0), steps.store.wall_ms())
-        await steps.mark_retry(again)
-        await steps.append([pack(again)], name)
+        requeued = enqueued_at(msgspec.structs.replace(job, tries=0), steps.store.wall_ms())
+        await steps.mark_retry(requeued)
+        await steps.append([pack(requeued)], name)
         await steps.store.delete([current])
-        count, retried = count + 1, steps.keys.dead_job(again)
+        count, retried = count + 1, steps.keys.dead_job(requeued)
     return count
 
 
@@ -297,7 +297,7 @@ async def _named(steps: QueueSteps) -> set[str] | None:
     missing = ""
     while True:
         head = await steps.head()
-        runs = [*head.runs, *(taken.run for taken in head.taken), *(again.run for again in head.again)]
+        runs = [*head.runs, *(taken.run for taken in head.taken), *(requeued.run for requeued in head.again)]
         named = set()
         while runs:
             run = runs.pop()

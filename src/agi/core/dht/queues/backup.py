@@ -206,7 +206,7 @@ class QueueDump:
             self._missing -= lost
         _remove_workers(head)
         head.runs = self._pruned(head.runs)
-        head.again = [again for again in head.again if self._pruned([again.run])]
+        head.again = [requeued for requeued in head.again if self._pruned([requeued.run])]
         if any(key.startswith(self._keys.later) for key in self._dumped):
             head.due_ms = 1  # The copy starts with a sweep, which finds the real time.
         lacks = f"{len(lost)} of its chunks are missing, such as {self._keys.chunk_key(min(lost))!r}" if lost else ""
@@ -228,7 +228,7 @@ class QueueDump:
 
 
 def _segments(head: QueueHead) -> list[Segment]:
-    return [*(taken.run for taken in head.taken), *(again.run for again in head.again), *head.runs]
+    return [*(taken.run for taken in head.taken), *(requeued.run for requeued in head.again), *head.runs]
 
 
 def _remove_workers(head: QueueHead) -> None:

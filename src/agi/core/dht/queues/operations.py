@@ -573,16 +573,16 @@ class QueueSteps:
         assigned to the worker. The next attempt is stored before this one is removed (Q3)."""
         if await self.is_committed(job.stored):
             return await self.end_committed(job)
-        again = msgspec.structs.replace(job.stored, tries=job.tries + 1)
-        if again.tries < self._attempts and delay_s <= 0:
+        requeued = msgspec.structs.replace(job.stored, tries=job.tries + 1)
+        if requeued.tries < self._attempts and delay_s <= 0:
             return not (await self.change(NextJobs(job.worker, failed=[job.claim]))).lost
         if not (before := await self.head()).is_assigned(job.worker, job.claim):
             return False  # Another worker has it now, or its queue was deleted.
-        if again.tries >= self._attempts:
-            written = [self.keys.dead_job(again)]
-            await self._dead_letter(written[0], again, error)
+        if requeued.tries >= self._attempts:
+            written = [self.keys.dead_job(requeued)]
+            await self._dead_letter(written[0], requeued, error)
         else:
-            written = await self._add([again], delay_s, self.store.new_id())
+            written = await self._add([requeued], delay_s, self.store.new_id())
         if await self._remove_job(job.worker, job.claim):
             return True
         if (await self.head()).was_deleted_since(before):  # The deletion may have missed these keys.
@@ -661,7 +661,7 @@ class QueueSteps:
     async def free_dead(self, head: QueueHead) -> list[str]:
         """Requeues the jobs of workers whose leases have expired, and returns those workers' ids."""
         workers = dict.fromkeys([*(taken.worker for taken in head.taken), *head.waiting])
-        asked = self.store.boottime()  # This process may stall while the reply is on its way.
+        sent_at = self.store.boottime()  # This process may stall while the reply is on its way.
         leases = await self.store.get([self.keys.worker(worker) for worker in workers]) if workers else {}
         dead, known, now = [], self._heartbeats, self.store.boottime()
         self._heartbeats = {}
@@ -673,7 +673,7 @@ class QueueSteps:
                 self._heartbeats[worker] = heartbeat, since = (
                     (heartbeat, since) if heartbeat == lease.beat else (lease.beat, now)
                 )
-            if lease is None or asked >= since + lease.lease_s:
+            if lease is None or sent_at >= since + lease.lease_s:
                 dead.append(worker)
         if dead:
             await self._spare([taken for taken in head.taken if taken.worker in dead])

@@ -63,9 +63,9 @@ class Leftovers:
         node = self._node
         if not isinstance(node.ring, Ring):
             return
-        held, placement = self._antientropy.merkle.held, node.known_topology.placement
+        owned, placement = self._antientropy.merkle.held, node.known_topology.placement
         damage = None
-        for span in outside(held):
+        for span in outside(owned):
             try:
                 await self._drop(span, lambda: node.known_topology.placement == placement)
             except StorageCorrupt as error:

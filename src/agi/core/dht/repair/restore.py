@@ -206,8 +206,8 @@ class Restorer:
         node = self._node
         left = sorted(copies, key=self._merkle.place)
         while left:
-            asked = left[:SEND_KEYS_MAX]
-            tokens = struct.pack(f"<{len(asked)}Q", *map(node.replica.token_of, asked))
+            requested = left[:SEND_KEYS_MAX]
+            tokens = struct.pack(f"<{len(requested)}Q", *map(node.replica.token_of, requested))
             try:
                 async with asyncio.timeout(self._timeout_s):
                     reply = await node.calls.call(name, TreeFetch(0, node.epoch, f"scrub:{node.node_id}", tokens))

@@ -89,12 +89,12 @@ class QuantizedIndex:
             self._longest = max(self._longest, float(np.linalg.norm(exact, axis=1).max()))
 
     def _reserve(self, rows: int) -> None:
-        held, lists, view = len(self._codes), self._index.invlists, self._faiss.rev_swig_ptr
-        if rows > held:
+        index, lists, view = len(self._codes), self._index.invlists, self._faiss.rev_swig_ptr
+        if rows > index:
             lists.resize(0, rows)
-            view(lists.get_ids(0), rows)[held:] = np.arange(held, rows)
+            view(lists.get_ids(0), rows)[index:] = np.arange(index, rows)
             self._codes = view(lists.get_codes(0), rows * self._dims).reshape(rows, -1)
-            self._outside = np.concatenate([self._outside, np.zeros(rows - held, bool)])
+            self._outside = np.concatenate([self._outside, np.zeros(rows - index, bool)])
             self._index.ntotal = rows
 
     def name(self, query: Array, limit: int, rows: int, fitting: Array) -> tuple[Array, float]:
@@ -146,7 +146,7 @@ def _nth_best(scores: Array, n: int) -> float:
     return float(np.partition(scores, -n)[-n]) if n <= len(scores) else -math.inf
 
 
-def serve(stream: BinaryIO, answer: socket.socket, held: QuantizedIndex, dims: int) -> None:
+def serve(stream: BinaryIO, answer: socket.socket, index: QuantizedIndex, dims: int) -> None:
     """Runs the helper process's request loop until the node closes the socket."""
 
     def numbers(kind: type, *shape: int) -> Array:
@@ -159,21 +159,21 @@ def serve(stream: BinaryIO, answer: socket.socket, held: QuantizedIndex, dims: i
     while len(head := stream.read(REQUEST.size)) == REQUEST.size:
         kind, count, rows = REQUEST.unpack(head)
         if kind == LEARN:
-            held.learn(numbers(np.float32, count, dims))
+            index.learn(numbers(np.float32, count, dims))
         elif kind == KEEP:
-            held.keep(numbers(np.int64, count), numbers(np.float32, count, dims))
+            index.keep(numbers(np.int64, count), numbers(np.float32, count, dims))
         else:
-            named, bound = held.name(numbers(np.float32, dims), count, rows, numbers(np.uint8, (rows + 7) // 8))
+            named, bound = index.name(numbers(np.float32, dims), count, rows, numbers(np.uint8, (rows + 7) // 8))
             answer.sendall(ANSWER.pack(len(named), bound) + named.astype(np.int64).tobytes())
 
 
 def main() -> None:
     dims, metric = int(sys.argv[1]), sys.argv[2]
     with socket.socket(fileno=os.dup(0)) as node, node.makefile("rb") as stream:
-        held = QuantizedIndex(dims, metric)
+        index = QuantizedIndex(dims, metric)
         try:
             node.sendall(READY)
-            serve(stream, node, held, dims)
+            serve(stream, node, index, dims)
         except (EOFError, ConnectionError):
             return  # The node has exited.
 

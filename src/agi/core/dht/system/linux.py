@@ -220,13 +220,13 @@ def interface_addresses() -> list[tuple[str, str]]:
 
 def reserve_port() -> tuple[int, socket.socket]:
     """Returns a free loopback port, and the socket that holds it for a node with `network.reuse_port`."""
-    held = socket.socket()
-    held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-    held.bind(("127.0.0.1", 0))
-    return held.getsockname()[1], held
+    sock = socket.socket()
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+    sock.bind(("127.0.0.1", 0))
+    return sock.getsockname()[1], sock
 
 
-def hand_over_port(held: socket.socket) -> None:
+def hand_over_port(sock: socket.socket) -> None:
     """Lets the node that is about to start bind a reserved port. Here the reservation can last."""
 
 

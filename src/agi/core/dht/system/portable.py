@@ -63,13 +63,13 @@ def interface_addresses() -> list[tuple[str, str]]:
 
 
 def reserve_port() -> tuple[int, socket.socket]:
-    held = _loopback_socket()
-    return held.getsockname()[1], held
+    sock = _loopback_socket()
+    return sock.getsockname()[1], sock
 
 
-def hand_over_port(held: socket.socket) -> None:
+def hand_over_port(sock: socket.socket) -> None:
     """Ends the reservation, because a second socket on the port could get the node's connections."""
-    held.close()
+    sock.close()
 
 
 def moved_bytes(sock: socket.socket | None) -> int:

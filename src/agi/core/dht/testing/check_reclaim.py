@@ -37,14 +37,14 @@ def check_replicated(
         replicas = ring.replicas(key)
         if min(replicas) != leader or any(name in step.absent for name in replicas):
             continue
-        held = {name: disks[name].durable(key) for name in replicas}
-        old = [record for record in held.values() if record is not None and hlc_of(record) <= step.version]
+        stored = {name: disks[name].durable(key) for name in replicas}
+        old = [record for record in stored.values() if record is not None and hlc_of(record) <= step.version]
         newest = max(old, key=hlc_of, default=None)
         if newest is None:
             continue
         lacking = [
             name
-            for name, record in held.items()
+            for name, record in stored.items()
             if (not is_dead_at(newest, step.version) if record is None else hlc_of(record) < hlc_of(newest))
         ]
         if lacking:

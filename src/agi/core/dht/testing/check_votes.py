@@ -101,16 +101,16 @@ class VoteChecker:
 
     def _holds_promise(self, disk: SimDisk, key: bytes, ballot: bytes) -> bool:
         record = disk.durable(key)
-        held = max(disk.durable_promise(key), round_of(record) if is_register(record) else b"")
-        if held < ballot:
+        stored = max(disk.durable_promise(key), round_of(record) if is_register(record) else b"")
+        if stored < ballot:
             return self._promised.get((disk, key), b"") >= ballot
-        self._promised[disk, key] = held
+        self._promised[disk, key] = stored
         return True
 
     def _holds_record(self, disk: SimDisk, key: bytes, ballot: bytes) -> bool:
         record = disk.durable(key)
-        held = record[:BALLOT_BYTES] if is_register(record) else b""
-        if held < ballot:
+        stored = record[:BALLOT_BYTES] if is_register(record) else b""
+        if stored < ballot:
             return self._accepted.get((disk, key), b"") >= ballot
-        self._accepted[disk, key] = held
+        self._accepted[disk, key] = stored
         return True

@@ -117,10 +117,10 @@ class RecordedOperation:
         given = "" if self.value is None else f" {json.dumps(self.value)}"
         silent = self.result is None or self.result is True or self.result == self.value
         done = silent and self.f not in (Function.READ, Function.INCR, Function.LOCK)
-        told = f" -> {json.dumps(self.result)}" if self.outcome is Completion.OK and not done else ""
+        text = f" -> {json.dumps(self.result)}" if self.outcome is Completion.OK and not done else ""
         until = "" if self.returned_ns is None else f"{self.returned_ns / 1e6:.6f}"
         when = f"[{self.invoked_ns / 1e6:.6f}, {until}] ms"
-        return f"#{self.number} process {self.process}: {self.f}{given}{told}, {self.outcome} {when}"
+        return f"#{self.number} process {self.process}: {self.f}{given}{text}, {self.outcome} {when}"
 
 
 class OpenOperation:
@@ -180,7 +180,7 @@ class OperationHistory:
                 events.append((operation.returned, operation, False))
         events.sort(key=lambda event: event[0])
         for _, operation, begins in events:
-            told: dict[str, object] = {
+            row: dict[str, object] = {
                 "process": operation.process,
                 "type": "invoke" if begins else operation.outcome,
                 "f": operation.f,
@@ -188,7 +188,7 @@ class OperationHistory:
                 "value": operation.value if begins else operation.result,
                 "time": operation.invoked_ns if begins else operation.returned_ns,
             }
-            yield json.dumps(told, separators=(",", ":"))
+            yield json.dumps(row, separators=(",", ":"))
 
     def write(self, path: Path) -> None:
         """Writes the history to a file atomically: on failure, an existing file is unchanged.
@@ -245,8 +245,8 @@ class OperationHistory:
                 f"process {_format_value(process)} has no operation in flight to complete with {kind}"
             )
         if (operation.f, operation.key) != (f, key):
-            told = f"{_format_value(f)} of {_format_value(key)}"
-            raise MalformedHistory(f"process {process} began {operation.f} of {operation.key!r}, but completes {told}")
+            text = f"{_format_value(f)} of {_format_value(key)}"
+            raise MalformedHistory(f"process {process} began {operation.f} of {operation.key!r}, but completes {text}")
         outcome = Completion(kind)
         # After `fail` and `info` the value is at most a reason.
         self._complete(operation, outcome, value if outcome is Completion.OK else None, at_ns)

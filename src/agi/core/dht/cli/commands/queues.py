@@ -180,7 +180,7 @@ def _show(status: QueueStatus) -> None:
     since = f", the next one for {output.span_text(status.oldest_s)}" if status.waiting else ""
     output.line(f"{waits}{since}; {_counted(status.delayed)} delayed, {_counted(status.dead)} dead, {status.done} done")
     for job in status.running:
-        again = f", after {_attempts(job.tries)} failed" if job.tries else ""
-        output.line(f"{job.worker} has been running a job for {output.span_text(job.seconds)}{again}")
+        suffix = f", after {_attempts(job.tries)} failed" if job.tries else ""
+        output.line(f"{job.worker} has been running a job for {output.span_text(job.seconds)}{suffix}")
     if status.idle:
         output.line("1 worker is idle" if status.idle == 1 else f"{status.idle} workers are idle")

@@ -128,8 +128,8 @@ def search(
                 _show(hit, hit.score)
 
 
-def _action(asked: dict[str, bool]) -> str:
-    chosen = [option for option, given in asked.items() if given]
+def _action(requested: dict[str, bool]) -> str:
+    chosen = [option for option, given in requested.items() if given]
     if len(chosen) > 1:
         raise click.UsageError(f"{chosen[0]} cannot be combined with {chosen[1]}")
     return chosen[0] if chosen else ""

@@ -109,8 +109,8 @@ class PlainResults:
         places = range(len(results)) if places is None else places
         done = [(place, result) for place, result in zip(places, results, strict=True) if result.error is None]
         if done:
-            told = [bool(result.number) if self._deletes else result.version for _, result in done]
-            self._sink.ok([place for place, _ in done], told)
+            answers = [bool(result.number) if self._deletes else result.version for _, result in done]
+            self._sink.ok([place for place, _ in done], answers)
         for place, result in zip(places, results, strict=True):
             if result.error is not None:
                 self.fail([place], from_wire(*result.error))
@@ -199,10 +199,10 @@ class Batch(BatchProgress):
         return waits and now < self.asked.sent + WAIT_S
 
     def __repr__(self) -> str:
-        told = [f"{self.kind.name} of {len(self.keys)} keys at {self.consistency.name}", self.state.name.lower()]
-        told += [f"tries {self.tries}"] + ["may have been carried out"] * self.unsure
-        told += ["moved to another coordinator"] * self.moved
-        return f"<Batch: {', '.join(told)}>"
+        parts = [f"{self.kind.name} of {len(self.keys)} keys at {self.consistency.name}", self.state.name.lower()]
+        parts += [f"tries {self.tries}"] + ["may have been carried out"] * self.unsure
+        parts += ["moved to another coordinator"] * self.moved
+        return f"<Batch: {', '.join(parts)}>"
 
     def message(self, *, timeout_ms: int, retry: bool) -> Get | Put | Delete | Update:
         """Builds the request for the batch's current coordinator."""

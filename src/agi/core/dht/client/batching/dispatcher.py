@@ -166,9 +166,9 @@ class Dispatcher:
             return {}
         return self.reads.lone_readers(key, level)
 
-    def read_alone(self, read: LoneRead, asked: dict[Remote, list[int] | None]) -> None:
+    def read_alone(self, read: LoneRead, readers: dict[Remote, list[int] | None]) -> None:
         try:
-            self.reads.ask(read, asked)
+            self.reads.ask(read, readers)
         except Exception as error:  # noqa: BLE001  # As in `submit`.
             read.as_batch().fail_unsent(error)
 
@@ -205,9 +205,9 @@ class Dispatcher:
 
     def _ask(self, batch: Batch, node: Remote) -> None:
         now = self._clock.monotonic()
-        batch.asked = asked = AskedNode(self._number(), node.node_id, node.run_id, now)
+        batch.asked = readers = AskedNode(self._number(), node.node_id, node.run_id, now)
         if batch.kind >= BatchKind.UPDATE:
-            asked.asked_us, asked.blurred = node.boottime_us(now), node.is_blurred(now)
+            readers.asked_us, readers.blurred = node.boottime_us(now), node.is_blurred(now)
             for op in batch.ops:
                 op.retry = batch.unsure
                 if not op.retry:
@@ -280,19 +280,19 @@ class Dispatcher:
                 self._try_again(batch, NextTry() if at_once else batch.after_pause(error, now, self._rng))
             case BatchAction.TRY_AGAIN:
                 others_up = any(node.node_id != name for node in self._cluster.up)
-                again = batch.after_nothing_done(error, now, self.retry_count, self._rng, others_up=others_up)
-                self._try_again(batch, again)
+                retry = batch.after_nothing_done(error, now, self.retry_count, self._rng, others_up=others_up)
+                self._try_again(batch, retry)
             case BatchAction.REPEAT:
-                again = batch.after_maybe_done(error, now, self.retry_count, retry_unknown=self._retry_unknown)
-                self._try_again(batch, again)
+                retry = batch.after_maybe_done(error, now, self.retry_count, retry_unknown=self._retry_unknown)
+                self._try_again(batch, retry)
 
-    def _try_again(self, batch: Batch, again: NextTry | DHTError) -> None:
-        """Retries the batch as `again` specifies, or fails it if `again` is an error."""
-        if isinstance(again, DHTError):
-            batch.fail(again)
-        elif again.pause_s > 0:
-            self._pausing[batch] = asyncio.get_running_loop().call_later(again.pause_s, self._end_pause, batch)
-        elif again.same_node and batch.asked.node_id in self._cluster.nodes:
+    def _try_again(self, batch: Batch, retry: NextTry | DHTError) -> None:
+        """Retries the batch as `retry` specifies, or fails it if `retry` is an error."""
+        if isinstance(retry, DHTError):
+            batch.fail(retry)
+        elif retry.pause_s > 0:
+            self._pausing[batch] = asyncio.get_running_loop().call_later(retry.pause_s, self._end_pause, batch)
+        elif retry.same_node and batch.asked.node_id in self._cluster.nodes:
             self._ask(batch, self._cluster.nodes[batch.asked.node_id])
         else:
             self.submit(batch)

@@ -316,7 +316,7 @@ def _place(config: RunnableConfig, checkpoint: str) -> StepPlace:
     return StepPlace(_thread(configurable["thread_id"]), configurable.get("checkpoint_ns", ""), checkpoint)
 
 
-def _config(place: StepPlace, asked: RunnableConfig | None) -> RunnableConfig:
+def _config(place: StepPlace, requested: RunnableConfig | None) -> RunnableConfig:
     """Returns the config that identifies a checkpoint. It keeps the caller's thread id, which may be an int."""
-    thread = asked["configurable"]["thread_id"] if asked else place.thread
+    thread = requested["configurable"]["thread_id"] if requested else place.thread
     return {"configurable": {"thread_id": thread, "checkpoint_ns": place.namespace, "checkpoint_id": place.id}}

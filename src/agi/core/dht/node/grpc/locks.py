@@ -109,8 +109,8 @@ class _NodeLockStore:
         self._queued_at = ""
 
     async def read_record(self, key: str, timeout: float) -> ObservedLock:
-        asked = Get(0, Consistency.LINEARIZABLE, math.ceil(timeout * 1000), [key.encode()])
-        reply: GetReply = await replied(self._node.ready_coordinator().get, asked, self._trace)
+        message = Get(0, Consistency.LINEARIZABLE, math.ceil(timeout * 1000), [key.encode()])
+        reply: GetReply = await replied(self._node.ready_coordinator().get, message, self._trace)
         (record,) = reply.records
         version, value = (0, None) if record is None else (hlc_of(record), record[HEADER:])
         self._seen = observed(self._seen, version, value, self.clock.boottime())

@@ -104,17 +104,17 @@ def put_items(request: pb.PutItemsRequest, call: ServiceCall) -> messages.Put:
 
 
 def search(request: pb.SearchRequest, call: ServiceCall) -> search_messages.Nearest:
-    asked = grpc_search.nearest_of(request, call, _read_level(request, call), request.limit or 10)
+    message = grpc_search.nearest_of(request, call, _read_level(request, call), request.limit or 10)
     if request.HasField("after"):
-        asked.after_score, asked.after_key = request.after.score, encode_key(request.collection + request.after.key)
-    return asked
+        message.after_score, message.after_key = request.after.score, encode_key(request.collection + request.after.key)
+    return message
 
 
 def list_items(request: pb.ListItemsRequest, call: ServiceCall) -> search_messages.Nearest:
-    asked = grpc_search.nearest_of(request, call, _read_level(request, call), request.limit or 100)
+    message = grpc_search.nearest_of(request, call, _read_level(request, call), request.limit or 100)
     if request.HasField("after"):
-        asked.after_key = encode_key(request.collection + request.after)
-    return asked
+        message.after_key = encode_key(request.collection + request.after)
+    return message
 
 
 def count_items(request: pb.CountItemsRequest, call: ServiceCall) -> search_messages.Nearest:
@@ -123,10 +123,10 @@ def count_items(request: pb.CountItemsRequest, call: ServiceCall) -> search_mess
 
 def delete_items(request: pb.DeleteItemsRequest, call: ServiceCall) -> search_messages.Nearest:
     """Returns the listing of the items to delete. The service checks the permission to delete them."""
-    asked = grpc_search.nearest_of(request, call, Consistency.QUORUM)
-    if not asked.where and not request.under:
+    message = grpc_search.nearest_of(request, call, Consistency.QUORUM)
+    if not message.where and not request.under:
         raise InvalidRequest(f"`where` must have a condition unless `under` is set; got {request.where!r:.40}")
-    return asked
+    return message
 
 
 def _read_level(request: pb.SearchRequest | pb.ListItemsRequest | pb.CountItemsRequest, call: ServiceCall) -> int:

@@ -48,8 +48,8 @@ class Definitions(DefinitionStore):
 
     async def read(self, prefixes: Sequence[str]) -> list[bytes | None]:
         call, keys = self._call, [DEFINITIONS + encode_key(prefix) for prefix in prefixes]
-        asked = Get(call.number, Consistency.QUORUM, call.timeout_ms, keys)
-        reply: GetReply = await self._request(self._coordinator.get, asked, call)
+        message = Get(call.number, Consistency.QUORUM, call.timeout_ms, keys)
+        reply: GetReply = await self._request(self._coordinator.get, message, call)
         for _, error in reply.errors or ():
             raise from_wire(*error)
         return [record and record[HEADER:] for record in reply.records]
@@ -58,8 +58,8 @@ class Definitions(DefinitionStore):
         call, start = self._call, DEFINITIONS + encode_key(prefix)
         end = prefix_end(start)
         while start:
-            asked = Scan(call.number, Consistency.QUORUM, call.timeout_ms, start, end, SCAN_LIMIT_MAX)
-            page: ScanReply = await self._request(self._coordinator.scan, asked, call)
+            message = Scan(call.number, Consistency.QUORUM, call.timeout_ms, start, end, SCAN_LIMIT_MAX)
+            page: ScanReply = await self._request(self._coordinator.scan, message, call)
             for key, record in zip(page.keys, page.records, strict=True):
                 yield key[len(DEFINITIONS) :].decode(errors="replace"), record[HEADER:]
             start = page.next
@@ -88,54 +88,54 @@ async def define(call: ServiceCall, definitions: Definitions) -> pb.CollectionRe
     return pb.CollectionResponse(dims=found.dims, metric=found.metric, model=found.model)
 
 
-async def pack_items(asked: Put, call: ServiceCall, definitions: Definitions) -> None:
+async def pack_items(message: Put, call: ServiceCall, definitions: Definitions) -> None:
     """Encodes each item of a PutItems request (its vector, metadata and value) for storage, and sets the results as the
-    values of the write `asked`. Raises InvalidRequest before anything is written."""
+    values of the write `message`. Raises InvalidRequest before anything is written."""
     request: pb.PutItemsRequest = call.request
     dims = (await definitions.open(call.request.collection, None)).dims
     packed = [
         pack_item(_object(item.fields, "fields"), _vectors(item.vector, dims), dims, check_value(item.value))
         for item in request.items
     ]
-    asked.values = [check_value(packed[place]) for place in call.batch.places]
+    message.values = [check_value(packed[place]) for place in call.batch.places]
 
 
-async def search(asked: Nearest, call: ServiceCall, definitions: Definitions, find: Find) -> pb.SearchResponse:
+async def search(message: Nearest, call: ServiceCall, definitions: Definitions, find: Find) -> pb.SearchResponse:
     """Raises InvalidRequest if the hits do not fit in one response, NotFound, Unavailable."""
-    await _set_definition(asked, call, definitions)
-    asked.vector = vectors_of(call.request.vector, asked.dims)
-    answer = await find(asked, call)
-    hits = _hits(answer, asked.collection)
+    await _set_definition(message, call, definitions)
+    message.vector = vectors_of(call.request.vector, message.dims)
+    answer = await find(message, call)
+    hits = _hits(answer, message.collection)
     if len(hits) < len(answer.keys):
         raise InvalidRequest("the search results do not fit in one gRPC response: lower the request's `limit`")
     return pb.SearchResponse(hits=hits)
 
 
-async def list_items(asked: Nearest, call: ServiceCall, definitions: Definitions, find: Find) -> pb.ListItemsResponse:
-    await _set_definition(asked, call, definitions)
-    while (answer := await find(asked, call)).more and not answer.keys:  # Callers resume after a page's last item.
-        answer.advance(asked)
-    items = _hits(answer, asked.collection)
+async def list_items(message: Nearest, call: ServiceCall, definitions: Definitions, find: Find) -> pb.ListItemsResponse:
+    await _set_definition(message, call, definitions)
+    while (answer := await find(message, call)).more and not answer.keys:  # Callers resume after a page's last item.
+        answer.advance(message)
+    items = _hits(answer, message.collection)
     return pb.ListItemsResponse(items=items, more=answer.more or len(items) < len(answer.keys))
 
 
 async def matching_pages(
-    asked: Nearest, call: ServiceCall, definitions: Definitions, find: Find
+    message: Nearest, call: ServiceCall, definitions: Definitions, find: Find
 ) -> AsyncIterator[NearestReply]:
     """Yields all matching items. Only a call with a claim gets their records. Raises NotFound, Unavailable."""
-    await _set_definition(asked, call, definitions)
-    asked.keys_only = call.claim is None
+    await _set_definition(message, call, definitions)
+    message.keys_only = call.claim is None
     while True:
-        if (page := await find(asked, call)).keys:
+        if (page := await find(message, call)).keys:
             yield page
         if not page.more:
             return
-        page.advance(asked)
+        page.advance(message)
 
 
-async def _set_definition(asked: Nearest, call: ServiceCall, definitions: Definitions) -> None:
+async def _set_definition(message: Nearest, call: ServiceCall, definitions: Definitions) -> None:
     found = await definitions.open(call.request.collection, None)
-    asked.dims, asked.metric = found.dims, found.metric
+    message.dims, message.metric = found.dims, found.metric
 
 
 def _hits(answer: NearestReply, collection: bytes) -> list[pb.SearchResponse.Hit]:

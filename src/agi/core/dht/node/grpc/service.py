@@ -225,14 +225,14 @@ class Service:
             if own is not None:
                 call.trace = f"{call.trace or f'{self._name}:{call.number}'} {own}"
             self._audit(call, row.level, row.event, lambda: row.keys(request))
-            asked = row.to_message(request, call)
-            self._authorize(asked, call)
-            if row.event != "delete" and type(asked) is messages.Update and (deleted := deleted_by(asked)):
+            message = row.to_message(request, call)
+            self._authorize(message, call)
+            if row.event != "delete" and type(message) is messages.Update and (deleted := deleted_by(message)):
                 self._audit(call, WRITES, "delete", partial(texts_of, deleted))
-            if getattr(request, "idempotency_key", "") and not row.uploads and self._changes_keys(asked, call):
+            if getattr(request, "idempotency_key", "") and not row.uploads and self._changes_keys(message, call):
                 content = request.DESCRIPTOR.name.encode() + request.SerializeToString(deterministic=True)
-                return await self._once(call, xxhash.xxh3_128_digest(content), partial(row.answer, self, asked, call))
-            return await row.answer(self, asked, call)
+                return await self._once(call, xxhash.xxh3_128_digest(content), partial(row.answer, self, message, call))
+            return await row.answer(self, message, call)
         except DHTError as error:
             failure = "" if isinstance(error, ANSWERS) else type(error).__name__
             if operation:
@@ -289,11 +289,11 @@ class Service:
             who = author_of(call.who, getattr(call.request, "client_id", "") or "gRPC")
             auditor.write(event, who, caller_address(call.peer()), list(keys()), call.trace)
 
-    def _authorize(self, asked: messages.Message, call: ServiceCall) -> None:
+    def _authorize(self, message: messages.Message, call: ServiceCall) -> None:
         """Raises AccessDenied, unless the caller may send the message or some keys of a batch. The batch's other keys
         then get that error."""
-        if call.permissions is not None and (denials := refused(call.permissions, asked)):
-            self._node.deny(caller_address(call.peer()), call.who, asked)
+        if call.permissions is not None and (denials := refused(call.permissions, message)):
+            self._node.deny(caller_address(call.peer()), call.who, message)
             assert self._node.guard is not None
             denial, batch = self._node.guard.denial(call.who, call.permissions), getattr(call, "batch", None)
             if batch is None or isinstance(denials, bool) or len(denials) == len(batch.keys):
@@ -302,14 +302,14 @@ class Service:
 
     # --- idempotency keys
 
-    def _changes_keys(self, asked: messages.Message, call: ServiceCall) -> bool:
+    def _changes_keys(self, message: messages.Message, call: ServiceCall) -> bool:
         """Whether a call needs a receipt. Only a caller who may write some key can make the cluster store one."""
-        if isinstance(asked, messages.Put | messages.Delete):
-            return bool(asked.keys)
-        if isinstance(asked, messages.Update):
-            return any(op.kind != LOOK for op in asked.ops)
-        assert isinstance(asked, search_messages.Nearest)
-        self._authorize_delete(asked, call)
+        if isinstance(message, messages.Put | messages.Delete):
+            return bool(message.keys)
+        if isinstance(message, messages.Update):
+            return any(op.kind != LOOK for op in message.ops)
+        assert isinstance(message, search_messages.Nearest)
+        self._authorize_delete(message, call)
         return True
 
     async def _once(self, call: ServiceCall, digest: bytes, write: Callable[[], Awaitable[Message]]) -> Message:
@@ -343,11 +343,11 @@ class Service:
         """Runs consensus operations of a call that has claimed its idempotency key."""
         assert call.claim is not None
         self._numbers += 1
-        asked = messages.Update(self._numbers, call.claim.left_ms, ops, asked_us=call.claim.began_us)
+        message = messages.Update(self._numbers, call.claim.left_ms, ops, asked_us=call.claim.began_us)
         for op in ops:
             op.trace = call.trace or f"{self._name}:{call.number}"
         future: asyncio.Future[messages.UpdateReply] = asyncio.get_running_loop().create_future()
-        self._node.ready_coordinator().update(asked, partial(resolve, future, error=None), self._name)
+        self._node.ready_coordinator().update(message, partial(resolve, future, error=None), self._name)
         reply = await self._answer(future, OutcomeUnknown, call)
         if reply.error is not None:
             raise from_wire(*reply.error)
@@ -370,89 +370,89 @@ class Service:
 
     # --- single keys
 
-    async def _stored(self, asked: messages.Get | messages.Update, call: ServiceCall) -> bytes | None:
+    async def _stored(self, message: messages.Get | messages.Update, call: ServiceCall) -> bytes | None:
         """Returns a key's record, which may be a manifest."""
-        if isinstance(asked, messages.Update):
-            asked.ops[0].name = secrets.token_bytes(NAME_BYTES)
+        if isinstance(message, messages.Update):
+            message.ops[0].name = secrets.token_bytes(NAME_BYTES)
             trace = call.trace or f"{self._name}:{call.number}"
-            return (await self._operate(asked, OperationState(b""), trace, call)).record
-        reply = await self._read(asked, call)
+            return (await self._operate(message, OperationState(b""), trace, call)).record
+        reply = await self._read(message, call)
         raise_first(reply.errors)
         return reply.records[0]
 
-    async def _get(self, asked: messages.Get | messages.Update, call: ServiceCall) -> pb.GetResponse:
-        record = await self._stored(asked, call)
+    async def _get(self, message: messages.Get | messages.Update, call: ServiceCall) -> pb.GetResponse:
+        record = await self._stored(message, call)
         # A fence is raised even if the value cannot be returned.
-        call.wrote = call.repeatable = isinstance(asked, messages.Update)
+        call.wrote = call.repeatable = isinstance(message, messages.Update)
         record = await reassemble_record(parts_reader(self._node, call), call.request.key, record, limited=True)
         return pb.GetResponse() if record is None else pb.GetResponse(found=True, record=record_of(record))
 
-    async def _put(self, asked: messages.Put | messages.Update, call: ServiceCall) -> pb.PutResponse:
-        if isinstance(asked, messages.Update):
-            return pb.PutResponse(version=(await self._update(asked, call)).version)
-        versions, errors = await self._write(asked, call)
+    async def _put(self, message: messages.Put | messages.Update, call: ServiceCall) -> pb.PutResponse:
+        if isinstance(message, messages.Update):
+            return pb.PutResponse(version=(await self._update(message, call)).version)
+        versions, errors = await self._write(message, call)
         raise_first(errors)
         return pb.PutResponse(version=versions[0])
 
-    async def _delete(self, asked: messages.Delete | messages.Update, call: ServiceCall) -> pb.DeleteResponse:
-        if isinstance(asked, messages.Update):
-            return pb.DeleteResponse(existed=bool((await self._update(asked, call)).number))
-        existed, errors = await self._write(asked, call)
+    async def _delete(self, message: messages.Delete | messages.Update, call: ServiceCall) -> pb.DeleteResponse:
+        if isinstance(message, messages.Update):
+            return pb.DeleteResponse(existed=bool((await self._update(message, call)).number))
+        existed, errors = await self._write(message, call)
         raise_first(errors)
         return pb.DeleteResponse(existed=bool(existed[0]))
 
-    async def _compare_and_set(self, asked: messages.Update, call: ServiceCall) -> pb.CompareAndSetResponse:
-        return pb.CompareAndSetResponse(version=(await self._update(asked, call)).version)
+    async def _compare_and_set(self, message: messages.Update, call: ServiceCall) -> pb.CompareAndSetResponse:
+        return pb.CompareAndSetResponse(version=(await self._update(message, call)).version)
 
-    async def _increment(self, asked: messages.Update, call: ServiceCall) -> pb.IncrementResponse:
-        result = await self._update(asked, call)
+    async def _increment(self, message: messages.Update, call: ServiceCall) -> pb.IncrementResponse:
+        result = await self._update(message, call)
         return pb.IncrementResponse(value=result.number, version=result.version)
 
-    async def _touch(self, asked: messages.Update, call: ServiceCall) -> pb.TouchResponse:
-        result = await self._update(asked, call)
+    async def _touch(self, message: messages.Update, call: ServiceCall) -> pb.TouchResponse:
+        result = await self._update(message, call)
         return pb.TouchResponse(found=bool(result.number), version=result.version if result.number else 0)
 
-    async def _transact(self, asked: messages.Update, call: ServiceCall) -> pb.TransactResponse:
+    async def _transact(self, message: messages.Update, call: ServiceCall) -> pb.TransactResponse:
         node = self._node
-        asked.timeout_ms = call.timeout_ms
-        await transact(NodeSteps(node, call.claim), asked, node.hlc.tick(node.clock.wall_ms()), call.claim)
+        message.timeout_ms = call.timeout_ms
+        await transact(NodeSteps(node, call.claim), message, node.hlc.tick(node.clock.wall_ms()), call.claim)
         return pb.TransactResponse()
 
-    async def _add_jobs(self, asked: messages.Update, call: ServiceCall) -> pb.AddJobsResponse:
+    async def _add_jobs(self, message: messages.Update, call: ServiceCall) -> pb.AddJobsResponse:
         call.repeatable = bool(call.request.key)
         self._node.ready_coordinator()
         await queues.add(self._node, call)
         return pb.AddJobsResponse()
 
-    async def _next_job(self, asked: messages.Update, call: ServiceCall) -> pb.NextJobResponse:
+    async def _next_job(self, message: messages.Update, call: ServiceCall) -> pb.NextJobResponse:
         call.repeatable = True
         self._node.ready_coordinator()
         return await queues.next_job(self._node, call)
 
     # --- locks and streams
 
-    async def _acquire_lock(self, asked: messages.Update, call: ServiceCall) -> pb.LockLease:
+    async def _acquire_lock(self, message: messages.Update, call: ServiceCall) -> pb.LockLease:
         with self._long_call("acquiring locks", locks.WAITERS_MAX):
             return await locks.LockCall(self._node, call).acquire()
 
-    async def _renew_lock(self, asked: messages.Update, call: ServiceCall) -> pb.LockLease:
+    async def _renew_lock(self, message: messages.Update, call: ServiceCall) -> pb.LockLease:
         return await locks.LockCall(self._node, call).renew()
 
-    async def _release_lock(self, asked: messages.Update, call: ServiceCall) -> pb.ReleaseLockResponse:
+    async def _release_lock(self, message: messages.Update, call: ServiceCall) -> pb.ReleaseLockResponse:
         return await locks.LockCall(self._node, call).release()
 
-    async def _get_stream(self, asked: messages.Get | messages.Update, call: ServiceCall) -> None:
+    async def _get_stream(self, message: messages.Get | messages.Update, call: ServiceCall) -> None:
         with self._long_call("streaming values", streams.STREAMS_MAX):
-            await streams.send(self._node, call, await self._stored(asked, call))
+            await streams.send(self._node, call, await self._stored(message, call))
 
-    async def _put_stream(self, asked: messages.Update, call: ServiceCall) -> pb.PutResponse:
+    async def _put_stream(self, message: messages.Update, call: ServiceCall) -> pb.PutResponse:
         async def write(content: bytes) -> pb.PutResponse:
-            return pb.PutResponse(version=(await self._update(asked, call, content)).version)
+            return pb.PutResponse(version=(await self._update(message, call, content)).version)
 
         async def commit(content: bytes) -> int:
             now = self._call(call.request, call.context)  # Time has passed, and the roles may have changed.
-            self._authorize(asked, now)
-            asked.timeout_ms = call.timeout_ms = min(now.timeout_ms, int(streams.STEP_S * 1000))
+            self._authorize(message, now)
+            message.timeout_ms = call.timeout_ms = min(now.timeout_ms, int(streams.STEP_S * 1000))
             call.budget_s = now.budget_s
             if not call.request.idempotency_key:
                 return (await write(content)).version
@@ -460,15 +460,15 @@ class Service:
 
         self._node.ready_coordinator()
         with self._long_call("streaming values", streams.STREAMS_MAX):
-            return pb.PutResponse(version=await streams.Upload(self._node, call, asked.ops[0]).run(commit))
+            return pb.PutResponse(version=await streams.Upload(self._node, call, message.ops[0]).run(commit))
 
     # --- batches
 
-    async def _batch_get(self, asked: messages.Get, call: ServiceCall) -> pb.BatchGetResponse:
+    async def _batch_get(self, message: messages.Get, call: ServiceCall) -> pb.BatchGetResponse:
         batch = call.batch
         records: Sequence[bytes | None] = ()
         if batch.keys:
-            reply = await self._read(asked, call)
+            reply = await self._read(message, call)
             batch.failed(reply.errors)
             records = reply.records
         found = dict(zip(batch.places, records, strict=True))
@@ -494,35 +494,35 @@ class Service:
                 results.append(pb.BatchGetResponse.Result(found=True, record=record_of(record)))
         return pb.BatchGetResponse(results=results)
 
-    async def _batch_put(self, asked: messages.Put, call: ServiceCall) -> pb.BatchPutResponse:
-        result, written = pb.BatchPutResponse.Result, await self._write_batch(asked, call)
+    async def _batch_put(self, message: messages.Put, call: ServiceCall) -> pb.BatchPutResponse:
+        result, written = pb.BatchPutResponse.Result, await self._write_batch(message, call)
         return pb.BatchPutResponse(results=[result(error=e) if e else result(version=v) for v, e in written])
 
-    async def _batch_delete(self, asked: messages.Delete, call: ServiceCall) -> pb.BatchDeleteResponse:
-        result, written = pb.BatchDeleteResponse.Result, await self._write_batch(asked, call)
+    async def _batch_delete(self, message: messages.Delete, call: ServiceCall) -> pb.BatchDeleteResponse:
+        result, written = pb.BatchDeleteResponse.Result, await self._write_batch(message, call)
         return pb.BatchDeleteResponse(results=[result(error=e) if e else result(existed=bool(v)) for v, e in written])
 
     async def _write_batch(
-        self, asked: messages.Put | messages.Delete, call: ServiceCall
+        self, message: messages.Put | messages.Delete, call: ServiceCall
     ) -> list[tuple[int, pb.ErrorDetail | None]]:
         """Executes a batch of puts or deletes. Returns a pair for each key in request order: the new version (for a
         delete, whether the key existed), and the key's error or None."""
         batch = call.batch
         done: dict[int, int] = {}
         if batch.keys:
-            results, errors = await self._write(asked, call)
+            results, errors = await self._write(message, call)
             batch.failed(errors)
             done = dict(zip(batch.places, results, strict=True))
         return [(done.get(place, 0), batch.details.get(place)) for place in range(batch.size)]
 
     # --- scans
 
-    async def _scan(self, asked: messages.Scan, call: ServiceCall) -> pb.ScanResponse:
-        low, high, reverse = asked.start, asked.end, asked.reverse
+    async def _scan(self, message: messages.Scan, call: ServiceCall) -> pb.ScanResponse:
+        low, high, reverse = message.start, message.end, message.reverse
         if call.request.cursor:
-            asked.start, asked.end = resume_at(call.request.cursor, low, high, reverse=reverse)
-        asked.end = before_reserved(asked.end)
-        page: messages.ScanReply = await self._request(self._node.ready_coordinator().scan, asked, call)
+            message.start, message.end = resume_at(call.request.cursor, low, high, reverse=reverse)
+        message.end = before_reserved(message.end)
+        page: messages.ScanReply = await self._request(self._node.ready_coordinator().scan, message, call)
         omitted: set[bytes] = set()
         if not call.request.keys_only:
             omitted = await reassemble_page(parts_reader(self._node, call), page, limited=True)
@@ -545,28 +545,28 @@ class Service:
     def _definitions(self, call: ServiceCall) -> search.Definitions:
         return search.Definitions(self._node, call, self._request)
 
-    async def _collection(self, asked: messages.Message, call: ServiceCall) -> pb.CollectionResponse:
+    async def _collection(self, message: messages.Message, call: ServiceCall) -> pb.CollectionResponse:
         call.repeatable = True
         return await search.define(call, self._definitions(call))
 
-    async def _put_items(self, asked: messages.Put, call: ServiceCall) -> pb.BatchPutResponse:
-        await search.pack_items(asked, call, self._definitions(call))
-        return await self._batch_put(asked, call)
+    async def _put_items(self, message: messages.Put, call: ServiceCall) -> pb.BatchPutResponse:
+        await search.pack_items(message, call, self._definitions(call))
+        return await self._batch_put(message, call)
 
-    async def _search(self, asked: search_messages.Nearest, call: ServiceCall) -> pb.SearchResponse:
-        return await search.search(asked, call, self._definitions(call), self._find)
+    async def _search(self, message: search_messages.Nearest, call: ServiceCall) -> pb.SearchResponse:
+        return await search.search(message, call, self._definitions(call), self._find)
 
-    async def _list_items(self, asked: search_messages.Nearest, call: ServiceCall) -> pb.ListItemsResponse:
-        return await search.list_items(asked, call, self._definitions(call), self._find)
+    async def _list_items(self, message: search_messages.Nearest, call: ServiceCall) -> pb.ListItemsResponse:
+        return await search.list_items(message, call, self._definitions(call), self._find)
 
-    async def _count_items(self, asked: search_messages.Nearest, call: ServiceCall) -> pb.CountItemsResponse:
-        pages = search.matching_pages(asked, call, self._definitions(call), self._find)
+    async def _count_items(self, message: search_messages.Nearest, call: ServiceCall) -> pb.CountItemsResponse:
+        pages = search.matching_pages(message, call, self._definitions(call), self._find)
         return pb.CountItemsResponse(count=sum([len(page.keys) async for page in pages]))
 
-    async def _delete_items(self, asked: search_messages.Nearest, call: ServiceCall) -> pb.DeleteItemsResponse:
+    async def _delete_items(self, message: search_messages.Nearest, call: ServiceCall) -> pb.DeleteItemsResponse:
         level, deleted, call.repeatable = call.levels.write_consistency, 0, True
-        self._authorize_delete(asked, call)
-        async for page in search.matching_pages(asked, call, self._definitions(call), self._find):
+        self._authorize_delete(message, call)
+        async for page in search.matching_pages(message, call, self._definitions(call), self._find):
             keys = page.keys
             self._authorize(write := messages.Delete(0, level, call.timeout_ms, keys), call)
             self._audit(call, WRITES, "delete", partial(texts_of, keys))
@@ -582,13 +582,13 @@ class Service:
             deleted += sum(map(bool, existed))
         return pb.DeleteItemsResponse(deleted=deleted)
 
-    def _authorize_delete(self, asked: search_messages.Nearest, call: ServiceCall) -> None:
+    def _authorize_delete(self, message: search_messages.Nearest, call: ServiceCall) -> None:
         """Raises AccessDenied unless the caller may delete the listed items, even if none match."""
-        self._authorize(messages.Delete(0, call.levels.write_consistency, call.timeout_ms, [asked.start]), call)
+        self._authorize(messages.Delete(0, call.levels.write_consistency, call.timeout_ms, [message.start]), call)
 
     # --- watches
 
-    async def _watch(self, asked: messages.Follow, call: ServiceCall) -> None:
+    async def _watch(self, native: messages.Follow, call: ServiceCall) -> None:
         """Streams changes until the caller cancels. Watches have their own limit and do not count towards CALLS_MAX."""
         self._node.ready_coordinator()
         events, watches, guard = Events(), self._node.relayed_watches, self._node.guard
@@ -597,7 +597,7 @@ class Service:
         value_bytes_max = call.request.value_bytes_max or WATCHED_BYTES_MAX
         self._in_flight -= 1
         try:
-            watches.open(asked.start, asked.end, listener, call.budget_s)
+            watches.open(native.start, native.end, listener, call.budget_s)
             while True:
                 await events.wait(lambda: len(events) > 0, None)
                 event = events.take()
@@ -605,7 +605,7 @@ class Service:
                     listener.resume()
                 if guard is not None and guard.table is not table:  # Recheck permissions after a role change (W13).
                     table, permissions = guard.table, guard.permissions_of(guard.check(call.who))
-                    if permissions is not None and refused(permissions, asked):
+                    if permissions is not None and refused(permissions, native):
                         raise denied(call.who, permissions)
                 message = pb.WatchEvent(key=event.key, version=event.version, complete=event.complete)
                 if isinstance(event.value, OmittedValue) or len(event.value or b"") > value_bytes_max:
@@ -623,38 +623,38 @@ class Service:
 
     # --- the cluster
 
-    async def _topology(self, asked: messages.Query, call: ServiceCall) -> pb.GetTopologyResponse:
+    async def _topology(self, message: messages.Query, call: ServiceCall) -> pb.GetTopologyResponse:
         self._node.ready_coordinator()
         return cluster_info.topology(self._node)
 
-    async def _locate(self, asked: messages.Query, call: ServiceCall) -> pb.LocateResponse:
+    async def _locate(self, message: messages.Query, call: ServiceCall) -> pb.LocateResponse:
         self._node.ready_coordinator()
-        return cluster_info.place_of(self._node, asked.key)
+        return cluster_info.place_of(self._node, message.key)
 
-    async def _status(self, asked: messages.Query, call: ServiceCall) -> pb.StatusResponse:
+    async def _status(self, message: messages.Query, call: ServiceCall) -> pb.StatusResponse:
         return await cluster_info.status(self._node, self._started_at_ms)
 
     # --- coordinator calls
 
-    async def _read(self, asked: messages.Get, call: ServiceCall) -> messages.GetReply:
-        answer: messages.GetReply = await self._request(self._node.ready_coordinator().get, asked, call)
+    async def _read(self, message: messages.Get, call: ServiceCall) -> messages.GetReply:
+        answer: messages.GetReply = await self._request(self._node.ready_coordinator().get, message, call)
         return answer
 
-    async def _find(self, asked: search_messages.Nearest, call: ServiceCall) -> Any:
-        return await self._request(self._node.ready_coordinator().search, asked, call)
+    async def _find(self, message: search_messages.Nearest, call: ServiceCall) -> Any:
+        return await self._request(self._node.ready_coordinator().search, message, call)
 
     async def _request(
         self,
         start: Callable[[Any, ReplyTo, str], None],
-        asked: messages.Get | messages.Scan | search_messages.Nearest,
+        message: messages.Get | messages.Scan | search_messages.Nearest,
         call: ServiceCall,
     ) -> Any:
         """Runs a read-only request and returns its reply, or raises its error."""
         reply: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         trace = call.trace or f"{self._name}:{call.number}"
         if self._debug:
-            _log.debug(type(asked).__name__.lower(), trace=trace, keys=keys_in(asked))
-        start(asked, partial(resolve, reply, error=None), trace)
+            _log.debug(type(message).__name__.lower(), trace=trace, keys=keys_in(message))
+        start(message, partial(resolve, reply, error=None), trace)
         answer = await self._answer(reply, Unavailable, call)
         if answer.error is not None:
             raise from_wire(*answer.error)
@@ -713,10 +713,10 @@ class Service:
             raise InvalidRequest("a write with a client_id needs a unique sequence of at least 1; got 0")
         return author_of(call.who, client_name(request.client_id)), request.sequence
 
-    async def _update(self, asked: messages.Update, call: ServiceCall, content: bytes = b"") -> messages.OpResult:
+    async def _update(self, message: messages.Update, call: ServiceCall, content: bytes = b"") -> messages.OpResult:
         """Runs a conditional write or counter update through consensus, under an id that deduplicates retries. Returns
         its result or raises its error."""
-        op = asked.ops[0]
+        op = message.ops[0]
         if call.claim is not None:
             op.expected = await stored_form(parts_reader(self._node, call), op.key, op.expected)
             return decided((await call.claim.apply([op], partial(self._run, call)))[0])
@@ -738,12 +738,12 @@ class Service:
         call.wrote = call.repeatable = tried.unknown or tried.in_flight
         op.expected = await stored_form(parts_reader(self._node, call), op.key, op.expected)
         try:
-            return await self._operate(asked, tried, call.trace or f"{client}:{number}", call)
+            return await self._operate(message, tried, call.trace or f"{client}:{number}", call)
         finally:
             call.wrote &= tried.unknown or tried.in_flight
 
     async def _operate(
-        self, asked: messages.Update, tried: OperationState, trace: str, call: ServiceCall
+        self, message: messages.Update, tried: OperationState, trace: str, call: ServiceCall
     ) -> messages.OpResult:
         """Runs one operation through consensus, and returns its result or raises its error. If an attempt of the same
         operation is still in flight, waits for that one instead."""
@@ -752,13 +752,13 @@ class Service:
         tried.waiting.append(future)
         if not tried.in_flight:
             tried.in_flight = True
-            op = asked.ops[0]
+            op = message.ops[0]
             if self._debug:
                 _log.debug("update", trace=trace, operation=op.name.hex(), retry=op.retry)
             op.trace = trace
             # If this node is slow, the caller may retry the same operation id at another node.
-            asked.asked_us = int(self._node.clock.boottime() * 1e6) if tried.content else 0
-            coordinator.update(asked, partial(self._updated, tried), self._name)
+            message.asked_us = int(self._node.clock.boottime() * 1e6) if tried.content else 0
+            coordinator.update(message, partial(self._updated, tried), self._name)
         try:
             return decided(await self._answer(future, OutcomeUnknown, call))
         finally:

@@ -99,8 +99,8 @@ async def _send(call: ServiceCall, response: pb.GetStreamResponse) -> None:
 
 
 async def _record(node: ClusterNode, call: ServiceCall, key: str) -> bytes | None:
-    asked = Get(0, Consistency.LINEARIZABLE, min(call.timeout_ms, int(STEP_S * 1000)), [key.encode()])
-    reply: GetReply = await replied(node.ready_coordinator().get, asked, call.trace)
+    message = Get(0, Consistency.LINEARIZABLE, min(call.timeout_ms, int(STEP_S * 1000)), [key.encode()])
+    reply: GetReply = await replied(node.ready_coordinator().get, message, call.trace)
     return reply.records[0]
 
 

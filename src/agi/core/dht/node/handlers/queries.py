@@ -351,8 +351,8 @@ class Queries:
         ring = node.ring
         assert ring is not None and node.topology is not None
         replicas = ring.preference(key, node.topology.replica_count)
-        held = await asyncio.gather(*(self._replica_state(name, key) for name in replicas))
-        return {"token": ring.token(key), "replicas": dict(zip(replicas, held, strict=True))}
+        states = await asyncio.gather(*(self._replica_state(name, key) for name in replicas))
+        return {"token": ring.token(key), "replicas": dict(zip(replicas, states, strict=True))}
 
     async def _replica_state(self, name: str, key: bytes) -> ReplicaCopy:
         try:

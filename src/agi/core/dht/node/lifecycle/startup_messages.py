@@ -108,9 +108,9 @@ def situation(node: ClusterNode) -> Situation:
         return Situation(f"Ready: {nodes}.", ready=True, whole=True)
     stopped = all(node.detector.status(name) is MemberStatus.LEFT for name in gone)
     state = f"{'is' if len(gone) == 1 else 'are'} {'stopped' if stopped else 'down'}"
-    again = "it" if len(gone) == 1 else "them"
+    pronoun = "it" if len(gone) == 1 else "them"
     named = _listed(list(gone.values()))
-    return Situation(f"Ready: {count - len(gone)} of {nodes}. {named} {state}: start {again} again.", ready=True)
+    return Situation(f"Ready: {count - len(gone)} of {nodes}. {named} {state}: start {pronoun} again.", ready=True)
 
 
 def _waiting(reason: str) -> Situation:

@@ -56,7 +56,7 @@ PAST, COMMITTED, ABORTED = 0, 1, 2
 that it did not commit only if one of its intents still exists (X6)."""
 ALIVE = 3
 """The result of a TRY_ABORT that spared the transaction. The result's `version` is the latest heartbeat (X14)."""
-BULK_BEAT = 1 << 20
+BULK_HEARTBEAT = 1 << 20
 """A bulk transaction counts its heartbeats from here, so that waiters can tell that it is costly to abort (X14)."""
 SILENCE_MAX_S = 60.0
 """The longest silence that a transaction can announce in its heartbeats (X14)."""
@@ -67,7 +67,7 @@ SHOWN = 2
 """The `number` of a WRITE_INTENT result that includes the key's value. A deduplicated retry does not include it."""
 
 
-def beat_announcing(silence_s: float) -> int:
+def heartbeat_announcing(silence_s: float) -> int:
     """Returns the heartbeat from which a transaction counts if it may be silent for this long. Nodes up to 0.8.0 take
     it for that of a bulk transaction."""
     # The bits above the lowest 32 are the silence in tenths of a second.

@@ -62,14 +62,14 @@ probe timeout, so that the report arrives in time."""
 @dataclass(slots=True, eq=False)
 class _Round:
     """The state of one probe of the member `target`. `tentative` means that the member is already considered dead or
-    has left. `patience` is the id of the timer for the direct probe. Once that fires, `asked` lists the members that
+    has left. `probe_timer` is the id of the timer for the direct probe. Once that fires, `asked` lists the members that
     were asked to probe indirectly, and `nacked` those of them that got no reply either."""
 
     target: str
     tentative: bool
     asked: list[str] | None = None
     nacked: set[str] = field(default_factory=set)
-    patience: int = 0
+    probe_timer: int = 0
 
 
 class _Relay(NamedTuple):
@@ -253,7 +253,7 @@ class Membership(Dissemination):
             self._end_if_unanswered(seq)
         else:
             self._send_probe(target, seq)
-            self._rounds[seq].patience = self._agenda.after(scale(pace.probe_timeout_s), self._ask_helpers, seq)
+            self._rounds[seq].probe_timer = self._agenda.after(scale(pace.probe_timeout_s), self._ask_helpers, seq)
 
     def _send_probe(self, target: str, seq: int) -> None:
         self._agenda.send(target, Probe(seq, self.boot, self.incarnation, self.claims_for(target)))
@@ -263,7 +263,7 @@ class Membership(Dissemination):
         round_ = self._rounds.get(seq)
         if round_ is None:
             return
-        round_.patience = 0
+        round_.probe_timer = 0
         if round_.tentative or round_.asked is not None:
             return
         target = round_.target
@@ -330,8 +330,8 @@ class Membership(Dissemination):
         if round_ is not None:
             if sender == round_.target or sender in (round_.asked or ()):
                 del self._rounds[message.seq]
-                if round_.patience:
-                    self._agenda.cancel(round_.patience)
+                if round_.probe_timer:
+                    self._agenda.cancel(round_.probe_timer)
                 del self._probing[round_.target]
                 self._failures.pop(round_.target, None)
                 self.awareness.add(-1)

@@ -110,7 +110,7 @@ async def command(session: Session, *words: bytes) -> Any:
     titles = {**ONE_KEY, **CALLS}.keys()
     if not words:
         return [_about(title) for title in titles]
-    asked = [word.upper().decode("latin-1") for word in words[1:]]
+    requested = [word.upper().decode("latin-1") for word in words[1:]]
     match words[0].upper():
         case b"COUNT":
             need(words[1:], 0, "command|count")
@@ -120,11 +120,11 @@ async def command(session: Session, *words: bytes) -> Any:
         case b"LIST":
             return _listed(titles, words[1:])
         case b"INFO":
-            return [_about(title) if title in titles else NO_LIST for title in asked or titles]
+            return [_about(title) if title in titles else NO_LIST for title in requested or titles]
         case b"GETKEYS":
-            if not asked:
+            if not requested:
                 raise wrong_arity("command|getkeys")
-            if asked[0] not in titles:
+            if requested[0] not in titles:
                 raise RedisError("ERR Invalid command specified")
-            return _keys_in(asked[0], list(words[1:]))
+            return _keys_in(requested[0], list(words[1:]))
     raise unknown_subcommand("COMMAND", words[0])

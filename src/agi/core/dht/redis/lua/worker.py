@@ -371,10 +371,10 @@ class _Script:
             self.wrong = RedisError(_RERUN)
             raise self.wrong
         test, prefix = glob(pattern), self.work.prefix
-        held = {key_of(name, prefix): item for name, item in self.held.items.items()}
+        items = {key_of(name, prefix): item for name, item in self.held.items.items()}
         self.held.used.update(name for name in self.held.items if test.match(key_of(name, prefix)))
-        found = [key for key in self.work.listed[pattern] if key not in held]
-        return found + [key for key, item in held.items() if item.value is not None and test.match(key)]
+        found = [key for key in self.work.listed[pattern] if key not in items]
+        return found + [key for key, item in items.items() if item.value is not None and test.match(key)]
 
     # --- values
 
