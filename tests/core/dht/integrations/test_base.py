@@ -190,7 +190,7 @@ async def test_calls_are_retried_during_node_failures(monkeypatch: pytest.Monkey
     """Both reads and writes are retried, except in caches."""
 
     class Hasty(Notes):
-        retry_for_s = 0.0
+        patience_s = 0.0
 
     async with Cluster(3) as cluster:
         client = await cluster.client()

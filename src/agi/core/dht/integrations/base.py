@@ -153,7 +153,7 @@ class Integration:
     """
 
     default_prefix: ClassVar[str]
-    retry_for_s: ClassVar[float] = RETRY_FOR_S
+    patience_s: ClassVar[float] = RETRY_FOR_S
     """How long calls are retried during node failures."""
     _arguments: tuple[tuple[Any, ...], dict[str, Any]]
     _owns_client = False
@@ -176,7 +176,7 @@ class Integration:
         if self._owns_client:
             self._shared_client.client  # noqa: B018  # Connect now, to fail early.
         shared = self._shared_client
-        self._keys = OwnKeys(lambda: shared.dht, self.prefix, self.retry_for_s)
+        self._keys = OwnKeys(lambda: shared.dht, self.prefix, self.patience_s)
 
     @classmethod
     def connect(
@@ -254,7 +254,7 @@ class Integration:
     ) -> T:
         """Runs `call` on the journal (an append-only log, integrations/journal.py) with this name, and returns its
         result."""
-        keys = OwnKeys(lambda: self._dht, None, self.retry_for_s)
+        keys = OwnKeys(lambda: self._dht, None, self.patience_s)
         key, ttl_seconds = await self._keys.start() + name, ttl_seconds or self._keys.ttl_seconds
         return await call(Journal(keys, key, small_bytes=small_bytes, ttl_seconds=ttl_seconds))
 

@@ -43,7 +43,7 @@ class CachesValues(KeepsValues):
     """Base class of caches. Calls are not retried, because waiting for failed nodes can take longer than
     recomputing."""
 
-    retry_for_s = 0.0
+    patience_s = 0.0
 
     async def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         with self._circuit_breaker(coroutine):

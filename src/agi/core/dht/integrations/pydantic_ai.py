@@ -89,7 +89,7 @@ class DHTConcurrencyLimiter(Integration, AbstractConcurrencyLimiter):
     async def _take(self, waiter: _Waiter) -> Callable[[], None]:
         start = await self._keys.start()
         if self._slots is None or self._slots.client is not self._dht:  # A forked process has a new client.
-            self._slots = Slots(self._dht, start, self.max_running, self._lease, self.retry_for_s)
+            self._slots = Slots(self._dht, start, self.max_running, self._lease, self.patience_s)
         slots = self._slots
         waiter.release = release = partial(slots.release, await slots.acquire())
         if waiter.left:

@@ -85,7 +85,7 @@ class SnapshotCalls(CallGroup):
         It contains every write acknowledged at QUORUM before the call, and each transaction entirely or not at all.
         The result has `name`, `taken_ms`, the `nodes` that took part, the `absent` ones with the reasons, the longest
         `pause_ms`, and the names of the snapshots that `keep` has `deleted`. It also has each node's directory in
-        `directories`, or with `to` the snapshot's size in `bytes`, how many of them were `transferred`, and the older
+        `folders`, or with `to` the snapshot's size in `bytes`, how many of them were `transferred`, and the older
         snapshots whose manifests are `damaged`.
 
         Raises Unavailable without a majority of every replica set or during a membership change, StorageCorrupt if

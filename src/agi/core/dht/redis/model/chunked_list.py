@@ -290,7 +290,7 @@ class NewChunks:
 
 
 def _put_members(runs: list[Segment], old: Segment, chunk: bytes) -> bool:
-    """Replaces members that are kept in a list's main record with references to the new chunk `chunk`, which holds
+    """Replaces members that are kept in a list's main record with references to the new `chunk`, which holds
     copies of them.
 
     Other writers may have added or removed members since the chunk was built. Returns whether any member was replaced.
