@@ -28,6 +28,11 @@ def test_docs_prints_a_page_a_section_or_the_page_list(capfdbinary):
     assert b"locks\tDistributed locks\n" in capfdbinary.readouterr().out
 
 
+def test_a_comment_in_a_code_block_does_not_end_a_section():
+    wanted = "## A\n\n```yaml\n# comment\nkey: 1\n```\n\n"
+    assert command.section(f"{wanted}## B\n", "a") == wanted
+
+
 def test_the_index_lists_every_page_once(capfdbinary):
     assert main(["docs", "--json"]) == 0
     listing = json.loads(capfdbinary.readouterr().out)

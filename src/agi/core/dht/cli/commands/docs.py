@@ -16,7 +16,8 @@ from agi.core.dht.cli.connection import json_option
 _PACKAGE = Path(__file__).parents[2]
 _PLACES = _PACKAGE / "docs", _PACKAGE.parents[3] / "docs"
 """The docs directory of an installed package, and that of a source checkout."""
-_HEADING = re.compile(r"^(#+) (.+)$", re.MULTILINE)
+_HEADING = re.compile(r"^```(?s:.*?)^```|^(#+) (.+)$", re.MULTILINE)
+"""Matches a heading, or a whole code block, whose comments would look like headings."""
 _INDEX_ROW = re.compile(r"^\| \[[^\]]+\]\(([\w-]+)\.md\)", re.MULTILINE)
 _LINK = re.compile(r"(?<![!\w\]])\[([^\]]+)\]\((?!https?://)([^)\s]+)\)")
 _RENAMED = {"calls": "api"}
@@ -93,6 +94,8 @@ def section(text: str, anchor: str) -> str | None:
     """
     begin, depth = None, 0
     for found in _HEADING.finditer(text):
+        if found[1] is None:
+            continue
         if begin is None:
             if re.sub(r"[^\w -]", "", found[2].lower()).replace(" ", "-") == anchor:
                 begin, depth = found.start(), len(found[1])
@@ -189,7 +192,7 @@ def _read(page: str, known: dict[str, Path]) -> tuple[str, str]:
         return part, origin
     if name == "api" and (part := described(anchor)) is not None:
         return part, ""
-    headings = ", ".join(heading[2] for heading in _HEADING.finditer(text))
+    headings = ", ".join(heading[2] for heading in _HEADING.finditer(text) if heading[2])
     what = "name or section" if name == "api" else "section"
     raise click.BadParameter(f"{given} has no {what} {anchor!r}, only: {headings}", param_hint="PAGE")
 
