@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import gzip
+import importlib
+import json
 import os
 import shlex
 import shutil
 import stat
+import subprocess
+import sys
 import tarfile
 from pathlib import Path
 from unittest import mock
@@ -13,6 +18,7 @@ from unittest import mock
 import pytest
 
 from agi.core.dht import SyncDHTClient, system
+from agi.core.dht.errors import Unavailable
 from agi.core.dht.security.dns_and_env_names import IDENTITY_VARIABLE
 
 pytestmark = pytest.mark.posix
@@ -222,6 +228,37 @@ def test_a_file_whose_owner_cannot_be_copied_is_overwritten_in_place(command, dh
     assert [*path.parent.iterdir()] == [path]
 
 
+def test_an_identity_whose_owner_cannot_be_copied_is_renewed_in_place(run_cli, monkeypatch):
+    issue = ("certs", "user", "app", "--role", "writer", "--certs", "certs")
+    assert run_cli(*issue).code == 0
+    path = Path("certs/app.pem")
+    inode, old, files = path.stat().st_ino, path.read_bytes(), set(tree())
+    monkeypatch.setattr(system, "copy_access", mock.Mock(side_effect=PermissionError))
+    assert run_cli(*issue).code == 0
+    assert path.stat().st_ino == inode and path.read_bytes() != old and set(tree()) == files
+
+
+@pytest.mark.parametrize(("name", "decode"), [("pipe.json", json.loads), ("pipe.jsonl.gz", gzip.decompress)])
+def test_a_failed_dump_into_a_pipe_does_not_look_complete(name, decode, dht, monkeypatch):
+    dump = importlib.import_module("agi.core.dht.cli.commands.dump")
+    values = dump._values
+
+    def interrupted(*arguments):
+        yield from values(*arguments)
+        raise Unavailable("the node has stopped")
+
+    dht("put", "io:out/file", "secret")
+    monkeypatch.setattr(dump, "_values", interrupted)
+    os.mkfifo(name)
+    reader = os.open(name, os.O_RDONLY | os.O_NONBLOCK)
+    try:
+        assert dht("dump", "io:out/", "--to", name).code == Unavailable.exit_code
+        with pytest.raises((json.JSONDecodeError, EOFError)):
+            decode(os.read(reader, 4096))
+    finally:
+        os.close(reader)
+
+
 STREAMS = {"get io:out/file --out": b"secret", "dump io:out/ --to": b'{"key":"io:out/file","value":"secret"}\n'}
 
 
@@ -283,3 +320,21 @@ def test_a_new_ca_replaces_no_identity(run_cli):
     before = tree()
     done = run_cli("certs", "user", "ann", "--role", "reader")
     assert done.code == 11 and "admin.pem" in done.err and tree() == before
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "command",
+    [
+        "bench --nodes 1 --storage memory --workload c --callers 1 --keys 10 --batch 10 --seconds 0.1 {certs}",
+        "launch --set network.host=127.0.0.1 --set cluster.name=dht {certs} -- true",
+    ],
+    ids=["bench", "launch"],
+)
+def test_a_command_that_starts_nodes_with_certificates_uses_the_identity(command, run_cli, tmp_path):
+    assert run_cli("certs", "user", "me", "--role", "admin", "--certs", "certs").code == 0
+    words = command.format(certs=f"--set security.certs={tmp_path}/certs").split()
+    homes = dict.fromkeys(("HOME", "XDG_RUNTIME_DIR"), str(tmp_path))
+    program = [sys.executable, "-m", "agi.core.dht.cli", "--identity", tmp_path / "certs/me.pem", *words]
+    done = subprocess.run(program, env=os.environ | homes, capture_output=True, text=True, timeout=100, check=False)
+    assert done.returncode == 0 and "--identity" not in done.stderr, done.stderr

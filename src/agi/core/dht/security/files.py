@@ -52,8 +52,19 @@ def _reach(mode: int, path: Path) -> int:
 
 
 def rewrite_file(path: Path, content: bytes, mode: int) -> None:
-    """Like `write_file`, for a file that the user manages: it keeps its mode and owner, and a symlink is followed."""
-    write_file(Path(os.path.realpath(path)), content, mode, like=path.stat() if path.exists() else None)
+    """Like `write_file`, for a file that the user manages: it keeps its mode and owner, and a symlink is followed. If
+    this user cannot give a new file that owner, the old file is overwritten in place."""
+    existing = path.stat() if path.exists() else None
+    try:
+        write_file(Path(os.path.realpath(path)), content, mode, like=existing)
+    except PermissionError:
+        if existing is None:
+            raise
+        with path.open("r+b") as file:
+            file.write(content)
+            file.truncate()
+            file.flush()
+            system.sync_file(file.fileno())
 
 
 def write_file(

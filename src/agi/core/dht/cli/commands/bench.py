@@ -109,8 +109,9 @@ def bench(
     if options.given("--connect"):
         options.refuse(*OWN_NODES, why="describes a temporary cluster, so it cannot be combined with --connect")
     elif connect is None or options.given(*OWN_NODES):
-        options.refuse("--identity", why="applies only to a running cluster")
-        os.environ.pop(IDENTITY_VARIABLE, None)  # The temporary nodes have no certificates.
+        if not any(key.removeprefix("dht.") == "security.certs" for key in pairs_of(settings)):
+            options.refuse("--identity", why="applies only to a running cluster, or with --set security.certs")
+            os.environ.pop(IDENTITY_VARIABLE, None)  # The temporary nodes have no certificates.
         connect = None
     load = Load(keys, value_bytes, batch, run="" if connect is None else f"{secrets.token_hex(6)}:")
     load.check()

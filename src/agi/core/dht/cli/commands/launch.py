@@ -18,7 +18,7 @@ import click
 from agi.core.dht import system
 from agi.core.dht.cli import output, subprocesses
 from agi.core.dht.cli.argument import argument
-from agi.core.dht.cli.connection import json_option
+from agi.core.dht.cli.connection import identity_option, json_option
 from agi.core.dht.cli.options import warn_unused
 from agi.core.dht.client.arguments import TRANSPORT_VARIABLE
 from agi.core.dht.config import Config, load_config, pairs_of
@@ -102,6 +102,7 @@ PER_NODE = {"network.port": "use --port", "node.per_host": "use --per-host", "no
 )
 @click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="Any other setting of the nodes.")
 @click.option("--wait", type=float, default=WAIT_S, metavar="SECONDS", help="The startup timeout.")
+@identity_option
 @json_option
 def launch(
     program: tuple[str, ...],
@@ -177,6 +178,8 @@ def launch(
     _check_settings(chosen, path, bool(certs or is_open))
     if network and "network.host" in chosen:
         raise ConfigError("--set network.host cannot be combined with --network")
+    if "security.certs" not in chosen:
+        warn_unused("--identity", when="without --set security.certs")
     private = not (certs or is_open or "security.certs" in chosen)
     if private and config.network.transport == "ucx":
         output.note("other users of the hosts can reach the nodes: network.transport=ucx does not support certificates")
