@@ -15,6 +15,7 @@ from certificates import Certificates
 from cluster import Cluster, until
 
 from agi.core.dht import SyncDHTClient
+from agi.core.dht.client.cluster import connections
 from agi.core.dht.client.sync import sockets
 from agi.core.dht.client.sync.fast_path import LONE_CALLS, BlockingCalls
 from agi.core.dht.errors import AccessDenied, IdentityRefused
@@ -90,3 +91,21 @@ async def test_the_socket_closes_when_the_nodes_certificate_expires(
             return
         await asyncio.sleep(0.1)
     pytest.fail("the socket is still open")
+
+
+@pytest.fixture
+def certificates_expire_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connections, "seconds_until_expiry", lambda identity, links: 1.0)
+
+
+async def test_the_socket_is_replaced_before_a_certificate_expires(
+    certificates_expire_soon: None, reader: SyncDHTClient
+) -> None:
+    by_node = _fast_path(reader)._wires.by_node
+    (first,) = by_node.values()
+    for _ in range(200):
+        assert await asyncio.to_thread(reader.get, "k") == b"1"
+        if first.fileno() < 0 and by_node:
+            return
+        await asyncio.sleep(0.05)
+    pytest.fail("the socket still uses the old certificates")

@@ -369,6 +369,7 @@ class BlockingCalls:
                 wire.close()
                 raise
             try:
+                self._drain_replies()  # The socket that this one replaces may have some.
                 self._wires.add(wire)
             finally:
                 self._in_use.release()

@@ -22,6 +22,7 @@ from agi.core.dht.protocol.access import NODE
 from agi.core.dht.protocol.wire.messages import Goodbye, Hello, Message, Ping, Pong
 from agi.core.dht.runtime.loop_affinity import keep_from_forks
 from agi.core.dht.security.identity import Identity, peer_principal
+from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.codec import FrameReader, encode
 from agi.core.dht.types import parse_address
 
@@ -80,12 +81,18 @@ class _TlsSession:
 
 
 class Wire:
-    """A socket to one node."""
+    """A socket to one node.
 
-    __slots__ = ("_reader", "_socket", "_tls", "node")
+    Attributes:
+        sibling: the event loop's first link to the node when this socket was opened. That link is replaced before a
+            certificate expires, and this socket follows it.
+    """
 
-    def __init__(self, node: Remote, connected: socket.socket, tls: _TlsSession | None) -> None:
+    __slots__ = ("_reader", "_socket", "_tls", "node", "sibling")
+
+    def __init__(self, node: Remote, sibling: Link, connected: socket.socket, tls: _TlsSession | None) -> None:
         self.node = node
+        self.sibling = sibling
         self._reader = FrameReader()
         self._socket = connected
         self._tls = tls
@@ -178,28 +185,34 @@ class Wires:
             self.drop(node)
 
     def add(self, wire: Wire) -> None:
+        self.drop(wire.node)
         self.by_node[wire.node] = self._by_file[wire.fileno()] = wire
         self._poll.register(wire.fileno(), system.READABLE)
 
     # --- in the event loop
 
     def missing(self) -> list[Remote]:
-        """Returns the connected nodes that have no socket yet, though one could be made."""
-        return [node for node in self._session.cluster.up if node not in self.by_node and _address(node)]
+        """Returns the connected nodes that have no socket or an outdated one, though one could be made."""
+        return [
+            node
+            for node in self._session.cluster.up
+            if _address(node) and ((wire := self.by_node.get(node)) is None or wire.sibling not in node.links)
+        ]
 
     async def open(self, node: Remote) -> Wire:
         """Returns a new socket to a connected node. Raises OSError, DHTError."""
         address, connections = _address(node), self._session.connections
         if not address:
             raise LinkClosed(f"{node.node_id} is not connected")
+        sibling = node.links[0]
         tls = None
-        if node.links[0].principal is not None:
+        if sibling.principal is not None:
             assert connections.identity is not None
             tls = _TlsSession(connections.identity)
         # The node grants the same permissions as on the client's other links.
         hello = msgspec.structs.replace(connections.hello(), name=self._name, run_id="")
         async with asyncio.timeout(OPEN_S):
-            wire = Wire(node, await _connect(address), tls)
+            wire = Wire(node, sibling, await _connect(address), tls)
             try:
                 await wire.greet(hello)
             except BaseException:
