@@ -2,19 +2,44 @@
 
 from __future__ import annotations
 
+import contextlib
 import subprocess
+import threading
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from agi.core.dht import SyncDHTClient
+
 SLOW = {"migration.bytes_per_s": "1024"}
-"""With this, a change that moves the data of `filled` takes a minute."""
+"""With this, a change that moves the data of `filled` takes a minute, as long as the nodes are `kept_busy`."""
 
 
 def filled(run_cli: Any) -> None:
     lines = b"".join(b'{"key": "m%d", "value": "%s"}\n' % (i, b"v" * 400) for i in range(200))
     assert run_cli("load", "-", stdin=lines).code == 0
+
+
+@contextlib.contextmanager
+def kept_busy(connect: str) -> Iterator[None]:
+    """Keeps reading from every node, because an idle node rebalances without its rate limit."""
+    stop = threading.Event()
+    keys = [f"m{i}" for i in range(40)]
+
+    def read(client: SyncDHTClient) -> None:
+        while not stop.wait(0.05):
+            client.get_many(keys, consistency="all")
+
+    with SyncDHTClient.open(connect) as client:
+        reader = threading.Thread(target=read, args=(client,))
+        reader.start()
+        try:
+            yield
+        finally:
+            stop.set()
+            reader.join()
 
 
 def test_plan_previews_adding_a_node(dht: Any) -> None:
@@ -100,18 +125,20 @@ def test_a_leave_that_is_cancelled_fails(
         assert told.code == 0 and told.err == "no membership change is in progress; nothing to cancel\n"
         assert told.text.splitlines()[0] == "epoch 1: formed"
 
-        leaving = subprocess.Popen(
-            helpers.command("leave", "n3", "--connect", started.connect), stdout=subprocess.PIPE, stderr=subprocess.PIPE
-        )
-        try:
-            helpers.until(lambda: run_cli("topology", "--json").json["in_transition"])
-            told = run_cli("leave", "n2")
-            assert told.code == 17 and told.err.startswith("error: another change is in progress: n3 leaves; ")
-            told = run_cli("cancel", "--json")
-            assert told.code == 0 and told.err == "" and told.json["note"] == "given up by order: n3 leaves"
-            out, err = leaving.communicate(timeout=20)
-        finally:
-            leaving.kill()
+        command = helpers.command("leave", "n3", "--connect", started.connect)
+        with (
+            kept_busy(started.connect),
+            subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as leaving,
+        ):
+            try:
+                helpers.until(lambda: run_cli("topology", "--json").json["in_transition"])
+                told = run_cli("leave", "n2")
+                assert told.code == 17 and told.err.startswith("error: another change is in progress: n3 leaves; ")
+                told = run_cli("cancel", "--json")
+                assert told.code == 0 and told.err == "" and told.json["note"] == "given up by order: n3 leaves"
+                out, err = leaving.communicate(timeout=20)
+            finally:
+                leaving.kill()
         assert (leaving.returncode, out) == (17, b"")
         *progress, error = err.decode().splitlines()
         assert error == "error: n3 is still a member at epoch 3 (given up by order: n3 leaves)"
