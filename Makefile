@@ -16,6 +16,7 @@ WORKERS ?= 4
 # bytecode cache, which would cost every test process 15 s or more of compilation.
 PYTEST := env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX=$(abspath $(VENV))/bytecode \
   $(BIN)/python -m pytest -n $(WORKERS) --dist load --maxschedchunk 1
+SELECTED = $(if $(ALL),$(if $(filter 0,$(MUTANTS)),not (long and mutation)),not long)
 QUICK_TESTS ?= @tests/quick.txt
 # The modules of commands that Windows refuses.
 NOT_ON_WINDOWS := dht/launch/|dht/cli/(screen|subprocesses)\.py
@@ -64,9 +65,9 @@ clean:  ## remove the environment and every cache
 
 ##@ Test
 
-test: $(STAMP) system-packages  ## the test suite; ALL=1 adds the long-running tests, COVERAGE=1 fails below 90 % line coverage
-	@$(PYTEST) $(if $(COVERAGE),-m "not heavy" --cov --cov-report=term:skip-covered,$(if $(ALL),,-m "not long"))
-	$(if $(COVERAGE),@$(PYTEST) -m "heavy$(if $(ALL),, and not long)")
+test: $(STAMP) system-packages  ## the test suite; ALL=1 adds the long-running tests (MUTANTS=0: except for mutation tests), COVERAGE=1 fails below 90 % line coverage
+	@$(PYTEST) $(if $(COVERAGE),-m "not heavy" --cov --cov-report=term:skip-covered,-m "$(SELECTED)")
+	$(if $(COVERAGE),@$(PYTEST) -m "heavy$(if $(SELECTED), and $(SELECTED))")
 
 test-quick: $(STAMP)  ## two minutes on 2 cores: node and client unit tests, without processes, stores or sockets
 	@$(PYTEST) -m "not heavy" $(QUICK_TESTS)

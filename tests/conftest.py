@@ -35,6 +35,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
                 item.add_marker(pytest.mark.skip(reason=f"needs {' or '.join(systems)}"))
         if {"integration", "local_mode"} & set(item.path.parts) or item.get_closest_marker("long") is not None:
             item.add_marker("heavy")
+        if "simulation" in item.path.parts and "mutant" in item.name.partition("[")[0]:
+            item.add_marker("mutation")
     items.sort(key=lambda item: (item.get_closest_marker("heavy") is None, "simulation" not in item.path.parts))
 
 
