@@ -140,18 +140,18 @@ def test_invalid_bench_arguments_give_a_one_line_error(wrong: list[str], capsys:
 
 
 @pytest.mark.long
-async def test_bench_compares_with_a_reference_program(tmp_path: Path) -> None:
+async def test_bench_compares_with_a_reference_program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     reference = tmp_path / "reference.py"
     sections = {name: {"ops_per_s": 1000} for name in ("1", "32", "256", "batch_put", "batch_get")}
     reference.write_text(f"print({json.dumps(json.dumps(sections))})")
-    script = str(ROOT / "bench" / "limit.py")
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
     arguments = ["--rounds", "1", "--seconds", "0.2", "--storage", "memory", "--json", str(tmp_path / "out.json")]
-    process = await _start(tmp_path, script, *arguments, "--bare", str(reference))
+    process = await _start(tmp_path, "-m", "bench.limit", *arguments, "--bare", str(reference))
     out, err = await asyncio.wait_for(process.communicate(), WAIT_S)
     assert process.returncode == 0, err.decode()
     result = json.loads((tmp_path / "out.json").read_text())
     ours = result["memory"]["cluster"]["ops_per_s"]["32"][0]
     assert f"{ours / 1000:.2f}" in out.decode()
-    process = await _start(tmp_path, script, *arguments)
+    process = await _start(tmp_path, "-m", "bench.limit", *arguments)
     out, _ = await asyncio.wait_for(process.communicate(), WAIT_S)
     assert process.returncode == 0 and out.decode().count("not measured") == 5
