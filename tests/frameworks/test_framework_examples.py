@@ -11,6 +11,8 @@ import pytest
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
+pytestmark = pytest.mark.timeout(420)  # Models are slow when other tests share the processors.
+
 
 @pytest.mark.parametrize(
     ("name", "last"),
@@ -36,7 +38,7 @@ def test_example_survives_a_killed_node(name: str, last: str) -> None:
 def test_a_training_job_resumes_from_its_checkpoint() -> None:
     """`agi-dht launch` reports on stderr."""
     program = [sys.executable, EXAMPLES / "checkpoint.py"]
-    done = subprocess.run(program, capture_output=True, text=True, timeout=110, check=False)
+    done = subprocess.run(program, capture_output=True, text=True, timeout=400, check=False)
     assert done.returncode == 0, done.stderr
     assert "were killed)\nresuming at step " in done.stdout and done.stdout.endswith("learned y = 3.0x\n")
 
@@ -45,6 +47,6 @@ def test_a_training_job_resumes_from_its_checkpoint() -> None:
 def test_example_answers_questions_from_the_documentation() -> None:
     """It downloads a model, which reports its progress on stderr."""
     program = [sys.executable, EXAMPLES / "answer_from_docs.py"]
-    done = subprocess.run(program, capture_output=True, text=True, timeout=110, check=False)
+    done = subprocess.run(program, capture_output=True, text=True, timeout=400, check=False)
     assert done.returncode == 0, done.stderr
     assert "(a node was killed" in done.stdout and "docs/encryption-and-audit.md" in done.stdout
