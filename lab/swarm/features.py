@@ -344,7 +344,8 @@ async def repair(caller: Caller) -> None:
 async def snapshot(caller: Caller) -> None:
     """Pauses the writes of all other calls. lab/snapshots.py checks the contents of snapshots."""
     caller.may_be_denied()
-    with contextlib.suppress(errors.Unavailable):  # Other callers take snapshots and change the members too.
+    damage = [errors.StorageCorrupt] if caller.world.damaged else []
+    with contextlib.suppress(errors.Unavailable, *damage):  # Other callers take snapshots and change the members too.
         async with caller.patience():
             await caller.client.snapshot(keep=2, max_pause=caller.timeout / 10)
     await asyncio.sleep(1.0)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 
 import pytest
 from cluster import Cluster, until
 
 from agi.core.dht.errors import ClockSkew, DHTError
+from agi.core.dht.membership.epochs import EXCHANGE_S
 from agi.core.dht.protocol.formats.record import expires_ms_of
 from agi.core.dht.protocol.hlc import from_ms, physical_ms
 from agi.core.dht.protocol.registers.consensus import ADD
@@ -162,3 +164,12 @@ async def test_a_clock_that_has_stopped_collection_is_reported() -> None:
             await node.chores.run_now("rounds")
         node.chores.wake("rounds")
         await until(lambda: node.chores.overdue_s()["rounds"] > 0.05)
+
+
+async def test_all_nodes_follow_promptly_when_every_clock_is_set_forward() -> None:
+    """As when all virtual machines resume. Nodes that disagree about the time refuse each other's writes."""
+    async with Cluster(9, settings=BY_HAND) as cluster:
+        for clock in cluster.clocks:
+            clock.ahead_ms = HOUR_MS
+        await asyncio.sleep(2 * EXCHANGE_S)
+        assert all(abs(node.clock.wall_ms() - node.clock.own.wall_ms()) < 5000 for node in cluster.living())
