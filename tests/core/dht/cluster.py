@@ -314,6 +314,8 @@ class Cluster:
             auditor=self._auditor(i) if self._auditor is not None else None,
             identity=transport.identity,
         )
+        if self._sockets is not None:
+            node.unix_path = str(self._sockets / self.names[i])
         self.clocks[i].on_set = node.clock.check_again  # Tests check the effect immediately.
         await node.start()
         self.nodes[i] = self._doors[i].node = node

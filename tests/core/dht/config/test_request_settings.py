@@ -95,7 +95,8 @@ async def test_native_protocol_listens_on_the_configured_unix_socket(tmp_path: P
         async with asking(f"unix:{path}") as asker:
             assert asker.hello.address == running.address and asker.hello.unix_path == str(path)
     assert not path.exists()
-    async with node(tmp_path) as running, asking(running.data_address) as asker:
+    stored = "--storage", "rocksdb", "--path", tmp_path / "data"  # The socket in its directory is not announced.
+    async with node(tmp_path, *stored) as running, asking(running.data_address) as asker:
         assert running.announced["unix_socket"] == asker.hello.unix_path == ""
 
 

@@ -12,7 +12,7 @@ from certificates import Certificates
 from cluster import Cluster, Wire, until
 from structlog.testing import capture_logs
 
-from agi.core.dht.errors import DHTError, IdentityRefused, TransportError
+from agi.core.dht.errors import AccessDenied, DHTError, IdentityRefused, TransportError
 from agi.core.dht.node.auth.guard import starting
 from agi.core.dht.protocol.access import NODE
 from agi.core.dht.protocol.wire.messages import Hello
@@ -116,6 +116,25 @@ async def test_links_close_when_their_certificate_expires(cluster: Cluster, unix
     assert until_then - 1 < time.time() < until_then + 2
     with pytest.raises(IdentityRefused, match="expired at"):
         own.user("brief")
+
+
+@pytest.mark.parametrize("unix", [False, True], ids=["TLS", "Unix socket"])
+async def test_a_renewed_identity_brings_its_own_roles(
+    cluster: Cluster, unix: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    own = cluster.certificates
+    assert own is not None
+    own.make("ann", "writer")
+    due = [0.01]
+
+    def renew_once(*_: object) -> float | None:
+        return due.pop() if due and own.make("ann", "reader") else None
+
+    monkeypatch.setattr("agi.core.dht.client.cluster.connections.seconds_until_expiry", renew_once)
+    client = await cluster.client(host="ann", unix=unix)
+    await until(lambda: client._core.live().cluster.up[0].draining)
+    with pytest.raises(AccessDenied):
+        await client.put("k", b"v")
 
 
 @pytest.mark.parametrize("unix", [False, True], ids=["TLS", "Unix socket"])

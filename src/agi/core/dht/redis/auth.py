@@ -22,6 +22,7 @@ from agi.core.dht.redis.connection import Connection
 from agi.core.dht.redis.engine.executor import Executor
 from agi.core.dht.redis.engine.session import Port
 from agi.core.dht.redis.resp.parser import HTTP_ANSWER
+from agi.core.dht.security.admissions import Admissions
 from agi.core.dht.security.identity import Identity, describe_tls_failure
 from agi.core.dht.security.passwords import user_of
 from agi.core.dht.transport.base import CONNECT_TIMEOUT_S, Link, LinkHandler
@@ -142,15 +143,16 @@ class ConnectionAcceptor:
 
     linger_s = LINGER_S
 
-    def __init__(self, port: Port, identity: Identity | None) -> None:
+    def __init__(self, port: Port, admissions: Admissions | None) -> None:
         self._port = port
-        self._identity = identity
+        self._admissions = admissions
+        self._identity = None if admissions is None else admissions.identity
 
     def tls(self) -> ssl.SSLContext | None:
         return None if self._identity is None else self._identity.web
 
     def protocol(self, start: bytes) -> Connection:
-        return Connection(self._port)
+        return Connection(self._port, self._admissions)
 
     def plain(self, start: bytes) -> bytes | None:
         if self._identity is None:

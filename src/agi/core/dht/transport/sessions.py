@@ -74,9 +74,16 @@ class PeerSession:
 
     @property
     def key(self) -> tuple[str, str, str]:
-        """The key that groups the links of one process. The client's name is not enough, because another client could
-        use the same name and receive its replies."""
+        """Identifies the process. The client's name is not enough, because another client could use the same name and
+        receive its replies."""
         return (self.kind, self.author, self.run_id) if self.kind == "client" else (self.kind, self.name, "")
+
+    @property
+    def pool(self) -> tuple[str, str, str]:
+        """The key that groups the links of one session. A client's links with another certificate form a new session,
+        because they may have other roles."""
+        kind, name, run_id = self.key
+        return (kind, name, f"{self.principal.uri} {run_id}") if kind == "client" and self.principal else self.key
 
     def refuses_write(self, number: int, ready: bool) -> bool:
         """Returns whether to refuse the client's write request with this id: either the node is not `ready`, or it has
@@ -151,21 +158,21 @@ class PeerSessions:
         if hello.kind == "client" and not run_id:  # Older clients do not identify which links belong together.
             run_id = f"link {next(self._nameless)}"
         fresh = PeerSession(hello.kind, hello.name, run_id, member, principal, permissions)
-        session = self._by_key.get(fresh.key)
+        session = self._by_key.get(fresh.pool)
         if session is not None and session.run_id != run_id:
             for earlier in session.links.copy():  # These links belong to an earlier process.
                 earlier.close(LinkClosed(f"{hello.name} reconnected from a new process, so its old link was closed"))
             session = None
         if session is None:
-            session = self._by_key[fresh.key] = fresh
+            session = self._by_key[fresh.pool] = fresh
         session.links.append(link)
         return session
 
     def forget(self, session: PeerSession, link: Link) -> None:
         """Removes a closed link, and drops the session with its last link."""
         session.links.remove(link)
-        if not session.links and self._by_key.get(session.key) is session:
-            del self._by_key[session.key]
+        if not session.links and self._by_key.get(session.pool) is session:
+            del self._by_key[session.pool]
 
     def say_goodbye(self) -> None:
         """Notifies clients that this node is stopping. They close their links once their requests are answered."""

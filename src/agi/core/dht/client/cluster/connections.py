@@ -368,6 +368,8 @@ class Connections:
             if place == NOWHERE:
                 raise ConnectFailed("this node listens only on its local-mode socket")
             reader = self.local_mode.reader
+            if reader is None and self.identity is not None:
+                self.identity.check()  # Reload it first, because on a Unix socket the Hello states the roles.
             return await greet(self._wire if reader is None else reader.wire, place, self.hello(), handler, timeout_s)
 
         if address.startswith(SCHEME):

@@ -150,13 +150,13 @@ class Auditor:
             self.refusals.add("not_audited", str(error), peer=peer)
             raise
 
-    def greeted(self, name: str, link: Link) -> None:
+    def greeted(self, name: str, peer: str) -> None:
         """Logs a new client connection.
 
         The client is admitted even if logging fails, so that an operator can investigate and free space. Its requests
         are still audited individually.
         """
-        self._note("login", name, link.peer)
+        self._note("login", name, peer)
 
     def refused(self, reason: str, more: int, who: Mapping[str, str]) -> None:
         """Logs a refused connection. `more` counts similar refusals that were suppressed to keep a flood out of the

@@ -141,6 +141,7 @@ class ServiceCall:
         claim: the call's hold on its idempotency key, if it has one.
         wrote: whether a step of the call, or an earlier attempt, may have changed something. Any error after that is
             reported as OutcomeUnknown.
+        writes: whether the call may have a write in flight, so that its outcome is unknown if it is interrupted.
         repeatable: whether the caller may safely send the same request again after OutcomeUnknown.
     """
 
@@ -159,6 +160,7 @@ class ServiceCall:
         "trace",
         "who",
         "write",
+        "writes",
         "wrote",
     )
 
@@ -176,7 +178,7 @@ class ServiceCall:
         self.who: Principal | None = None
         self.permissions: Permissions | None = None
         self.claim: Claim | None = None
-        self.wrote = False
+        self.wrote = self.writes = False
         self.repeatable = False
 
 

@@ -45,6 +45,7 @@ from agi.core.dht.errors import (
     ClientClosed,
     DHTError,
     FenceRejected,
+    IdentityRefused,
     InvalidRequest,
     NotACounter,
     NotReady,
@@ -56,7 +57,7 @@ from agi.core.dht.errors import (
     from_wire,
 )
 from agi.core.dht.node.auth.audit import texts_of
-from agi.core.dht.node.auth.guard import denied
+from agi.core.dht.node.auth.guard import Guard
 from agi.core.dht.node.grpc import cluster_info, locks, queues, requests, search, streams
 from agi.core.dht.node.grpc.health import Health
 from agi.core.dht.node.grpc.messages import (
@@ -85,15 +86,16 @@ from agi.core.dht.observability.tracing import Parent
 from agi.core.dht.parts.reassembly import MANIFESTS, reassemble_page, reassemble_record, stored_form
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.proto.dht_pb2_grpc import DHTServicer, add_DHTServicer_to_server
-from agi.core.dht.protocol.access import before_reserved
+from agi.core.dht.protocol.access import Permissions, Principal, before_reserved
 from agi.core.dht.protocol.catalog import ALL, WRITES, deleted_by, refused
 from agi.core.dht.protocol.formats.record import HEADER, hlc_of
 from agi.core.dht.protocol.registers.consensus import LOOK, NAME_BYTES, PUT, REMOVE, name_of
 from agi.core.dht.protocol.replication.dedup import RequestTable
 from agi.core.dht.protocol.wire import messages, search_messages
 from agi.core.dht.runtime.tasks import resolve
+from agi.core.dht.security.admissions import Admission
 from agi.core.dht.transport.grpc import SERVICE_NAME, caller_of
-from agi.core.dht.transport.grpc_proxy import caller_address
+from agi.core.dht.transport.grpc_proxy import caller_address, connection_of
 from agi.core.dht.transport.grpc_status import abort
 from agi.core.dht.transport.legacy_grpc_tunnel import serve_exchange
 from agi.core.dht.transport.native import NativeTransport
@@ -229,10 +231,9 @@ class Service:
             self._authorize(message, call)
             if row.event != "delete" and type(message) is messages.Update and (deleted := deleted_by(message)):
                 self._audit(call, WRITES, "delete", partial(texts_of, deleted))
-            if getattr(request, "idempotency_key", "") and not row.uploads and self._changes_keys(message, call):
-                content = request.DESCRIPTOR.name.encode() + request.SerializeToString(deterministic=True)
-                return await self._once(call, xxhash.xxh3_128_digest(content), partial(row.answer, self, message, call))
-            return await row.answer(self, message, call)
+            if self._node.guard is None:
+                return await self._execute(row, message, call)
+            return await self._execute_while_allowed(self._node.guard, row, message, call)
         except DHTError as error:
             failure = "" if isinstance(error, ANSWERS) else type(error).__name__
             if operation:
@@ -247,6 +248,42 @@ class Service:
                 if parent is not None and own is not None:
                     name = f"coordinate {operation}"
                     self._node.spans.ended(parent, name, took_s, len(batch), own.span_id, error=failure)
+
+    def _execute(self, row: CallRow, message: messages.Message, call: ServiceCall) -> Awaitable[Any]:
+        request = call.request
+        if getattr(request, "idempotency_key", "") and not row.uploads and self._changes_keys(message, call):
+            content = request.DESCRIPTOR.name.encode() + request.SerializeToString(deterministic=True)
+            return self._once(call, xxhash.xxh3_128_digest(content), partial(row.answer, self, message, call))
+        return row.answer(self, message, call)
+
+    async def _execute_while_allowed(
+        self, guard: Guard, row: CallRow, message: messages.Message, call: ServiceCall
+    ) -> Any:
+        """Executes a call, and interrupts it if its caller loses the permission (W13)."""
+        scope, reasons = asyncio.timeout(None), list[DHTError]()
+
+        def end(error: DHTError) -> None:
+            reasons.append(error)
+            scope.reschedule(0)
+
+        def permit(permissions: Permissions | None) -> None:
+            call.permissions = permissions
+            if permissions is not None and refused(permissions, message):
+                self._node.deny(caller_address(call.peer()), call.who, message)
+                raise guard.denial(call.who, permissions)
+
+        call.writes = not row.uploads and (row.level == WRITES or type(message) is messages.Update)
+        guard.admissions.add(admission := Admission(end, call.who, permit=permit))
+        try:
+            async with scope:
+                return await self._execute(row, message, call)
+        except TimeoutError:
+            if not reasons:
+                raise
+            call.wrote |= call.writes
+            raise reasons.pop() from None
+        finally:
+            guard.admissions.discard(admission)
 
     async def _serve_upload(self, messages: object, context: Context) -> Any:
         """Runs a PutStream call, whose first message is its request."""
@@ -278,9 +315,33 @@ class Service:
         call.context, call.write, call.peer = context, context.write, context.peer
         guard = self._node.guard
         if guard is not None:
-            call.who = guard.check(caller_of(context))
+            call.who = caller_of(context)
             call.permissions = guard.permissions_of(call.who)
+        if guard is not None or self._node.auditor is not None:
+            self._admit(call.who, context.peer())
         return call
+
+    def _admit(self, who: Principal | None, peer: str) -> None:
+        """Authenticates a call, and logs a connection's first call as its login. Raises IdentityRefused.
+
+        gRPC performs the TLS handshake, so a connection's user is known only from its calls.
+        """
+        node, connection = self._node, connection_of(peer)
+        admission = connection.admission
+        if node.guard is not None:
+            try:
+                node.guard.check(who)
+                if admission is not None:
+                    admission.who = who
+                    node.guard.identity.recheck(who, admission.distrusts)
+            except IdentityRefused as error:
+                node.refusals.add("call_refused", str(error), peer=connection.address, name=author_of(who, "gRPC"))
+                if admission is not None:
+                    admission.end(error)
+                raise
+        if node.auditor is not None and not connection.has_called:
+            connection.has_called = True
+            node.auditor.greeted(author_of(who, "gRPC"), connection.address)
 
     def _audit(self, call: ServiceCall, level: int, event: str, keys: Callable[[], Iterable[str]]) -> None:
         """Logs a call if the audit level requires it. Raises StorageError, after which the call must not go on."""
@@ -450,8 +511,7 @@ class Service:
             return pb.PutResponse(version=(await self._update(message, call, content)).version)
 
         async def commit(content: bytes) -> int:
-            now = self._call(call.request, call.context)  # Time has passed, and the roles may have changed.
-            self._authorize(message, now)
+            now, call.writes = self._call(call.request, call.context), True  # Less time is left.
             message.timeout_ms = call.timeout_ms = min(now.timeout_ms, int(streams.STEP_S * 1000))
             call.budget_s = now.budget_s
             if not call.request.idempotency_key:
@@ -591,9 +651,8 @@ class Service:
     async def _watch(self, native: messages.Follow, call: ServiceCall) -> None:
         """Streams changes until the caller cancels. Watches have their own limit and do not count towards CALLS_MAX."""
         self._node.ready_coordinator()
-        events, watches, guard = Events(), self._node.relayed_watches, self._node.guard
+        events, watches = Events(), self._node.relayed_watches
         listener = Reassembler(watches.watch_manager, events, parts_reader(self._node, call), limited=True)
-        table = None if guard is None else guard.table
         value_bytes_max = call.request.value_bytes_max or WATCHED_BYTES_MAX
         self._in_flight -= 1
         try:
@@ -603,10 +662,6 @@ class Service:
                 event = events.take()
                 if events.has_room():
                     listener.resume()
-                if guard is not None and guard.table is not table:  # Recheck permissions after a role change (W13).
-                    table, permissions = guard.table, guard.permissions_of(guard.check(call.who))
-                    if permissions is not None and refused(permissions, native):
-                        raise denied(call.who, permissions)
                 message = pb.WatchEvent(key=event.key, version=event.version, complete=event.complete)
                 if isinstance(event.value, OmittedValue) or len(event.value or b"") > value_bytes_max:
                     message = pb.WatchEvent(left_out=event.key, version=event.version)

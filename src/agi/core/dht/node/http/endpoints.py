@@ -33,7 +33,7 @@ def admin_server(node: ClusterNode) -> HttpServer:
 
     if guard is None:
         return HttpServer(_routes(node), pages=pages)
-    return HttpServer(_routes(node), guard.identity, guard.knows, OPEN_PAGES, pages)
+    return HttpServer(_routes(node), guard.identity, guard.knows, OPEN_PAGES, pages, guard.admissions)
 
 
 def decommissioned_server(reason: str, identity: Identity | None = None) -> HttpServer:

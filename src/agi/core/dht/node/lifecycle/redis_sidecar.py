@@ -27,7 +27,7 @@ PAUSE_S, PAUSE_S_MAX = 0.2, 10.0
 """The initial and maximum restart backoff, which doubles after each exit."""
 STEADY_S = 60.0
 """If the Redis sidecar process ran this long before it exited, the delay before its restart returns to the minimum."""
-POLL_S = 5.0
+POLL_S = 1.0
 """How often to check whether the sidecar needs the node's renewed certificate."""
 STOP_S = 3.0
 BACKLOG = 1024

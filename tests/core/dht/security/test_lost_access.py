@@ -1,0 +1,233 @@
+"""Open connections and running calls end when their certificate, its CA or the user's permission is gone."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import grpc
+import pytest
+from certificates import Certificates
+from cluster import Cluster, until
+from grpc import aio
+from node.served import Served, _channel, failure
+from node.test_audit_witnesses import audited
+from security.test_audited_access import lines_of
+
+from agi.core.dht.client import DHTClient
+from agi.core.dht.errors import DHTError, StorageFull
+from agi.core.dht.node.auth.guard import Guard
+from agi.core.dht.node.grpc.service import Service
+from agi.core.dht.node.http.endpoints import admin_server
+from agi.core.dht.node.lifecycle.ports import Ports
+from agi.core.dht.proto import dht_pb2 as pb
+from agi.core.dht.protocol.access import NODE
+from agi.core.dht.protocol.roles import Role, RoleCommand, pack, unpack_table
+from agi.core.dht.redis.auth import ConnectionAcceptor, Users
+from agi.core.dht.redis.engine.session import Port
+from agi.core.dht.runtime.tasks import cancel_all
+from agi.core.dht.security.admissions import Admissions
+from agi.core.dht.security.authority import authority_for_users, drop_old, rotate
+from agi.core.dht.transport.listener import SniffingListener
+
+IsOpen = Callable[[], bool]
+EVERYTHING = Role(("",), ("",), ("",))
+
+
+@dataclass
+class Site:
+    """A node that serves every protocol, and its user ann."""
+
+    cluster: Cluster
+    certificates: Certificates
+    admin: DHTClient
+    service: Service
+    port: int
+    redis_port: int
+    stack: contextlib.AsyncExitStack
+
+    @property
+    def guard(self) -> Guard:
+        guard = self.cluster.node(0).guard
+        assert guard is not None
+        return guard
+
+    async def order(self, *command: Any) -> None:
+        await self.admin._core.live().query("n0", "access", pack(RoleCommand(*command)))
+
+    async def served(self) -> Served:
+        address = f"127.0.0.1:{self.port}"
+        channel = _channel(address, [("grpc.use_local_subchannel_pool", 1)], self.certificates.user("ann"))
+        return Served(self.service, await self.stack.enter_async_context(channel), address, [])
+
+    async def stream(self, port: int, request: bytes, answer: bytes) -> IsOpen:
+        ann = self.certificates.user("ann")
+        ann.client.set_alpn_protocols(["http/1.1"])
+        reader, writer = await asyncio.open_connection(
+            "127.0.0.1", port, ssl=ann.client, server_hostname=ann.server_name
+        )
+        self.stack.callback(writer.transport.abort)
+        writer.write(request)
+        await reader.readuntil(answer)
+        return lambda: not writer.is_closing()
+
+    async def native(self) -> IsOpen:
+        link = (await self.cluster.client(host="ann"))._core.live().cluster.up[0].links[0]
+        return lambda: not link.closed
+
+    async def grpc(self) -> IsOpen:
+        served = await self.served()
+        await served.get("k")
+        return lambda: served.channel.get_state() is grpc.ChannelConnectivity.READY
+
+    def http(self) -> Awaitable[IsOpen]:
+        return self.stream(self.port, b"HEAD /metrics HTTP/1.1\r\nHost: x\r\n\r\n", b" 200 ")
+
+    def redis(self) -> Awaitable[IsOpen]:
+        return self.stream(self.redis_port, b"PING\r\n", b"+PONG")
+
+
+@pytest.fixture
+async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+    monkeypatch.setattr("agi.core.dht.security.admissions.RECHECK_S", 0.05)
+    monkeypatch.setattr("agi.core.dht.transport.grpc_proxy.REFUSED_S", 30.0)
+    certificates = Certificates(tmp_path / "certs")
+    certificates.make("ann", "agent")
+    async with (
+        Cluster(1, factor=1, certificates=certificates, auditor=audited(tmp_path)) as cluster,
+        contextlib.AsyncExitStack() as stack,
+    ):
+        node = cluster.node(0)
+        assert node.guard is not None
+        ports, service, http = Ports(node.config), Service(node, cluster.fatal.append), admin_server(node)
+        ports.identity, ports.shared._secured = node.guard.identity, True
+        ports.open(["127.0.0.1"], 0)
+        stack.push_async_callback(ports.stop, 0.0)
+        stack.push_async_callback(service.stop)
+        stack.push_async_callback(http.close)
+        service.register(ports.server)
+        ports.admit(http.arrivals)
+        await ports.start(node.guard.admissions)
+        redis = Port(Users("", "", node.guard.identity), mock.Mock(), secured=True)
+        sidecar = Admissions(node.guard.identity)
+        stack.push_async_callback(cancel_all, [asyncio.create_task(sidecar.keep())])
+        acceptor, listening = ConnectionAcceptor(redis, sidecar), socket.create_server(("127.0.0.1", 0))
+        stack.push_async_callback(SniffingListener([listening], lambda start: acceptor).close)
+        site = Site(
+            cluster, certificates, await cluster.client(), service, ports.port, listening.getsockname()[1], stack
+        )
+        await site.order("set", "agent", EVERYTHING)
+        yield site
+
+
+async def _expire(site: Site) -> None:
+    later = mock.Mock(time=lambda: time.time() + 0.6 * 86400)
+    site.stack.enter_context(mock.patch("agi.core.dht.security.identity.time", later))
+
+
+async def _drop_the_ca(site: Site) -> None:
+    own = site.certificates
+    for step in (rotate, rotate, lambda folder, cluster: drop_old(folder)):
+        assert not site.guard.identity.distrusts
+        step(own.folder, "dht")
+        own.authority = authority_for_users(own.folder, "dht")
+        own.make("n0", kind=NODE)
+        assert site.guard.identity.refresh()
+
+
+async def _revoke(site: Site) -> None:
+    await site.order("revoke", "ann")
+
+
+async def _remove_the_role(site: Site) -> None:
+    await site.order("remove", "agent")
+
+
+@pytest.mark.parametrize("lose", [_expire, _drop_the_ca, _revoke])
+async def test_connections_of_every_protocol_close(
+    site: Site, lose: Callable[[Site], Awaitable[None]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agi.core.dht.transport.grpc_proxy.REFUSED_S", 0.0)
+    site.certificates.make("ann", "agent", days=0.5)
+    opened = {kind: await getattr(site, kind)() for kind in ("native", "grpc", "http", "redis")}
+    site.guard.admissions.recheck()
+    assert all(is_open() for is_open in opened.values())
+    if lose is _revoke:
+        del opened["redis"]  # The sidecar has no role table. It acts for ann over a native link, which closes.
+    await lose(site)
+    await until(lambda: not any(is_open() for is_open in opened.values()))
+
+
+@pytest.mark.parametrize("lose", [_expire, _drop_the_ca, _revoke])
+async def test_grpc_call_is_refused_and_audited_before_its_connection_closes(
+    site: Site, lose: Callable[[Site], Awaitable[None]], tmp_path: Path
+) -> None:
+    site.certificates.make("ann", "agent", days=0.5)
+    served = await site.served()
+    await served.get("k"), await served.get("k")
+    await lose(site)
+    assert (await failure(served.put("k")))[0] is grpc.StatusCode.UNAUTHENTICATED
+    lines = [line for line in lines_of(tmp_path / "n0/audit-000001.log") if line.get("who") == "ann/gRPC"]
+    assert [line["what"] for line in lines if line["what"] != "get"] == ["login", "refused"]
+    assert all(line["from"].startswith("ipv4:127.0.0.1:") for line in lines)
+
+
+@pytest.mark.parametrize(
+    ("lose", "refusal", "reason"),
+    [
+        (_revoke, grpc.StatusCode.UNAUTHENTICATED, "was revoked"),
+        (_expire, grpc.StatusCode.UNAUTHENTICATED, "has expired"),
+        (_remove_the_role, grpc.StatusCode.PERMISSION_DENIED, "may not do this"),
+    ],
+)
+async def test_running_grpc_calls_end(
+    site: Site, lose: Callable[[Site], Awaitable[None]], refusal: grpc.StatusCode, reason: str
+) -> None:
+    site.certificates.make("ann", "agent", days=0.5)
+    await site.admin.put("big", bytes(8 << 20))
+    stub = (await site.served()).stub
+    await stub.AcquireLock(pb.AcquireLockRequest(lock="l", holder="a" * 16))
+    before = len(site.guard.admissions._open)
+    job = stub.NextJob(pb.NextJobRequest(queue="q", worker="w", number=1, wait_ms=30_000), timeout=40)
+    lock = stub.AcquireLock(pb.AcquireLockRequest(lock="l", holder="b" * 16, wait_ms=30_000), timeout=40)
+    watch, download, upload = stub.Watch(pb.WatchRequest(key="quiet")), stub.GetStream, stub.PutStream()
+    await watch.read()
+    await upload.write(pb.PutStreamRequest(put={"key": "new"}))
+    with mock.patch("agi.core.dht.parts.large.read_range", lambda *_: asyncio.Event().wait()):
+        download = download(pb.GetStreamRequest(key="big"))
+        await download.read()
+        await until(lambda: len(site.guard.admissions._open) == before + 5)
+        await lose(site)
+    # A wait may have taken a job or the lock just before it was interrupted.
+    for call, status in [(job, grpc.StatusCode.UNKNOWN), (lock, grpc.StatusCode.UNKNOWN)] + [
+        (call, refusal) for call in (watch.read(), download.read(), upload)
+    ]:
+        found, detail = await failure(asyncio.wait_for(call, 10))
+        assert found is status and reason in detail.message and not detail.retryable
+
+
+async def test_a_role_change_leaves_permitted_calls_running(site: Site) -> None:
+    watch = (await site.served()).stub.Watch(pb.WatchRequest(key="mine"))
+    await watch.read()
+    await site.order("set", "agent", Role(("mine",)))
+    await site.admin.put("mine", b"v")
+    assert (await watch.read()).value == b"v"
+
+
+async def test_a_full_node_applies_a_revocation_and_stores_it_later(site: Site) -> None:
+    served, stored = await site.served(), site.cluster.node(0).ledger.roles
+    with mock.patch.object(type(stored), "store", side_effect=StorageFull("the disk is full")):
+        with contextlib.suppress(DHTError):
+            await _revoke(site)
+        with pytest.raises(aio.AioRpcError, match="was revoked"):
+            await served.get("k")
+    async with asyncio.timeout(10):
+        while "ann" not in unpack_table(await stored.load()).revoked:  # noqa: ASYNC110  # polled
+            await asyncio.sleep(0.05)
