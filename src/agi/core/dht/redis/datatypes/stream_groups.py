@@ -87,15 +87,14 @@ def _deliver(item: Item, now: int, reading: StreamReadArgs, word: bytes) -> Any:
     entries = between(stream, after(group.last), LAST, reading.most)
     if not entries:
         return NO_LIST
+    read = group.read
+    for entry in entries:  # This may need a chunk, so it precedes all changes.
+        name = entry[:ID_BYTES]
+        read = read + 1 if read >= 0 and not _has_gap(stream, name) else _added_until(stream, name)
     _seen(item, stream, group, reading.consumer, now)
     if not reading.forgets:
         give(group, [PendingEntry(entry[:ID_BYTES], reading.consumer, now, 1) for entry in entries])
-    for entry in entries:
-        if group.read >= 0 and not _has_gap(stream, entry[:ID_BYTES]):
-            group.read += 1
-        else:
-            group.read = _added_until(stream, entry[:ID_BYTES])
-        group.last = entry[:ID_BYTES]
+    group.last, group.read = entries[-1][:ID_BYTES], read
     item.put(stream)
     return listed(entries)
 

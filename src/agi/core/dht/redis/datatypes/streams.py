@@ -180,15 +180,15 @@ class _Trim:
             self.limit = integer(words[1]) or sys.maxsize
             del words[:2]
 
-    def cut(self, stream: Stream) -> int:
-        """Removes the oldest entries, and returns the number removed."""
-        entries = stream.entries
-        gone = max(0, len(entries) - self.most) if self.kind == b"MAXLEN" else 0
-        if self.kind == b"MINID":
-            gone = place_of(entries, self.least)
-        if self.roughly and not self.limit >= gone == len(entries):
-            gone = min(gone, self.limit) // ROUGHLY * ROUGHLY
-        entries[:gone] = ()
+    def count(self, entries: Sequence, *new: bytes) -> int:
+        """Returns how many of the oldest entries to remove once the `new` ids are appended. Raises ChunksMissing."""
+        length = len(entries) + len(new)
+        if self.kind == b"MAXLEN":
+            gone = max(0, length - self.most)
+        else:
+            gone = place_of(entries, self.least) + sum(name < self.least for name in new)
+        if self.roughly and not self.limit >= gone == length:
+            return min(gone, self.limit) // ROUGHLY * ROUGHLY
         return gone
 
 
@@ -226,11 +226,11 @@ def xadd(item: Item, now: int, *given: bytes) -> Any:
         return None
     if stream.last == LAST or name <= stream.last:
         raise _NOT_ABOVE
-    end = len(stream)
+    end, gone = len(stream), 0 if trim is None else trim.count(stream.entries, name)
     stream.entries[end:end] = [name + packed_fields(fields)]
     stream.last, stream.added = name, stream.added + 1
-    if trim is not None:
-        trim.cut(stream)
+    if gone:
+        stream.entries[:gone] = ()
     item.put(stream)
     return format_id(name)
 
@@ -244,8 +244,8 @@ def xtrim(item: Item, now: int, *given: bytes) -> Any:
     if words:
         raise SYNTAX
     stream = held_stream(item)
-    gone = trim.cut(stream)
-    if gone:
+    if gone := trim.count(stream.entries):
+        stream.entries[:gone] = ()
         item.put(stream)
     return gone
 
