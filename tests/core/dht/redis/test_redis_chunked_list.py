@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import random
+from typing import Any
 
 import pytest
 from cluster import Cluster
-from redis_callers import Caller, empty_cache, quiet
+from redis_callers import Caller, empty_cache, quiet, referenced
 
 from agi.core.dht.node.orphan_gc import OrphanCollector
 from agi.core.dht.parts import parts_of
 from agi.core.dht.parts.redis_lists import CHUNK_PREFIX
 from agi.core.dht.protocol.formats.chunked_list import MEMBERS
 from agi.core.dht.redis.commands.dispatch import run
-from agi.core.dht.redis.datatypes import stream_pending
+from agi.core.dht.redis.datatypes import multi_key, stream_pending
+from agi.core.dht.redis.engine.chunks import ChunkStore
+from agi.core.dht.redis.engine.executor import STEP_S
 from agi.core.dht.redis.model import chunked_list
 from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, FRAGMENTS_MAX, RUNS, NewChunks, Sequence, too_large
-from agi.core.dht.redis.resp.replies import NO_LIST
+from agi.core.dht.redis.resp.replies import NO_LIST, RedisError
 
 
 async def test_long_list_behaves_like_a_short_one() -> None:
@@ -30,6 +33,7 @@ async def test_long_list_behaves_like_a_short_one() -> None:
         await ports[0]("EXPIRE l 1000")
         for turn in range(250):
             ask, at, word = rng.choice(ports), rng.randrange(len(model)), b"x%d" % turn
+            empty_cache()
             match rng.randrange(9):
                 case 0 | 1:
                     words = [b"y%d" % i for i in range(rng.choice((1, 100)))]
@@ -187,3 +191,64 @@ async def test_deleting_a_list_removes_only_its_own_chunks() -> None:
             await collector.sweep()
         CHUNK_CACHE.__init__()  # type: ignore[misc]
         assert collector.deleted == 1 and await ask("LRANGE jobs:1% 0 -1") == words.encode().split()
+
+
+@pytest.mark.parametrize("push", [[b"RPUSH", b"k"], [b"XADD", b"k", b"*", b"f"]], ids=["list", "stream"])
+async def test_pushes_do_not_depend_on_the_background_move(monkeypatch: pytest.MonkeyPatch, push: list[bytes]) -> None:
+    monkeypatch.setattr(ChunkStore, "must_move", lambda *_: False)
+    async with Cluster(1, factor=1) as cluster:
+        ask, title = Caller(await cluster.client()), push[0].decode()
+        members = [bytes([number]) * size for number, size in enumerate((3 << 20, 5 << 20, 3 << 20, 5 << 20))]
+        for member in members:
+            await run(ask.session, title, [*push, member])
+        with pytest.raises(RedisError, match="must be under 8 MiB"):
+            await run(ask.session, title, [*push, bytes(8 << 20)])
+        empty_cache()
+        found = await ask("LRANGE k 0 -1") if title == "RPUSH" else [each[1][1] for each in await ask("XRANGE k - +")]
+        assert found == members
+
+
+async def test_a_transaction_fills_a_new_list_beyond_the_size_of_a_value() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask, members = Caller(await cluster.client()), [f"{number:0100000}" for number in range(90)]
+        for command in ("MULTI", *(f"RPUSH k {member}" for member in members)):
+            await ask(command)
+        assert await ask("EXEC") == [*range(1, 91)]
+        empty_cache()
+        assert await ask("LRANGE k 0 -1") == [*map(str.encode, members)]
+
+
+async def test_chunks_of_a_rejected_write_are_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask, other = Caller(await cluster.client()), Caller(await cluster.client(host="other"))
+        pushes, shrink = ["RPUSH k first"], ChunkStore.shrink
+
+        async def overtaken(*args: Any) -> None:
+            await shrink(*args)
+            if pushes:
+                await other(pushes.pop())
+
+        monkeypatch.setattr(ChunkStore, "shrink", overtaken)
+        assert await run(ask.session, "RPUSH", [b"RPUSH", b"k", bytes(5 << 20)]) == 2
+        await quiet(ask, other)
+        assert {name async for name in ask.client.iterate_keys(CHUNK_PREFIX)} == await referenced(ask.client)
+
+
+async def test_rename_counts_a_list_exactly_and_gets_the_time_to_copy_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(multi_key, "CHUNKS_BYTES_MAX", 5 << 20)
+    shrink = ChunkStore.shrink
+
+    async def slow(*args: Any) -> None:
+        await asyncio.sleep(2 * STEP_S)
+        await shrink(*args)
+
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        await run(ask.session, "RPUSH", [b"RPUSH", b"a", *[bytes(1 << 16)] * 79])
+        with monkeypatch.context() as patch:
+            patch.setattr(ChunkStore, "shrink", slow)
+            assert await ask("RENAME a b") and await ask("LLEN b") == 79
+        await run(ask.session, "RPUSH", [b"RPUSH", b"b", *[bytes(1 << 16)] * 2])
+        await quiet(ask)
+        with pytest.raises(RedisError, match="cannot be renamed"):
+            await ask("RENAME b a")

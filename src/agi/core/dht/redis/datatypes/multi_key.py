@@ -104,7 +104,10 @@ def _put_copy(loaded: LoadedKeys, item: Item, key: bytes, how: int = RENAMED) ->
         head = value.tree.head
         head.home, head.pending = head.home or name_of(key, loaded.prefix), max(head.pending, how)
     sequences = sequences_in(value)
-    if sum(bytes_of(run) for runs in sequences for run in runs if run.level == PIECE) > CHUNKS_BYTES_MAX:
+    stored = [run for runs in sequences for run in runs if run.level == PIECE]
+    if sum(map(bytes_of, stored)) > 2 * CHUNKS_BYTES_MAX:  # The estimate is up to twice the actual size.
+        raise _TOO_LONG
+    if sum(map(len, Sequence(stored)[:])) > CHUNKS_BYTES_MAX:
         raise _TOO_LONG
     for runs in sequences:
         runs[:] = Sequence.of(Sequence(runs)[:]).runs  # Chunks cannot be shared between keys.

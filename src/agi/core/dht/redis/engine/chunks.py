@@ -21,9 +21,10 @@ from agi.core.dht.protocol.formats.chunked_list import INLINE_BYTES, INLINE_MEMB
 from agi.core.dht.protocol.formats.record import HEADER
 from agi.core.dht.redis.engine.endpoints import all_ports_support_chunks
 from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, ChunksMissing, NewChunks, Sequence, too_large
+from agi.core.dht.redis.model.item import Item
 from agi.core.dht.redis.model.values import Stream, dump, load, sequences_in
 from agi.core.dht.redis.resp.replies import error_of
-from agi.core.dht.types import Consistency
+from agi.core.dht.types import VALUE_BYTES_MAX, Consistency
 
 _log = structlog.get_logger("agi.core.dht.redis.engine.chunks")
 
@@ -32,12 +33,16 @@ ATTEMPTS_MAX = 50
 PENDING_MEMBERS, PENDING_LEAST = 512, 16
 """How many unacknowledged entries a stream keeps in its main record before they move to separate chunks: about
 PENDING_MEMBERS across all consumers, but at least PENDING_LEAST for each."""
-LARGE_BYTES = 256 * 1024
+LARGE_BYTES, FULL_BYTES = 256 * 1024, VALUE_BYTES_MAX // 2
+"""Members normally move into chunks in the background. A write moves them first if the main record would have more than
+FULL_BYTES, or more than LARGE_BYTES unless that takes extra requests."""
+_HEADER_BYTES = 3
 PAUSE_S = 0.05
 """The maximum random delay before members of a long list or stream are moved to a separate chunk. The move may become
 unnecessary meanwhile, because another node does it or clients pop the members."""
 LOST = error_of("ERR part of this collection is missing from the store (see `agi-dht docs redis`)")
 """The error for a collection whose main record still references a missing chunk after repeated reads."""
+MEMBER_TOO_LARGE = error_of("ERR a member and its value must be under 8 MiB together; nothing was written")
 
 
 class ChunkGone(Exception):  # control flow, not an error
@@ -52,6 +57,12 @@ def chunks_of(value: Any) -> frozenset[bytes]:
     """Returns the ids of the separately stored chunks that hold members of a long list or stream. Other values have
     none."""
     return frozenset(run.id for runs in sequences_in(value) for run in runs if run.level == PIECE)
+
+
+def inline_bytes(value: Any) -> int:
+    """Returns the size of the members in the main record of a list or stream, and 0 for any other value."""
+    lists = [value] if type(value) is list else [run.members for runs in sequences_in(value) for run in runs]
+    return sum(sum(map(len, members)) + _HEADER_BYTES * len(members) for members in lists)
 
 
 def _excess(value: Any) -> list[list[Segment]]:
@@ -118,10 +129,14 @@ class ChunkStore:
     def changed(self, name: str, before: frozenset[bytes], value: Any) -> None:
         """Schedules background cleanup after a write to a list or stream. Chunks that it no longer references are
         deleted, and if its main record has grown too large, members move to new chunks."""
-        if gone := before - chunks_of(value):
-            self.later(min(gone).hex(), self._drop(name, gone))
+        self.discard(name, before - chunks_of(value))
         if self.must_move(name, value):
             self.moving(name)
+
+    def discard(self, name: str, ids: frozenset[bytes]) -> None:
+        """Schedules the deletion of unreferenced chunks."""
+        if ids:
+            self.later(min(ids).hex(), self._drop(name, ids))
 
     def must_move(self, name: str, value: Any) -> bool:
         """Returns whether members of a list or stream should move into chunks. No other value is ever rewritten in the
@@ -137,12 +152,15 @@ class ChunkStore:
     @staticmethod
     def must_shrink(name: str, value: Any) -> bool:
         """Returns whether the main record of a list or stream is too large to write, as after a rename."""
-        inline = sum(sum(map(len, run.members)) for runs in sequences_in(value) for run in runs)
-        return inline > LARGE_BYTES and has_room(name)
+        return inline_bytes(value) > (FULL_BYTES if type(value) is list else LARGE_BYTES) and has_room(name)
 
-    async def shrink(self, name: str, value: Any) -> None:
-        """Moves members of a list or stream into separate chunks. Raises ChunkGone, DHTError."""
-        while self.must_shrink(name, value):
+    async def shrink(self, name: str, item: Item) -> None:
+        """Moves members of a list or stream into separate chunks. Raises ChunkGone, DHTError, RedisError."""
+        if type(item.value) is list:
+            if not await all_ports_support_chunks(await self._own()):
+                return
+            item.value = Sequence.of(item.value)
+        while self.must_shrink(name, value := item.value):
             placed = [new.put_in(sequences_in(value)) for new in await self._store_chunks(name, value)]
             if not any(placed):
                 return
@@ -197,6 +215,8 @@ class ChunkStore:
     async def _store_chunks(self, name: str, value: Any) -> list[NewChunks]:
         new = await self.run(name, partial(new_chunks, value))
         packed = {key: each for made in new for key, each in made.packed.items()}
+        if any(len(chunk) > VALUE_BYTES_MAX for chunk in packed.values()):
+            raise MEMBER_TOO_LARGE
         await put_parts(await self._own(), {chunks_under(name) + key.hex(): each for key, each in packed.items()})
         CHUNK_CACHE.add(packed)
         return new
