@@ -5,6 +5,7 @@ A failure prints its seed. SEED=k replays it.
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import json
 import os
@@ -13,18 +14,22 @@ import re
 import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from queue import Queue
 from shutil import which
 
 import pytest
 import redis
+from redis_callers import Caller, empty_cache
 
-from agi.core.dht import SyncDHTClient
+from agi.core.dht import DHTClient, SyncDHTClient
 from agi.core.dht.local import ClusterOfThreads, LocalCluster
 from agi.core.dht.parts.redis_lists import MARK
 from agi.core.dht.parts.redis_trees import HEADS
 from agi.core.dht.redis import read
+from agi.core.dht.redis.connection import Connection
 from agi.core.dht.redis.datatypes.single_key_table import ONE_KEY
 from agi.core.dht.redis.engine.command_table import LEFT_OUT
 
@@ -111,6 +116,34 @@ def cluster() -> Iterator[ClusterOfThreads]:
 def ours(cluster: ClusterOfThreads) -> int:
     port: int = cluster._cluster.node(0).announced["redis_port"]
     return port
+
+
+class ColdConnection(Connection):
+    def data_received(self, data: bytes) -> None:
+        empty_cache()
+        super().data_received(data)
+
+
+@pytest.fixture(scope="module")
+def cold(cluster: ClusterOfThreads) -> Iterator[int]:
+    """A second port, in this process, which must fetch every chunk and tree node that a command reads."""
+    started: Queue[int] = Queue()
+    ended = threading.Event()
+
+    async def serve() -> None:
+        async with DHTClient() as client:
+            await client.connect(cluster.addresses)
+            port, loop = Caller(client).session.port, asyncio.get_running_loop()
+            async with await loop.create_server(lambda: ColdConnection(port), "127.0.0.1", 0) as server:
+                started.put(server.sockets[0].getsockname()[1])
+                await asyncio.to_thread(ended.wait)
+            await port.scripts.close()
+
+    thread = threading.Thread(target=asyncio.run, args=[serve()], daemon=True)
+    thread.start()
+    yield started.get(timeout=60)
+    ended.set()
+    thread.join(60)
 
 
 @pytest.fixture(scope="module")
@@ -229,6 +262,22 @@ def test_random_commands_get_the_same_replies(ours: int, real: int, protocol: in
             client.disconnect()
 
 
+EXTREMES = """
+    getbit k 4294967295 | getbit k 4294967296 | bitfield k get u8 4294967295 | bitfield_ro k get u8 4294967296
+    set k v px 9223372036854775807 | set k v ex 9000000000000000 | expire k 9223372036854775 | expire k 9000000000000000
+    multi | set k 1 exat 5 | get k | set k 2 nx | pexpireat k 4000000000001 | rename k l | pexpiretime l | exec
+"""
+
+
+def test_extreme_arguments_get_the_same_replies(ours: int, real: int) -> None:
+    clients = [redis.Connection(port=port, db=6, socket_timeout=30) for port in (ours, real)]
+    for command in re.split(r"[|\n]", EXTREMES.strip()):
+        one, other = (answer(client, command.encode().split()) for client in clients)
+        assert one == other, command
+    for client in clients:
+        client.disconnect()
+
+
 LONG = """
     xadd X * w w | xadd X * w w | xadd X maxlen ~ 300 * w w | xdel X I I I | xtrim X maxlen 300 | xrange X I + count n
     xrevrange X I - count n | xlen X | xreadgroup group G C count 99 streams X > | xreadgroup group G C streams X X > >
@@ -238,17 +287,17 @@ LONG = """
     xautoclaim X G C 0 I justid | xautoclaim X G C 99999 0 count 9 | xclaim X G C 99999 I I I | xgroup setid X G I
     xgroup delconsumer X G C | xgroup destroy X G
     xgroup create X G I | xgroup create X G 0 | xinfo groups X | xinfo consumers X G | xinfo stream X
-    xinfo stream X full count 5 | rename X X | copy X X replace
+    xinfo stream X full count 5 | xadd X minid 9 * w w | rename X X | copy X X replace
 """
 
 
-def test_long_streams_with_groups_get_the_same_replies(ours: int, real: int) -> None:
+def test_long_streams_with_groups_get_the_same_replies(cold: int, real: int) -> None:
     """So long that neither the entries nor the pending ones fit into the stream's own record."""
     forms = [form.strip() for line in LONG.splitlines() for form in line.split("|") if form.strip()]
     ids = [b"%d" % number for number in range(1, 701)]
     for seed in seeds_for(2):
         rng = random.Random(seed)
-        clients = [redis.Connection(port=port, db=9, socket_timeout=30) for port in (ours, real)]
+        clients = [redis.Connection(port=port, db=9, socket_timeout=30) for port in (cold, real)]
         begin = [[b"flushdb"], [b"multi"]]
         begin += [
             [b"xgroup", b"create", b"x%d" % (at % 2 + 1), b"g%d" % (at // 2 + 1), b"0", b"mkstream"] for at in range(4)
@@ -278,14 +327,14 @@ LARGE = """
 """
 
 
-def test_collections_that_grow_and_shrink_get_the_same_replies(cluster: ClusterOfThreads, ours: int, real: int) -> None:
+def test_collections_that_grow_and_shrink_get_the_same_replies(cluster: ClusterOfThreads, cold: int, real: int) -> None:
     """The members are so long that a few commands turn a collection into a tree, or fill that tree's buffer."""
     forms = [form.split() for line in LARGE.splitlines() for form in line.split("|") if form.strip()]
     native, stored = cluster.client(), cluster.client()
     stored._core.wants_manifests = True
     for seed in seeds_for(2)[:1]:
         rng, seen = random.Random(seed), set()
-        clients = [redis.Connection(port=port, db=9, socket_timeout=30) for port in (ours, real)]
+        clients = [redis.Connection(port=port, db=9, socket_timeout=30) for port in (cold, real)]
         assert [answer(client, [b"flushdb"]) for client in clients] == [b"OK"] * 2
         for _ in range(700):
             words, count = [], rng.randint(1, 60)

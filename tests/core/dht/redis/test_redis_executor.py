@@ -22,8 +22,8 @@ from agi.core.dht.errors import (
 from agi.core.dht.redis import read
 from agi.core.dht.redis.commands import keyspace
 from agi.core.dht.redis.commands.dispatch import run
-from agi.core.dht.redis.engine.executor import as_redis
-from agi.core.dht.redis.resp.replies import NO_LIST, OK, PONG, QUEUED, WRONG_TYPE, RedisError
+from agi.core.dht.redis.engine.executor import TTL_MS_MAX, as_redis
+from agi.core.dht.redis.resp.replies import NO_LIST, OK, PONG, QUEUED, WRONG_TYPE, RedisError, encode
 from agi.core.dht.types import VALUE_BYTES_MAX
 
 
@@ -37,6 +37,14 @@ async def test_native_clients_share_strings_counters_and_collections() -> None:
         assert await ask("INCR native") == 2 == await client.incr("native") - 1
         await ask("HSET h f v")
         assert read(await client.get("h")) == {b"f": b"v"}
+
+
+async def test_a_transaction_sees_its_absolute_expiry_times() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        for command in ("MULTI", "SET k 1 EXAT 5", "GET k", "INCR k", "EXPIREAT k 4000000000", "PEXPIRETIME k"):
+            await ask(command)
+        assert encode(await ask("EXEC")) == encode([OK, None, 1, 1, 4_000_000_000_000])
 
 
 async def test_changes_keep_the_expiry() -> None:
@@ -330,6 +338,10 @@ async def test_strings_above_the_value_limit_are_read_in_full() -> None:
         assert await run(ask.session, "SET", [b"SET", b"k", large]) is OK
         assert await ask("GET k") == large and await ask("STRLEN k") == len(large)
         assert await ask.together("GET k", "GET none") == [large, None]
+        assert await ask("GETBIT k 70000001") == 1 and await ask("BITFIELD_RO k GET u8 70000000") == [ord("x")]
+        assert await ask("EXPIRE k 2000000000") == 1 and await ask("TTL k") > 1_900_000_000
+        assert await run(ask.session, "SET", [b"SET", b"k", large, b"PX", b"%d" % 10**18]) is OK
+        assert await ask("PTTL k") == pytest.approx(TTL_MS_MAX, abs=60_000)
         with pytest.raises(RedisError, match="exceeds maximum"):
             await ask("APPEND k y")
         assert await ask("DEL k") == 1 and await ask("GET k") is None

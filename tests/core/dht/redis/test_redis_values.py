@@ -13,7 +13,7 @@ from agi.core.dht.redis.datatypes.single_key_table import ONE_KEY
 from agi.core.dht.redis.model.glob import glob, literal
 from agi.core.dht.redis.model.item import Item
 from agi.core.dht.redis.model.values import MARK, Scores, dump, key_of, kind_of, kind_stored, load, name_of
-from agi.core.dht.redis.resp.replies import NO_LIST, OK, Pairs, RedisError, Verbatim, encode
+from agi.core.dht.redis.resp.replies import NO_LIST, OK, Pairs, RedisError, Status, Verbatim, encode
 
 PARTS = [
     b"",
@@ -107,6 +107,7 @@ def test_replies_are_encoded_in_resp2_and_resp3() -> None:
         b"%1\r\n$1\r\nk\r\n:1\r\n~1\r\n$1\r\nm\r\n=5\r\ntxt:t\r\n"
     )
     assert encode(RedisError("ERR two\r\nlines")) == b"-ERR two  lines\r\n"
+    assert encode(Status("two\r\n+lines\udcff")) == b"+two  +lines\xff\r\n"
 
 
 def test_range_arguments_are_parsed_as_in_redis() -> None:

@@ -8,18 +8,24 @@ from agi.core.dht.errors import NotACounter, VersionConflict
 from agi.core.dht.parts.large import MARK as LARGE
 from agi.core.dht.parts.redis_lists import MARK
 from agi.core.dht.redis.engine.command_table import Handler
-from agi.core.dht.redis.engine.executor import Executor
-from agi.core.dht.redis.model.item import integer
-from agi.core.dht.redis.resp.replies import OK
+from agi.core.dht.redis.engine.executor import TTL_MS_MAX, Executor
+from agi.core.dht.redis.model.item import INT_MAX, integer
+from agi.core.dht.redis.resp.replies import OK, RedisError
 
 NONE = object()
 """The sentinel that a fast path returns if it cannot handle these arguments or this value. The command then runs
 through its general implementation."""
-_DIGITS_MAX = 10
 
 
-def _positive(word: bytes) -> int:
-    return int(word) if word.isdigit() and len(word) < _DIGITS_MAX and word[:1] != b"0" else 0
+def _ttl_seconds(keys: Executor, word: bytes, unit_ms: int) -> float:
+    """Parses a TTL. Returns 0 unless it is positive and valid."""
+    try:
+        ms = integer(word) * unit_ms
+    except RedisError:
+        return 0
+    if ms > TTL_MS_MAX:
+        return TTL_MS_MAX / 1000 if keys.now_ms() + ms <= INT_MAX else 0
+    return max(0, ms) / 1000
 
 
 async def _get(keys: Executor, name: str, words: list[bytes]) -> Any:
@@ -32,10 +38,9 @@ async def _set(keys: Executor, name: str, words: list[bytes]) -> Any:
     if value.startswith((MARK, LARGE)):
         return NONE
     ttl: float | None = None
-    for unit, parts in ((b"EX", 1), (b"PX", 1000)):
-        if unit in more[:-1] and (number := _positive(more[more.index(unit) + 1])):
-            at = more.index(unit)
-            ttl = number / parts
+    for unit, unit_ms in ((b"EX", 1000), (b"PX", 1)):
+        if unit in more[:-1] and (seconds := _ttl_seconds(keys, more[more.index(unit) + 1], unit_ms)):
+            at, ttl = more.index(unit), seconds
             del more[at : at + 2]
             break
     if more not in ([], [b"NX"]) and not (more == [b"KEEPTTL"] and ttl is None):
@@ -70,7 +75,7 @@ async def _decr(keys: Executor, name: str, words: list[bytes]) -> Any:
 
 
 async def _expire(keys: Executor, name: str, words: list[bytes]) -> Any:
-    seconds = _positive(words[0])
+    seconds = _ttl_seconds(keys, words[0], 1000)
     return int(await keys.client.touch(name, seconds)) if seconds and len(words) == 1 else NONE
 
 

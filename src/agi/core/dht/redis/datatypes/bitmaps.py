@@ -13,11 +13,13 @@ from agi.core.dht.types import VALUE_BYTES_MAX
 _OFFSET = error_of("ERR bit offset is not an integer or out of range")
 _BIT = error_of("ERR bit is not an integer or out of range")
 _KIND = error_of("ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.")
+_READ_BITS_MAX = 1 << 32
+"""Redis's limit on bit offsets. Writes have a lower one, because they cannot store a chunked string."""
 
 
-def _place(at: bytes) -> int:
-    place = integer(at, _OFFSET)
-    if not 0 <= place < 8 * VALUE_BYTES_MAX:
+def _checked(place: int, bits: int, *, writes: bool) -> int:
+    """Validates the offset of a field with this many bits. Raises RedisError."""
+    if place < 0 or (place + bits > 8 * VALUE_BYTES_MAX if writes else place >= _READ_BITS_MAX):
         raise _OFFSET
     return place
 
@@ -39,7 +41,7 @@ def _set_bits(value: bytearray, place: int, count: int, number: int) -> None:
 
 @command(4, writes=True)
 def setbit(item: Item, now: int, at: bytes, bit: bytes) -> Any:
-    place = _place(at)
+    place = _checked(integer(at, _OFFSET), 1, writes=True)
     if bit not in (b"0", b"1"):
         raise _BIT
     value = item.edited(place // 8 + 1)
@@ -50,7 +52,7 @@ def setbit(item: Item, now: int, at: bytes, bit: bytes) -> Any:
 
 @command(3)
 def getbit(item: Item, now: int, at: bytes) -> Any:
-    place = _place(at)
+    place = _checked(integer(at, _OFFSET), 1, writes=False)
     return _bits(item.string(), place, 1)
 
 
@@ -125,8 +127,7 @@ def _fields(words: tuple[bytes, ...]) -> list[_Field]:
         if kind[:1] not in (b"i", b"u") or not 1 <= bits <= 63 + signed:
             raise _KIND
         place = integer(at.removeprefix(b"#"), _OFFSET) * (bits if at[:1] == b"#" else 1)
-        if place < 0 or place + bits > 8 * VALUE_BYTES_MAX:
-            raise _OFFSET
+        _checked(place, bits, writes=title != b"GET")
         fields.append(_Field(title, signed, bits, place, integer(number[0]) if number else 0, overflow))
     return fields
 

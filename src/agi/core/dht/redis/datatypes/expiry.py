@@ -100,4 +100,4 @@ def _register_ttl_query(name: str, find: Callable[[Item, int], int]) -> None:
 
 
 _register_ttl_query("TTL", lambda item, now: max(0, item.expires - now))
-_register_ttl_query("EXPIRETIME", lambda item, now: item.expires)
+_register_ttl_query("EXPIRETIME", lambda item, now: int(item.expires))

@@ -37,7 +37,7 @@ def set_(item: Item, now: int, value: bytes, *words: bytes) -> Any:
     old = get(item, now) if "GET" in found else None
     if ("NX" in found and item.value is not None) or ("XX" in found and item.value is None):
         return old
-    item.put(value, item.expires if "KEEPTTL" in found else expires or 0)
+    item.put(value if expires is None or expires > now else None, item.expires if "KEEPTTL" in found else expires or 0)
     return old if "GET" in found else OK
 
 

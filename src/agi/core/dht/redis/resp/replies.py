@@ -108,9 +108,14 @@ def write(out: list[bytes], reply: Any, version: int) -> None:
     elif kind is int:
         out.append(_SMALL[reply] if 0 <= reply < 1024 else b":%d\r\n" % reply)
     elif kind is Status:
-        out.append(b"+%b\r\n" % reply.encode())
+        out.append(b"+%b\r\n" % _line(reply))
     else:
         _write_rare(out, reply, version)
+
+
+def _line(text: str) -> bytes:
+    """Encodes a status or an error. It has no length prefix, so a line break would end it early."""
+    return text.replace("\n", " ").replace("\r", " ").encode("utf-8", "surrogateescape")
 
 
 def _write_rare(out: list[bytes], reply: Any, version: int) -> None:
@@ -118,8 +123,7 @@ def _write_rare(out: list[bytes], reply: Any, version: int) -> None:
     if reply is NO_LIST:
         out.append(b"*-1\r\n" if version == 2 else b"_\r\n")
     elif isinstance(reply, RedisError):
-        text = " ".join(str(reply).split("\n")).replace("\r", " ")
-        out.append(b"-%b\r\n" % text.encode("utf-8", "surrogateescape"))
+        out.append(b"-%b\r\n" % _line(str(reply)))
     elif kind is Push:
         _write_all(out, reply, b"*" if version == 2 else b">", version)
     elif kind is EncodedReply:
