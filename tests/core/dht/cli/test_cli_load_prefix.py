@@ -37,10 +37,10 @@ async def test_collections_are_readable_under_a_prefix_without_the_original(ttl_
             for entry in (*whole.parts, whole.entry):
                 item = columns("50%:").pair(entry.key, entry.key, entry.value, ttl_seconds)
                 await client.put(item.key, item.value)
-                missing.add(item)
-            alone.add(item)
+                assert not missing.holds(item)
+            assert alone.holds(item)
             assert "--prefix gives" in columns("x" * 1000).pair("-", whole.entry.key, whole.entry.value).error
-        assert not missing.values(dict.fromkeys) and alone.values(dict.fromkeys).keys() == {"a:hash", "a:list"}
+        assert [item.source for item in alone.held(dict.fromkeys) if item.error] == ["a:hash", "a:list"]
 
         collector = OrphanCollector(cluster.node(0), random.Random(1), 0)
         for _ in range(2):
@@ -51,7 +51,9 @@ async def test_collections_are_readable_under_a_prefix_without_the_original(ttl_
 
 def test_journals_move_and_chunked_manifests_are_refused() -> None:
     chunk = journals.chunk_key("a:b", "0" * 16)
-    assert columns("x:").pair("-", chunk, b"v") == LoadItem("-", journals.chunk_key("x:a:b", "0" * 16), b"v")
+    records = b"\x91\xc4\x01v"
+    assert columns("x:").pair("-", chunk, records) == LoadItem("-", journals.chunk_key("x:a:b", "0" * 16), records)
+    assert columns("x:").pair("-", chunk, b"an application's").key == "x:" + chunk
     assert columns("x:").pair("-", "journal:of mine", b"v").key == "x:journal:of mine"
     manifest = large.packed(large.LargeHead(2, 1, large.new_id("k", "0" * 16)))
     assert "without --prefix" in columns("x:").pair("-", "k", manifest).error

@@ -7,6 +7,7 @@ import gzip
 import io
 import json
 import os
+import random
 import sys
 import time
 from collections.abc import Callable
@@ -512,6 +513,53 @@ def test_load_reports_missing_parts(dht: Any, cluster: Any, tmp_path: Path) -> N
         for order in (stored, stored[::-1], ["t:o/weights"]):  # The last one finds them in the cluster.
             assert load(order).code == 0 and client.get_large("t:o/weights") == bytes(3_000_000)
         client.delete_prefix("t:o/")
+
+
+def _rows(*rows: dict[str, object]) -> bytes:
+    return b"".join(msgspec.json.encode(row) + b"\n" for row in rows)
+
+
+@pytest.mark.parametrize("options", [(), ("--atomic",)])
+def test_an_incomplete_value_does_not_replace_an_intact_one(dht: Any, cluster: Any, options: tuple[str, ...]) -> None:
+    with SyncDHTClient() as client:
+        client.connect(cluster.connect)
+        sessions = SyncSessions(client)
+        sessions.create("whole")
+        sessions.append("whole", [{"text": "x"}] * 100)
+        lines = dht("dump", "session:whole").out.splitlines(keepends=True)
+        client.delete_prefix("session:whole")
+        sessions.create("whole")
+        went = dht("load", "-", *options, stdin=b"".join(lines[1:]))
+        assert went.code != 0 and "1 of its parts are neither in the file nor in the cluster" in went.err
+        assert SyncSessions(client).turns("whole") == []
+        assert dht("load", "-", *options, stdin=b"".join(lines[::-1])).code == 0
+        assert len(SyncSessions(client).turns("whole")) == 100
+        client.delete_prefix("session:whole")
+
+
+def test_atomic_load_reads_the_whole_input(dht: Any, tmp_path: Path) -> None:
+    rows = _rows(*({"key": f"t:all/{i}", "value": random.Random(i).randbytes(2000).hex()} for i in (0, *range(200))))
+    went = dht("load", "--atomic", "-", stdin=rows)
+    assert went.code == 10 and "at most 128 keys" in went.err
+    (tmp_path / "cut.jsonl.gz").write_bytes(gzip.compress(rows)[:200_000])
+    went = dht("load", "--atomic", str(tmp_path / "cut.jsonl.gz"))
+    assert went.code == 10 and "nothing was loaded" in went.err
+    assert dht("dump", "t:all/").out == b""
+
+
+def test_the_addresses_of_redis_ports_are_not_copied(dht: Any) -> None:
+    assert dht("put", "resp:port:n0", "7").code == 0 and dht("dump", "resp:").out == b""
+    assert dht("delete", "resp:port:n0").code == 0
+    went = dht("load", "-", stdin=_rows({"key": "resp:port:n0", "value": "7"}))
+    assert went.code == 0 and "belongs to a Redis port" in went.err and dht("dump", "resp:port:").out == b""
+
+
+def test_ttls_follow_the_clock_of_the_nodes(dht: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    now = time.time()
+    monkeypatch.setattr(time, "time", lambda: now + 300)
+    assert dht("load", "-", stdin=_rows({"key": "t:skew", "value": "v", "expires_at": int(now + 280) * 1000})).code == 0
+    assert 200 < json.loads(dht("dump", "t:skew").out)["ttl_seconds"] <= 281
+    assert dht("delete", "t:skew").code == 0
 
 
 def test_redis_import_keeps_types_and_ttls(dht: Any, tmp_path: Path) -> None:

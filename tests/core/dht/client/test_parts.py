@@ -84,6 +84,18 @@ async def test_each_value_is_yielded_with_its_parts(client: DHTClient, monkeypat
     )
 
 
+async def test_ordinary_keys_among_parts_are_yielded_and_deleted(client: DHTClient) -> None:
+    own = ["a", "journal:2026", "journal:ada:1798362941719602", "journal:" + "z" * 1016, "k", "mem-by:ada", "mem:ada"]
+    own += ["mem:bob", "session-part:1", "session-part:z"]
+    hidden = {"journal::note": b"free", "journal:b:0123456789abcder": b"", "journal:b:0123456789abcdef": b"\x91\xc4\1v"}
+    await client.put_many({**dict.fromkeys(own, b"85"), "mem:bob": b"", **hidden})  # Both values parse as protobuf.
+    await talk(client, "s1", 100)
+    found = [whole async for whole in client.iterate_whole()]
+    assert [whole.entry.key for whole in found] == [*own, "session:s1"] and not any(whole.lacks for whole in found)
+    assert await client.delete_prefix("j") == 3 and await client.delete_prefix("") == 8
+    assert await keys(client) == sorted(hidden)
+
+
 async def test_a_concurrently_replaced_value_is_a_consistent_snapshot(
     client: DHTClient, package: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

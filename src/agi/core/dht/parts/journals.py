@@ -73,6 +73,7 @@ class JournalHead(msgspec.Struct, array_like=True):
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(JournalHead).decode
+_decode_records = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
 def packed(head: JournalHead) -> bytes:
@@ -122,6 +123,19 @@ def chunk_key(key: str, id: str) -> str:
 def named(key: str, head: JournalHead) -> list[str]:
     """Returns the keys of the chunks and indexes that a manifest references directly."""
     return [chunk_key(key, id) for run in head.runs for id in run.ids]
+
+
+def is_part(key: str, value: bytes | None) -> bool:
+    """Returns whether a key under CHUNK_PREFIX is a chunk, an index or an integration's marker. Applications use
+    hexadecimal ids too, such as timestamps, so a key with one is a chunk only if its value is a list of records."""
+    if _CHUNK.fullmatch(key) is None:
+        return key.startswith(CHUNK_PREFIX + ":")
+    if key.endswith((RECORDS, INDEX)):
+        return True
+    try:
+        return value is not None and bool(_decode_records(value))
+    except msgspec.MsgspecError:
+        return False
 
 
 def _named(key: str, value: bytes) -> list[str]:

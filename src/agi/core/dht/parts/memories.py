@@ -51,9 +51,10 @@ def entries(ref: MemoryRef) -> list[str]:
 
 def _named(key: str, value: bytes) -> list[str]:
     try:
-        return entries(MemoryRef.FromString(value))
-    except DecodeError:  # Another application uses the same prefix.
+        ref = MemoryRef.FromString(value)
+    except DecodeError:  # Another application uses the same prefix. Its values may also parse by chance.
         return []
+    return entries(ref) if ref.key and key == f"{HEAD_PREFIX}{part(ref.memory_type)}:{ref.key}" else []
 
 
 def _head(entry: str) -> str | None:

@@ -17,6 +17,9 @@ RESERVED_PREFIXES = {
     "resp:": "the Redis port",
     "vectors:": "the definitions of collections",
 }
+PROCESS_PREFIXES = ("resp:port:", "resp:port-knows-pieces:", "resp:scan:")
+"""The keys with which Redis ports announce themselves and keep their cursors. A copy of the data must not have them,
+or its ports would redirect clients to the original's."""
 _INTERNAL_NAME = re.compile(
     r"journal:(?::|[^:]+:[0-9a-f]{15}[0-9a-frx]$)"
     r"|large:(?:piece|work):"

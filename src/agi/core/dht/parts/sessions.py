@@ -51,9 +51,10 @@ def indexes(session: Session) -> list[str]:
 
 def _named(key: str, value: bytes) -> list[str]:
     try:
-        return named(Session.FromString(value))
-    except DecodeError:  # Another application uses the same prefix.
+        session = Session.FromString(value)
+    except DecodeError:  # Another application uses the same prefix. Its values may also parse by chance.
         return []
+    return named(session) if session.session_id else []
 
 
 def _head(part: str) -> str | None:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import re
 import secrets
-import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from itertools import chain, islice
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
@@ -27,10 +27,12 @@ from agi.core.dht.cli.transfer.missing_parts import (
     resembles_manifest,
     without_manifests,
 )
+from agi.core.dht.cli.transfer.node_time import nodes_clock
 from agi.core.dht.cli.transfer.prefixing import prefixed
 from agi.core.dht.cli.transfer.rows import Columns, LoadItem, joined
 from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, InvalidValue, Unavailable
-from agi.core.dht.parts import declared
+from agi.core.dht.parts import is_part
+from agi.core.dht.parts.reserved import PROCESS_PREFIXES
 from agi.core.dht.queues import backup
 from agi.core.dht.queues.operations import KEYS as QUEUES
 from agi.core.dht.queues.operations import QueueKeys
@@ -64,7 +66,6 @@ class LoadReport:
     skipped: list[tuple[str, str]] = field(default_factory=list)
     stopped: str = ""
     """Why the import stopped early, if it did."""
-    missing: MissingParts = field(default_factory=MissingParts)
     lost: set[str] = field(default_factory=set)
     """The keys of chunks, and of other parts of multi-key values, that could not be stored. A key that references one
     of them is not stored either."""
@@ -97,8 +98,8 @@ def load(
     and CSV or TSV with a header. A single JSON object may also map keys to values. Gzip files are decompressed.
     Numbers, lists and objects are stored as JSON.
 
-    Values may have any size, and large ones are streamed from a directory or a dump. If a multi-key value lacks some
-    parts, as in dumps from older versions, the rest is stored and the value is reported. With --prefix, a large Redis
+    Values may have any size, and large ones are streamed from a directory or a dump. A multi-key value whose parts are
+    not all in the input or in the cluster is reported, and not stored. With --prefix, a large Redis
     collection that has been renamed is refused.
 
     redis://HOST:PORT imports the keys of a Redis server, or of the whole Redis Cluster that it belongs to. Append
@@ -140,6 +141,13 @@ def load(
     if atomic:
         options.warn_unused("--consistency", when="with --atomic, which uses consensus")
     with contextlib.ExitStack() as opened:
+
+        @functools.cache
+        def connect() -> SyncDHTClient:  # As late as possible, so that a refused input creates no store.
+            return opened.enter_context(
+                connected(create=True, request_timeout=REQUEST_TIMEOUT_S, retry_unknown=True, pool_size=2)
+            )
+
         if from_redis:
             if glob is not None or encoding or (key_field, value_field) != ("key", "value"):
                 raise click.BadParameter("--glob, --key-field, --value-field and --encoding do not apply to Redis")
@@ -158,12 +166,11 @@ def load(
         else:
             total = None
             stream = files.stdin() if source == "-" else opened.enter_context(files.open_file(path))
-            items = _from_file(
-                stream, str(path), Columns(key_field, value_field, prefix, output.note, time.time), encoding
-            )
-        client = opened.enter_context(
-            connected(create=True, request_timeout=REQUEST_TIMEOUT_S, retry_unknown=True, pool_size=2)
-        )
+            clock = functools.cache(lambda: nodes_clock(connect()))
+            columns = Columns(key_field, value_field, prefix, output.note, lambda: clock()())
+            items = _from_file(stream, str(path), columns, encoding)
+        client = connect()
+        items = _without_process_keys(items)
         if from_redis and not atomic:
             server.use_trees_if_supported(client)
         progress = opened.enter_context(ProgressBar("loaded", total))
@@ -176,6 +183,14 @@ def load(
     _print_report(report)
     if report.failed or report.stopped or (from_redis and report.skipped):
         raise click.exceptions.Exit(BatchError.exit_code)
+
+
+def _without_process_keys(items: Iterator[LoadItem]) -> Iterator[LoadItem]:
+    for item in items:
+        if item.key.startswith(PROCESS_PREFIXES):
+            output.note(f"ignored: {item.source}: {item.key!r} belongs to a Redis port of the original cluster")
+        else:
+            yield item
 
 
 def _refuse_stored_data(path: Path) -> None:
@@ -195,23 +210,38 @@ def _count_files(directory: Path, pattern: str | None) -> int:
 
 def _store_atomically(client: SyncDHTClient, items: Iterator[LoadItem]) -> LoadReport:
     """Stores all keys in one transaction. Raises InvalidRequest if any is invalid or there are too many."""
-    found = list(islice(items, KEYS_MAX + 1))
-    for item in found:
+    found: dict[str, LoadItem] = {}
+    missing = MissingParts()
+
+    def refuse_invalid(item: LoadItem) -> None:
         if item.error or item.skipped:
             raise InvalidRequest(f"{item.source}: {item.error or item.skipped}: nothing was loaded")
+
+    for item in _readable(items, LoadReport()):
+        refuse_invalid(item)
         if _needs_writer(item):
             limit = f"--atomic requires values of at most {VALUE_BYTES_MAX} bytes that are not split into pieces"
             raise InvalidValue(f"{item.source}: {limit}: nothing was loaded")
+        found[item.key] = item
+        missing.holds(item)
+        if len(found) > KEYS_MAX:
+            raise InvalidRequest(f"--atomic stores at most {KEYS_MAX} keys; got more: nothing was loaded")
+
+    def get_many(keys: Iterable[str]) -> dict[str, bytes | None]:
+        return {key: found[key].value if key in found else client.get(key) for key in keys}
+
+    for item in missing.held(get_many):
+        refuse_invalid(item)
 
     def put(tx: SyncTransaction) -> None:
-        for item in found:
+        for item in found.values():
             if _queue_headed_by(item) is not None:
                 tx.put(item.key, backup.merged(tx.get(item.key), item.value, secrets.token_bytes(8)))
             else:
                 tx.put(item.key, item.value, item.ttl_left())
 
     client.transact(put)
-    return LoadReport(sum(not item.is_part for item in found), sum(len(item.value) for item in found))
+    return LoadReport(sum(not item.is_part for item in found.values()), sum(len(item.value) for item in found.values()))
 
 
 def _print_report(report: LoadReport) -> None:
@@ -293,10 +323,26 @@ def _store(
     report = LoadReport()
     batch: dict[str, LoadItem] = {}
     heads: dict[str, tuple[QueueKeys, LoadItem]] = {}
-    size = 0
-    for item in _readable(items, report):
-        if item.key.startswith(LOCK_PREFIX.decode()):
-            item.skipped = f"{item.key!r} is a lock"
+    missing, size = MissingParts(), 0
+
+    def flush() -> None:
+        nonlocal size
+        if batch:
+            _send(client, batch, report, progress)
+            batch.clear()
+            size = 0
+
+    def in_order() -> Iterator[LoadItem]:
+        for item in _readable(items, report):
+            if item.key.startswith(LOCK_PREFIX.decode()):
+                item.skipped = f"{item.key!r} is a lock"
+            if item.skipped or item.error or not missing.holds(item):
+                yield item
+        flush()
+        if not report.stopped:
+            yield from missing.held(client.get_many)
+
+    for item in in_order():
         if item.skipped:
             report.skipped.append((item.source, item.skipped))
             progress.note(f"skipped: {item.source}: {item.skipped}")
@@ -304,31 +350,24 @@ def _store(
         elif item.error:
             _record_failure(report, progress, item.source, item.error)
         elif _needs_writer(item):
-            if batch:
-                _send(client, batch, report, progress)
-                batch, size = {}, 0
+            flush()
             _send_large(client, item, report, progress)
         elif (queue := _queue_headed_by(item)) is not None:
             heads[item.key] = queue, item
         else:
             # A duplicate key starts a new batch, so that its writes are applied in file order.
-            full = len(batch) >= BATCH_KEYS or size + len(item.value) > BATCH_BYTES or item.key in batch
-            if batch and full:
-                _send(client, batch, report, progress)
-                batch, size = {}, 0
+            if len(batch) >= BATCH_KEYS or size + len(item.value) > BATCH_BYTES or item.key in batch:
+                flush()
             batch[item.key] = item
             size += len(item.value) + len(item.key)
         if not report.stopped and failures_max and len(report.failed) >= failures_max:
             report.stopped = f"{failures_max} failures"
         if report.stopped:
             return report
-    if batch:
-        _send(client, batch, report, progress)
+    flush()
     if not report.stopped:
         for queue, item in heads.values():
             _restore_queue(client, queue, item, report, progress)
-        for source, lacks in report.missing.values(client.get_many).items():
-            _record_failure(report, progress, source, lacks)
     return report
 
 
@@ -384,8 +423,7 @@ def _stop(report: LoadReport, error: Broken) -> None:
 def _put_in_order(client: SyncDHTClient, batch: dict[str, LoadItem], lost: set[str]) -> dict[str, DHTError]:
     """Stores a batch, writing the chunks and other parts of multi-key values before the keys that reference them.
     Returns the error for each failed key. `lost` accumulates the parts that have failed so far."""
-    prefixes = tuple(each.prefix for each in declared())
-    parts = {key: item for key, item in batch.items() if key.startswith(prefixes)}
+    parts = {key: item for key, item in batch.items() if is_part(key, item.value)}
     rest = {key: item for key, item in batch.items() if key not in parts} if parts else batch
     failed = _put(client, parts) if parts else {}
     lost.update(failed)
@@ -443,8 +481,6 @@ def _send(client: SyncDHTClient, batch: dict[str, LoadItem], report: LoadReport,
     stored = [item for key, item in batch.items() if key not in failed]
     report.loaded += (loaded := sum(not item.is_part for item in stored))
     report.bytes += sum(len(item.value) for item in stored)
-    for item in stored:
-        report.missing.add(item)
     progress.advance(loaded)
     names = {key: f"{batch[key].source} ({key})" if key != batch[key].source else key for key in failed}
     if len(failed) > 1 and not stored and len({str(error) for error in failed.values()}) == 1:

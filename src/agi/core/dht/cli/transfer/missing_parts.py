@@ -4,14 +4,13 @@
 from __future__ import annotations
 
 import contextlib
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from agi.core.dht.cli.transfer.rows import LoadItem
 from agi.core.dht.errors import DHTError, InvalidValue
-from agi.core.dht.parts import declared, journals, large, parts_below, parts_of, redis_lists
+from agi.core.dht.parts import is_part, journals, large, parts_below, parts_of, redis_lists
 from agi.core.dht.types import Consistency
 
 if TYPE_CHECKING:
@@ -26,37 +25,36 @@ may outlive their older parts."""
 
 
 class MissingParts:
-    """Tracks the keys that imported values reference (their parts, such as chunks), to find those that were never
-    imported."""
+    """Holds back the imported values whose parts have not all been imported, so that none replaces an intact value."""
 
     def __init__(self) -> None:
-        self._prefixes = tuple(each.prefix for each in declared())
-        self._stored: set[str] = set()
-        self._referenced: dict[str, str] = {}
-        """Maps each referenced key that has not been imported yet, such as a chunk, to the input location of the value
-        that references it."""
+        self._complete: set[str] = set()
+        """The imported parts, with everything below them, that no value has referenced yet."""
+        self._held: dict[str, tuple[LoadItem, list[str]]] = {}
 
-    def add(self, item: LoadItem) -> None:
-        """Records that a key was imported: either a part of a multi-key value, such as a chunk, or a value whose parts
-        must be imported too."""
-        if item.key.startswith(self._prefixes) and self._referenced.pop(item.key, None) is None:
-            self._stored.add(item.key)
-        if item.ttl_seconds is None or item.value.startswith(LASTING_MARKS):
-            for part in referenced_parts(item):
-                if part in self._stored:
-                    self._stored.discard(part)
-                else:
-                    self._referenced[part] = item.source
+    def holds(self, item: LoadItem) -> bool:
+        """Takes the next item, and returns whether it must wait until the end of the import."""
+        self._held.pop(item.key, None)  # The last row of a key wins.
+        parts = referenced_parts(item) if item.ttl_seconds is None or item.value.startswith(LASTING_MARKS) else []
+        unseen = [part for part in parts if part not in self._complete]
+        self._complete.difference_update(parts)
+        if is_part(item.key, item.value):
+            if not unseen:
+                self._complete.add(item.key)
+        elif unseen:
+            self._held[item.key] = item, unseen
+        return item.key in self._held
 
-    def values(self, get_many: Callable[[Iterable[str]], Mapping[str, bytes | None]]) -> dict[str, str]:
-        """Returns an error message, by input location, for each imported value that references keys found in neither
-        the file nor the cluster."""
-        lacking: Counter[str] = Counter()
-        names = list(self._referenced)
-        for first in range(0, len(names), LOOKUP_BATCH):
-            for part, value in get_many(names[first : first + LOOKUP_BATCH]).items():
-                lacking[self._referenced[part]] += value is None
-        return {source: _lacks(count) for source, count in lacking.items() if count}
+    def held(self, get_many: Callable[[Iterable[str]], Mapping[str, bytes | None]]) -> Iterator[LoadItem]:
+        """Yields the items that were held back, with an error if `get_many` does not find all their other parts."""
+        for item, unseen in self._held.values():
+            lacking = 0
+            while unseen:
+                found, unseen = get_many(unseen[:LOOKUP_BATCH]), unseen[LOOKUP_BATCH:]
+                for part, value in found.items():
+                    lacking += value is None
+                    unseen += [] if value is None else referenced_parts(LoadItem("", part, value))
+            yield replace(item, error=_lacks(lacking)) if lacking else item
 
 
 def _lacks(count: int) -> str:

@@ -8,7 +8,7 @@ import contextlib
 import msgspec
 
 from agi.core.dht.errors import InvalidValue
-from agi.core.dht.parts import journals, large, parts_of, redis_lists, redis_trees
+from agi.core.dht.parts import is_part, journals, large, parts_of, redis_lists, redis_trees
 from agi.core.dht.types import KEY_BYTES_MAX
 
 _MOVABLE = (redis_lists.CHUNKS, redis_trees.NODES, journals.CHUNKS)
@@ -21,7 +21,7 @@ def prefixed(prefix: str, key: str, value: bytes) -> str:
     if not prefix:
         return key
     for parts in _MOVABLE:
-        if key.startswith(parts.prefix) and parts.head(key) is not None:
+        if key.startswith(parts.prefix) and parts.head(key) is not None and is_part(key, value):
             return parts.prefix + redis_lists.escaped(prefix) + key.removeprefix(parts.prefix)
     name = prefix + key
     if kind := _immovable_kind(value):

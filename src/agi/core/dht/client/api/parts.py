@@ -8,6 +8,7 @@ import os
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
+from itertools import groupby
 from typing import IO
 
 from agi.core.dht.client.api.base import CallGroup, KeyValueClient, core_of
@@ -15,9 +16,10 @@ from agi.core.dht.client.api.large_values import LargeValues, ValueReader
 from agi.core.dht.client.api.queue_store import ClientQueueStore
 from agi.core.dht.client.api.scan import ScanCursor, next_entries, next_keys, start_scan
 from agi.core.dht.errors import AccessDenied, BatchError, InvalidValue, StorageCorrupt, VersionConflict
-from agi.core.dht.parts import claims_on, declared, is_inner, parts_below, parts_of
+from agi.core.dht.parts import SHARED, claims_on, declared, is_inner, is_part, parts_below, parts_of
 from agi.core.dht.parts.large import MARK, size_of
 from agi.core.dht.parts.reassembly import read_attempts
+from agi.core.dht.protocol.access import prefix_end
 from agi.core.dht.queues.backup import EntryStore, QueueDump, queue_of
 from agi.core.dht.queues.operations import QueueKeys
 from agi.core.dht.runtime.retry import TIMEOUT_S
@@ -90,6 +92,8 @@ class PartsScan:
     """The cursor of `iterate_whole`: the ranges left to scan and the entries already fetched.
 
     Attributes:
+        shared: the ranges left that hold parts but may hold other keys too. Their keys are listed first, and the runs
+            that are not parts move to `spans`.
         queue: the job queue whose keys the scan is passing. Its jobs are read after that, by `dump`.
     """
 
@@ -97,16 +101,21 @@ class PartsScan:
     timeout: float | None
     entries: deque[Entry] = field(default_factory=deque)
     prefix: str = ""
+    shared: deque[ScanCursor] = field(default_factory=deque)
     queue: QueueKeys | None = None
     dump: AsyncIterator[list[tuple[Entry, str]]] | None = None
 
     @property
     def over(self) -> bool:
-        return not (self.entries or self.spans or self.queue)
+        return not (self.entries or self.queue or self.has_pages)
+
+    @property
+    def has_pages(self) -> bool:
+        return bool(self.spans or self.shared)
 
     def has_passed(self, prefix: str) -> bool:
         """Returns whether the scan, which has reached this prefix, has no more keys with it."""
-        return not self.entries[0].key.startswith(prefix) if self.entries else not self.spans
+        return not self.entries[0].key.startswith(prefix) if self.entries else not self.has_pages
 
 
 class PartsCalls(CallGroup):
@@ -159,24 +168,20 @@ class PartsStore:
         """Deletes the keys under a prefix for which `chosen` returns True, and the chunks or other parts that their
         values reference. Returns the number of keys deleted."""
         count = 0
-        for span in self.start_scan(prefix, timeout=timeout).spans:
-            while not span.over:
-                named = {
-                    entry.key: _parts_to_delete(entry)
-                    for entry in await next_entries(self._core, span)
-                    if chosen(entry)
-                }
-                failure: BatchError | None = None
-                try:
-                    count += sum((await self._client.delete_many(named, timeout=timeout)).values())
-                except BatchError as error:
-                    failure = error
-                    for key in error.failed:
-                        del named[key]
-                parts = [part for own in named.values() if not await self._is_claimed(own, timeout) for part in own]
-                await self._delete_parts(parts, timeout)
-                if failure is not None:
-                    raise failure
+        cursor = self.start_scan(prefix, timeout=timeout)
+        while cursor.has_pages:
+            named = {entry.key: _parts_to_delete(entry) for entry in await self._next_page(cursor) if chosen(entry)}
+            failure: BatchError | None = None
+            try:
+                count += sum((await self._client.delete_many(named, timeout=timeout)).values())
+            except BatchError as error:
+                failure = error
+                for key in error.failed:
+                    del named[key]
+            parts = [part for own in named.values() if not await self._is_claimed(own, timeout) for part in own]
+            await self._delete_parts(parts, timeout)
+            if failure is not None:
+                raise failure
         return count
 
     async def _delete_parts(self, parts: list[str], timeout: float | None) -> None:
@@ -206,22 +211,40 @@ class PartsStore:
         return False
 
     def start_scan(self, prefix: str = "", *, timeout: float | None = None) -> PartsScan:
-        """Returns a cursor over the keys under a prefix. It skips the key ranges that hold the chunks and other parts
-        of multi-key values."""
+        """Returns a cursor over the keys under a prefix. It skips the chunks and other parts of multi-key values,
+        unless the prefix selects them."""
         if prefix != "":
             encode_key(prefix)  # A scan would take None for the empty prefix, which matches every key.
         span = replace(start_scan(self._core, prefix, timeout=timeout), wants_manifests=True)
         parts = [encode_key(each.prefix) for each in declared() if not prefix.startswith(each.prefix)]
-        return PartsScan(deque(span.without(parts)), timeout, prefix=prefix)
+        shared = [encode_key(each) for each in SHARED if each.startswith(prefix) and each != prefix]
+        listed = deque(replace(span, low=low, high=prefix_end(low)) for low in shared)
+        return PartsScan(deque(span.without(parts)), timeout, prefix=prefix, shared=listed)
+
+    async def _next_page(self, cursor: PartsScan) -> list[Entry]:
+        """Returns the next entries that are not parts, in key order. There may be none before the end."""
+        if cursor.shared and not (cursor.spans and cursor.spans[0].low < cursor.shared[0].low):
+            cursor.spans.extendleft(reversed(await self._next_runs(cursor.shared[0])))
+            if cursor.shared[0].over:
+                cursor.shared.popleft()
+            return []
+        entries = await self._next_entries(cursor.spans[0])
+        if cursor.spans[0].over:
+            cursor.spans.popleft()
+        hidden = tuple(each for each in SHARED if not cursor.prefix.startswith(each))
+        return [entry for entry in entries if not (entry.key.startswith(hidden) and is_part(entry.key, entry.value))]
+
+    async def _next_runs(self, span: ScanCursor) -> list[ScanCursor]:
+        """Lists a page of keys, and returns the ranges of those that may not be parts."""
+        runs = [list(run) for parts, run in groupby(await next_keys(self._core, span), is_part) if not parts]
+        return [replace(span, low=run[0].encode(), high=run[-1].encode() + b"\0", over=False) for run in runs]
 
     async def next_values(self, cursor: PartsScan) -> list[EntryWithParts]:
         """Returns the next values of the scan, or an empty list at the end."""
         found: list[EntryWithParts] = []
         while not found and not cursor.over:
-            if not cursor.entries and cursor.spans:
-                cursor.entries.extend(await self._next_entries(cursor.spans[0]))
-                if cursor.spans[0].over:
-                    cursor.spans.popleft()
+            if not cursor.entries and cursor.has_pages:
+                cursor.entries.extend(await self._next_page(cursor))
             if cursor.queue is not None and cursor.has_passed(cursor.queue.prefix):
                 found = await self._next_jobs(cursor, cursor.queue)
                 continue

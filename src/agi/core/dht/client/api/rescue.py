@@ -68,6 +68,15 @@ class RescuingPartsStore(PartsStore):
         span.low, span.over = following, following >= end
         return [entry for entry in found.values() if entry is not None]
 
+    async def _next_runs(self, span: ScanCursor) -> list[ScanCursor]:
+        try:
+            return await super()._next_runs(span)
+        except DHTError as error:
+            if not self._is_damage(error):
+                raise
+        rest, span.over = replace(span), True  # Only `_next_entries` gets past the damage.
+        return [rest]
+
     async def _parts(
         self, names: list[str], timeout: float | None, level: Consistency | None = None
     ) -> dict[str, Entry | None]:
