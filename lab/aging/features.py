@@ -160,6 +160,11 @@ async def orphans(client: DHTClient, n: int) -> None:
     if n % 4 == 1:
         await client.put_large(f"orphaned:{n}", bytes(1_100_000))
         await client.delete(f"orphaned:{n}")  # This leaves the chunks to the nodes.
+    if n == 1:  # Enough data that the collectors cannot read it in one reply.
+        await client.open_writer("unfinished").write(bytes(17 << 20))
+        for key in ("replaced:1", "replaced:2", "replaced:3"):
+            await client.put_large(key, bytes(1_100_000))
+            await client.put(key, bytes(3 << 20), ttl_seconds=3 * 3600)
 
 
 @feature

@@ -185,6 +185,7 @@ class Aging:
         generations, steps, scanned = (now - then for now, then in zip(self._counted, before, strict=True))
         found["callbacks per generation"] = steps / generations
         found["scanned records per generation"] = scanned / generations
+        found |= {f"seconds overdue: {name}": late_s for name, late_s in world.nodes["n0"].chores.overdue_s().items()}
         self._samples.append(found)
         gc.collect()  # A simulation disables the automatic collection.
 

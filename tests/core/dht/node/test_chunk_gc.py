@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+from typing import Any
+
 import pytest
 from cluster import Cluster, until
 
-from agi.core.dht import DHTClient
+from agi.core.dht import DHTClient, Unavailable
 from agi.core.dht.node import chunk_gc
-from agi.core.dht.parts.large import CHUNK_PREFIX, MARK, LargeHead, new_id, packed, work_under
+from agi.core.dht.node.orphan_gc import OrphanCollector
+from agi.core.dht.parts.large import CHUNK_PREFIX, MARK, LargeHead, chunks_under, new_id, packed, work_under
 
 GRACE_MS = int(chunk_gc.GRACE_S * 1000)
 
@@ -94,3 +99,67 @@ async def test_a_short_lived_node_remembers_any_number_of_orphans() -> None:
         await cluster.down(0)
         await cluster.up(0)
         assert await sweep(cluster, GRACE_MS) == len(heads)
+
+
+async def test_replacements_that_exceed_one_reply_are_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(chunk_gc, "GRACE_S", 0)
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client()
+        for key in "abc":
+            await store(client, key)
+            await client.put(key, bytes(3 << 20))
+        assert await sweep(cluster, 0) == 15
+
+
+async def test_an_unreadable_key_stops_neither_collector(monkeypatch: pytest.MonkeyPatch) -> None:
+    unreadable, *others = keys = sorted("abc", key=chunks_under)
+    read = OrphanCollector._read
+
+    async def failing(self: OrphanCollector, names: list[str], **options: Any) -> Any:
+        if unreadable in names:
+            raise Unavailable("no replica can read it")
+        return await read(self, names, **options)
+
+    monkeypatch.setattr(OrphanCollector, "_read", failing)
+    monkeypatch.setattr(chunk_gc, "GRACE_S", 0)
+    monkeypatch.setattr(chunk_gc, "READ_KEYS", 1)
+    monkeypatch.setattr("agi.core.dht.node.orphan_gc.PAGE_KEYS", 5)
+    async with Cluster(1, factor=1) as cluster:
+        client, (node,) = await cluster.client(), cluster.living()
+        node.orphans._interval_s = 0
+        for number, chore in enumerate((chunk_gc.NAME, "parts")):
+            for key in keys:
+                await store(client, key, number=number)
+                await client.delete(key)
+            for _ in range(2):
+                with pytest.raises(Unavailable):
+                    await node.chores.run_now(chore)
+            assert node.orphans.deleted == 5 * len(others) * (number + 1)
+
+
+async def test_a_sweep_continues_across_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each process lives only long enough to check three of the eight values."""
+    orphans, left = chunk_gc.ChunkCollector._orphans, [0]
+
+    async def limited(self: chunk_gc.ChunkCollector, values: Any, read_heads: Any) -> Any:
+        left[0] -= read_heads is self._read
+        if left[0] < 0:
+            raise TimeoutError
+        return await orphans(self, values, read_heads)
+
+    monkeypatch.setattr(chunk_gc.ChunkCollector, "_orphans", limited)
+    monkeypatch.setattr(chunk_gc, "PAGE_KEYS", 5)
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client()
+        await asyncio.gather(*(store(client, key) for key in "abcdefgh"))
+        await client.delete_many(list("abcdefgh"))
+        deleted = 0
+        for _ in range(8):
+            left[0] = 3
+            with contextlib.suppress(TimeoutError):
+                await sweep(cluster, GRACE_MS)
+            deleted += cluster.living()[0].orphans.deleted
+            left[0] = 0
+            await cluster.down(0)
+            await cluster.up(0)
+        assert deleted == 40

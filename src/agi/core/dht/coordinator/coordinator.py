@@ -8,7 +8,10 @@ callbacks, so an operation needs neither a task nor a future.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
+
+import msgspec
 
 from agi.core.dht.coordinator.consensus import RegisterProposer
 from agi.core.dht.coordinator.fanout import ReadFanout, WriteFanout
@@ -18,9 +21,9 @@ from agi.core.dht.coordinator.ring_coverage import RingCoverage
 from agi.core.dht.coordinator.scan import Scanner
 from agi.core.dht.coordinator.search import Searcher
 from agi.core.dht.coordinator.writes import WriteGroup, Writes
-from agi.core.dht.errors import from_wire
+from agi.core.dht.errors import Truncated, from_wire
 from agi.core.dht.protocol.hlc import writer_id
-from agi.core.dht.protocol.wire.messages import Op, ReplicaReadReply, ReplicaWriteReply, Request
+from agi.core.dht.protocol.wire.messages import Get, GetReply, Op, ReplicaReadReply, ReplicaWriteReply, Request
 from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.ring import Ring
 from agi.core.dht.ring.topology import Topology
@@ -118,9 +121,29 @@ class Coordinator:
 
 async def replied(start: Callable[[Any, ReplyTo, str], None], request: Request, name: str) -> Any:
     """Sends a request to the node's own coordinator through `start`, and returns the reply. Raises the reply's error,
-    or the first per-key error."""
+    or the first per-key error. Read several keys with `read_records`."""
     reply: Any = await answered(lambda answer: start(request, answer, name))
     errors = getattr(reply, "errors", None)
     if (error := reply.error or (errors[0][1] if errors else None)) is not None:
         raise from_wire(*error)
     return reply
+
+
+async def read_records(coordinator: Callable[[], Coordinator], request: Get, trace: str) -> list[bytes | None]:
+    """Reads keys through the node's own coordinator, in several requests if their values do not fit one reply. Raises
+    the first error."""
+
+    def start(keys: list[bytes], reply_to: ReplyTo) -> None:
+        coordinator().get(msgspec.structs.replace(request, keys=keys), reply_to, trace)
+
+    found: dict[bytes, bytes | None] = {}
+    while left := [key for key in dict.fromkeys(request.keys) if key not in found]:
+        reply: GetReply = await answered(partial(start, left))
+        if reply.error is not None:
+            raise from_wire(*reply.error)
+        found.update(zip(left, reply.records, strict=True))
+        for place, error in reply.errors or ():
+            if error[0] != Truncated.code:
+                raise from_wire(*error)
+            del found[left[place]]
+    return [found[key] for key in request.keys]

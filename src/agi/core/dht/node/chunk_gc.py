@@ -23,8 +23,10 @@ from typing import Any
 
 import xxhash
 
+from agi.core.dht.errors import DHTError
 from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.parts.large import CHUNK_PREFIX, CHUNKS, MARK, head_of
+from agi.core.dht.protocol.formats.chunk_keys import place_of
 from agi.core.dht.protocol.formats.record import HEADER, hlc_of, is_live
 from agi.core.dht.replica.chores import Chore
 from agi.core.dht.runtime.tasks import all_of
@@ -66,22 +68,36 @@ class ChunkCollector:
         self._known: dict[int, tuple[int, int]] = {}
         """By the hash of a value's chunk prefix: when it was first found orphaned, and its key's latest version, which
         a tombstone does not keep for long. A wrong clock only changes the grace period."""
+        self._found: dict[int, tuple[int, int]] = {}
+        """The same for the values that the current sweep has passed."""
+        self._at = 0
+        """Where an interrupted sweep resumes: the first 64 bits of the hash in a chunk's key."""
 
     def start(self) -> None:
         with contextlib.suppress(struct.error):  # The orphans are found again.
-            saved = _ENTRY.iter_unpack(self._node.chores.place(NAME))
-            self._known = {name: (since_ms, version) for name, since_ms, version in saved}
+            orphans = self._known
+            for name, since_ms, version in _ENTRY.iter_unpack(self._node.chores.place(NAME)):
+                if name:
+                    orphans[name] = since_ms, version
+                else:
+                    orphans, self._at = self._found, version
         self._node.chores.add(Chore(NAME, self.sweep, PERIOD_S, PERIOD_S, 0, self._place, parses=True))
 
     def _place(self) -> bytes:
-        """Saves all orphans, so that a short-lived node frees them too. Each takes 24 bytes, and holds over 1 MiB."""
-        return b"".join(_ENTRY.pack(name, *known) for name, known in self._known.items())
+        """Saves all orphans and the progress, so that a short-lived node frees them too. Each takes 24 bytes, and holds
+        over 1 MiB. An entry without a name has the position, and precedes the orphans of the current sweep."""
+        current = [(0, (0, self._at)), *self._found.items()] if self._at or self._found else []
+        return b"".join(_ENTRY.pack(name, *known) for name, known in (*self._known.items(), *current))
 
     async def sweep(self) -> float:
-        """Checks each value of which this node has chunks, and returns the pause before the next sweep. Raises
-        DHTError, TimeoutError."""
-        clock = self._node.clock
-        start, searched_s, seen = _PREFIX, 0.0, set[int]()
+        """Checks each value of which this node has chunks, and returns the pause before the next sweep. It continues an
+        interrupted sweep.
+
+        Raises DHTError, TimeoutError. The error of one group of values is raised after the others have been checked.
+        """
+        clock, searched_s = self._node.clock, 0.0
+        start = b"%b%016x" % (_PREFIX, self._at) if self._at else _PREFIX
+        failure: DHTError | None = None
         while start:
             began = clock.monotonic()
             async with asyncio.timeout(TIMEOUT_S):  # 0xff never occurs in UTF-8.
@@ -89,21 +105,36 @@ class ChunkCollector:
             start = keys[-1] + b"\0" if len(keys) == PAGE_KEYS else b""
             values = [list(chunks) for _, chunks in itertools.groupby(keys, _prefix_of)]
             led = [chunks for chunks in values if any(map(self._node.leads, chunks))]
-            orphans = await self._orphans(led, self._read)
             searched_s += clock.monotonic() - began
-            for chunks, found in orphans:
-                seen.add(name := xxhash.xxh3_64_intdigest(_prefix_of(chunks[0])))
-                since_ms, version = self._known.get(name, (clock.wall_ms(), 0))
-                if version := max(version, found):
-                    self._known[name] = since_ms, version
-                    if abs(clock.wall_ms() - since_ms) >= GRACE_S * 1000:
-                        await self._delete_older(list(filter(self._node.leads, chunks)), version)
+            for first in range(0, len(led), READ_KEYS):
+                began, some = clock.monotonic(), led[first : first + READ_KEYS]
+                try:
+                    orphans = await self._orphans(some, self._read)
+                    searched_s += clock.monotonic() - began
+                    for chunks, version in orphans:
+                        await self._collect(chunks, version)
+                except DHTError as error:
+                    failure = failure or error
+                    self._found |= {name: self._known.pop(name) for name in map(_name_of, some) if name in self._known}
+            if place := place_of(start).removeprefix(_PREFIX):
+                self._at = int(place[:16], 16)
             await asyncio.sleep(0)
-        self._known = {name: known for name, known in self._known.items() if name in seen}
+        self._known, self._found, self._at = self._found, {}, 0
+        if failure is not None:
+            raise failure
         return min(PAUSE_MAX_S, max(PERIOD_S, IDLE_FACTOR * searched_s))
 
+    async def _collect(self, chunks: list[bytes], found: int) -> None:
+        """Notes a value's orphaned chunks with the version of its key, and deletes them after the grace period."""
+        name, now_ms = _name_of(chunks), self._node.clock.wall_ms()
+        since_ms, version = self._found.get(name) or self._known.pop(name, (now_ms, 0))
+        if version := max(version, found):
+            self._found[name] = since_ms, version
+            if abs(now_ms - since_ms) >= GRACE_S * 1000:
+                await self._delete_older(list(filter(self._node.leads, chunks)), version)
+
     async def _orphans(self, values: list[list[bytes]], read_heads: ReadKeys) -> list[tuple[list[bytes], int]]:
-        """Takes the chunks of several values, and returns those of the values that have no writer and no manifest,
+        """Takes the chunks of a few values, and returns those of the values that have no writer and no manifest,
         each with its key's version, or 0."""
         assert CHUNKS.kept_by is not None
         owners = {
@@ -113,17 +144,15 @@ class ChunkCollector:
         }
         now_ms = self._node.clock.wall_ms()
         finished = [work for work, record in (await self._read(list(owners))).items() if not is_live(record, now_ms)]
+        records = await read_heads([owners[work][0] for work in finished])
         orphans = []
-        for first in range(0, len(finished), READ_KEYS):
-            some = finished[first : first + READ_KEYS]
-            records = await read_heads([owners[work][0] for work in some])
-            for work in some:
-                key, chunks = owners[work]
-                stored = record[HEADER:] if (record := records[key]) else b""
-                head = head_of(stored)
-                # What only looks like a manifest is left to the general collector.
-                if head.id != work.rpartition(":")[2] if head else not stored.startswith(MARK):
-                    orphans.append((chunks, hlc_of(record) if record else 0))
+        for work in finished:
+            key, chunks = owners[work]
+            stored = record[HEADER:] if (record := records[key]) else b""
+            head = head_of(stored)
+            # What only looks like a manifest is left to the general collector.
+            if head.id != work.rpartition(":")[2] if head else not stored.startswith(MARK):
+                orphans.append((chunks, hlc_of(record) if record else 0))
         return orphans
 
     async def _delete_older(self, chunks: list[bytes], version: int) -> None:
@@ -144,3 +173,7 @@ class ChunkCollector:
 
 def _prefix_of(chunk: bytes) -> bytes:
     return chunk.rpartition(b":")[0]
+
+
+def _name_of(chunks: list[bytes]) -> int:
+    return xxhash.xxh3_64_intdigest(_prefix_of(chunks[0]))
