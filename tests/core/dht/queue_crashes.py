@@ -18,6 +18,7 @@ from still_time import StillLoop
 
 from agi.core.dht import DHTClient, JobLost, Queue, Transaction
 from agi.core.dht.client.queues import isolation
+from agi.core.dht.protocol.registers.queues import ADDED, AddJobs
 from agi.core.dht.queues import admin
 
 
@@ -160,3 +161,40 @@ async def a_queue_is_used_while_it_is_retired(cluster: Cluster, _: int) -> None:
         job = await user.take(timeout=1)
         assert job is not None and job.body == b"job"
         await job.done()
+
+
+@in_virtual_time()
+async def a_move_into_the_queue_is_interrupted(cluster: Cluster, _: int) -> None:
+    """A sweep or `retry_dead` stalls before one of its steps, while another client moves a different set of jobs."""
+    client, bodies = await cluster.client(), [b"%d" % number for number in range(5)]
+    for source, step in itertools.product(("delayed", "dead"), ("append", "delete")):
+        stalling, other = (client.queue(f"{source} {step}", tries=1) for _ in range(2))
+
+        async def store(jobs: list[bytes], source: str = source, queue: Queue = other) -> None:
+            await queue.add_many(jobs, delay=0.01 * (source == "delayed"))
+            for _ in jobs if source == "dead" else ():
+                await fail_next(queue)
+            await asyncio.sleep(0.1)
+
+        await store(bodies)
+        owner, resume = stalling._adding if step == "append" else stalling._adding.store, asyncio.Event()
+        call, change = getattr(owner, step), stalling._adding.store.change
+
+        async def late(*arguments: Any, call: Any = call, resume: asyncio.Event = resume) -> Any:
+            await resume.wait()
+            return await call(*arguments)
+
+        move = Queue.repair if source == "delayed" else Queue.retry_dead
+        with mock.patch.object(owner, step, late):
+            moving = asyncio.create_task(move(stalling))
+            await asyncio.sleep(0.1)
+            with mock.patch.object(stalling._adding.store, "change", functools.partial(late, call=change)):
+                await other.add(b"last", delay=0.01)
+                await asyncio.sleep(6)
+                for _ in range(ADDED):  # The head record forgets the first addition.
+                    await other._adding.change(AddJobs(other._adding.store.new_id()))
+                await move(other)
+                resume.set()
+                await moving
+        assert sorted(await run_all(other)) == [*bodies, b"last"]
+        assert (await other._adding.head()).swept is None and not (await other.status()).dead

@@ -1,4 +1,5 @@
-"""The head of a queue against a model: random commands, repeated and late ones, movers and workers that die."""
+"""The head of a queue against a model: random commands, repeated and late ones, movers and workers that die, and
+loads."""
 
 from __future__ import annotations
 
@@ -28,6 +29,7 @@ from agi.core.dht.protocol.registers.queues import (
     head_of,
     pack,
 )
+from agi.core.dht.queues.backup import merged
 
 
 class PiecesAndHead:
@@ -85,6 +87,18 @@ class PiecesAndHead:
         self.pieces[piece := self.new_id()] = encode_chunk(list(jobs))
         self.do(AddJobs(self.new_id(), runs=[Segment(len(jobs), PIECE, piece)]))
 
+    def load(self) -> list[bytes]:
+        """Loads the dump of another queue, which has a running job. Returns the dump's jobs."""
+        other = PiecesAndHead(self.rng.getrandbits(32), faults=False)
+        jobs = [other.new_id() for _ in range(40)]
+        for start in range(0, len(jobs), 2):
+            other.add(*jobs[start : start + 2], apart=True)
+        other.take("there", 1)
+        assert other.value is not None
+        self.pieces |= other.pieces
+        self.value = merged(self.value, other.value, self.new_id())
+        return jobs
+
     def job(self, taken: InFlightJob) -> bytes:
         run = taken.run
         return run.members[0] if run.level == MEMBERS else members_of(self.pieces[run.id])[run.start]
@@ -123,7 +137,7 @@ def do_all_jobs(seed: int) -> None:
             store.do(NextJobs(worker, back=unknown))
         return bool(mine)
 
-    for _ in range(max(300, 2400 // batch)):
+    for _ in range(steps := max(300, 2400 // batch)):
         if rng.random() < adding:
             jobs = [store.new_id() + b"x" * rng.choice([10, 300]) for _ in range(rng.randint(1, batch))]
             if added and rng.random() < 0.1:  # Its producer had no answer, and adds it again.
@@ -132,6 +146,8 @@ def do_all_jobs(seed: int) -> None:
             store.add(*jobs, apart=len(jobs) > 20)
         else:
             step(f"w{rng.randrange(6)}")
+        if rng.random() < 4 / steps:
+            added += store.load()
         if rng.random() < 0.01 and held:
             held.pop(dead := rng.choice(list(held)))
             store.do(WorkersLeft([dead]))

@@ -1,4 +1,4 @@
-"""Job queue mutants. Each breaks one of the rules Q1 to Q19 (docs/protocol.md), and must be caught.
+"""Job queue mutants. Each breaks one of the rules Q1 to Q20 (docs/protocol.md), and must be caught.
 
 A model (queue_model.py) catches the bugs in the head record. Those in producers and workers need a simulated cluster or
 a small real one.
@@ -204,11 +204,16 @@ def piece_goes_early() -> AbstractContextManager[Any]:
 def begun_pieces_move() -> AbstractContextManager[Any]:
     """Q5: only untouched chunks move to an index. Here the first one moves too."""
 
-    def careless(held: list[Segment]) -> list[Segment]:
+    def careless(held: list[Segment], _: object) -> list[Segment]:
         first = held[: chunked_list.FOLD]
         return first if len({max(PIECE, run.level) for run in first}) == 1 else []
 
     return mock.patch.object(chunked_list, "_neighbours", careless)
+
+
+def overtaken_chunks_move() -> AbstractContextManager[Any]:
+    """Q5: only untouched chunks move to an index. Here others do, once a load has put jobs in front of them."""
+    return mock.patch.object(QueueHead, "begun_chunks", lambda _: set())
 
 
 def whole_run_replaced() -> AbstractContextManager[Any]:
@@ -364,6 +369,11 @@ def completion_is_not_read() -> AbstractContextManager[Any]:
     return mock.patch.object(Transaction, "get", careless)
 
 
+def swept_keys_are_forgotten() -> AbstractContextManager[Any]:
+    """Q20: a sweep deletes the keys that its predecessor has enqueued. Here it enqueues them again."""
+    return mock.patch.object(QueueSteps, "_delete_swept", mock.AsyncMock())
+
+
 PLANTED: dict[str, tuple[Plant, Catch]] = {
     "worker-unnamed": (worker_unnamed, do_all_jobs),
     "addition-unknown": (addition_unknown, do_all_jobs),
@@ -373,6 +383,8 @@ PLANTED: dict[str, tuple[Plant, Catch]] = {
     "named-before-stored": (named_before_stored, simulated),
     "piece-goes-early": (piece_goes_early, do_all_jobs),
     "begun-pieces-move": (begun_pieces_move, do_all_jobs),
+    "overtaken-chunks-move": (overtaken_chunks_move, do_all_jobs),
+    "swept-keys-are-forgotten": (swept_keys_are_forgotten, crashes.a_move_into_the_queue_is_interrupted),
     "whole-run-replaced": (whole_run_replaced, do_all_jobs),
     "late-writer-deletes": (late_writer_deletes, do_all_jobs),
     "lost-worker-goes-on": (lost_worker_goes_on, stops_in_time),

@@ -105,13 +105,19 @@ class NodeQueueStore:
         await self._known(attempt)
 
     async def scan(self, start: str, end: str, limit: int) -> list[tuple[str, bytes]]:
-        found: list[tuple[str, bytes]] = []
+        page = await self._first_page(start, end, limit)
+        return [(key.decode(), record[HEADER:]) for key, record in zip(page.keys, page.records, strict=True)]
+
+    async def first_key(self, start: str, end: str) -> str | None:
+        page = await self._first_page(start, end, 1, keys_only=True)
+        return page.keys[0].decode() if page.keys else None
+
+    async def _first_page(self, start: str, end: str, limit: int, *, keys_only: bool = False) -> m.ScanReply:
         low = start.encode()
-        while low and len(found) < limit:
-            page = await self._page(low, end.encode(), min(PAGE_KEYS, limit - len(found)))
-            found += [(key.decode(), record[HEADER:]) for key, record in zip(page.keys, page.records, strict=True)]
-            low = page.next
-        return found
+        while True:
+            page = await self._page(low, end.encode(), min(PAGE_KEYS, limit), keys_only=keys_only)
+            if page.keys or not (low := page.next):  # A page is empty if it has only skipped deleted keys.
+                return page
 
     async def count(self, start: str, end: str, most: int) -> int:
         count, low = 0, start.encode()

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from dataclasses import dataclass
+from functools import partial
 
 import msgspec
 import xxhash
 
+from agi.core.dht.errors import TimedOut
 from agi.core.dht.protocol.formats.chunked_list import MEMBERS, PIECE, Segment, decode_index, members_of
 from agi.core.dht.protocol.registers.queues import AddJobs, JobsDue, QueueHead, StoredJob, head_of, job_of, pack
 from agi.core.dht.queues.operations import ID_SIZE, MISSING, RELAY_S, QueueSteps, dead_record_of, enqueued_at, lease_of
@@ -16,6 +18,8 @@ from agi.core.dht.queues.operations import ID_SIZE, MISSING, RELAY_S, QueueSteps
 COUNT_MAX = 10_000
 """Counts of delayed and dead-lettered jobs are capped at this number."""
 READ_JOBS = 500
+SWEEP_WAIT_S, SWEEP_POLL_S = 60.0, 0.1
+"""How long a change of the dead-letter queue waits for the sweep's lease, and how often it asks."""
 RETRY_HORIZON_MS = 3_660_000
 """A retry that is due later than the longest backoff counts as a scheduled job."""
 OLD_S = 86400.0
@@ -41,10 +45,10 @@ class QueueStatus:
 
     Attributes:
         waiting: jobs that are ready to run.
-        delayed: jobs that are not due yet, counted up to 10,000.
+        delayed: jobs with a delay, counted up to 10,000. A due job counts here until a worker asks for a job.
         dead: jobs in the dead-letter queue, counted up to 10,000.
         done: the number of completed jobs. It starts again at 0 after the queue has been empty and unused for a day.
-        oldest_s: how long the next job has been waiting, or 0 if there is none.
+        oldest_s: how long the next job has been waiting or due, or 0 if there is none.
         idle: workers that are waiting for a job.
         running: the jobs that are running.
     """
@@ -87,12 +91,13 @@ async def status(steps: QueueSteps) -> QueueStatus:
         lease = found[keys.worker(worker)]
         return f"{worker} (dead)" if lease is None else lease_of(lease).place
 
+    delayed = await store.count(keys.later, f"{keys.later}~", COUNT_MAX)
     return QueueStatus(
         waiting=head.ready,
-        delayed=await store.count(keys.later, f"{keys.later}~", COUNT_MAX),
+        delayed=delayed,
         dead=await store.count(keys.dead, f"{keys.dead}~", COUNT_MAX),
         done=head.done,
-        oldest_s=await oldest_s(steps, head),
+        oldest_s=await (_overdue_s(steps) if delayed and not head.ready else oldest_s(steps, head)),
         idle=len(head.waiting),
         running=tuple(
             RunningJob(place(taken.worker), max(0, now_ms - taken.since_ms) / 1000, taken.tries) for taken in head.taken
@@ -138,37 +143,85 @@ async def oldest_s(steps: QueueSteps, head: QueueHead) -> float:
     return 0.0 if run is None else max(0, steps.store.wall_ms() - job_of(run.members[0]).added_ms) / 1000
 
 
+async def _overdue_s(steps: QueueSteps) -> float:
+    """Returns how long the first delayed job has been due. It enters the head record only when a worker asks."""
+    due_ms = await steps.next_due_ms()  # A dump stores some waiting jobs under the time 1.
+    return max(0, steps.store.wall_ms() - due_ms) / 1000 if due_ms > 1 else 0.0
+
+
 async def dead_jobs(steps: QueueSteps) -> AsyncIterator[tuple[str, StoredJob, DeadJob]]:
     """Yields each dead-lettered job as (its key, the stored job, its description)."""
-    start = steps.keys.dead
-    while found := await steps.store.scan(start, f"{steps.keys.dead}~", READ_JOBS):
+    async for found in steps.pages(steps.keys.dead, f"{steps.keys.dead}~", READ_JOBS):
         for key, value in found:
             packed, error, died_at = dead_record_of(value)
             job = job_of(packed)
             yield key, job, DeadJob(job.id.hex(), job.body, job.key, job.tries, error, died_at)
-        start = found[-1][0] + "\0"
+
+
+async def _change_dead(
+    steps: QueueSteps, change: Callable[[dict[str, bytes], QueueHead, int], Awaitable[int | None]]
+) -> int:
+    """Passes each page of dead-letter records to `change`, with the head record and a sweep's id, and returns the sum
+    of its results. None means that the sweep was taken over, so the page is read again. Raises TimedOut.
+
+    Each page is read and changed under the sweep's lease, so concurrent calls never get the same job (Q20).
+    """
+    store, start, end, count = steps.store, steps.keys.dead, f"{steps.keys.dead}~", 0
+
+    async def change_page(sweep: int, head: QueueHead) -> None:
+        nonlocal start, count
+        found = dict(await store.scan(start, end, READ_JOBS))
+        if found and (changed := await change(found, head, sweep)) is not None:
+            start, count = max(found) + "\0", count + changed
+
+    until = store.boottime() + SWEEP_WAIT_S
+    while await store.first_key(start, end) is not None:
+        before, answer = start, await steps.change(JobsDue(0, sweeps=True))
+        if answer.sweep:
+            await steps.sweep(answer.now_ms, answer.sweep, partial(change_page, answer.sweep))
+        elif answer.refused:
+            await asyncio.sleep(SWEEP_POLL_S)
+        else:  # An older node does not grant sweeps on request.
+            await change_page(0, await steps.head())
+        if start != before:
+            until = store.boottime() + SWEEP_WAIT_S
+        elif store.boottime() >= until:
+            raise TimedOut(
+                f"another client has been moving this queue's jobs for {SWEEP_WAIT_S:g} s: "
+                f"repeat the call, which has handled {count} dead-lettered jobs"
+            )
+    return count
 
 
 async def retry_dead(steps: QueueSteps) -> int:
     """Moves all dead-lettered jobs back into the queue, and returns how many there were."""
-    count, retried = 0, ""
-    async for key, job, dead in dead_jobs(steps):
-        if key == retried:  # It has already failed again.
-            continue
-        name = xxhash.xxh3_64_digest(f"{key} {dead.died_at}".encode())
-        if key.endswith(MISSING):
-            count += await _retry_missing(steps, key, job, name)
-            continue
-        current = steps.keys.dead_job(job)
-        if key != current:  # A worker up to 0.7.1 wrote this key, and would write it again.
-            await steps.store.put({current: msgspec.msgpack.encode([pack(job), dead.error, dead.died_at])})
-            await steps.store.delete([key])
-        requeued = enqueued_at(msgspec.structs.replace(job, tries=0), steps.store.wall_ms())
-        await steps.mark_retry(requeued)
-        await steps.append([pack(requeued)], name)
-        await steps.store.delete([current])
-        count, retried = count + 1, steps.keys.dead_job(requeued)
-    return count
+    retried: set[str] = set()
+
+    async def retry(found: dict[str, bytes], head: QueueHead, sweep: int) -> int | None:
+        nonlocal retried
+        jobs: dict[str, StoredJob] = {}
+        count = 0
+        for key, value in found.items():
+            if key in retried:  # It has already failed again.
+                continue
+            packed, _, died_at = dead_record_of(value)
+            job = job_of(packed)
+            if key.endswith(MISSING):
+                count += await _retry_missing(steps, key, job, xxhash.xxh3_64_digest(f"{key} {died_at}".encode()))
+                continue
+            current = steps.keys.dead_job(job)
+            if key != current:  # A worker up to 0.7.1 wrote this key, and would write it again.
+                await steps.store.put({current: value})
+                await steps.store.delete([key])
+            jobs[current] = enqueued_at(msgspec.structs.replace(job, tries=0), steps.store.wall_ms())
+        if jobs:
+            await steps.mark_retries(list(jobs.values()))
+            if not await steps.enqueue_stored({key: pack(job) for key, job in jobs.items()}, head, sweep):
+                return None
+            retried = set(map(steps.keys.dead_job, jobs.values()))
+        return count + len(jobs)
+
+    return await _change_dead(steps, retry)
 
 
 async def _retry_missing(steps: QueueSteps, key: str, reference: StoredJob, name: bytes) -> bool:
@@ -188,11 +241,12 @@ async def _retry_missing(steps: QueueSteps, key: str, reference: StoredJob, name
 
 async def drop_dead(steps: QueueSteps) -> int:
     """Deletes all dead-lettered jobs, and returns how many there were."""
-    count = 0
-    async for key, _, _ in dead_jobs(steps):
-        await steps.store.delete([key])
-        count += 1
-    return count
+
+    async def drop(found: dict[str, bytes], *_: object) -> int:
+        await steps.store.delete(list(found))
+        return len(found)
+
+    return await _change_dead(steps, drop)
 
 
 async def repair(steps: QueueSteps, older_than_s: float = OLD_S) -> tuple[int, int]:
@@ -245,7 +299,7 @@ async def retire(steps: QueueSteps) -> QueueStatus:
     if found.delayed or found.dead:
         if head.finished_ms:
             await store.replace(keys.head, value, pack(msgspec.structs.replace(head, finished_ms=0)), None)
-        if found.delayed and not head.sweep_ms(now_ms):
+        if found.delayed and not head.is_swept(now_ms):
             await steps.schedule_sweep()
     elif head.sweep_ms(now_ms):  # A producer may rely on this time, so clear it before another scan (Q8).
         await store.replace(keys.head, value, pack(msgspec.structs.replace(head, due_ms=0, sweeping_until_ms=0)), None)
@@ -254,6 +308,9 @@ async def retire(steps: QueueSteps) -> QueueStatus:
         await store.replace(keys.head, value, pack(msgspec.structs.replace(head, finished_ms=now_ms)), None)
     else:
         await delete_orphans(steps, min(head.finished_ms, now_ms - 1000 * OLD_S) + 1)
+        excuses = await store.list_keys(keys.excuses)
+        if excuses and not (await steps.head()).in_use:  # Otherwise they may belong to new jobs.
+            await _delete_keys(steps, excuses)
         await store.remove(keys.head, value)
     return found
 
@@ -281,7 +338,7 @@ async def delete(steps: QueueSteps) -> None:
         await store.delete([keys.head])
     if (named := await _named(steps)) is not None:  # A producer may have started the queue again.
         await _delete_keys(steps, sorted(set(chunks) - named))
-    for prefix in (keys.relay, f"{keys.prefix}job-done:", f"{keys.prefix}job-spared:"):
+    for prefix in (keys.relay, f"{keys.prefix}job-done:", keys.excuses):
         await _delete_keys(steps, await store.list_keys(prefix))
     if waiting:  # They must register again, or no producer would wake them.
         await steps.wake(waiting)
@@ -297,7 +354,7 @@ async def _named(steps: QueueSteps) -> set[str] | None:
     missing = ""
     while True:
         head = await steps.head()
-        runs = [*head.runs, *(taken.run for taken in head.taken), *(requeued.run for requeued in head.again)]
+        runs = head.segments
         named = set()
         while runs:
             run = runs.pop()

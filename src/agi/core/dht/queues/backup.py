@@ -137,7 +137,7 @@ class QueueDump:
             return None, QueueHead()
 
     async def _first_round(self, head: QueueHead) -> AsyncIterator[Entry]:
-        async for chunk, jobs in self._read(_segments(head)):
+        async for chunk, jobs in self._read(head.segments):
             self._jobs.update(job_of(job).id for job in jobs)
             if chunk is not None:
                 yield replace(chunk, expires_at=None)  # An index chunk gets a TTL once it is expanded.
@@ -146,7 +146,7 @@ class QueueDump:
 
     async def _later_round(self, head: QueueHead) -> AsyncIterator[Entry]:
         """Yields the jobs that are new to the dump. Those in the head record become delayed jobs that are due."""
-        async for _, jobs in self._read(_segments(head)):
+        async for _, jobs in self._read(head.segments):
             for packed in jobs:
                 if (job := job_of(packed)).id not in self._jobs:
                     self._jobs.add(job.id)
@@ -202,7 +202,7 @@ class QueueDump:
         """Returns the first round's head record without its workers, and without chunks that were deleted since."""
         lost: set[bytes] = set()
         if self._missing:  # A chunk is deleted only after the queue has stopped referencing it.
-            lost = self._missing & self._reachable(_segments((await self._head())[1]))
+            lost = self._missing & self._reachable((await self._head())[1].segments)
             self._missing -= lost
         _remove_workers(head)
         head.runs = self._pruned(head.runs)
@@ -227,13 +227,10 @@ class QueueDump:
         return kept
 
 
-def _segments(head: QueueHead) -> list[Segment]:
-    return [*(taken.run for taken in head.taken), *(requeued.run for requeued in head.again), *head.runs]
-
-
 def _remove_workers(head: QueueHead) -> None:
     """Requeues the running jobs without counting an attempt, since their workers do not serve the copy."""
     head.requeue(head.taken)
+    head.swept = None
     head.due_ms = 1 if head.sweeping_until_ms else head.due_ms
     head.taken, head.waiting, head.sweeping_until_ms, head.moves, head.moves_until_ms = [], [], 0, b"", 0
 
@@ -247,7 +244,7 @@ def merged(value: bytes | None, dumped: bytes, name: bytes) -> bytes:
     if value is not None and name in head.added:
         return value
     _remove_workers(other)
-    own = _segments(head)
+    own = head.segments
     inline = {job for run in own for job in run.members}
     stored = {(run.id, run.start + offset) for run in own if run.level == PIECE for offset in range(run.count)}
     indexes = {run.id for run in own if run.level > PIECE}
@@ -275,6 +272,7 @@ def merged(value: bytes | None, dumped: bytes, name: bytes) -> bytes:
             head.reported[place_of(run)] = reported
     head.runs[:0] = [part for run in other.runs for part in missing(run)]
     head.added = [*other.added, *head.added, name][-ADDED:]
+    head.loaded = name
     head.done = max(head.done, other.done)
     head.due_ms = 1 if other.due_ms else head.due_ms
     return _encode(head)

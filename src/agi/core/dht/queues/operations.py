@@ -22,10 +22,11 @@ it has left (Q10).
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import logging
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Protocol
@@ -34,7 +35,7 @@ from urllib.parse import quote, unquote
 import msgspec
 import xxhash
 
-from agi.core.dht.errors import UNREADABLE, InvalidKey, InvalidRequest, InvalidValue
+from agi.core.dht.errors import UNREADABLE, InvalidKey, InvalidRequest, InvalidValue, OutcomeUnknown, Unavailable
 from agi.core.dht.protocol.formats.chunked_list import (
     INLINE_BYTES,
     INLINE_MEMBERS,
@@ -58,13 +59,14 @@ from agi.core.dht.protocol.registers.queues import (
     QueueCommand,
     QueueHead,
     StoredJob,
+    SweptKeys,
     WorkersLeft,
     head_of,
     job_of,
     pack,
 )
 from agi.core.dht.runtime.tasks import all_of, first_of
-from agi.core.dht.types import VALUE_BYTES_MAX, encode_key
+from agi.core.dht.types import KEY_BYTES_MAX, VALUE_BYTES_MAX, encode_key
 
 _log = logging.getLogger("agi.core.dht.queues")
 
@@ -73,6 +75,8 @@ KEYS = "queue:"
 
 BODY_BYTES_MAX = VALUE_BYTES_MAX - 4096
 """Leaves room in the value for the idempotency key and the attempt count."""
+NAME_BYTES_MAX = KEY_BYTES_MAX - 83
+"""Leaves room for the rest of a queue's longest keys, those of delayed jobs and of gRPC workers."""
 ERROR_BYTES = 1000
 """A dead-lettered job's error is truncated to this size."""
 INLINE_JOB_BYTES = 512
@@ -80,6 +84,8 @@ INLINE_JOB_BYTES = 512
 CHUNK_JOBS, JOB_CHUNK_BYTES = 512, 256 * 1024
 ADD_JOBS, ADD_BYTES = 4096, 4 * 1024 * 1024
 """Larger additions are split into several commands."""
+ENTRY_PLACES = 1 << 24
+"""The places that each outbox entry of a transaction has for its delayed jobs. No entry has as many jobs."""
 KEY_S = 86400.0
 """How long an idempotency key is remembered, and a transaction's completion of a job after its acknowledgement."""
 DONE, ADDED, NEW = b"done", b"added", b"new"
@@ -127,7 +133,10 @@ class QueueStore(Protocol):
 
     async def delete(self, keys: Collection[str]) -> None: ...
 
-    async def scan(self, start: str, end: str, limit: int) -> list[tuple[str, bytes]]: ...
+    async def scan(self, start: str, end: str, limit: int) -> list[tuple[str, bytes]]:
+        """Returns the first page of a range, which is limited in bytes too. It is empty only if the range is."""
+
+    async def first_key(self, start: str, end: str) -> str | None: ...
 
     async def count(self, start: str, end: str, most: int) -> int:
         """Counts the keys of a range, up to `most`."""
@@ -246,6 +255,7 @@ class QueueKeys:
         self.outbox = f"{self.prefix}job-outbox:"
         self.relay = f"{self.prefix}job-relay:"
         self.retry = f"{self.prefix}job-retry:"
+        self.excuses = f"{self.prefix}job-spared:"
 
     @classmethod
     def of(cls, key: str) -> tuple[QueueKeys | None, str]:
@@ -260,6 +270,11 @@ class QueueKeys:
         except InvalidKey:  # An unrelated key that happens to have this prefix.
             return None, key + "\0"
         return keys if keys.prefix == prefix else None, prefix[:-1] + ";"  # ";" follows ":".
+
+    def check_length(self) -> None:
+        """Raises InvalidKey if the name is too long for some keys. Workers may still drain such a queue."""
+        if (length := len(self.prefix) - len(KEYS) - 1) > NAME_BYTES_MAX:
+            raise InvalidKey(f"queue name must be at most {NAME_BYTES_MAX} bytes when percent-encoded; got {length}")
 
     def chunk_key(self, chunk: bytes) -> str:
         return f"{self.prefix}piece:{chunk.hex()}"
@@ -277,6 +292,11 @@ class QueueKeys:
         """Returns the key of an outbox entry's lease, which all entries of a transaction share."""
         return self.relay + ":".join(entry.removeprefix(self.outbox).split(":")[:2])
 
+    def first_place(self, entry: str) -> int:
+        """Returns the place of an outbox entry's first job among those of its transaction."""
+        _, _, *number = entry.removeprefix(self.outbox).split(":")
+        return int(number[0], 16) * ENTRY_PLACES if number else 0
+
     def done(self, job: StoredJob) -> str:
         return f"{self.prefix}job-done:{job.id[:ID_SIZE].hex()}"
 
@@ -285,7 +305,7 @@ class QueueKeys:
         return f"{self.dead}{job.id.hex()}:{job.added_ms:013d}"
 
     def spared(self, run: Segment, crash: int) -> str:
-        return f"{self.prefix}job-spared:{run.id.hex()}.{run.start}:{crash}"
+        return f"{self.excuses}{run.id.hex()}.{run.start}:{crash}"
 
 
 class QueueSteps:
@@ -293,9 +313,15 @@ class QueueSteps:
 
     Args:
         attempts: a job is dead-lettered after this many failed attempts.
+
+    Attributes:
+        is_closing: returns whether a sweep should leave its remaining batches to another process.
+        not_idle: is called with a worker's name after a command has removed it from the idle workers.
     """
 
     def __init__(self, store: QueueStore, keys: QueueKeys, attempts: int) -> None:
+        self.is_closing: Callable[[], bool] = bool
+        self.not_idle: Callable[[str], None] = lambda _: None
         self.store = store
         self.keys = keys
         self._attempts = attempts
@@ -316,16 +342,22 @@ class QueueSteps:
         store, now_ms, seeds = self.store, since_ms or self.store.wall_ms(), itertools.count()
         new_id: Callable[[], bytes] = (lambda: xxhash.xxh3_64_digest(name, next(seeds))) if name else store.new_id
         jobs = [StoredJob(new_id(), checked_body(body), added_ms=now_ms) for body in bodies]
+        self.keys.check_length()
+        place = 0
         for part in _parts(jobs, ADD_JOBS, ADD_BYTES):
-            await self._add(part, delay_s, new_id(), since_ms)
+            await self._add(part, delay_s, new_id(), since_ms, place)
+            place += len(part)
 
-    async def add_once(self, body: bytes, delay_s: float, key: str, takeover_s: float = TAKEOVER_S) -> None:
+    async def add_once(
+        self, body: bytes, delay_s: float, key: str, takeover_s: float = TAKEOVER_S, since_ms: int = 0, place: int = 0
+    ) -> None:
         """Adds a job unless one was already added with this idempotency key (Q11).
 
         The producer that creates the key's record adds the job, and the others wait for it. After `takeover_s` one of
         them adds a copy, because that producer may have crashed. The record then decides which copy runs.
         """
         store, record, body = self.store, self.keys.key(key), checked_body(body)
+        self.keys.check_length()
         encode_key(record)
         name = store.new_id()
         known = await store.replace(record, None, NEW + name, KEY_S + delay_s)
@@ -341,13 +373,14 @@ class QueueSteps:
                 known = await store.replace(record, known, ADDED + other, None)
             else:
                 name = other[:ID_SIZE] + store.new_id()
-                known = await store.replace(record, known, NEW + name, None)
+                known = await store.replace(record, known, NEW + name, KEY_S + delay_s)
         try:
-            await self._add([StoredJob(name, body, key, added_ms=store.wall_ms())], delay_s, name)
+            await self._add([StoredJob(name, body, key, added_ms=store.wall_ms())], delay_s, name, since_ms, place)
         except InvalidRequest:  # The head key does not contain a queue.
             await store.remove(record, NEW + name)
             raise
-        await self._elect(record, known, name)
+        with _after_storing():
+            await self._elect(record, known, name)
 
     async def _await_change(self, key: str, value: bytes, seconds: float) -> bytes | None:
         """Polls a key until it no longer has this value, for up to `seconds`. Returns its last value."""
@@ -365,87 +398,96 @@ class QueueSteps:
             known = await self.store.replace(record, known, ADDED + job_id, None)
         return known
 
-    async def _add(self, jobs: list[StoredJob], delay_s: float, name: bytes, since_ms: int = 0) -> list[str]:
-        """Adds jobs, and returns the keys that it wrote for a delay, which starts at `since_ms` or else now."""
+    async def _add(
+        self, jobs: list[StoredJob], delay_s: float, name: bytes, since_ms: int = 0, first_place: int = 0
+    ) -> list[str]:
+        """Adds jobs, and returns the keys that it wrote for a delay, which starts at `since_ms` or else now. Jobs that
+        are due together are ordered by their places, which count from `first_place`."""
         if delay_s <= 0:
             await self.append(list(map(pack, jobs)), name)
             return []
         # Take the start of the delay from the node that will decide its end, so that clock skew cannot stretch it.
         due_ms = (since_ms or await self.now_ms()) + int(delay_s * 1000)
-        marks = [await self.mark_retry(jobs[0], due_ms, delay_s)] if jobs[0].tries else []
+        marks = await self.mark_retries(jobs, due_ms, delay_s) if jobs[0].tries else []
         prefix, unique = f"{self.keys.later}{due_ms:013d}:", name[-4:].hex()  # The key is never reused (Q10).
         items = {
-            f"{prefix}{place:03x}{job.id.hex()}:{unique}": pack(enqueued_at(job, due_ms))
-            for place, job in enumerate(jobs)
+            f"{prefix}{_sortable(place)}{job.id.hex()}:{unique}": pack(enqueued_at(job, due_ms))
+            for place, job in enumerate(jobs, first_place)
         }
-        await self.store.put(items)
-        # Read the head only after storing the jobs, because a sweeper clears the due time before it scans (Q8).
-        head = await self.head()
-        if not 0 < head.due_ms <= due_ms:
-            await self.change(JobsDue(due_ms))
+        with _after_storing() if len(items) > 1 else contextlib.nullcontext():  # A put may fail for only some keys.
+            await self.store.put(items)
+        with _after_storing():
+            # Read the head only after storing the jobs, because a sweeper clears the due time before it scans (Q8).
+            if not 0 < (await self.head()).due_ms <= due_ms:
+                await self.change(JobsDue(due_ms))
         return [*items, *marks]
 
-    async def mark_retry(self, job: StoredJob, due_ms: int = 0, delay_s: float = 0.0) -> str:
-        """Records that a failed job will enter the head record again. Returns the mark's key, which is unique."""
-        key = f"{self.keys.retry}{due_ms:013d}:{job.id.hex()}:{self.store.new_id()[:4].hex()}"
-        await self.store.put({key: b""}, delay_s + RETRY_MARK_S)
-        return key
+    async def mark_retries(self, jobs: list[StoredJob], due_ms: int = 0, delay_s: float = 0.0) -> list[str]:
+        """Records that failed jobs will enter the head record again. Returns the marks' keys, which are unique."""
+        keys = [f"{self.keys.retry}{due_ms:013d}:{job.id.hex()}:{self.store.new_id()[:4].hex()}" for job in jobs]
+        await self.store.put(dict.fromkeys(keys, b""), delay_s + RETRY_MARK_S)
+        return keys
 
-    async def append(self, jobs: list[bytes], name: bytes, sweep: int = 0) -> bool:
-        """Appends encoded jobs, deduplicated by the id `name`. For delayed jobs, `sweep` is the id of the sweep that
-        found them. Returns False, and adds nothing, if that sweep is over."""
-        size = sum(map(len, jobs))
+    async def append(self, jobs: list[bytes], name: bytes, sweep: int = 0, swept: SweptKeys | None = None) -> bool:
+        """Appends encoded jobs, deduplicated by the id `name`. `sweep` is the id of the sweep that found them under the
+        keys `swept`, if any. Returns False, and adds nothing, if that sweep is over."""
+        size, command = sum(map(len, jobs)), partial(AddJobs, name, sweep=sweep, fenced=bool(sweep), swept=swept)
         if 2 * len(jobs) <= INLINE_MEMBERS and 2 * size <= INLINE_BYTES and max(map(len, jobs)) <= INLINE_JOB_BYTES:
-            return not (await self.change(AddJobs(name, jobs, sweep=sweep, fenced=bool(sweep)))).refused
+            return not (await self.change(command(jobs))).refused
         if not self._has_commanded:
             await self.head()  # A command needs read permission and a valid queue, and its refusal would orphan chunks.
         chunks = {self.store.new_id(): part for part in _parts(jobs, CHUNK_JOBS, JOB_CHUNK_BYTES)}
         await self.store.put({self.keys.chunk_key(chunk): encode_chunk(part) for chunk, part in chunks.items()})
         runs = [Segment(len(part), PIECE, chunk) for chunk, part in chunks.items()]
-        return not (await self.change(AddJobs(name, runs=runs, sweep=sweep, fenced=bool(sweep)))).refused
+        return not (await self.change(command(runs=runs))).refused
 
     # --- the transactional outbox (Q12)
 
     def outbox_entry(self, bodies: Iterable[bytes], delay_s: float, key: str) -> tuple[str, OutboxEntry]:
         """Returns the key and entry that a transaction writes to add jobs. Raises InvalidKey, InvalidValue."""
+        self.keys.check_length()
         if key:
             encode_key(self.keys.key(key))
         store, now_ms = self.store, self.store.wall_ms()
         jobs = [StoredJob(store.new_id(), checked_body(body), key, added_ms=now_ms) for body in bodies]
         return f"{self.keys.outbox}{now_ms:013d}:{store.new_id().hex()}", OutboxEntry(jobs, delay_s)
 
-    async def relay(self, key: str, value: bytes) -> None:
+    async def relay(self, key: str, value: bytes, committed_ms: int | None = None) -> None:
         """Moves the jobs of a committed outbox entry into the queue. A delay starts at the commit, so that two
         processes which relay the entry write the same keys."""
-        entry = outbox_entry_of(value)
-        committed_ms = await self.store.created_ms(key) if entry.delay_s else 0
+        entry, place = outbox_entry_of(value), self.keys.first_place(key)
+        committed_ms = committed_ms or (await self.store.created_ms(key) if entry.delay_s else 0)
         if committed_ms is None:
             return
         for part in _parts(entry.jobs, ADD_JOBS, ADD_BYTES):
             if part[0].key:
-                await self.add_once(part[0].body, entry.delay_s, part[0].key)
+                await self.add_once(part[0].body, entry.delay_s, part[0].key, since_ms=committed_ms, place=place)
             else:
-                await self._add(part, entry.delay_s, part[0].id, committed_ms)
+                await self._add(part, entry.delay_s, part[0].id, committed_ms, place)
+            place += len(part)
         await self.store.remove(key, value)  # Unlike a plain delete, this is ordered after the transaction's intent.
 
     async def relay_committed(self, entries: Mapping[str, OutboxEntry], added_at: float) -> None:
         """Relays the entries of this client's transaction, whose function added the last one at `added_at`. Until
         RELAY_S after that, no other process takes them, so a prompt relay needs no lease."""
         values = {key: entry.encode() for key, entry in entries.items()}
-        ordered = {key: value for key, value in values.items() if not entries[key].delay_s}
         lease, free_s = self.keys.relay_lease(next(iter(entries))), added_at + RENEW_S - self.store.boottime()
+        await self._with_lease(lease, partial(self._relay_all, values, is_first=free_s > 0), free_s=free_s)
 
-        async def relay_all() -> None:
-            delayed = [self.relay(key, value) for key, value in values.items() if key not in ordered]
-            await all_of([self._relay_in_order(ordered, is_first=free_s > 0), *delayed])
+    async def _relay_all(self, entries: Mapping[str, bytes], *, is_first: bool = False) -> None:
+        """Relays a transaction's outbox entries, in order where they have the same delay."""
+        by_delay: dict[float, dict[str, bytes]] = {}
+        for key, value in entries.items():
+            by_delay.setdefault(outbox_entry_of(value).delay_s, {})[key] = value
+        await all_of(self._relay_in_order(group, delay_s, is_first) for delay_s, group in by_delay.items())
 
-        await self._with_lease(lease, relay_all, free_s=free_s)
-
-    async def _relay_in_order(self, entries: Mapping[str, bytes], *, is_first: bool = False) -> None:
-        """Relays a transaction's outbox entries, except for those that another process has relayed meanwhile."""
+    async def _relay_in_order(self, entries: dict[str, bytes], delay_s: float, is_first: bool) -> None:
+        """Relays entries with the same delay, except for those that another process has relayed meanwhile."""
+        # A commit creates its keys at slightly different times. Every relay finds the time of the last entry.
+        committed_ms = await self.store.created_ms(next(reversed(entries))) if delay_s and len(entries) > 1 else None
         for key, value in entries.items():
             if is_first or (await self.store.get([key]))[key] is not None:
-                await self.relay(key, value)
+                await self.relay(key, value, committed_ms)
             is_first = False
 
     async def _with_lease(
@@ -491,18 +533,27 @@ class QueueSteps:
             self._outbox_seen[what] = since = seen.get(what, self.store.boottime())
             return self.store.boottime() - since >= RELAY_S
 
-        start = outbox
-        while found := await self.store.scan(start, f"{outbox}~", SWEEP_JOBS):
-            end = found[-1][0] + "\0"
+        async def relay(transaction: str) -> None:
+            entries: dict[str, bytes] = {}
+            async for page in self.pages(transaction, f"{transaction}~", SWEEP_JOBS):
+                entries.update(page)
+            await self._relay_all(entries)
+
+        async for found in self.pages(outbox, f"{outbox}~", SWEEP_JOBS):
             # An entry is created by the commit, which may be long after the time in its key.
-            old = set(await self.store.older(start, end, await self.now_ms() - 1000 * RELAY_S))
-            for lease, pairs in itertools.groupby(found, lambda pair: self.keys.relay_lease(pair[0])):
-                entries = dict(pairs)
-                if any(key in old or is_overdue(key) for key in entries):
-                    heartbeat, relay = (await self.store.get([lease]))[lease], partial(self._relay_in_order, entries)
+            old = set(await self.store.older(found[0][0], found[-1][0] + "\0", await self.now_ms() - 1000 * RELAY_S))
+            for lease, keys in itertools.groupby((key for key, _ in found), self.keys.relay_lease):
+                if any(key in old or is_overdue(key) for key in keys):
+                    heartbeat = (await self.store.get([lease]))[lease]
                     if heartbeat is None or is_overdue(heartbeat):
-                        await self._with_lease(lease, relay, stale=heartbeat)
-            start = end
+                        transaction = outbox + lease.removeprefix(self.keys.relay)
+                        await self._with_lease(lease, partial(relay, transaction), stale=heartbeat)
+
+    async def pages(self, start: str, end: str, limit: int) -> AsyncIterator[list[tuple[str, bytes]]]:
+        """Yields the keys and values of a range, up to `limit` at a time."""
+        while start < end and (found := await self.store.scan(start, end, limit)):
+            yield found
+            start = found[-1][0] + "\0"
 
     # --- workers
 
@@ -562,6 +613,7 @@ class QueueSteps:
     async def end_committed(self, job: LoadedJob) -> bool:
         """Acknowledges a job that a transaction has completed. Returns whether it was still assigned to the worker."""
         if (await self.change(NextJobs(job.worker, ends=[job.claim]))).lost:
+            await self.store.delete([self.keys.dead_job(job.stored)])  # Its last attempt may have just timed out.
             return False
         if job.stored.key:
             await self.mark_done(job.stored)
@@ -585,7 +637,8 @@ class QueueSteps:
             written = await self._add([requeued], delay_s, self.store.new_id())
         if await self._remove_job(job.worker, job.claim):
             return True
-        if (await self.head()).was_deleted_since(before):  # The deletion may have missed these keys.
+        # A deletion of the queue, or a transaction that has just completed the job, may have missed these keys.
+        if (await self.head()).was_deleted_since(before) or await self.is_committed(job.stored):
             await self.store.delete(written)
         return False
 
@@ -706,6 +759,8 @@ class QueueSteps:
         """Applies a command to the head record, and schedules the follow-up work that its reply asks for."""
         answer = await self.store.change(self.keys.head, command)
         self._has_commanded = True
+        if isinstance(command, NextJobs) and (answer.taken or not command.waits):
+            self.not_idle(command.worker)
         if answer.wake:
             self.store.later(self.wake(answer.wake))
         if answer.gone and not isinstance(command, IndexRead | ChunkStored):
@@ -738,19 +793,29 @@ class QueueSteps:
         if (await self.change(IndexRead(index, decode_index(value)))).gone:
             self.store.later(self.store.put({key: value}, INDEX_STAYS_S))
 
-    async def sweep(self, now_ms: int, name: int = 0) -> None:
+    async def sweep(
+        self, now_ms: int, name: int = 0, first: Callable[[QueueHead], Awaitable[object]] | None = None
+    ) -> None:
         """Sweeps for delayed jobs and enqueues those that are due. `name` is the sweep's id, if the head record
-        assigned it. The sweep stops if another client has taken it over, or if the queue was deleted."""
+        assigned it. The sweep stops if another client has taken it over, or if the queue was deleted.
+
+        Args:
+            first: other work that needs the sweep's lease. It gets the head record.
+        """
         later = self.keys.later
 
         async def sweep() -> None:
+            head = await self.head()
+            if head.swept is not None:
+                await self._delete_swept(head.swept)
+            if first is not None:
+                await first(head)
             while found := await self.store.scan(later, f"{later}{now_ms + 1:013d}", SWEEP_JOBS):
-                keys = [key for key, _ in found]
-                addition = xxhash.xxh3_64_digest(" ".join(keys).encode())  # The same in another sweep.
-                if not await self.append([value for _, value in found], addition, name):
+                if not await self.enqueue_stored(dict(found), head, name):
                     return
-                await self.store.delete(keys)
-            await self.change(JobsDue(await self._next_due_ms(), name))
+                if self.is_closing():
+                    break
+            await self.change(JobsDue(await self.next_due_ms(), name))
 
         async def keep() -> None:
             while True:
@@ -759,14 +824,51 @@ class QueueSteps:
 
         await first_of(sweep(), keep())
 
+    async def enqueue_stored(self, jobs: dict[str, bytes], head: QueueHead, sweep: int) -> bool:
+        """Moves encoded jobs from their keys into the queue, exactly once even if the caller stops halfway (Q20).
+        Returns False, and moves nothing, if the caller's sweep is over."""
+        # The id is the same in another sweep, because an older node does not record the keys.
+        addition = xxhash.xxh3_64_digest(" ".join(jobs).encode() + head.loaded)
+        swept = SweptKeys(min(jobs), max(jobs), list(map(_hash_of, jobs))) if sweep else None
+        if not await self.append(list(jobs.values()), addition, sweep, swept):
+            return False
+        await self.store.delete(list(jobs))
+        return True
+
+    async def _delete_swept(self, swept: SweptKeys) -> None:
+        """Deletes the keys of a batch that an interrupted sweep has already enqueued."""
+        hashes = set(swept.hashes)
+        async for found in self.pages(swept.first, swept.last + "\0", SWEEP_JOBS):
+            if keys := [key for key, _ in found if _hash_of(key) in hashes]:
+                await self.store.delete(keys)
+
     async def schedule_sweep(self) -> None:
         """Sets the due time in the head record, for a producer that crashed after storing a delayed job."""
-        if due_ms := await self._next_due_ms():
+        if (due_ms := await self.next_due_ms()) and not 0 < (await self.head()).due_ms <= due_ms:
             await self.change(JobsDue(due_ms))
 
-    async def _next_due_ms(self) -> int:
-        following = await self.store.scan(self.keys.later, f"{self.keys.later}~", 1)
-        return time_of(following[0][0], self.keys.later) if following else 0
+    async def next_due_ms(self) -> int:
+        """Returns when the first delayed job is due, or 0 if there is none."""
+        key = await self.store.first_key(self.keys.later, f"{self.keys.later}~")
+        return 0 if key is None else time_of(key, self.keys.later)
+
+
+@contextlib.contextmanager
+def _after_storing() -> Iterator[None]:
+    """Replaces the errors which claim that nothing was written."""
+    try:
+        yield
+    except Unavailable as error:
+        raise OutcomeUnknown(f"the job may have been added, but a later step failed: {error.message}") from error
+
+
+def _hash_of(key: str) -> int:
+    return xxhash.xxh3_64_intdigest(key.encode())
+
+
+def _sortable(place: int) -> str:
+    """Formats a delayed job's place for its key. Small places have the form that older clients write."""
+    return f"{place:03x}" if place < 1 << 12 else f"g{place:010x}"
 
 
 def time_of(key: str, prefix: str) -> int:

@@ -54,6 +54,7 @@ class Consumer:
         self.worker: QueueWorker | None = None
         self._lease_s = lease_s
         self._worker_lock = asyncio.Lock()
+        steps.not_idle, steps.is_closing = manager.register_again, manager.is_closed
 
     async def take(
         self,
@@ -77,6 +78,7 @@ class Consumer:
                     await self.end(ended)
                 ended = None
             number = worker.new_number()
+            worker.must_register &= not waits
             ends = () if ended is None else (ended.job.claim,)
             try:
                 shared = isolation.is_shared(self)
@@ -97,8 +99,6 @@ class Consumer:
                 self.drop(worker, number)
                 continue
             if job is not None:
-                if answer.ready:
-                    worker.wake()
                 return Delivery(worker, job)
             worker.release(number)
             if answer.sweep:  # Delayed jobs are due, and this client is enqueuing them.
@@ -107,6 +107,8 @@ class Consumer:
                 return None
             if not waits:
                 await worker.listen()
+            if waits and worker.must_register and not halted():  # Another task's command may have come after this one.
+                continue
             if halted() or (waits and not await self._wait(worker, answer, until, halted)):
                 self.manager.later(worker.pass_on())
                 return None
@@ -125,7 +127,6 @@ class Consumer:
 
     async def _share(self, worker: QueueWorker) -> None:
         await self.steps.change(NextJobs(worker.name, shared=True))
-        worker.wake()  # The command has removed the worker from the idle ones.
 
     def interrupt(self) -> None:
         """Wakes all waiting `take` calls."""

@@ -75,6 +75,15 @@ class QueueManager:
             with _errors_logged():
                 task.result()
 
+    def is_closed(self) -> bool:
+        return self.closed
+
+    def register_again(self, name: str) -> None:
+        """Makes one idle task of a worker ask for a job again. All tasks share the worker's place among the idle
+        workers, so the command of one removes it for the others too (Q9)."""
+        if (worker := self.workers.get(name)) is not None and not worker.wake():
+            worker.must_register = True
+
     async def flush(self) -> None:
         """Waits briefly for the background operations, and for those that they start."""
         until = self.core.clock.monotonic() + CLOSE_WAIT_S
@@ -111,6 +120,7 @@ class QueueWorker:
         manual: those of them that the application got from `take`.
         ended: whether it has stopped taking jobs.
         lost: whether its lease expired before it could be renewed.
+        must_register: whether it was removed from the idle workers while its idle tasks were awaiting replies.
     """
 
     def __init__(self, manager: QueueManager, steps: QueueSteps, lease_s: float) -> None:
@@ -119,6 +129,7 @@ class QueueWorker:
         self.manual: set[int] = set()
         self.ended = False
         self.lost = False
+        self.must_register = False
         self._manager = manager
         self._clock = manager.core.clock
         self._rng = manager.core.rng

@@ -11,7 +11,7 @@ positions, so a segment still identifies its elements after other clients have r
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 
 import msgspec
 
@@ -124,10 +124,11 @@ def open_index(runs: list[Segment], index: bytes, held: list[Segment]) -> bool:
     return False
 
 
-def excess(runs: list[Segment]) -> list[Segment]:
+def excess(runs: list[Segment], pinned: Callable[[], Container[bytes]] = tuple) -> list[Segment]:
     """Returns the segments that should move out of the list's head record to keep it small: one inline segment, or
-    adjacent segments for an index chunk. Empty if the head is small enough."""
-    if len(runs) >= 2 * ENDS + FOLD and (many := _neighbours(runs)):
+    adjacent segments for an index chunk. Empty if the head is small enough. `pinned` returns the chunks that must
+    stay out of an index."""
+    if len(runs) >= 2 * ENDS + FOLD and (many := _neighbours(runs, pinned())):
         return many
     inline = [run for run in runs if run.level == MEMBERS]
     sizes = [sum(map(len, run.members)) for run in inline]
@@ -136,13 +137,16 @@ def excess(runs: list[Segment]) -> list[Segment]:
     return []
 
 
-def _neighbours(runs: list[Segment]) -> list[Segment]:
+def _neighbours(runs: list[Segment], pinned: Container[bytes]) -> list[Segment]:
     """Returns FOLD adjacent segments of one level. Inline segments count as level PIECE, because they become chunks.
 
     Segments near the ends are excluded, because clients that took elements from them may still need their chunks (Q5).
     """
     same: list[Segment] = []
     for run in runs[ENDS:-ENDS]:
+        if run.id in pinned:
+            same = []
+            continue
         if same and max(PIECE, same[-1].level) != max(PIECE, run.level):
             same = []
         same.append(run)

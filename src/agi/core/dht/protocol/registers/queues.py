@@ -8,6 +8,7 @@ Commands may be delivered twice. A duplicate finds the effect of the original an
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypeAlias
 
@@ -92,6 +93,14 @@ class RequeuedJob(NamedTuple):
     tries: int
 
 
+class SweptKeys(msgspec.Struct, array_like=True):
+    """The keys from which a sweep took a batch of jobs: the first, the last, and a hash of each."""
+
+    first: str
+    last: str
+    hashes: list[int]
+
+
 def place_of(run: Segment) -> bytes:
     return run.id + run.start.to_bytes(8)
 
@@ -115,6 +124,9 @@ class QueueHead(msgspec.Struct, array_like=True):
             it, and an older node drops it (Q18).
         reported: the `InFlightJob.reported` of requeued jobs, by place. An older node drops it, so that those attempts
             count as crashes.
+        swept: the keys of the last batch that a sweep has added, until a sweep completes. They may still exist, so the
+            next sweep deletes them first (Q20). An older node drops it.
+        loaded: the id of the last load of a dump, which may have restored keys that were swept before.
     """
 
     runs: list[Segment] = []
@@ -131,6 +143,8 @@ class QueueHead(msgspec.Struct, array_like=True):
     sweep: int = 0
     finished_ms: int = 0
     reported: dict[bytes, int] = {}
+    swept: SweptKeys | None = None
+    loaded: bytes = b""
 
     @property
     def in_use(self) -> bool:
@@ -141,6 +155,17 @@ class QueueHead(msgspec.Struct, array_like=True):
     def ready(self) -> int:
         """The number of waiting jobs."""
         return len(self.again) + count_of(self.runs)
+
+    @property
+    def segments(self) -> list[Segment]:
+        """The segments of all running and waiting jobs."""
+        return [*(taken.run for taken in self.taken), *(requeued.run for requeued in self.again), *self.runs]
+
+    def begun_chunks(self) -> set[bytes]:
+        """Returns the chunks from which jobs have been taken (Q5). A load may have put other jobs in front of them."""
+        chunks = [run for run in self.segments if run.level == PIECE]
+        references = Counter(run.id for run in chunks)
+        return {run.id for run in chunks if run.start or references[run.id] > 1}
 
     def is_assigned(self, worker: str, claim: JobClaim) -> bool:
         return any((each.worker, each.claim) == (worker, claim) for each in self.taken)
@@ -169,13 +194,15 @@ class QueueHead(msgspec.Struct, array_like=True):
 class AddJobs(msgspec.Struct, array_like=True, tag="add"):
     """Appends jobs: `jobs` inline, and `runs` in chunks that are already stored. For delayed jobs, `sweep` is the id of
     the sweep that found them, whose deadline is then extended. With `fenced`, any sweep but the latest is refused.
-    Older clients do not set it, because they would delete the refused jobs."""
+    Older clients do not set it, because they would delete the refused jobs. `swept` are the keys that stored the
+    jobs."""
 
     name: bytes
     jobs: list[bytes] = []
     runs: list[Segment] = []
     sweep: int = 0
     fenced: bool = False
+    swept: SweptKeys | None = None
 
 
 class NextJobs(msgspec.Struct, array_like=True, tag="next"):
@@ -254,7 +281,8 @@ class QueueAnswer(msgspec.Struct, array_like=True):
         now_ms: the time at which the command was applied, by the applying process's clock.
         ready: the number of waiting jobs.
         move: segments that the caller must spill to a chunk, under the id `moves`.
-        refused: the jobs were not added, because their sweep was taken over or its queue was deleted.
+        refused: the jobs were not added, because their sweep was taken over or its queue was deleted. For
+            a caller that asked for a sweep, another one is in progress.
     """
 
     taken: list[InFlightJob] = []
@@ -327,6 +355,7 @@ def _add(head: QueueHead, command: AddJobs, now_ms: int, answer: QueueAnswer) ->
             answer.gone += [run.id for run in command.runs]
         return
     head.added = [*head.added[1 - ADDED :], command.name]
+    head.swept = command.swept or head.swept
     if head.sweeping_until_ms and command.sweep and command.sweep == head.sweep:
         head.sweeping_until_ms = now_ms + SWEEP_MS
     if command.jobs:
@@ -349,7 +378,7 @@ def _plan_move(head: QueueHead, name: bytes, now_ms: int, answer: QueueAnswer) -
     inline = sum(run.count for run in head.runs if run.level == MEMBERS)
     if head.moves and head.moves_until_ms > now_ms and inline < 4 * head.moves_jobs:
         return
-    if move := excess(head.runs):
+    if move := excess(head.runs, head.begun_chunks):
         head.moves, head.moves_until_ms, head.moves_jobs = name, now_ms + MOVE_MS, max(inline, INLINE_MEMBERS)
         answer.move, answer.moves = move, name
 
@@ -458,12 +487,13 @@ def _start_sweep(head: QueueHead, now_ms: int, answer: QueueAnswer) -> None:
 def _due(head: QueueHead, command: JobsDue, now_ms: int, answer: QueueAnswer) -> None:
     before = head.due_ms, head.sweeping_until_ms
     if command.sweep and command.sweep == head.sweep:
-        head.sweeping_until_ms = 0
+        head.sweeping_until_ms, head.swept = 0, None
     if command.ms and (not head.due_ms or command.ms < head.due_ms):
         head.due_ms = command.ms
     if head.due_ms and before != (head.due_ms, head.sweeping_until_ms):
         _wake(head, 1, answer)  # An idle worker must set its timer to the due time.
-    if command.sweeps and not head.is_swept(now_ms):
+    answer.refused = command.sweeps and head.is_swept(now_ms)
+    if command.sweeps and not answer.refused:
         _start_sweep(head, now_ms, answer)
 
 
