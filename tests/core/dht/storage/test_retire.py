@@ -1,4 +1,4 @@
-"""Retiring a data directory that is a mount point: its files move to a subdirectory, all or nothing."""
+"""Retiring a data directory that cannot be renamed: its files move to a subdirectory, all or nothing."""
 
 from __future__ import annotations
 
@@ -56,6 +56,25 @@ async def test_mount_point_is_retired_into_a_subdirectory(tmp_path: Path, monkey
     store = await filled(folder)
     await store.set_aside(str(folder / "removed-2"))
     assert sorted(path.name for path in folder.iterdir()) == ["lost+found", "removed-1", "removed-3"]
+
+
+@pytest.mark.parametrize("name", ["backups/keys.jsonl", "node.key", "dht.yaml"])
+async def test_other_files_are_neither_moved_nor_deleted(tmp_path: Path, name: str) -> None:
+    other = tmp_path / "data" / name
+    other.parent.mkdir(parents=True)
+    other.write_text("the only copy")
+    first = await (await filled(tmp_path / "data")).set_aside()
+    await (await filled(tmp_path / "data")).set_aside(first)
+    assert other.read_text() == "the only copy"
+    assert {path.name for path in (tmp_path / "data").iterdir()} == {name.partition("/")[0], "removed-2"}
+
+
+@pytest.mark.posix
+async def test_a_symlink_keeps_leading_to_its_disk(tmp_path: Path) -> None:
+    (disk := tmp_path / "disk").mkdir()
+    (link := tmp_path / "data").symlink_to(disk)
+    await (await filled(link)).set_aside()
+    assert link.is_symlink() and [path.name for path in disk.iterdir()] == ["removed-1"]
 
 
 @pytest.mark.parametrize("moves", [0, 1, 3, 6])

@@ -9,7 +9,6 @@ import contextlib
 import errno
 import json
 import os
-import re
 import socket
 import threading
 import time
@@ -20,7 +19,7 @@ from typing import Any
 from agi.core.dht import system
 from agi.core.dht.local_mode.sharing import share
 from agi.core.dht.storage.dir_lock import in_use
-from agi.core.dht.storage.files import is_system_file
+from agi.core.dht.storage.files import is_database_file, is_system_file
 
 SOCKET = "dht.sock"
 LOCK = "dht.lock"
@@ -31,10 +30,6 @@ WANTED = "dht.wanted"
 """Created by `agi-dht serve` to request a takeover. The local-mode node then exits."""
 LOG = "dht.log"
 OURS = "dht."
-_DATABASE_FILE = re.compile(
-    r"CURRENT|IDENTITY|LOCK|LOG(\.old\.\d+)?|(MANIFEST|OPTIONS)-\d+(\.dbtmp)?|\d+\.(log|sst|dbtmp)"
-    r"|rocksdict-config\.json|known|reserve|values-\d+\.dat"
-)
 RELEASE = "release"
 """The query with which a client announces that it is closing. The reply is whether the node closes the directory."""
 START_S, CLOSE_S = 30.0, 60.0
@@ -73,7 +68,7 @@ def clear_holder(directory: str) -> None:
 
 
 def is_store_file(name: str) -> bool:
-    return name.startswith(OURS) or _DATABASE_FILE.fullmatch(name) is not None
+    return name.startswith(OURS) or is_database_file(name)
 
 
 def other_file(names: Collection[str]) -> str:
