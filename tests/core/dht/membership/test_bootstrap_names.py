@@ -161,6 +161,17 @@ def test_more_nodes_than_expected_are_refused_and_fewer_waited_for() -> None:
     assert "asking to join" in world.rounds(3)["d"]
 
 
+def test_new_nodes_form_no_second_cluster_while_the_old_ones_are_down() -> None:
+    world = pods(4, SERVICE, expected=2)
+    world.names[SERVICE] = lambda asker: [address("a"), address("b")]
+    world.down = {"c", "d"}
+    world.rounds(8, ["a", "b"])
+    complete(world)
+    world.down = {"a", "b"}
+    said = world.rounds(8, ["c", "d"])
+    assert len(origins(world)) == 1 and "has 4 addresses, more than the 2" in str(said)
+
+
 def test_joining_and_restarting_need_no_expected_count() -> None:
     world = pods(3, SERVICE, expected=3)
     complete(world)

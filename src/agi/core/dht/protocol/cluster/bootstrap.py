@@ -131,6 +131,8 @@ class Bootstrap:
         self._hellos: dict[str, Hello] = {}
         self._answers: dict[str, str] = {}
         """The id of the node that replied at each address."""
+        self._heard: set[str] = set()
+        """The addresses at which a node without a cluster has ever replied."""
         self._errors: dict[str, str] = {}
         self._incompatible: set[str] = set()
         """Addresses at which an incompatible node replied. The cluster does not form while there are any, even if other
@@ -268,7 +270,7 @@ class Bootstrap:
                 )
             if len(names) < self._expected:
                 return NotYet(f"found {len(names)} of {self._expected} expected nodes: {shown}", incomplete=True)
-            return None
+            return self._hidden_cluster()
         advice = "set cluster.expected_nodes to how many nodes form the cluster"
         entries = self.addresses
         for entry in entries:
@@ -282,6 +284,21 @@ class Bootstrap:
             )
         if ambiguous and not self._is_listed():
             return _refused(f"the lists of the other nodes have no name that reaches this one from here: {advice}")
+        return None
+
+    def _hidden_cluster(self) -> NotYet | None:
+        """Returns why to wait if a name has more addresses than nodes are expected, and some never replied. A cluster
+        that is being scaled up looks like that to its new nodes while the old ones are down."""
+        for entry in self.addresses:
+            for ipv6 in (False, True):  # A node may have an address of each family, and listen on only one.
+                places = [p for p in self.places(entry) if p.startswith("[") == ipv6 and p not in self._without]
+                silent = [place for place in places if place not in self._heard]
+                if len(places) > self._expected and 0 < len(silent) < len(places):
+                    return NotYet(
+                        f"{entry} has {len(places)} addresses, more than the {self._expected} of "
+                        f"cluster.expected_nodes: waiting for {_listed(silent)}, where a cluster may exist",
+                        incomplete=True,
+                    )
         return None
 
     @property
@@ -371,6 +388,7 @@ class Bootstrap:
         self._errors.pop(address, None)
         self._incompatible.discard(address)
         self._answers[address] = hello.name
+        self._heard.add(address)
         return formed
 
     def _take_hello(self, address: str, hello: Hello) -> StoreTopology | None:
