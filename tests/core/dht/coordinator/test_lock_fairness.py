@@ -9,7 +9,7 @@ import pytest
 from cluster import CLOCK, Cluster, until
 from test_locks import die
 
-from agi.core.dht import ClientClosed, DHTClient, LockHeld
+from agi.core.dht import ClientClosed, DHTClient, LockHeld, OutcomeUnknown
 from agi.core.dht.coordinator.locks import WAKE_S
 from agi.core.dht.locks.acquisition import WATCH_S_MAX
 from agi.core.dht.protocol.wire.messages import LockWait
@@ -71,6 +71,31 @@ async def test_waiters_replace_a_dead_holder_in_order() -> None:
         died = CLOCK.monotonic()
         await asyncio.gather(*await queue_up(cluster, order, 6))
         assert order == [*range(6)] and 2.9 < CLOCK.monotonic() - died < 3.3
+
+
+async def test_new_clients_learn_the_age_of_a_dead_holder_from_the_coordinator() -> None:
+    async with Cluster(8) as cluster:
+        holder, names = await cluster.client(), [f"job{number}" for number in range(6)]
+        for name in names:
+            die(await holder.try_lock(name, ttl=2))
+        await asyncio.sleep(3)
+        for name in names:
+            client = await cluster.client(0, fresh=True, connection_pool_size=1)
+            assert await client.try_lock(name, ttl=2) is not None
+
+
+@pytest.mark.parametrize("timeout", [None, 3])
+async def test_an_acquisition_whose_grants_are_all_late_ends_and_frees_the_lock(timeout: float | None) -> None:
+    async with Cluster(1) as cluster:
+        client, other = await cluster.client(host="far"), await cluster.client()
+        cluster.rule(lambda src, dst, message: [0.9] if dst == "far" else None)
+        with pytest.raises(OutcomeUnknown, match="must be granted within"):
+            async with asyncio.timeout(20):
+                await (
+                    client.try_lock("l", ttl=1) if timeout is None else client.lock("l", ttl=1, timeout=3).__aenter__()
+                )
+        await asyncio.sleep(2)
+        assert not (await other.lock_status("l")).holder
 
 
 @pytest.mark.parametrize("how", ["times out", "is cancelled", "closes its client"])

@@ -134,8 +134,7 @@ class Acquisition:
                         continue
                     version = seen.version
                 try:
-                    if (grant := await self._write_holder(version, self._step_s(until))) is not None:
-                        return grant
+                    return await self._write_holder(version, self._step_s(until))
                 except VersionConflict as conflict:
                     if conflict.version == version:  # The lock is available, but an earlier waiter is next.
                         if not wait or self._left_s(until) <= 0:
@@ -178,8 +177,9 @@ class Acquisition:
             self.attempt = None  # The attempt was conditional on an older version, so it can no longer take effect.
         return None
 
-    async def _write_holder(self, version: int, timeout: float) -> Grant | None:
-        """Writes this holder's record, conditional on `version`. Raises VersionConflict."""
+    async def _write_holder(self, version: int, timeout: float) -> Grant:
+        """Writes this holder's record, conditional on `version`. Raises VersionConflict, and OutcomeUnknown if the
+        reply is too late."""
         sent = self._clock.boottime()
         before = self.attempt
         self.attempt = (version, before[1] if before else sent)
@@ -189,10 +189,12 @@ class Acquisition:
         except (VersionConflict, Unavailable):
             self.attempt = before
             raise
-        if self._clock.boottime() >= sent + holder_s(self._lease_ms):
-            # The reply arrived after the lease expired. The next attempt overwrites this record.
-            self.attempt = (written, sent)
-            return None
+        took_s, limit_s = self._clock.boottime() - sent, holder_s(self._lease_ms)
+        if took_s >= limit_s:
+            self.attempt = (written, sent)  # The next attempt overwrites this record.
+            raise OutcomeUnknown(
+                f"a lock with a ttl of {self._lease_s:g} s must be granted within {limit_s:.3g} s; took {took_s:.3g} s"
+            )
         self.attempt = None
         return Grant(written, sent)
 
@@ -236,10 +238,10 @@ class Acquisition:
         """Cleans up after the caller gave up while the outcome of its write was unknown. Releases the lock if that
         write succeeded; otherwise changes the record's version, so that the write can no longer succeed."""
         assert self.attempt is not None
-        bound_to, sent = self.attempt
+        bound_to, until = self.attempt[0], self._clock.boottime() + self._lease_s
         within_s = min(self._lease_s, STEP_S_MAX)
         # At worst the attempt takes effect later and blocks the lock for one lease.
-        while self._clock.boottime() < sent + self._lease_s:
+        while self._clock.boottime() < until:
             try:
                 seen = await self._store.read_record(self._key, within_s)
                 if seen.version <= bound_to or seen.record.holder == self._holder:
