@@ -203,6 +203,27 @@ def test_pydantic_models_are_decoded_to_their_type(kind) -> None:
     assert kind(Decimal).decode(kind(Decimal).encode(Decimal("0.10"))) == Decimal("0.10")
 
 
+class Aliased(Model):
+    """Like a pydantic model whose field has an alias and a default."""
+
+    @classmethod
+    def model_validate(cls, fields, *, by_name=None):
+        return cls(user_id=fields.get("user_id" if by_name else "userId", 0))
+
+
+@pytest.mark.parametrize("kind", [Json, MessagePack])
+def test_an_aliased_field_keeps_its_value(kind) -> None:
+    assert kind(Aliased).decode(kind(Aliased).encode(Aliased(user_id=7))).fields == {"user_id": 7}
+
+
+def test_json_rejects_what_it_would_alter_in_models_and_numpy_scalars() -> None:
+    numpy = pytest.importorskip("numpy")
+    for value in (b"hello", float("inf"), numpy.float32("nan")):
+        for codec in (Json(Model), Json()):
+            with pytest.raises(InvalidValue, match="JSON cannot represent"):
+                codec.encode(Model(name=value))
+
+
 def test_raw_accepts_only_bytes_and_copies_buffers() -> None:
     buffer = bytearray(b"x")
     stored = RAW.encode(buffer)  # type: ignore[arg-type]

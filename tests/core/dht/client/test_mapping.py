@@ -203,6 +203,18 @@ def test_concurrent_callers_pop_each_value_once_and_agree_on_a_default(nodes: Th
     assert sorted(itertools.chain(*popped)) == keys[:10] and sorted(itertools.chain(*items)) == keys[10:]
 
 
+def test_a_key_error_of_the_codec_is_not_an_absent_key(client: SyncDHTClient) -> None:
+    class Named(Json):
+        def decode(self, data: bytes):
+            return super().decode(data)["name"]
+
+    view = client.map("named:", codec=Named())
+    view["a"] = {}
+    for call in (lambda: view.get("a"), view.popitem):
+        with pytest.raises(InvalidValue, match="the codec raised KeyError"):
+            call()
+
+
 def test_pop_keeps_a_value_that_it_cannot_decode(client: SyncDHTClient) -> None:
     client.put("m:k", b"not json")
     with pytest.raises(InvalidValue):
