@@ -25,9 +25,15 @@ class World:
     """A reader with two witnesses, and a clock."""
 
     def __init__(self) -> None:
-        self.now = 10.0
-        self.kept = CacheEntries(STALE_S, 10_000, lambda: self.now)
+        self.now, self.suspended_s = 10.0, 500.0
+        self.kept = CacheEntries(STALE_S, 10_000, self)
         self.nodes = [Node(), Node()]
+
+    def monotonic(self) -> float:
+        return self.now
+
+    def boottime(self) -> float:
+        return self.now + self.suspended_s
 
     def read(self, version: int) -> None:
         """Reads the value of that version."""
@@ -45,6 +51,19 @@ class World:
 
 def _record(version: int, flags: int = 0, expires_ms: int = 0) -> bytes:
     return pack(KEY, b"" if flags else b"%d" % version, version, 1, expires_ms=expires_ms, flags=flags)
+
+
+def test_a_suspend_ages_the_values_that_were_read_before_it() -> None:
+    world = World()
+    world.read(1)
+    world.prove()
+    reading = world.kept.begin(KEY, 1)
+    world.suspended_s += STALE_S * 1.1
+    assert world.shown is None
+    world.kept.end(reading, _record(1), world.nodes)
+    assert world.shown is None
+    world.read(2)
+    assert world.shown == b"2"
 
 
 def test_value_is_served_while_its_witnesses_respond() -> None:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from agi.core.dht.protocol.formats.record import CUT, FLAGS, HEADER, TOMBSTONE, pack, shrink
 from agi.core.dht.protocol.registers.consensus import Intent, State, ballot, register_of, unvoted
-from agi.core.dht.watch.reconcile import EXPIRED_REREAD_MS, READ_KEYS, SETTLE_S, Reconciler
+from agi.core.dht.watch.reconcile import EXPIRED_REREAD_MS, SETTLE_S, Reconciler
 
 KEY = b"k"
 NODES = ("a", "b", "c")
@@ -24,8 +24,11 @@ class Told:
     def __init__(self) -> None:
         self.events: list[tuple[int, bytes | None]] = []
         self.sets: tuple[tuple[str, ...], ...] | None = (NODES,)
+        self.now_ms = 0
         self.reconciler = Reconciler(
-            lambda key: self.sets, lambda key, version, value: self.events.append((version, value))
+            lambda key: self.sets,
+            lambda key, version, value: self.events.append((version, value)),
+            lambda _: self.now_ms,
         )
 
     def report(self, nodes: str, record: bytes | None, now: float = 0.0, **more: bool) -> None:
@@ -203,18 +206,44 @@ def test_expired_key_that_awaits_its_read_is_rescheduled_ever_less_often(
     assert told.reconciler.to_read(2) == [KEY], "it was still live"
 
 
-def test_read_backlog_is_not_rescanned_after_each_read(told: Told, monkeypatch: pytest.MonkeyPatch) -> None:
-    reconciler, count = told.reconciler, 20 * READ_KEYS
-    for key in map(b"%d".__mod__, range(count)):
-        reconciler.report("a", key, pack(key, b"", 1, 7), 0.0)
-    pending = reconciler.pending()
-    monkeypatch.setattr(reconciler, "is_open", checks := Mock(wraps=reconciler.is_open))
-    while keys := reconciler.to_read(1.0):
-        assert reconciler.any_open(pending, 0.5)
-        for key in keys:
-            reconciler.settled(key, pack(key, b"", 1, 7), 1.0)
-    assert not reconciler.any_open(pending, 0.5) and len(told.events) == count
-    assert checks.call_count <= 2 * count
+@pytest.mark.parametrize("report", [b"", None])
+def test_an_earlier_read_does_not_settle_a_report_without_a_record(told: Told, report: bytes | None) -> None:
+    told.report("a", _put(1), 1.0)
+    told.report("abc", report, 3.0)
+    told.reconciler.settled(KEY, _put(1), began=2.0)
+    assert told.reconciler.to_read(9) == [KEY]
+    told.reconciler.settled(KEY, _put(2), began=4.0)
+    assert told.events[-1] == (2, b"2") and told.reconciler.to_read(9) == []
+
+
+@pytest.mark.parametrize("ended_by", ["a report", "a read"])
+@pytest.mark.parametrize("older", ["votes", "read"])
+def test_catching_up_awaits_the_newest_report(told: Told, older: str, ended_by: str) -> None:
+    first, second = (register_of(KEY, ballot(n, 1), State(n, b"%d" % n)) for n in (1, 2))
+    told.report("a", second, 1.0)
+    told.reconciler.await_reports(2.0)
+    if older == "votes":
+        told.report("bc", first, 3.0)
+    else:
+        told.reconciler.settled(KEY, _put(1), began=1.5)
+    assert told.events == [(1, b"1")] and told.reconciler.awaited and told.reconciler.to_read(3.0) == [KEY]
+    if ended_by == "a report":
+        told.report("bc", second, 4.0)
+    else:
+        told.reconciler.settled(KEY, _put(1), began=4.0)
+    assert not told.reconciler.awaited and not told.reconciler.due
+
+
+def test_a_rescan_does_not_revive_a_forgotten_expiry(told: Told) -> None:
+    record = _put(1, expires_ms=10_000)
+    told.report("ab", record)
+    told.now_ms = 10_000
+    told.reconciler.settled(KEY, shrink(KEY, record), 1.0)
+    told.reconciler.forget(2.0)
+    told.report("abc", record, 3.0)
+    assert told.reconciler.to_read(3.0) == [KEY]
+    told.reconciler.settled(KEY, shrink(KEY, record), 3.0)
+    assert told.events == [(1, b"1"), (1, None)] and told.reconciler.to_read(9) == []
 
 
 def test_deleted_keys_are_forgotten(told: Told) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 from collections.abc import AsyncIterator, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -28,12 +29,14 @@ from agi.core.dht.protocol.wire.messages import (
     Changes,
     Follow,
     Get,
+    GetReply,
     Message,
     ReplicaPut,
     ReplicaRead,
     ReplicaWrite,
 )
 from agi.core.dht.ring import token_bytes
+from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.watch import subscriptions as following
 from agi.core.dht.watch.feeds import FeedPace
@@ -122,6 +125,7 @@ async def test_a_backlog_of_reads_does_not_wait_for_the_timer(
         monkeypatch.setattr(subscription, "tick", lambda now: None)
         monkeypatch.setattr(subscription, "take_changes", lambda node, message: None)
         monkeypatch.setattr(following, "READ_TIMEOUT_S", 30.0)
+        subscription.read_timeout_s = 30.0
         await until(lambda: not subscription.reading)
         await client.delete_many(keys)
         subscription.reconciler.due.update(dict.fromkeys(map(str.encode, keys), 0.0))  # As when they expire.
@@ -440,6 +444,66 @@ async def test_failed_read_of_a_changed_value_is_retried(cluster: Cluster) -> No
         assert (await watch.next(10)).value == b"x" * 100_000
 
 
+@pytest.mark.parametrize(("delay_s", "reads_max"), [(1.5, 1), (12.0, 4)])
+async def test_slow_replies_to_reads_are_accepted(cluster: Cluster, delay_s: float, reads_max: int) -> None:
+    client, writer = await cluster.client(host="watcher", timeout=5), await cluster.client()
+    await writer.put("large", b"1" * 10_000, consistency="ALL")
+    cluster.rule(lambda src, dst, message: [delay_s] if isinstance(message, GetReply) else None)
+    manager = client._core.live().watch_manager
+    async with asyncio.timeout(5 * delay_s), client.copy("large") as copy:
+        assert copy["large"] == b"1" * 10_000
+        before = manager.reads
+        await writer.put("large", b"2" * 10_000, consistency="ALL")
+        await copy.changed()
+        assert copy["large"] == b"2" * 10_000 and manager.reads - before <= reads_max
+
+
+async def test_a_late_reply_does_not_revive_a_forgotten_deletion(cluster: Cluster) -> None:
+    client, writer = await cluster.client(host="watcher"), await cluster.client()
+    async with client.copy("large") as copy:
+        slow = cluster.rule(lambda src, dst, message: [5.0] if isinstance(message, GetReply) else None)
+        await writer.put("large", b"1" * 10_000)
+        await asyncio.sleep(0.5)
+        slow()
+        await writer.delete("large")
+        for _ in range(6):
+            await asyncio.sleep(1)
+            await copy.catch_up()
+        assert not copy.changes
+
+
+async def test_every_task_is_woken_by_a_change_to_a_copy(cluster: Cluster) -> None:
+    client = await cluster.client()
+    async with client.copy("k") as copy:
+
+        async def follow(work_s: float) -> None:
+            while (seen := copy.get("k")) != b"2":
+                await asyncio.sleep(work_s if seen else 0)
+                await copy.changed(5)
+
+        tasks = [asyncio.create_task(follow(work_s)) for work_s in (0, 0, 1)]
+        for value in (b"1", b"2"):
+            await asyncio.sleep(0.3)
+            await client.put("k", value)
+        await asyncio.gather(*tasks)
+        with pytest.raises(TimedOut):
+            await copy.changed(1)
+
+
+async def test_a_cache_serves_no_expired_value_that_it_read_after_a_suspend(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, writer = await cluster.client(), await cluster.client()
+    await writer.put("k", b"1", ttl_seconds=61)
+    boottime = SystemClock().boottime
+    monkeypatch.setattr(SystemClock, "boottime", staticmethod(lambda: boottime() + 60))
+    cluster.pass_time(60_000)
+    async with client.cache("k", max_stale=10) as cache:
+        assert await cache.get("k") == b"1"
+        await asyncio.sleep(1.5)
+        assert await cache.get("k") is None
+
+
 # --- permissions
 
 
@@ -491,6 +555,23 @@ def test_blocking_client_provides_plain_iterators_and_mappings(nodes: ThreadedCl
         assert list(watch) == []
         with pytest.raises(InvalidRequest, match="a watch cannot be copied"):
             watch.__reduce__()
+
+
+def test_every_thread_is_woken_by_a_change_to_a_copy(nodes: ThreadedCluster) -> None:
+    with nodes.client() as client, client.copy("mode") as copy, ThreadPoolExecutor(1) as other:
+        assert copy.is_complete
+        client.put("mode", b"run")
+        copy.changed(10)
+        other.submit(copy.changed, 10).result()
+        with pytest.raises(TimedOut):
+            copy.changed(0.01)
+
+
+def test_blocking_objects_can_be_closed_after_their_client(nodes: ThreadedCluster) -> None:
+    with nodes.client() as client, client.watch("a") as watch, client.copy("a"), client.cache("a"):
+        client.close()
+    with pytest.raises(ClientClosed):
+        watch.next(0.01)
 
 
 async def test_unconnected_client_raises() -> None:

@@ -13,11 +13,12 @@ Rules such as (C2) are in docs/protocol.md.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from math import inf
 from typing import NamedTuple, Protocol
 
 from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS, HEADER, HELD, expires_ms_of
+from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.watch.reconcile import NOTHING, Stamp, is_newer, stamp_of
 
 ENTRY_BYTES = 450
@@ -48,11 +49,13 @@ class InFlightRead:
 
     Attributes:
         newest: the key's newest version that any replica has reported since the read began.
+        suspended_s: how long the client's machine had been suspended in total when the read began.
     """
 
-    __slots__ = ("began", "epoch", "key", "newest")
+    __slots__ = ("began", "epoch", "key", "newest", "suspended_s")
 
-    def __init__(self, key: bytes, began: float, epoch: int) -> None:
+    def __init__(self, key: bytes, began: float, epoch: int, suspended_s: float) -> None:
+        self.suspended_s = suspended_s
         self.key = key
         self.began = began
         self.epoch = epoch
@@ -62,7 +65,7 @@ class InFlightRead:
 class CachedValue(NamedTuple):
     """A value in the client's cache. `witnesses` lists the replicas that returned it and must report later changes, or
     is None if they are unknown. Each is paired with the id of its change subscription, so that a lost subscription is
-    detected. `expires` is when its TTL ends, by the client's clock."""
+    detected. `expires` is when its TTL ends, by the client's clock. `suspended_s` is that of its read."""
 
     value: bytes | None
     stamp: Stamp
@@ -70,6 +73,7 @@ class CachedValue(NamedTuple):
     epoch: int
     witnesses: Sequence[tuple[Witness, int]] | None
     expires: float
+    suspended_s: float
 
 
 class CacheEntries:
@@ -77,14 +81,13 @@ class CacheEntries:
 
     Args:
         max_stale_s: the staleness bound. Reads see every write that was acknowledged longer ago.
-        now: the client's clock.
     """
 
-    def __init__(self, max_stale_s: float, bytes_max: int, now: Callable[[], float]) -> None:
+    def __init__(self, max_stale_s: float, bytes_max: int, clock: Clock) -> None:
         self.max_stale_s = max_stale_s
         self._bytes_max = bytes_max
         self._bytes = 0
-        self._now = now
+        self._now, self._boottime = clock.monotonic, clock.boottime
         self._entries: dict[bytes, CachedValue] = {}
         self._reading: dict[bytes, list[InFlightRead]] = {}
         self._ended: dict[bytes, tuple[float, Stamp, float]] = {}
@@ -99,7 +102,7 @@ class CacheEntries:
         found = self._entries.get(key)
         if found is None:
             return None
-        now = self._now()
+        now = self._boottime() - found.suspended_s  # The monotonic time, plus any suspend since the read.
         since = now - self.max_stale_s
         if found.began >= since:
             return found if now < found.expires else None
@@ -114,7 +117,8 @@ class CacheEntries:
 
     def begin(self, key: bytes, epoch: int) -> InFlightRead:
         """Registers the start of a read. The caller must finish it with `end` or `failed`."""
-        reading = InFlightRead(key, self._now(), epoch)
+        boottime, now = self._boottime(), self._now()
+        reading = InFlightRead(key, now, epoch, boottime - now)
         self._reading.setdefault(key, []).append(reading)
         return reading
 
@@ -162,7 +166,9 @@ class CacheEntries:
         value = None if record is None else record[HEADER:]
         self._bytes += _size(key, value)
         names = None if witnesses is None else [(witness, witness.name) for witness in witnesses]
-        self._entries[key] = CachedValue(value, stamp, reading.began, reading.epoch, names, expires)
+        self._entries[key] = CachedValue(
+            value, stamp, reading.began, reading.epoch, names, expires, reading.suspended_s
+        )
         while self._bytes > self._bytes_max:
             self._drop(next(iter(self._entries)))
 

@@ -37,8 +37,8 @@ class Reassembler:
         self._taken = 0
         self._catch_ups: deque[tuple[int, float]] = deque(maxlen=inbox.most)
         """The calls of `caught_up` that wait for queued events, each with the value that `_taken` must reach."""
-        self._ahead: dict[str, int] = {}
-        """The versions that were delivered before the subscription reported them."""
+        self._ahead: dict[str, tuple[int, float]] = {}
+        """The versions that were delivered before the subscription reported them, each with the time of its read."""
 
     @property
     def full(self) -> bool:
@@ -60,7 +60,7 @@ class Reassembler:
 
     def caught_up(self, since: float) -> None:
         if self._task is None and not self._queue:
-            self._inbox.caught_up(since)
+            self._pass_caught_up(since)
         else:
             self._catch_ups.append((self._taken + len(self._queue), since))
 
@@ -95,7 +95,7 @@ class Reassembler:
                 self._taken += 1
                 await self._deliver(self._queue.take())
                 while self._catch_ups and self._catch_ups[0][0] <= self._taken:
-                    self._inbox.caught_up(self._catch_ups.popleft()[1])
+                    self._pass_caught_up(self._catch_ups.popleft()[1])
                 if self._queue.has_room():
                     self._manager.has_room(self)
         except DHTError as error:
@@ -103,13 +103,21 @@ class Reassembler:
         finally:
             self._task, self._is_queueing = None, bool(self._queue or self._ahead)
 
+    def _pass_caught_up(self, since: float) -> None:
+        """A version that was read before `since` and is still unreported has been deleted in the meantime."""
+        for key in [key for key, (_, read_at) in self._ahead.items() if read_at <= since]:
+            self._inbox.on_change(key.encode(), self._ahead.pop(key)[0], None)
+        self._inbox.caught_up(since)
+
     async def _deliver(self, event: WatchEvent) -> None:
         key, value, version, is_complete = event
         if is_complete:
             self._inbox.complete()
             return
-        ahead = self._ahead.get(key, 0)
+        ahead, _ = self._ahead.get(key, (0, 0.0))
         if version < ahead:
+            if value is None:  # The subscription would not report another deletion after this one.
+                self.catch_up()
             return
         self._ahead.pop(key, None)
         if value is not None:
@@ -119,7 +127,8 @@ class Reassembler:
             if value is None:  # Its deletion is about to be reported.
                 return
             if header:
-                version = self._ahead[key] = hlc_of(header)
+                version = hlc_of(header)
+                self._ahead[key] = version, self._manager.clock.monotonic()
         self._inbox.on_change(key.encode(), version, value)
 
     async def _reassemble(self, key: str, manifest: bytes) -> tuple[bytes, bytes | None]:

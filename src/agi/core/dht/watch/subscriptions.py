@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from math import inf
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from agi.core.dht.errors import (
     DHTError,
@@ -49,6 +49,10 @@ REFUSED_BACKOFF_S = 2.0
 TOOK_EACH = 1024
 """A watching client acknowledges a node's changes after this many keys, half of what may be unacknowledged."""
 READ_TIMEOUT_S = 1.0
+"""The timeout of a watch's reads. It grows while they are slow, up to the client's timeout."""
+READ_TIMEOUT_S_MAX = 60.0
+LATE_REPLY_S = 600.0
+"""How long the reply to a read that has timed out is still accepted. It may be large, and the link slow."""
 DOUBTS_MAX = 4096
 """Maximum number of keys whose reported changes await confirmation by a majority of replicas."""
 GONE_MAX = 4096
@@ -193,23 +197,26 @@ class Subscription:
         wanted: the value of `delivered_until` that a listener is waiting for.
         next_at: when `tick` must next be called.
         reading: the keys with a quorum read in flight.
+        overdue: the keys whose read has timed out but may still be answered, each with the start of the oldest such
+            read.
+        read_timeout_s: the timeout of the next read.
     """
 
     def __init__(self, owner: WatchManager, number: int, start: bytes, end: bytes, timeout_s: float) -> None:
         self.id = number
         self.start, self.end = start, end
         self.listeners: dict[RangeListener, None] = {}
-        self.reconciler = Reconciler(owner.view.replicas, self._deliver)
+        self.reconciler = Reconciler(owner.view.replicas, self._deliver, owner.view.now_ms)
         self.feeds: dict[str, Feed] = {}
         self.begun = False
         self.delivered_until = self.wanted = self.next_at = -inf
         self.reading: set[bytes] = set()
+        self.overdue: dict[bytes, float] = {}
+        self.timeout_s, self.read_timeout_s = timeout_s, READ_TIMEOUT_S
         self._owner = owner
-        self._timeout_s = timeout_s
         self._progress_at = owner.clock.monotonic()
-        self._open: list[bytes] | None = None
-        """Keys whose reported changes must be confirmed before all writes up to `_until` count as delivered."""
-        self._open_at = self._until = 0.0
+        self._until: float | None = None
+        """The next value of `delivered_until`, while the reconciler still awaits keys."""
         self._stopped = False
 
     @property
@@ -363,15 +370,16 @@ class Subscription:
         That requires enough nodes to have sent all earlier changes (W2), and each to be confirmed or ruled out."""
         if self.begun and self.delivered_until >= self.wanted:
             return
-        if self._open is None and self.feeds:
+        if self._until is None and self.feeds:
             proven = sorted(feed.proven if self._counts(feed) else -inf for feed in self.feeds.values())
             until = proven[min(self._owner.spare(len(proven)), len(proven) - 1)]
             if until > self.delivered_until and (until >= self.wanted or not self.begun):
                 self.reconciler.recheck(now)
-                self._open, self._open_at, self._until = self.reconciler.pending(), now, until
-        if self._open is None or self.reconciler.any_open(self._open, self._open_at):
+                self.reconciler.await_reports(until)
+                self._until = until
+        if self._until is None or self.reconciler.awaited:
             return
-        self._open, self.delivered_until = None, self._until
+        self._until, self.delivered_until = None, self._until
         begins, self.begun = not self.begun, True
         for listener in list(self.listeners):
             if begins:
@@ -383,7 +391,7 @@ class Subscription:
         missing = [name for name, feed in self.feeds.items() if not self._counts(feed)]
         if self._stopped or len(missing) <= spare:
             self._progress_at = now
-        elif now > self._progress_at + self._timeout_s:
+        elif now > self._progress_at + self.timeout_s:
             raise Unavailable(f"too few nodes responded to the watch; missing: {', '.join(missing)}")
         self.next_at = min(self.next_at, now)
 
@@ -469,10 +477,27 @@ class Subscription:
             keys = [key for key in reconciler.to_read(now) if key not in self.reading]
             if keys:
                 owner.read(self, keys, now)
+        if self.overdue:
+            undecided = (key for key in self.overdue if key in reconciler.due or key in reconciler.overruled)
+            self.overdue = {key: self.overdue[key] for key in undecided}
         if reconciler.gone:
             proven = sorted(feed.proven for feed in self.feeds.values())
             # A minority of replicas cannot cause an older state to be delivered.
-            reconciler.forget(proven[min(owner.spare(len(proven)), len(proven) - 1)], self.reading)
+            reconciler.forget(proven[min(owner.spare(len(proven)), len(proven) - 1)], self.reading, self.overdue)
+
+    def read_took(self, took_s: float) -> None:
+        """Adapts the timeout of reads to the duration of one that has ended or timed out."""
+        wanted_s = max(2 * took_s, 0.75 * self.read_timeout_s)
+        self.read_timeout_s = max(READ_TIMEOUT_S, min(wanted_s, self.timeout_s, READ_TIMEOUT_S_MAX))
+
+
+class _Read(NamedTuple):
+    """A subscription's quorum read. Unless it is answered by `until`, its keys are read again."""
+
+    subscription: Subscription
+    keys: list[bytes]
+    began: float
+    until: float
 
 
 class WatchManager:
@@ -496,7 +521,8 @@ class WatchManager:
         self._ranges: dict[int, Subscription] = {}
         self._alike: dict[object, dict[Subscription, None]] = {}
         self._of: dict[RangeListener, Subscription] = {}
-        self._reading: dict[int, tuple[Subscription, list[bytes], float]] = {}
+        self._reading: dict[int, _Read] = {}
+        self._overdue: dict[int, _Read] = {}
         self._next_at = inf
 
     def __len__(self) -> int:
@@ -551,6 +577,9 @@ class WatchManager:
             del self._alike[subscription.alike]
         for name in subscription.feeds:
             self.send(name, Unfollow(subscription.id))
+        for reads in (self._reading, self._overdue):
+            for number in [number for number, read in reads.items() if read.subscription is subscription]:
+                del reads[number]
 
     def _fail(self, subscription: Subscription, error: DHTError) -> None:
         listeners = list(subscription.listeners)
@@ -565,7 +594,7 @@ class WatchManager:
             return
         for listener in slow:
             del subscription.listeners[listener]
-        own = Subscription(self, self.number(), subscription.start, subscription.end, inf)
+        own = Subscription(self, self.number(), subscription.start, subscription.end, subscription.timeout_s)
         own.wanted = subscription.wanted
         self.parted += len(slow)
         own.reconciler, own.begun = subscription.reconciler.copy(own._deliver), True
@@ -598,9 +627,7 @@ class WatchManager:
                 self._fail(subscription, error)
             if subscription.begun and subscription.next_at > now and subscription.id in self._ranges:
                 self._join(subscription)
-        for number, (_, _, until) in list(self._reading.items()):
-            if now > until:
-                self._give_up(number, now)
+        self._time_out_reads(now)
         self._next_at = min((each.next_at for each in self._ranges.values()), default=inf)
 
     def wake(self, subscription: Subscription) -> None:
@@ -652,37 +679,49 @@ class WatchManager:
     def read(self, subscription: Subscription, keys: list[bytes], now: float) -> None:
         """Reads these keys at QUORUM, including their tombstones."""
         number = self.number()
-        request = Get(number, Consistency.QUORUM, int(READ_TIMEOUT_S * 1000), keys, dead=True)
-        if self.view.read(request):
+        timeout_s = subscription.read_timeout_s
+        if self.view.read(Get(number, Consistency.QUORUM, int(timeout_s * 1000), keys, dead=True)):
             self.reads += 1
             subscription.reading.update(keys)
-            self._reading[number] = subscription, keys, now + READ_TIMEOUT_S + 0.1
+            self._reading[number] = _Read(subscription, keys, now, now + timeout_s + 0.1)
 
     def take_read(self, reply: GetReply) -> bool:
         """Passes a read's reply to the watch that issued the read. Returns False if no watch is waiting for it."""
-        if reply.id not in self._reading:
+        is_late = reply.id in self._overdue
+        read = (self._overdue if is_late else self._reading).pop(reply.id, None)
+        if read is None:
             return False
-        now = self.clock.monotonic()
-        if reply.error is not None or len(reply.records) != len(self._reading[reply.id][1]):
-            self._give_up(reply.id, now)
+        subscription, keys, began, _ = read
+        now, reconciler, overdue = self.clock.monotonic(), subscription.reconciler, subscription.overdue
+        subscription.read_took(now - began)
+        if not is_late:
+            subscription.reading.difference_update(keys)
+        if reply.error is not None or len(reply.records) != len(keys):
+            for key in () if is_late else keys:
+                reconciler.failed(key, now)
             return True
-        subscription, keys, until = self._reading.pop(reply.id)
-        began = until - READ_TIMEOUT_S - 0.1
-        subscription.reading.difference_update(keys)
         failed = dict(reply.errors or ())
         for place, (key, record) in enumerate(zip(keys, reply.records, strict=True)):
+            if is_late and began < overdue.get(key, inf):
+                continue  # Another read has settled the key, and a deletion may since have been forgotten.
             if place not in failed:
-                subscription.reconciler.settled(key, record, began)
+                overdue.pop(key, None)
+                reconciler.settled(key, record, began)
             elif failed[place][0] != Truncated.code:  # The others stay due.
-                subscription.reconciler.failed(key, now)
+                reconciler.failed(key, now)
         self.wake(subscription)
         subscription.continue_catch_up(now)
-        if len(keys) + len(subscription.reconciler.due) > READ_KEYS and subscription.id in self._ranges:
+        if len(keys) + len(reconciler.due) > READ_KEYS and subscription.id in self._ranges:
             subscription.settle(now)  # One read per tick would work off a backlog at only 5,000 keys per second.
         return True
 
-    def _give_up(self, number: int, now: float) -> None:
-        subscription, keys, _ = self._reading.pop(number)
-        subscription.reading.difference_update(keys)
-        for key in keys:
-            subscription.reconciler.failed(key, now)
+    def _time_out_reads(self, now: float) -> None:
+        """Lets the keys of unanswered reads be read again if they are still due. Whichever reply comes first counts."""
+        for number in [number for number, read in self._reading.items() if now > read.until]:
+            subscription, keys, began, until = self._overdue[number] = self._reading.pop(number)
+            subscription.read_took(until - began)
+            subscription.reading.difference_update(keys)
+            for key in keys:
+                subscription.overdue.setdefault(key, began)
+        for number in [number for number, read in self._overdue.items() if now > read.until + LATE_REPLY_S]:
+            del self._overdue[number]

@@ -11,13 +11,19 @@ from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.wire.messages import Get
 from agi.core.dht.ring.topology import Topology
 from agi.core.dht.ring.transition import JointSet
+from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.watch.reconcile import Sets
 
 
 class ViewForWatches:
-    def __init__(self, cluster: ClusterView) -> None:
-        self._cluster = cluster
+    def __init__(self, cluster: ClusterView, clock: Clock) -> None:
+        self._cluster, self._clock = cluster, clock
         self._joint: Topology | None = None
+        self.clock_was_read()
+
+    def clock_was_read(self) -> None:
+        """Notes that a node has just reported its clock, so `now_ms` need not allow for earlier suspends."""
+        self._suspended_s = self._clock.boottime() - self._clock.monotonic()
 
     @property
     def nodes(self) -> Mapping[str, Remote]:
@@ -40,6 +46,7 @@ class ViewForWatches:
         return epoch == self._cluster.epoch
 
     def now_ms(self, now: float) -> int:
+        now += self._clock.boottime() - self._clock.monotonic() - self._suspended_s
         return physical_ms(max((node.version_at(now) for node in self._cluster.up), default=0))
 
     def replicas(self, key: bytes) -> Sets | None:

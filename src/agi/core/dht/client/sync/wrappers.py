@@ -417,6 +417,11 @@ class SyncTransaction(SyncWrapper[Transaction]):
         self._inner.delete(key)
 
 
+def _close(wrapper: SyncWrapper[Watch | LiveCopy | Cache]) -> None:
+    with contextlib.suppress(ClientClosed):  # Closing the client has already ended the subscription.
+        runner_of(wrapper)(unwrap(wrapper).close())
+
+
 class SyncWatch(SyncWrapper[Watch], Iterator[WatchEvent]):
     """An iterator over the latest state of each key that changes. Returned by `SyncDHTClient.watch`."""
 
@@ -426,7 +431,7 @@ class SyncWatch(SyncWrapper[Watch], Iterator[WatchEvent]):
 
     def close(self) -> None:
         """Ends the watch. Closing twice is harmless."""
-        self._call(self._inner.close())
+        _close(self)
 
     def __next__(self) -> WatchEvent:
         try:
@@ -450,11 +455,16 @@ class SyncLiveCopy(SyncWrapper[LiveCopy], PairedMapping[bytes]):
     Any thread may read it.
     """
 
+    def __init__(self, inner: LiveCopy, call: CoroutineRunner) -> None:
+        super().__init__(inner, call)
+        self._thread = threading.local()
+
     def changed(self, timeout: float | None = None) -> None:
-        """Waits until something has changed since the last call, or since the copy was opened. Raises TimedOut after
-        `timeout` seconds, and the errors of `SyncDHTClient.watch`.
+        """Waits until something has changed since the caller's last call, or since the copy was opened. Any number of
+        callers can wait. Raises TimedOut after `timeout` seconds, and the errors of `SyncDHTClient.watch`.
         """
-        self._call(self._inner.changed(timeout))
+        seen = getattr(self._thread, "seen", self._inner._seen)
+        self._thread.seen = self._call(self._inner._changed_since(seen, timeout))
 
     def catch_up(self, timeout: float | None = None) -> None:
         """Waits until the copy includes every write that was acknowledged before this call. This costs one request per
@@ -464,7 +474,7 @@ class SyncLiveCopy(SyncWrapper[LiveCopy], PairedMapping[bytes]):
 
     def close(self) -> None:
         """Ends the watch. Closing twice is harmless."""
-        self._call(self._inner.close())
+        _close(self)
 
     def _lookup(self, key: str) -> bytes:
         return self._inner._lookup(key)
@@ -477,6 +487,11 @@ class SyncLiveCopy(SyncWrapper[LiveCopy], PairedMapping[bytes]):
 
     def __len__(self) -> int:
         return len(self._inner)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the initial snapshot has been loaded."""
+        return self._inner.is_complete
 
     @property
     def changes(self) -> int:
@@ -657,7 +672,7 @@ class SyncCache(SyncWrapper[Cache]):
 
     def close(self) -> None:
         """Discards all cached values and ends the subscription. Closing a closed cache does nothing."""
-        self._call(self._inner.close())
+        _close(self)
 
     def __len__(self) -> int:
         return len(self._inner)
