@@ -166,6 +166,15 @@ def test_large_value_is_fetched_after_its_header_is_reported(told: Told) -> None
     assert told.events == [(1, b"1")] and told.reconciler.to_read(9) == []
 
 
+def test_large_register_is_reread_only_until_a_majority_has_reported_it(told: Told) -> None:
+    record = register_of(KEY, ballot(1, 1), State(1, b"1"))
+    header = record[:FLAGS] + bytes((record[FLAGS] | CUT,)) + record[FLAGS + 1 : HEADER]
+    for now, node in enumerate(NODES):
+        told.report(node, header, now)
+        told.reconciler.settled(KEY, _put(1), now + 0.5)
+        assert told.reconciler.to_read(99) == ([KEY] if node == "a" else [])
+
+
 def test_expired_key_is_reread_until_gone_and_costs_no_memory(told: Told) -> None:
     for version in range(1, 1000):
         told.report("ab", _put(version, expires_ms=10_000 + version))
