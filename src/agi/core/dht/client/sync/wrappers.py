@@ -36,7 +36,7 @@ from agi.core.dht.queues.admin import DeadJob, QueueStatus
 from agi.core.dht.runtime.paired_mapping import PairedMapping
 from agi.core.dht.types import Consistency, Fence, real_number
 from agi.core.dht.watch.inbox import WatchEvent
-from agi.core.dht.watch.reader import LiveCopy, Watch
+from agi.core.dht.watch.reader import LiveCopy, Watch, changed_since
 
 if TYPE_CHECKING:
     from _typeshed import SupportsRead, SupportsWrite
@@ -463,8 +463,7 @@ class SyncLiveCopy(SyncWrapper[LiveCopy], PairedMapping[bytes]):
         """Waits until something has changed since the caller's last call, or since the copy was opened. Any number of
         callers can wait. Raises TimedOut after `timeout` seconds, and the errors of `SyncDHTClient.watch`.
         """
-        seen = getattr(self._thread, "seen", self._inner._seen)
-        self._thread.seen = self._call(self._inner._changed_since(seen, timeout))
+        self._thread.seen = self._call(changed_since(self._inner, getattr(self._thread, "seen", None), timeout))
 
     def catch_up(self, timeout: float | None = None) -> None:
         """Waits until the copy includes every write that was acknowledged before this call. This costs one request per
