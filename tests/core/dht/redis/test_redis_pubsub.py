@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
+from typing import Any
 
 import pytest
 from cluster import Cluster, until
@@ -19,6 +21,7 @@ from agi.core.dht.redis.engine.executor import Executor
 from agi.core.dht.redis.engine.pubsub import CATCH_UP_S, MESSAGE_BYTES_MAX, SUBSCRIPTIONS_MAX, unpacked
 from agi.core.dht.redis.resp.replies import OK, RedisError, encode
 from agi.core.dht.transport.peers import Peer
+from agi.core.dht.watch.reader import Watch
 
 
 async def ports_of(cluster: Cluster) -> list[Caller]:
@@ -171,6 +174,57 @@ async def test_subscribers_receive_keyspace_notifications(secured: bool) -> None
         await ask("SET s w")
         await subscribed.session.port.notices.close()
         assert len(subscribed.heard) == 8
+
+
+@pytest.mark.parametrize("secured", [False, True])
+async def test_a_burst_of_short_lived_keys_is_reported_as_expired(
+    monkeypatch: pytest.MonkeyPatch, secured: bool
+) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask, subscriber = Caller(await cluster.client()), Caller(await cluster.client(), secured=secured)
+
+        async def slow(read: Any, keys: Any) -> Any:
+            await asyncio.sleep(0.1)
+            return await read(keys)
+
+        for name in ("get_entry", "get_entries"):
+            monkeypatch.setattr(subscriber.client, name, partial(slow, getattr(subscriber.client, name)))
+        await subscriber("PSUBSCRIBE __keyevent@0__:expired __keyevent@0__:del")
+        await ask.together(*(f"SET k{number} v PX 1000" for number in range(50)))
+        await asyncio.sleep(0.5)
+        await ask("SET brief v PX 50")
+        await until(lambda: len(subscriber.heard) == 51)
+        assert all(b":expired" in message for message in subscriber.heard)
+        await subscriber.session.port.notices.close()
+
+
+async def test_each_subscription_gets_a_notification_once() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        subscriber = Caller.beside(ask)
+        await subscriber("PSUBSCRIBE __keyevent@1__:* __keyevent@*__:set __keyevent@0__:*")
+        await ask.together("SELECT 1", "SET k v")
+        await asyncio.sleep(1)
+        assert sorted(each.split()[4] for each in subscriber.heard) == [b"__keyevent@*__:set", b"__keyevent@1__:*"]
+        await ask.session.port.notices.close()
+
+
+async def test_subscribing_while_the_watch_closes_starts_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    closing, close = asyncio.Event(), Watch.close
+
+    async def slow(watch: Watch) -> None:
+        closing.set()
+        await close(watch)
+        await asyncio.sleep(1)
+
+    monkeypatch.setattr(Watch, "close", slow)
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        await ask.together("PSUBSCRIBE __keyevent@0__:*", "PUNSUBSCRIBE", "SET first v")
+        await closing.wait()
+        await ask.together("PSUBSCRIBE __keyevent@0__:*", "SET second v")
+        await until(lambda: messages_of(ask) == [b"second"])
+        await ask.session.port.notices.close()
 
 
 async def test_a_restarted_watch_does_not_announce_existing_keys(monkeypatch: pytest.MonkeyPatch) -> None:

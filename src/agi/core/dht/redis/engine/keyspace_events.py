@@ -11,15 +11,16 @@ import asyncio
 import contextlib
 import itertools
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from typing import NamedTuple
 
 import structlog
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.errors import DHTError
-from agi.core.dht.redis.engine.pubsub import Channels, Subscriber
-from agi.core.dht.redis.engine.watches import watching
+from agi.core.dht.redis.engine.pubsub import Channels, Subscriber, push_to
+from agi.core.dht.redis.engine.watches import WatchSource, watching
 from agi.core.dht.redis.model.glob import literal
 from agi.core.dht.redis.model.values import OWN_PREFIXES, key_of, kind_stored, prefix_of
 from agi.core.dht.redis.resp.replies import RedisError
@@ -32,6 +33,8 @@ BEGIN_S = 10.0
 change is missed."""
 BACKOFF_S = 5.0
 """The backoff before a failed watch is restarted."""
+BATCH = 1000
+"""The most keys that are read at once."""
 EARLY_MS = 100
 """The tolerance for clock skew when expiry times are compared. A key that disappears up to this long before its expiry
 is reported as expired rather than deleted."""
@@ -43,6 +46,22 @@ EVENTS = {
 _ALL = "g$lshztxed"
 _DATABASE = re.compile(r"resp:db(\d+):")
 _SUBSCRIBED = re.compile(rb"__key(?:space|event)@(\d+)__:")
+
+
+class _Expiry(NamedTuple):
+    """A key's expiry time. If the key was gone before that could be read, this has its last version instead, which an
+    expiry keeps unless the key is under consensus."""
+
+    at_ms: int = 0
+    version: int | None = None
+
+
+class _Notice(NamedTuple):
+    """An event of the store key `name`, and the `notify-keyspace-events` flag that enables it."""
+
+    name: str
+    event: bytes
+    flag: str
 
 
 class KeyspaceNotifier:
@@ -86,70 +105,101 @@ class KeyspaceNotifier:
         words = [word for kind in ("", "p") for word in self._channels.subscribers[kind] if word.startswith(b"__key")]
         if any(self._flags.values()):  # As in Redis, patterns such as * get notifications only once flags were set.
             words += [word for word in self._channels.subscribers["p"] if b"__key".startswith(literal(word))]
-        named = [_SUBSCRIBED.match(word) for word in words]
-        return {prefix_of(int(found[1])) if found else "" for found in named}
+        return set(map(_watched_for, words))
 
     async def _watch(self, prefix: str, began: asyncio.Event) -> None:
         """Watches the keys of one Redis database, which start with `prefix`, and publishes a notification for each
         change until no subscriber is left."""
-        expiries: dict[str, int] = {}
+        expiries: dict[str, _Expiry] = {}
         try:
             while prefix in self._wanted():
                 try:
-                    client, in_snapshot = await self._client(), True
+                    client = await self._client()
                     async with watching(client, self._proxy, prefix=prefix) as watch:
-                        while True:
-                            event = await watch.next()
-                            if prefix not in self._wanted():
-                                return
-                            if event.complete:
-                                async for entry in client.iterate(prefix):
-                                    if entry.ttl_seconds:
-                                        expiries[entry.key] = int(1000 * (entry.updated_at + entry.ttl_seconds))
-                                in_snapshot = False
-                                began.set()
-                            elif not in_snapshot:
-                                await self._notify(client, event, expiries)
+                        while not (await watch.next()).complete:
+                            pass
+                        async for entry in client.iterate(prefix):
+                            if entry.ttl_seconds:
+                                expiries[entry.key] = _Expiry(int(1000 * (entry.updated_at + entry.ttl_seconds)))
+                        began.set()
+                        while (events := await _ready_events(watch)) and prefix in self._wanted():
+                            await self._publish(prefix, await _notices(client, events, expiries))
+                        began.clear()  # A client that subscribes while this watch closes must wait for the next.
+                    expiries.clear()
                 except DHTError as error:
                     _log.warning("notices_interrupted", reason=error.message, effect="some notifications are missing")
                     began.set()
                     await asyncio.sleep(BACKOFF_S)
         finally:
+            began.set()
             del self._watches[prefix]
 
-    async def _notify(self, client: DHTClient, event: WatchEvent, expiries: dict[str, int]) -> None:
-        found = _DATABASE.match(event.key)
-        if found is None and event.key.startswith(OWN_PREFIXES):
-            return
-        database, prefix = (int(found[1]), found[0]) if found else (0, "")
-        before = expiries.pop(event.key, 0)
-        if event.value is not None:
-            events = [EVENTS.get(kind_stored(event.value), EVENTS["string"])]
-            entry = await client.get_entry(event.key)
-            if entry is not None and entry.expires_at:
-                expiries[event.key] = entry.expires_at
-                if abs(entry.expires_at - before) > EARLY_MS:
-                    events.append((b"expire", "g"))
-        else:
-            events = [
-                (b"expired", "x") if before and before - EARLY_MS <= core_of(client).nodes_ms() else (b"del", "g")
-            ]
-        key = key_of(event.key, prefix)
-        for title, letter in events:
-            for flag, about, named, payload in (("K", b"space", key, title), ("E", b"event", title, key)):
-                channel = b"__key%b@%d__:%b" % (about, database, named)
-                subscribers = self._channels.subscribers_of(channel)
-                gets = await asyncio.gather(
-                    *(self._gets(subscriber, {flag, letter}, event.key) for subscriber in subscribers)
-                )
-                self._channels.deliver("", channel, payload, set(itertools.compress(subscribers, gets)))
+    async def _publish(self, prefix: str, notices: list[_Notice]) -> None:
+        """Sends notifications to the subscribers that may read their keys."""
+        reads = list({(each, notice.name) for notice in notices for each, _ in self._recipients(prefix, notice)})
+        allowed: set[tuple[Subscriber, str]] = set()
+        for first in range(0, len(reads), BATCH):
+            some = reads[first : first + BATCH]
+            allowed.update(itertools.compress(some, await asyncio.gather(*(who.may_read(name) for who, name in some))))
+        for notice in notices:
+            for subscriber, words in list(self._recipients(prefix, notice)):
+                if (subscriber, notice.name) in allowed:
+                    push_to([subscriber], words)
 
-    async def _gets(self, subscriber: Subscriber, letters: set[str], name: str) -> bool:
-        """Returns whether a subscriber has enabled this kind of notification and may read the key."""
-        return letters <= set(self.flags_of(subscriber.user).replace("A", _ALL)) and await subscriber.may_read(name)
+    def _recipients(self, prefix: str, notice: _Notice) -> Iterator[tuple[Subscriber, list[bytes]]]:
+        """Yields the subscribers that have enabled a notification, each with its message. The watch of the empty prefix
+        sees all databases, so every subscription is served only by the watch that it has started."""
+        found = _DATABASE.match(notice.name)
+        database, key = (int(found[1]), key_of(notice.name, found[0])) if found else (0, key_of(notice.name))
+        for flag, about, named, payload in (("K", b"space", key, notice.event), ("E", b"event", notice.event, key)):
+            for word, begins, subscribers in self._channels.matching("", b"__key%b@%d__:%b" % (about, database, named)):
+                for subscriber in subscribers if _watched_for(word) == prefix else ():
+                    if {flag, notice.flag} <= set(self.flags_of(subscriber.user).replace("A", _ALL)):
+                        yield subscriber, [*begins, payload]
 
     async def close(self) -> None:
         for task, _ in list(self._watches.values()):
             task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await task
+
+
+def _watched_for(subscription: bytes) -> str:
+    """Returns the key prefix to watch for a channel or pattern. It is empty for database 0, and for all databases."""
+    return prefix_of(int(found[1])) if (found := _SUBSCRIBED.match(subscription)) else ""
+
+
+async def _ready_events(watch: WatchSource) -> list[WatchEvent]:
+    """Waits for an event, and returns it with those that have arrived since."""
+    events = [await watch.next()]
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(0):
+            while len(events) < BATCH:
+                events.append(await watch.next())
+    return events
+
+
+async def _notices(client: DHTClient, events: list[WatchEvent], expiries: dict[str, _Expiry]) -> list[_Notice]:
+    """Converts watch events to notifications, and updates `expiries`.
+
+    A watch does not say why a key is gone, so a key's expiry must be read before it passes. Reading a whole batch at
+    once keeps up with the writers.
+    """
+    events = [event for event in events if _DATABASE.match(event.key) or not event.key.startswith(OWN_PREFIXES)]
+    now_ms = core_of(client).nodes_ms()
+    entries = await client.get_entries({event.key for event in events if event.value is not None})
+    notices = []
+    for name, value, version, _ in events:
+        before = expiries.pop(name, _Expiry())
+        if value is None:
+            has_expired = version == before.version or 0 < before.at_ms <= now_ms + EARLY_MS
+            notices.append(_Notice(name, b"expired", "x") if has_expired else _Notice(name, b"del", "g"))
+            continue
+        notices.append(_Notice(name, *EVENTS.get(kind_stored(value), EVENTS["string"])))
+        if (entry := entries[name]) is None:
+            expiries[name] = _Expiry(version=version)
+        elif entry.expires_at:
+            expiries[name] = _Expiry(entry.expires_at)
+            if abs(entry.expires_at - before.at_ms) > EARLY_MS:
+                notices.append(_Notice(name, b"expire", "g"))
+    return notices

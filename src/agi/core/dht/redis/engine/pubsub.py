@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -93,32 +93,18 @@ class Channels:
             for word in list(words):
                 self.remove(subscriber, kind, word)
 
-    def _matching(self, kind: str, channel: bytes) -> Iterator[tuple[list[bytes], dict[Subscriber, None]]]:
-        """Yields the groups of local connections that receive a message on this channel: its direct subscribers, then
-        those of each matching pattern. Each group comes with the first elements of its reply, such as `pmessage` and
-        the pattern."""
-        yield [f"{kind}message".encode()], self.subscribers[kind].get(channel, {})
+    def matching(self, kind: str, channel: bytes) -> Iterator[tuple[bytes, list[bytes], list[Subscriber]]]:
+        """Yields the local subscriptions that receive a message on this channel: the direct one, then each matching
+        pattern. Each is its channel or pattern, the elements that precede the message, and its subscribers."""
+        yield channel, [f"{kind}message".encode(), channel], list(self.subscribers[kind].get(channel, ()))
         if not kind:
             for pattern, test in list(self._tests.items()):
                 if test.match(channel):
-                    yield [b"pmessage", pattern], self.subscribers["p"][pattern]
+                    yield pattern, [b"pmessage", pattern, channel], list(self.subscribers["p"][pattern])
 
-    def subscribers_of(self, channel: bytes) -> list[Subscriber]:
-        """Returns this port's subscribers to a channel, including those subscribed by pattern."""
-        return list(
-            dict.fromkeys(subscriber for _, subscribers in self._matching("", channel) for subscriber in subscribers)
-        )
-
-    def deliver(self, kind: str, channel: bytes, message: bytes, only: Collection[Subscriber] | None = None) -> int:
-        """Sends a message to a channel's subscribers on this node, restricted to those in `only` if it is given.
-        Returns the number of deliveries."""
-        return sum(
-            _push_to(
-                [subscriber for subscriber in subscribers if only is None or subscriber in only],
-                [*begins, channel, message],
-            )
-            for begins, subscribers in self._matching(kind, channel)
-        )
+    def deliver(self, kind: str, channel: bytes, message: bytes) -> int:
+        """Sends a message to a channel's subscribers on this node. Returns the number of deliveries."""
+        return sum(push_to(subscribers, [*begins, message]) for _, begins, subscribers in self.matching(kind, channel))
 
     async def wait_for_readers(self) -> None:
         """Slows a publisher down to the pace of the subscribers that keep reading."""
@@ -138,7 +124,7 @@ class Channels:
                     backlog.until = 0.0
 
 
-def _push_to(subscribers: list[Subscriber], words: list[bytes]) -> int:
+def push_to(subscribers: list[Subscriber], words: list[bytes]) -> int:
     encoded: dict[int, bytes] = {}
     for subscriber in subscribers:
         if subscriber.version not in encoded:
