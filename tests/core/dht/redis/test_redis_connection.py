@@ -5,14 +5,21 @@ from __future__ import annotations
 import asyncio
 import socket
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from cluster import Cluster, until
 from redis_callers import Caller
+from structlog.testing import capture_logs
 
+from agi.core.dht.parts.redis_lists import CHUNK_PREFIX
+from agi.core.dht.protocol.access import USER, Principal
 from agi.core.dht.redis import connection
+from agi.core.dht.redis.auth import Users
 from agi.core.dht.redis.commands import transactions
 from agi.core.dht.redis.connection import Connection
+from agi.core.dht.redis.engine.session import Session
+from agi.core.dht.redis.model.item import ONE_KEY
 from agi.core.dht.redis.resp.replies import RedisError
 
 VALUE, COUNT = b"x" * 10_000, 500
@@ -81,6 +88,53 @@ async def test_pipeline_completes_although_the_client_has_disconnected() -> None
                 client.sendall(b"INCR n\r\nDEL other\r\n" * 10 + b"BLPOP l 0\r\nINCR n\r\n")
             await until(lambda: port.counts["INCR"] and not port.sessions)
         assert await ask("GET n") == b"11"
+
+
+async def test_the_last_command_completes_although_the_client_has_disconnected() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        served = Connection(ask.session.port)
+        served.connection_made(Mock(get_extra_info=lambda _: None))
+        served.data_received(b"RPUSH l a\r\n")
+        served.eof_received()
+        await asyncio.sleep(0)
+        served.connection_lost(ConnectionResetError())
+        await until(lambda: not ask.session.port.sessions)
+        assert await ask("LLEN l") == 1
+
+
+async def test_a_reply_that_cannot_be_encoded_closes_the_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "run", lambda *_: asyncio.sleep(0, object()))
+    async with Cluster(1, factor=1) as cluster:
+        with capture_logs() as logs:
+            assert await replies_to(Caller(await cluster.client()), b"PING\r\n") == b""
+        assert "command_failed" in [each["event"] for each in logs]
+
+
+async def test_a_users_client_outlives_its_connections_until_its_lists_are_chunked(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask, client = Caller(await cluster.client()), await cluster.client()
+        monkeypatch.setattr(client, "connect", lambda *_, **__: asyncio.sleep(0))
+        monkeypatch.setattr(Users, "_new", lambda *_: client)
+        monkeypatch.setattr(Users, "own", lambda _: asyncio.sleep(0, ask.client))
+        users, ann = Users("", "", None), Principal("dht", USER, "ann")
+        for _ in range(2):
+            await (await users.enter(ann)).change("k", ONE_KEY["RPUSH"], [b"x"] * 500)
+            users.leave(ann)
+        await until(lambda: not users._entered and not users._closing)
+        assert [name async for name in ask.client.iterate_keys(CHUNK_PREFIX)]
+
+
+@pytest.mark.parametrize("certified", [None, Principal("dht", USER, "bob")])
+async def test_reset_undoes_auth(certified: Principal | None) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client(), secured=True)
+        ask.session = Session(ask.session.port, "", certified)
+        ask.session.log_in(Principal("dht", USER, "ann"))
+        await ask.together("GET k", "RESET")
+        assert ask.session.who == certified and ask.session.keys is None
 
 
 async def test_client_reply_suppresses_replies() -> None:

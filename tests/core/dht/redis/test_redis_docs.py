@@ -16,10 +16,11 @@ from cluster import LOST, Cluster, until
 from redis_callers import Caller, pairs, quiet
 
 from agi.core.dht.client.api.base import core_of
-from agi.core.dht.errors import AccessDenied, VersionConflict
+from agi.core.dht.errors import AccessDenied, StorageFull, VersionConflict
 from agi.core.dht.parts.redis_trees import HEADS
 from agi.core.dht.protocol.access import USER, Principal
 from agi.core.dht.protocol.roles import Role, RoleCommand, pack
+from agi.core.dht.redis.commands import keyspace
 from agi.core.dht.redis.datatypes import multi_key
 from agi.core.dht.redis.engine import endpoints, executor
 from agi.core.dht.redis.engine.command_table import LEFT_OUT, NODE_TOOLS
@@ -104,6 +105,19 @@ async def test_scan_cursors_last_ten_minutes_and_pages_are_large() -> None:
         assert cursor != b"0" and len(members) >= 100
 
 
+async def test_scan_continues_when_the_disks_are_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def refuse(*_: object) -> None:
+        raise StorageFull("the disk is full")
+
+    monkeypatch.setattr(keyspace, "PAGE", 2)
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        await ask("MSET a 1 b 1 c 1")
+        monkeypatch.setattr(ask.client, "put", refuse)
+        cursor, first = await ask("SCAN 0 COUNT 1")
+        assert first == [b"a", b"b"] and await ask(f"SCAN {cursor.decode()} COUNT 1") == [b"0", [b"c"]]
+
+
 async def test_documented_size_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
@@ -155,6 +169,7 @@ async def test_command_that_keeps_conflicting_times_out(monkeypatch: pytest.Monk
         ("return struct.pack('b', 1)", b"-ERR"),
         ("return redis.acl_check_cmd('get', 'k')", b"-ERR"),
         ("redis.setresp(3)", b"-ERR"),
+        ("return redis.call('randomkey')", b"-ERR"),
     ],
 )
 def test_documented_differences_of_scripts(script: str, reply: bytes) -> None:

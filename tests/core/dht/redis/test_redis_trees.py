@@ -31,6 +31,7 @@ from agi.core.dht.redis.model.item import Item
 from agi.core.dht.redis.model.keyset import LoadedKeys, perform
 from agi.core.dht.redis.model.values import Scores, dump, load, small_form
 from agi.core.dht.redis.resp.replies import RedisError
+from agi.core.dht.runtime.tasks import cancel_all
 
 
 @pytest.fixture
@@ -371,7 +372,7 @@ async def test_a_flush_is_atomic_whenever_a_process_is_killed(victim: str, comma
             else:
                 writing.cancel()
             (outcome,) = await asyncio.gather(writing, return_exceptions=True)
-            await (await port.session.store()).chunks.close()
+            await cancel_all(list((await port.session.store()).chunks._tasks.values()))
             await port.client.close()
             empty_cache()
             await ask("EXPIRE z 9999")  # After this write, the interrupted one can no longer take effect.

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import ssl
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 import structlog
@@ -57,14 +57,11 @@ class _SharedClient:
         self.client, self.connecting = client, connecting
         self.keys = Executor(client, own)
         self.connections = 0
-
-    async def close(self) -> None:
-        await self.keys.chunks.close()
-        await self.client.close()
+        self.is_retiring = False
 
 
 class Users:
-    """Authenticates Redis users, and keeps one `DHTClient` for each user while that user has connections.
+    """Authenticates Redis users, and keeps one `DHTClient` for each user who has connections or background work.
 
     Args:
         address: the node's address.
@@ -100,12 +97,22 @@ class Users:
     def leave(self, who: Principal | None) -> None:
         entered = self._entered[who]
         entered.connections -= 1
-        if not entered.connections and who is not None:
+        if not entered.connections and who is not None and not entered.is_retiring:
+            entered.is_retiring = True
+            self._start(self._retire(who, entered))
+
+    async def _retire(self, who: Principal, entered: _SharedClient) -> None:
+        await entered.keys.chunks.finish()
+        entered.is_retiring = False
+        if not entered.connections:
             self._drop(who, entered)
 
     def _drop(self, who: Principal | None, entered: _SharedClient) -> None:
         del self._entered[who]
-        task = asyncio.get_running_loop().create_task(entered.close(), name="close client")
+        self._start(entered.client.close())
+
+    def _start(self, steps: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(steps, name="close client")
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)
 

@@ -239,8 +239,7 @@ class ChunkStore:
             await self._client.update(name, run, keep_ttl=True)
         return held
 
-    async def close(self) -> None:
-        """Cancels the background tasks."""
-        for task in list(self._tasks.values()):
-            task.cancel()
-        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+    async def finish(self) -> None:
+        """Waits until no background task is left. Each has its own time limits."""
+        while self._tasks:
+            await asyncio.wait(self._tasks.values())

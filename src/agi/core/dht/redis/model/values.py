@@ -205,6 +205,11 @@ def prefix_of(database: int) -> str:
     return f"resp:db{database}:" if database else ""
 
 
+def is_in_database(name: str, prefix: str) -> bool:
+    """Returns whether a store key belongs to the Redis database with this prefix."""
+    return name.startswith(prefix) if prefix else not name.startswith(OWN_PREFIXES)
+
+
 def name_of(key: bytes, prefix: str = "") -> str:
     """Returns the name under which a Redis key is stored in the cluster: the database's `prefix` and the key as text,
     with invalid UTF-8 escaped. Raises RedisError if it is too long."""
