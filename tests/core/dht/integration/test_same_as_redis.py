@@ -266,6 +266,7 @@ EXTREMES = """
     getbit k 4294967295 | getbit k 4294967296 | bitfield k get u8 4294967295 | bitfield_ro k get u8 4294967296
     set k v px 9223372036854775807 | set k v ex 9000000000000000 | expire k 9223372036854775 | expire k 9000000000000000
     multi | set k 1 exat 5 | get k | set k 2 nx | pexpireat k 4000000000001 | rename k l | pexpiretime l | exec
+    rpush q a | blpop q 4000000000 | xadd x 1 f v | xdel x 1 | xsetid x 2 maxdeletedid 0 | xinfo stream x
 """
 
 
@@ -276,6 +277,20 @@ def test_extreme_arguments_get_the_same_replies(ours: int, real: int) -> None:
         assert one == other, command
     for client in clients:
         client.disconnect()
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_scripts_return_the_same_typed_replies(ours: int, real: int, protocol: int) -> None:
+    pair = [Raw(port, protocol) for port in (ours, real)]
+    for reply in (
+        b"{double=3.5}", b"{double=3}", b"{double='x'}", b"{map={a={double=1.5}}}", b"{map={[{1}]=false}}", b"{map=1}",
+        b"{set={a=true}}", b"{big_number='1\\r\\n2'}", b"{verbatim_string={format='md', string='a'}}", b"{ok='a\\nb'}",
+    ):  # fmt: skip
+        for raw in pair:
+            raw.say([b"eval", b"#!lua flags=\nreturn " + reply, b"0"])
+        assert pair[0].heard() == pair[1].heard(), reply
+    for raw in pair:
+        raw.socket.close()
 
 
 LONG = """

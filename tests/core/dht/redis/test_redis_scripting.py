@@ -50,6 +50,17 @@ def said(text: str, *argv: bytes, stored: bytes | None = None) -> bytes:
         ("local a = {} for i = 1, 7998 do a[i] = 'k' end return redis.call('exists', unpack(a))", b":7998\r\n"),
         ("return setmetatable({5}, {__index = error})", b"*1\r\n:5\r\n"),
         ("return _G", b"*0\r\n"),
+        ("return 'bad: ' .. select(2, pcall(cjson.decode, '{x'))", b"$"),
+        ("return 'bad: ' .. select(2, pcall(cmsgpack.unpack, '\\146'))", b"$28\r\nbad: Missing bytes in input."),
+        ("return cmsgpack.unpack('\\146')", b"-ERR Missing bytes in input."),
+        ("return cjson.decode('\"a\\nb\"')", b"$3\r\na\nb"),
+        ("for name, run in pairs(math) do if name == 'floor' then return run(2.5) end end", b":2"),
+        ("return redis.status_reply('a\\r\\n+b\\255')", b"+a  +b\xff\r\n"),
+        (
+            "return {redis.call('scan', 0, 'match', 'k*', 'type', 'hash')[2], "
+            "redis.call('scan', 0, 'match', 'k*', 'type', 'STRING')[2]}",
+            b"*2\r\n*0\r\n*1\r\n$1\r\nk\r\n",
+        ),
         ("return {bit.band(12, 10), bit.tohex(-1), bit.arshift(-8, 1)}", b"*3\r\n:8\r\n$8\r\nffffffff\r\n:-4"),
         ("return type(os.clock())", b"$6\r\nnumber"),
         ("return redis.error_reply('')", b"-ERR\r\n"),
@@ -100,6 +111,16 @@ async def test_script_is_atomic_across_ports(monkeypatch: pytest.MonkeyPatch) ->
         assert [heard.split(b"\r\n")[-2] for heard in callers[0].heard] == [last.encode()]
         for caller in callers:
             await caller.session.port.scripts.close()
+
+
+async def test_a_script_lists_the_keys_of_its_transaction_in_its_database() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        for command in ("SET old 1", "MULTI", "DEL old", "SET new 1", "SELECT 1", "SET other 1", "SELECT 0"):
+            await ask(command)
+        await ask("EVAL return(redis.call('keys','*')) 0")
+        assert (await ask("EXEC"))[-1] == b"*1\r\n$3\r\nnew\r\n"
+        await ask.session.port.scripts.close()
 
 
 PROMOTE = """

@@ -18,7 +18,7 @@ from agi.core.dht.redis.engine.atomic import change, names_in, run_atomically
 from agi.core.dht.redis.engine.command_table import CALLS, call
 from agi.core.dht.redis.engine.session import Session
 from agi.core.dht.redis.engine.waiters import Waiter, Waiters
-from agi.core.dht.redis.model.item import floating
+from agi.core.dht.redis.model.item import INT_MAX, floating
 from agi.core.dht.redis.model.keyset import MULTI_KEY, LoadedKeys, multi_key_command, perform_with
 from agi.core.dht.redis.model.values import Stream, kind_stored
 from agi.core.dht.redis.resp.replies import NO_LIST, WRONG_TYPE, RedisError, error_of
@@ -61,7 +61,7 @@ def _seconds(wait: bytes) -> float:
     seconds = floating(wait, _NO_TIME)
     if seconds < 0:
         raise RedisError("ERR timeout is negative")
-    if seconds > 1e9:
+    if (time.time() + seconds) * 1000 > INT_MAX:
         raise RedisError("ERR timeout is out of range")
     return seconds
 

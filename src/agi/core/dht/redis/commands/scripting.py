@@ -37,7 +37,8 @@ def _parsed(text: bytes) -> tuple[bytes, bool]:
     for option in options:
         if not option.startswith(b"flags="):
             raise RedisError(f"ERR Unknown lua shebang option: {format_argument(option)}")
-        flags.update(option.removeprefix(b"flags=").split(b","))
+        if names := option.removeprefix(b"flags="):
+            flags.update(names.split(b","))
     if unknown := flags - _FLAGS:
         raise RedisError(f"ERR Unexpected flag in script shebang: {format_argument(min(unknown))}")
     return b"\n" + rest, b"no-writes" in flags
@@ -102,6 +103,7 @@ def script_of(session: Session, title: str, request: list[bytes]) -> Run:
                 break
             for pattern in result.missing_lists:
                 lists[pattern] = list((await listed(session, pattern))[0].values())
+                names.update(loaded.changed)  # The store lacks the earlier writes of this transaction.
             names.update(result.missing)
             discovered.update(result.missing)
             await loaded.need(result.missing[: result.certain], result.missing[result.certain :])

@@ -282,7 +282,7 @@ def xsetid(item: Item, now: int, word: bytes, *words: bytes) -> Any:
         raise RedisError("ERR The entries_added specified in XSETID is smaller than the target stream length")
     stream.last = name
     stream.added = stream.added if added is None else added
-    stream.deleted = stream.deleted if deleted is None else deleted
+    stream.deleted = stream.deleted if deleted is None or deleted == FIRST else deleted
     item.put(stream)
     return OK
 

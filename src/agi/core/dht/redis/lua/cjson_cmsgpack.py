@@ -107,7 +107,7 @@ class Cjson:
 
     def decode(self, text: Any) -> Any:
         given = text if isinstance(text, bytes) else self._number(text)
-        return self._from(json.loads(given.decode("utf-8", "surrogateescape"), parse_int=float), 1)
+        return self._from(json.loads(given.decode("utf-8", "surrogateescape"), parse_int=float, strict=False), 1)
 
     def _from(self, value: Any, depth: int) -> Any:
         if isinstance(value, str):

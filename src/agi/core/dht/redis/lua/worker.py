@@ -30,13 +30,15 @@ from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, ChunksMissing
 from agi.core.dht.redis.model.glob import glob
 from agi.core.dht.redis.model.item import Item, Until, options
 from agi.core.dht.redis.model.keyset import KeysMissing, LoadedKeys, perform
-from agi.core.dht.redis.model.values import dump, key_of, load
+from agi.core.dht.redis.model.values import dump, is_in_database, key_of, load
 from agi.core.dht.redis.resp.replies import (
     NO_LIST,
     PONG,
     VERSION,
+    EncodedReply,
     Pairs,
     RedisError,
+    Replies,
     Status,
     encode,
     format_argument,
@@ -79,11 +81,20 @@ local function caught(ok, ...)
   if not ok and type(why) == 'table' and type(why.err) == 'string' then return false, why.err end
   return ok, ...
 end
+local function returned(ok, ...)
+  if not ok then fail((string.gsub(tostring((...)), '^ERR ', '')), 0) end
+  return ...
+end
+local function library(run) -- It hides a Python function, and turns its exceptions into strings.
+  return function(...) return returned(catch(run, ...)) end
+end
+pack, unpack_, bits = library(pack), library(unpack_), library(bits)
+local hidden, next_, pairs_ = {}, next, pairs
 local world = {
   KEYS = keys, ARGV = argv, bit = {}, os = {clock = os.clock}, cjson = {null = null}, _VERSION = _VERSION,
   pcall = function(...) return caught(catch(...)) end,
   cmsgpack = {
-    pack = function(...) return pack(...) end,
+    pack = pack,
     unpack = function(text) return unpack_(text) end,
     unpack_one = function(text, at) return unpack_(text, 1, at or 0) end,
     unpack_limit = function(text, most, at) return unpack_(text, most, at or 0) end,
@@ -109,12 +120,12 @@ for part in string.gmatch(version, '%d+') do
   world.redis.REDIS_VERSION_NUM = world.redis.REDIS_VERSION_NUM * 256 + part
 end
 for name, run in pairs(json) do
-  world.cjson[name] = function(...) return run(...) end
+  world.cjson[name] = library(run)
 end
 for name in string.gmatch('band bor bxor bnot lshift rshift arshift rol ror bswap tobit tohex', '%a+') do
   world.bit[name] = function(...) return bits(name, ...) end
 end
-for name in string.gmatch([[assert error getmetatable ipairs next pairs rawequal rawget rawset select setmetatable
+for name in string.gmatch([[assert error getmetatable ipairs next rawequal rawget rawset select setmetatable
     tonumber tostring type unpack xpcall string table math coroutine collectgarbage gcinfo]], '%a+') do
   world[name] = _G[name]
 end
@@ -130,7 +141,13 @@ end
 for name, part in pairs(world) do
   if type(part) == 'table' and part ~= keys and part ~= argv then
     world[name] = setmetatable({}, {__index = part, __newindex = shown.__newindex, __metatable = false})
+    hidden[world[name]] = part
   end
+end
+function world.pairs(shell)
+  local part = hidden[shell]
+  if not part then return pairs_(shell) end
+  return function(_, name) return next_(part, name) end, shell, nil
 end
 world._G = setmetatable({}, shown)
 function world.loadstring(text, name)
@@ -371,10 +388,19 @@ class _Script:
             self.wrong = RedisError(_RERUN)
             raise self.wrong
         test, prefix = glob(pattern), self.work.prefix
-        items = {key_of(name, prefix): item for name, item in self.held.items.items()}
-        self.held.used.update(name for name in self.held.items if test.match(key_of(name, prefix)))
-        found = [key for key in self.work.listed[pattern] if key not in items]
-        return found + [key for key, item in items.items() if item.value is not None and test.match(key)]
+        keys = {name: key_of(name, prefix) for name in self.held.items if is_in_database(name, prefix)}
+        names = {key: name for name, key in keys.items() if test.match(key)}
+        self.held.used.update(names.values())
+        found = [key for key in self.work.listed[pattern] if key not in names]
+        return found + [key for key, name in names.items() if self.held.items[name].value is not None]
+
+    def scan(self, words: Sequence[bytes]) -> list[Any]:
+        """Runs SCAN, which returns all keys in one page."""
+        found = options(tuple(words[1:]), "", "MATCH COUNT TYPE")
+        keys = self.listed(found.get("MATCH", b"*"))
+        if "TYPE" in found:
+            keys = [key for key in keys if self._perform("TYPE", [b"TYPE", key]).encode() == found["TYPE"].lower()]
+        return [b"0", keys]
 
     # --- values
 
@@ -407,8 +433,29 @@ class _Script:
             return RedisError(_text(error))
         if isinstance(status := pairs.get(b"ok"), bytes):
             return Status(_text(status))
+        if type(number := pairs.get(b"double")) in (int, float):
+            return float(number)
+        if isinstance(digits := pairs.get(b"big_number"), bytes):
+            digits = digits.replace(b"\r", b" ").replace(b"\n", b" ")
+            return digits if self.work.version == 2 else EncodedReply(b"(%b\r\n" % digits)
+        if is_table(verbatim := pairs.get(b"verbatim_string")):
+            form, text = (dict(verbatim.items()).get(name) for name in (b"format", b"string"))
+            if isinstance(form, bytes) and isinstance(text, bytes):
+                formatted = b"=%d\r\n%-3.3b:%b\r\n" % (len(text) + 4, form, text)
+                return text if self.work.version == 2 else EncodedReply(formatted)
+        if is_table(members := pairs.get(b"map")):
+            return self._aggregate(b"%", list(members.items()), depth)
+        if is_table(members := pairs.get(b"set")):
+            return self._aggregate(b"~", [(member,) for member in members], depth)
         ends = next(at for at in itertools.count(1) if at not in pairs)
         return [self._reply(pairs[at], depth + 1) for at in range(1, ends)]
+
+    def _aggregate(self, sign: bytes, entries: list[tuple[Any, ...]], depth: int) -> Any:
+        """Converts the entries of a map or set. Their keys may be tables, so a dict or set could not hold them."""
+        replies = [self._reply(each, depth + 1) for entry in entries for each in entry]
+        if self.work.version == 2:
+            return replies
+        return EncodedReply(b"%b%d\r\n%b" % (sign, len(entries), encode(Replies(replies), self.work.version)))
 
     def _json(self) -> Any:
         """Returns the functions of `cjson`."""
@@ -443,10 +490,7 @@ def _time(script: _Script, _: Sequence[bytes]) -> list[bytes]:
 _OTHERS: dict[str, Callable[[_Script, Sequence[bytes]], Any]] = {
     "TIME": _time,
     "KEYS": lambda script, words: script.listed(words[0] if words else b""),
-    "SCAN": lambda script, words: [
-        b"0",
-        script.listed(options(tuple(words[1:]), "", "MATCH COUNT").get("MATCH", b"*")),
-    ],
+    "SCAN": _Script.scan,
     "DBSIZE": lambda script, words: len(script.listed(b"*")),
     "PING": lambda script, words: words[0] if words else PONG,
     "ECHO": lambda script, words: words[0] if words else b"",
