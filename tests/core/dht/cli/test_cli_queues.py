@@ -50,6 +50,21 @@ def test_load_adds_to_a_queue_and_wait_reports_dead_jobs(dht: Any, cluster: Any,
     assert dht("queue", "loaded", "--wait").code == 26
 
 
+@pytest.mark.parametrize("count", [5, 1500])
+def test_loading_again_adds_no_job_that_has_moved_into_a_chunk(dht: Any, cluster: Any, count: int) -> None:
+    with SyncDHTClient.open(cluster.connect) as client:
+        queue = client.queue("again")
+        queue.add_many([b"%d" % number for number in range(count)])
+        dump = dht("dump", "queue:again:").out
+        client.delete_prefix("queue:again:")
+        assert dht("load", "-", stdin=dump).code == 0
+        for _ in range(30):
+            queue.add_many([b"new"] * 10)
+        for options in ((), ("--atomic",)):
+            assert dht("load", "-", *options, stdin=dump).code == 0 and queue.status().waiting == count + 300
+        client.delete_prefix("queue:again:")
+
+
 def test_queue_command_adds_jobs_and_shows_their_states(dht: Any, cluster: Any, tmp_path: Path) -> None:
     names = tmp_path / "names"
     names.write_bytes(b"a.png\nb.png\n\n")

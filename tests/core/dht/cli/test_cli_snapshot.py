@@ -346,6 +346,8 @@ async def test_snapshots_on_the_nodes_are_listed_rotated_copied_and_deleted(tmp_
         await cluster.down(1)
         run = await command("snapshot", "--list", on=cluster)
         assert run.code == errors.BatchError.exit_code and "on n1 are not listed" in run.err
+        run = await command("snapshot", "--delete", listed[1]["name"], on=cluster)
+        assert run.code == errors.BatchError.exit_code and "n1 may still have the snapshot" in run.err
         with pytest.raises(errors.Unavailable, match="majority of every replica set: n1"):
             await client.snapshot()
     assert (await command("verify-backup", tmp_path / "b", "--json")).json == {"snapshots": names[1:], "records": 300}
@@ -433,6 +435,22 @@ async def test_interrupted_restore_serves_nothing_until_it_is_rerun(backup, comm
         assert (await command("restore", backup, on=target)).code == 0
         assert await (await target.client()).get_many(DATA, consistency="ALL") == DATA
         assert [(await store.count()).records for store in target.stores] == [301] * 3
+
+
+async def test_an_earlier_restore_does_not_count_for_an_interrupted_one(backup, command):
+    name = BackupDirectory(backup).survey()[0][-1].info.name
+    async with Cluster(3, loopback=True) as target:
+        for i in range(3):  # The cluster was emptied after a restore, and only n0 has begun the second.
+            await target.node(i)._restore._store(name, i > 0)
+        assert (await command("restore", backup, on=target)).code == 0
+        assert await (await target.client()).get_many(DATA) == DATA
+
+
+async def test_the_command_for_a_replacement_has_the_shared_settings(command):
+    async with Cluster(3, factor=2, loopback=True, settings={"dht.cluster.name": "prod"}) as cluster:
+        with mock.patch.object(SyncDHTClient, "plan", return_value={}):  # It would wait for the node to be dead.
+            words = (await command("replace", "n2", "--json", on=cluster)).json["command"]
+    assert words[9::2] == ["cluster.name=prod", "replication.factor=2", "ring.virtual_nodes=8"]
 
 
 async def test_damage_is_reported_and_nothing_is_restored(tmp_path, backup, command):

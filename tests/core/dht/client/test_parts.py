@@ -150,6 +150,22 @@ async def test_delete_prefix_deletes_parts_too(
     assert await keys(client) == ["album", "album:2", "photo:2:a"]
 
 
+async def test_a_writer_forgets_the_turns_that_a_copy_has_rolled_back(client: DHTClient) -> None:
+    sessions = Sessions(client)
+
+    async def add(name: str, first: int, end: int) -> None:
+        for start in range(first, end, 10):
+            await sessions.append("s", [{"turn_id": f"{name}{i}"} for i in range(start, start + 10)])
+
+    await sessions.create("s")
+    await add("a", 0, 30)
+    copy = (await wholes(client))["session:s"]
+    await add("bad", 30, 130)
+    await client.put_many({entry.key: entry.value for entry in (*copy.parts, copy.entry)})
+    await add("good", 30, 130)
+    assert await Sessions(client).append("s", [{"turn_id": "good35"}]) == 130
+
+
 async def test_a_growing_conversation_is_read_completely(client: DHTClient) -> None:
     await talk(client, "s", 90)
     over = asyncio.Event()

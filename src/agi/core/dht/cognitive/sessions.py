@@ -172,7 +172,7 @@ class Sessions:
         new = checked_turns(turns)
         key = _key(session_id)
         count = 0
-        spare = False
+        spare = verified = False
         older = self._older.get(session_id)
 
         def added(value: bytes | None) -> bytes:
@@ -180,6 +180,8 @@ class Sessions:
             head = self._heads.pop(session_id, None)
             if value is None or head is None or head.value is not value:
                 head = SessionHead(value, session_id)
+            if older is not None and not verified and older.contradicts(head.session):
+                raise _CacheInDoubt
             fresh = head.new_turns(new, older)
             count = head.session.turns + len(fresh)
             if not fresh:
@@ -195,12 +197,17 @@ class Sessions:
             return head.value
 
         async def attempt(timeout: float) -> bytes | None:
-            nonlocal older
+            nonlocal older, verified
             while True:
                 try:
                     return await self._client.update(key, added, ttl_seconds=self._ttl, timeout=timeout)
                 except _NothingNew:
                     return None
+                except _CacheInDoubt:
+                    current, verified = await self._head(session_id), True
+                    if current is None or (older is not None and older.contradicts(current)):
+                        older = None
+                        self._older.pop(session_id, None)
                 except NeedsOlderTurns as behind:
                     older = await self._load_older(behind, older)
                 except _HeadFull:  # Re-read, because `added` may have seen turns that are not stored yet.
@@ -387,6 +394,10 @@ class _NothingNew(Exception):
 
 class _SessionDeleted(Exception):
     """Signals that the session was deleted while its older turns were being read, so the read must start over."""
+
+
+class _CacheInDoubt(Exception):
+    """Signals that the cached ids of older turns contradict the session's main record, which must be read again."""
 
 
 class _HeadFull(Exception):

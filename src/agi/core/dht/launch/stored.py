@@ -59,7 +59,8 @@ class StoredCluster:
         if len(missing) > replicas - majority(replicas) or (len(members) == 1 and count > 1):
             raise FolderMismatch(
                 f"{found}: start {_nodes(needed)} (hosts times --per-host). To change the number, run `agi-dht "
-                "snapshot BACKUP` in such a launch, and then `agi-dht launch --path NEW -- agi-dht restore BACKUP`"
+                "snapshot --to BACKUP` in such a launch, and then `agi-dht launch --path NEW -- agi-dht restore "
+                "BACKUP`"
             )
         return f"{found}, so the cluster runs without {', '.join(sorted(missing))}" if missing else ""
 

@@ -14,6 +14,7 @@ import contextlib
 from collections import deque
 from collections.abc import AsyncIterator, Collection
 from dataclasses import replace
+from itertools import groupby
 from typing import Protocol
 
 import msgspec
@@ -120,6 +121,35 @@ class QueueDump:
             entry, missing = await self._final_head(stored, first)
             batch.append((entry, missing or lacks))
         yield batch
+
+    async def without_present(self, dumped: bytes) -> bytes:
+        """Returns a dumped head record without the jobs that the queue's own has, inline or in chunks."""
+        async for _, jobs in self._read((await self._head())[1].segments):
+            self._jobs.update(job_of(job).id for job in jobs)
+        if not self._jobs:
+            return dumped
+        head = head_of(dumped)
+        _remove_workers(head)
+        head.again = [RequeuedJob(run, each.tries) for each in head.again for run in await self._absent(each.run)]
+        head.runs = [run for each in head.runs for run in await self._absent(each)]
+        return _encode(head)
+
+    async def _absent(self, run: Segment) -> list[Segment]:
+        """Returns the stretches of a segment whose jobs have not been read."""
+        if run.level == MEMBERS:
+            jobs = [job for job in run.members if job_of(job).id not in self._jobs]
+            return [Segment(len(jobs), MEMBERS, run.id, run.start, jobs)] if jobs else []
+        key = self._keys.chunk_key(run.id)
+        if (chunk := (await self._store.get_entries([key]))[key]) is None:
+            return [run]
+        if run.level > PIECE:
+            below = decode_index(chunk.value)
+            kept = [part for each in below for part in await self._absent(each)]
+            return [run] if kept == below else kept
+        jobs = members_of(chunk.value)
+        stretches = groupby(range(run.start, run.start + run.count), lambda at: job_of(jobs[at]).id in self._jobs)
+        absent = [list(places) for is_present, places in stretches if not is_present]
+        return [Segment(len(places), PIECE, run.id, places[0]) for places in absent]
 
     async def _marks(self) -> tuple[float, set[tuple[str, bytes]]]:
         """Returns the time, and the key and job id of each retry mark."""

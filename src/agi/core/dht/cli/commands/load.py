@@ -107,7 +107,8 @@ def load(
     and TTLs. Other clients see strings as plain values. Any key that is left out, even if skipped, gives exit code 26.
 
     Keys that start with lock: are skipped and listed, because another process may hold those locks. The jobs of a
-    job queue are added to those that it already has.
+    job queue are added to it, except for those that already wait or run there. Under a --prefix, the keys of queues and
+    conversations are plain values.
 
     A backup, a snapshot or a data directory is refused, with the command that reads it. So is a directory that contains
     one, unless --glob selects the files.
@@ -115,7 +116,7 @@ def load(
     Exit code 10: the format is not recognised, and nothing was stored. Exit code 26: some files, rows or keys failed;
     they are listed, and the rest are stored. The import stops early, and reports how far it got, if the input becomes
     unreadable, if a whole batch fails, or after 1000 failed files or rows. It is safe to run again, because it
-    overwrites existing values.
+    overwrites existing values, but a queue's jobs that have been run or become due since are added again.
 
     --json prints {"loaded", "bytes", "failed": [{"source", "error"}], "skipped": [{"source", "reason"}], "stopped":
     null, or why the import stopped early}.
@@ -233,10 +234,13 @@ def _store_atomically(client: SyncDHTClient, items: Iterator[LoadItem]) -> LoadR
     for item in missing.held(get_many):
         refuse_invalid(item)
 
+    queues = {key: queue for key, item in found.items() if (queue := _queue_headed_by(item)) is not None}
+    heads = {key: _new_jobs(client, queue, found[key].value) for key, queue in queues.items()}
+
     def put(tx: SyncTransaction) -> None:
         for item in found.values():
-            if _queue_headed_by(item) is not None:
-                tx.put(item.key, backup.merged(tx.get(item.key), item.value, secrets.token_bytes(8)))
+            if item.key in heads:
+                tx.put(item.key, backup.merged(tx.get(item.key), heads[item.key], secrets.token_bytes(8)))
             else:
                 tx.put(item.key, item.value, item.ttl_left())
 
@@ -382,6 +386,15 @@ def _queue_headed_by(item: LoadItem) -> QueueKeys | None:
     return queue if queue is not None and item.key == queue.head and item.ttl_seconds is None else None
 
 
+def _new_jobs(client: SyncDHTClient, keys: QueueKeys, dumped: bytes) -> bytes:
+    """Returns a dumped head record without the jobs that the queue already has, such as those of an earlier load."""
+    from agi.core.dht.client.api.queue_store import ClientQueueStore  # The client is slow to import.
+    from agi.core.dht.client.sync.bridge import runner_of, unwrap
+
+    store = ClientQueueStore(unwrap(client), REQUEST_TIMEOUT_S, lambda steps: steps.close())
+    return runner_of(client)(backup.QueueDump(store, keys).without_present(dumped))
+
+
 def _restore_queue(
     client: SyncDHTClient, keys: QueueKeys, head: LoadItem, report: LoadReport, progress: ProgressBar
 ) -> None:
@@ -396,7 +409,7 @@ def _restore_queue(
         return
     queue = client.queue(keys.name)
     try:
-        runner_of(queue)(restore_head(unwrap(queue), head.value))
+        runner_of(queue)(restore_head(unwrap(queue), _new_jobs(client, keys, head.value)))
     except DHTError as error:
         _record_failure(report, progress, head.source, str(error))
         return

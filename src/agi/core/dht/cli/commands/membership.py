@@ -226,6 +226,7 @@ def replace(node: str, wait: float, dry_run: bool, host: bool = False) -> None:
         for label, value, usual in labels:
             if value != usual and not str(value).startswith(HOST_LABEL):
                 command += ["--set", f"node.{label}={value}"]
+        command += _shared_settings(topology)
         if not wait:
             if output.as_json():
                 output.document({**plan, "command": command})
@@ -241,6 +242,20 @@ def replace(node: str, wait: float, dry_run: bool, host: bool = False) -> None:
                 topology = client.wait_replaced(member["node_id"], timeout=left, on_progress=ChangeProgress().show)
                 left = max(0.1, round(end - time.monotonic(), 1))
         show_topology(topology)
+
+
+def _shared_settings(topology: ClusterTopology) -> list[str]:
+    """Returns the options for the settings that a new node must share with the cluster, unless they are defaults."""
+    from agi.core.dht.config import load_config
+
+    usual = load_config(None, {}, {})
+    settings = (
+        ("cluster.name", topology["cluster"], usual.cluster.name),
+        ("replication.factor", topology["factor"], usual.replication.factor),
+        ("ring.virtual_nodes", topology["virtual_nodes"], usual.ring.virtual_nodes),
+        ("ring.hash_algorithm", topology["hash_algorithm"], usual.ring.hash_algorithm),
+    )
+    return [word for name, value, default in settings if value != default for word in ("--set", f"{name}={value}")]
 
 
 def _resolve(client: SyncDHTClient, given: str, host: bool) -> str:

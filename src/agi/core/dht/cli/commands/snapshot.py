@@ -19,7 +19,7 @@ from agi.core.dht.client.api import snapshots
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.api.restore import ClusterRestore, batches
 from agi.core.dht.client.sync.bridge import runner_of, unwrap
-from agi.core.dht.errors import BatchError, InvalidRequest, KeyFileUnusable, StorageCorrupt
+from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, KeyFileUnusable, StorageCorrupt
 from agi.core.dht.local_mode.address import directory_of
 from agi.core.dht.protocol.wire.snapshots import SnapshotInfo
 from agi.core.dht.runtime.entry_point import FILE
@@ -65,7 +65,7 @@ def snapshot(
 
     --json prints {"name", "taken_ms", "nodes", "absent": {node: reason}, "pause_ms", "deleted", and "folders" or, with
     --to, "bytes", "transferred" and "damaged": {older snapshot: reason}}. With --list it prints {"snapshots": [{"name",
-    "taken_ms", "nodes", "complete", "bytes"}]}, and exits with code 26 if a node did not reply.
+    "taken_ms", "nodes", "complete", "bytes"}]}. --list and --delete exit with code 26 if a node did not reply.
 
     Examples:
 
@@ -163,16 +163,24 @@ def _cells(row: dict[str, Any]) -> tuple[str, ...]:
 
 
 def _delete(name: str, to: Path | None) -> None:
+    errors: dict[str, DHTError] = {}
     if to is None:
         with connected() as client:
             run, core = runner_of(client), core_of(unwrap(client))
-            run(snapshots.delete_snapshot(core, run(snapshots.find_snapshot(core, name))))
+            infos, errors = run(snapshots.list_snapshots(core))
+            info = snapshots.named(infos, name)
+            run(snapshots.delete_snapshot(core, info))
+            errors = {node: error for node, error in errors.items() if node not in info.nodes}
     else:
         if name not in BackupDirectory(to).names():
             raise InvalidRequest(f"{to} has no snapshot {name!r}")
         with contextlib.closing(BackupDirectory(to).open(write=True)) as backup:
             backup.delete([name])
     output.result({"deleted": [name]}, f"deleted {name}")
+    for node, error in sorted(errors.items()):
+        output.note(f"error: {node} may still have the snapshot, so delete it again later: {error}")
+    if errors:
+        raise click.exceptions.Exit(BatchError.exit_code)
 
 
 @click.command("verify-backup")

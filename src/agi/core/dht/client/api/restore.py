@@ -67,7 +67,8 @@ class ClusterRestore:
                 f"a restore needs a new cluster, but there are keys, deleted keys or roles on {', '.join(used)}"
             )
         self._failed = "the restore is unfinished, and the cluster serves no data until you run it again"
-        if restoring and any(state["finished"] == self._name for state in states.values()):
+        is_sent = not all(state["empty"] for state in states.values())  # `finished` may be from an earlier restore.
+        if restoring and is_sent and any(state["finished"] == self._name for state in states.values()):
             return False
         await self._order("begin")
         return True

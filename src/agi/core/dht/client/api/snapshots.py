@@ -445,7 +445,11 @@ def is_complete(info: SnapshotInfo) -> bool:
 
 async def find_snapshot(core: ClientCore, name: str) -> SnapshotInfo:
     """Raises InvalidRequest if no node has the snapshot."""
-    for info in (await list_snapshots(core))[0]:
+    return named((await list_snapshots(core))[0], name)
+
+
+def named(infos: list[SnapshotInfo], name: str) -> SnapshotInfo:
+    for info in infos:
         if info.name == name:
             return info
     raise InvalidRequest(f"no node that replied has a snapshot {name!r}")
