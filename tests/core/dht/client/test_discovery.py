@@ -14,6 +14,7 @@ from cluster import CLOCK, Cluster
 from agi.core.dht import ConnectFailed, DHTClient, InvalidAddress, InvalidRequest, Overloaded
 from agi.core.dht.client.cluster.diagnose import diagnose_address
 from agi.core.dht.client.core.session import ClientSession
+from agi.core.dht.errors import ProtocolMismatch
 from agi.core.dht.transport.base import CONNECT_TIMEOUT_S, Link, LinkHandler, Listener, Transport
 from agi.core.dht.transport.native import NativeTransport
 
@@ -55,6 +56,21 @@ async def test_the_member_list_is_refetched_while_addresses_change(monkeypatch: 
             await client.connect(cluster.addresses, timeout=60)
             assert CLOCK.monotonic() - began < 5 and len(answers) >= 3
             assert await client.get("k") is None
+
+
+async def test_a_member_that_founds_its_own_cluster_on_an_empty_disk_is_not_used() -> None:
+    async with Cluster(3, per_node={0: {"dht.cluster.bootstrap_nodes": "n0:7000"}}) as cluster:
+        running = await cluster.client(1)
+        values = {f"k{i}": b"v" for i in range(12)}
+        await running.put_many(values, consistency="ALL")
+        await cluster.down(0)
+        await (await cluster.renewed(0)).formed.wait()
+        await asyncio.sleep(0.3)
+        for client in (running, await cluster.client(0, 1, 2)):
+            assert [node.node_id for node in client._core.live().cluster.up] == ["n1", "n2"]
+            assert {key: await client.get(key, consistency="LINEARIZABLE") for key in values} == values
+        with pytest.raises(ProtocolMismatch, match="another cluster"):  # As when the other members are unreachable.
+            await running._core.live().learn("n0:7000")
 
 
 async def test_addresses_may_be_one_comma_separated_string() -> None:

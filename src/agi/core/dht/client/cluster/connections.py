@@ -359,6 +359,10 @@ class Connections:
         if hello.name != node.node_id:
             link.close()
             raise ProtocolMismatch(f"the node at {address} should be {node.node_id}; got {hello.name}")
+        if hello.disk_id != node.disk_id and len(self._cluster.nodes) > 1:  # It lacks the member's writes (I1).
+            link.close()
+            self._cluster.outdated.set()  # The member may have been replaced.
+            raise ProtocolMismatch(f"{node.node_id} at {address} should have disk {node.disk_id}; got {hello.disk_id}")
         return link, hello
 
     async def _greet(self, address: str, handler: _Handler, timeout_s: float = CONNECT_TIMEOUT_S) -> tuple[Link, Hello]:

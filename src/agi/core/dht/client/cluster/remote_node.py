@@ -36,6 +36,7 @@ class Remote:
         links: the open connections, the last of which carries large values. Empty if the node is not connected.
         draining: connections that receive outstanding replies but carry no new requests, because the node is shutting
             down (client/core/session.py) or they were replaced.
+        disk_id: identifies the node's data, according to the topology.
         run_id: identifies the node's process, and changes when it restarts.
         host_table: the path of the shared-memory file in which the node publishes write-once values, if any.
         feeds: whether the node supports watches.
@@ -53,7 +54,7 @@ class Remote:
         self.address = address
         self.links: list[Link] = []
         self.draining: list[Link] = []
-        self.run_id = self.host_table = ""
+        self.disk_id = self.run_id = self.host_table = ""
         self.heard = self._asked = 0.0
         self.silent = self.searches = self.filters = self.list_filters = False
         self.hlc = self._boottime_us = 0
