@@ -26,14 +26,8 @@ class World:
 
     def __init__(self) -> None:
         self.now, self.suspended_s = 10.0, 500.0
-        self.kept = CacheEntries(STALE_S, 10_000, self)
+        self.kept = CacheEntries(STALE_S, 10_000, lambda: self.now, lambda: self.now + self.suspended_s)
         self.nodes = [Node(), Node()]
-
-    def monotonic(self) -> float:
-        return self.now
-
-    def boottime(self) -> float:
-        return self.now + self.suspended_s
 
     def read(self, version: int) -> None:
         """Reads the value of that version."""

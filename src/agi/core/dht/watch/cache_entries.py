@@ -13,12 +13,11 @@ Rules such as (C2) are in docs/protocol.md.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from math import inf
 from typing import NamedTuple, Protocol
 
 from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS, HEADER, HELD, expires_ms_of
-from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.watch.reconcile import NOTHING, Stamp, is_newer, stamp_of
 
 ENTRY_BYTES = 450
@@ -81,13 +80,16 @@ class CacheEntries:
 
     Args:
         max_stale_s: the staleness bound. Reads see every write that was acknowledged longer ago.
+        now, boottime: the client's clock, without and with the time for which its machine was suspended.
     """
 
-    def __init__(self, max_stale_s: float, bytes_max: int, clock: Clock) -> None:
+    def __init__(
+        self, max_stale_s: float, bytes_max: int, now: Callable[[], float], boottime: Callable[[], float]
+    ) -> None:
         self.max_stale_s = max_stale_s
         self._bytes_max = bytes_max
         self._bytes = 0
-        self._now, self._boottime = clock.monotonic, clock.boottime
+        self._now, self._boottime = now, boottime
         self._entries: dict[bytes, CachedValue] = {}
         self._reading: dict[bytes, list[InFlightRead]] = {}
         self._ended: dict[bytes, tuple[float, Stamp, float]] = {}

@@ -379,7 +379,8 @@ class Subscription:
                 self._until = until
         if self._until is None or self.reconciler.awaited:
             return
-        self._until, self.delivered_until = None, self._until
+        self.delivered_until = self._until
+        self._until = None
         begins, self.begun = not self.begun, True
         for listener in list(self.listeners):
             if begins:
