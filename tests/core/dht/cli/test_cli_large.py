@@ -61,6 +61,12 @@ def test_only_valid_manifests_of_old_dumps_are_loaded_as_such(dht: Any, client: 
     assert dict(client.iterate("big:")) == {"big:old": 2 * marked, "big:plain": marked, "big:file": marked}
 
 
+def test_load_takes_a_row_with_a_large_value(dht: Any, client: SyncDHTClient) -> None:
+    value = b"a" * (9 << 20)
+    assert dht("load", "-", stdin=b'{"key": "big:row", "value": "%b"}\n' % value).code == 0
+    assert client.get("big:row") == value
+
+
 def test_load_streams_large_values(
     dht: Any, client: SyncDHTClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -310,10 +310,11 @@ async def test_scans_and_watches_hold_few_values_at_a_time(monkeypatch: pytest.M
             await client.put_large(f"v:{n}", SHORT)
         async for key, value in client.iterate("v:"):
             assert value == SHORT and len(reads) == int(key[2:]) + 1
-        assert len(await client.scan("v:", 3)) == 3
-        with pytest.raises(InvalidRequest, match="use iterate"):
-            await client.scan("v:")
+        assert len(await client.scan("v:", 2)) == 2
         reads.clear()
+        with pytest.raises(InvalidRequest, match="found 15000: use iterate"):
+            await client.scan("v:", 3)
+        assert not reads
         async with client.watch(prefix="v:") as watch:
             for taken in range(1, 9):
                 assert (await watch.next(WAIT_S)).value == SHORT

@@ -14,10 +14,13 @@ import pytest
 from cluster import WAIT_S, Cluster, until
 
 from agi.core.dht import DHTClient, InvalidKey, InvalidTTL, InvalidValue, StorageCorrupt, Unavailable
-from agi.core.dht.client.api import chunk_store, large_values
+from agi.core.dht.client.api import chunk_store, large_values, scan
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.api.chunk_store import ChunkStore
+from agi.core.dht.client.core import upload_window
+from agi.core.dht.errors import BatchError, OutcomeUnknown, StorageFull
 from agi.core.dht.parts.large import WORK_PREFIX
+from agi.core.dht.parts.reassembly import MANIFESTS
 from agi.core.dht.protocol.registers.consensus import IF_VERSION, PUT, State, outcome
 from agi.core.dht.protocol.registers.operations import apply
 from agi.core.dht.protocol.wire.messages import Message, Op, Put, ReplicaPut
@@ -303,3 +306,117 @@ def test_a_late_retry_is_refused_for_every_coordinator() -> None:
     assert state.value == b"old" and result.error
     first = outcome(op, state, state, None, 0, 0, late=False)
     assert first is not None and first.error
+
+
+@pytest.mark.parametrize("fails", [False, True])
+async def test_concurrent_uploads_share_a_window(fails: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(upload_window, "WINDOW_BYTES", 8000)
+    store, sending, most = ChunkStore._store, list[int](), list[int]()
+
+    async def counting(self: ChunkStore, items: dict[str, bytes], *rest: Any) -> Any:
+        if len(items) == 1:
+            return await store(self, items, *rest)
+        sending.append(len(items))
+        most.append(sum(sending))
+        try:
+            if fails:
+                cluster.pass_time(60_000)
+                await asyncio.sleep(0.3)
+                raise Unavailable("no answer")
+            return await store(self, items, *rest)
+        finally:
+            sending.pop()
+
+    monkeypatch.setattr(ChunkStore, "_store", counting)
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client()
+        puts = (client.put_large(f"k{n}", some(8000), timeout=0.25 if fails else None) for n in range(6))
+        results = await asyncio.gather(*puts, return_exceptions=True)
+        assert [type(each) for each in results] == [Unavailable if fails else type(None)] * 6
+        assert max(most) == 8 and len(most) == (2 if fails else 12)
+
+
+def refuse_puts(client: DHTClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def full(items: dict[str, bytes], **_: Any) -> None:
+        raise BatchError(dict.fromkeys(items, StorageFull("the store is full")))
+
+    monkeypatch.setattr(client, "put_many", full)
+    monkeypatch.setattr(chunk_store, "PAUSE_S", 0)
+
+
+async def test_a_full_store_accepts_deletes_of_large_values(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client()
+        for key in "abcd":
+            await client.put_large(key, some(3000))
+        await client.put("d", b"small")
+        refuse_puts(client, monkeypatch)
+        assert await client.delete_large("a") and await client.delete_large("d")
+        await client.update("b", lambda _: None)
+        await client.compare_and_set("c", some(3000), None)
+        assert await keys(client) == []
+
+
+async def test_a_touch_that_fails_halfway_does_not_claim_to_have_written_nothing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client()
+        await client.put_large("k", some(3000), ttl_seconds=86_400)
+        refuse_puts(client, monkeypatch)
+        with pytest.raises(OutcomeUnknown, match="only in part: the store is full"):
+            await client.touch("k", None)
+
+
+async def test_the_timeout_applies_to_every_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client()
+        core, timeouts = core_of(client), set[float | None]()
+        admit, page = core.admit, scan.scan_page
+        monkeypatch.setattr(core, "admit", lambda *given: timeouts.add(given[1]) or admit(*given))
+        monkeypatch.setattr(scan, "scan_page", lambda *given: timeouts.add(given[2]) or page(*given))
+        for value in (some(3000), some(3000), b"small"):
+            await client.put_large("k", value, timeout=77)
+        await client.delete_large("k", timeout=77)
+        assert timeouts == {77}
+
+
+async def test_a_write_at_all_can_be_read_from_one_replica(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(large_values, "CHUNK_BYTES", 1 << 20)
+    monkeypatch.setattr(chunk_store, "PAUSE_S", 0)
+    value = some(VALUE_BYTES_MAX + 1)
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        await client.put("k", value, consistency="ALL")
+        await cluster.down(0)
+        with pytest.raises(Unavailable):
+            await client.put("other", value, consistency="ALL", timeout=0.1)
+        with pytest.raises(BatchError):
+            await client.put_many({"other": value}, consistency="ALL", timeout=0.1)
+        await cluster.down(1)
+        reader = await client.open_reader("k", consistency="ONE")
+        assert reader is not None and await reader.read(0, 5) == value[:5]
+        assert await client.get("k", "ONE") == value
+        assert await client.get_many(["k"], consistency="ONE") == {"k": value}
+        assert await client.scan("k", consistency="ONE") == [("k", value)]
+
+
+async def test_a_small_stream_frees_the_chunks_that_the_nodes_cannot_collect() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client()
+        await client.put_large(key := "%" * 400, some(3000))
+        async with client.open_writer(key) as writer:
+            await writer.write(b"small")
+        assert await keys(client) == [key]
+
+
+@pytest.mark.parametrize("mark", MANIFESTS)
+async def test_data_that_looks_like_any_manifest_is_escaped(mark: bytes) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        client, value = await cluster.client(), mark + b"data"
+        await client.put_large("a", value)
+        await client.update("b", lambda _: value)
+        assert await client.get_many(["a", "b"]) == {"a": value, "b": value}
+        await client.put("raw", value)
+        with contextlib.suppress(StorageCorrupt):
+            assert await client.get("raw") == value

@@ -13,7 +13,7 @@ import msgspec
 import structlog
 
 from agi.core.dht.coordinator.consensus import decided
-from agi.core.dht.coordinator.coordinator import replied
+from agi.core.dht.coordinator.coordinator import read_records, replied
 from agi.core.dht.errors import DHTError, VersionConflict
 from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.protocol.formats.record import HEADER, created_ms_of, expires_ms_of
@@ -80,12 +80,11 @@ class NodeQueueStore:
         return None if record is None else created_ms_of(record)
 
     async def _records(self, keys: Collection[str]) -> list[bytes | None]:
-        async def attempt(timeout: float) -> m.GetReply:
+        async def attempt(timeout: float) -> list[bytes | None]:
             message = m.Get(next(self._numbers), LEVEL, int(timeout * 1000), [key.encode() for key in keys])
-            reply: m.GetReply = await replied(self._node.ready_coordinator().get, message, self._name)
-            return reply
+            return await read_records(self._node.ready_coordinator, message, self._name)
 
-        return (await self._known(attempt)).records
+        return await self._known(attempt)
 
     async def put(self, items: Mapping[str, bytes], ttl_s: float | None = None) -> None:
         async def attempt(timeout: float) -> m.PutReply:

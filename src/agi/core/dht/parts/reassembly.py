@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from agi.core.dht.errors import InvalidRequest, StorageCorrupt, Unavailable
+from agi.core.dht.errors import UNREADABLE, InvalidRequest, StorageCorrupt, Unavailable
 from agi.core.dht.parts import Parts, large, redis_lists, redis_trees
 from agi.core.dht.parts.large import ReadRecords as ReadRecords
 from agi.core.dht.parts.redis_lists import LONG_LIST, MARK
@@ -61,11 +61,15 @@ async def reassemble(
         head = large.head_of(value)
         if head is None and value.startswith(large.MARK):
             break
-        if limited and _is_oversized(value):
-            raise Oversized(key)
-        whole = await (
-            _collection(read, key, value, known) if head is None else large.read_range(read, key, head, 0, head.size)
-        )
+        try:
+            if limited and _is_oversized(value):
+                raise Oversized(key)
+            if head is None:
+                whole = await _collection(read, key, value, known)
+            else:
+                whole = await large.read_range(read, key, head, 0, head.size)
+        except UNREADABLE as error:
+            raise StorageCorrupt(f"the Redis collection {key[:64]!r} cannot be decoded: {error}") from None
         if whole is not None:
             if limited and len(whole) > VALUE_BYTES_MAX:
                 raise Oversized(key)

@@ -18,7 +18,6 @@ from agi.core.dht.cli.argument import argument
 from agi.core.dht.cli.connection import cluster_options, connected, connection_options
 from agi.core.dht.cli.transfer import files, streams
 from agi.core.dht.errors import InvalidKey, InvalidRequest, InvalidValue, VersionConflict
-from agi.core.dht.protocol.formats.record import LARGE_MARK
 from agi.core.dht.protocol.registers.consensus import COUNTER_MAX, COUNTER_MIN
 from agi.core.dht.runtime.entry_point import FILE
 from agi.core.dht.types import SCAN_LIMIT_MAX, VALUE_BYTES_MAX, Fence, encode_key, ttl_to_ms
@@ -154,6 +153,8 @@ def put(
 
         agi-dht put leader n7 --if-absent --ttl 30
     """
+    from agi.core.dht.parts.reassembly import MANIFESTS  # It is slow to import, and --help has no need.
+
     if if_absent and if_version is not None:
         raise click.BadParameter("--if-version cannot be combined with --if-absent")
     if large and (if_version is not None or if_absent or fence is not None or keep_ttl):
@@ -168,7 +169,7 @@ def put(
         size = len(data)
         with connected(create=True) as client, _report_conflict(key, if_version):
             # A writer also escapes a value that looks like a manifest.
-            if not keep_ttl and (size > VALUE_BYTES_MAX or data.startswith(LARGE_MARK)):
+            if not keep_ttl and (size > VALUE_BYTES_MAX or data.startswith(MANIFESTS)):
                 writer = client.open_writer(
                     key, ttl_seconds=ttl, if_version=if_version, if_absent=if_absent, fence=shown
                 )

@@ -19,7 +19,6 @@ import contextlib
 import dataclasses
 import secrets
 from dataclasses import dataclass
-from datetime import timedelta
 
 from agi.core.dht.client.api.base import KeyValueClient, core_of
 from agi.core.dht.client.api.scan import next_entries, start_scan
@@ -30,12 +29,13 @@ from agi.core.dht.errors import (
     DHTError,
     InvalidKey,
     OutcomeUnknown,
+    Overloaded,
     StorageFull,
     TimedOut,
     Unavailable,
     VersionConflict,
 )
-from agi.core.dht.parts.large import WORK_PREFIX, chunks_under, head_of, new_id, work_under
+from agi.core.dht.parts.large import WORK_PREFIX, chunks_under, head_of, is_collectable, new_id, work_under
 from agi.core.dht.protocol.formats.record import HEADER, hlc_of
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.registers.consensus import IF_ABSENT, IF_VERSION, PAST_DEADLINE, PUT, REMOVE
@@ -64,6 +64,7 @@ class WriteTerms:
         expires_ms: the exact expiry time that `until` approximates, if it is known.
         lasting_chunks: whether the chunks get no TTL. The nodes collect them once the manifest has expired.
         may_put: whether a small value may be written as a plain put, which leaves the old chunks to the nodes.
+        level: ALL if every replica must have the value, and otherwise QUORUM.
     """
 
     until: float
@@ -73,6 +74,7 @@ class WriteTerms:
     expires_ms: int = 0
     lasting_chunks: bool = False
     may_put: bool = False
+    level: Consistency = Consistency.QUORUM
 
 
 @dataclass(slots=True)
@@ -89,10 +91,14 @@ class Lease:
 
 
 class ChunkStore:
-    """The steps of writing and deleting chunked values, through a client's key-value methods."""
+    """The steps of writing and deleting chunked values, through a client's key-value methods.
 
-    def __init__(self, client: KeyValueClient) -> None:
-        self._client = client
+    Args:
+        timeout: the timeout of each request.
+    """
+
+    def __init__(self, client: KeyValueClient, timeout: float | None = None) -> None:
+        self._client, self._timeout = client, timeout
         self._core = core_of(client)
 
     async def check_condition(self, key: str, terms: WriteTerms) -> None:
@@ -100,7 +106,7 @@ class ChunkStore:
         if terms.version is None:
             return
         with contextlib.suppress(AccessDenied):  # The user may only write the key.
-            entry = await self._core.read_entry(key, Consistency.LINEARIZABLE, terms.timeout)
+            entry = await self._core.read_entry(key, Consistency.LINEARIZABLE, self._timeout)
             if (version := 0 if entry is None else entry.version) != terms.version:
                 found = f"the key is at version {version}" if version else "the key is absent"
                 message = f"{found}, not at {terms.version}" if terms.version else "the key exists"
@@ -108,19 +114,21 @@ class ChunkStore:
 
     async def write_chunks(self, chunks: dict[str, bytes], terms: WriteTerms) -> int:
         """Returns the latest time at which the value may expire for these chunks to outlive it, or 0 for any."""
-        left_s = self.left_s(terms)
-        ttl_seconds = None if left_s is None or terms.lasting_chunks else min(TTL_MS_MAX / 1000, left_s + OUTLIVE_S)
         try:
-            versions = await self._store(chunks, ttl_seconds, terms.timeout)
+            async with self._core.uploads.room(sum(map(len, chunks.values())), self._core.seconds(self._timeout)):
+                left_s, ttl_seconds = self.left_s(terms), None
+                if left_s is not None and not terms.lasting_chunks:
+                    ttl_seconds = min(TTL_MS_MAX / 1000, left_s + OUTLIVE_S)
+                versions = await self._store(chunks, ttl_seconds, terms.level)
         except DHTError as error:
-            kind = type(error) if isinstance(error, StorageFull | AccessDenied) else Unavailable
+            kind = type(error) if isinstance(error, StorageFull | AccessDenied | Overloaded) else Unavailable
             raise kind(f"a chunk could not be stored, so the old value is unchanged: {error.message}") from None
         return physical_ms(min(versions.values())) + int(left_s * 1000) if left_s and ttl_seconds else 0
 
     async def keep_work_record(self, key: str, name: str, age_ms: int | None = None) -> int:
         """Renews a work record, unless it is younger than `age_ms`, and returns the deadline for its manifest. Raises
         Unavailable if it has been collected."""
-        record = await self._core.read_entry(f"{work_under(key)}{name}", Consistency.QUORUM, None)
+        record = await self._core.read_entry(f"{work_under(key)}{name}", Consistency.QUORUM, self._timeout)
         collected = "the call took so long that its chunks were garbage-collected: retry it"
         if record is None:
             raise Unavailable(collected)
@@ -149,12 +157,15 @@ class ChunkStore:
 
     async def commit_small(self, key: str, stored: bytes, terms: WriteTerms) -> int:
         """Stores a value that has no chunks, and returns the version."""
-        if not terms.may_put:
+        if not (terms.may_put and is_collectable(key)):
             return (await self.replace(key, stored, "", terms))[0]
         left_s = self.left_s(terms)
-        if terms.version is None and terms.fence is None:
-            return await self._client.put(key, stored, left_s, timeout=terms.timeout)
-        return (await self._core.write(key, stored, left_s, terms.version, terms.timeout, terms.fence)).version
+        if terms.version is None and terms.fence is None and not terms.expires_ms:
+            return await self._client.put(key, stored, left_s, timeout=self._timeout)
+        result = await self._core.write(
+            key, stored, left_s, terms.version, self._timeout, terms.fence, expires_ms=terms.expires_ms
+        )
+        return result.version
 
     async def discard(self, chunks: list[str], work: str) -> None:
         """Deletes the chunks of a write that was not committed. If that fails, they are garbage-collected later."""
@@ -165,13 +176,13 @@ class ChunkStore:
                 await self._remove([], work)
 
     async def _store(
-        self, items: dict[str, bytes], ttl_seconds: float | timedelta | None = None, timeout: float | None = None
+        self, items: dict[str, bytes], ttl_seconds: float | None = None, level: Consistency = Consistency.QUORUM
     ) -> dict[str, int]:
-        """Writes the items at QUORUM. The writes are idempotent, so they are retried even after OutcomeUnknown."""
+        """Writes the items. The writes are idempotent, so they are retried even after OutcomeUnknown."""
         for attempts in range(1, ATTEMPTS + 1):
             try:
                 return await self._client.put_many(
-                    items, ttl_seconds=ttl_seconds, consistency=Consistency.QUORUM, timeout=timeout
+                    items, ttl_seconds=ttl_seconds, consistency=level, timeout=self._timeout
                 )
             except BatchError as error:
                 await self._back_off(error, attempts)
@@ -204,7 +215,7 @@ class ChunkStore:
         The write is conditional on the version that was read, so that exactly one call deletes each value's chunks.
         """
         core, own_work, is_blind = self._core, False, False
-        seconds = core.seconds(terms.timeout)
+        seconds = core.seconds(self._timeout)
         until, turn = core.clock.monotonic() + seconds, secrets.token_bytes(8) if terms.version is None else b""
         try:
             record = await core.read_quorum(key, seconds)
@@ -221,7 +232,7 @@ class ChunkStore:
             version = found if terms.version is None else terms.version
             chunks = chunks_of(key, old) if version == found else []
             if chunks and not work:
-                work, _ = await self.write_work_record(key, new_id(key, secrets.token_hex(8)))
+                work, _ = await self._announce_delete(key)
                 own_work = True
             try:
                 op = new_op(key, REMOVE if stored is None else PUT, self.left_s(terms))
@@ -241,25 +252,43 @@ class ChunkStore:
                     raise
                 assert isinstance(error, VersionConflict)
                 record = conflicting_record(error) or await core.read_linearizable(key, seconds)
-        if work:
-            with contextlib.suppress(DHTError):  # The value is stored; a later call cleans up the rest.
-                await self._remove(chunks, work)
+        with contextlib.suppress(DHTError):  # The value is stored; a later call cleans up the rest.
+            await self._remove(chunks, work)
+        if terms.level is Consistency.ALL:
+            await self._replicate(key)
         return version, old
+
+    async def _replicate(self, key: str) -> None:
+        """Consensus waits only for a majority. A read at ALL repairs the other replicas before it returns (P2)."""
+        try:
+            await self._core.read_entry(key, Consistency.ALL, self._timeout)
+        except AccessDenied:  # The user may only write the key.
+            return
+        except DHTError as error:
+            raise OutcomeUnknown(f"the value is stored, but perhaps not on all replicas: {error.message}") from None
+
+    async def _announce_delete(self, key: str) -> tuple[str, int]:
+        """Like `write_work_record`, before chunks are deleted. A full store gets no record, because the delete is what
+        frees its space."""
+        try:
+            return await self.write_work_record(key, new_id(key, secrets.token_hex(8)))
+        except StorageFull:
+            return "", self._core.nodes_ms()
 
     async def write_work_record(self, key: str, name: str, version: int = 0) -> tuple[str, int]:
         """Writes a work record, which notes that a call is writing or deleting this key's chunks. Returns the record's
         key and the cluster's time in milliseconds. A renewal passes the `version` that the record must have."""
         work = f"{work_under(key)}{name}"
         if version:
-            return work, physical_ms((await self._core.write(work, key.encode(), None, version, None)).version)
+            return work, physical_ms((await self._core.write(work, key.encode(), None, version, self._timeout)).version)
         return work, physical_ms((await self._store({work: key.encode()}))[work])
 
     async def _remove(self, chunks: list[str], work: str) -> None:
-        for names in (chunks, [work]):
+        for names in filter(None, (chunks, [work] if work else [])):
             left = names
             for attempts in range(1, ATTEMPTS + 1):
                 try:
-                    await self._client.delete_many(left, consistency=Consistency.QUORUM)
+                    await self._client.delete_many(left, consistency=Consistency.QUORUM, timeout=self._timeout)
                     break
                 except BatchError as error:
                     await self._back_off(error, attempts)
@@ -269,7 +298,7 @@ class ChunkStore:
 
     async def clean_up(self, now_ms: int) -> None:
         """Deletes the chunks that an interrupted write or delete left behind, for at most one such call."""
-        cursor = start_scan(self._core, WORK_PREFIX, consistency=Consistency.QUORUM)
+        cursor = start_scan(self._core, WORK_PREFIX, consistency=Consistency.QUORUM, timeout=self._timeout)
         for record in await next_entries(self._core, cursor):
             if now_ms - record.updated_at > ABANDONED_MS:
                 with contextlib.suppress(UnicodeDecodeError, InvalidKey):  # A user has stored something else there.
@@ -279,17 +308,18 @@ class ChunkStore:
 
     async def delete_orphans(self, key: str) -> None:
         """Deletes a key's abandoned work records, and the chunks that neither its manifest nor a running call needs."""
-        chunks = [name async for name in self._client.iterate_keys(chunks_under(key), consistency=Consistency.QUORUM)]
-        work, now_ms = await self.write_work_record(key, new_id(key, secrets.token_hex(8)))
+        client, level, timeout = self._client, Consistency.QUORUM, self._timeout
+        chunks = [name async for name in client.iterate_keys(chunks_under(key), consistency=level, timeout=timeout)]
+        work, now_ms = await self._announce_delete(key)
         needed = set()
-        async for other in self._client.iterate_entries(work_under(key), consistency=Consistency.QUORUM):
+        async for other in client.iterate_entries(work_under(key), consistency=level, timeout=timeout):
             if other.key != work and now_ms - other.updated_at > ABANDONED_MS:
                 with contextlib.suppress(VersionConflict):  # Its writer was only paused.
-                    await self._core.write(other.key, None, None, other.version, None)
+                    await self._core.write(other.key, None, None, other.version, timeout)
                     continue
             needed.add(other.key.rpartition(":")[2])
         # A consensus round, because a read would miss a manifest that a failed node has accepted, and that may yet win.
-        record = await self._core.read_linearizable(key, None)
+        record = await self._core.read_linearizable(key, timeout)
         head = None if record is None else head_of(record[HEADER:])
         if head is not None:
             needed.add(head.id)

@@ -85,8 +85,8 @@ class LargeValueCalls(CallGroup):
     ) -> ValueReader | None:
         """Returns a reader of a key's current value, or None if the key is absent.
 
-        The reader fetches ranges of the value, or streams it into a buffer or file. `consistency` applies to finding
-        the value, and `timeout` to each request. `fence` has the same effect as in `get`.
+        The reader fetches ranges of the value, or streams it into a buffer or file. `timeout` applies to each
+        request. `consistency` and `fence` have the same effect as in `get`.
 
         Raises InvalidKey, Unavailable.
         """
@@ -99,7 +99,7 @@ class LargeValueCalls(CallGroup):
             entry = None if record is None else entry_of(key, record)
         if entry is not None and not entry.value.startswith(large.MARK):
             entry = await LargeValues(self).whole(entry, timeout)
-        return None if entry is None else ValueReader(self, entry, timeout)
+        return None if entry is None else ValueReader(self, entry, timeout, consistency)
 
     def open_writer(
         self: KeyValueClient,
@@ -119,8 +119,9 @@ class LargeValueCalls(CallGroup):
 
         Raises InvalidKey, InvalidTTL, InvalidRequest.
         """
-        terms = LargeValues(self).terms(key, ttl_seconds, timeout, required_version(if_absent, if_version), fence)
-        return ValueWriter(self, key, replace(terms, may_put=True))
+        values = LargeValues(self)
+        terms = values.terms(key, ttl_seconds, timeout, required_version(if_absent, if_version), fence)
+        return ValueWriter(self, key, replace(values.at_level(terms, None), may_put=True))
 
     async def put_large(
         self: KeyValueClient,
@@ -176,8 +177,14 @@ class ValueReader(Unsendable):
 
     _instead = "a reader cannot be copied or sent to another process: open one there"
 
-    def __init__(self, client: KeyValueClient, entry: Entry, timeout: float | None = None) -> None:
-        self._core, self._timeout = core_of(client), timeout
+    def __init__(
+        self,
+        client: KeyValueClient,
+        entry: Entry,
+        timeout: float | None = None,
+        consistency: Consistency | str | None = None,
+    ) -> None:
+        self._core, self._timeout, self._consistency = core_of(client), timeout, consistency
         self._head = head_of(entry.value) or LargeHead(len(entry.value), CHUNK_BYTES, small=entry.value)
         self.key, self.size, self.version = entry.key, self._head.size, entry.version
         self.expires_at, self.created_at, self.updated_at = entry.expires_at, entry.created_at, entry.updated_at
@@ -224,7 +231,7 @@ class ValueReader(Unsendable):
         return count
 
     async def _read_records(self, keys: list[bytes]) -> list[bytes | None]:
-        return await self._core.read_quorum_many(keys, self._core.seconds(self._timeout))
+        return await self._core.read_parts(keys, self._core.seconds(self._timeout), self._consistency)
 
     async def _raise_missing(self) -> NoReturn:
         now = await self._core.read_entry(self.key, Consistency.LINEARIZABLE, self._timeout)
@@ -250,7 +257,7 @@ class ValueWriter(Unsendable):
 
     def __init__(self, client: KeyValueClient, key: str, terms: WriteTerms) -> None:
         self.key, self._size, self._version, self._closed = key, 0, 0, False
-        self._store, self._core, self._terms = ChunkStore(client), core_of(client), terms
+        self._store, self._core, self._terms = ChunkStore(client, terms.timeout), core_of(client), terms
         self._head = LargeHead(0, CHUNK_BYTES)
         """Describes the chunks that may have been stored. It has an id from the first upload on."""
         self._chunks: list[bytes] = []
@@ -394,7 +401,7 @@ class ValueWriter(Unsendable):
             self._cut()
         if self._size <= self._head.chunk_bytes:
             value, self._chunks = b"".join(self._chunks), []
-            is_reserved = value.startswith(large.MARK)
+            is_reserved = value.startswith(MANIFESTS)
             return packed(LargeHead(len(value), self._head.chunk_bytes, small=value)) if is_reserved else value
         await self._upload()
         await self._stop_renewing()
@@ -465,7 +472,6 @@ class LargeValues:
     def __init__(self, client: KeyValueClient) -> None:
         self._client = client
         self._core = core_of(client)
-        self._store = ChunkStore(client)
 
     def terms(
         self,
@@ -479,6 +485,12 @@ class LargeValues:
         lives_s = ttl_to_ms(ttl_seconds) / 1000
         self._core.seconds(timeout), self._core.level(PUT, None), encode_key(key), fence_of(fence)
         return WriteTerms(self._core.clock.monotonic() + lives_s if lives_s else 0.0, timeout, version, fence)
+
+    def at_level(self, terms: WriteTerms, consistency: Consistency | str | None) -> WriteTerms:
+        """Applies a consistency level, which a conditional write ignores. Consensus satisfies all levels but ALL."""
+        level = self._core.level(PUT, consistency)
+        is_plain = terms.version is None and terms.fence is None
+        return replace(terms, level=level) if is_plain and level is Consistency.ALL else terms
 
     async def put(self, key: str, value: Buffer, terms: WriteTerms) -> int:
         writer = ValueWriter(self._client, key, terms)
@@ -513,9 +525,9 @@ class LargeValues:
                 terms = self._keeping_ttl(terms, entry)
             if result is not None and needs_manifest(result):
                 return await self.put(key, result, terms), result
-            return (await self._store.replace(key, None if result is None else check_value(result), "", terms))[
-                0
-            ], result
+            new = None if result is None else check_value(result)
+            version, _ = await ChunkStore(self._client, timeout).replace(key, new, "", terms)
+            return version, result
 
         try:
             return await self._retrying(key, self.terms(key, ttl_seconds, timeout), attempt)
@@ -525,8 +537,10 @@ class LargeValues:
     async def touch(self, key: str, ttl_seconds: float | timedelta | None, timeout: float | None) -> bool:
         """Extends a chunked value's TTL. Chunks that would expire too early are copied, because concurrent calls that
         changed their TTLs in place could leave some of them short. The copies need no TTL, so this happens once."""
+        has_written = False
 
         async def attempt(entry: Entry | None, terms: WriteTerms) -> bool:
+            nonlocal has_written
             if entry is None:
                 return False
             chunks = chunks_of(key, entry.value)
@@ -537,10 +551,11 @@ class LargeValues:
             if first is not None and first.expires_at and entry.expires_at:
                 # The value must not expire during the copy, so first use up most of the chunks' longer life.
                 left_s = (first.expires_at - self._core.nodes_ms()) / 1000 - OUTLIVE_S / 6
-                left_s = min(left_s, self._store.left_s(terms) or left_s)
+                left_s = min(left_s, ChunkStore(self._client).left_s(terms) or left_s)
                 if self._core.nodes_ms() + 1000 * (left_s - 1) > entry.expires_at:
                     version = (await self._core.write(key, entry.value, left_s, entry.version, timeout)).version
                     entry, terms = replace(entry, version=version), replace(terms, version=version)
+                    has_written = True
             reader = ValueReader(self._client, entry, timeout)
             async with ValueWriter(
                 self._client, key, replace(terms, lasting_chunks=large.is_collectable(key))
@@ -549,7 +564,12 @@ class LargeValues:
                     await writer.write(await reader.read(offset, size))
             return True
 
-        return await self._retrying(key, self.terms(key, ttl_seconds, timeout), attempt)
+        try:
+            return await self._retrying(key, self.terms(key, ttl_seconds, timeout), attempt)
+        except Unavailable as error:
+            if has_written:
+                raise OutcomeUnknown(f"the TTL may have been extended only in part: {error.message}") from error
+            raise
 
     async def _retrying(
         self, key: str, terms: WriteTerms, attempt: Callable[[Entry | None, WriteTerms], Awaitable[T]]
@@ -606,16 +626,18 @@ class LargeValues:
         return None if value is None else replace(entry_of(entry.key, header) if header else entry, value=value)
 
     async def delete(self, key: str, *, timeout: float | None = None) -> bool:
-        _, old = await self._store.replace(key, None, "", self.terms(key, None, timeout))
+        store = ChunkStore(self._client, timeout)
+        _, old = await store.replace(key, None, "", self.terms(key, None, timeout))
         if old is None or not old.startswith(large.MARK):
-            with contextlib.suppress(AccessDenied):  # The value is deleted, and the nodes collect orphans too.
-                await self._store.delete_orphans(key)
+            # An error must not say that nothing was deleted. The nodes collect orphans too.
+            with contextlib.suppress(AccessDenied if old is None else DHTError):
+                await store.delete_orphans(key)
         return old is not None
 
 
 def needs_manifest(value: object) -> bool:
     """Returns whether a value is too large for one record, or could be mistaken for a manifest."""
-    return is_oversized(value) or (isinstance(value, bytes | bytearray) and value.startswith(large.MARK))
+    return is_oversized(value) or (isinstance(value, bytes | bytearray) and value.startswith(MANIFESTS))
 
 
 def _range_of(total: int, offset: object, size: object) -> tuple[int, int]:

@@ -27,7 +27,7 @@ from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.parts import large
 from agi.core.dht.parts.large import LargeHead
-from agi.core.dht.parts.reassembly import UNCHUNKED_BYTES_MAX, reassemble_record
+from agi.core.dht.parts.reassembly import MANIFESTS, UNCHUNKED_BYTES_MAX, reassemble_record
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.formats import vectors
 from agi.core.dht.protocol.formats.record import HEADER, hlc_of
@@ -212,7 +212,7 @@ class Upload:
             for at in range(0, len(rest), group):
                 await self._store_chunks(rest[at : at + group])
             op.value = large.packed(LargeHead(size, CHUNK_BYTES, self._head.id, large.indexed_part(bytes(self._start))))
-        elif rest.startswith(large.MARK):  # It would be mistaken for a manifest.
+        elif rest.startswith(MANIFESTS):  # It would be mistaken for a manifest.
             op.value = large.packed(LargeHead(size, CHUNK_BYTES, small=bytes(rest)))
         else:
             op.value = bytes(rest)
