@@ -589,3 +589,121 @@ def test_roles_restrict_file_access(tmp_path):
             with pytest.raises(PermissionError):
                 call()
         admin.disconnect(), ada.disconnect()
+
+
+@pytest.mark.parametrize("how", ["fs.open", "fsspec.open", "binary", "callback", "async"])
+def test_an_exit_stack_discards_a_file_if_an_inner_context_raises(how, fs, options):
+    def enter(stack):
+        if how == "callback":
+            stack.callback((file := fs.open("f", "w")).close)
+        elif how == "fs.open":
+            file = stack.enter_context(fs.open("f", "w"))
+        else:
+            file = stack.enter_context(fsspec.open("dht://f", "wb" if how == "binary" else "w", **options))
+        file.write(b"half" if how == "binary" else "half")
+        stack.callback(lambda: 1 / 0)
+
+    async def save():
+        async with contextlib.AsyncExitStack() as stack:
+            enter(stack)
+
+    fs.pipe("f", b"old")
+    with pytest.raises(ZeroDivisionError), contextlib.ExitStack() as stack:
+        asyncio.run(save()) if how == "async" else enter(stack)
+    assert fs.cat("f") == b"old"
+
+
+def test_a_file_that_an_exit_stack_writes_after_an_error_is_stored(fs, options):
+    def report():
+        with fsspec.open("dht://report", "w", **options) as file:
+            file.write("failed")
+
+    with pytest.raises(ZeroDivisionError), contextlib.ExitStack() as stack:
+        stack.callback(report)
+        stack.callback(lambda: 1 / 0)
+    assert fs.cat("report") == b"failed"
+
+
+def test_a_text_file_is_discarded_by_another_thread(fs):
+    (file := fs.open("f", "w")).write("half")
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(file.__exit__, KeyError, KeyError(), None).result()
+    assert file.closed and not fs.exists("f")
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-8-sig"])
+def test_a_text_file_has_one_byte_order_mark(encoding, fs, options):
+    for _ in range(2):
+        with (
+            fs.open("a", "a", encoding=encoding) as one,
+            fsspec.open("dht://b", "a", encoding=encoding, **options) as two,
+        ):
+            one.write("row"), two.write("row")
+    assert fs.cat("a") == fs.cat("b") == "rowrow".encode(encoding)
+
+
+def test_a_transaction_refuses_an_open_text_file_of_fsspec_open(fs, options):
+    with pytest.raises(OSError, match="close it before"), contextlib.ExitStack() as stack, fs.transaction:
+        stack.enter_context(fsspec.open("dht://f", "w", **options)).write("buffered")
+    assert not fs.exists("f")
+
+
+@pytest.mark.parametrize("how", ["rm", "mv", "pipe"])
+def test_the_chunks_of_a_long_key_are_freed(how, fs, client, prefix):
+    fs.pipe(path := "%" * 330, bytes(MIB + 1))
+    assert leftovers(client, prefix + path)
+    getattr(fs, how)(path, *{"rm": [], "mv": ["short"], "pipe": [b"small"]}[how])
+    assert not leftovers(client, prefix + path)
+
+
+@pytest.mark.parametrize("size", [1, MIB + 1])
+def test_the_expiry_time_does_not_drift(size, fs):
+    fs.pipe("f", bytes(size), ttl_seconds=100)
+    expires = fs.info("f")["expires"]
+    for mode in ("ab", "r+b") * 2:
+        with fs.open("f", mode) as file:
+            file.write(b"x")
+    fs.mv("f", "g")
+    assert fs.info("g")["expires"] == expires
+
+
+def test_directory_markers_get_the_ttl_of_their_call(fs, client, prefix, tmp_path):
+    (tmp_path / "empty").mkdir()
+    (tmp_path / "f").touch()
+    fs.put(str(tmp_path), "a", recursive=True, ttl_seconds=100)
+    fs.copy("a", "b", recursive=True, ttl_seconds=100)
+    expiring = {entry.key.removeprefix(prefix): bool(entry.expires_at) for entry in client.iterate_entries(prefix)}
+    assert expiring == {f"{top}/{name}": True for top in "ab" for name in ("", "empty/", "f")}
+
+
+def test_transfers_ignore_only_tuning_keywords(fs, tmp_path):
+    for call in (
+        lambda **given: fs.pipe("a", b"1", **given),
+        lambda **given: fs.open("a", **given).close(),
+        lambda **given: fs.get("a", str(tmp_path / "a"), **given),
+        lambda **given: fs.put(str(tmp_path / "a"), "b", **given),
+        lambda **given: fs.copy("b", "c", **given),
+        lambda **given: fs.mv("c", "d", **given),
+    ):
+        with pytest.raises(InvalidRequest, match="version_id"):
+            call(version_id="1")
+        call(version_id=None, max_concurrency=2)
+    assert fs.cat("d") == b"1"
+
+
+def test_relative_options_survive_a_change_of_directory(tmp_path, monkeypatch):
+    (tmp_path / "trial").mkdir()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("AGI_DHT_CONNECT", "./state")
+    kind = fsspec.get_filesystem_class("dht")
+    systems = [kind("./state", identity="me.pem"), kind(connect="./state"), kind()]
+    monkeypatch.chdir("trial")
+    for each in systems:
+        assert pickle.loads(pickle.dumps(each))._shared is each._shared
+    assert kind(connect="./state")._shared is not systems[1]._shared
+
+
+def test_a_write_of_4_mib_is_one_retriable_call(fs):
+    with fs.open("f", "wb") as file:
+        file.write(bytes(4 * MIB))
+        assert file._writer is None

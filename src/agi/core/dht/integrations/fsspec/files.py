@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dis
 import errno
+import inspect
 import io
 import logging
 import os
@@ -12,7 +13,7 @@ import sys
 import tempfile
 from collections.abc import Awaitable, Callable, Coroutine
 from types import FrameType
-from typing import Any, NoReturn, TypeVar, cast
+from typing import IO, Any, NoReturn, TypeVar, cast
 
 from agi.core.dht.client.api.large_values import CHUNK_BYTES, STEP_BYTES, ValueWriter
 from agi.core.dht.integrations.frameworks import needs
@@ -27,7 +28,7 @@ T = TypeVar("T")
 _log = logging.getLogger("agi.core.dht.integrations")
 
 BUFFER_BYTES = 4 << 20
-"""Shorter writes are collected before they are handed to the client's thread."""
+"""Writes up to this size are collected before they are handed to the client's thread."""
 SPOOL_BYTES = 32 << 20
 """A file with random access moves from memory to a local temporary file at this size."""
 LINE_BYTES = 4096
@@ -112,13 +113,20 @@ class _Output:
         return b"".join(parts)
 
 
-def _failed_blocks() -> set[tuple[int, int]]:
-    """Identifies this thread's `with` statements whose block has raised and whose `__exit__` is running."""
-    frame: FrameType | None = None if sys.exception() is None else sys._getframe()
-    blocks = set()
+def _failed_blocks() -> dict[tuple[int, int], BaseException]:
+    """Identifies this thread's `with` statements whose block has raised and whose `__exit__` is running, with their
+    exceptions. An ExitStack handles the exception of an inner context, and passes it on only as an argument."""
+    frame: FrameType | None = sys._getframe()
+    handled, blocks = sys.exception(), {}
     while frame is not None:
-        if frame.f_code.co_code[frame.f_lasti] == _EXIT_AFTER_ERROR:
-            blocks.add((id(frame), frame.f_lasti))
+        code = frame.f_code
+        if handled is not None and code.co_code[frame.f_lasti] == _EXIT_AFTER_ERROR:
+            blocks[id(frame), frame.f_lasti] = handled
+        elif code.co_name in ("__exit__", "__aexit__"):
+            given = inspect.getargvalues(frame)
+            for argument in (*map(given.locals.get, given.args[1:]), *given.locals.get(given.varargs or "", ())):
+                if isinstance(argument, BaseException):
+                    blocks[id(frame), id(argument)] = argument
         frame = frame.f_back
     return blocks
 
@@ -149,7 +157,7 @@ class WritingFile(io.BufferedIOBase):
         self._compressor: Any = None
         self._compressed, self._uncompressed_bytes = _Output(), 0
         self._pid, self._handled_at_open = os.getpid(), sys.exc_info()[1:]
-        self._failed_at_open = _failed_blocks()
+        self._failed_at_open = set(_failed_blocks())
         self._has_failed = self._is_dropped = self._is_ended = False
         if "+" in mode:
             self._local()
@@ -171,6 +179,12 @@ class WritingFile(io.BufferedIOBase):
         return "+" in self.mode
 
     def seekable(self) -> bool:
+        """A text wrapper asks this when it is created, and gets byte order marks right only if it may call `tell`.
+        Other callers would go on to seek."""
+        caller = sys._getframe().f_back
+        if caller and caller.f_code.co_name == "__init__" and isinstance(caller.f_locals.get("self"), io.TextIOWrapper):
+            self.is_text = True
+            return True
         return self._spool is not None
 
     def write(self, data: Any) -> int:
@@ -194,9 +208,9 @@ class WritingFile(io.BufferedIOBase):
             if self._spool.tell() + size > SPOOL_BYTES:  # Otherwise a write far past the end fills the gap in memory.
                 self._spool.rollover()
             self._spool.write(data)
-        elif size < BUFFER_BYTES:
+        elif size <= BUFFER_BYTES:
             self._buffer += memoryview(data)
-            if len(self._buffer) >= BUFFER_BYTES and not self._is_dropped:
+            if len(self._buffer) > BUFFER_BYTES and not self._is_dropped:
                 self._send_buffer()
         else:
             self._send_buffer()
@@ -235,17 +249,20 @@ class WritingFile(io.BufferedIOBase):
             return
         if self._is_dropped:
             self.__del__()
-        elif (error := sys.exception()) is not None and not self._was_handled_at_open(error):
+        elif (error := self._interruption()) is not None:
             _log.warning("dht://%s is unchanged, because it was closed during %r", self.path, error)
             self.discard()
         else:
             self._finish()
 
-    def _was_handled_at_open(self, error: BaseException) -> bool:
-        """Raising the same exception again extends its traceback. A bare `raise` does not, so only the `with`
-        statement that it interrupts reveals it."""
-        is_same = error is self._handled_at_open[0] and error.__traceback__ is self._handled_at_open[1]
-        return is_same and _failed_blocks() <= self._failed_at_open
+    def _interruption(self) -> BaseException | None:
+        """Returns the exception that is being handled, if it was raised after the file was opened. Raising the same one
+        again extends its traceback. A bare `raise` does not, so only the `with` statement that it interrupts reveals
+        it."""
+        error, (at_open, traceback) = sys.exception(), self._handled_at_open
+        if error is not None and (error is not at_open or error.__traceback__ is not traceback):
+            return error
+        return next((each for block, each in _failed_blocks().items() if block not in self._failed_at_open), None)
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self._finish() if kind is None else self.discard()
@@ -351,6 +368,17 @@ class WritingFile(io.BufferedIOBase):
             if "a" in self.mode:  # Another writer has created the file.
                 raise changed(self.path) from None
             raise
+
+
+class TextFile(io.TextIOWrapper):
+    """A `WritingFile` in text mode."""
+
+    def __init__(self, file: WritingFile, **options: Any) -> None:
+        super().__init__(cast("IO[bytes]", file), **options)
+        self._file = file
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self.close() if kind is None else self._file.discard()
 
 
 class DeferredFile:

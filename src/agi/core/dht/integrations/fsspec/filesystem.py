@@ -16,7 +16,7 @@ from agi.core.dht.client.api.large_values import STEP_BYTES, steps_of, write_all
 from agi.core.dht.client.arguments import CONNECT_VARIABLE, addresses_of
 from agi.core.dht.integrations.base import SharedClient, refuse_arguments
 from agi.core.dht.integrations.frameworks import needs
-from agi.core.dht.integrations.fsspec.files import DeferredFile, ReadingFile, WritingFile
+from agi.core.dht.integrations.fsspec.files import DeferredFile, ReadingFile, TextFile, WritingFile
 from agi.core.dht.integrations.fsspec.store import (
     Expiry,
     FileStore,
@@ -28,6 +28,7 @@ from agi.core.dht.integrations.fsspec.store import (
     file_info,
     normalized,
 )
+from agi.core.dht.local_mode.address import SCHEME
 from agi.core.dht.parts.large import size_of
 from agi.core.dht.types import Entry, seconds_of, ttl_to_ms
 
@@ -37,6 +38,7 @@ with needs("fsspec"):
     from fsspec.callbacks import DEFAULT_CALLBACK
     from fsspec.compression import compr
     from fsspec.core import get_compression
+    from fsspec.spec import make_instance
 
 BATCH_FILES = 16
 """The default number of files that one call transfers concurrently. Each can hold 32 MiB."""
@@ -51,15 +53,20 @@ _Ttl = float | timedelta | None
 
 _clients: dict[str, SharedClient] = {}
 """One client per cluster and identity. fsspec creates a file system for each thread and combination of options."""
-_directory_slots: ContextVar[asyncio.Semaphore | None] = ContextVar("directory_slots", default=None)
-"""Bounds the directories that the current `put` creates concurrently. fsspec starts them all at once."""
+_putting: ContextVar[tuple[asyncio.Semaphore | None, _Ttl]] = ContextVar("putting", default=(None, None))
+"""A bound on the directories that the current `put` creates concurrently, and their TTL. fsspec starts them all at
+once, and without the call's options."""
 
 
 class _Environment:
-    """The settings that select a cluster. They are part of the key under which fsspec caches a file system."""
+    """The settings that select a cluster, and the directory that they are relative to. They are part of the key under
+    which fsspec caches a file system."""
 
     def __get__(self, *_: object) -> tuple[str | None, ...]:
-        return os.environ.get(CONNECT_VARIABLE), os.environ.get("AGI_DHT_IDENTITY")
+        directory = None
+        with contextlib.suppress(FileNotFoundError):  # It has been deleted.
+            directory = str(Path.cwd())
+        return os.environ.get(CONNECT_VARIABLE), os.environ.get("AGI_DHT_IDENTITY"), directory
 
 
 class DHTFileSystem(AsyncFileSystem):
@@ -90,12 +97,22 @@ class DHTFileSystem(AsyncFileSystem):
         refuse_arguments(options.keys() - _COMMON_OPTIONS, "the dht:// file system")
         ttl_to_ms(ttl_seconds)
         super().__init__(batch_size=batch_size, **options)
-        addresses = addresses_of(connect)
-        place = repr((addresses, identity or self._environment[1]))
+        addresses, certificate = addresses_of(connect), identity or self._environment[1]
+        self._resolved: dict[str, Any] = {}
+        """The options that may mean something else in another working directory."""
+        if any(address.startswith(SCHEME) for address in addresses):
+            self._resolved["connect"] = addresses
+        if certificate and not Path(certificate).is_absolute():
+            certificate = identity = self._resolved["identity"] = str(Path(certificate).absolute())
+        place = repr((addresses, certificate))
         self._shared = _clients.setdefault(place, SharedClient(None, addresses, identity))
         self._shared.open()
         shared: Any = self._shared  # An integration also accepts a SharedClient.
         self._store = FileStore(shared, prefix=prefix, ttl_seconds=ttl_seconds)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        arguments = () if "connect" in self._resolved else self.storage_args
+        return make_instance, (type(self), arguments, self.storage_options | self._resolved)
 
     def disconnect(self) -> None:
         """Closes this process's connection to the cluster. The next call reconnects."""
@@ -189,8 +206,12 @@ class DHTFileSystem(AsyncFileSystem):
         path = self._strip_protocol(path)
         if not exist_ok and await self._isdir(path):
             raise failure(errno.EEXIST, path)
-        async with _directory_slots.get() or contextlib.nullcontext():
-            await self._store.run(path, self._store.make_directory(path))
+        slots, ttl_seconds = _putting.get()
+        async with slots or contextlib.nullcontext():
+            await self._make_directory(path, ttl_seconds)
+
+    async def _make_directory(self, path: str, ttl_seconds: _Ttl) -> None:
+        await self._store.run(path, self._store.make_directory(path, self._ttl(ttl_seconds)))
 
     def rmdir(self, path: str) -> None:
         path = self._strip_protocol(path)
@@ -220,7 +241,7 @@ class DHTFileSystem(AsyncFileSystem):
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any) -> None:
         """Copies files with their expiry times, and then deletes the versions that it has copied. Each file appears
         atomically, but a directory does not."""
-        refuse_arguments(options, "mv")
+        _check_hints("mv", options)
         if self._strip_protocol(path1) != self._strip_protocol(path2):
             pairs = sync(self.loop, self._plan_move, path1, path2, recursive, maxdepth)
             sync(self.loop, self._move, pairs, recursive=recursive)
@@ -280,14 +301,24 @@ class DHTFileSystem(AsyncFileSystem):
         path = self._strip_protocol(path)
         return await self._store.run(path, self._store.content(path, start, end))
 
-    async def _pipe_file(self, path: str, value: bytes, mode: str = "overwrite", *, ttl_seconds: _Ttl = None) -> None:
+    async def _pipe_file(
+        self, path: str, value: bytes, mode: str = "overwrite", *, ttl_seconds: _Ttl = None, **hints: Any
+    ) -> None:
+        _check_hints("pipe", hints)
         path = self._strip_protocol(path)
         await self._store.run(path, self._store.write(path, value, self._ttl(ttl_seconds), _required_version(mode)))
 
     async def _cp_file(
-        self, path1: str, path2: str, *, ttl_seconds: _Ttl = None, _plan: list[tuple[str, str]] | None = None
+        self,
+        path1: str,
+        path2: str,
+        *,
+        ttl_seconds: _Ttl = None,
+        _plan: list[tuple[str, str]] | None = None,
+        **hints: Any,
     ) -> None:
         """With `_plan`, it only records the paths that `copy` has chosen."""
+        _check_hints("copy", hints)
         source, target = self._strip_protocol(path1), self._strip_protocol(path2)
         if _plan is not None:
             _plan.append((source, target))
@@ -297,16 +328,16 @@ class DHTFileSystem(AsyncFileSystem):
         try:
             entry = await self._store.run(source, self._store.file(source))
         except IsADirectoryError:
-            await self._makedirs(target, exist_ok=True)
+            await self._make_directory(target, ttl_seconds)
         else:
             await self._upload(target, self._blocks(source, entry), self._ttl(ttl_seconds), None)
 
     async def _put(self, *arguments: Any, **options: Any) -> Any:
-        token = _directory_slots.set(asyncio.Semaphore(BATCH_FILES))
+        token = _putting.set((asyncio.Semaphore(BATCH_FILES), options.get("ttl_seconds")))
         try:
             return await super()._put(*arguments, **options)
         finally:
-            _directory_slots.reset(token)
+            _putting.reset(token)
 
     async def _put_file(
         self,
@@ -316,20 +347,24 @@ class DHTFileSystem(AsyncFileSystem):
         *,
         callback: Any = DEFAULT_CALLBACK,
         ttl_seconds: _Ttl = None,
+        **hints: Any,
     ) -> None:
+        _check_hints("put", hints)
+
         async def blocks() -> AsyncIterator[bytes]:
             while data := await asyncio.to_thread(file.read, STEP_BYTES):
                 yield data
                 callback.relative_update(len(data))
 
         if await asyncio.to_thread(os.path.isdir, lpath):
-            await self._makedirs(rpath, exist_ok=True)
+            await self._make_directory(self._strip_protocol(rpath), ttl_seconds)
             return
         with await asyncio.to_thread(Path(lpath).open, "rb") as file:
             callback.set_size(os.fstat(file.fileno()).st_size)
             await self._upload(self._strip_protocol(rpath), blocks(), self._ttl(ttl_seconds), _required_version(mode))
 
-    async def _get_file(self, rpath: str, lpath: Any, *, callback: Any = DEFAULT_CALLBACK) -> None:
+    async def _get_file(self, rpath: str, lpath: Any, *, callback: Any = DEFAULT_CALLBACK, **hints: Any) -> None:
+        _check_hints("get", hints)
         path = self._strip_protocol(rpath)
         try:
             entry = await self._store.run(path, self._store.file(path))
@@ -382,11 +417,12 @@ class DHTFileSystem(AsyncFileSystem):
         **options: Any,
     ) -> Any:
         """Opens a file. The inherited method would never commit a compressed file, or an "r+b" one in a transaction."""
-        if "b" not in mode or mode == "rb":  # A text file wraps the result of another call.
-            opened = super().open(path, mode, block_size, cache_options, compression, **options)
-            if "b" not in mode and isinstance(opened.buffer, WritingFile):
-                opened.buffer.is_text = True
-            return opened
+        if mode in ("r", "rt", "tr", "rb"):
+            return super().open(path, mode, block_size, cache_options, compression, **options)
+        if "b" not in mode:
+            text = {name: options.pop(name) for name in ("encoding", "errors", "newline") if name in options}
+            binary = mode.replace("t", "") + "b"
+            return TextFile(self.open(path, binary, block_size, cache_options, compression, **options), **text)
         if compression := get_compression(self._strip_protocol(path), compression):
             if "r" in mode:
                 raise ValueError(f"a compressed file cannot be updated in place; got mode {mode!r}")
@@ -408,10 +444,11 @@ class DHTFileSystem(AsyncFileSystem):
         cache_options: dict[str, Any] | None = None,
         *,
         cache_type: str = "readahead",
-        size: int | None = None,  # A hint that saves other file systems a request.
         version: int | None = None,
         ttl_seconds: _Ttl = None,
+        **hints: Any,
     ) -> ReadingFile | WritingFile:
+        _check_hints("open", hints)
         path, mode = self._strip_protocol(path), mode.replace("b+", "+b")
         if mode not in _MODES:
             raise ValueError(f"mode must be one of {', '.join(_MODES)}; got {mode!r}")

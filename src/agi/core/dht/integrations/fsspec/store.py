@@ -13,12 +13,14 @@ import errno
 import os
 import posixpath
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any, TypeAlias, TypeVar
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.base import core_of
-from agi.core.dht.client.api.large_values import ValueReader, ValueWriter
+from agi.core.dht.client.api.chunk_store import ChunkStore, WriteTerms
+from agi.core.dht.client.api.large_values import LargeValues, ValueReader, ValueWriter
 from agi.core.dht.client.api.scan import next_keys, start_scan
 from agi.core.dht.errors import (
     AccessDenied,
@@ -30,7 +32,7 @@ from agi.core.dht.errors import (
     VersionConflict,
 )
 from agi.core.dht.integrations.cache_base import KeepsValues
-from agi.core.dht.parts.large import size_of
+from agi.core.dht.parts.large import is_collectable, size_of
 from agi.core.dht.parts.reassembly import read_attempts
 from agi.core.dht.protocol.access import prefix_end
 from agi.core.dht.runtime.tasks import all_of
@@ -43,7 +45,7 @@ Expiry: TypeAlias = float | datetime | None
 PAGE_KEYS_MIN = 8
 """The smallest page of a listing, which is all that it reads of a large subdirectory."""
 STAT_KEYS = 32
-"""The number of files whose sizes are looked up together. That transfers the content of the small ones."""
+"""The number of files whose sizes are looked up together. That transfers those that have no chunks."""
 DELETE_KEYS = 1000
 _CODES = (
     (AccessDenied, errno.EACCES),
@@ -164,9 +166,12 @@ class FileStore(KeepsValues):
         if not path:
             raise failure(errno.EISDIR, path)
         key = await self._keys.start() + path
-        if isinstance(expiry, datetime):
-            expiry = max(0.001, expiry.timestamp() - core_of(self._dht).nodes_ms() / 1000)
-        return self._dht.open_writer(key, ttl_seconds=expiry, if_absent=version == 0, if_version=version or None)
+        if not isinstance(expiry, datetime):
+            return self._dht.open_writer(key, ttl_seconds=expiry, if_absent=version == 0, if_version=version or None)
+        expires_ms = round(expiry.timestamp() * 1000)
+        left_s = max(1, expires_ms - core_of(self._dht).nodes_ms()) / 1000
+        terms = LargeValues(self._dht).terms(key, left_s, None, version)
+        return ValueWriter(self._dht, key, replace(terms, expires_ms=expires_ms, may_put=True))
 
     async def write(self, path: str, value: bytes, expiry: Expiry, version: int | None) -> None:
         """Stores a whole file. Only an unconditional write is retried, because a retry could conflict with itself."""
@@ -178,10 +183,12 @@ class FileStore(KeepsValues):
         await checked(path, version, self._keys.call_with_retries(attempt) if version is None else attempt())
 
     async def delete(self, names: list[str]) -> set[str]:
-        """Deletes files or markers, and returns those that existed. The nodes free the chunks."""
-        existed: set[str] = set()
+        """Deletes files or markers, and returns those that existed. The nodes free the chunks if they can."""
+        start, existed = await self._keys.start(), set[str]()
         for first in range(0, len(names), DELETE_KEYS):
-            some = await self._keys.delete_many(names[first : first + DELETE_KEYS], whole=False)
+            batch = names[first : first + DELETE_KEYS]
+            some = await self._keys.delete_many([name for name in batch if is_collectable(start + name)], whole=False)
+            some |= await self._keys.delete_many([name for name in batch if name not in some])
             existed.update(name for name, was_there in some.items() if was_there)
         return existed
 
@@ -191,7 +198,10 @@ class FileStore(KeepsValues):
 
         async def attempt(client: DHTClient, timeout: float | None) -> None:
             with contextlib.suppress(VersionConflict):
-                await client.delete(key, if_version=version, timeout=timeout)
+                if is_collectable(key):
+                    await client.delete(key, if_version=version, timeout=timeout)
+                else:
+                    await ChunkStore(client, timeout).replace(key, None, "", WriteTerms(0, timeout, version))
 
         await self._keys.call_with_retries(attempt)
 
@@ -207,12 +217,12 @@ class FileStore(KeepsValues):
     async def is_directory(self, path: str) -> bool:
         return not path or await anext(self._keys.iterate_keys(f"{path}/", page_size=1), None) is not None
 
-    async def make_directory(self, path: str) -> None:
+    async def make_directory(self, path: str, ttl_seconds: float | None) -> None:
         entry, marker = await all_of([self.entry(path), self.entry(f"{path}/")])
         if entry is not None:
             raise failure(errno.EEXIST, path)
         if path and marker is None:
-            await self.write(f"{path}/", b"", self.ttl_seconds, None)
+            await self.write(f"{path}/", b"", ttl_seconds, None)
 
     async def remove_directory(self, path: str) -> None:
         async for name in self._keys.iterate_keys(f"{path}/" if path else "", page_size=2):
