@@ -30,6 +30,7 @@ class _SharedCluster:
     empty directories.
 
     Attributes:
+        initial: the summary that `inspect` returned after the last reset.
         used: whether a test or fixture may have used the cluster since the last reset.
         owners: the active fixtures of a wider scope that have changed the cluster. A reset would undo their work.
     """
@@ -39,7 +40,7 @@ class _SharedCluster:
         self.used = False
         self._kept = 0
         self.owners: set[object] = set()
-        self._initial, _ = self.inspect()
+        self.initial, _ = self.inspect()
 
     def inspect(self, *, delete: bool = False) -> tuple[object, list[str]]:
         """Returns a summary of what deleting keys cannot undo, or None if a node does not answer, and the keys."""
@@ -63,9 +64,9 @@ class _SharedCluster:
         if not self.used or self.owners:
             return
         state, keys = self.inspect(delete=True)
-        if state is None or state != self._initial or keys:
+        if state is None or state != self.initial or keys:
             self._threads._wait(self._restart_empty())
-            self._initial, _ = self.inspect()
+            self.initial, _ = self.inspect()
         self.used = False
 
     async def _inspect(self, delete: bool) -> tuple[object, list[str]]:
@@ -147,12 +148,17 @@ def _dht_isolation(request: pytest.FixtureRequest) -> Iterator[None]:
 def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Generator[None, object, None]:
     """Notices when a fixture that outlives a test changes the cluster, for example to load test data."""
     shared = _SHARED.get(request.config)
-    if shared is None or request.scope == "function":
+    if request.scope == "function" or (shared is None and fixturedef.argname == "dht_cluster"):
         yield
         return
-    shared.reset()
-    before = shared.inspect()
+    if shared is not None:
+        shared.reset()
+    before = None if shared is None else shared.inspect()
     yield
+    if shared is None:  # The fixture may have started the cluster, through `getfixturevalue`.
+        if (shared := _SHARED.get(request.config)) is None:
+            return
+        before = shared.initial, []
     shared.keep_clients()
     if shared.inspect() != before:
         shared.owners.add(fixturedef)

@@ -20,6 +20,17 @@ AGAIN = """
 def test_each_test_begins_without_keys(dht_client):
     assert dht_client.scan() == []
 """
+FIRST_USER = """
+import pytest
+@pytest.fixture(scope="module")
+def seeded(request):
+    client = request.getfixturevalue("dht_cluster").client()
+    client.put("seed", b"1")
+    return client
+@pytest.mark.parametrize("again", range(2))
+def test_the_data_stays(seeded, again):
+    assert seeded.get("seed") == b"1"
+"""
 
 
 def run_tests(folder: Path, source: str) -> str:
@@ -33,7 +44,8 @@ def run_tests(folder: Path, source: str) -> str:
 
 def test_fixtures_work_as_documented(tmp_path: Path) -> None:
     example = PAGE.read_text(encoding="utf-8").split("```python\n")[1].split("```")[0]
-    assert "3 passed" in run_tests(tmp_path, example + AGAIN)
+    (tmp_path / "test_first.py").write_text(FIRST_USER, encoding="utf-8")
+    assert "5 passed" in run_tests(tmp_path, example + AGAIN)
 
 
 @pytest.mark.long

@@ -10,6 +10,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -18,11 +19,13 @@ from unittest import mock
 import pytest
 
 from agi.core.dht import ConnectFailed, DHTClient, FolderUnusable, InvalidRequest, ReadOnly, SyncDHTClient
-from agi.core.dht.errors import StorageCorrupt
+from agi.core.dht.errors import BootstrapConflict, DHTError, StorageCorrupt
+from agi.core.dht.local import LocalCluster
 from agi.core.dht.local_mode import autostart, lock_files
 from agi.core.dht.local_mode.lock_files import listener, other_file
 from agi.core.dht.local_mode.sharing import node_umask
 from agi.core.dht.node.lifecycle import local_mode
+from agi.core.dht.storage.dir_lock import in_use
 from agi.core.dht.storage.rocksdb import engine
 
 LARGE = bytes(range(256)) * 100
@@ -286,7 +289,8 @@ with SyncDHTClient.open(sys.argv[1]):
     os.close(sink)
     assert os.read(source, 1) == b"" and os.getsid(node) != os.getsid(0)
     if hasattr(resource, "prlimit"):  # Only Linux shows these.
-        assert os.readlink(f"/proc/{node}/cwd") == "/" and resource.prlimit(node, resource.RLIMIT_NOFILE)[0] > 128
+        assert os.readlink(f"/proc/{node}/cwd") == sys.argv[1]  # See storage/pinned.py.
+        assert resource.prlimit(node, resource.RLIMIT_NOFILE)[0] > 128
     print("done")
 """
     assert run(code, shared, tmp_path / "packages") == "done"
@@ -334,3 +338,88 @@ def test_file_system_without_sockets_gets_a_suggested_workaround(
     monkeypatch.setattr(local_mode.system, "bind_local", refuse)
     with pytest.raises(FolderUnusable, match=r"has no sockets.*agi-dht serve --path"):
         local_mode._bind(str(tmp_path))
+
+
+@pytest.mark.posix
+def test_a_client_refuses_a_copy_that_replaces_its_directory(closed: Path, tmp_path: Path) -> None:
+    directory = shutil.copytree(closed, tmp_path / "state")
+    with SyncDHTClient.open(directory, timeout=30) as client:
+        assert client.incr("k:counter") == 8
+        directory.rename(tmp_path / "old")
+        shutil.copytree(closed, directory)
+        before = files(directory)
+        for _ in range(2):
+            with pytest.raises(DHTError):
+                client.incr("k:counter", timeout=0.7)
+    assert {name for name, state in files(directory).items() if state != before.get(name)} <= {lock_files.LOG}
+
+
+@pytest.mark.posix
+@pytest.mark.parametrize("linked", [True, False])
+def test_a_reader_never_returns_values_of_a_replacement(tmp_path: Path, linked: bool) -> None:
+    for name in ("1", "2"):
+        with SyncDHTClient.open(tmp_path / name, timeout=30) as client:
+            client.put("sample", name.encode() * 10_000)
+    place = tmp_path / "current"
+    place.symlink_to("1") if linked else (tmp_path / "1").rename(place)
+    with SyncDHTClient.open(place, read_only=True) as reader:
+        place.rename(tmp_path / "former")
+        (tmp_path / "2").rename(place)
+        if linked:
+            assert reader.get("sample") == b"1" * 10_000
+        else:
+            with pytest.raises(StorageCorrupt, match="was replaced"):
+                reader.get("sample")
+
+
+def test_a_takeover_that_was_killed_does_not_disable_local_mode(closed: Path, tmp_path: Path) -> None:
+    directory = shutil.copytree(closed, tmp_path / "state")
+    (directory / lock_files.WANTED).touch()
+    with SyncDHTClient.open(directory.as_uri().replace("state", "st%61te"), timeout=30) as client:
+        assert client.get("k:plain") == b"1"
+
+
+def test_a_directory_opens_after_the_main_thread_has_returned(tmp_path: Path) -> None:
+    code = """
+import atexit, sys, threading
+from agi.core.dht import SyncDHTClient
+def count():
+    with SyncDHTClient.open(sys.argv[1], timeout=30) as client:
+        print(client.incr("runs"))
+atexit.register(count)
+threading.Thread(target=lambda: (threading.main_thread().join(), count())).start()
+"""
+    assert run(code, tmp_path).split() == ["1", "2"]
+
+
+@pytest.mark.posix
+def test_close_waits_for_a_node_that_is_being_restarted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    reach, reaching, reached = autostart.reach_directory, threading.Event(), threading.Event()
+
+    def noted(*arguments: object, **options: object) -> list[str]:
+        reaching.set()
+        try:
+            return reach(*arguments, **options)
+        finally:
+            reached.set()
+
+    with SyncDHTClient.open(tmp_path, timeout=30):
+        monkeypatch.setattr(autostart, "reach_directory", noted)
+        os.kill(lock_files.holder_of(str(tmp_path))["pid"], signal.SIGKILL)
+        assert reaching.wait(30)
+    assert reached.is_set() and not in_use(tmp_path)
+
+
+def test_the_path_of_a_removed_node_is_refused_without_side_effects(tmp_path: Path) -> None:
+    (tmp_path / "state.removed-1").mkdir()
+    with pytest.raises(BootstrapConflict, match="was removed from its cluster"):
+        SyncDHTClient.open(tmp_path / "state")
+    assert not (tmp_path / "state").exists()
+
+
+def test_a_served_directory_opens_with_its_own_settings(tmp_path: Path) -> None:
+    settings = {"cluster.name": "prod", "replication.factor": 1, "ring.hash_algorithm": "md5"}
+    with LocalCluster(1, tmp_path, settings=settings) as cluster:
+        cluster.client().put("k", b"v")
+    with SyncDHTClient.open(tmp_path / "n0", timeout=30) as client:
+        assert client.get("k") == b"v"

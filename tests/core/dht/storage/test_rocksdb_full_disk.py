@@ -451,6 +451,24 @@ def test_a_reserve_that_a_quota_refuses_stays_empty(tmp_path: Path, monkeypatch:
     assert not (tmp_path / "reserve").exists()
 
 
+async def test_a_store_accepts_values_at_once_if_it_is_opened_with_space_again(tmp_path: Path) -> None:
+    async with opened(tmp_path):
+        pass
+    (tmp_path / "reserve").touch()  # As a full disk leaves it.
+    async with opened(tmp_path) as store:
+        store.check_room(1)
+
+
+async def test_a_store_that_is_only_opened_briefly_gets_a_reserve(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agi.core.dht.storage.reserve.STEP_BYTES", 4096)
+    async with opened(tmp_path) as store:
+        store.write(inserts({b"k": rec(b"k", bytes(100_000))}))
+        await store.tidy()
+    assert (tmp_path / "reserve").stat().st_size > 0
+
+
 async def test_a_store_that_is_only_opened_briefly_frees_what_was_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

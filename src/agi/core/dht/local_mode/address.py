@@ -21,7 +21,10 @@ def directory_of(text: object) -> str | None:
         return None
     elif (path := text.strip()).startswith(SCHEME):
         path = path.removeprefix(SCHEME)
-        path = path[2:] if path.startswith("///") else path
+        if path.startswith("///"):  # A URI. Clients' own addresses have a single slash, and are not quoted.
+            from urllib.parse import unquote  # Every command imports this module.
+
+            path = unquote(path[2:], errors="surrogateescape")
         path = path[1:] if path.startswith("/") and _has_drive(path[1:]) else path
     elif path not in (".", "..") and not path.startswith(_PATH_PREFIXES) and not _has_drive(path):
         return None

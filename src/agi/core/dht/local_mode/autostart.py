@@ -16,7 +16,7 @@ from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 
 from agi.core.dht import system
-from agi.core.dht.errors import ConnectFailed, FolderMismatch, FolderUnusable, StorageFull, from_wire
+from agi.core.dht.errors import BootstrapConflict, ConnectFailed, FolderMismatch, FolderUnusable, StorageFull, from_wire
 from agi.core.dht.local_mode import standby
 from agi.core.dht.local_mode.lock_files import (
     HOLDER,
@@ -31,7 +31,8 @@ from agi.core.dht.local_mode.lock_files import (
 )
 from agi.core.dht.local_mode.sharing import share
 from agi.core.dht.runtime.native_threads import start_native_thread
-from agi.core.dht.storage.directory_kinds import check_data_directory
+from agi.core.dht.storage import retire
+from agi.core.dht.storage.directory_kinds import check_data_directory, has_store
 
 _PYTHON_SETTINGS = ("PYTHONHOME", "PYTHONPYCACHEPREFIX", "PYTHONUSERBASE")
 """The interpreter settings that the node inherits. They locate libraries and compiled modules."""
@@ -85,6 +86,11 @@ def _untouched_if_refused(directory: str) -> Iterator[list[str]]:
     place = Path(directory)
     new = not place.exists()
     check_data_directory(directory)
+    if not has_store(place) and (old := retire.kept(place)):
+        raise BootstrapConflict(
+            f"the node of {directory} was removed from its cluster, and its data is in {old[0]}: connect to the "
+            "cluster, or delete that data to start a new store"
+        )
     before = _prepare(directory)
     try:
         yield before

@@ -20,8 +20,8 @@ def start_native_thread(run: Callable[[], object]) -> None:
 
 
 class NativeExecutor(ThreadPoolExecutor):
-    """Runs each call in a new native thread. An event loop needs it under gevent, because it never switches to the
-    greenlets that the default executor would start in its thread."""
+    """Runs each call in a new native thread. asyncio's default executor refuses work once the main thread has
+    returned, and under gevent it starts greenlets to which the event loop never switches."""
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future: Future[T] = Future()
@@ -33,5 +33,8 @@ class NativeExecutor(ThreadPoolExecutor):
                 except BaseException as error:  # noqa: BLE001  # Delivered through the future.
                     future.set_exception(error)
 
-        start_native_thread(run)
+        try:
+            start_native_thread(run)
+        except RuntimeError:  # Newer Python versions cannot start threads during shutdown.
+            run()
         return future

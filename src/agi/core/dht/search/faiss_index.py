@@ -178,7 +178,7 @@ class CandidateFinder:
         with theirs:
             try:
                 self._process = subprocess.Popen(
-                    [sys.executable, "-m", MODULE, str(dims), metric],
+                    [sys.executable, "-P", "-m", MODULE, str(dims), metric],
                     stdin=theirs.fileno(),
                     stdout=subprocess.DEVNULL,
                     process_group=0,  # Ctrl+C is for the node.

@@ -74,14 +74,14 @@ class Reserve:
             os.truncate(self._path, wanted)
         return wanted == _wanted(data_bytes)
 
-    def restore(self, data_bytes: int) -> bool:
+    def restore(self, data_bytes: int, *, compacts: bool = False) -> bool:
         """Reserves disk space again after a full disk, by regrowing the emptied placeholder file. Returns False if
-        there is not enough free space yet.
+        there is not enough free space yet. With `compacts`, as much again must stay free for a pending compaction.
 
         May run in any thread. Raises OSError, leaving the file empty.
         """
         wanted = _wanted(data_bytes)
-        if _free(self._directory) < wanted + SPARE_BYTES:
+        if _free(self._directory) < wanted * (2 if compacts else 1) + SPARE_BYTES:
             return False
         if wanted == 0:
             self._path.unlink(missing_ok=True)

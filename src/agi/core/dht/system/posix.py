@@ -114,6 +114,8 @@ def effective_user_id() -> int:
 def ask_to_stop(process: asyncio.subprocess.Process) -> None:
     """Asks a node to shut down. The caller must also close its stdin, which is the only way on some systems."""
     process.send_signal(signal.SIGTERM)
+    with contextlib.suppress(ProcessLookupError):
+        process.send_signal(signal.SIGCONT)  # It may be paused.
 
 
 def suspend(process: asyncio.subprocess.Process) -> None:

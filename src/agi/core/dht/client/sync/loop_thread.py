@@ -78,12 +78,12 @@ class LoopThread:
         """Whether callers run the loop themselves, because the interpreter is exiting."""
         self._run_lock = threading.Lock()
         """Held by the caller that is running the loop."""
+        self._loop.set_default_executor(NativeExecutor())
         if self._threadless:  # Newer Python versions cannot start threads during shutdown.
             _made_late.add(self)
             return
         try:
             if greenlets.are_threads():
-                self._loop.set_default_executor(NativeExecutor())
                 start_native_thread(self._run)
             else:
                 self._thread.start()

@@ -16,7 +16,7 @@ from agi.core.dht.config import Config, load_config
 from agi.core.dht.errors import FolderUnusable
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.observability.logs import library_logging
-from agi.core.dht.replica.identity import Ledger
+from agi.core.dht.replica.identity import Ledger, stored_settings
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.runtime.tasks import cancel_all
@@ -87,13 +87,8 @@ class DirectoryReader:
                 f"{directory} belongs to a cluster of {len(topology.members)} nodes, so it may lack some writes and "
                 "cannot be read alone: start its nodes with `agi-dht serve`, and connect to them"
             )
-        settings = {
-            "cluster.name": topology.cluster,
-            "replication.factor": topology.factor,
-            "ring.virtual_nodes": topology.virtual_nodes,
-            "ring.hash_algorithm": algorithm,
-        }
-        return self._node(load_config(None, {}, settings), await ledger.owner(), topology.members[0].address)
+        config = load_config(None, {}, stored_settings(topology))
+        return self._node(config, await ledger.owner(), topology.members[0].address)
 
     def _node(self, config: Config, node_id: str, address: str) -> ClusterNode:
         return ClusterNode(

@@ -20,6 +20,7 @@ from time import monotonic
 import structlog
 
 from agi.core.dht.errors import FolderUnusable, StorageCorrupt, StorageError, StorageFull
+from agi.core.dht.storage.pinned import stable_path
 from agi.core.dht.storage.rocksdb.engine import Engine, as_storage_error, get
 from agi.core.dht.storage.rocksdb.library import WriteBatch
 from agi.core.dht.storage.rocksdb.scan import walk, walk_back
@@ -51,10 +52,11 @@ class LargeRecords:
 
     def __init__(self, directory: Path, engine: Engine) -> None:
         """Opens the value files, and rolls back references whose records were lost in a crash. Raises StorageError."""
+        self._directory = directory
         self._sync_s = 0.0
         """The duration of the last sync of the value files."""
         try:
-            self.files = ValueFiles(directory)
+            self.files = ValueFiles(stable_path(directory))
             self._recover(engine)
         except Exception as error:
             raise as_storage_error(error, f"cannot open the value files in {directory}", opening=True) from error
@@ -121,7 +123,7 @@ class LargeRecords:
                         break
                     if engine.db.get(parts(entry)[0]) == reference:
                         return (
-                            f"{path.parent} is incomplete: its value file {path.name} is "
+                            f"{self._directory} is incomplete: its value file {path.name} is "
                             f"{'truncated' if size else 'missing'}. Copy it again after closing it. To read the other "
                             "keys, run `agi-dht serve --path` on it"
                         )
@@ -143,6 +145,8 @@ class LargeRecords:
     def put(self, engine: Engine, writes: WriteBatch, place: bytes, stored: bytes) -> None:
         """Appends a record to the value files and adds its reference to a batch. Raises OSError, rocksdict's
         exceptions."""
+        if engine.values is None or self.files.needs_new_file(len(stored)):
+            _check_in_place(engine)
         engine.with_values()
         try:
             before = get(engine.db, place) or b""
@@ -168,8 +172,7 @@ class LargeRecords:
         On a slow disk, both are synced concurrently. A crash may then leave a reference without its record, which
         kernel writeback can also cause at any time (see `_recover`). Raises OSError and rocksdict's exceptions.
         """
-        if engine.displaced:
-            raise FolderUnusable("the data directory was emptied, moved or replaced while it was in use")
+        _check_in_place(engine)
         flush = bool if engine.read_only else engine.sync_wal
         if self.files.are_synced:
             flush()
@@ -196,6 +199,11 @@ class LargeRecords:
         except Exception as error:
             if not isinstance(as_storage_error(error, ""), StorageFull | StorageCorrupt):
                 raise
+
+
+def _check_in_place(engine: Engine) -> None:
+    if engine.displaced:
+        raise FolderUnusable("the data directory was emptied, moved or replaced while it was in use")
 
 
 def _entry(reference: bytes, place: bytes, promise: bytes, before: bytes) -> bytes:

@@ -22,8 +22,8 @@ from agi.core.dht.storage.rocksdb.manifest import manifest_of
 @contextlib.contextmanager
 def mirrored(directory: Path, options: Options) -> Iterator[str]:
     """Yields the path at which to open the database with `options`. Raises OSError."""
-    options.set_db_paths([DBPath(str(directory.absolute()), 1 << 62)])
-    options.set_wal_dir(str(directory.absolute()))
+    options.set_db_paths([DBPath(str(directory.resolve()), 1 << 62)])
+    options.set_wal_dir(str(directory.resolve()))
     with tempfile.TemporaryDirectory(prefix="agi-dht-", dir=system.scratch_parent()) as mirror:
         manifest = manifest_of(directory)
         with open_shared(manifest) as source, Path(mirror, manifest.name).open("wb") as copy:

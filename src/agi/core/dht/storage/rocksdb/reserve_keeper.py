@@ -25,49 +25,75 @@ CHECK_S, IDLE_S, FAILED_S = 0.5, 2.0, 15.0
 """How often a store resizes its reserve: normally, while it is idle, and while a quota prevents restoring it."""
 
 
-async def keep_reserve(
-    store: RecordStore,
-    reserve: Reserve,
-    writable_engine: Callable[[], Engine],
-    compactor: Compactor,
-    collector: ValueFileCollector,
-) -> None:
-    """Runs until cancelled. It also restores a released reserve when it can, and lets the store accept values again.
-    `writable_engine` raises StorageError while the store is rejecting writes."""
+class ReserveKeeper:
+    """Resizes the reserve. It also restores a released one when it can, and lets the store accept values again.
 
-    def writable() -> Engine | None:
+    Args:
+        writable_engine: raises StorageError while the store is rejecting writes.
+    """
+
+    def __init__(
+        self,
+        store: RecordStore,
+        reserve: Reserve,
+        writable_engine: Callable[[], Engine],
+        compactor: Compactor,
+        collector: ValueFileCollector,
+    ) -> None:
+        self._store, self._reserve, self._writable_engine = store, reserve, writable_engine
+        self._compactor, self._collector = compactor, collector
+        self._lock = asyncio.Lock()
+        self._fitted = -1
+        """The data size for which the reserve was last sized in full."""
+
+    async def run(self) -> None:
+        """Checks the reserve periodically until cancelled, and first at once, because the run may be short."""
+        wait_s, state = 0.0, 0
+        while True:
+            await asyncio.sleep(wait_s)
+            wait_s, short, engine = CHECK_S, self._store.short, self._writable()
+            if engine is None:
+                continue
+            before, state = state, engine.db.latest_sequence_number()
+            if not await self.check():
+                wait_s = CHECK_S if short is None else FAILED_S
+            elif state == before and short is None:
+                wait_s = IDLE_S
+            if self._store.short is not None and state != before:
+                self._collector.hurry()
+
+    async def check(self) -> bool:
+        """Resizes or restores the reserve once. Returns False if that failed."""
+        async with self._lock:
+            if (engine := self._writable()) is None:
+                return True
+            try:
+                await self._adjust(engine)
+            except Exception as error:  # noqa: BLE001  # the next check may succeed, and writes report real faults
+                _log.debug("reserve_not_kept", error=str(error))
+                return False
+            finally:
+                if self._writable() is None or self._store.short is not None:
+                    with contextlib.suppress(OSError):
+                        self._reserve.release()  # The disk may have filled up while the reserve was growing.
+            return True
+
+    async def _adjust(self, engine: Engine) -> None:
+        store, short, numbers = self._store, self._store.short, engine.numbers()
+        size = numbers["sst_bytes"] + numbers["memtable_bytes"] + self._collector.large.files.size
+        if short is None:
+            if size != self._fitted:
+                self._fitted = size if await in_thread(partial(self._reserve.fit, size)) else -1
+            return
+        compacts = not self._compactor.settled(engine) or engine.compacting
+        if await in_thread(partial(self._reserve.restore, size, compacts=compacts)) and store.short is short:
+            store.short = None
+
+    def _writable(self) -> Engine | None:
         try:
-            return writable_engine()
+            return self._writable_engine()
         except StorageError:
             return None
-
-    wait_s, state, fitted = CHECK_S, 0, -1
-    while True:
-        await asyncio.sleep(wait_s)
-        wait_s, short, engine = CHECK_S, store.short, writable()
-        if engine is None:
-            continue
-        before, state = state, engine.db.latest_sequence_number()
-        if state == before and short is None:
-            wait_s = IDLE_S
-        try:
-            numbers = engine.numbers()
-            size = numbers["sst_bytes"] + numbers["memtable_bytes"] + collector.large.files.size
-            if short is None:
-                if size != fitted:
-                    fitted = size if await in_thread(partial(reserve.fit, size)) else -1
-            elif not compactor.settled(engine) or engine.compacting:
-                continue  # Compaction needs the space first.
-            elif await in_thread(partial(reserve.restore, size)) and store.short is short:
-                store.short = None
-        except Exception as error:  # noqa: BLE001  # the next check may succeed, and writes report real faults
-            wait_s = CHECK_S if short is None else FAILED_S
-            _log.debug("reserve_not_kept", error=str(error))
-        if writable() is None or store.short is not None:
-            with contextlib.suppress(OSError):
-                reserve.release()  # The disk may have filled up while the reserve was growing.
-        if store.short is not None and state != before:
-            collector.hurry()
 
 
 def can_reopen(directory: Path, engine: Engine | None) -> bool:

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from agi.core.dht.errors import FolderUnusable, StorageClosed, StorageError
+from agi.core.dht.errors import FolderUnusable, StorageClosed, StorageCorrupt, StorageError
 from agi.core.dht.storage import data_keys
 from agi.core.dht.storage.base import Page, RecordBatch, WalSync
 from agi.core.dht.storage.rocksdb.checkpoints import CheckpointDirectory
@@ -21,7 +21,7 @@ from agi.core.dht.storage.rocksdb.large_records import LargeRecords
 from agi.core.dht.storage.rocksdb.manifest import manifest_of
 from agi.core.dht.storage.rocksdb.store import RocksStore
 from agi.core.dht.storage.rocksdb.unreplicated import open_complete
-from agi.core.dht.storage.rocksdb.value_files import MARK
+from agi.core.dht.storage.rocksdb.value_files import MARK, refers_to
 
 OPEN_ATTEMPTS = 10
 
@@ -104,7 +104,10 @@ class SnapshotStore(RocksStore):
     def _read_large(self, key: bytes, reference: bytes, length: int | None = None) -> bytes:
         with self._files_lock:  # Opening one value file may close another.
             self._open_engine()
-            return super()._read_large(key, reference, length)
+            stored = super()._read_large(key, reference, length)
+        if length is None and not refers_to(reference, stored):  # Another store may have a valid record in its place.
+            raise StorageCorrupt(f"the record of key {key[:64]!r} is damaged, or {self._directory} was replaced")
+        return stored
 
     # --- the overlay
 

@@ -98,7 +98,7 @@ class ValueFiles:
         """
         length = len(stored)
         number, offset = self._position
-        if self._writer < 0 or (offset and offset + length > self.file_bytes):
+        if self.needs_new_file(length):
             self._begin(number + 1)
             number, offset = number + 1, 0
         written = system.write_at(self._writer, stored, offset)
@@ -110,6 +110,10 @@ class ValueFiles:
         self._sizes[number] = offset + length
         self.live[number] += length
         return _REFERENCE.pack(MARK, number, offset, length, xxhash.xxh3_64_intdigest(stored))
+
+    def needs_new_file(self, length: int) -> bool:
+        """Whether appending a record of this length would create a file."""
+        return self._writer < 0 or (self.written > 0 and self.written + length > self.file_bytes)
 
     def _begin(self, number: int) -> None:
         handle = system.open_file(self.path(number), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
@@ -164,7 +168,7 @@ class ValueFiles:
     def is_intact(self, reference: bytes) -> bool:
         """Whether the referenced record is intact, according to its checksum."""
         try:
-            return bool(xxhash.xxh3_64_intdigest(self.read(reference)) == _REFERENCE.unpack(reference)[4])
+            return refers_to(reference, self.read(reference))
         except StorageCorrupt:
             return False
 
@@ -245,6 +249,11 @@ class ValueFiles:
 def listed(directory: Path) -> dict[int, Path]:
     """Returns the value files in a directory, by number."""
     return {int(path.stem[7:]): path for path in directory.glob("values-*.dat")}
+
+
+def refers_to(reference: bytes, stored: bytes) -> bool:
+    """Whether this is the record whose checksum the reference has."""
+    return bool(xxhash.xxh3_64_intdigest(stored) == _REFERENCE.unpack(reference)[4])
 
 
 def length_of(stored: bytes) -> int:

@@ -1,0 +1,34 @@
+"""Ties a process to one data directory, whatever then happens to that directory's path.
+
+RocksDB creates and deletes files by path, also in background threads. If the directory were swapped for another store,
+they would overwrite that store's tables. Paths relative to the working directory cannot go astray.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+
+from agi.core.dht.errors import FolderUnusable
+
+_pinned: set[Path] = set()
+
+
+@contextlib.contextmanager
+def pinned(directory: Path) -> Iterator[None]:
+    """Makes this the working directory until the block exits. Only a process that does nothing but serve the directory
+    may do so. Raises FolderUnusable."""
+    with contextlib.ExitStack() as stack:
+        try:
+            stack.enter_context(contextlib.chdir(directory))
+        except OSError as error:
+            raise FolderUnusable(f"cannot open {directory}: {error.strerror or error}") from error
+        _pinned.add(directory)
+        stack.callback(_pinned.remove, directory)
+        yield
+
+
+def stable_path(directory: Path) -> Path:
+    """Returns the path by which an open store reaches its files. A symbolic link that changes does not affect it."""
+    return Path() if directory in _pinned else directory.resolve()
