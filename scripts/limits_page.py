@@ -22,7 +22,7 @@ from agi.core.dht.node.handlers import queries, replica_requests
 from agi.core.dht.node.http import server
 from agi.core.dht.node.lifecycle import limits
 from agi.core.dht.observability import background_writer, rendering
-from agi.core.dht.protocol import admission
+from agi.core.dht.protocol import admission, roles
 from agi.core.dht.protocol.replication import group_commit
 from agi.core.dht.protocol.registers import locks
 from agi.core.dht.protocol.replication import merkle
@@ -89,6 +89,7 @@ described in [configuration.md](configuration.md).
 | Bytes of large reads in flight per client | {size(flow_control.WINDOW_BYTES)} from each replica | the client waits for earlier replies |
 | Page of a scan | {types.SCAN_LIMIT_MAX:,} keys and {size(types.BATCH_BYTES_MAX)} | a shorter page; `iterate` gets all pages |
 | Frame of the native protocol | {size(types.FRAME_BYTES_MAX)} | `FrameTooLarge`, and the link is closed |
+| Custom roles and revoked users | {size(roles.ROLES_BYTES_MAX)} of roles, and {size(roles.TABLE_BYTES_MAX)} in all: at least {(roles.TABLE_BYTES_MAX - roles.ROLES_BYTES_MAX) // 71_000 * 1000:,} revoked users, who are never removed | `InvalidRequest` |
 | gRPC message | {size(grpc.MESSAGE_BYTES_MAX)}; {size(legacy_grpc_tunnel.CHUNK_BYTES_MAX)} for a chunk of `Exchange` | RESOURCE_EXHAUSTED |
 | Keys of one gRPC batch | {messages.BATCH_KEYS_MAX:,} | `InvalidRequest` |
 | Idempotency key of a gRPC write | {receipts.IDEMPOTENCY_KEY_BYTES_MAX} bytes, remembered for {receipts.KEPT_MS // 60_000} minutes | `InvalidRequest`; a later retry writes again |

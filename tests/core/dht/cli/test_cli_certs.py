@@ -9,7 +9,12 @@ from unittest import mock
 import pytest
 
 from agi.core.dht.errors import Unavailable
+from agi.core.dht.node.auth.audit import Auditor
+from agi.core.dht.observability.audit import AuditLog
+from agi.core.dht.observability.audit_heads import SignedHead, sign
+from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.security.dns_and_env_names import IDENTITY_VARIABLE
+from agi.core.dht.security.node_certificate import node_identity
 
 
 @pytest.fixture(autouse=True)
@@ -36,13 +41,31 @@ def test_certs_makes_and_shows_identities(run_cli: Any, tmp_path: Path) -> None:
     assert len(run_cli("certs", "show", *certs).text.splitlines()) == 4
 
 
+def test_a_log_that_a_dropped_ca_signed_is_intact_but_not_signed(run_cli: Any, tmp_path: Path) -> None:
+    certs = ("--certs", str(tmp_path / "c"))
+    log = AuditLog(tmp_path / "audit", 1 << 30)
+    auditor, node = Auditor(log, "access", SystemClock()), node_identity(tmp_path / "c", "dht", "n0", [], plain=False)
+    auditor.start("n0")
+    auditor.keep_head(sign(SignedHead("n0", log.name, *log.head), node.parts), "n0")
+    auditor.stop()
+    verify = "audit", "verify", str(tmp_path / "audit"), *certs, "--json"
+    assert run_cli(*verify).json[0]["signed"]
+    for step in [(), (), ("--drop-old",)] * 2:
+        assert run_cli("certs", "rotate", *certs, *step).code == 0
+    [found] = run_cli(*verify).json
+    assert (found["problems"], found["signed"]) == ([], 0)
+    (tmp_path / "c/ca.retired").unlink()
+    assert run_cli(*verify).code == 20
+
+
 def test_certs_prints_the_next_step_of_a_ca_rotation(run_cli: Any, tmp_path: Path) -> None:
     certs = ("--certs", str(tmp_path / "c"))
     assert "Then reissue all user identities, and run this again." in run_cli("certs", "rotate", *certs).text
     assert run_cli("certs", "rotate", "--drop-old", *certs).code == 11
     assert "Then run this again with --drop-old" in run_cli("certs", "rotate", *certs).text
     assert "still trusts an earlier CA" in run_cli("certs", "rotate", *certs).err
-    assert "only the new CA is trusted" in run_cli("certs", "rotate", "--drop-old", *certs).text
+    last = run_cli("certs", "rotate", "--drop-old", *certs).text
+    assert "only the new CA is trusted" in last and "Then reissue all user identities once more" in last
     assert len(run_cli("certs", "show", *certs, "--json").json) == 2
 
 

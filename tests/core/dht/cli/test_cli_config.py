@@ -52,6 +52,8 @@ def test_key_file_command_creates_and_rotates_keys(run_cli: Any, tmp_path: Path)
     second, *others = run_cli("key-file", str(file), "--rotate", "--json").json["keys"]
     assert others == [first] != [second]
     assert run_cli("key-file", str(file), "--drop-old").text == f"{file}: {second} encrypts\n"
+    assert [run_cli("key-file", str(file), "--rotate").code for _ in range(16)] == [0] * 15 + [2]
+    assert run_cli("key-file", str(file), "--drop-old").code == 0
     file.chmod(0o644)
     tmp_path.chmod(0o755)
     assert run_cli("key-file", str(file), "--rotate").code == 31

@@ -112,6 +112,17 @@ async def test_values_that_do_not_fit_one_message_are_marked_truncated() -> None
         assert found == {key: key.encode() * 500_000 for key in keys} and rounds == 3
 
 
+@large_grpc_messages
+async def test_errors_beside_a_large_value_fit_the_default_message_limit() -> None:
+    async with Cluster(1) as cluster, serving(cluster.node(0), options=()) as served:
+        await served.put("big", bytes(4_000_000))
+        await served.put("k")
+        asked = pb.BatchGetRequest(keys=["big", *["k"] * (BATCH_KEYS_MAX - 1)])
+        big, *others = (await served.stub.BatchGet(asked, timeout=PATIENT_S)).results
+        assert big.found and others[0].error.message
+        assert {(each.error.code, each.error.retryable) for each in others} == {(33, True)}
+
+
 async def test_the_errors_of_the_largest_batch_fit_a_message(one: Served) -> None:
     keys = ["" for _ in range(BATCH_KEYS_MAX)]
     got = await one.stub.BatchGet(pb.BatchGetRequest(keys=keys), timeout=PATIENT_S)

@@ -8,7 +8,9 @@ from cluster import WAIT_S, Cluster
 from served import failure, serving
 
 from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.proto import dht_pb2 as pb
+from agi.core.dht.queues.operations import QueueKeys, QueueSteps
 
 
 async def test_grpc_and_native_clients_share_a_queue() -> None:
@@ -46,3 +48,32 @@ async def test_grpc_and_native_clients_share_a_queue() -> None:
         assert (await following(check)).drained
         _, detail = await failure(following(pb.NextJobRequest(queue="jobs", worker="no name", number=1)))
         assert detail.code == InvalidRequest.code and "letters" in detail.message
+
+
+async def test_a_late_renewal_leaves_the_next_job_alone() -> None:
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+
+        async def ask(number: int, done: str = "") -> pb.NextJobResponse:
+            return await served.stub.NextJob(pb.NextJobRequest(queue="q", worker="w", number=number, done=done))
+
+        await served.stub.AddJobs(pb.AddJobsRequest(queue="q", bodies=[b"1", b"2", b"3"]))
+        second = await ask(2, (await ask(1)).id)
+        assert not (await ask(1)).found
+        assert (second.body, (await ask(3, second.id)).body) == (b"2", b"3")
+        client, lease = await cluster.client(), QueueKeys("q").worker("w")
+        assert await client.delete(lease)  # The worker has restarted under its old name, and its lease has expired.
+        assert [(await ask(1)).body for _ in range(2)] == [b"", b"3"]
+
+
+async def test_a_job_that_arrives_after_a_long_wait_has_a_fresh_lease() -> None:
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        client, following = await cluster.client(), served.stub.NextJob
+        waiting = following(pb.NextJobRequest(queue="q", worker="a", number=1, wait_ms=30_000), timeout=40)
+        steps = QueueSteps(NodeQueueStore(cluster.node(0), WAIT_S), QueueKeys("q"), 5)
+        async with asyncio.timeout(WAIT_S):
+            while not (await steps.head()).waiting:  # noqa: ASYNC110  # polled
+                await asyncio.sleep(0.01)
+        assert await client.delete(steps.keys.worker("a"))  # As if the lease had expired.
+        await served.stub.AddJobs(pb.AddJobsRequest(queue="q", bodies=[b"pay"]))
+        assert (await waiting).body == b"pay"
+        assert not (await following(pb.NextJobRequest(queue="q", worker="b", number=1))).found

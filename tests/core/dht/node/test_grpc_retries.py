@@ -304,6 +304,21 @@ async def test_a_failed_condition_is_final(request_: Any) -> None:
         assert await client.get("k") is None
 
 
+@pytest.mark.parametrize(
+    "request_",
+    [
+        pb.PutItemsRequest(collection="none:", items=[{"key": "a", "vector": [1]}]),
+        pb.TransactRequest(writes=[{"key": f"k{i}", "value": b""} for i in range(128)]),
+    ],
+    ids=["not found", "invalid"],
+)
+async def test_a_refused_request_is_refused_again(request_: Any) -> None:
+    async with Cluster(3) as cluster:
+        first, second, _ = services(cluster)
+        refused = await call(first, keyed(request_))
+        assert refused.detail.code != 40 and (await call(second, request_)).detail == refused.detail
+
+
 async def test_idempotency_key_belongs_to_one_request_until_its_receipt_expires() -> None:
     async with Cluster(1) as cluster:
         (service,), request = services(cluster), keyed(pb.IncrementRequest(key="n", delta=1))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -122,6 +123,38 @@ def test_a_removed_file_is_replaced_and_reported(tmp_path: Path) -> None:
     log.close()
     assert keys(tmp_path) == ["key 3"]
     assert checked(tmp_path).first == 5
+
+
+def test_a_removed_directory_is_created_again_or_entries_are_refused(tmp_path: Path) -> None:
+    folder = tmp_path / "audit"
+    log = opened(folder)
+    shutil.rmtree(folder)
+    folder.touch()
+    with pytest.raises(StorageError, match="cannot be rotated"):
+        log.turn()
+    with pytest.raises(StorageError, match="its file was removed"):
+        write(log, 0, 1)
+    assert log.trouble
+    folder.unlink()
+    log.turn()
+    write(log, 1, 1)
+    log.close()
+    assert keys(folder) == ["key 1"] and not log.trouble
+
+
+def test_a_rotation_on_a_full_disk_leaves_no_file_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(audit, "FILE_BYTES", 300)
+    log, really = opened(tmp_path), os.write
+    write(log, 0, 2)
+    with monkeypatch.context() as full:
+        full.setattr(audit.os, "write", lambda descriptor, data: really(descriptor, data[:5]))
+        for attempt in (lambda: write(log, 9, 1), log.turn):
+            with pytest.raises(StorageFull):
+                attempt()
+    log.turn()
+    write(log, 2, 1)
+    log.close()
+    assert checked(tmp_path).problems == [] and keys(tmp_path) == ["key 0", "key 1", "key 2"]
 
 
 def test_log_continues_beside_empty_files_from_logrotate(tmp_path: Path) -> None:

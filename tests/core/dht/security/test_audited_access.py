@@ -15,8 +15,12 @@ from node.test_audit_witnesses import audited, made_again, tell
 from structlog.testing import capture_logs
 
 from agi.core.dht.errors import AccessDenied, StorageFull
+from agi.core.dht.node.auth.audit import Auditor
+from agi.core.dht.observability.audit import AuditLog
 from agi.core.dht.observability.audit_check import check
 from agi.core.dht.observability.audit_heads import SignedHead, pack_head, sign, signature_error, unpack_head
+from agi.core.dht.protocol.roles import Role, RoleCommand, pack
+from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.transport.refusals import REASONS_MAX
 
 
@@ -38,6 +42,21 @@ async def test_audit_log_records_users_and_their_denied_requests(tmp_path: Path)
     puts = [(line["who"].partition("/")[0], line["keys"], line.get("error")) for line in told if line["what"] == "put"]
     assert ("bob", ["plan"], None) in puts and ("ann", ["secret plan"], "AccessDenied") in puts
     assert not [put for put in puts if put[0] == "ann" and put[2] is None]
+
+
+async def test_role_changes_are_logged_at_the_default_level(tmp_path: Path) -> None:
+    def auditor(i: int) -> Auditor:
+        return Auditor(AuditLog(tmp_path / "n0", 1 << 30), "access", SystemClock())
+
+    async with Cluster(1, factor=1, certificates=Certificates(tmp_path / "certs"), auditor=auditor) as cluster:
+        admin = await cluster.client()
+        for command in (("set", "agent", Role(("a:",))), ("show",), ("remove", "agent"), ("revoke", "ann")):
+            await admin._core.live().query("n0", "access", pack(RoleCommand(*command)))
+    assert [line["keys"] for line in lines_of(tmp_path / "n0/audit-000001.log") if line["what"] == "access"] == [
+        ['set agent {"read":["a:"],"write":[],"lock":[]}'],
+        ["remove agent"],
+        ["revoke ann"],
+    ]
 
 
 async def test_a_signature_reveals_a_rewritten_log(tmp_path: Path) -> None:

@@ -20,6 +20,7 @@ from grpc import aio
 from node.served import Served, _channel, failure
 from node.test_audit_witnesses import audited
 from security.test_audited_access import lines_of
+from structlog.testing import capture_logs
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import DHTError, StorageFull
@@ -219,6 +220,14 @@ async def test_a_role_change_leaves_permitted_calls_running(site: Site) -> None:
     await site.order("set", "agent", Role(("mine",)))
     await site.admin.put("mine", b"v")
     assert (await watch.read()).value == b"v"
+
+
+async def test_a_wrong_redis_password_is_logged_with_its_address(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agi.core.dht.transport.refusals.RETRY_S", 0.0)
+    with capture_logs() as lines:
+        await site.stream(site.redis_port, b"AUTH ann mistyped\r\n", b"-WRONGPASS")
+    [line] = [line for line in lines if line["event"] == "redis_login_refused"]
+    assert line["peer"].startswith("127.0.0.1:") and "mistyped" not in str(line)
 
 
 async def test_a_full_node_applies_a_revocation_and_stores_it_later(site: Site) -> None:

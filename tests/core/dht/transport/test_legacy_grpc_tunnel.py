@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import pickle
 import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -15,7 +16,8 @@ import pytest
 from certificates import Certificates
 from grpc import aio
 
-from agi.core.dht.errors import DHTError, OlderNode
+from agi.core.dht.client import DHTClient
+from agi.core.dht.errors import ConnectFailed, DHTError, OlderNode
 from agi.core.dht.proto.dht_pb2 import Frame
 from agi.core.dht.proto.dht_pb2_grpc import DHTStub
 from agi.core.dht.protocol.wire.messages import Goodbye, Hello, Put
@@ -172,3 +174,7 @@ async def test_a_node_that_serves_only_grpc_is_refused_with_the_upgrade_path(tmp
     async with serving(Node(lambda: Hello(PROTOCOL_VERSION, "node", "n0")), theirs) as address:
         with pytest.raises(OlderNode, match=f"older than version 0.7.*{re.escape(UPGRADE_PATH)}"):
             await greet(NativeTransport(identity=ours), address, HELLO, NullLinkHandler())
+        async with DHTClient(identity=tmp_path / "client.pem" if secured else None) as client:
+            with pytest.raises(ConnectFailed, match="another service") as caught:
+                await client.connect([address], timeout=60)
+        assert isinstance(pickle.loads(pickle.dumps(caught.value)), OlderNode) and not caught.value.retryable

@@ -104,6 +104,8 @@ class AuditLog:
         self._size = self._number = 0
         self._torn = False
         """Whether the file may end with a partial line."""
+        self._removed = False
+        """Whether the open file has been moved, deleted or truncated, so that entries would be lost."""
         self._chain = b""
         self._next = 1
         self._second, self._time = 0, ""
@@ -163,15 +165,26 @@ class AuditLog:
     def _begin(self) -> None:
         """Starts the next file, after syncing the current one so that it cannot lose its tail."""
         if self._descriptor >= 0:
+            if self._torn and not self._removed:
+                os.ftruncate(self._descriptor, self._size)
             system.sync_file(self._descriptor)
-        path = self._directory / f"audit-{self._number + 1:06}.log"
+        system.make_private_directory(self._directory)  # It may have been removed.
+        number = self._number + 1
+        path = self._directory / f"audit-{number:06}.log"
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | system.O_PLAIN, 0o600)
-        before, self._descriptor = self._descriptor, descriptor
-        self._number, self._size = self._number + 1, 0
-        if before >= 0:
-            os.close(before)
+        before = self._descriptor, self._size, self._torn, self._removed
+        self._descriptor, self._size, self._torn, self._removed = descriptor, 0, False, False
         self.name = self.name or secrets.token_hex(8)
-        self.write("file", node=self._node_id, log=self.name, file=self._number, after=self._chain.decode())
+        try:
+            self.write("file", node=self._node_id, log=self.name, file=number, after=self._chain.decode())
+        except StorageError:  # A file without its first line belongs to no log.
+            self._descriptor, self._size, self._torn, self._removed = before
+            os.close(descriptor)
+            path.unlink()
+            raise
+        self._number = number
+        if before[0] >= 0:
+            os.close(before[0])
 
     def write(
         self,
@@ -200,6 +213,8 @@ class AuditLog:
 
     def _append(self, text: bytes) -> None:
         try:
+            if self._removed:
+                raise OSError(errno.ENOENT, "its file was removed, and no new one can be created")
             if self._torn:
                 os.ftruncate(self._descriptor, self._size)
                 self._torn = False
@@ -254,7 +269,12 @@ class AuditLog:
             there = files.get(self._number)
             ours = os.fstat(self._descriptor)
             if there is None or there.stat().st_ino != ours.st_ino or ours.st_size < self._size:
-                _log.error("audit_log_removed", file=f"audit-{self._number:06}.log", folder=str(self._directory))
+                if not self._removed:
+                    _log.error("audit_log_removed", file=f"audit-{self._number:06}.log", folder=str(self._directory))
+                self._removed = True
+            elif self._removed:  # It is back.
+                self._removed = False
+                return
             elif self._size < self._file_bytes:
                 return
             self._begin()

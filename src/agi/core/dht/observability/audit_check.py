@@ -74,7 +74,7 @@ def find_files(paths: Iterable[Path]) -> list[Path]:
     return [path for path in found if not path.is_file() or path.stat().st_size]
 
 
-def check(files: Iterable[Path], authorities: bytes = b"") -> list[Log]:
+def check(files: Iterable[Path], authorities: bytes = b"", retired: bytes = b"") -> list[Log]:
     """Checks audit log files for tampering, using the hashes that each node recorded for the others. Returns one result
     per log.
 
@@ -82,6 +82,7 @@ def check(files: Iterable[Path], authorities: bytes = b"") -> list[Log]:
 
     Args:
         authorities: the trusted CA certificates as PEM. Without any, signatures are not checked.
+        retired: those of dropped CAs. Their signatures are no problem, but prove nothing: the key may have leaked.
     """
     parts: dict[str, dict[int, tuple[Path, AuditLine]]] = {}
     for path in files:
@@ -104,7 +105,7 @@ def check(files: Iterable[Path], authorities: bytes = b"") -> list[Log]:
                 log.blame(f"{path.name}: file {number_before + 1} before it is missing")
             elif number_before and first.after.encode() != chain:
                 log.blame(f"{path.name} does not continue the file before it")
-            chain, number_before = _check_file(path, first, log, authorities), number
+            chain, number_before = _check_file(path, first, log, authorities, retired), number
         if log.heads and (number := max(log.heads)) > log.last:
             log.blame(f"its end is missing: {log.heads[number][0].by} witnessed line {number}")
         for witnessed in log.strange.values():
@@ -144,7 +145,7 @@ def _lines(path: Path) -> Iterator[bytes]:
                 yield line
 
 
-def _check_file(path: Path, first: AuditLine, log: Log, authorities: bytes) -> bytes:
+def _check_file(path: Path, first: AuditLine, log: Log, authorities: bytes, retired: bytes) -> bytes:
     """Verifies one file and returns its last hash."""
     chain, expected, line = first.after.encode(), first.n, b""
     sha256 = hashlib.sha256
@@ -157,7 +158,7 @@ def _check_file(path: Path, first: AuditLine, log: Log, authorities: bytes) -> b
             expected = _number_of(body, expected)
         chain = stored[: -len(_END)]
         if expected in log.heads:
-            _compare(path, at, chain.decode("ascii", "replace"), log, log.heads[expected], authorities)
+            _compare(path, at, chain.decode("ascii", "replace"), log, log.heads[expected], authorities, retired)
         expected += 1
     log.first = log.first or first.n
     log.since = log.since or first.at
@@ -169,12 +170,16 @@ def _check_file(path: Path, first: AuditLine, log: Log, authorities: bytes) -> b
     return chain
 
 
-def _compare(path: Path, at: int, chain: str, log: Log, heads: list[WitnessedHead], authorities: bytes) -> None:
+def _compare(
+    path: Path, at: int, chain: str, log: Log, heads: list[WitnessedHead], authorities: bytes, retired: bytes
+) -> None:
     """Compares an audit line's hash with the hashes that nodes recorded for that line at the time, and notes any
     mismatch."""
     for witnessed in heads:
         checked = bool(authorities and witnessed.head.signature)
         flaw = signature_error(witnessed.head, authorities) if checked else ""
+        if flaw and retired and not signature_error(witnessed.head, retired):
+            checked, flaw = False, ""
         if flaw:
             log.blame(f"{path.name}, line {at}: {witnessed.by} recorded a head for it, but {flaw}")
         elif witnessed.head.chain != chain:

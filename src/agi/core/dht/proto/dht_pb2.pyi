@@ -6,8 +6,9 @@ The DHT's gRPC API, for clients in any language.
 Keys: UTF-8 strings of 1 to 1024 bytes.
 
 Values: bytes, at most 8 MiB. A message is limited to 17 MiB. Responses stay below 4 MiB, the default limit of gRPC
-clients, unless a single value is larger. A batch read therefore reports code 33 for keys whose values do not fit,
-and a scan returns a shorter page. A batch is limited to 10000 keys.
+clients, unless a single value is nearly as large. A batch read therefore reports code 33 for keys whose values do not
+fit, and may give a message only with the first error of each code. A scan returns a shorter page. A batch is limited
+to 10000 keys.
 
 Values over 4 MiB: Get, BatchGet and Scan return them, but the client library rejects such a response unless its
 receive limit is raised (17 MiB covers every case). A `keys_only` scan does not need that. Watch omits such values.
@@ -325,8 +326,8 @@ class PutRequest(_message.Message):
     """Write only if the key holds no value."""
     retry: _builtins.bool
     """Marks this write as a possible retry. Requires client_id and sequence, and a condition or a fence; plain writes
-    reject it. The call fails with code 40 if too many later writes hide whether it took effect. A failed condition is
-    final: the write will never be applied under this pair.
+    reject it. The call fails with code 40 if the key has had too many other writes, even earlier ones, to tell
+    whether it took effect. A failed condition is final: the write will never be applied under this pair.
     """
     keep_ttl: _builtins.bool
     """Keep the old value's expiry time, using consensus. `ttl_ms` must be 0. Nodes before 0.5.0 ignore this field, and
@@ -1431,14 +1432,15 @@ class NextJobRequest(_message.Message):
     """A unique worker name of up to 64 letters and digits. A worker runs one job at a time."""
     number: _builtins.int
     """The worker's sequence number for the job, higher than for all its earlier jobs. The same number returns the same
-    job, and 0 requests none. A job with an earlier number is redelivered unless this call finishes it.
+    job, and 0 requests none. A job with an earlier number is redelivered unless this call finishes it. While the worker
+    has a job with a later number, the call returns no job and does not renew the lease.
     """
     done: _builtins.str
     """The `id` of the previous job, if it succeeded."""
     wait_ms: _builtins.int
     """How long to wait for a job, within the call's deadline."""
     lease_ms: _builtins.int
-    """The worker's lease. 0 means 30 seconds."""
+    """The worker's lease, which starts again after a wait. 0 means 30 seconds."""
     tries: _builtins.int
     """A job is dead-lettered after this many failed attempts. 0 means 5."""
     check_drained: _builtins.bool

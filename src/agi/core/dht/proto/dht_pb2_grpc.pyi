@@ -6,8 +6,9 @@ The DHT's gRPC API, for clients in any language.
 Keys: UTF-8 strings of 1 to 1024 bytes.
 
 Values: bytes, at most 8 MiB. A message is limited to 17 MiB. Responses stay below 4 MiB, the default limit of gRPC
-clients, unless a single value is larger. A batch read therefore reports code 33 for keys whose values do not fit,
-and a scan returns a shorter page. A batch is limited to 10000 keys.
+clients, unless a single value is nearly as large. A batch read therefore reports code 33 for keys whose values do not
+fit, and may give a message only with the first error of each code. A scan returns a shorter page. A batch is limited
+to 10000 keys.
 
 Values over 4 MiB: Get, BatchGet and Scan return them, but the client library rejects such a response unless its
 receive limit is raised (17 MiB covers every case). A `keys_only` scan does not need that. Watch omits such values.

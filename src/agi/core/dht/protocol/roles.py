@@ -23,7 +23,9 @@ from agi.core.dht.types import KEY_BYTES_MAX
 
 TABLE_KEY = RESERVED + b"roles"
 """The internal key that stores the cluster's custom roles and revoked users. Clients cannot access it."""
-TABLE_BYTES_MAX = 64 * 1024
+ROLES_BYTES_MAX = 64 * 1024
+TABLE_BYTES_MAX = 4 * 1024 * 1024
+"""Limits the roles and the revoked users together. A revoked user takes at most 71 bytes."""
 PLACEHOLDER = "{user}"
 CURRENT = "current"
 """The `name` of a `show` command that needs a quorum. Otherwise, and up to 0.8.0, a node shows its own copy."""
@@ -106,6 +108,8 @@ def changed(table: Table, command: RoleCommand, now: int) -> Table:
     if command.what == "set":
         _check(command.name, command.role)
         roles[command.name] = command.role
+        if len(_encode(roles)) > ROLES_BYTES_MAX:
+            raise InvalidRequest(f"the roles would exceed {ROLES_BYTES_MAX} bytes: use {PLACEHOLDER} in prefixes")
     elif command.what == "remove":
         if command.name not in roles:
             raise InvalidRequest(f"there is no role {command.name!r} to remove")
@@ -120,7 +124,10 @@ def changed(table: Table, command: RoleCommand, now: int) -> Table:
         raise InvalidRequest(f"unknown role command: {command.what!r}")
     after = Table(table.number + 1, roles, revoked, latest)
     if len(pack(after)) > TABLE_BYTES_MAX:
-        raise InvalidRequest(f"the role table would exceed {TABLE_BYTES_MAX} bytes: use {PLACEHOLDER} in prefixes")
+        raise InvalidRequest(
+            f"the role table would exceed {TABLE_BYTES_MAX} bytes with its {len(revoked)} revoked users: to shut out "
+            "more users, rotate the CA (see `agi-dht docs security`)"
+        )
     return after
 
 

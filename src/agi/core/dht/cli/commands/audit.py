@@ -38,6 +38,7 @@ def verify(context: click.Context, files: tuple[Path, ...], certs: Path | None) 
         agi-dht audit verify dht-data/*/audit --certs ./certs
     """
     from agi.core.dht.observability.audit_check import check, find_files
+    from agi.core.dht.security.authority import CA_CERTIFICATES, CA_RETIRED
 
     found = find_files(files)
     if not found:
@@ -45,7 +46,9 @@ def verify(context: click.Context, files: tuple[Path, ...], certs: Path | None) 
     for path in files:
         if not find_files([path]):
             output.note(f"warning: {path} has no audit log, so nothing in it was verified")
-    logs = check(found, _authorities(certs / "ca.crt") if certs is not None else b"")
+    trusted = _authorities(certs / CA_CERTIFICATES) if certs is not None else b""
+    retired = _authorities(certs / CA_RETIRED) if certs is not None and (certs / CA_RETIRED).exists() else b""
+    logs = check(found, trusted, retired)
     if output.as_json():
         output.document(
             [

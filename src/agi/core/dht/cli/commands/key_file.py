@@ -37,7 +37,7 @@ def key_file(file: Path, rotate: bool, drop_old: bool) -> None:
 
         agi-dht key-file node.key --rotate
     """
-    from agi.core.dht.storage.key_file import new_key, read_keys, text_of, write_keys
+    from agi.core.dht.storage.key_file import KEYS_MAX, new_key, read_keys, text_of, write_keys
 
     if rotate and drop_old:
         raise click.UsageError("use --rotate now and --drop-old later, once every node has loaded the new key")
@@ -48,6 +48,8 @@ def key_file(file: Path, rotate: bool, drop_old: bool) -> None:
         raise click.UsageError("--json cannot be combined with a key file on stdout")
     if rotate or drop_old:
         before = read_keys(file)
+        if rotate and len(before) >= KEYS_MAX:
+            raise click.UsageError(f"{file} already has the maximum of {KEYS_MAX} keys: use --drop-old first")
         keys = [new_key(), *before] if rotate else before[:1]
     elif file.exists() and not is_stream:
         raise click.UsageError(f"{file} already exists: use --rotate to add a new key")

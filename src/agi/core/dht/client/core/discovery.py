@@ -12,6 +12,7 @@ from agi.core.dht.errors import (
     DHTError,
     InvalidAddress,
     LinkClosed,
+    OlderNode,
     Overloaded,
     ProtocolMismatch,
     StorageError,
@@ -24,6 +25,10 @@ HANDSHAKE_SHARE = 0.6
 to our hello, and the rest of the time is enough to identify them."""
 MEMBER_WAIT_S = 1.0
 """How long discovery waits for unresponsive members."""
+
+
+class NoCurrentNode(OlderNode, ConnectFailed):
+    """An address has a node that is too old or another gRPC service. The two look alike, so this is both errors."""
 
 
 async def find(session: ClientSession, addresses: list[str], deadline: float, *, identify: bool) -> None:
@@ -62,6 +67,8 @@ async def find(session: ClientSession, addresses: list[str], deadline: float, *,
             except TimeoutError:
                 # The deadline interrupted this attempt, so an earlier error is more informative.
                 error = last_errors.get(address) or ConnectFailed(f"{address} did not answer in time")
+            except OlderNode as failure:
+                error = wrong[address] = NoCurrentNode(failure.message)
             except (InvalidAddress, ProtocolMismatch) as failure:  # Another address may still work.
                 error = wrong[address] = failure
             except DHTError as failure:

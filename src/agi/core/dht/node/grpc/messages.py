@@ -116,6 +116,10 @@ class CheckedKeys:
             for index in sorted(indexes, reverse=True):
                 del column[index : index + 1]
 
+    @property
+    def has_errors(self) -> bool:
+        return bool(self._known)
+
     def detail(self, wire: WireError) -> pb.ErrorDetail:
         """Returns the protobuf form of an error. Keys with the same error share one object."""
         known = self._known.get(wire)

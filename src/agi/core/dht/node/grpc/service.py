@@ -48,6 +48,7 @@ from agi.core.dht.errors import (
     IdentityRefused,
     InvalidRequest,
     NotACounter,
+    NotFound,
     NotReady,
     OutcomeUnknown,
     Overloaded,
@@ -108,7 +109,9 @@ _log = structlog.get_logger("agi.core.dht.node.grpc.service")
 
 CALLS_MAX = 1024
 """The maximum number of in-flight calls, excluding Exchange. Further ones fail with Overloaded."""
-WATCHED_BYTES_MAX = 4 * 1024 * 1024 - 2048
+CLIENT_BYTES_MAX = 4 * 1024 * 1024
+"""The largest response that gRPC clients accept by default."""
+WATCHED_BYTES_MAX = CLIENT_BYTES_MAX - 2048
 """The default size limit for a value in a watch event. A larger value is omitted, because it would exceed gRPC's
 default message limit of 4 MiB and break the stream each time it is reopened. The 2 KiB to spare are for the key."""
 ENTRY_BYTES = 24
@@ -391,7 +394,9 @@ class Service:
         try:
             response = await write()
         except DHTError as error:
-            if error.code in _DECIDED:  # Unless the receipt says so, another attempt may find the condition true.
+            is_invalid = isinstance(error, InvalidRequest | NotFound) and not isinstance(error, Unavailable)
+            # Unless the receipt says so, another attempt may succeed, or take this one for a write.
+            if error.code in _DECIDED or (is_invalid and not call.wrote):
                 if not await claim.finish(claim.refused(error)):
                     raise OutcomeUnknown(f"this attempt was refused, but another may succeed: {error}") from None
                 call.wrote = False
@@ -552,7 +557,10 @@ class Service:
             else:
                 size += len(record) + ENTRY_BYTES
                 results.append(pb.BatchGetResponse.Result(found=True, record=record_of(record)))
-        return pb.BatchGetResponse(results=results)
+        response = pb.BatchGetResponse(results=results)
+        if batch.has_errors and response.ByteSize() > CLIENT_BYTES_MAX:
+            _omit_repeated_messages(response)
+        return response
 
     async def _batch_put(self, message: messages.Put, call: ServiceCall) -> pb.BatchPutResponse:
         result, written = pb.BatchPutResponse.Result, await self._write_batch(message, call)
@@ -869,6 +877,16 @@ class Service:
             if not future.done():
                 effect = ": the operation may have taken effect" if kind is OutcomeUnknown else ""
                 future.set_exception(kind(f"the replicas did not answer by the deadline{effect}"))
+
+
+def _omit_repeated_messages(response: pb.BatchGetResponse) -> None:
+    """Shrinks a response by keeping only the first error message of each code."""
+    seen = set()
+    for result in response.results:
+        if result.HasField("error"):
+            if result.error.code in seen:
+                result.error.ClearField("message")
+            seen.add(result.error.code)
 
 
 async def _fail(context: Context, error: DHTError, request: Any, call: ServiceCall | None = None) -> NoReturn:

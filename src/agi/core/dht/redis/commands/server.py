@@ -25,7 +25,10 @@ from agi.core.dht.redis.resp.replies import (
     unknown_subcommand,
     wrong_arity,
 )
+from agi.core.dht.runtime.clock import SystemClock
+from agi.core.dht.transport.refusals import Refusals
 
+_refusals = Refusals(SystemClock())
 _WRONG_PASSWORD = error_of("WRONGPASS invalid username-password pair or user is disabled.")
 
 
@@ -85,6 +88,7 @@ async def auth(session: Session, *words: bytes) -> Any:
     name = words[0].decode("utf-8", "replace") if len(words) == 2 else ""
     who = session.port.logins.by_password(name, words[-1].decode("utf-8", "replace"))
     if who is None:
+        _refusals.add("redis_login_refused", "the password is invalid or has expired", peer=session.peer)
         raise _WRONG_PASSWORD
     session.log_in(who)
     return OK
