@@ -189,6 +189,7 @@ EXEMPT = {
     "client.codecs._NPY_HEADER_BYTES_MAX",
     "protocol.hlc.HLC_MAX",
     "protocol.registers.locks.HOLDER_BYTES_MAX",
+    "protocol.roles.ROLES_BYTES_MAX",
     "protocol.roles.TABLE_BYTES_MAX",
     "protocol.formats.vectors.DIMS_MAX",
     "protocol.formats.vectors.VECTORS_MAX",
