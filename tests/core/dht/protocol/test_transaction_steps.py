@@ -2,7 +2,22 @@
 
 from __future__ import annotations
 
-from agi.core.dht.protocol.registers.consensus import COMMIT, RESOLVE, TRY_ABORT, WRITE_INTENT, State
+import itertools
+
+import pytest
+
+from agi.core.dht import VersionConflict, WrongFence
+from agi.core.dht.protocol.registers.consensus import (
+    COMMIT,
+    RESOLVE,
+    TRY_ABORT,
+    WRITE_INTENT,
+    State,
+    ballot,
+    register_of,
+    state_of,
+)
+from agi.core.dht.protocol.registers.fences import KeyFence, ReadFence
 from agi.core.dht.protocol.registers.operations import apply
 from agi.core.dht.protocol.registers.transactions import ABORTED, COMMITTED, PAST, blocking_intent
 from agi.core.dht.protocol.wire.messages import Op, OpResult, TransactionStep
@@ -63,3 +78,24 @@ def test_try_abort_blocks_a_late_commit_although_the_anchor_may_have_been_reclai
     assert result.number == PAST
     assert step(absent, COMMIT, part, b"new", version=0)[1].error is None
     assert step(ended, COMMIT, part, b"new", version=0)[1].error is not None
+
+
+@pytest.mark.parametrize("ending", ["commit", "resolve", "roll back", "abort"])
+@pytest.mark.parametrize("before", [None, ReadFence(b"reader", 3), (b"lock", 6)])
+def test_a_key_belongs_to_a_lock_only_if_the_intent_commits(before: KeyFence | None, ending: str) -> None:
+    def run(state: State, kind: int, part: TransactionStep, lock: bytes | None = None) -> tuple[State, OpResult]:
+        op = Op(next(names).to_bytes(16), b"key", kind, version=10, tx=part, fence=lock and (lock, 7))
+        state, result = apply(op, b"key", state, 1000, lambda least: least + 1)
+        return state_of(register_of(b"key", ballot(1, 1), state)), result
+
+    names, own, state = itertools.count(), TransactionStep(FIRST, b"key", 10), START._replace(fence=before)
+    for _ in range(2):
+        state, _ = run(state, WRITE_INTENT, own, b"lock")
+    _, refusal = run(state, WRITE_INTENT, TransactionStep(SECOND), b"other")
+    assert refusal.error[0] == (WrongFence if before == (b"lock", 6) else VersionConflict).code
+    kind = {"commit": COMMIT, "abort": TRY_ABORT}.get(ending, RESOLVE)
+    own.committed = ending == "resolve"
+    state, _ = run(state, kind, own, b"lock" if kind == COMMIT else None)
+    is_owned = ending in ("commit", "resolve") or before == (b"lock", 6)
+    assert (state.intent, state.unclaimed, isinstance(state.fence, ReadFence)) == (None, None, not is_owned)
+    assert state.fence[:2] == (b"lock", 7) and (is_owned or len(state.fence.others) == (before is not None))

@@ -15,6 +15,9 @@ from certificates import Certificates
 from cluster import Cluster, ThreadedCluster
 
 from agi.core.dht import SyncDHTClient
+from agi.core.dht.client.queues.queue import restore_head
+from agi.core.dht.protocol.registers.queues import QueueHead
+from agi.core.dht.protocol.registers.queues import pack as pack_head
 from agi.core.dht.protocol.roles import Role, RoleCommand, pack
 
 WAIT_S = 40
@@ -51,6 +54,27 @@ async def run(job):
 async def main():
     async with DHTClient.open(sys.argv[1]) as client:
         await client.queue("jobs", tries=1).work(run)
+asyncio.run(main())
+"""
+RELAYS = """
+async def main():
+    client = await DHTClient.open(sys.argv[1])
+    following, keeper = client.queue("next"), client._queues.keeper
+    remove = following._adding.store.remove
+    async def blocked(key, value):
+        if "outbox" in key:
+            begin()
+            time.sleep(8)
+            await asyncio.sleep(0.3)
+        await remove(key, value)
+    async def run(job):
+        keeper._process.kill()
+        while keeper._process.has_ended() or not keeper._table.header[2]:
+            await asyncio.sleep(0.1)
+        following._adding.store.remove = blocked
+        await client.transact(lambda tx: following.add(b"once", delay=0.01))
+    await client.queue("jobs", lease=9, tries=1).work(run, idle=0)
+    await asyncio.sleep(1)
 asyncio.run(main())
 """
 GREENLETS = """
@@ -121,6 +145,20 @@ def test_lease_keeper_stops_renewing_for_a_killed_frozen_or_timed_out_worker(fat
             worker.send_signal(signal.SIGSTOP if fate == "frozen" else signal.SIGKILL)
         job = client.queue("jobs", lease=1).take(timeout=WAIT_S)
         assert job is not None and job.tries == 1
+
+
+@pytest.mark.long
+def test_a_replaced_lease_keeper_protects_the_worker_and_its_relay() -> None:
+    with worker_with_a_job(RELAYS) as (worker, client):
+        following, count = client.queue("next"), 0
+        while worker.poll() is None:
+            following._call(following._inner._adding.relay_abandoned())
+            if job := following.take(timeout=0.2):
+                job.done()
+                count += 1
+                following._call(restore_head(following._inner, pack_head(QueueHead())))  # Defeats deduplication by id.
+        assert (worker.returncode, count, client.queue("jobs").status().done) == (0, 1, 1)
+        assert client.scan("queue:next:job-outbox:") == []
 
 
 @pytest.mark.heavy

@@ -10,7 +10,7 @@ from test_progress import add
 
 from agi.core.dht import DHTClient, Fence, FenceRejected, WrongFence
 from agi.core.dht.client import Transaction
-from agi.core.dht.protocol.registers.consensus import COMMIT_ALL, WRITE_INTENT
+from agi.core.dht.protocol.registers.consensus import COMMIT_ALL, WRITE_INTENT, state_of
 from agi.core.dht.protocol.wire.messages import Op, OpResult
 
 pytestmark = pytest.mark.parametrize("nodes", [1, 3])
@@ -121,3 +121,60 @@ async def test_renewals_do_not_disturb_a_slow_fenced_function(nodes: int) -> Non
         async with client.lock("l", ttl=1) as lock:
             await client.transact(slow, fence=lock)
         assert runs == [1]
+
+
+@pytest.mark.parametrize("failure", ["former holder", "another lock's key"])
+async def test_a_refused_transaction_claims_no_key(nodes: int, failure: str) -> None:
+    async with Cluster(nodes) as cluster:
+        client = await cluster.client()
+        fence, other = await fence_of_a_turn(client), await fence_of_a_turn(client, "other")
+        await (fence_of_a_turn(client) if failure == "former holder" else client.put("c", b"", fence=other))
+
+        async def write(tx: Transaction) -> None:
+            for key in "abc":
+                tx.put(key, b"written")
+
+        with pytest.raises((FenceRejected, WrongFence)):
+            await client.transact(write, fence=fence)
+        await client.transact(write, fence=other)
+        for key in "abc":
+            with pytest.raises(WrongFence):
+                await client.put(key, b"", fence=fence)
+
+
+async def test_a_fence_leaves_no_token_on_the_keys_of_a_queue(nodes: int) -> None:
+    async with Cluster(nodes) as cluster:
+        client = await cluster.client()
+        queue = client.queue("jobs")
+        await queue.add(b"job")
+        job, written = await queue.take(), list[bytes]()
+
+        async def finish(tx: Transaction) -> None:
+            await queue.add(b"next")
+            await job.done()
+            tx.put("result", b"")
+            written[:] = tx._written
+
+        await client.transact(finish, fence=Fence("job", 7))
+        await client._steps.close()  # This waits until the intents are resolved.
+        fenced = {
+            key
+            for node in cluster.living()
+            for key, record in zip(written, await node.store.get_many(written), strict=True)
+            if state_of(record).fence
+        }
+        assert len(written) == 3 and fenced == {b"result"}
+
+
+async def test_a_rerun_does_not_lock_the_record_of_a_lock(nodes: int) -> None:
+    async with Cluster(nodes) as cluster:
+        client, runs = await cluster.client(), list[set[bytes]]()
+
+        async def report(tx: Transaction) -> None:
+            runs.append({*tx._attempt._intent_keys})
+            tx.put("report", await tx.get("lock:l") or b"")
+            if len(runs) == 1:
+                await fence_of_a_turn(client)
+
+        await client.transact(report, fence=Fence("job", 7))
+        assert runs[1] == {b"report"}

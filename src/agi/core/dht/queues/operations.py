@@ -164,6 +164,20 @@ class QueueStore(Protocol):
         """Runs follow-up work in the background. If it fails, other clients complete it."""
 
 
+class RelayGuard:
+    """Keeps a relay's lease while its process is blocked (Q16). This base class does nothing."""
+
+    def renewed(self) -> None:
+        """Notes that the relay has renewed the lease itself."""
+
+    def has_written(self, value: bytes | None) -> bool:
+        """Returns whether a value of the lease's key is a renewal by this guard."""
+        return False
+
+    def release(self) -> None:
+        """Ends the protection."""
+
+
 class WorkerLease(msgspec.Struct, array_like=True, frozen=True):
     """A worker's lease. The worker counts as alive while this record changes at least once per `lease_s`, measured by
     the observer's clock.
@@ -317,11 +331,13 @@ class QueueSteps:
     Attributes:
         is_closing: returns whether a sweep should leave its remaining batches to another process.
         not_idle: is called with a worker's name after a command has removed it from the idle workers.
+        guard: starts protecting the lease of a relay, given its key.
     """
 
     def __init__(self, store: QueueStore, keys: QueueKeys, attempts: int) -> None:
         self.is_closing: Callable[[], bool] = bool
         self.not_idle: Callable[[str], None] = lambda _: None
+        self.guard: Callable[[str], RelayGuard] = lambda _: RelayGuard()
         self.store = store
         self.keys = keys
         self._attempts = attempts
@@ -505,12 +521,15 @@ class QueueSteps:
             free_s: how long the relay may run before it needs the lease.
             stale: the last renewal of a relay that is presumed dead.
         """
-        held = stale
+        held, guard = stale, RelayGuard()
 
         async def renew() -> bool:
             nonlocal held
             heartbeat = self.store.new_id()
-            held = heartbeat if await self.store.replace(key, held, heartbeat, RELAY_S) == heartbeat else None
+            while guard.has_written(found := await self.store.replace(key, held, heartbeat, RELAY_S)):
+                held = found
+            held = heartbeat if found == heartbeat else None
+            guard.renewed()
             return held is not None
 
         async def keep() -> None:
@@ -521,7 +540,11 @@ class QueueSteps:
 
         if free_s <= 0 and not await renew():
             return
-        await first_of(relay(), keep())
+        guard = self.guard(key)
+        try:
+            await first_of(relay(), keep())
+        finally:
+            guard.release()
         if held is not None:
             await self.store.remove(key, held)
 

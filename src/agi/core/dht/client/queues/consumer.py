@@ -28,6 +28,7 @@ class Delivery:
         finishing: the task that acknowledges or fails the job for the application, while a caller may wait for it.
         done: whether the job has been acknowledged.
         abandoned: whether `work` has stopped waiting for the job's function, which may still run in its thread.
+        stopped_worker: whether the job's function has called `stop`, so that the shutdown does not excuse its failure.
     """
 
     worker: QueueWorker
@@ -35,6 +36,7 @@ class Delivery:
     finishing: asyncio.Task[None] | None = None
     done: bool = False
     abandoned: bool = False
+    stopped_worker: bool = False
 
     @property
     def number(self) -> int:

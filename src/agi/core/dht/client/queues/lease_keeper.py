@@ -14,6 +14,7 @@ import socket
 import sys
 import tempfile
 import weakref
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,7 @@ from agi.core.dht import system
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.client.queues import lease_keeper_process as shared
 from agi.core.dht.protocol.registers.locks import MARGIN
+from agi.core.dht.queues.operations import ID_SIZE, RELAY_S, RelayGuard, lease_of
 from agi.core.dht.security.job_certificates import identity_for
 
 _log = logging.getLogger("agi.core.dht.client")
@@ -28,6 +30,10 @@ _log = logging.getLogger("agi.core.dht.client")
 SHORT_LEASE_S = 10.0
 """A shorter lease leaves the keeper no time to connect on demand, so it connects before the first job."""
 READY_S = 15.0
+RELAYS_MAX, RELAY_KEPT_S = 128, 600.0
+"""How many relays the keeper protects, so that workers still find slots, and for how long if the process hangs."""
+RESTART_S = 2.0
+"""How often a worker checks that the keeper is alive."""
 
 
 def worker_place() -> str:
@@ -51,6 +57,7 @@ class LeaseKeeper:
         self._table: shared.LeaseTable | None = None
         self._process: system.HelperProcess | None = None
         self._serials = itertools.count(1)
+        self._relays: set[RelayGuard] = set()
         self._end: weakref.finalize[Any, Any] | None = None
 
     def connected(self, addresses: list[str]) -> None:
@@ -61,24 +68,34 @@ class LeaseKeeper:
 
     async def start(self, lease_s: float) -> None:
         """Starts the process if it is not running, and waits until it can protect a lease of this length."""
+        if self._ensure_process(lease_s) and lease_s < SHORT_LEASE_S:
+            assert self._table is not None and self._process is not None
+            until = self._core.clock.monotonic() + READY_S
+            while not self._table.header[shared.CONNECTED]:
+                if self._process.has_ended() or self._core.clock.monotonic() >= until:
+                    _log.warning("the lease keeper is not ready, so a job must not block Python for long")
+                    return
+                await asyncio.sleep(0.02)
+
+    def _ensure_process(self, lease_s: float) -> bool:
+        """Starts the process if it is not running. Returns False if the client has no keeper."""
         if self._settings is None:
-            return
+            return False
         if self._process is None or self._process.has_ended():
             try:
                 self._spawn(self._settings)
             except OSError as error:
                 self._settings = None
                 _log.warning("cannot start the lease keeper, so a job must not block Python for long: %s", error)
-                return
-        assert self._table is not None and self._process is not None
+                return False
+        assert self._table is not None
         if lease_s < SHORT_LEASE_S:
-            header, until = self._table.header, self._core.clock.monotonic() + READY_S
-            header[shared.CONNECT] = 1
-            while not header[shared.CONNECTED]:
-                if self._process.has_ended() or self._core.clock.monotonic() >= until:
-                    _log.warning("the lease keeper is not ready, so a job must not block Python for long")
-                    return
-                await asyncio.sleep(0.02)
+            self._table.header[shared.CONNECT] = 1
+        return True
+
+    def has_lost(self, lease: KeptLease, lease_s: float) -> bool:
+        """Replaces a process that has died. Returns whether the lease must be registered with the new one."""
+        return self._ensure_process(lease_s) and lease.table is not self._table
 
     def _spawn(self, settings: dict[str, Any]) -> None:
         # In a frozen or embedding application, sys.executable would start the application itself.
@@ -121,7 +138,15 @@ class LeaseKeeper:
         fields[shared.LEASE_S], fields[shared.RENEWED_AT], fields[shared.DEADLINE] = lease_s, renewed_at, math.inf
         fields[shared.SERIAL] = next(self._serials)
         table.header[shared.USED] = max(slot, table.header[shared.USED])
-        return KeptLease(fields)
+        return KeptLease(table, slot)
+
+    def guard(self, key: str) -> RelayGuard:
+        """Protects the lease of a relay, which a blocking job would stall between its addition and its delete."""
+        now = self._core.clock.boottime
+        if len(self._relays) >= RELAYS_MAX or (lease := self.register(key, RELAY_S, now())) is None:
+            return RelayGuard()
+        lease.set_deadline(now() + RELAY_KEPT_S)
+        return _KeptRelay(lease, now, self._relays)
 
     def close(self) -> None:
         self._settings = None
@@ -132,8 +157,9 @@ class LeaseKeeper:
 class KeptLease:
     """A worker's slot in the keeper's table. Times are on the boot-time clock, which all processes share."""
 
-    def __init__(self, fields: memoryview[float]) -> None:
-        self._slot_fields = fields
+    def __init__(self, table: shared.LeaseTable, slot: int) -> None:
+        self.table = table
+        self._slot_fields = table.fields(slot)
         self._pid = os.getpid()
 
     @property
@@ -151,3 +177,23 @@ class KeptLease:
     def release(self) -> None:
         if os.getpid() == self._pid:  # A forked child shares the table.
             self._slot_fields[shared.SERIAL] = 0
+
+
+class _KeptRelay(RelayGuard):
+    """A relay's slot in the keeper's table. It is a member of `relays` until it is released."""
+
+    def __init__(self, lease: KeptLease, now: Callable[[], float], relays: set[RelayGuard]) -> None:
+        self._lease = lease
+        self._now = now
+        self._relays = relays
+        relays.add(self)
+
+    def renewed(self) -> None:
+        self._lease.renewed(self._now())
+
+    def has_written(self, value: bytes | None) -> bool:
+        return value is not None and len(value) > ID_SIZE and lease_of(value).place == worker_place()
+
+    def release(self) -> None:
+        self._relays.discard(self)
+        self._lease.release()

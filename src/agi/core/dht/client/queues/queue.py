@@ -21,14 +21,15 @@ from agi.core.dht.client.api.queue_store import ClientQueueStore
 from agi.core.dht.client.api.transactions import (
     Transaction,
     after_commit,
+    before_commit,
     belongs_to,
-    current_transaction,
-    is_inside,
+    client_of,
+    enclosing_transaction,
     pending_action,
     seconds_left,
 )
 from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
-from agi.core.dht.client.queues.signals import stopped_by_sigterm
+from agi.core.dht.client.queues.signals import is_in_signal_handler, stopped_by_sigterm
 from agi.core.dht.client.queues.transactions import QueueEffects
 from agi.core.dht.client.queues.work_loop import CHECK_FIRST_S, CHECK_MAX_S, WorkLoop, check_job_function
 from agi.core.dht.client.queues.worker import QueueManager
@@ -92,12 +93,12 @@ class Job(Unsendable):
         core = self._queue._manager.core
         if tx is not None and not (isinstance(tx, Transaction) and belongs_to(tx, core)):
             raise InvalidRequest(f"tx must be a transaction of the client that took the job; got {tx!r:.40}")
-        if tx := tx or current_transaction(core):
-            await self._end_on_commit(tx)
-        elif is_inside():
-            raise InvalidRequest("a job can be completed only in a transaction of the client that took it")
-        else:
+        if (tx := tx or await enclosing_transaction()) is None:
             await self._finish(lambda: self._queue._consumer.end(self._delivery))
+        elif belongs_to(tx, core):
+            await self._end_on_commit(tx)
+        else:
+            raise InvalidRequest("a job can be completed only in a transaction of the client that took it")
 
     async def _end_on_commit(self, tx: Transaction) -> None:
         """Writes the job's completion mark, and acknowledges the job after the commit (Q19)."""
@@ -113,6 +114,7 @@ class Job(Unsendable):
         tx.put(mark, DONE, REDELIVERY_S)
         effects.marks.add(mark)
         effects.completed[delivery] = consumer
+        before_commit(tx, self._check_running)
 
     async def fail(self, error: object = "", *, delay: float | timedelta = 0.0) -> None:
         """Marks this attempt as failed, so that the job is retried after `delay` seconds.
@@ -123,11 +125,13 @@ class Job(Unsendable):
         text, delay_s = str(error), _seconds("delay", delay, DELAY_S_MAX)
         await self._finish(lambda: self._queue._consumer.fail(self._delivery, text, delay_s))
 
-    def _check_held(self) -> None:
-        delivery = self._delivery
-        if delivery.abandoned and not delivery.done:
+    def _check_running(self) -> None:
+        if self._delivery.abandoned and not self._delivery.done:
             raise JobLost(f"this attempt of job {self.id} has ended, so the job may have been redelivered")
-        if delivery.number not in delivery.worker.held:
+
+    def _check_held(self) -> None:
+        self._check_running()
+        if self._delivery.number not in self._delivery.worker.held:
             raise InvalidRequest(f"job {self.id} was already finished with done() or fail()")
 
     async def _finish(self, steps: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -168,6 +172,7 @@ class Queue(Unsendable):
         self._adding = self._steps(TIMEOUT_S)
         self._patient = ClientQueueStore(manager.client, math.inf, manager.later)
         self._working = QueueSteps(self._patient, self._keys, count)
+        self._adding.guard = self._working.guard = manager.keeper.guard
         self._consumer = Consumer(manager, self._working, lease_s)
         self._loops: list[WorkLoop] = []
         self._stopped = self._in_outage = False
@@ -202,8 +207,8 @@ class Queue(Unsendable):
         delay_s, steps = _seconds("delay", delay, DELAY_S_MAX), self._within(timeout)
         if not isinstance(key, str):
             raise InvalidKey(f"a job's idempotency key must be a str; got {key!r:.40}")
-        if tx := self._transaction(tx, timeout, idempotent=bool(key)):
-            _effects_of(tx).add(tx, self._manager, self._adding, [body], delay_s, key)
+        if tx := await self._transaction(tx, timeout, idempotent=bool(key)):
+            self._add_on_commit(tx, [body], delay_s, key)
             return
         try:  # Each request has the whole timeout, and so reports its own error if it is the first.
             async with asyncio.timeout(None if timeout is None else check_timeout(timeout) + OVERTIME_S) as limit:
@@ -232,18 +237,27 @@ class Queue(Unsendable):
         if isinstance(bodies, bytes | str):
             raise InvalidRequest("add_many() takes a list of bodies: use add() for a single job")
         delay_s = _seconds("delay", delay, DELAY_S_MAX)
-        if tx := self._transaction(tx, timeout):
-            _effects_of(tx).add(tx, self._manager, self._adding, bodies, delay_s, "")
+        if tx := await self._transaction(tx, timeout):
+            self._add_on_commit(tx, bodies, delay_s, "")
         else:
             await self._within(timeout).add(bodies, delay_s)
 
-    def _transaction(self, tx: object, timeout: float | None, *, idempotent: bool = False) -> Transaction | None:
+    def _add_on_commit(self, tx: Transaction, bodies: Iterable[bytes], delay_s: float, key: str) -> None:
+        """The transaction's client relays the jobs, because this one may run in another event loop."""
+        client = client_of(tx)
+        assert isinstance(client, QueueCalls)
+        queue = self if belongs_to(tx, self._manager.core) else client.queue(self.name)
+        _effects_of(tx).add(tx, queue._manager, queue._adding, bodies, delay_s, key)
+
+    async def _transaction(self, tx: object, timeout: float | None, *, idempotent: bool = False) -> Transaction | None:
         """Returns the transaction that new jobs belong to: `tx`, or else the one that this client is running."""
         if tx is None:
-            current = current_transaction(self._manager.core)
-            if current is None and is_inside() and not idempotent:  # The other client may use another cluster.
-                raise InvalidRequest("inside another client's transaction, add jobs with `tx=tx` or an idempotency key")
-            return current
+            current = await enclosing_transaction()
+            if current is None or belongs_to(current, self._manager.core):
+                return current
+            if idempotent:  # The other client may use another cluster.
+                return None
+            raise InvalidRequest("inside another client's transaction, add jobs with `tx=tx` or an idempotency key")
         if not isinstance(tx, Transaction):
             raise InvalidRequest(f"tx must be the argument of a transaction's function; got {tx!r:.40}")
         if timeout is not None:
@@ -414,6 +428,8 @@ class Queue(Unsendable):
         back without using up an attempt. This call does not wait, and is safe in a job, a signal handler or any thread.
         """
         self._stopped = True
+        if (running := _current_job.get()) is not None:
+            note_stop(Job(*running))
         for loop in self._loops.copy():
             loop.stop()
 
@@ -435,6 +451,11 @@ class Queue(Unsendable):
             self._in_outage = True
             _log.warning("take() finds no jobs in queue %r while the cluster is unavailable", self.name)
         return None
+
+
+def note_stop(job: Job) -> None:
+    """Records that a job has called `stop`. If it then fails, the shutdown is not the cause (Q15)."""
+    job._delivery.stopped_worker |= not is_in_signal_handler()
 
 
 async def restore_head(queue: Queue, dumped: bytes) -> None:

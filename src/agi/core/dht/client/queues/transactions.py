@@ -16,6 +16,7 @@ from agi.core.dht.queues.operations import OutboxEntry, QueueSteps
 class _Outbox:
     """The outbox entries of one queue, by key, in the order of their jobs, and when the last was added."""
 
+    manager: QueueManager
     steps: QueueSteps
     entries: dict[str, OutboxEntry] = field(default_factory=dict)
     added_at: float = 0.0
@@ -36,7 +37,7 @@ class QueueEffects:
         self._wait_s = wait_s
         self.marks: set[str] = set()
         self.completed: dict[Delivery, Consumer] = {}
-        self._outboxes: dict[tuple[QueueManager, str], _Outbox] = {}
+        self._outboxes: dict[str, _Outbox] = {}
 
     def add(
         self,
@@ -49,7 +50,7 @@ class QueueEffects:
     ) -> None:
         """Writes jobs to the outbox. Consecutive calls share an entry, because entries are relayed one at a time."""
         name, entry = steps.outbox_entry(bodies, delay_s, key)
-        outbox = self._outboxes.setdefault((manager, steps.keys.name), _Outbox(steps))
+        outbox = self._outboxes.setdefault(steps.keys.name, _Outbox(manager, steps))
         entries, outbox.added_at = outbox.entries, steps.store.boottime()
         if (last := next(reversed(entries), None)) is not None and (joined := entries[last].joined(entry)) is not None:
             name, entry = last, joined
@@ -61,8 +62,8 @@ class QueueEffects:
     async def __call__(self) -> None:
         """Starts all relays and acknowledgements, and waits briefly for them. They go on in the background."""
         tasks = [
-            manager.later(outbox.steps.relay_committed(outbox.entries, outbox.added_at))
-            for (manager, _), outbox in self._outboxes.items()
+            outbox.manager.later(outbox.steps.relay_committed(outbox.entries, outbox.added_at))
+            for outbox in self._outboxes.values()
             if outbox.entries
         ]
         for delivery, consumer in self.completed.items():

@@ -81,6 +81,7 @@ class WorkLoop:
         self._tasks_left = 0
         self._unfinished: list[Delivery] = []
         """The jobs to hand back when the last task has ended, all at once so that they keep their order."""
+        self._interrupted = asyncio.Event()
         self._changed = asyncio.Event()
 
     def stop(self, grace_s: float | None = None) -> None:
@@ -110,26 +111,36 @@ class WorkLoop:
         tasks = [asyncio.create_task(self._work()) for _ in range(concurrency)]
         for each in tasks:
             each.add_done_callback(self._task_ended)
-        watcher = asyncio.create_task(self._stop_when_drained())
+        watchers = [asyncio.create_task(self._stop_when_drained()), asyncio.create_task(self._serve_idle_workers())]
         try:
-            pending: set[asyncio.Future[None]] = {*tasks, watcher, self._stopped}
+            pending: set[asyncio.Future[None]] = {*tasks, *watchers, self._stopped}
             while not self._stopped.done() and not pending.isdisjoint(tasks):
                 done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
                     task.result()
         finally:
             self.stopping = True
-            await cancel_all([*tasks, watcher])
+            await cancel_all([*tasks, *watchers])
 
     def _task_ended(self, _: object) -> None:
         self._tasks_left -= 1
         if not self._tasks_left:
-            self._hand_back()
+            self._hand_back(len(self._unfinished))
 
-    def _hand_back(self) -> None:
-        while self._unfinished:
-            delivery = self._unfinished.pop()
+    def _hand_back(self, count: int) -> None:
+        self._unfinished.sort(key=lambda delivery: delivery.number)
+        for delivery in self._unfinished[:count]:
             self._consumer.drop(delivery.worker, delivery.number)
+        del self._unfinished[:count]
+
+    async def _serve_idle_workers(self) -> None:
+        """Hands interrupted jobs back before a long grace period ends, if idle workers will take them. In the queue,
+        they would be overtaken by the jobs that are handed back later."""
+        await self._interrupted.wait()
+        while True:
+            await asyncio.sleep(WIND_DOWN_S)
+            if self._unfinished:
+                self._hand_back(len((await self._consumer.steps.head()).waiting))
 
     async def _stop_when_drained(self) -> None:
         pause_s = CHECK_FIRST_S
@@ -243,7 +254,7 @@ class WorkLoop:
             self._succeeded += 1
         elif failure is INTERRUPTED:
             self._unfinished.append(delivery)
-            self._loop.call_later(WIND_DOWN_S, self._hand_back)  # Other jobs may have a long grace period.
+            self._interrupted.set()
         elif worker.check_lease():
             await outcome_of(worker.finish(self._fail(delivery, failure)))
         return failure is None
@@ -290,7 +301,7 @@ class WorkLoop:
             pause_s = SIGNAL_S if self._now() - self._failed_at > SIGNAL_GAP_S else min(SIGNAL_S, self._now() - began)
             await asyncio.sleep(pause_s)
             self._failed_at = self._now()
-        return INTERRUPTED if self.stopping else _describe(error)
+        return INTERRUPTED if self.stopping and not delivery.stopped_worker else _describe(error)
 
 
 def _describe(error: BaseException) -> str:

@@ -18,7 +18,7 @@ from typing import Any
 
 from agi.core.dht.client.api.base import KeyValueClient, core_of
 from agi.core.dht.client.queues.isolation import PROCESS, Isolation
-from agi.core.dht.client.queues.lease_keeper import KeptLease, LeaseKeeper, worker_place
+from agi.core.dht.client.queues.lease_keeper import RESTART_S, KeptLease, LeaseKeeper, worker_place
 from agi.core.dht.errors import DHTError
 from agi.core.dht.protocol.registers.locks import MARGIN, RENEW_AFTER
 from agi.core.dht.protocol.registers.queues import NextJobs
@@ -155,9 +155,15 @@ class QueueWorker:
         await self.requeue_dead()  # If the queue cannot be read, this also fails before anything is written.
         self._used_at = self._clock.boottime()
         await self._renew()
-        self._kept = self._manager.keeper.register(self._steps.keys.worker(self.name), self._lease_s, self._used_at)
+        self._register()
         self._spawn(self._keep(), "keep")
         self._spawn(self._relay(), "relay")
+
+    def _register(self) -> None:
+        """Puts the lease under the keeper's protection."""
+        renewed_at = self._lease_until - (1 - MARGIN) * self._lease_s
+        self._kept = self._manager.keeper.register(self._steps.keys.worker(self.name), self._lease_s, renewed_at)
+        self._publish_deadline()
 
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
         self._tasks.append(asyncio.create_task(work, name=f"queue worker {self.name}: {name}"))
@@ -226,12 +232,17 @@ class QueueWorker:
     async def _keep(self) -> None:
         """Renews the lease while there are jobs or waiting tasks, and requeues the jobs of dead workers."""
         renewing: asyncio.Task[None] | None = None
+        check_keeper_at = 0.0
         try:
             while True:
                 await asyncio.sleep(min(SLICE_S, self._lease_s / 16))
                 now = self._clock.boottime()
                 if not self.check_lease():
                     return
+                if self._kept is not None and now >= check_keeper_at:
+                    check_keeper_at = now + RESTART_S
+                    if self._manager.keeper.has_lost(self._kept, self._lease_s):
+                        self._register()
                 if renewing is not None and not renewing.done():
                     continue
                 if self.held or self._waiting:

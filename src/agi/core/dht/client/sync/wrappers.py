@@ -24,7 +24,7 @@ from agi.core.dht.client.api.locks import Lock, LockControl
 from agi.core.dht.client.api.search import Collection, CollectionItem, Hit, NewItem
 from agi.core.dht.client.api.transactions import Transaction
 from agi.core.dht.client.arguments import keys_of
-from agi.core.dht.client.queues.queue import GRACE_S, Job, Queue
+from agi.core.dht.client.queues.queue import GRACE_S, Job, Queue, note_stop
 from agi.core.dht.client.queues.signals import sigterm_handler
 from agi.core.dht.client.queues.work_loop import CHECK_MAX_S, WrongFunctionKind, check_job_function
 from agi.core.dht.client.sync import greenlets
@@ -301,6 +301,8 @@ class SyncQueue(SyncWrapper[Queue]):
         They take no more jobs, and give running jobs their `grace` period. Jobs that are unfinished then are handed
         back without using up an attempt. This call does not wait, and is safe in a job, a signal handler or any thread.
         """
+        if (running := _thread_job.get(None)) is not None:
+            note_stop(unwrap(running[1]))
         self._inner.stop()
 
     def take(self, *, timeout: float | None = None) -> SyncJob | None:

@@ -57,6 +57,7 @@ from agi.core.dht.protocol.formats.record import (
 from agi.core.dht.protocol.invariants import violated
 from agi.core.dht.protocol.registers.fences import KeyFence, ReadFence, kept_until_ms, raised
 from agi.core.dht.protocol.registers.locks import Sighting
+from agi.core.dht.protocol.registers.queues import is_single_use
 from agi.core.dht.protocol.wire.messages import Op, OpResult
 from agi.core.dht.types import KEY_BYTES_MAX, TTL_MS_MAX, VALUE_BYTES_MAX
 
@@ -233,6 +234,7 @@ class Body(msgspec.Struct, array_like=True, gc=False):
     is_read_fence: bool = False
     sightings: tuple[Sighting, ...] = ()
     other_readers: tuple[tuple[bytes, int], ...] = ()
+    unclaimed: tuple[tuple[bytes, int], ...] = ()
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -262,6 +264,9 @@ class State(NamedTuple):
     """Set when a transaction that would commit at this key is aborted, so that its delayed COMMIT fails. The key's
     current version refuses any transaction whose starting version (`since`) is below this number (X3)."""
     sightings: tuple[Sighting, ...] = ()
+    unclaimed: ReadFence | None = None
+    """The key's fence after a rollback, if its intent has made it belong to a lock (X16). An older node drops this, so
+    the key then keeps that lock."""
 
 
 def _body_of(record: bytes) -> Body:
@@ -298,6 +303,7 @@ def state_of(record: bytes | None) -> State:
         tuple(body.commit_records),
         body.abort_marker,
         body.sightings,
+        ReadFence(*body.unclaimed[0], body.unclaimed[1:]) if body.unclaimed else None,
     )
 
 
@@ -315,6 +321,7 @@ def register_of(key: bytes, ballot: bytes, state: State) -> bytes:
         type(state.fence) is ReadFence,
         state.sightings,
         state.fence.others if type(state.fence) is ReadFence else (),
+        () if state.unclaimed is None else tuple(state.unclaimed.tokens.items()),
     )
     flags = REGISTER
     if state.value is None:
@@ -504,6 +511,8 @@ def fence_after(op: Op, state: State) -> KeyFence | None:
     if op.fence is None:
         return state.fence
     is_transaction_read = op.kind == LOOK and op.delta == 1
+    if (op.tx is not None or is_transaction_read) and is_single_use(op.key):
+        return state.fence  # A token would keep the key's tombstone (L5), and no later holder writes the key.
     only_locks = op.kind != LOOK and op.tx is not None and op.tx.keeps
     return raised(state.fence, op.fence, reads=is_transaction_read or only_locks)
 

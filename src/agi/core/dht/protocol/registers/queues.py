@@ -8,6 +8,7 @@ Commands may be delivered twice. A duplicate finds the effect of the original an
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypeAlias
@@ -34,6 +35,12 @@ ADDED = 64
 """How many recent additions are remembered for deduplication."""
 IN_FLIGHT_MAX = 4096
 """Maximum number of running jobs, each of which makes every write of the head record larger."""
+_SINGLE_USE = re.compile(rb"queue:[^:]+:job-(?:outbox|done):")
+
+
+def is_single_use(key: bytes) -> bool:
+    """Returns whether a key is an outbox entry (Q12) or a completion mark (Q19), which one transaction ever commits."""
+    return _SINGLE_USE.match(key) is not None
 
 
 class StoredJob(msgspec.Struct, array_like=True, gc=False):

@@ -46,7 +46,7 @@ from agi.core.dht.protocol.registers.consensus import (
     plain_of,
     with_refusal,
 )
-from agi.core.dht.protocol.registers.fences import KeyFence
+from agi.core.dht.protocol.registers.fences import KeyFence, ReadFence, raised
 from agi.core.dht.protocol.wire.messages import Op, OpResult, TransactionStep
 
 COMMIT_RECORDS_MAX = 64
@@ -149,7 +149,8 @@ def apply_step(
     # WRITE_INTENT and COMMIT are both conditional on what the transaction read.
     current_version = state.version if state.value is not None else 0
     try:
-        fence = fence_after(op, state)
+        # Another transaction's intent is only a conflict, because the key belongs to its lock only if it commits.
+        fence = fence_after(op, _rolled_back(state))
         _check(op, step, state, floor)
     except DHTError as error:
         if op.retry and op.condition != IF_VERSION:
@@ -178,10 +179,26 @@ def apply_step(
     # changed.
     beat = 0 if intent is None else intent.beat
     intent = Intent(step.name, step.anchor, step.version, step.since, value, expires_ms, step.keeps, beat)
-    state = state._replace(intent=intent, fence=fence, done=history_with(state, applied))
+    unclaimed = _unclaimed(_rolled_back(state).fence, fence)
+    state = state._replace(intent=intent, fence=fence, unclaimed=unclaimed, done=history_with(state, applied))
     if step.waits:  # The transaction has not read the key yet.
         return state, OpResult(current_version, SHOWN, plain_of(op.key, state))
     return state, OpResult(current_version, 1)
+
+
+def _unclaimed(before: KeyFence | None, after: KeyFence | None) -> ReadFence | None:
+    """Returns the fence that a rollback must leave, if an intent has made the key belong to a lock."""
+    if after is None or isinstance(after, ReadFence):
+        return None
+    as_read = raised(before, after, reads=True)
+    return as_read if isinstance(as_read, ReadFence) else None
+
+
+def _rolled_back(state: State) -> State:
+    """Returns the state without its intent. The intent's token stays, but not its claim on the key (X16)."""
+    if state.intent is None:
+        return state
+    return state._replace(intent=None, fence=state.unclaimed or state.fence, unclaimed=None)
 
 
 def _check(op: Op, step: TransactionStep, state: State, floor: int) -> None:
@@ -218,7 +235,8 @@ def _commit(
     commit_records = state.commit_records
     if step.keys:  # Without other keys there is no intent whose waiter could ask for the outcome.
         commit_records = (*commit_records, CommitRecord(step.name, step.keys))
-    state = state._replace(intent=None, commit_records=commit_records, fence=fence, done=history_with(state, applied))
+    done = history_with(state, applied)
+    state = state._replace(intent=None, unclaimed=None, commit_records=commit_records, fence=fence, done=done)
     if not step.keeps:  # Otherwise the anchor was only locked.
         state = _with_value(state, applied.version, value, expires_ms, now_ms)
     return state, OpResult(applied.version, 1)
@@ -233,6 +251,7 @@ def _with_value(state: State, version: int, value: bytes | None, expires_ms: int
         expires_ms=expires_ms,
         created_ms=state.created_ms if is_update else now_ms,
         intent=None,
+        unclaimed=None,
         abort_marker=0,  # The new version is above the marker, so it refuses the same late commits (X3).
     )
 
@@ -248,7 +267,7 @@ def _resolve(
     if step.committed and not intent.lock_only:
         version = tick(max(highest, intent.since))
         return _with_value(state, version, intent.value, intent.expires_ms, now_ms), OpResult(version, 1)
-    return state._replace(intent=None), OpResult(state.version, 1)
+    return _rolled_back(state), OpResult(state.version, 1)
 
 
 def _forget(step: TransactionStep, state: State) -> tuple[State, OpResult]:
@@ -296,9 +315,6 @@ def _try_abort(
         # The intents would be rolled back, and the transaction could still commit.
         violated("X3", f"an abort marker must be above {step.since}; got {abort_marker}")
     # The version stays, because the value has not changed (X9). A tombstone's age counts from its marker.
-    state = state._replace(
-        abort_marker=abort_marker,
-        intent=state.intent if own_intent is None else None,
-        created_ms=now_ms if state.value is None else state.created_ms,
-    )
+    state = state if own_intent is None else _rolled_back(state)
+    state = state._replace(abort_marker=abort_marker, created_ms=now_ms if state.value is None else state.created_ms)
     return state, OpResult(state.version, PAST if may_be_reclaimed else ABORTED)

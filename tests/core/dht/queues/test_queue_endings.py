@@ -1,0 +1,155 @@
+"""Jobs whose transaction, attempt or worker ends while they are still in use."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import signal
+from collections.abc import Iterator
+from typing import Any
+from unittest import mock
+
+import pytest
+from cluster import Cluster, ThreadedCluster
+from queue_crashes import in_virtual_time
+from queue_scenarios import run_all
+from test_queue_races import slowly
+
+from agi.core.dht import InvalidRequest, JobLost, Transaction
+
+
+@pytest.mark.parametrize("call", ["add", "add with a key", "add_many", "done"])
+@pytest.mark.parametrize("ending", ["raises", "conflicts", "commits"])
+def test_a_task_that_outlives_a_run_acts_only_if_that_run_commits(call: str, ending: str) -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        client = await cluster.client()
+        queue, tasks = client.queue("jobs"), list[asyncio.Task[None]]()
+        await queue.add(b"first")
+        job = await queue.take()
+        calls: dict[str, Any] = {
+            "add": lambda: queue.add(b"job"),
+            "add with a key": lambda: queue.add(b"job", key="key"),
+            "add_many": lambda: queue.add_many([b"job"]),
+            "done": job.done,
+        }
+
+        async def change(tx: Transaction) -> None:
+            tx.put("stock", await tx.get("stock") or b"")
+            if not tasks:
+                if ending == "conflicts":
+                    await client.put("stock", b"changed", if_absent=True)
+                tasks.append(asyncio.create_task(calls[call]()))  # It starts before the outcome is known.
+                if ending == "raises":
+                    raise LookupError
+
+        with contextlib.suppress(LookupError):
+            await client.transact(change)
+        with contextlib.nullcontext() if ending == "commits" else pytest.raises(InvalidRequest, match="has ended"):
+            await tasks[0]
+        status = await queue.status()
+        assert status.waiting + status.done == (ending == "commits")
+
+    run()
+
+
+@pytest.mark.parametrize("late", ["function", "commit", "dead letter"])
+def test_a_job_is_not_both_committed_and_dead_lettered(late: str) -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        client = await cluster.client()
+        queue, commits = client.queue("jobs", tries=1), list[asyncio.Task[None]]()
+        await queue.add(b"job")
+
+        async def book(tx: Transaction) -> None:
+            await queue.current_job().done()
+            tx.put("balance", b"25")
+            await asyncio.sleep(1.5 * (late == "function"))
+
+        async def function(_: bytes) -> None:
+            commits.append(asyncio.create_task(client.transact(book, timeout=10)))  # Like a thread, it goes on.
+            await asyncio.Event().wait()
+
+        with (
+            slowly(client._steps, "operate", 1.5 * (late != "function")),
+            slowly(queue._working, "_dead_letter", 5 * (late == "dead letter")),
+        ):
+            await queue.work(function, idle=0, time_limit=1)
+            with pytest.raises(JobLost) if late == "function" else contextlib.nullcontext():
+                await commits[0]
+        expected = (None, 1) if late == "function" else (b"25", 0)
+        assert (await client.get("balance"), (await queue.status()).dead) == expected
+
+    run()
+
+
+@pytest.mark.parametrize("caller", ["job", "signal handler"])
+def test_a_shutdown_does_not_excuse_the_job_that_began_it(caller: str) -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        queue = (await cluster.client()).queue("jobs", tries=1)
+        await queue.add(b"job")
+
+        async def function(_: bytes) -> None:
+            queue.stop() if caller == "job" else signal.raise_signal(signal.SIGINT)
+            raise LookupError
+
+        before = signal.signal(signal.SIGINT, lambda *_: queue.stop())
+        try:
+            await queue.work(function)
+        finally:
+            signal.signal(signal.SIGINT, before)
+        status = await queue.status()
+        assert (status.dead, status.waiting) == ((1, 0) if caller == "job" else (0, 1))
+
+    run()
+
+
+@pytest.mark.parametrize("has_successor", [False, True])
+def test_a_job_that_fails_early_in_a_shutdown_keeps_its_place(has_successor: bool) -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        queue, other = (await cluster.client()).queue("jobs"), (await cluster.client()).queue("jobs")
+        await queue.add_many([b"1", b"2"])
+
+        async def function(body: bytes) -> None:
+            await asyncio.sleep(1 if body == b"1" else 100)
+            raise OSError
+
+        working = asyncio.create_task(queue.work(function, concurrency=2))
+        await asyncio.sleep(0.5)
+        queue.stop()
+        if has_successor:
+            job = await other.take(timeout=3)
+            assert job.body == b"1" and not working.done()
+            await job.done()
+        await working
+        assert await run_all(other) == [b"1", b"2"][has_successor:]
+
+    run()
+
+
+def test_blocking_clients() -> None:
+    """One cluster serves several checks, because it needs a thread and real time."""
+    cluster = ThreadedCluster(1)
+    try:
+        with cluster.client() as client, cluster.client() as other:
+            queue = other.queue("jobs", tries=1)
+            with mock.patch.object(queue._inner._adding, "relay_committed") as in_the_wrong_loop:
+                client.transact(lambda tx: queue.add(b"job", tx=tx))
+            in_the_wrong_loop.assert_not_called()
+
+            def stop_and_fail(_: bytes) -> None:
+                queue.stop()
+                raise LookupError
+
+            queue.work(stop_and_fail, idle=0)
+            assert queue.status().dead == 1
+
+            def generator(tx: Any) -> Iterator[None]:
+                yield tx.put("key", b"")
+
+            with pytest.raises(InvalidRequest, match="without `yield`"):
+                client.transact(generator)
+    finally:
+        cluster.stop()
