@@ -16,6 +16,7 @@ from lab.swarm.model import label
 
 ACCOUNTS = [f"bank:{number}" for number in range(4)]
 ITEMS = [f"item {number}" for number in range(30)]
+LARGE_KEYS = ["big:0", "big:1"]
 ONCE = "once:"
 """Clients cache the keys under this prefix forever."""
 
@@ -102,7 +103,7 @@ async def transfer_burst(caller: Caller) -> None:
 
 async def large(caller: Caller) -> None:
     world, client, timeout = caller.world, caller.client, caller.timeout
-    key, began, choice = f"big:{caller.rng.randrange(2)}", world.now(), caller.rng.random()
+    key, began, choice = caller.rng.choice(LARGE_KEYS), world.now(), caller.rng.random()
     if choice < 0.2:
         value = world.value(caller.rng.choice(world.large_sizes))
         with caller.writing({key: value}, "put_large"):

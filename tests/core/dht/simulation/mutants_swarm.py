@@ -6,8 +6,10 @@ import contextlib
 import sys
 from unittest import mock
 
+from agi.core.dht.coordinator.coordinator import replied
 from agi.core.dht.errors import AccessDenied
 from agi.core.dht.membership.bootstrap import Bootstrapper
+from agi.core.dht.node import orphan_gc
 from agi.core.dht.node.auth.role_table import RoleTable
 from agi.core.dht.queues import backup
 from agi.core.dht.repair.merkle_index import MerkleIndex
@@ -112,7 +114,17 @@ def restore_not_inherited():
     return mock.patch.object(Bootstrapper, "_inherit_restore", mock.AsyncMock())
 
 
+def truncated_reads_end_sweeps():
+    """The collectors give up on chunks that do not fit one reply."""
+
+    async def read_once(coordinator, request, trace):
+        return (await replied(coordinator().get, request, trace)).records
+
+    return mock.patch.object(orphan_gc, "read_records", read_once)
+
+
 CHECKED = {
+    truncated_reads_end_sweeps: ("garbage", (features.large,), IncidentPlan()),
     restored_taken_for_empty: ("restore", (keys.put,), IncidentPlan(restore=True)),
     restore_not_inherited: ("restore", (keys.put,), IncidentPlan(restore=True)),
     unfolded_trees_saved: ("trees", (keys.put,), IncidentPlan(restarts=True)),
