@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pickle
 import re
 import signal
 import subprocess
@@ -10,7 +11,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -157,23 +158,60 @@ def test_jobs_without_an_id_are_isolated(nodes, prefix, monkeypatch, caplog):
 
 
 def test_an_agent_that_never_got_a_slot_reports_it(nodes, prefix):
-    patient = {"keep_alive_interval": 1, "keep_alive_max_attempt": 60}
-    job = RendezvousParameters("dht", nodes, "job", 1, 1, "127.0.0.1", prefix=prefix, **patient)
+    # No heartbeats, against which the late agent's conditional write could lose every time on a busy machine.
+    job = RendezvousParameters("dht", nodes, "job", 1, 1, "127.0.0.1", prefix=prefix, keep_alive_interval=600)
     first, late = get_rendezvous_handler(job), get_rendezvous_handler(job)
     first.next_rendezvous()
+    with ThreadPoolExecutor(1) as pool:
+        joining, end = pool.submit(late.next_rendezvous), time.monotonic() + 90
+        try:
+            while not first.is_closed() and not first._state_holder.state.redundancy_list:  # `is_closed` refreshes it.
+                assert time.monotonic() < end and not joining.done()
+                time.sleep(0.1)  # noqa: TID251  # torch signals nothing
+        finally:
+            first.shutdown()
+        with pytest.raises(RendezvousClosedError, match="ended before a slot became free"):
+            joining.result()
 
-    def end_once_the_other_waits():
-        for _ in range(300):
-            time.sleep(0.1)  # noqa: TID251  # torch signals nothing
-            if first._state_holder.state.redundancy_list:
-                break
-        first.shutdown()
 
-    ending = threading.Thread(target=end_once_the_other_waits)
-    ending.start()
-    with pytest.raises(RendezvousClosedError, match="ended before a slot became free"):
-        late.next_rendezvous()
-    ending.join()
+@pytest.fixture
+def agents(nodes, prefix):
+    """Two agents of a running job, whose heartbeats the test sends."""
+    job = RendezvousParameters("dht", nodes, "job", 2, 2, "127.0.0.1", prefix=prefix, keep_alive_interval=600)
+    handlers = [get_rendezvous_handler(job) for _ in range(2)]
+    with ThreadPoolExecutor(2) as pool:
+        [*pool.map(lambda handler: handler.next_rendezvous(), handlers)]
+    for handler in handlers:
+        handler._stop_heartbeats()
+        handler._state_holder._cache_duration = 0
+    return handlers
+
+
+def age_heartbeats(*agents) -> None:
+    holder = agents[0]._state_holder
+    holder.sync()
+    for agent in agents:
+        holder.state.last_heartbeats[agent._this_node] -= timedelta(hours=1)
+    assert holder._backend.set_state(pickle.dumps(holder.state), holder._token)[2]
+
+
+def test_agents_resume_their_heartbeats_after_an_outage(agents):
+    age_heartbeats(*agents)
+    for agent in agents:
+        agent._keep_alive()
+    for agent in agents:
+        assert agent.num_nodes_waiting() == 0
+        state = agent._state_holder.state
+        assert len(state.participants) == 2
+        assert min(state.last_heartbeats.values()) > datetime.now(UTC) - timedelta(minutes=10)
+
+
+def test_an_agent_that_was_dropped_joins_again(agents):
+    first, dropped = agents
+    age_heartbeats(dropped)
+    first._state_holder.sync()
+    first._state_holder.mark_dirty()
+    assert (first.num_nodes_waiting(), dropped.num_nodes_waiting()) == (0, 1)
 
 
 def test_torch_knows_the_backend_whichever_is_imported_first():
