@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+import copy
+import multiprocessing
+import os
+import pickle
 import random
 import subprocess
 import sys
@@ -62,24 +67,96 @@ def test_workers_of_one_study_agree(nodes, prefix):
 def test_one_backend_serves_several_storages(client, prefix):
     backend = DHTJournalBackend(client, prefix=prefix)
     first = optuna.create_study(study_name="s", storage=JournalStorage(backend))
-    trial = first.ask()
-    trial.suggest_float("x", 0, 1)  # Still buffered when the second storage is created.
-    second = optuna.load_study(study_name="s", storage=JournalStorage(backend))
-    other = second.ask()
-    other.suggest_float("x", 0, 1)
-    first.tell(trial, 1.0)
-    second.tell(other, 2.0)
-    assert first.trials == second.trials
+    later = []
+
+    def objective(trial):
+        trial.suggest_float("x", 0, 1)  # Still buffered when the second storage is created.
+        later.append(optuna.load_study(study_name="s", storage=JournalStorage(backend)))
+        later[0].ask().suggest_float("x", 0, 1)
+        return 1.0
+
+    first.optimize(objective, n_trials=1)
+    later[0].tell(1, 2.0)
+    assert first.trials == later[0].trials
     assert [trial.value for trial in first.trials] == [1.0, 2.0]
 
 
 def test_parameter_soon_becomes_visible_to_other_workers(nodes, prefix):
     study = optuna.create_study(study_name="s", storage=journal(nodes, prefix))
-    study.ask().suggest_float("x", 0, 1)
     other = optuna.load_study(study_name="s", storage=journal(nodes, prefix))
-    until = time.monotonic() + 30
-    while not other.trials[0].params:
-        assert time.monotonic() < until
+
+    def objective(trial):
+        trial.suggest_float("x", 0, 1)
+        until = time.monotonic() + 30
+        while not other.trials[0].params:
+            assert time.monotonic() < until
+        return 1.0
+
+    study.optimize(objective, n_trials=1)
+
+
+@pytest.fixture
+def studies(nodes, prefix, monkeypatch):
+    """Two workers of one study, whose buffers and polls never time out."""
+    monkeypatch.setattr(module, "DELAY_S", 600)
+    monkeypatch.setattr(module, "FRESH_S", 600)
+    return [optuna.create_study(study_name="s", storage=journal(nodes, prefix), load_if_exists=True) for _ in range(2)]
+
+
+def test_another_worker_can_tell_the_result_at_once(studies):
+    asker, teller = studies
+    for _ in range(3):
+        trial = asker.ask()
+        x = trial.suggest_float("x", 0, 1)
+        trial.set_user_attr("note", "kept")
+        teller.tell(trial.number, x)
+    assert [(each.params, each.user_attrs) for each in teller.trials] == [
+        ({"x": each.value}, {"note": "kept"}) for each in asker.trials
+    ]
+
+
+@pytest.mark.parametrize("duplicate", [copy.deepcopy, lambda study: pickle.loads(pickle.dumps(study))])
+def test_optimize_buffers_only_its_own_trial_and_flushes_for_a_copy(studies, duplicate):
+    study, other = studies
+    copies = []
+
+    def objective(trial):
+        study.ask().suggest_float("asked", 0, 1)
+        trial.suggest_float("x", 0, 1)
+        assert [[*each.params] for each in other.trials] == [[], ["asked"]]
+        copies.append(duplicate(study))
+        assert [*copies[0].trials[0].params] == ["x"]
+        copies[0].ask().suggest_float("copied", 0, 1)
+        return trial.suggest_float("y", 0, 1)
+
+    study.optimize(objective, n_trials=1)
+    assert study.trials == copies[0].trials == other.trials
+    assert [[*each.params] for each in other.trials] == [["x", "y"], ["asked"], ["copied"]]
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_workers_forked_during_a_trial(studies):
+    study, other = studies
+    context = multiprocessing.get_context("fork")
+    ids = context.SimpleQueue()
+
+    def work(trial):
+        ids.put(study._storage.create_new_trial(study._study_id))
+        if len(study.trials) == 3:
+            trial.set_user_attr("forked", True)
+        os._exit(0)  # Like a pool's worker, it does not flush before the trial ends.
+
+    def objective(trial):
+        x = trial.suggest_float("x", 0, 1)
+        for _ in range(2):
+            (worker := context.Process(target=work, args=(trial,))).start()
+            worker.join(60)
+            assert worker.exitcode == 0
+            assert ids.get() == len(other.trials) - 1
+        return x
+
+    study.optimize(objective, n_trials=1)
+    assert other.trials[0].user_attrs == {"forked": True}
 
 
 ASK = """
@@ -91,7 +168,7 @@ from agi.core.dht.integrations.optuna import DHTJournalBackend
 def ask():
     storage = JournalStorage(DHTJournalBackend.connect(*sys.argv[1:2], prefix=sys.argv[2]))
     study = optuna.create_study(study_name="s", storage=storage, load_if_exists=True)
-    study.ask().set_user_attr("process", os.getpid())
+    study.optimize(lambda trial: trial.set_user_attr("process", os.getpid()) or sys.exit(), n_trials=1)
 
 if __name__ == "__main__":
     worker = multiprocessing.get_context("fork").Process(target=ask)
@@ -141,11 +218,16 @@ def test_a_diverged_storage_saves_no_snapshot(nodes, prefix, monkeypatch):
     monkeypatch.setattr(module, "FRESH_S", 0)
     storages = [journal(nodes, prefix) for _ in range(2)]
     first, second = [optuna.create_study(study_name="s", storage=each, load_if_exists=True) for each in storages]
-    trial, other = first.ask(), first.ask()
     storages[0]._backend.save_snapshot(b"first")
-    trial.set_user_attr("note", "late")
-    second.tell(trial.number, 1.0)
-    first.tell(other, 2.0)
+
+    def objective(trial):
+        trial.set_user_attr("note", "late")
+        second.tell(trial.number, 1.0)
+        first.ask()
+        raise KeyboardInterrupt
+
+    with contextlib.suppress(KeyboardInterrupt, ValueError):
+        first.optimize(objective, n_trials=1)
     storages[0]._backend.save_snapshot(b"second, and larger")
     assert storages[1]._backend.load_snapshot() == b"first"
     late, _ = optuna.load_study(study_name="s", storage=journal(nodes, prefix)).trials

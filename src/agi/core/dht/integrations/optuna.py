@@ -1,8 +1,9 @@
 """An Optuna journal backend: docs/integrations.md#optuna.
 
-A trial writes many log lines, most of which only set its own parameters and attributes. These lines are buffered until
-the next write, or for at most `DELAY_S`. The storage reads them back immediately, before their position in the journal
-is known, which is safe because no other line depends on that position.
+A trial writes many log lines, most of which only set its own parameters and attributes. They must precede the line that
+finishes the trial, and their position is otherwise irrelevant. `study.optimize` finishes a trial in the thread that
+runs it, so that thread buffers them until the next write, or for at most `DELAY_S`, and reads them back immediately.
+Any process may finish a trial from `study.ask`, so its lines are never buffered.
 
 `JournalStorage` counts the lines that it has read. Lines that were delivered early are therefore skipped when their
 position is reached, so that the count matches the length of the journal.
@@ -17,12 +18,14 @@ import json
 import logging
 import math
 import secrets
+import sys
 import threading
 import time
 from collections import deque
 from collections.abc import Coroutine, Iterator
 from multiprocessing import util
-from typing import Any, TypeVar
+from types import FrameType
+from typing import Any, Self, TypeVar
 from weakref import WeakSet
 
 from agi.core.dht import system
@@ -50,8 +53,8 @@ DELAY_S = 0.1
 ID_BYTES = 8
 """Each line starts with a random id, by which its writer recognises it."""
 FRESH_S = 0.01
-"""How long the result of polling the journal is reused, because Optuna polls several times in quick succession during a
-trial."""
+"""How long `study.optimize` reuses the result of polling the journal, because it polls several times in quick
+succession during a trial."""
 SMALL_BYTES = 32 * 1024
 """Log lines up to this total size are stored in the journal's main key, which takes one write instead of two."""
 WAITING_MAX = 100
@@ -64,8 +67,8 @@ each would make the cost of a trial grow with the study."""
 class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
     """Stores the journal of an `optuna.storages.JournalStorage`.
 
-    A trial's start and result are stored before the call returns. Its parameters and attributes are buffered until the
-    next such write, for at most 0.1 s.
+    Writes are stored before the call returns, except that `study.optimize` buffers a trial's parameters and attributes
+    until its result, for at most 0.1 s.
 
     Args:
         client: see `Integration`.
@@ -76,6 +79,12 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
 
     def __init__(self, client: DHTClient | SyncDHTClient | None = None, *, prefix: str | None = None) -> None:
         super().__init__(client, prefix=prefix)
+        self._name = b""
+        """The journal's random id, which distinguishes it from one that is recreated under the same prefix."""
+        self._reset()
+
+    def _reset(self) -> None:
+        """Sets up the state that belongs to one storage's replay of the journal."""
         self._storing = asyncio.Lock()
         self._waiting: list[bytes] = []
         """Buffered lines that have not been written yet."""
@@ -100,9 +109,21 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
         self._snapshot_bytes = 0
         """The size of the last snapshot that this process loaded or stored."""
         self._storages = 0
-        self._name = b""
-        """The journal's random id, which distinguishes it from one that is recreated under the same prefix."""
+        self._parents_lines: set[bytes] = set()
+        """The ids of the lines that were in `_early` when this process was forked. The parent stores them."""
+        self._parents_run: FrameType | None = None
+        """The trial during which this process was forked. The parent finishes it."""
         _open.add(self)
+
+    def __copy__(self) -> Self:
+        self._flush()
+        copy = super().__copy__()
+        copy._reset()  # A copied storage replays the journal from its start.
+        return copy
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        self._flush()  # The receiver of a trial must see its parameters.
+        return super().__reduce__()
 
     def close(self) -> None:
         """Flushes buffered lines, and closes the client if this object owns it."""
@@ -120,17 +141,38 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
     def _forked(self) -> None:
         """Clears the buffer in a forked process, because the parent flushes it."""
         self._waiting, self._flush_scheduled, self._storing = [], False, asyncio.Lock()
+        self._parents_lines, self._parents_run = {id for id, _ in self._early}, self._run_of_trial()
+
+    def _run_of_trial(self) -> FrameType | None:
+        """Returns the frame in which `study.optimize` is running a trial of this journal in the calling thread, if any.
+        Optuna tells a backend nothing about its caller."""
+        frame: FrameType | None = sys._getframe()
+        while frame is not None:
+            if frame.f_code.co_name == "_run_trial":
+                storage = getattr(frame.f_locals.get("study"), "_storage", None)
+                if getattr(storage, "_backend", None) is self:
+                    return frame
+            frame = frame.f_back
+        return None
+
+    def _may_buffer(self, logs: list[dict[str, Any]]) -> bool:
+        if self._storages > 1 or len(self._waiting) >= WAITING_MAX:
+            return False
+        if (run := self._run_of_trial()) in (None, self._parents_run):
+            return False
+        trial = getattr(run and run.f_locals.get("trial"), "_trial_id", None)
+        return all(log["op_code"] in BUFFERED_OPS and log["trial_id"] == trial for log in logs)
 
     # --- BaseJournalBackend
 
     def append_logs(self, logs: list[dict[str, Any]]) -> None:
         """Appends lines to the journal atomically. Raises StorageInternalError."""
         lines = [_line(log) for log in logs]
-        bufferable = all(log["op_code"] in BUFFERED_OPS for log in logs)
-        if not bufferable or self._storages > 1 or len(self._waiting) >= WAITING_MAX:
+        if not self._may_buffer(logs):
             self._polled_at = -math.inf  # Force a poll: the storage must read these lines and all before them.
             end = self._call_cluster(self._store(lines))
-            if self._storages == 1 and end == self._read + len(self._early) + len(lines):  # Only our lines are new.
+            is_counted = self._storages == 1 and self._parents_lines.isdisjoint(id for id, _ in self._early)
+            if is_counted and end == self._read + len(self._early) + len(lines):  # Only our lines are new.
                 self._read = end - len(lines)
                 self._early.clear()
                 self._stored, self._end, self._polled_at = lines, end, time.monotonic()
@@ -158,7 +200,8 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
         lines, self._stored = self._stored, []
         if not lines:
             now = time.monotonic()
-            if self._storages == 1 and self._read == self._end and now - self._polled_at < FRESH_S:
+            is_fresh = self._storages == 1 and self._read == self._end and now - self._polled_at < FRESH_S
+            if is_fresh and self._run_of_trial() not in (None, self._parents_run):
                 return
             lines = self._since(self._read)
             self._end, self._polled_at = self._read + len(lines), now
@@ -220,7 +263,7 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
 
     def save_snapshot(self, snapshot: bytes) -> None:
         """Stores a snapshot of the storage, so that other processes need not replay the whole journal."""
-        if self._exact and len(snapshot) >= SNAPSHOT_GROWTH * self._snapshot_bytes:
+        if self._exact and not self._early and len(snapshot) >= SNAPSHOT_GROWTH * self._snapshot_bytes:
             self._call_cluster(self._keys.put_many({"snapshot": self._name + snapshot}))
             self._snapshot_bytes = len(snapshot)
 
