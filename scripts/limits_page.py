@@ -81,6 +81,7 @@ described in [configuration.md](configuration.md).
 | Keys that a transaction reads or writes | {attempt.KEYS_MAX} | `InvalidRequest` |
 | Total size of the values that a transaction writes | {size(attempt.BYTES_MAX)} | `InvalidRequest` |
 | Size of a job in a queue | {operations.BODY_BYTES_MAX:,} bytes | `InvalidValue` |
+| Length of a queue's name, percent-encoded | {operations.NAME_BYTES_MAX} bytes | `InvalidKey` from `add` |
 | Jobs in flight per queue | {queues.IN_FLIGHT_MAX:,} | the others wait |
 | Length of a lock's name | that of a key, less the {len(types.LOCK_PREFIX)} bytes of `{types.LOCK_PREFIX.decode()}` | `InvalidKey` |
 | Keys of `get_many`, `put_many` and `delete_many` | none; the client splits them into frames of up to {batch.BATCH_KEYS_MAX:,} keys and {size(types.BATCH_BYTES_MAX)}, so a call is not atomic | `BatchError` with the keys that failed |

@@ -5,17 +5,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import signal
+import threading
 from collections.abc import Iterator
 from typing import Any
 from unittest import mock
 
 import pytest
-from cluster import Cluster, ThreadedCluster
+from cluster import WAIT_S, Cluster, ThreadedCluster
 from queue_crashes import in_virtual_time
 from queue_scenarios import run_all
 from test_queue_races import slowly
 
 from agi.core.dht import InvalidRequest, JobLost, Transaction
+from agi.core.dht.protocol.registers.queues import head_of
 
 
 @pytest.mark.parametrize("call", ["add", "add with a key", "add_many", "done"])
@@ -145,6 +147,18 @@ def test_blocking_clients() -> None:
 
             queue.work(stop_and_fail, idle=0)
             assert queue.status().dead == 1
+
+            queue, release, shared = other.queue("strays", tries=1), threading.Event(), list[bool]()
+            queue.add_many([b"hangs", b"next"])
+
+            def hang(body: bytes) -> None:
+                if body == b"next":  # A crash now may be the fault of the thread that hangs.
+                    shared.extend(job.shared for job in head_of(client.get("queue:strays:head")).taken)
+                    release.set()
+                release.wait(WAIT_S)
+
+            queue.work(hang, idle=0, time_limit=0.3)
+            assert release.wait(WAIT_S) and all(shared)
 
             def generator(tx: Any) -> Iterator[None]:
                 yield tx.put("key", b"")

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -63,9 +64,10 @@ class Isolation:
     def __init__(self) -> None:
         self._calls: list[WorkCall] = []
         self._suspects: list[Suspect] = []
+        self._strays: set[Future[None]] = set()
 
     def reset(self) -> None:
-        self._calls, self._suspects = [], []
+        self._calls, self._suspects, self._strays = [], [], set()
 
     def _live_calls(self) -> list[WorkCall]:
         return [call for call in self._calls.copy() if call.loop.is_running()]  # An event loop may be abandoned.
@@ -87,12 +89,17 @@ class Isolation:
         with contextlib.suppress(ValueError):  # This is a forked process.
             self._calls.remove(call)
 
+    def add_stray(self, done: Future[None]) -> None:
+        """Notes a thread that goes on running a job whose attempt has ended, and so may still crash the process."""
+        self._strays.add(done)
+        done.add_done_callback(self._strays.discard)
+
     def is_shared(self, owner: object) -> bool:
-        """Returns whether another `Queue` object is running jobs in this process."""
-        for call in self._calls[:]:  # noqa: SIM110  # This runs for every job, and a generator is slower.
+        """Returns whether another `Queue` object, or a stray thread, is running jobs in this process."""
+        for call in self._calls[:]:  # This runs for every job, and a generator is slower.
             if call.owner is not owner and call.loop.is_running():
                 return True
-        return False
+        return bool(self._strays)
 
     def skips(self) -> int:
         """Returns from how many crashes on the process must leave a job to others, or 0 if it may take any."""

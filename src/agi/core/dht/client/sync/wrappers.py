@@ -24,6 +24,7 @@ from agi.core.dht.client.api.locks import Lock, LockControl
 from agi.core.dht.client.api.search import Collection, CollectionItem, Hit, NewItem
 from agi.core.dht.client.api.transactions import Transaction
 from agi.core.dht.client.arguments import keys_of
+from agi.core.dht.client.queues.isolation import PROCESS
 from agi.core.dht.client.queues.queue import GRACE_S, Job, Queue, note_stop
 from agi.core.dht.client.queues.signals import sigterm_handler
 from agi.core.dht.client.queues.work_loop import CHECK_MAX_S, WrongFunctionKind, check_job_function
@@ -358,8 +359,10 @@ class _JobThreads:
             await asyncio.wrap_future(done)
         finally:
             self._running -= 1
-            if self._replace_stuck and not done.done():
-                self._stuck.append(done)
+            if not done.done():
+                PROCESS.add_stray(done)
+                if self._replace_stuck:
+                    self._stuck.append(done)
 
     def end(self) -> None:
         for _ in range(self._threads):
