@@ -18,6 +18,7 @@ from cluster import until
 from agi.core.dht import DHTClient, DHTError, SyncDHTClient, cli
 from agi.core.dht.client.api.restore import ClusterRestore
 from agi.core.dht.config import load_config
+from agi.core.dht.errors import FolderUnusable
 from agi.core.dht.local_mode import autostart
 from agi.core.dht.node.lifecycle.process import ShutdownRequests, keep_running
 from agi.core.dht.replica.identity import Ledger
@@ -292,3 +293,23 @@ def test_a_directory_gives_all_of_its_data_or_names_the_right_command(
     else:
         assert expected == "ALL"
         assert {key: value for key, value in found.items() if value is not None} == DATA
+
+
+async def test_a_copy_of_a_member_does_not_lead_to_the_live_cluster(tmp_path):
+    async def refusal(path):
+        with pytest.raises(FolderUnusable, match="agi-dht restore-folder") as refused:
+            await asyncio.to_thread(autostart.reach_directory, str(path))
+        return str(refused.value)
+
+    async with Nodes() as nodes:
+        addresses = [nodes.address() for _ in range(2)]
+        members = [await nodes.serve(tmp_path / str(i), each, addresses) for i, each in enumerate(addresses)]
+        await until(lambda: all(node.peers.usable and node.serving for node in members))
+        taken = await (await nodes.client(members[0])).snapshot(max_pause=5)
+        before = tree(snapshot := Path(taken["folders"][members[0].node_id]))
+        assert "part of snapshot" in await refusal(snapshot) and tree(snapshot) == before
+        copy = shutil.copytree(snapshot, tmp_path / "copy", ignore=shutil.ignore_patterns("SNAPSHOT"))
+        assert "is running at" in await refusal(copy)
+    assert "before its removal" in await refusal(copy := copy.rename(tmp_path / "0.removed-1"))
+    shutil.copy(snapshot / "SNAPSHOT", copy)
+    assert "part of snapshot" in await refusal(copy)

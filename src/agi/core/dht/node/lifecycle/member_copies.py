@@ -1,0 +1,68 @@
+"""Tells a cluster member's data directory from its snapshots and copies.
+
+Local mode connects a client that opens a member's directory to the other members. Given a copy, the client would read
+and write the live cluster instead of the copy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+from pathlib import Path
+
+import msgspec
+
+from agi.core.dht.errors import FolderUnusable
+from agi.core.dht.protocol.wire.snapshots import SnapshotInfo
+from agi.core.dht.ring.topology import Topology, unpack
+from agi.core.dht.types import parse_address
+
+CONNECT_S, CLOSED_S = 1.0, 0.1
+"""How long a node may take to accept a connection, and a proxy without a node behind it to close one."""
+_RETIRED = re.compile(r"(.*\.)?removed-\d+", re.DOTALL)
+_ADVICE = (
+    "To use the cluster, connect to a node's address. To read the copy, run `agi-dht restore-folder` on a copy of each "
+    "member's directory, and start them with `agi-dht serve`"
+)
+
+
+def refuse_snapshot(directory: str, stored: Topology | None = None) -> None:
+    """Raises FolderUnusable for a member's part of a snapshot.
+
+    The label stays when a snapshot is restored, so one that has ever been opened is judged by its `stored` topology.
+    """
+    try:
+        label = msgspec.json.decode(Path(directory, "SNAPSHOT").read_bytes(), type=SnapshotInfo)
+    except (OSError, msgspec.MsgspecError):
+        return
+    taken = unpack(label.topology)
+    is_unused = not Path(directory, "rocksdict-config.json").exists() if stored is None else stored == taken
+    if is_unused and len(taken.members) > 1:
+        raise FolderUnusable(f"{directory} is one node's part of snapshot {label.name}, and may lack writes. {_ADVICE}")
+
+
+async def refuse_copy(directory: str, topology: Topology, node_id: str) -> None:
+    """Raises FolderUnusable for a snapshot, and if the directory's member is running without it or has retired it."""
+    refuse_snapshot(directory, topology)
+    if (owner := topology.by_id.get(node_id)) is None:
+        return
+    if _RETIRED.fullmatch(Path(directory).name):
+        raise FolderUnusable(f"{directory} has the data of {owner.node_id} from before its removal. {_ADVICE}")
+    if await _is_listening(owner.address):
+        raise FolderUnusable(
+            f"{directory} is a copy, because its node {owner.node_id} is running at {owner.address}. {_ADVICE}"
+        )
+
+
+async def _is_listening(address: str) -> bool:
+    with contextlib.suppress(OSError):  # It includes TimeoutError.
+        async with asyncio.timeout(CONNECT_S):
+            reader, writer = await asyncio.open_connection(*parse_address(address))
+        with contextlib.closing(writer):
+            try:
+                async with asyncio.timeout(CLOSED_S):
+                    await reader.read(1)
+            except TimeoutError:  # A node waits for the client to speak first.
+                return True
+    return False
