@@ -13,6 +13,7 @@ from agi.core.dht.cli.transfer.missing_parts import MissingParts
 from agi.core.dht.cli.transfer.rows import Columns, LoadItem
 from agi.core.dht.node.orphan_gc import OrphanCollector
 from agi.core.dht.parts import journals, large
+from agi.core.dht.proto.dht_cognitive_pb2 import Session
 
 
 def columns(prefix: str) -> Columns:
@@ -47,6 +48,14 @@ async def test_collections_are_readable_under_a_prefix_without_the_original(ttl_
             await collector.sweep()
         empty_cache()
         assert (await ask("HGETALL 50%:a:hash"), await ask("LRANGE 50%:a:list 0 -1")) == before
+
+
+@pytest.mark.parametrize("stored", [None, b"intact"])
+def test_a_session_whose_parts_may_have_expired_replaces_no_other(stored: bytes | None) -> None:
+    missing = MissingParts()
+    assert missing.holds(LoadItem("-", "session:s", Session(session_id="s", parts=[9]).SerializeToString(), 60))
+    [item] = missing.held(lambda keys: {key: stored if key == "session:s" else None for key in keys})
+    assert bool(item.error) == (stored is not None)
 
 
 def test_journals_move_and_chunked_manifests_are_refused() -> None:

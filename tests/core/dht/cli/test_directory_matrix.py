@@ -310,6 +310,7 @@ async def test_a_copy_of_a_member_does_not_lead_to_the_live_cluster(tmp_path):
         assert "part of snapshot" in await refusal(snapshot) and tree(snapshot) == before
         copy = shutil.copytree(snapshot, tmp_path / "copy", ignore=shutil.ignore_patterns("SNAPSHOT"))
         assert "is running at" in await refusal(copy)
-    assert "before its removal" in await refusal(copy := copy.rename(tmp_path / "0.removed-1"))
+    copy = copy.rename(tmp_path / "0.removed-1")
+    assert "before its removal" in await refusal(copy)
     shutil.copy(snapshot / "SNAPSHOT", copy)
     assert "part of snapshot" in await refusal(copy)

@@ -35,7 +35,7 @@ class MissingParts:
     def holds(self, item: LoadItem) -> bool:
         """Takes the next item, and returns whether it must wait until the end of the import."""
         self._held.pop(item.key, None)  # The last row of a key wins.
-        parts = referenced_parts(item) if item.ttl_seconds is None or item.value.startswith(LASTING_MARKS) else []
+        parts = referenced_parts(item)
         unseen = [part for part in parts if part not in self._complete]
         self._complete.difference_update(parts)
         if is_part(item.key, item.value):
@@ -46,7 +46,8 @@ class MissingParts:
         return item.key in self._held
 
     def held(self, get_many: Callable[[Iterable[str]], Mapping[str, bytes | None]]) -> Iterator[LoadItem]:
-        """Yields the items that were held back, with an error if `get_many` does not find all their other parts."""
+        """Yields the items that were held back, with an error if `get_many` does not find all their other parts. A
+        value that may have outlived its parts gets one only if it would replace another value."""
         for item, unseen in self._held.values():
             lacking = 0
             while unseen:
@@ -54,6 +55,8 @@ class MissingParts:
                 for part, value in found.items():
                     lacking += value is None
                     unseen += [] if value is None else referenced_parts(LoadItem("", part, value))
+            if lacking and item.ttl_seconds is not None and not item.value.startswith(LASTING_MARKS):
+                lacking *= get_many([item.key])[item.key] not in (None, item.value)  # They may just have expired.
             yield replace(item, error=_lacks(lacking)) if lacking else item
 
 
