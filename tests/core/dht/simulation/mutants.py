@@ -438,7 +438,7 @@ MUTANTS = (
                 "W4: a read does not resolve a later report",
                 watches.later_reports_lost,
                 Profile.WATCHES,
-                20,
+                33,
                 "watch missed",
             ),
             (
@@ -462,7 +462,7 @@ MUTANTS = (
                 "W8: a key missing from a listing is read",
                 watches.reclaimed_unnoticed,
                 Profile.WATCHES,
-                14,
+                24,
                 "watch",
             ),
             (
