@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from functools import partial
 from typing import Any
 
 import pytest
@@ -19,9 +18,9 @@ from agi.core.dht.redis.connection import UNREAD_BYTES_MAX, Connection
 from agi.core.dht.redis.engine import keyspace_events
 from agi.core.dht.redis.engine.executor import Executor
 from agi.core.dht.redis.engine.pubsub import CATCH_UP_S, MESSAGE_BYTES_MAX, SUBSCRIPTIONS_MAX, unpacked
+from agi.core.dht.redis.engine.watches import ProxiedWatch
 from agi.core.dht.redis.resp.replies import OK, RedisError, encode
 from agi.core.dht.transport.peers import Peer
-from agi.core.dht.watch.reader import Watch
 
 
 async def ports_of(cluster: Cluster) -> list[Caller]:
@@ -147,12 +146,10 @@ async def test_subscriber_that_loses_permission_is_disconnected(monkeypatch: pyt
         judging.cancel()
 
 
-@pytest.mark.parametrize("secured", [False, True])
-async def test_subscribers_receive_keyspace_notifications(secured: bool) -> None:
-    """With certificates, the node watches on behalf of its port."""
+async def test_subscribers_receive_keyspace_notifications() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
-        ask, subscribed = Caller(client), Caller(await cluster.client(host="other"), secured=secured)
+        ask, subscribed = Caller(client), Caller(await cluster.client(host="other"))
         await client.put("early", b"v", 0.3)
         await subscribed("PSUBSCRIBE __keyevent@0__:*")
         await subscribed("SUBSCRIBE __keyspace@0__:h")
@@ -176,25 +173,20 @@ async def test_subscribers_receive_keyspace_notifications(secured: bool) -> None
         assert len(subscribed.heard) == 8
 
 
-@pytest.mark.parametrize("secured", [False, True])
-async def test_a_burst_of_short_lived_keys_is_reported_as_expired(
-    monkeypatch: pytest.MonkeyPatch, secured: bool
-) -> None:
+async def test_a_port_that_lags_still_tells_expiries_from_deletions(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1, factor=1) as cluster:
-        ask, subscriber = Caller(await cluster.client()), Caller(await cluster.client(), secured=secured)
-
-        async def slow(read: Any, keys: Any) -> Any:
-            await asyncio.sleep(0.1)
-            return await read(keys)
-
-        for name in ("get_entry", "get_entries"):
-            monkeypatch.setattr(subscriber.client, name, partial(slow, getattr(subscriber.client, name)))
+        ask, subscriber = Caller(await cluster.client()), Caller(await cluster.client())
+        monkeypatch.setattr(subscriber.session, "may_read", lambda _: asyncio.sleep(5, True))
         await subscriber("PSUBSCRIBE __keyevent@0__:expired __keyevent@0__:del")
-        await ask.together(*(f"SET k{number} v PX 1000" for number in range(50)))
-        await asyncio.sleep(0.5)
-        await ask("SET brief v PX 50")
-        await until(lambda: len(subscriber.heard) == 51)
-        assert all(b":expired" in message for message in subscriber.heard)
+        for commands in (
+            ["SET first v"], ["DEL first"], [f"SET k{number} v PX 1000" for number in range(50)],
+            ["SET brief v PX 50", "SET deleted v PX 2000"], ["DEL deleted"],
+        ):  # fmt: skip
+            await ask.together(*commands)
+            await asyncio.sleep(0.2)
+        await asyncio.sleep(15)
+        assert len(subscriber.heard) == 53
+        assert [each.split()[-1] for each in subscriber.heard if b":expired" not in each] == [b"first", b"deleted"]
         await subscriber.session.port.notices.close()
 
 
@@ -210,14 +202,14 @@ async def test_each_subscription_gets_a_notification_once() -> None:
 
 
 async def test_subscribing_while_the_watch_closes_starts_another(monkeypatch: pytest.MonkeyPatch) -> None:
-    closing, close = asyncio.Event(), Watch.close
+    closing, close = asyncio.Event(), ProxiedWatch.__aexit__
 
-    async def slow(watch: Watch) -> None:
+    async def slow(*args: Any) -> None:
         closing.set()
-        await close(watch)
+        await close(*args)
         await asyncio.sleep(1)
 
-    monkeypatch.setattr(Watch, "close", slow)
+    monkeypatch.setattr(ProxiedWatch, "__aexit__", slow)
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
         await ask.together("PSUBSCRIBE __keyevent@0__:*", "PUNSUBSCRIBE", "SET first v")
@@ -232,17 +224,18 @@ async def test_a_restarted_watch_does_not_announce_existing_keys(monkeypatch: py
     async with Cluster(1, factor=1) as cluster:
         subscriber = Caller(client := await cluster.client())
         await client.put("old", b"v")
-        iterate, snapshots = client.iterate, []
+        receive, polls = ProxiedWatch._receive, []
 
-        def fail_once(prefix: str) -> object:
-            snapshots.append(prefix)
-            if len(snapshots) == 1:
+        async def fail_once(watch: ProxiedWatch) -> None:
+            polls.append(watch)
+            if len(polls) == 2:
                 raise AccessDenied("the roles are changing")
-            return iterate(prefix)
+            await receive(watch)
 
-        monkeypatch.setattr(client, "iterate", fail_once)
+        monkeypatch.setattr(ProxiedWatch, "_receive", fail_once)
         await subscriber("PSUBSCRIBE __keyevent@0__:*")
-        await until(lambda: len(snapshots) == 2)
+        await asyncio.sleep(1)
+        assert len(set(polls)) == 2
         await client.put("new", b"v")
         await until(lambda: b"new" in messages_of(subscriber))
         assert messages_of(subscriber) == [b"new"]

@@ -562,6 +562,11 @@ class WatchManager:
             subscription.resume()
             self.wake(subscription)
 
+    def expiry_of(self, listener: RangeListener, key: bytes) -> int:
+        """Returns when the value of a key that was last delivered to a listener expires, or 0."""
+        subscription = self._of.get(listener)
+        return 0 if subscription is None else subscription.reconciler.expiry_of(key)
+
     def catch_up(self, listener: RangeListener) -> float:
         """Returns the current time, and calls the listener's `caught_up` once all earlier writes are delivered."""
         now = self.clock.monotonic()

@@ -29,6 +29,11 @@ HEAD_BYTES = 32
 """How many leading bytes of a value a polled watch event carries. They are enough to tell the value's Redis type."""
 POLL_S = 1.0
 """How often the watches are checked against the current cluster members and connections, and idle ones are closed."""
+EARLY_MS = 100
+"""The tolerance for clock skew: a key that disappears up to this long before its expiry counts as expired."""
+
+_Polled = tuple[str, bytes | None, int, bool, int]
+"""The fields of `PolledEvent` in redis/engine/watches.py."""
 
 
 class _Loopback:
@@ -50,7 +55,30 @@ class _Loopback:
 class _PolledEvents(Events):
     """Buffers the events of one watch until its caller polls for them. `at` is the time of the last poll."""
 
-    at = 0.0
+    def __init__(self, manager: WatchManager) -> None:
+        super().__init__()
+        self._manager = manager
+        self._expiries: dict[str, int] = {}
+        self.at, self.most = 0.0, manager.intervals.ready_max
+
+    def on_change(self, key: bytes, version: int, value: bytes | None) -> None:
+        """Also tracks the key's expiry, because a deletion and an expiry look alike afterwards."""
+        name = key.decode(errors="replace")
+        before = self._expiries.pop(name, 0)
+        if value is not None:
+            expires_ms = self._manager.expiry_of(self, key)
+        else:
+            expires_ms = before if before <= self._manager.clock.wall_ms() + EARLY_MS else 0
+        if expires_ms:
+            self._expiries[name] = expires_ms
+        super().on_change(key, version, value)
+
+    def take_polled(self) -> _Polled:
+        name, value, version, is_complete = self.take()
+        expires_ms = self._expiries.get(name, 0)
+        if value is None and name.encode() not in self._waiting:
+            self._expiries.pop(name, None)
+        return name, value and value[:HEAD_BYTES], version, is_complete, expires_ms
 
 
 class RelayedWatches:
@@ -74,7 +102,7 @@ class RelayedWatches:
             self._ticks = True
             self._node.own(self._tick(), "watches of callers")
 
-    async def changes(self, number: int, what: bytes) -> list[tuple[str, bytes | None, int, bool]]:
+    async def changes(self, number: int, what: bytes) -> list[_Polled]:
         """Returns the next events of a watch, waiting up to CHANGES_S for one (protocol/access.py, CHANGES).
 
         The caller picks `number` to identify the watch. The first call starts it on the key or prefix in `what`. The
@@ -82,8 +110,7 @@ class RelayedWatches:
         """
         asked = self._asked.get(number)
         if asked is None:
-            asked = _PolledEvents()
-            asked.most = self.watch_manager.intervals.ready_max
+            asked = _PolledEvents(self.watch_manager)
             self.open(*(of_key if what[:1] == b"=" else of_prefix)(what[1:]), asked, CHANGES_S)
             self._asked[number] = asked
         asked.at = self._node.clock.monotonic()
@@ -94,10 +121,10 @@ class RelayedWatches:
         except DHTError:
             del self._asked[number]
             raise
-        events = [asked.take() for _ in range(len(asked))]
+        events = [asked.take_polled() for _ in range(len(asked))]
         if asked.has_room():
             self.watch_manager.has_room(asked)
-        return [event._replace(value=event.value and event.value[:HEAD_BYTES]) for event in events]
+        return events
 
     def _close_idle(self, now: float) -> None:
         for number, asked in list(self._asked.items()):

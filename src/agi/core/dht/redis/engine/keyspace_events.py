@@ -17,14 +17,12 @@ from typing import NamedTuple
 import structlog
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.client.api.base import core_of
 from agi.core.dht.errors import DHTError
 from agi.core.dht.redis.engine.pubsub import Channels, Subscriber, push_to
-from agi.core.dht.redis.engine.watches import WatchSource, watching
+from agi.core.dht.redis.engine.watches import PolledEvent, ProxiedWatch
 from agi.core.dht.redis.model.glob import literal
 from agi.core.dht.redis.model.values import OWN_PREFIXES, key_of, kind_stored, prefix_of
 from agi.core.dht.redis.resp.replies import RedisError
-from agi.core.dht.watch.inbox import WatchEvent
 
 _log = structlog.get_logger("agi.core.dht.redis.engine.keyspace_events")
 
@@ -34,10 +32,9 @@ change is missed."""
 BACKOFF_S = 5.0
 """The backoff before a failed watch is restarted."""
 BATCH = 1000
-"""The most keys that are read at once."""
-EARLY_MS = 100
-"""The tolerance for clock skew when expiry times are compared. A key that disappears up to this long before its expiry
-is reported as expired rather than deleted."""
+"""The most permission checks that run at once."""
+SAME_MS = 100
+"""A write that moves a key's expiry by at most this much does not count as setting it."""
 EVENTS = {
     "string": (b"set", "$"), "hash": (b"hset", "h"), "list": (b"rpush", "l"), "set": (b"sadd", "s"),
     "zset": (b"zadd", "z"), "stream": (b"xadd", "t"),
@@ -46,14 +43,6 @@ EVENTS = {
 _ALL = "g$lshztxed"
 _DATABASE = re.compile(r"resp:db(\d+):")
 _SUBSCRIBED = re.compile(rb"__key(?:space|event)@(\d+)__:")
-
-
-class _Expiry(NamedTuple):
-    """A key's expiry time. If the key was gone before that could be read, this has its last version instead, which an
-    expiry keeps unless the key is under consensus."""
-
-    at_ms: int = 0
-    version: int | None = None
 
 
 class _Notice(NamedTuple):
@@ -68,11 +57,11 @@ class KeyspaceNotifier:
     """Publishes Redis keyspace notifications to the subscribers connected to this node.
 
     Args:
-        proxy: the id of the node that watches keys on behalf of this process, or empty if the process watches them
-            itself (redis/engine/watches.py).
+        proxy: the id of the node that watches keys on behalf of this process. Unlike a client's watch, it reports
+            expiry times (redis/engine/watches.py).
     """
 
-    def __init__(self, client: Callable[[], Awaitable[DHTClient]], channels: Channels, proxy: str = "") -> None:
+    def __init__(self, client: Callable[[], Awaitable[DHTClient]], channels: Channels, proxy: str) -> None:
         self._flags: dict[str, str] = {}
         """Each user's `notify-keyspace-events` flags."""
         self._client = client
@@ -110,22 +99,18 @@ class KeyspaceNotifier:
     async def _watch(self, prefix: str, began: asyncio.Event) -> None:
         """Watches the keys of one Redis database, which start with `prefix`, and publishes a notification for each
         change until no subscriber is left."""
-        expiries: dict[str, _Expiry] = {}
         try:
             while prefix in self._wanted():
                 try:
-                    client = await self._client()
-                    async with watching(client, self._proxy, prefix=prefix) as watch:
-                        while not (await watch.next()).complete:
-                            pass
-                        async for entry in client.iterate(prefix):
-                            if entry.ttl_seconds:
-                                expiries[entry.key] = _Expiry(int(1000 * (entry.updated_at + entry.ttl_seconds)))
+                    async with ProxiedWatch(await self._client(), self._proxy, prefix=prefix) as watch:
+                        expiries: dict[str, int] = {}
+                        while not (event := await watch.next()).complete:
+                            if event.expires_ms and event.value is not None:
+                                expiries[event.key] = event.expires_ms
                         began.set()
-                        while (events := await _ready_events(watch)) and prefix in self._wanted():
-                            await self._publish(prefix, await _notices(client, events, expiries))
+                        while (events := await watch.next_batch()) and prefix in self._wanted():
+                            await self._publish(prefix, list(_notices(events, expiries)))
                         began.clear()  # A client that subscribes while this watch closes must wait for the next.
-                    expiries.clear()
                 except DHTError as error:
                     _log.warning("notices_interrupted", reason=error.message, effect="some notifications are missing")
                     began.set()
@@ -169,37 +154,17 @@ def _watched_for(subscription: bytes) -> str:
     return prefix_of(int(found[1])) if (found := _SUBSCRIBED.match(subscription)) else ""
 
 
-async def _ready_events(watch: WatchSource) -> list[WatchEvent]:
-    """Waits for an event, and returns it with those that have arrived since."""
-    events = [await watch.next()]
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(0):
-            while len(events) < BATCH:
-                events.append(await watch.next())
-    return events
-
-
-async def _notices(client: DHTClient, events: list[WatchEvent], expiries: dict[str, _Expiry]) -> list[_Notice]:
-    """Converts watch events to notifications, and updates `expiries`.
-
-    A watch does not say why a key is gone, so a key's expiry must be read before it passes. Reading a whole batch at
-    once keeps up with the writers.
-    """
-    events = [event for event in events if _DATABASE.match(event.key) or not event.key.startswith(OWN_PREFIXES)]
-    now_ms = core_of(client).nodes_ms()
-    entries = await client.get_entries({event.key for event in events if event.value is not None})
-    notices = []
-    for name, value, version, _ in events:
-        before = expiries.pop(name, _Expiry())
-        if value is None:
-            has_expired = version == before.version or 0 < before.at_ms <= now_ms + EARLY_MS
-            notices.append(_Notice(name, b"expired", "x") if has_expired else _Notice(name, b"del", "g"))
+def _notices(events: list[PolledEvent], expiries: dict[str, int]) -> Iterator[_Notice]:
+    """Converts watch events to notifications, and updates the keys' `expiries`."""
+    for name, value, _, is_complete, expires_ms in events:
+        before = expiries.pop(name, 0)
+        if is_complete or (name.startswith(OWN_PREFIXES) and not _DATABASE.match(name)):
             continue
-        notices.append(_Notice(name, *EVENTS.get(kind_stored(value), EVENTS["string"])))
-        if (entry := entries[name]) is None:
-            expiries[name] = _Expiry(version=version)
-        elif entry.expires_at:
-            expiries[name] = _Expiry(entry.expires_at)
-            if abs(entry.expires_at - before.at_ms) > EARLY_MS:
-                notices.append(_Notice(name, b"expire", "g"))
-    return notices
+        if value is None:
+            yield _Notice(name, b"expired", "x") if expires_ms else _Notice(name, b"del", "g")
+            continue
+        yield _Notice(name, *EVENTS.get(kind_stored(value), EVENTS["string"]))
+        if expires_ms:
+            expiries[name] = expires_ms
+            if abs(expires_ms - before) > SAME_MS:
+                yield _Notice(name, b"expire", "g")

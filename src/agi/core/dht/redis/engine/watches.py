@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections import deque
-from typing import Any, Protocol, Self
+from typing import Any, NamedTuple, Protocol, Self
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.base import core_of
@@ -19,6 +19,17 @@ ANSWER_S = 30.0
 changed."""
 
 
+class PolledEvent(NamedTuple):
+    """A `WatchEvent` with only the first bytes of the value, and the key's expiry time or 0. A key that is gone has an
+    expiry time only if it has expired."""
+
+    key: str
+    value: bytes | None
+    version: int
+    complete: bool
+    expires_ms: int = 0
+
+
 class WatchSource(Protocol):
     """A stream of changes to a key or prefix: the part of the client's `Watch` interface that the Redis server uses."""
 
@@ -26,20 +37,18 @@ class WatchSource(Protocol):
 
     async def __aexit__(self, *_: object) -> None: ...
 
-    async def next(self, timeout: float | None = None) -> WatchEvent:
+    async def next(self, timeout: float | None = None) -> WatchEvent | PolledEvent:
         """Returns the next event. Raises TimedOut, DHTError."""
 
 
 class ProxiedWatch:
-    """A watch that long-polls a node. Its events carry only the first bytes of each value.
+    """A watch that long-polls a node. The node drops the watch when polling stops."""
 
-    The node drops the watch when polling stops.
-    """
-
-    def __init__(self, client: DHTClient, node_id: str, what: bytes) -> None:
+    def __init__(self, client: DHTClient, node_id: str, *, key: str | None = None, prefix: str = "") -> None:
         self._client, self._node_id = client, node_id
+        what = b"*" + prefix.encode() if key is None else b"=" + key.encode()
         self._request = secrets.token_bytes(8) + what
-        self._events: deque[WatchEvent] = deque()
+        self._events: deque[PolledEvent] = deque()
         self._poll: asyncio.Task[Any] | None = None
 
     async def __aenter__(self) -> Self:
@@ -49,7 +58,7 @@ class ProxiedWatch:
         if self._poll is not None:
             await cancel_all([self._poll])
 
-    async def next(self, timeout: float | None = None) -> WatchEvent:
+    async def next(self, timeout: float | None = None) -> PolledEvent:
         """Returns the next event. Raises TimedOut after `timeout` seconds, DHTError."""
         try:
             async with asyncio.timeout(timeout):
@@ -59,6 +68,12 @@ class ProxiedWatch:
             raise TimedOut("timed out waiting for a change to the watched keys") from None
         return self._events.popleft()
 
+    async def next_batch(self) -> list[PolledEvent]:
+        """Waits for an event, and returns it with those that arrived with it. Raises DHTError."""
+        events = [await self.next(), *self._events]
+        self._events.clear()
+        return events
+
     async def _receive(self) -> None:
         """Asks the node for the watch's next events and buffers them. If the caller times out, the request keeps
         running for the next call, because the node sends each event only once."""
@@ -67,11 +82,9 @@ class ProxiedWatch:
             self._poll = asyncio.create_task(query, name="poll changes")
         await asyncio.wait([self._poll])
         poll, self._poll = self._poll, None
-        self._events.extend(WatchEvent(*event) for event in poll.result())
+        self._events.extend(PolledEvent(*event) for event in poll.result())
 
 
-def watching(client: DHTClient, proxy: str, *, key: str | None = None, prefix: str = "") -> WatchSource:
-    """Watches a key or a prefix: through the node `proxy`, or directly if `proxy` is empty."""
-    if not proxy:
-        return client.watch(key) if key is not None else client.watch(prefix=prefix)
-    return ProxiedWatch(client, proxy, b"*" + prefix.encode() if key is None else b"=" + key.encode())
+def watching(client: DHTClient, proxy: str, *, key: str) -> WatchSource:
+    """Watches a key: through the node `proxy`, or directly if `proxy` is empty."""
+    return ProxiedWatch(client, proxy, key=key) if proxy else client.watch(key)
