@@ -26,7 +26,7 @@ CONFLICTS = (errors.VersionConflict, errors.LockHeld, errors.FenceRejected)
 """Errors that other clients can cause."""
 TRANSIENT = (errors.Unavailable, errors.OutcomeUnknown, errors.LockLost, errors.JobLost, errors.ClockSkew)
 """Errors that faults and load can cause."""
-OVERTAKEN = ("later operations", "has a newer value")
+OVERTAKEN = ("other operations", "has a newer value")
 """OutcomeUnknown needs no fault if other writers overtake a retry: they push its id out of the register (R4), or
 replace a write that an epoch change interrupted."""
 NOT_WRITTEN = (errors.VersionConflict, errors.Unavailable)

@@ -262,7 +262,7 @@ async def test_retry_reports_an_outcome_that_it_cannot_determine() -> None:
         await until(lambda: any(record is not None and state_of(record).value == b"2" for record in cluster.held(key)))
         for _ in range(WINDOW):
             await other.update(key, lambda value: b"other")
-        with pytest.raises(OutcomeUnknown, match="16 later operations"):
+        with pytest.raises(OutcomeUnknown, match="16 other operations"):
             await waiting
         heard()
 

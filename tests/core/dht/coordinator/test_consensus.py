@@ -319,7 +319,7 @@ async def test_the_same_operation_through_two_coordinators_takes_effect_once() -
         for name in range(2, 18):
             await add(wires[name % 3], name)
         assert await add(wires[2], 2, retry=True) == 2  # The value remembers 16 operations.
-        with pytest.raises(AssertionError, match="16 later operations"):
+        with pytest.raises(AssertionError, match="16 other operations"):
             await add(wires[2], 1, retry=True)
         assert await add(wires[0], 99) == 18
 

@@ -592,7 +592,7 @@ def outcome(
         return OpResult(error=error.to_wire())
     if not may_be_displaced:
         return None
-    reason = f"the operation may have taken effect, but {WINDOW} later operations or a delete have hidden its result"
+    reason = f"the operation may have taken effect, but {WINDOW} other operations or a delete have hidden its result"
     return OpResult(error=OutcomeUnknown(reason).to_wire())
 
 
