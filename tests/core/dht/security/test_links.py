@@ -128,7 +128,11 @@ async def test_a_renewed_identity_brings_its_own_roles(
     due = [0.01]
 
     def renew_once(*_: object) -> float | None:
-        return due.pop() if due and own.make("ann", "reader") else None
+        if not due:
+            return None
+        (own.folder / "ann.pem").unlink()  # Otherwise the new one is dated ahead, which updates the role table.
+        own.make("ann", "reader")
+        return due.pop()
 
     monkeypatch.setattr("agi.core.dht.client.cluster.connections.seconds_until_expiry", renew_once)
     client = await cluster.client(host="ann", unix=unix)
