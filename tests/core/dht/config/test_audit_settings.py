@@ -31,9 +31,9 @@ async def test_the_level_decides_what_is_logged(tmp_path: Path) -> None:
         assert load_config(None, {}, {"dht.security.certs": certs}).audit_level == level
     for level, expected in (
         ("off", []),
-        ("access", ["file", "start", "login", "repair", "stop"]),
-        ("writes", ["file", "start", "login", "put", "repair", "put", "stop"]),
-        ("all", ["file", "start", "login", "put", "get", "repair", "put", "get", "stop"]),
+        ("access", ["file", "start", "login", "repair", "login", "stop"]),
+        ("writes", ["file", "start", "login", "put", "repair", "login", "put", "stop"]),
+        ("all", ["file", "start", "login", "put", "get", "repair", "login", "put", "get", "stop"]),
     ):
         async with (
             node(tmp_path, "--set", f"audit.level={level}", name=level) as running,
