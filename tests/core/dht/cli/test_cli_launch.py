@@ -125,7 +125,10 @@ def test_a_second_job_finds_the_cluster_by_its_name(
     with start(helpers, tmp_path, *begin) as first:
         until(lambda: (tmp_path / "ready").exists())
         with (tmp_path / "fifo").open("w"):
-            second = start(helpers, tmp_path, "--name", "lab", "--", "sh", "-c", f"{dht} get k")
+            program = f'test -f "$AGI_DHT_IDENTITY" && {dht} get k'
+            with monkeypatch.context() as patch:
+                patch.setenv("AGI_DHT_IDENTITY", str(tmp_path / "of-another-cluster.pem"))
+                second = start(helpers, tmp_path, "--name", "lab", "--", "sh", "-c", program)
             said, notes = second.communicate(timeout=WAIT_S)
             assert (second.returncode, said) == (0, "v"), notes
             assert notes.startswith("reusing the cluster lab, which is running on this host")

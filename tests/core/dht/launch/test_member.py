@@ -34,6 +34,7 @@ def test_a_killed_node_restarts_with_extra_arguments() -> None:
 def test_node_that_would_lose_its_data_on_restart_is_not_restarted() -> None:
     done = run("echo begun; kill -9 $$", "no more")
     assert (done.returncode, done.stdout) == (128 + signal.SIGKILL, "begun\n")
+    assert "it needs --path or a cluster of at least three nodes" in done.stderr
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
@@ -68,7 +69,8 @@ sys.exit(supervisor.keep_running(["sh", "-c", "exit 3"], None, os.environ, lambd
 
 
 def test_a_restarted_in_memory_node_replaces_itself() -> None:
-    members = Members("c", PLACES)
+    members = Members("c", [*PLACES, MemberPlace(2, "n3", "10.0.0.3:5000")])
+    assert member.again(LaunchCommand(), PLACES[1], Members("c", PLACES)) is None  # The survivor is no majority.
     assert member.again(LaunchCommand(), PLACES[1], members) == ["--replace", "dht-1"]
     assert member.again(LaunchCommand(path=str(Path("/data"))), PLACES[1], members) == []
     assert member.again(LaunchCommand(), PLACES[0], Members("c", PLACES[:1])) is None

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import shutil
+import socket
 from pathlib import Path
 from unittest import mock
 
 import pytest
 
-from agi.core.dht.errors import ConfigError, FolderMismatch
+from agi.core.dht.errors import ConfigError, FolderMismatch, NotReady
 from agi.core.dht.launch import discovery, stored
 from agi.core.dht.launch.discovery import LaunchClaim, Notice
+from agi.core.dht.launch.messages import MemberPlace
 from agi.core.dht.ring.topology import Member, Topology
 
 pytestmark = pytest.mark.linux
@@ -78,3 +80,39 @@ def test_node_count_that_cannot_serve_the_stored_data_is_reported(members: int, 
         else:
             with pytest.raises(FolderMismatch, match=rf"data of {members} nodes?, but this launch starts {count}"):
                 cluster.check_count(count)
+
+
+@pytest.mark.parametrize(("name", "data"), [("lab", ""), (None, ".")])
+def test_a_cluster_is_gone_only_once_nothing_listens(
+    name: str | None, data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(discovery, "PROBE_TIMEOUT_S", 0.1)
+    with socket.create_server(("127.0.0.1", 0)) as stalled:
+        LaunchClaim(name, data, 1).publish(Notice(f"127.0.0.1:{stalled.getsockname()[1]}", "", "in job 1"))
+        with pytest.raises(NotReady, match=r"started in job 1 cannot be used.* delete .*\.json"):
+            LaunchClaim(name, data, 0.15)
+    with LaunchClaim(name, data, 1) as claim:
+        assert claim.found is None
+
+
+@pytest.mark.parametrize(
+    ("first", "now", "warns"),
+    [
+        ("abcdef", "xxyyzz", True),
+        ("aaaaaa", "xxyyzz", True),
+        ("aabbcc", "xxxyyy", True),
+        ("aabbcc", "xxyyzz", False),
+        ("aaabbb", "xxxyyy", False),
+        ("aabbcc", "uvwxyz", False),
+        ("aabbcc", "xxxxxx", False),
+    ],
+)
+def test_hosts_that_may_get_two_replicas_of_a_key_are_reported(first: str, now: str, warns: bool) -> None:
+    """Each letter is the host of one node."""
+    nodes = [Member(f"dht-{rank}", f"disk {rank}", f"n{rank}:1", rack=host) for rank, host in enumerate(first)]
+    found = mock.Mock(return_value=("lab", Topology.first("lab", 3, 8, "xxh3", nodes)))
+    with mock.patch.multiple(stored, launched_nodes=lambda _: [Path("dht-0")], stored_cluster=found):
+        warning = stored.StoredCluster("data").check_hosts([MemberPlace(*each, "") for each in enumerate(now)])
+    assert ("several replicas of a key" in warning) == warns

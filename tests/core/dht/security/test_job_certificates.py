@@ -70,14 +70,17 @@ def test_hosts_without_a_node_find_the_identity_in_the_home_directory(
     root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = begun()
-    folder.write({"admin.pem": "key"})
+    folder.write({"admin.pem": "key", "ca.crt": "authority"})
     folder.share()
     monkeypatch.setattr(job_certificates, "ROOT", root.with_name("n2"))
     inherited = environment(folder.path, {})
     for variables in ({}, inherited):
         found = Path(identity_for(NODES, variables))
         assert found.read_text() == "key" and found.stat().st_mode & 0o777 == 0o600
-    assert identity_for(["10.0.0.1:7000"], {}) == ""
+    copy = Path(identity_for(NODES, {})).parent
+    assert (copy / "ca.crt").read_text() == "authority"
+    for variables in ({}, environment(copy, {})):
+        assert identity_for(["10.0.0.1:7000"], variables) == ""
     monkeypatch.setattr(job_certificates, "ROOT", root)
     folder.close()
     assert not found.parent.parent.exists()

@@ -8,6 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import re
+import socket
+import sys
+import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Self
@@ -15,14 +18,22 @@ from typing import Self
 import msgspec
 
 from agi.core.dht.client import SyncDHTClient
-from agi.core.dht.errors import ConfigError, DHTError
+from agi.core.dht.errors import (
+    ConfigError,
+    DHTError,
+    HelloRefused,
+    IdentityRefused,
+    InvalidAddress,
+    NotReady,
+    ProtocolMismatch,
+)
 from agi.core.dht.local_mode.lock_files import starting
 from agi.core.dht.security.files import write_file
-from agi.core.dht.security.job_certificates import shared_home
+from agi.core.dht.security.job_certificates import identity_for, shared_home
+from agi.core.dht.types import parse_address
 
 PROBE_TIMEOUT_S = 3.0
-"""How long to wait for the nodes of a cluster that an earlier `agi-dht launch` advertised in a file. If they do not
-respond, that launch was killed and the file is stale."""
+"""The timeout of one attempt to reach a cluster that an earlier `agi-dht launch` advertised in a file."""
 BESIDE_DATA = "launch.json"
 
 
@@ -46,6 +57,11 @@ class Notice(msgspec.Struct):
     path: str = ""
     options: dict[str, str] | None = None
 
+    def job_identity(self) -> str:
+        """Returns the path of the client certificate that the launch created for itself, as this host finds it, or an
+        empty string. The user's AGI_DHT_IDENTITY is ignored, because it may be meant for another cluster."""
+        return identity_for(self.connect.split(","), {})
+
 
 class LaunchClaim:
     """Reserves a cluster name and a data directory for one `agi-dht launch`, so that two launches never start clusters
@@ -56,26 +72,28 @@ class LaunchClaim:
     """
 
     def __init__(self, name: str | None, data: str, wait_s: float) -> None:
-        """Raises ConfigError if the name is unusable or another launch is using the data directory."""
+        """Raises ConfigError if the name is unusable or another launch is using the data directory, and NotReady if
+        such a launch's nodes do not respond within `wait_s`."""
         self.found: Notice | None = None
         self._name, self._data = name, data
         self._files = [Path(data, BESIDE_DATA)] if data else []
         self._published: Notice | None = None
-        self._lock = contextlib.ExitStack()
-        if name is not None:
-            file = _discovery_file(name)
-            if not self._lock.enter_context(starting(str(file.parent), wait_s, f"{file.stem}.lock")):
-                raise ConfigError(f"another launch named {name} has not formed its cluster within {wait_s:g} s")
-            if (found := _running(_read(file))) is not None:
-                self._lock.close()
-                self.found = found
-                return
-            self._files.append(file)
-        if data and (holder := _running(_beside(data))) is not None:
-            self._lock.close()
-            raise ConfigError(
-                f"{data} is in use {holder.where}. Connect to its cluster with AGI_DHT_CONNECT={holder.connect}"
-            )
+        with contextlib.ExitStack() as self._lock:
+            if name is not None:
+                file = _discovery_file(name)
+                if not self._lock.enter_context(starting(str(file.parent), wait_s, f"{file.stem}.lock")):
+                    raise ConfigError(f"another launch named {name} has not formed its cluster within {wait_s:g} s")
+                if (notice := _read(file)) is not None:
+                    if _is_running(notice, file, wait_s):
+                        self.found = notice
+                        return
+                    sys.stderr.write(f"the cluster {name} that ran {notice.where} is unreachable; starting another\n")
+                self._files.append(file)
+            if data and (holder := _beside(data)) is not None and _is_running(holder, self._files[0], wait_s):
+                raise ConfigError(
+                    f"{data} is in use {holder.where}. Connect to its cluster with AGI_DHT_CONNECT={holder.connect}"
+                )
+            self._lock = self._lock.pop_all()
 
     def check_reuse(self, options: Mapping[str, str]) -> None:
         """Raises ConfigError unless the cluster that was found has this launch's data directory and `options`."""
@@ -145,21 +163,36 @@ def _beside(data: str) -> Notice | None:
     return notice
 
 
-def _running(notice: Notice | None) -> Notice | None:
-    """Returns an earlier launch's notice if its cluster still responds, otherwise None. Waits up to PROBE_TIMEOUT_S
-    for a connection."""
-    if notice is None:
-        return None
-    client = SyncDHTClient(identity=notice.identity or None)
+def _is_running(notice: Notice, file: Path, wait_s: float) -> bool:
+    """Returns whether the cluster of an earlier launch's notice still runs. It is gone only if nothing listens at its
+    addresses, or something else does. Raises NotReady if that is still unclear after `wait_s`."""
+    until = time.monotonic() + wait_s
+    while True:
+        client = SyncDHTClient(identity=notice.identity or notice.job_identity() or None)
+        try:
+            client.connect(notice.connect, timeout=PROBE_TIMEOUT_S)
+            return not (notice.cluster and _is_another(client, notice.cluster))
+        except (HelloRefused, IdentityRefused, InvalidAddress, ProtocolMismatch):
+            return False
+        except DHTError as error:
+            if not any(map(_is_listening, notice.connect.split(","))):
+                return False
+            if isinstance(error, ConfigError) or time.monotonic() >= until:
+                raise NotReady(
+                    f"the cluster that was started {notice.where} cannot be used: {error}. If that job has ended, "
+                    f"delete {file}"
+                ) from error
+        finally:
+            client.close()
+
+
+def _is_listening(address: str) -> bool:
+    """The kernel accepts a connection even for a process that is too busy to."""
     try:
-        client.connect(notice.connect, timeout=PROBE_TIMEOUT_S)
-        if notice.cluster and _is_another(client, notice.cluster):
-            return None
-    except DHTError:
-        return None
-    finally:
-        client.close()
-    return notice
+        socket.create_connection(parse_address(address), PROBE_TIMEOUT_S).close()
+    except OSError:
+        return False
+    return True
 
 
 def _is_another(client: SyncDHTClient, cluster: str) -> bool:

@@ -55,7 +55,7 @@ class LaunchedNodes:
         self.members: list[MemberPlace] = []
         self._places = places
         self._logs = order.logs
-        stored = StoredCluster(order.path)
+        stored = self._stored = StoredCluster(order.path)
         self.cluster = cluster_name(order, stored.name, places.job)
         if warning := stored.check_count(places.count):
             sys.stderr.write(f"{warning}\n")
@@ -101,6 +101,8 @@ class LaunchedNodes:
         async with self._listening() as messages:
             self.members = await self._gather(messages, timeout_s)
             self._check()
+            if warning := self._stored.check_hosts(self.members):
+                sys.stderr.write(f"{warning}\n")
             certificates = self._certificates()
             for starter in self._starters:
                 _send(starter, Members(self.cluster, self.members, certificates))

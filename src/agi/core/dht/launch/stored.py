@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Sequence
 from functools import partial
 from operator import attrgetter
 from pathlib import Path
@@ -11,7 +12,7 @@ import xxhash
 
 from agi.core.dht.config import pairs_of
 from agi.core.dht.errors import ConfigError, FolderMismatch, StorageError
-from agi.core.dht.launch.messages import LaunchCommand, node_id
+from agi.core.dht.launch.messages import LaunchCommand, MemberPlace, node_id
 from agi.core.dht.replica.identity import stored_cluster
 from agi.core.dht.ring.topology import JOINING, Topology
 from agi.core.dht.ring.transition import majority
@@ -63,6 +64,26 @@ class StoredCluster:
                 "BACKUP`"
             )
         return f"{found}, so the cluster runs without {', '.join(sorted(missing))}" if missing else ""
+
+    def check_hosts(self, places: Sequence[MemberPlace]) -> str:
+        """Returns a warning if one of several hosts may get two replicas of a key, and otherwise "". Replicas are
+        placed by the racks that the nodes had when they joined, which are the hosts of that launch."""
+        if self._topology is None:
+            return ""
+        racks = {each.node_id: each.rack for each in self._topology.members}
+        hosts = {each.node_id: each.host for each in places if each.node_id in racks}
+        pairs = {(host, racks[name]) for name, host in hosts.items()}
+        host_count, rack_count = len({*hosts.values()}), len({racks[name] for name in hosts})
+        replicas = self._topology.replica_count
+        if host_count in (1, len(hosts)) or replicas == 1:
+            return ""
+        if len(pairs) == host_count and rack_count >= min(host_count, replicas):  # Each host is within one rack.
+            return ""
+        return (
+            f"the nodes of {self._path} were grouped differently on the hosts of its first launch, so one host may "
+            "store several replicas of a key, and its failure may make that key unavailable. Use the first launch's "
+            "--per-host, or restore a snapshot into a new --path"
+        )
 
 
 def cluster_name(command: LaunchCommand, stored: str, job: str) -> str:

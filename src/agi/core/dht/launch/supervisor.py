@@ -67,9 +67,11 @@ def _supervise(
         code = node.wait()
         if code >= 0 or stopping.is_set():
             return code
+        killed = f"{signal.Signals(-code).name} killed a node on {socket.gethostname()}"
         if more is None:
+            sys.stderr.write(f"error: {killed}. To restart, it needs --path or a cluster of at least three nodes\n")
             return 128 - code
-        sys.stderr.write(f"{signal.Signals(-code).name} killed a node on {socket.gethostname()}; restarting it\n")
+        sys.stderr.write(f"{killed}; restarting it\n")
         argv = [*command, *more]
         stopping.wait(backoff_s)
         backoff_s = min(2 * backoff_s, BACKOFF_S_MAX)

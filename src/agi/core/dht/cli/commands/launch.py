@@ -212,7 +212,10 @@ def launch(
             claim.check_reuse(options)
             warn_unused("--hosts", "--rsh", when="on a cluster that is already running")
             output.note(f"reusing the cluster {name}, which is running {claim.found.where}")
-            _use_cluster(claim.found, program, [])
+            identity = claim.found.identity
+            if not identity and (identity := claim.found.job_identity()):
+                os.environ.update(job_certificates.environment(Path(identity).parent, os.environ))
+            _use_cluster(Notice(claim.found.connect, identity, ""), program, [])
             return
         places = on_hosts(hosts_named(hosts), order, per_host, rsh) if hosts else find_places(order, per_host)
         if private:  # The program's clients read their identity from the environment.
