@@ -349,3 +349,21 @@ def test_pruning_takes_bounded_memory(client, prefix) -> None:
         tracemalloc.stop()
     assert len([*client.iterate_keys(prefix)]) == 3
     saver.delete_thread("1")
+
+
+@pytest.mark.parametrize(
+    ("delete", "left"),
+    [(lambda saver: saver.prune(["1"]), [1]), (lambda saver: saver.delete_for_runs(["run 1"]), [0])],
+)
+def test_a_partly_saved_checkpoint_never_becomes_the_head(client, prefix, delete, left) -> None:
+    saver, thread = DHTSaver(client, prefix=prefix), {"configurable": {"thread_id": "1", "checkpoint_ns": ""}}
+    places = [thread]
+    for number in range(3):
+        checkpoint = generate_checkpoint(channel_values={"a": number}, channel_versions={"a": number})
+        places.append(saver.put(places[-1], checkpoint, {"run_id": f"run {number}"}, {"a": number}))
+    # The last writer died after it had stored only the step.
+    assert client.delete(f"{prefix}1:v::a:2")
+    client.put(f"{prefix}1:h:", places[2]["configurable"]["checkpoint_id"].encode())
+    delete(saver)
+    assert [each.checkpoint["channel_values"]["a"] for each in saver.list(thread)] == left
+    assert saver.get_tuple(thread).checkpoint["channel_values"] == {"a": left[0]}

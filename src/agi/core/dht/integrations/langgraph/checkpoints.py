@@ -469,6 +469,23 @@ class Steps:
         async for steps in self._by_namespace(thread):
             await self._drop(steps, {*chosen({_id(name): step for name, step in steps.items()})})
 
+    async def prune(self, thread: str, chosen: Callable[[Mapping[str, CheckpointStep]], Iterable[str]]) -> None:
+        """Like `drop`, but `chosen` receives only the checkpoints up to the head. Later ones are still being saved, or
+        their writer has died."""
+        async for steps in self._by_namespace(thread):
+            head = (await self._keys.get(self._head(thread, next(iter(steps.values())).namespace)) or b"").decode()
+            saved = {_id(name): step for name, step in steps.items() if _id(name) <= head}
+            last = head if head in saved else await self._newest_complete(saved)  # The head has moved since the scan.
+            if last is not None:
+                await self._drop(steps, {*chosen({id: step for id, step in saved.items() if id <= last})})
+
+    async def _newest_complete(self, steps: Mapping[str, CheckpointStep]) -> str | None:
+        """Given checkpoints by id, returns the id of the newest whose channel values are all stored."""
+        for id in sorted(steps, reverse=True):
+            if all(await all_of(map(self._keys.exists, self._value_names(steps[id]).values()))):
+                return id
+        return None
+
     def _by_namespace(self, thread: str | None) -> AsyncIterator[dict[str, CheckpointStep]]:
         return self._steps_under("" if thread is None else f"{self._thread(thread)}s:")
 
@@ -498,13 +515,15 @@ class Steps:
         if not gone:
             return
         some = next(iter(steps.values()))
-        newest = max((_id(name) for name in steps if _id(name) not in gone), default="").encode() or None
-
-        def moved(head: bytes | None) -> bytes | None:
-            return newest if head is not None and head.decode() in gone else head
-
         head = self._head(some.thread, some.namespace)
-        if moved(old := await self._keys.get(head)) != old:
+        if (await self._keys.get(head) or b"").decode() in gone:
+            newest = await self._newest_complete({_id(name): steps[name] for name in steps if _id(name) not in gone})
+
+            def moved(old: bytes | None) -> bytes | None:
+                if old is None or old.decode() not in gone:
+                    return old
+                return None if newest is None else newest.encode()
+
             await self._keys.update(head, moved)
         unused, needed = set[str](), set[str]()
         for name, step in steps.items():

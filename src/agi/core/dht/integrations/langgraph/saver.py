@@ -165,14 +165,19 @@ class DHTSaver(KeepsValues, BaseCheckpointSaver[str]):
         await self._run(self._steps.copy_thread(_thread(source_thread_id), _thread(target_thread_id)))
 
     def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
-        chosen = self._select_for_pruning(strategy)
-        for thread in thread_ids:
-            self._wait(self._steps.drop(_thread(thread), chosen))
+        self._wait(self._prune(thread_ids, strategy))
 
     async def aprune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
-        chosen = self._select_for_pruning(strategy)
-        for thread in thread_ids:
-            await self._run(self._steps.drop(_thread(thread), chosen))
+        await self._run(self._prune(thread_ids, strategy))
+
+    async def _prune(self, thread_ids: Sequence[str], strategy: str) -> None:
+        if strategy not in ("keep_latest", "delete"):
+            raise ValueError(f"strategy must be 'keep_latest' or 'delete'; got {strategy!r}")
+        for thread in map(_thread, thread_ids):
+            if strategy == "delete":
+                await self._steps.drop(thread, lambda steps: steps)
+            else:
+                await self._steps.prune(thread, self._select_older)
 
     # Serialization runs in the caller's thread, so that it does not block the client's shared thread.
 
@@ -274,27 +279,19 @@ class DHTSaver(KeepsValues, BaseCheckpointSaver[str]):
             name for name in steps if self.serde.loads_typed(steps[name].metadata).get("run_id") in runs
         ]
 
-    def _select_for_pruning(self, strategy: str) -> Callable[[Mapping[str, CheckpointStep]], Iterable[str]]:
-        """Returns a function that takes a thread's checkpoints and selects those to delete under this pruning
-        strategy."""
-        if strategy not in ("keep_latest", "delete"):
-            raise ValueError(f"strategy must be 'keep_latest' or 'delete'; got {strategy!r}")
-
-        def older(steps: Mapping[str, CheckpointStep]) -> Iterable[str]:
-            """Selects all checkpoints except the newest and the ancestors that LangGraph needs to rebuild its delta
-            channels."""
-            name = max(steps)
-            metadata = self.serde.loads_typed(steps[name].metadata)
-            missing, kept = {*metadata.get("counters_since_delta_snapshot", ())}, set()
-            while step := steps.get(name):
-                kept.add(name)
-                missing -= step.held.keys()
-                if not missing or step.parent is None:
-                    break
-                name = step.parent
-            return steps.keys() - kept
-
-        return older if strategy == "keep_latest" else lambda steps: steps
+    def _select_older(self, steps: Mapping[str, CheckpointStep]) -> Iterable[str]:
+        """Selects all checkpoints except the newest and the ancestors that LangGraph needs to rebuild its delta
+        channels."""
+        name = max(steps)
+        metadata = self.serde.loads_typed(steps[name].metadata)
+        missing, kept = {*metadata.get("counters_since_delta_snapshot", ())}, set()
+        while step := steps.get(name):
+            kept.add(name)
+            missing -= step.held.keys()
+            if not missing or step.parent is None:
+                break
+            name = step.parent
+        return steps.keys() - kept
 
 
 def _order(write: Write) -> Any:
