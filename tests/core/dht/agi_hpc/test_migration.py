@@ -219,7 +219,7 @@ class Application:
         assert self.source.entries == {}, case
 
 
-STEPS = range(1, 18)
+STEPS = range(1, 24)
 
 
 @pytest.mark.parametrize("clustered", [False, True])
@@ -302,3 +302,11 @@ async def test_a_stale_entry_that_expires_does_not_delete_the_newer_one() -> Non
     source.on_get = lambda key: source.entries.pop(key, None)
     await DataMigrator(HashRing([NODES["b"]]), source, stores={"b": target}).on_node_leave(NODES["a"])
     assert (await target.get("k")).value == b"new"
+
+
+async def test_nothing_moves_between_two_handles_of_one_store() -> None:
+    source, target = Plain(), Plain()
+    target.entries = source.entries
+    await source.put(entry := DHTEntry("k", b"only copy"))
+    assert await DataMigrator(HashRing(), source, stores={"a": target}).on_node_join(NODES["a"]) == 0
+    assert source.entries == {"k": entry}

@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import copy
 import hashlib
+import secrets
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 
@@ -196,6 +197,7 @@ class DataMigrator:
         moved = 0
         async with contextlib.AsyncExitStack() as clients:
             opened: dict[str, StorageBackend] = {}
+            is_source: dict[str, bool] = {}
             async for page in source.pages(self.batch_size):
                 for entry in page:
                     if entry.key.startswith(INTENT_PREFIX):
@@ -209,10 +211,24 @@ class DataMigrator:
                         client = await clients.enter_async_context(DHTClient())
                         await client.connect([node.endpoint])
                         target = opened[node.node_id] = ClusterBackend(client)
-                    if target is not source:
+                    if node.node_id not in is_source:
+                        is_source[node.node_id] = target is source or await _share_data(source, target)
+                    if not is_source[node.node_id]:
                         await _move_one(entry, source, target)
                         moved += 1
         return moved
+
+
+async def _share_data(source: StorageBackend, target: StorageBackend) -> bool:
+    """Whether two objects are handles of one store, such as two clients of a cluster. Moving an entry between them
+    would delete its only copy."""
+    key = INTENT_PREFIX + secrets.token_hex(16)
+    async with asyncio.timeout(STORE_TIMEOUT_S):
+        # The next migration drops it as the intent of a finished move, if this one is interrupted.
+        await _put(source, NewEntry(key, msgspec.msgpack.encode(_Intent(key + "-", b"", b""))))
+        found = await target.get(key)
+        await source.delete(key)
+    return found is not None
 
 
 async def _move_one(entry: DHTEntry, source: StorageBackend, target: StorageBackend) -> None:
