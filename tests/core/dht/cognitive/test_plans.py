@@ -180,6 +180,15 @@ async def test_a_waiting_caller_times_out(cluster: Cluster) -> None:
     assert (await first).goal_text == "plan 1"
 
 
+async def test_a_waiting_caller_outlasts_one_with_a_shorter_timeout(cluster: Cluster) -> None:
+    here, there = PlanCache(await cluster.client()), PlanCache(await cluster.client())
+    first = asyncio.ensure_future(here.get_or_make("r", Maker(seconds=10)))
+    await asyncio.sleep(1)
+    calls = (there.get_or_make("r", Maker(), timeout=timeout) for timeout in (2, 600))
+    hasty, patient = await asyncio.gather(*calls, return_exceptions=True)
+    assert isinstance(hasty, LockHeld) and patient == await first
+
+
 async def test_a_plan_that_cannot_be_stored_is_still_returned(
     client: DHTClient, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -172,7 +172,7 @@ class PlanCache(Generic[V]):
                 outcome = _Outcome(self._codec.encode(found))
             return found
         except DHTError as error:
-            outcome = _Outcome(error=error)
+            outcome = None if error is late else _Outcome(error=error)  # The others have their own timeouts.
             raise
         finally:
             if not turns:
