@@ -6,11 +6,12 @@ import subprocess
 import sys
 
 import numpy
+import pydantic
 import pytest
 from joblib import Memory
 from joblib.memory import JobLibCollisionWarning
 
-from agi.core.dht import InvalidRequest, SyncDHTClient
+from agi.core.dht import InvalidRequest, SyncDHTClient, Unavailable
 from agi.core.dht.integrations import joblib as module
 
 PROGRAM = """
@@ -200,3 +201,32 @@ def test_results_of_earlier_versions_are_found(square, client, prefix):
             client.put(f"{call.rpartition('/')[0]}/{name}", entry.value)
             client.delete(entry.key)
     assert (square(2), square.ran) == (4, [2])
+
+
+def test_only_an_explicit_clear_raises_if_nothing_can_be_deleted(square, monkeypatch):
+    def refuse(*_):
+        raise Unavailable("no quorum")
+
+    assert square(2) == 4
+    monkeypatch.setattr(module.Results, "delete", refuse)
+    square.cache_validation_callback = lambda _: False
+    with pytest.warns(module.CacheWarning, match="was not deleted: no quorum"):
+        assert square(2) == 4
+    with pytest.raises(Unavailable):
+        square.clear(warn=False)
+
+
+def test_a_changed_default_of_a_pydantic_model_is_a_change(client, prefix):
+    module.register(client, prefix=prefix)
+
+    def rate_with(default):
+        class Settings(pydantic.BaseModel):
+            rates: list[float] = [default]
+
+        def rate():
+            return Settings().rates[0]
+
+        cached = Memory("results", backend="dht", verbose=0).cache(rate)
+        return cached.check_call_in_cache(), cached()
+
+    assert [*map(rate_with, (0.1, 0.5, 0.1))] == [(False, 0.1), (False, 0.5), (True, 0.1)]

@@ -6,6 +6,7 @@ import random
 
 import pytest
 from fastmcp import Client, FastMCP
+from fastmcp.server import create_proxy
 from fastmcp.server.context import Context
 from fastmcp.server.middleware.caching import ResponseCachingMiddleware
 from key_value.aio.errors import DeserializationError, InvalidTTLError, StoreConnectionError
@@ -13,6 +14,7 @@ from key_value.aio.stores.memory import MemoryStore
 
 from agi.core.dht import SyncDHTClient
 from agi.core.dht.integrations.keyvalue import DHTKeyValue
+from agi.core.dht.integrations.mcp_servers import places
 
 NAMES = ["a", "a:b", "a%3Ab", "~a", "", " ", "ü/..\0", "a" * 1500, "a" * 1499 + "b", "%", "\n", "\ud800"]
 VALUES = [{}, {"n": 1, "list": [None, 1.5, {"ü": "\0"}]}, {"text": "x" * 9_000_000}]
@@ -133,3 +135,42 @@ async def test_the_state_of_a_process_belongs_to_its_server(client, prefix):
     async with Context(FastMCP("doors")):
         assert await store.delete(name, collection="fastmcp_state")
         assert await store.get(name, collection="fastmcp_state") is None
+
+
+def answering(answer: str) -> FastMCP:
+    server = FastMCP()
+    server.tool(lambda: answer, name="search")
+    return server
+
+
+def mounting(inner: FastMCP, namespace: str | None = None) -> FastMCP:
+    gateway = FastMCP()
+    gateway.mount(inner, namespace)
+    return gateway
+
+
+GATEWAYS = {
+    "mounted": lambda which: mounting(answering(which)),
+    "nested": lambda which: mounting(mounting(answering(which), "inner")),
+    "namespace": lambda which: mounting(answering("same"), which),
+    "proxy": lambda which: create_proxy(answering(which), name="gateway"),
+    "remote proxy": lambda which: create_proxy(f"http://127.0.0.1:1/{which}", name="gateway"),
+    "OpenAPI": lambda which: FastMCP.from_openapi(
+        {
+            "openapi": "3.1.0",
+            "info": {"title": "api", "version": "1"},
+            "servers": [{"url": f"http://127.0.0.1:1/{which}"}],
+            "paths": {},
+        }
+    ),
+}
+
+
+@pytest.mark.parametrize("kind", GATEWAYS)
+async def test_gateways_share_responses_only_if_they_lead_to_the_same_servers(kind):
+    """No gateway connects to its address."""
+    found = []
+    for which in "aab":
+        async with Context(gateway := GATEWAYS[kind](which)):
+            found.append((await places("tools/call", "key"), gateway))
+    assert found[0][0] == found[1][0] != found[2][0]

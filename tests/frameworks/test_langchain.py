@@ -6,6 +6,7 @@ import pickle
 import subprocess
 from datetime import UTC, datetime
 
+import pydantic
 import pytest
 from langchain_core.caches import InMemoryCache
 from langchain_core.language_models import GenericFakeChatModel
@@ -135,3 +136,18 @@ def test_values_expire(client, prefix) -> None:
     store = DHTByteStore(client, prefix=prefix, ttl_seconds=60)
     store.mset([("a", b"1")])
     assert client.get_entry(f"{prefix}a").expires_at
+
+
+def test_a_parsed_model_is_cached_as_a_dict_and_an_unreadable_response_is_not_stored(client, prefix, caplog) -> None:
+    class Answer(pydantic.BaseModel):
+        n: int
+
+    def cached(parsed):
+        answer = ChatGeneration(message=AIMessage("", additional_kwargs={"parsed": parsed}))
+        cache.update("p", "m", [answer])
+        return cache.lookup("p", "m")
+
+    cache = DHTCache(client, prefix=prefix)
+    assert cached(range(3)) is None and not [*client.iterate_keys(prefix)]
+    assert "was not cached: builtins.range is not allowed" in caplog.text
+    assert cached(Answer(n=1))[0].message.additional_kwargs == {"parsed": {"n": 1}}

@@ -119,3 +119,12 @@ def test_results_are_keyed_by_constants_too(client, prefix, task, caplog):
     assert run(meanwhile={"SCALE": 4}) is None and "changed after it was submitted" in caplog.text
     scope["SCALE"] = 3
     assert [run(), run()] == [None, 3]
+
+
+def test_a_hit_does_not_renew_the_ttl(client, prefix, task):
+    memoizer, versions = DHTMemoizer(client, prefix=prefix, ttl_seconds=600), set()
+    for _ in range(2):
+        memoizer.check_memo(task)
+        memoizer.update_memo_result(task, 2)  # As Parsl does, also after a hit.
+        versions.add(client.get_entry(prefix + task["hashsum"]).version)
+    assert len(versions) == 1

@@ -97,6 +97,7 @@ HOLDERS = {
     "function attribute": "def held(): pass\nheld.n = VALUE",
     "overload": "@functools.singledispatch\ndef held(n): pass\nheld.register(int, lambda n: VALUE)",
     "set of functions": "def f(): return held, VALUE\nheld = {f}",
+    "namespace with a function": "held = types.SimpleNamespace(func=lambda: 0, n=VALUE)",
     "mutable": "held = [VALUE]",
 }
 
@@ -191,3 +192,35 @@ def test_the_fingerprint_of_helpers_ignores_libraries_and_state() -> None:
     for held in ("%d", "(1, %d)", "{'f': lambda: %d}", "pathlib.Path('%d')"):
         source = f"import pathlib\nA = {held}\ndef process(): return A"
         assert helpers(source % 1) == helpers(source % 1) != helpers(source % 2)
+
+
+EDITS = {
+    "library's class": ("held = fractions.{}", "Fraction", "Decimal"),
+    "library's function": ("held = statistics.{}", "mean", "median"),
+    "built-in function": ("held = math.{}", "sin", "cos"),
+    "ufunc": ("import numpy\nheld = numpy.{}", "sin", "cos"),
+    "getter": ("held = operator.itemgetter({})", "0", "1"),
+    "enum": ("class held(enum.Enum):\n A = {}", "1", "2"),
+    "struct": ("class held(msgspec.Struct):\n n: int = {}", "1", "2"),
+    "struct's factory": ("class held(msgspec.Struct):\n n: int = msgspec.field(default_factory=lambda: {})", "1", "2"),
+    "parameter names": ("def held({0[0]}, {0[1]}): return {0[0]} - {0[1]}", "ab", "ba"),
+    "partial method": ("class held:\n m = functools.partialmethod(lambda self, n: n, n={})", "1", "2"),
+    "overloaded method": (
+        "class held:\n m = functools.singledispatchmethod(lambda self, n: 0)\n m.register(int, lambda self, n: {})",
+        *"12",
+    ),
+}
+
+
+@pytest.mark.parametrize("edit", EDITS)
+@pytest.mark.parametrize("hashed", [fingerprint, fingerprint_of_helpers])
+def test_both_fingerprints_see_an_edit(edit: str, hashed: Callable[..., str], monkeypatch: pytest.MonkeyPatch) -> None:
+    source, old, new = EDITS[edit]
+
+    def name_with(value: str) -> str:
+        monkeypatch.setitem(sys.modules, "__main__", module := types.ModuleType("__main__"))
+        imports = "import enum, fractions, functools, math, msgspec, operator, statistics"
+        exec(f"{imports}\n{source.format(value)}\ndef process(): return held", vars(module))
+        return hashed(vars(module)["process"])
+
+    assert name_with(old) == name_with(old) != name_with(new)

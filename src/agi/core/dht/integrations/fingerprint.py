@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import argparse
 import dis
+import enum
 import functools
 import hashlib
 import itertools
+import operator
 import pickle
 import sys
 import types
@@ -28,6 +30,8 @@ from agi.core.dht.integrations.application_modules import (
 
 PLAIN = (type(None), bool, int, float, complex, str, bytes, type(...))
 _ADDING = frozenset(("append", "extend", "add"))
+_FIELD_SETTINGS = "default", "default_factory", "annotation", "metadata", "alias", "validation_alias"
+"""The attributes of a Pydantic field that affect an instance's values."""
 _AS_VALUE = ""
 """Stands for any use of a variable other than reading one of its attributes."""
 
@@ -88,7 +92,7 @@ class _Describer:
                 return self._code(value)
             case types.MethodType():
                 return self.describe(value.__func__), self.describe(value.__self__)
-            case functools.partial():
+            case functools.partial() | functools.partialmethod():
                 return self.describe(value.func), self.describe(value.args), self.describe(value.keywords)
             case staticmethod() | classmethod():
                 return self.describe(value.__func__)
@@ -126,9 +130,10 @@ class _Describer:
         attributes = getattr(value, "__dict__", {})
         inner = attributes.get("__wrapped__") or attributes.get("func")
         if isinstance(inner, types.FunctionType):  # Decorators such as `functools.cache` store the function there.
-            return kind, self.describe(inner), *([self._attributes(attributes)] if is_own else [])
+            is_wrapper = "__wrapped__" in attributes and not is_own  # Its other attributes are a library's bookkeeping.
+            return kind, self.describe(inner), *([] if is_wrapper else [self._attributes(attributes)])
         if not self._with_state and not _is_constant(value):
-            return kind
+            return (kind, name) if (name := _name_of(value)) else kind
         pickler = _Pickler()
         try:
             pickler.dump(value)
@@ -170,7 +175,9 @@ class _Describer:
         closed, used = (dict(self._variables(each, references, imported)) for each in (cells, variables))
         more = self._modules(imported)
         attributes = [self._input(each) for name, each in vars(function).items() if name[:2] != "__"]
-        helpers = filter(_is_helper, (*closed.values(), *used.values(), *attributes))
+        helpers = [*filter(_is_helper, (*closed.values(), *used.values(), *attributes))]
+        of_modules = [(name.rpartition(".")[2], each) for name, each in (closed | used).items() if "." in name]
+        helpers += [each for name, each in (*cells.items(), *variables.items(), *of_modules) if _is_alias(name, each)]
         self.has_helpers |= bool(more) or any(id(_unwrap(each)) not in self._roots for each in helpers)
         parts = [*map(self.describe, (code, function.__defaults__, function.__kwdefaults__))]
         parts += [self.describe(each, self.describe) for each in ([*closed.values()], used)]
@@ -203,11 +210,12 @@ class _Describer:
     def _code(self, code: types.CodeType) -> object:
         counts = code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount, code.co_flags
         table = getattr(code, "co_exceptiontable", b"")
-        return counts, code.co_code, table, code.co_names, tuple(map(self.describe, code.co_consts))
+        parameters = code.co_varnames[code.co_posonlyargcount : code.co_argcount + code.co_kwonlyargcount]
+        return counts, parameters, code.co_code, table, code.co_names, tuple(map(self.describe, code.co_consts))
 
     def _members(self, kind: type) -> object:
         wanted = {name: self._input(each) for name, each in [*vars(kind).items()] if _is_member(name, each)}
-        return self.describe(wanted), self.describe(kind.__bases__)
+        return self.describe(wanted | _declared(kind)), self.describe(kind.__bases__)
 
 
 class _Pickler(pickle.Pickler):
@@ -278,6 +286,29 @@ def _is_helper(value: object) -> bool:
     return not isinstance(value, types.ModuleType)
 
 
+def _is_alias(variable: str, value: object) -> bool:
+    """Whether a variable holds a callable under another name, as in `DTYPE = np.float32`. The source of a function that
+    uses the variable then does not say which callable it is."""
+    return callable(value) and _name_of(value) != variable
+
+
+def _name_of(value: object) -> str:
+    """Returns a callable's own name, or an empty string."""
+    name = getattr(value, "__name__", "") if callable(value) else ""
+    return name if isinstance(name, str) else ""
+
+
+def _declared(kind: type) -> dict[str, object]:
+    """Returns what the body of an Enum, a Pydantic model or a msgspec struct declares, which their metaclasses move out
+    of the class's ordinary attributes."""
+    if issubclass(kind, enum.Enum):
+        return {"__members__": {name: each._value_ for name, each in kind.__members__.items()}}
+    fields = {**vars(kind).get("__pydantic_fields__", {}), **vars(kind).get("__private_attributes__", {})}
+    found = {name: [getattr(each, key, None) for key in _FIELD_SETTINGS] for name, each in fields.items()}
+    defaults = [getattr(each, "factory", each) for each in getattr(kind, "__struct_defaults__", ())]
+    return {"__fields__": (found, defaults)} if found or defaults else {}
+
+
 def _is_filled(cell: types.CellType) -> bool:
     return cell != types.CellType()
 
@@ -298,4 +329,6 @@ def _is_constant(value: object) -> bool:
     """Whether an object is immutable, as far as its class shows: such classes define their own hash."""
     if isinstance(value, types.BuiltinFunctionType):  # A bound method, such as `random.random`, has its object's state.
         return isinstance(value.__self__, types.ModuleType)
+    if isinstance(value, operator.itemgetter | operator.attrgetter | operator.methodcaller):
+        return True
     return type(value).__hash__ not in (None, object.__hash__)

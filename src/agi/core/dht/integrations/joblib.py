@@ -207,7 +207,23 @@ def _identify_call(self: Any, /, *args: Any, **kwargs: Any) -> str:
     return f"{arguments}/{source}{helpers}"
 
 
+_is_cached = MemorizedFunc._is_in_cache_and_valid
+
+
+def _is_cached_and_valid(self: Any, call_id: Sequence[str]) -> bool:
+    """Keeps a failure to delete an outdated result from failing the call. A backend cannot tell that from an explicit
+    `clear()`, which must raise."""
+    try:
+        return bool(_is_cached(self, call_id))
+    except DHTError as error:
+        if not isinstance(self.store_backend, DHTStoreBackend):
+            raise
+        warnings.warn(f"an outdated result was not deleted: {error}", CacheWarning, stacklevel=2)
+        return False
+
+
 MemorizedFunc._get_args_id = _identify_call
+MemorizedFunc._is_in_cache_and_valid = _is_cached_and_valid
 
 
 class _File(io.BytesIO):

@@ -35,6 +35,7 @@ from agi.core.dht.client.api.large_values import LargeValues
 from agi.core.dht.client.api.multi_key import stored_values
 from agi.core.dht.client.api.parts import PartsStore
 from agi.core.dht.client.api.scan import next_entries, next_keys, start_scan
+from agi.core.dht.client.core.base import new_op
 from agi.core.dht.errors import (
     AccessDenied,
     BatchError,
@@ -48,6 +49,7 @@ from agi.core.dht.parts import is_inner, parts_below, parts_of
 from agi.core.dht.parts.escaping import part
 from agi.core.dht.parts.large import MARK, is_collectable
 from agi.core.dht.parts.reserved import RESERVED_PREFIXES, is_internal, reserved_overlap
+from agi.core.dht.protocol.registers.consensus import IF_VERSION, TOUCH
 from agi.core.dht.runtime.retry import is_retryable, retry_until_known
 from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.types import SCAN_LIMIT_MAX, VALUE_BYTES_MAX, Entry
@@ -259,6 +261,23 @@ class OwnKeys:
         """Resets a value's TTL."""
         key = await self.start() + name
         await self.call_with_retries(lambda client, timeout: client.touch(key, ttl_seconds, timeout=timeout))
+
+    async def touch_unchanged(self, entry: Entry, ttl_seconds: float) -> None:
+        """Resets the TTL of an entry that was read, unless it has been written since."""
+        key = await self.start() + entry.key
+
+        async def attempt(client: DHTClient, timeout: float | None) -> None:
+            op = new_op(key, TOUCH, ttl_seconds)
+            op.condition, op.version = IF_VERSION, entry.version
+            try:
+                await core_of(client).execute(op, timeout)
+            except InvalidRequest as error:
+                if type(error) is not InvalidRequest:  # As in `DHTClient.touch`, this class means a chunked value.
+                    raise
+                await LargeValues(client).touch(key, ttl_seconds, timeout, entry.version)
+
+        with contextlib.suppress(VersionConflict):
+            await self.call_with_retries(attempt)
 
     async def renew(self, page: Iterable[Entry], until_ms: float) -> None:
         """Resets the TTL of the entries in a page of `iterate_stored`, except those that expire after `until_ms`."""

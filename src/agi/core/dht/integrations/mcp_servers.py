@@ -6,11 +6,13 @@ same in every server. Two servers would read each other's entries, so these coll
 
 from __future__ import annotations
 
+import inspect
 import re
 import sys
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from agi.core.dht.integrations.application_modules import is_application_module
 from agi.core.dht.integrations.fingerprint import fingerprint
 
 ANSWERS = {"tools/list", "tools/call", "resources/list", "resources/read", "prompts/list", "prompts/get"}
@@ -31,7 +33,7 @@ async def places(collection: str, key: str) -> list[str]:
     server = _server()
     if server is None:
         return [collection]
-    name = "" if _NO_NAME.fullmatch(server.name) else server.name
+    name = _name(server)
     if collection == STATE:
         return [f"{collection}@{name}", collection] if name else [collection]
     if server not in _answers:
@@ -48,11 +50,29 @@ def _server() -> Any:
         return None
 
 
-async def _functions(server: Any) -> list[Any]:
-    """Returns the functions behind a server's tools, resources and prompts. They distinguish servers that have the same
-    name but different code."""
-    provider = getattr(server, "local_provider", None)
-    if provider is None:  # Older FastMCP versions have no local provider.
+async def _functions(provider: Any) -> list[Any]:
+    """Returns what distinguishes a server, or one of its providers, from others of the same name: the functions behind
+    its tools, resources and prompts, including mounted ones, and the addresses that it forwards to."""
+    if hasattr(provider, "providers"):
+        return [each for inner in provider.providers for each in await _functions(inner)]
+    if hasattr(provider, "_inner"):  # It is mounted with a namespace or other names.
+        return [*provider.transforms, *await _functions(provider._inner)]
+    if hasattr(provider, "client_factory"):  # A proxy. Creating a client does not connect it.
+        client = provider.client_factory()
+        provider = (await client if inspect.isawaitable(client) else client).transport
+        if not hasattr(provider, "server"):
+            return [repr(provider), getattr(provider, "env", None), getattr(provider, "cwd", None)]
+    if is_application_module(type(provider).__module__):
+        return [provider]
+    if (server := getattr(provider, "server", None)) is not None:
+        return [_name(server), *await _functions(server)]
+    if not hasattr(provider, "list_resource_templates"):  # Older FastMCP versions have no providers.
         return []
     lists = provider.list_tools, provider.list_resources, provider.list_resource_templates, provider.list_prompts
-    return [getattr(each, "fn", each.name) for listed in lists for each in await listed()]
+    found = [getattr(each, "fn", each.name) for listed in lists for each in await listed()]
+    url = getattr(getattr(provider, "_client", None), "base_url", None)  # That of an OpenAPI server.
+    return found if url is None else [str(url), *found]
+
+
+def _name(server: Any) -> str:
+    return "" if _NO_NAME.fullmatch(server.name) else str(server.name)

@@ -23,6 +23,9 @@ with needs("parsl"):
 
 SUBMITTED = "dht_submitted"
 """The entry of a task's record that holds its functions, and their fingerprint when the task was submitted."""
+HIT = "dht_hit"
+"""The entry that says whether a task's result came from the cache. Parsl offers such a result for storing too, which
+would renew its TTL."""
 
 
 class DHTMemoizer(CachesValues, Memoizer):
@@ -46,7 +49,7 @@ class DHTMemoizer(CachesValues, Memoizer):
         self._shared_client.open()
 
     def check_memo(self, task: TaskRecord) -> Future[Any] | None:
-        task["hashsum"] = None
+        task["hashsum"], task[HIT] = None, False
         if not task["memoize"]:
             return None
         with harmless(f"the app {task['func_name']} runs, since its result cannot be read"):
@@ -57,11 +60,12 @@ class DHTMemoizer(CachesValues, Memoizer):
             if value := self._wait(self._keys.get_many([name])).get(name):
                 found: Future[Any] = Future()
                 found.set_result(pickle.loads(value))
+                task[HIT] = True
                 return found
         return None
 
     def update_memo_result(self, task: TaskRecord, r: Any) -> None:
-        if not task.get("hashsum"):
+        if not task.get("hashsum") or task.get(HIT):
             return
         with harmless(f"a result of the app {task['func_name']} was not stored"):
             functions, before = task.pop(SUBMITTED, ((), None))

@@ -534,14 +534,16 @@ class LargeValues:
         except _Refused as refused:
             raise refused.args[0] from None
 
-    async def touch(self, key: str, ttl_seconds: float | timedelta | None, timeout: float | None) -> bool:
+    async def touch(
+        self, key: str, ttl_seconds: float | timedelta | None, timeout: float | None, if_version: int | None = None
+    ) -> bool:
         """Extends a chunked value's TTL. Chunks that would expire too early are copied, because concurrent calls that
         changed their TTLs in place could leave some of them short. The copies need no TTL, so this happens once."""
         has_written = False
 
         async def attempt(entry: Entry | None, terms: WriteTerms) -> bool:
             nonlocal has_written
-            if entry is None:
+            if entry is None or if_version not in (None, entry.version):
                 return False
             chunks = chunks_of(key, entry.value)
             first = await self._core.read_entry(chunks[0], Consistency.QUORUM, timeout) if chunks else None

@@ -22,9 +22,10 @@ from agi.core.dht.types import encode_key
 with needs("langchain"):
     from langchain_core import messages
     from langchain_core.caches import RETURN_VAL_TYPE, BaseCache
-    from langchain_core.load import dumps, loads
+    from langchain_core.load import Serializable, dumps, loads
     from langchain_core.outputs import ChatGeneration, ChatGenerationChunk, Generation, GenerationChunk
     from langchain_core.stores import BaseStore
+    from pydantic import BaseModel
 
 warnings.filterwarnings("ignore", "The function `loads` is in beta", module=__name__)  # Users cannot act on it.
 
@@ -42,7 +43,7 @@ ANSWERS: list[Any] = [
 """The allowlist of classes that may be deserialized from the cluster."""
 VALUES = {
     *(("datetime", name) for name in ("date", "datetime", "time", "timedelta", "timezone")),
-    *(("builtins", name) for name in ("set", "frozenset", "bytearray", "complex")),
+    *(("builtins", name) for name in ("dict", "set", "frozenset", "bytearray", "complex")),
     *(("uuid", "UUID"), ("decimal", "Decimal"), ("langchain_core.messages.base", "TextAccessor")),
 }
 """The allowlist of types that may be nested in a response."""
@@ -200,6 +201,16 @@ def _safe_prefix(key: str) -> str:
     return SURROGATES.split(key[:PREFIX_CHARS])[0]
 
 
+class _Pickler(pickle.Pickler):
+    """Stores an application's Pydantic models as dicts, because their classes are not allowlisted. LangChain's parser
+    for structured output accepts both."""
+
+    def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, BaseModel) and not isinstance(value, Serializable):
+            return dict, (value.model_dump(mode="json", by_alias=True),)
+        return NotImplemented
+
+
 class _RestrictedUnpickler(pickle.Unpickler):
     """A restricted unpickler that constructs only allowlisted classes."""
 
@@ -214,7 +225,10 @@ def _serialize(answers: list[Generation]) -> bytes:
         text: str = dumps(answers)
         if "not_implemented" not in text:
             return text.encode()
-    return PICKLED + pickle.dumps(answers)
+    _Pickler(data := io.BytesIO()).dump(answers)
+    value = PICKLED + data.getvalue()
+    _deserialize(value)  # Raises if no lookup could read it.
+    return value
 
 
 def _deserialize(value: bytes) -> list[Generation]:
