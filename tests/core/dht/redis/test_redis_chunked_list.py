@@ -16,6 +16,7 @@ from agi.core.dht.parts.redis_lists import CHUNK_PREFIX
 from agi.core.dht.protocol.formats.chunked_list import MEMBERS
 from agi.core.dht.redis.commands.dispatch import run
 from agi.core.dht.redis.datatypes import multi_key, stream_pending
+from agi.core.dht.redis.engine import chunks
 from agi.core.dht.redis.engine.chunks import ChunkStore
 from agi.core.dht.redis.engine.executor import STEP_S
 from agi.core.dht.redis.model import chunked_list
@@ -236,17 +237,18 @@ async def test_chunks_of_a_rejected_write_are_deleted(monkeypatch: pytest.Monkey
 
 async def test_rename_counts_a_list_exactly_and_gets_the_time_to_copy_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(multi_key, "CHUNKS_BYTES_MAX", 5 << 20)
-    shrink = ChunkStore.shrink
+    put_parts = chunks.put_parts
 
-    async def slow(*args: Any) -> None:
-        await asyncio.sleep(2 * STEP_S)
-        await shrink(*args)
+    async def slow(client: Any, parts: dict[str, bytes]) -> None:
+        assert len(parts) == 1, "heartbeats would queue behind a larger request"
+        await asyncio.sleep(STEP_S)
+        await put_parts(client, parts)
 
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
         await run(ask.session, "RPUSH", [b"RPUSH", b"a", *[bytes(1 << 16)] * 79])
         with monkeypatch.context() as patch:
-            patch.setattr(ChunkStore, "shrink", slow)
+            patch.setattr(chunks, "put_parts", slow)
             assert await ask("RENAME a b") and await ask("LLEN b") == 79
         await run(ask.session, "RPUSH", [b"RPUSH", b"b", *[bytes(1 << 16)] * 2])
         await quiet(ask)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Any, TypeVar
 
@@ -24,6 +24,7 @@ from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, ChunksMissing, Ne
 from agi.core.dht.redis.model.item import Item
 from agi.core.dht.redis.model.values import Stream, dump, load, sequences_in
 from agi.core.dht.redis.resp.replies import error_of
+from agi.core.dht.transactions.attempt import BULK_WINDOW_SIZE
 from agi.core.dht.types import VALUE_BYTES_MAX, Consistency
 
 _log = structlog.get_logger("agi.core.dht.redis.engine.chunks")
@@ -84,6 +85,18 @@ def new_chunks(value: Any) -> list[NewChunks]:
 async def put_parts(client: DHTClient, parts: dict[str, bytes]) -> None:
     """Stores chunks or tree nodes at QUORUM or above, like the manifest that will reference them."""
     await client.put_many(parts, consistency=max(Consistency.QUORUM, core_of(client).level(BatchKind.PUT, None)))
+
+
+def _windows(parts: dict[str, bytes]) -> Iterator[dict[str, bytes]]:
+    """Splits chunks into requests that are small enough for a transaction's heartbeats to queue behind (X14)."""
+    window: dict[str, bytes] = {}
+    size = 0
+    for key, part in parts.items():
+        if window and size + len(part) > BULK_WINDOW_SIZE:
+            yield window
+            window, size = {}, 0
+        window[key], size = part, size + len(part)
+    yield window
 
 
 class ChunkStore:
@@ -217,7 +230,8 @@ class ChunkStore:
         packed = {key: each for made in new for key, each in made.packed.items()}
         if any(len(chunk) > VALUE_BYTES_MAX for chunk in packed.values()):
             raise MEMBER_TOO_LARGE
-        await put_parts(await self._own(), {chunks_under(name) + key.hex(): each for key, each in packed.items()})
+        for window in _windows({chunks_under(name) + key.hex(): each for key, each in packed.items()}):
+            await put_parts(await self._own(), window)
         CHUNK_CACHE.add(packed)
         return new
 

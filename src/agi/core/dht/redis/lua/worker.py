@@ -428,7 +428,7 @@ class _Script:
             return _integer(value)
         if not is_table(value):
             return value if isinstance(value, bytes) else None
-        pairs = dict(value.items())  # Replies ignore metatables.
+        pairs: Any = dict(value.items())  # Replies ignore metatables.
         if isinstance(error := pairs.get(b"err"), bytes):
             return RedisError(_text(error))
         if isinstance(status := pairs.get(b"ok"), bytes):
