@@ -201,6 +201,16 @@ def test_expiry_reads_are_rescheduled_after_a_fast_clock_is_corrected(told: Told
     assert told.reconciler.to_read(9) == [KEY]
 
 
+def test_a_clock_that_is_far_ahead_does_not_postpone_an_expiry(told: Told) -> None:
+    record = _put(1, expires_ms=10_000)
+    told.report("ab", record)
+    for now_ms in (3_600_000, 3_601_000):
+        told.reconciler.expired(now_ms, 0.0)
+    told.reconciler.settled(KEY, record, 1.0)
+    told.reconciler.expired(3_612_000, 12.0)
+    assert told.reconciler.to_read(12) == [KEY]
+
+
 def test_expired_key_that_awaits_its_read_is_rescheduled_ever_less_often(
     told: Told, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -209,7 +219,7 @@ def test_expired_key_that_awaits_its_read_is_rescheduled_ever_less_often(
     monkeypatch.setattr(heapq, "heappush", pushes := Mock(wraps=heapq.heappush))
     for turn in range(100):
         told.reconciler.expired(10_000 + turn * EXPIRED_REREAD_MS, 0.0)
-    assert pushes.call_count == 8 and told.reconciler.to_read(0) == [KEY]
+    assert pushes.call_count == 10 and told.reconciler.to_read(0) == [KEY]
     told.reconciler.settled(KEY, record, 1.0)
     told.reconciler.expired(10_000 + 200 * EXPIRED_REREAD_MS, 2.0)
     assert told.reconciler.to_read(2) == [KEY], "it was still live"
