@@ -107,7 +107,8 @@ dht:
     path: "./dht-data/{node_id}"
 
     # The memory for cached records and blocks of the RocksDB store. (integer, 8 to 1048576) [MiB]
-    cache_size_mb: 64
+    # Unless it is set, it is lower on a machine with little memory.
+    # cache_size_mb: 64
 
     # The memory limit for records with backend: memory or redis. Above it, writes fail with StorageFull, but reads
     # and deletes still work. auto: half of the machine's or container's memory. RocksDB ignores it. (auto or integer,
@@ -249,7 +250,8 @@ dht:
 
     # The limit on the keys and values of a node's in-flight requests. Above it, new requests fail with Overloaded.
     # (integer, 16 to 65536) [MiB]
-    pending_bytes_max_mb: 256
+    # Unless it is set, it is lower on a machine with little memory.
+    # pending_bytes_max_mb: 256
 
     # The target queueing delay for admission control. If the delay stays above it for this long, the node rejects new
     # requests (Overloaded) until the queue drains. 4,096 keys may always wait. (integer, 10 to 60000) [ms]
@@ -319,7 +321,8 @@ dht:
     # The limit on the hints that a node keeps for one down node, in memory and in its store. Above it, the oldest are
     # dropped. A hint uses its key, its record and 400 bytes, so the limit covers an outage of bytes_max / (missed
     # writes per second x hint size) seconds. 0: no hints. (integer, 0 to 65536) [MiB for each absent node]
-    bytes_max_mb: 128
+    # Unless it is set, it is lower on a machine with little memory.
+    # bytes_max_mb: 128
 
     # How long a node keeps a hint for a down node. (integer, 1 to 2592000) [s]
     age_max_s: 10800
@@ -394,7 +397,8 @@ dht:
   search:
     # The memory limit for this node's vector indexes. Above it, the node refuses searches of the growing collection,
     # but still accepts its writes. (integer, 1 to 16777216) [MiB]
-    memory_max_mb: 1024
+    # Unless it is set, it is lower on a machine with little memory.
+    # memory_max_mb: 1024
 
   # The audit log of client activity (docs/encryption-and-audit.md).
   audit:
@@ -424,8 +428,8 @@ dht:
     # to it. 0: leave the file to a tool such as logrotate. (integer, 0 to 65536) [MiB]
     log_file_mb: 256
 
-    # A request that took this node at least this long is logged with its correlation id. The node does not see gets
-    # and puts that a Python client sends to replicas directly. 0: log none. (integer, 0 to 600000) [ms]
+    # A plain get, put or delete that took this node at least this long is logged with its correlation id. The node
+    # does not see those that a Python client sends to replicas directly. 0: log none. (integer, 0 to 600000) [ms]
     slow_request_ms: 500
 
     # Whether to export the node's trace spans to the OpenTelemetry collector at OTEL_EXPORTER_OTLP_ENDPOINT. This

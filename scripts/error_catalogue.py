@@ -58,7 +58,7 @@ _REMEDIES = {
     "ConfigError": "Fix it at the source that the message names. `agi-dht config show` prints all settings.",
     "Unavailable": "`agi-dht status` names the missing nodes: start them.",
     "NotReady": "Wait. The node's log and `/readyz` say what it is waiting for.",
-    "OlderNode": "Finish the upgrade: `agi-dht status` shows the version of each node. "
+    "OlderNode": "Finish the upgrade: `agi-dht top` shows the version of each node. "
     "In a search it has the codes and status of `ProtocolMismatch`, and in `spread` those of `ChangeRefused`.",
     "Overloaded": "Reduce concurrency, batch your keys, or add nodes.",
     "Truncated": "Over gRPC, read these keys in a second call.",

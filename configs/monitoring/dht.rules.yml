@@ -128,7 +128,7 @@ groups:
           runbook: *runbook
       - alert: DhtChangeStuck
         expr: |
-          min by (job) (dht_change_under_way) == 1
+          min by (job) (min_over_time(dht_change_under_way[30m])) == 1
             and sum by (job) (increase(dht_migration_keys_total[30m])) == 0
         for: 5m
         labels: {severity: warning}

@@ -470,6 +470,7 @@ class NodeStatistics(TypedDict, total=False):
     version: str
     """The version of the node's program."""
     ready: bool
+    serves: bool
     waiting_for: str
     missing: list[str]
     """Up to 16 reasons why the cluster is under-replicated."""

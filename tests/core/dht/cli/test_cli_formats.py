@@ -237,3 +237,12 @@ def test_read_ahead_is_bounded(begin: bytes, row: bytes) -> None:
     items = load._from_file(io.BufferedReader(stream), "f", Columns("key", "value", "", len, float), None)
     assert [next(items).key for _ in range(60_000)][-1] == "59999"
     assert stream.given < 60_000 * len(row % 59_999) + 4 * formats.OBJECT_MAX
+
+
+def test_field_names_are_matched_as_words() -> None:
+    assert read(b"User ID,value,settlement_date\n7,v,today\n", key="user-id") == [("7", b"v", None)]
+
+
+def test_an_expiry_in_seconds_is_refused() -> None:
+    with pytest.raises(InvalidRequest, match="looks like seconds"):
+        read(b"key,value,expires_at\na,v,%d\n" % (NOW + 3600))

@@ -520,6 +520,19 @@ def test_watch_prints_current_values_and_then_each_change(dht: Any, helpers: Any
     assert dht("watch", "p" * 1025).code == InvalidKey.exit_code
 
 
+def test_watch_prints_a_change_that_arrives_among_the_current_values(dht: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    watch = SyncDHTClient.watch
+
+    def after_a_change(client: SyncDHTClient, **options: Any) -> Any:
+        time.sleep(0.05)  # noqa: TID251  # Versions count milliseconds.
+        client.put("early:b", b"new")
+        return watch(client, **options)
+
+    dht("put", "early:a", "old")
+    monkeypatch.setattr(SyncDHTClient, "watch", after_a_change)
+    assert dht("watch", "early:", "--new", "--limit", "1") == (0, b"early:b\tnew\n", "")
+
+
 def test_watch_waits_for_one_change(dht: Any, helpers: Any, cluster: Any) -> None:
     dht("put", "turn:1", "ann")
     with subprocess.Popen(

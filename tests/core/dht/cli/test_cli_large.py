@@ -89,6 +89,7 @@ def test_load_streams_large_values(
         (["put", "big:k"], b"1", b"2"),
         (["cas", "big:k", "--absent"], b"1", b"2"),
         (["load", "-"], b"key,value\nbig:k,1", b"2\n"),
+        (["queue", "paused-pipe", "--add", "-"], b"1", b"2\n"),
     ],
 )
 def test_a_pause_is_not_the_end_of_a_non_blocking_pipe(
@@ -111,7 +112,12 @@ def test_a_pause_is_not_the_end_of_a_non_blocking_pipe(
         monkeypatch.setattr(sys, "stdin", stdin)
         monkeypatch.setattr(files, "select", type("Select", (), {"select": send_the_rest}))
         assert cli.main([*arguments, "--connect", cluster.connect]) == 0
-    assert client.get("big:k") == b"12"
+    if arguments[0] == "queue":
+        job = client.queue("paused-pipe").take(timeout=10)
+        job.done()
+        assert job.body == b"12"
+    else:
+        assert client.get("big:k") == b"12"
 
 
 @pytest.mark.posix

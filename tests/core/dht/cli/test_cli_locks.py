@@ -280,6 +280,12 @@ def test_signal_is_forwarded_to_the_children_of_the_command(helpers: Any, cluste
         assert child.communicate(timeout=10)[0] == b"" and child.returncode == 128 + number
 
 
+def test_a_killed_script_keeps_the_lock_until_its_program_has_exited(tmp_path: Path) -> None:
+    saved = tmp_path / "saved"
+    result = subprocesses.run(["sh", "-c", f"(sleep 0.3; touch {saved}) & kill $$"], os.environ, lambda: True, 1.0)
+    assert result == (-signal.SIGTERM, True) and saved.exists()
+
+
 def test_ignored_signals_are_not_forwarded(helpers: Any, cluster: Any) -> None:
     """This is the case under nohup."""
     program = "import sys; print('ready', flush=True); sys.stdin.readline(); print('done', flush=True)"

@@ -25,6 +25,7 @@ from agi.core.dht import DHTClient, SyncDHTClient, errors, system
 from agi.core.dht.backup import merge
 from agi.core.dht.backup.directory import BackupDirectory
 from agi.core.dht.backup.reader import OpenDatabases, open_snapshot
+from agi.core.dht.cli import node_queries
 from agi.core.dht.client.api import restore, snapshots
 from agi.core.dht.client.api.snapshots import list_snapshots
 from agi.core.dht.client.cluster.connections import Connections
@@ -393,7 +394,7 @@ async def test_only_admins_take_snapshots_and_roles_are_restored(tmp_path, nodes
         await admin.put_many(DATA)
         with pytest.raises(errors.AccessDenied):
             await writer.snapshot()
-        for what in ("snapshot_read", "restore", "restore_records", "snapshot@n0", "status@n0", "surviving_keys"):
+        for what in ("snapshot_read", "restore", "restore_records", "snapshot@n0", "restore@n0", "surviving_keys"):
             with pytest.raises(errors.AccessDenied):
                 await writer._core.live().query("n0", what)
         await admin.snapshot(tmp_path / "backup", max_pause=5)
@@ -546,6 +547,25 @@ async def restored(command, backup, state, keys):
         return await (await alone.client(timeout=30)).get_many(keys)
 
 
+async def test_status_asks_through_the_one_node_that_it_reaches(nodes_on_disk, command):
+    query = node_queries._query
+    async with nodes_on_disk(3) as cluster, nodes_on_disk(1) as other:
+        other.node(0).node_id = "stranger"
+
+        async def only_n0(address, *arguments):
+            return (
+                errors.ConnectFailed("no route")
+                if address in cluster.addresses[1:]
+                else await query(address, *arguments)
+            )
+
+        with mock.patch.object(node_queries, "_query", only_n0):
+            run = await command("status", "--json", on=cluster)
+        assert (run.code, run.json["failures_tolerated"]) == (0, 1)
+        run = await command("status", "--connect", f"{cluster.addresses[0]},{other.addresses[0]}")
+        assert run.code != 0 and "belongs to a different cluster" in run.text + run.err
+
+
 async def test_one_forwarded_port_is_enough(tmp_path, nodes_on_disk, command):
     find, answer = Connections._find, Queries._try_answer
 
@@ -572,6 +592,7 @@ async def test_one_forwarded_port_is_enough(tmp_path, nodes_on_disk, command):
             await until(lambda: source.node(0).snapshots._barrier.ended.is_set())
             run = await command("snapshot", "--to", backup, "--max-pause", 5, "--json", on=source)
             assert run.json["absent"] == {}
+            assert (await command("top", "--once", "--json", on=source)).json["unanswered"] == []
             with mock.patch.object(target.stores[1], "sealing", dict):
                 refused(await command(*restoring, on=target), errors.KeyFileUnusable, "n1 would store it as plaintext")
             assert (await command(*restoring, on=target)).code == 0

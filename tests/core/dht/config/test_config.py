@@ -645,13 +645,16 @@ def test_the_example_has_every_setting_with_its_default() -> None:
     path = REPOSITORY / "configs/dht_config.yaml"
     config = load_config(path, {}, {})
     assert config == Config()
-    assert list(config.sources) == list(KNOBS)
+    source = "".join(each.read_text("utf-8") for each in (REPOSITORY / "src").rglob("*.py"))
+    scaled = set(re.findall(r'bytes_max\("(dht[\w.]+)"\)', source))
+    assert scaled and list(config.sources) == [name for name in KNOBS if name not in scaled]
+    assert all(f"# {name.rpartition('.')[2]}: " in path.read_text("utf-8") for name in scaled)
     lines = path.read_text(encoding="utf-8").splitlines()
     for key, source in config.sources.items():
         assert lines[int(source.rpartition(":")[2]) - 1].strip().startswith(f"{key.rpartition('.')[2]}:")
     # A plain YAML parser reads the same values, so no value needs more quotes.
     for group, settings in yaml.safe_load("\n".join(lines))["dht"].items():
-        for name, value in settings.items():
+        for name, value in (settings or {}).items():
             key = f"dht.{group}.{name}"
             assert load_config(None, {}, {key: value}).value(key) == Config().value(key)
 

@@ -5,10 +5,19 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from cluster import Cluster
 
 from agi.core.dht.cli.commands import top
-from agi.core.dht.observability.cluster_state import backlog, headline, remedies, summarize, verdict_of
+from agi.core.dht.observability.cluster_state import (
+    backlog,
+    headline,
+    remedies,
+    summarize,
+    summarize_topology,
+    verdict_of,
+)
 from agi.core.dht.observability.latencies import quantile
+from agi.core.dht.replica.sweeper import Sweeper
 from agi.core.dht.types import NOWHERE
 
 
@@ -112,3 +121,14 @@ def test_the_backlog_is_reported_only_when_something_is_wrong() -> None:
         "b is slowing writes, until its garbage collection has caught up",
         "c has overdue background work: rounds by 120 min (agi-dht docs operations)",
     ]
+
+
+async def test_connected_nodes_that_cannot_store_writes_count_as_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+    away: set[Sweeper] = set()
+    monkeypatch.setattr(Sweeper, "store_away", property(lambda sweeper: "its store is away" * (sweeper in away)))
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        for i, expected in enumerate(("failure cannot be tolerated", "some keys cannot be read or written")):
+            away.add(cluster.node(i).sweeper)
+            summary = summarize_topology(await client.topology(), await client.stats())
+            assert expected in verdict_of(summary).text and not summary["whole"]

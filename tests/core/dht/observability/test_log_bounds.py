@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
+from agi.core.dht import system
 from agi.core.dht.observability import log_rotation
 from agi.core.dht.observability.audit import AuditLog
 from agi.core.dht.observability.log_rotation import MovedFile
@@ -62,3 +63,12 @@ def test_every_deleted_audit_file_is_reported(tmp_path: Path) -> None:
     log.close()
     deleted = seen - {path.name for path in tmp_path.iterdir()}
     assert deleted and deleted == {each["file"] for each in events if each["event"] == "audit_file_deleted"}
+
+
+@pytest.mark.posix
+def test_a_file_is_trimmed_by_one_node_at_a_time(tmp_path: Path) -> None:
+    line = Renderer(render_json)(None, "info", {"event": "said"})
+    with (tmp_path / "log").open("ab") as trimming:
+        system.lock_descriptor(trimming.fileno())
+        assert write_and_trim(tmp_path / "log", [line] * 200) == 200 * len(line) > LIMIT
+    assert write_and_trim(tmp_path / "log", [line]) <= LIMIT

@@ -12,6 +12,7 @@ both resume together.
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import signal
 import subprocess
@@ -28,6 +29,7 @@ POLL_S = 0.05
 KILLED_S = 1.0
 """How long to wait for the child command's process group to disappear after SIGKILL. Unreaped zombies would otherwise
 make the wait endless."""
+NOTE_S = 2.0
 FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGTSTP, *system.WARNINGS)
 _WANT_TERMINAL = (signal.SIGTTIN, signal.SIGTTOU)
 
@@ -45,6 +47,9 @@ def run(
 ) -> CommandResult:
     """Runs a command, forwarding this process's signals to the command's process group.
 
+    If a signal kills the command, the call also waits for the rest of its group: a script dies at once, while the
+    program that it started may still be saving its state.
+
     If `allowed` returns False or an exception occurs, the group gets SIGTERM, then SIGKILL after `grace_s`, and the
     call returns once the group is empty. Processes that have left the group are out of reach. Raises OSError.
     """
@@ -55,7 +60,9 @@ def run(
         exited = False
         try:
             group.begin(child.pid)
-            exited = _wait_while_allowed(child, terminal, allowed)
+            exited = _wait_while_allowed(child, terminal, allowed) and (
+                child.returncode >= 0 or _drain_while_allowed(group, allowed)
+            )
         finally:
             try:
                 if not exited:
@@ -79,6 +86,20 @@ def _wait_while_allowed(child: subprocess.Popen[bytes], terminal: _Terminal, all
         terminal.follow(child.pid, allowed)
 
 
+def _drain_while_allowed(group: _ProcessGroup, allowed: Callable[[], bool]) -> bool:
+    """Like `_wait_while_allowed`, for the processes that outlive their group's leader."""
+    note_at = time.monotonic() + NOTE_S
+    while group.is_running():
+        if not allowed():
+            return False
+        if time.monotonic() > note_at:
+            note_at = math.inf
+            with contextlib.suppress(OSError):  # stderr may be closed.
+                output.note(f"waiting for the rest of the command's process group, {group.number}")
+        threading.Event().wait(4 * POLL_S)
+    return True
+
+
 class _ProcessGroup:
     """The process group in which a child command runs, so that signals reach the command and all its descendants."""
 
@@ -99,6 +120,14 @@ class _ProcessGroup:
         except PermissionError as error:
             with contextlib.suppress(OSError):  # stderr may be closed.
                 output.note(f"error: {signal.Signals(number).name} cannot be sent to the command: {error.strerror}")
+
+    def is_running(self) -> bool:
+        """Whether the group has a process that can be signalled, other than a zombie."""
+        try:
+            system.signal_group(self.number, 0)
+        except (ProcessLookupError, PermissionError):
+            return False
+        return not system.only_zombies(self.number)
 
     def end(self, child: subprocess.Popen[bytes], grace_s: float) -> None:
         """Terminates the group that `child` leads, and waits until it is empty."""

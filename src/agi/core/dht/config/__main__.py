@@ -124,6 +124,10 @@ def docs() -> str:
     return "\n".join(lines).rstrip("\n") + "\n"
 
 
+_SCALED = ("hints.bytes_max_mb", "requests.pending_bytes_max_mb", "search.memory_max_mb", "storage.cache_size_mb")
+"""The limits that `Config.bytes_max` scales. The example must not set them."""
+
+
 def example() -> str:
     lines = [
         "# All settings with their defaults. docs/configuration.md explains the trade-offs.",
@@ -137,7 +141,9 @@ def example() -> str:
             unit = f" [{row.unit}]" if row.unit else ""
             comment = f"{row.doc} ({row.kind.accepts}){unit}".replace("`", "")
             lines += [f"    # {line}" for line in textwrap.wrap(comment, 112, break_on_hyphens=False)]
-            lines += [f"    {name}: {_default(group, name)}", ""]
+            if f"{group}.{name}" in _SCALED:
+                lines += ["    # Unless it is set, it is lower on a machine with little memory."]
+            lines += [f"    {'# ' * (f'{group}.{name}' in _SCALED)}{name}: {_default(group, name)}", ""]
         lines.pop()
     return "\n".join(lines) + "\n"
 

@@ -595,8 +595,8 @@ class ObservabilityConfig:
     slow_request_ms: int = knob(
         500,
         integer(0, 600_000),
-        "A request that took this node at least this long is logged with its correlation id. The node does not see "
-        "gets and puts that a Python client sends to replicas directly. 0: log none.",
+        "A plain get, put or delete that took this node at least this long is logged with its correlation id. The "
+        "node does not see those that a Python client sends to replicas directly. 0: log none.",
         unit="ms",
         more="fewer slow requests are logged",
         less="the log grows faster",

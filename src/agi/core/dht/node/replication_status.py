@@ -44,6 +44,8 @@ def _reasons(node: NodeComponents) -> Iterator[str]:
     if topology is None:
         yield node.waiting_for
         return
+    if node.write_trouble:
+        yield f"{node.node_id} cannot store writes: {node.write_trouble}"
     if topology.in_transition:
         yield f"a membership change is in progress: {topology.note}"
     for name, peer in sorted(node.peers.all.items()):

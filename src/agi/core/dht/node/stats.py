@@ -79,6 +79,7 @@ class NodeStats:
             "version": program_version(),
             "ready": not node.waiting_for,
             "waiting_for": node.waiting_for,
+            "serves": not node.write_trouble,
             "missing": reasons[:REASONS_MAX],
             "missing_more": max(0, len(reasons) - REASONS_MAX),
             "failures_tolerated": node.failures_tolerated,

@@ -14,9 +14,10 @@ from typing import Any, NamedTuple
 
 from agi.core.dht.observability.humanize import left_text, repair_text, size_text, span_text
 from agi.core.dht.observability.latencies import in_ms, latencies, quantile
+from agi.core.dht.ring import TOKENS
 from agi.core.dht.ring.hosts import by_host, can_spread, hosts_down, shares_hosts, spare_hosts
 from agi.core.dht.ring.topology import Member, Topology
-from agi.core.dht.ring.transition import JointRing, least_spare, majority
+from agi.core.dht.ring.transition import JointRing, has_quorum, least_spare, majority
 from agi.core.dht.types import NOWHERE, MemberStatus
 
 Answers = Mapping[str, Mapping[str, Any]]
@@ -400,6 +401,26 @@ def backlog(states: Answers) -> list[str]:
 def unchecked(states: Answers) -> list[str]:
     """Returns the nodes that have anti-entropy repair disabled (`repair.interval_ms` is 0)."""
     return [name for name, state in sorted(states.items()) if not state.get("repair", {}).get("checked", True)]
+
+
+def summarize_topology(topology: Mapping[str, Any], answers: Answers) -> dict[str, Any]:
+    """Like `summarize`, but also allows for nodes that are connected and yet cannot store writes, or do not answer.
+    Their peers count them as healthy."""
+    members = topology["members"]
+    summary = summarize(members, answers)
+    alive = {member["node_id"] for member in members if member.get("status", "ALIVE") not in ("DEAD", "LEFT")}
+    failing = {name for name, answer in answers.items() if "error" in answer or not answer.get("serves", True)}
+    if alive & failing and summary["failures_tolerated"] is not None:
+        up = frozenset(alive - failing)
+        spare = _tolerated(topology, up)
+        summary["failures_tolerated"] = min(summary["failures_tolerated"], max(0, spare))
+        placed = Topology.from_reply(topology)
+        if summary["host_failures_tolerated"]:
+            summary["host_failures_tolerated"] = min(summary["host_failures_tolerated"], spare_hosts(placed, up))
+        if spare < 0:
+            lost = sum(part.width for part in placed.ring().partitions() if not has_quorum(part.replicas, up))
+            summary["without_quorum"] = max(summary["without_quorum"], lost / TOKENS)
+    return summary
 
 
 def summarize(members: Sequence[Mapping[str, Any]], answers: Answers) -> dict[str, Any]:

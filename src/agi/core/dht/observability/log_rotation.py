@@ -62,8 +62,11 @@ class MovedFile:
             if written.st_size <= self.bytes_max:
                 return
             with self._path.open("r+b") as file:
-                if os.path.samestat(os.fstat(file.fileno()), written):
-                    self._drop_lines(file, written.st_size - self.bytes_max // 2)
+                if _is_being_trimmed(file):
+                    return
+                opened = os.fstat(file.fileno())
+                if os.path.samestat(opened, written) and opened.st_size > self.bytes_max:
+                    self._drop_lines(file, opened.st_size - self.bytes_max // 2)
 
     def _drop_lines(self, file: BinaryIO, end: int) -> None:
         """Drops the lines that start up to the offset `end`. Stops trimming if the file is another program's."""
@@ -111,3 +114,12 @@ class MovedFile:
                     if os.path.samestat(os.fstat(number), before):
                         os.dup2(present, number, inheritable=number <= 2)
             os.close(present)
+
+
+def _is_being_trimmed(file: BinaryIO) -> bool:
+    """Locks the file until it is closed, or returns True if another node that logs to it holds the lock."""
+    try:
+        system.lock_descriptor(file.fileno())
+    except OSError as error:  # A file system without locks must not let the log grow.
+        return isinstance(error, BlockingIOError)
+    return False

@@ -81,13 +81,17 @@ def signal_group(group: int, number: int) -> None:
     try:
         os.killpg(group, number)
     except PermissionError:  # A group of zombies gives the same error as one of another user.
-        import subprocess
-
-        listed = subprocess.run(["/bin/ps", "-A", "-o", "pgid=", "-o", "stat="], capture_output=True, check=False)
-        rows = [line.split() for line in listed.stdout.splitlines()]
-        if rows and all(state.startswith(b"Z") for its_group, state in rows if int(its_group) == group):
+        if only_zombies(group):
             raise ProcessLookupError(errno.ESRCH, os.strerror(errno.ESRCH)) from None
         raise
+
+
+def only_zombies(group: int) -> bool:
+    import subprocess
+
+    listed = subprocess.run(["/bin/ps", "-A", "-o", "pgid=", "-o", "stat="], capture_output=True, check=False)
+    rows = [line.split() for line in listed.stdout.splitlines()]
+    return bool(rows) and all(state.startswith(b"Z") for its_group, state in rows if int(its_group) == group)
 
 
 def _task_info() -> tuple[int, ...]:

@@ -78,6 +78,16 @@ def signal_group(group: int, number: int) -> None:
     os.killpg(group, number)
 
 
+def only_zombies(group: int) -> bool:
+    """Whether all processes of a group have exited. They stay if nothing reaps them, as in some containers."""
+    for path in Path("/proc").glob("[0-9]*/stat"):
+        with contextlib.suppress(OSError):  # The process has just exited.
+            state, _, its_group = path.read_bytes().rpartition(b")")[2].split()[:3]
+            if int(its_group) == group and state != b"Z":
+                return False
+    return True
+
+
 def watch_threads(prefix: str) -> Callable[[], bool] | None:
     """Returns a function that tells whether a library has started its threads, whose names begin with `prefix`, since
     this call. Returns None if they are running already, or if the system cannot fork and it does not matter."""

@@ -39,6 +39,10 @@ def check(config: Path | None) -> None:
     from agi.core.dht.config import load_config
 
     loaded = load_config(config, os.environ, {})
+    if loaded.node.per_host > 1:
+        from agi.core.dht.node.lifecycle.per_host import check_per_host
+
+        check_per_host(loaded)
     output.result(
         {"ok": True, "settings": len(loaded.sources)},
         f"ok: {len(loaded.sources)} settings given, the others have their defaults",

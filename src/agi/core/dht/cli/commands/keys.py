@@ -456,7 +456,7 @@ def delete(keys: tuple[str, ...], prefix: str | None, large: bool, if_version: i
 
 @click.command()
 @argument("prefix", default="", help="Only keys with this prefix. Default: all keys.")
-@click.option("--limit", type=click.IntRange(min=1), metavar="N", help="Stop after N keys. Default: all.")
+@click.option("--limit", type=click.IntRange(1, sys.maxsize), metavar="N", help="Stop after N keys. Default: all.")
 @click.option("--start", metavar="KEY", help="Begin at this key.")
 @click.option("--end", metavar="KEY", help="Stop before this key.")
 @click.option("--reverse", is_flag=True, help="Begin with the last key. With --limit these are the last N.")

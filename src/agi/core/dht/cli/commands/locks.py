@@ -66,13 +66,13 @@ def lock(name: str, command: tuple[str, ...], ttl: float, timeout: float | None,
     later holder has used the key. To see who holds a lock, run `agi-dht lock status NAME`.
 
     If the lease cannot be renewed, the command's process group gets SIGTERM, then SIGKILL after --grace. By default
-    this happens before another process can acquire the lock. If agi-dht itself is killed, the lock is released --ttl
-    seconds after its last renewal.
+    this happens before another process can acquire the lock. If agi-dht itself gets SIGKILL, the command keeps running,
+    and the lock is released --ttl seconds after its last renewal; only fencing protects against that.
 
     SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGXCPU and SIGTSTP are forwarded to the command's process
     group, unless they were ignored at startup (as under nohup). On a terminal, Ctrl-C reaches the command. Ctrl-Z
     suspends both the command and agi-dht, and the lease is not renewed until they resume. If the lock has been lost by
-    then, the command is terminated.
+    then, the command is terminated. If a signal kills the command, the lock is held until its whole group has exited.
 
     The exit code is the command's, or 128 + N if signal N killed it. It is 30 if the wait for the lock timed out, and
     29 if the lock was lost.

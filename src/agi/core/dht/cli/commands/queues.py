@@ -9,7 +9,7 @@ import click
 
 from agi.core.dht.cli import output
 from agi.core.dht.cli.connection import cluster_options, connected
-from agi.core.dht.cli.transfer import decoding
+from agi.core.dht.cli.transfer import decoding, files
 from agi.core.dht.errors import BatchError, InvalidRequest
 from agi.core.dht.queues.operations import KEYS, QueueKeys
 
@@ -97,7 +97,8 @@ def queue(name: str, add: BinaryIO | None, encoding: str | None, wait: bool, wha
 def _lines(file: BinaryIO, encoding: str | None) -> list[bytes]:
     """Returns the lines of a text file that are not blank, in UTF-8. Raises InvalidRequest."""
     try:
-        lines = [line.rstrip("\r\n").encode(errors="surrogateescape") for line in decoding.text_of(file, encoding)]
+        text = decoding.text_of(files.blocking(file), encoding)
+        lines = [line.rstrip("\r\n").encode(errors="surrogateescape") for line in text]
     except (InvalidRequest, *decoding.BROKEN) as error:
         raise InvalidRequest(f"{getattr(file, 'name', '-')}: {error}; no job was added") from None
     return [line for line in lines if line.strip()]

@@ -14,7 +14,7 @@ from agi.core.dht import system
 from agi.core.dht.cli import options, output
 from agi.core.dht.cli.connection import cluster_options, connected
 from agi.core.dht.errors import DHTError, InvalidRequest
-from agi.core.dht.observability.cluster_state import headline, summarize, verdict_of
+from agi.core.dht.observability.cluster_state import headline, summarize_topology, verdict_of
 
 if TYPE_CHECKING:
     from agi.core.dht.client import SyncDHTClient
@@ -119,15 +119,15 @@ class _StatsCollector:
 
     def __init__(self, client: SyncDHTClient) -> None:
         self._client = client
-        self._members: Sequence[Mapping[str, Any]] = ()
+        self._topology: Mapping[str, Any] = {}
 
     def __call__(self) -> dict[str, Any]:
         try:
-            self._members = self._client.topology()["members"]
+            self._topology = self._client.topology()
         except DHTError:
-            if not self._members:
+            if not self._topology:
                 raise
-        return summarize(self._members, self._client.stats())
+        return summarize_topology(self._topology, self._client.stats())
 
 
 def _follow(client: SyncDHTClient, interval: float, column: int) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 
 import click
@@ -9,6 +10,10 @@ import click
 from agi.core.dht.cli import output
 from agi.core.dht.cli.argument import argument
 from agi.core.dht.cli.connection import cluster_options, connected
+from agi.core.dht.client.api.base import core_of
+from agi.core.dht.client.core.base import ClientCore
+from agi.core.dht.client.sync.bridge import runner_of, unwrap
+from agi.core.dht.protocol.hlc import physical_ms
 
 
 @click.command()
@@ -32,7 +37,9 @@ def watch(prefix: str, new: bool, limit: int | None) -> None:
 
         agi-dht watch turn: --new --limit 1
     """
-    with connected() as client, client.watch(prefix=prefix) as changes:
+    with connected() as client, contextlib.ExitStack() as stack:
+        started_ms = runner_of(client)(_now_ms(core_of(unwrap(client))))
+        changes = stack.enter_context(client.watch(prefix=prefix))
         shown = itertools.count(1)
         began = False
         for event in changes:
@@ -42,8 +49,8 @@ def watch(prefix: str, new: bool, limit: int | None) -> None:
                     output.document({"complete": True})
                 output.flush()
                 continue
-            if new and not began:
-                continue
+            if new and not began and event.value is not None and physical_ms(event.version) <= started_ms:
+                continue  # Changes also arrive while the current values are loading.
             if output.as_json():
                 about = {"key": event.key, **output.exact("version", event.version)}
                 output.document(about | ({"gone": True} if event.value is None else output.value_field(event.value)))
@@ -54,3 +61,7 @@ def watch(prefix: str, new: bool, limit: int | None) -> None:
             output.flush()  # The reader may be waiting for this line.
             if next(shown) == limit:
                 return
+
+
+async def _now_ms(core: ClientCore) -> int:
+    return core.nodes_ms()

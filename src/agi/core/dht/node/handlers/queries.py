@@ -135,7 +135,7 @@ class Queries:
     async def _relay(self, request: Query) -> bytes:
         """Forwards a query to the node that it names, and returns that node's answer."""
         what, _, name = request.what.partition(AT)
-        if what not in RELAYED and what != "status":
+        if what not in RELAYED:
             raise InvalidRequest(f"the query {what!r:.40} cannot be forwarded")
         reply = await self._node.calls.call(name, Query(0, what, request.timeout_ms, request.key))
         assert isinstance(reply, QueryReply)

@@ -19,9 +19,11 @@ T = TypeVar("T")
 
 SNAPSHOT, SNAPSHOT_READ, RESTORE, RESTORE_RECORDS = "snapshot", "snapshot_read", "restore", "restore_records"
 """The queries that carry a `SnapshotCommand`, a `SnapshotRead`, a `RestoreCommand` and `RestoredRecords`."""
-RELAYED = frozenset((SNAPSHOT, SNAPSHOT_READ, RESTORE, RESTORE_RECORDS))
+MONITORING = frozenset(("status", "stats", "work", "slow", "spans"))
+"""The queries by which a node reports on itself, in the same way to every user."""
+RELAYED = frozenset((SNAPSHOT, SNAPSHOT_READ, RESTORE, RESTORE_RECORDS, *MONITORING))
 AT = "@"
-"""A node forwards the query "WHAT@NODE" for a client that cannot reach NODE, if WHAT is in RELAYED or is "status"."""
+"""A node forwards the query "WHAT@NODE" for a client that cannot reach NODE, if WHAT is in RELAYED."""
 PAUSE_MS_MAX = 5000
 NAME_PATTERN = r"\A\d{8}T\d{6}Z-[0-9a-f]{8}\Z"
 """A snapshot's name is its time in UTC and a random suffix. It is also a file name, as is the name of each file."""
