@@ -131,6 +131,23 @@ def test_chunk_replaces_its_members_despite_concurrent_writes() -> None:
         assert sum(run.count for run in held.runs if run.level == MEMBERS) < 100 or kinds == 3
 
 
+@pytest.mark.parametrize("end", [0, 200])
+def test_placing_a_chunk_formats_no_member(end: int) -> None:
+    """For large members, that would block the event loop until a transaction's locks have expired."""
+    formatted = []
+
+    class Member(bytes):
+        def __repr__(self) -> str:
+            formatted.append(len(self))
+            return "member"
+
+    held = Sequence.of([b"%d" % number for number in range(200)])
+    new = NewChunks(held.runs, 0)
+    held[end:end] = [Member(b"new")]
+    assert new.put_in([held.runs]) and sorted(run.count for run in held.runs) == [1, 200]
+    assert not formatted
+
+
 @pytest.mark.parametrize("edit", ["remove", "replace", "insert"])
 def test_many_edits_in_one_transaction_leave_few_segments(edit: str) -> None:
     """Every command passes over all segments, so a segment per edit would make the transaction quadratic."""

@@ -298,16 +298,21 @@ def _put_members(runs: list[Segment], old: Segment, chunk: bytes) -> bool:
     for number, run in enumerate(runs):
         if run.level != MEMBERS or run.id != old.id:
             continue
+        if run.members[: old.count] == old.members:  # Members were at most appended.
+            rest = run.members[old.count :]
+            runs[number] = Segment(old.count, PIECE, chunk)
+            if rest:
+                runs.insert(number + 1, Segment(len(rest), MEMBERS, run.id, 0, rest))
+            return True
         parts: list[Segment] = []
         at = 0
         for member in run.members:
-            try:
-                found = old.members.index(member, at, at + REMOVED)
-            except ValueError:
+            if member not in old.members[at : at + REMOVED]:  # A failing `index` would format the member for its error.
                 if not parts or parts[-1].level == PIECE:
                     parts.append(Segment(0, MEMBERS, run.id, 0, []))
                 parts[-1].members.append(member)
             else:
+                found = old.members.index(member, at)
                 if not parts or parts[-1].level == MEMBERS or found > at:
                     parts.append(Segment(0, PIECE, chunk, found))
                 at = found + 1
