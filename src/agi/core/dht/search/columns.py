@@ -40,7 +40,7 @@ SELECTIONS_MAX = 16
 """Maximum number of filters whose results an index caches."""
 SLICE_ROWS = 2048
 """A filter yields to the event loop after decoding this many rows, and after each condition on more rows than this."""
-ROW_BYTES, VALUE_BYTES = 40, 120
+ROW_BYTES, VALUE_BYTES = 48, 120
 """Approximate Python overhead per row, and per distinct value of a column."""
 UNREAD, ABSENT = 0, 1
 """The reserved codes of a column: the row has not been decoded yet, or lacks the field."""
@@ -53,6 +53,7 @@ class Metadata:
 
     def __init__(self) -> None:
         self._packed: list[bytes] = []
+        self._sizes: list[int] = []
         self._bytes = 0
         self._columns: dict[Path, Column] = {}
         self._selections: dict[bytes, Selection] = {}
@@ -66,11 +67,14 @@ class Metadata:
 
     def put(self, rows: Sequence[int], packed: Sequence[bytes]) -> None:
         """Sets the encoded metadata of rows that no running search reads."""
-        held = self._packed
+        held, sizes, previous = self._packed, self._sizes, None
         held += [b""] * (max(rows) + 1 - len(held))
-        self._bytes += sum(map(len, packed)) - sum(map(len, map(held.__getitem__, rows)))
+        sizes += [0] * (len(held) - len(sizes))
+        self._bytes -= sum(map(sizes.__getitem__, rows))
         for row, each in zip(rows, packed, strict=True):
-            held[row] = each
+            sizes[row] = 0 if each is previous else len(each)  # The rows of one item share its metadata.
+            held[row] = previous = each
+        self._bytes += sum(map(sizes.__getitem__, rows))
         for cache in self._caches():
             cache.invalidate(rows)
 

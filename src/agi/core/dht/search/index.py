@@ -87,9 +87,16 @@ class Index:
     Attributes:
         skipped: the number of values that were not indexed because their vectors are invalid or have the wrong
             dimensions.
+        complete_from_ms: the latest expiry time of an omitted item. A search at an earlier time would miss the item.
+
+    Args:
+        horizon_ms: items under consensus are omitted if they have expired by then. Unlike plain ones, they keep their
+            value in the store until they are garbage-collected.
     """
 
-    def __init__(self, definition: Definition) -> None:
+    def __init__(self, definition: Definition, horizon_ms: int = 0) -> None:
+        self._horizon_ms = horizon_ms
+        self.complete_from_ms = 0
         self._dims = definition.dims
         self.skipped = 0
         self.metadata = Metadata()
@@ -125,6 +132,11 @@ class Index:
         free = len(self._free)
         return 4 * free > 3 * len(self._keys) and (free >= ROWS_LEAST or not self._rows)
 
+    def spare_share(self, horizon_ms: int) -> float:
+        """Returns the share of the rows that are free, or whose items have expired by this time."""
+        expired = np.count_nonzero(self._used & (self._expires > 0) & (self._expires <= horizon_ms))
+        return (len(self._free) + int(expired)) / max(1, len(self._keys))
+
     @property
     def has_process(self) -> bool:
         """Whether a faiss helper process is running to speed up searches of this index."""
@@ -151,7 +163,11 @@ class Index:
                     # value, so both are indexed.
                     state = state_of(record)
                     for each in (state, state.intent):
-                        if each is not None and each.value is not None:
+                        if each is None or each.value is None:
+                            continue
+                        if 0 < each.expires_ms <= self._horizon_ms:
+                            self.complete_from_ms = max(self.complete_from_ms, each.expires_ms)
+                        else:
                             self._decode(items, key, record, each.value, 0, each.expires_ms)
             except StorageCorrupt:
                 self.skipped += 1
