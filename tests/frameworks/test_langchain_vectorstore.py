@@ -6,8 +6,10 @@ import inspect
 import json
 import math
 import random
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -180,6 +182,7 @@ def test_another_model_is_refused_until_the_collection_is_deleted(client: Any, p
     assert DHTVectorStore(client, embedding=second.embeddings, prefix=prefix, model="a").similarity_search("text")
     second.delete_collection()
     assert second.get_by_filter() == [] == second.similarity_search("text")
+    second.add_texts(["text"])
     with pytest.raises(InvalidRequest, match="the model 'b'"):
         first.add_texts(["text"])
 
@@ -195,3 +198,48 @@ def test_deletes_need_no_definition_and_spare_nested_prefixes(client: Any, prefi
     assert [each.id for each in outer.get_by_ids(["1", "2"])] == ["2"]
     outer.delete_collection()
     assert outer.get_by_filter() == [] and len(inner.get_by_filter()) == 2
+
+
+def test_a_store_does_not_overlap_an_applications_collection(client: Any, prefix: str) -> None:
+    images = client.collection(f"{prefix}images:", dims=8)
+    images.put("cat", [1] * 8, b"\xff")
+    for overlapping in (prefix, f"{prefix}images:docs:"):
+        store = DHTVectorStore(client, embedding=MODEL, prefix=overlapping)
+        add, search = partial(store.add_texts, ["a"]), partial(store.similarity_search, "a")
+        for call in (add, search, store.delete, store.delete_collection):
+            with pytest.raises(InvalidRequest, match="overlaps"):
+                call()
+    assert images.count() == 1
+
+
+def test_reads_do_not_define_the_collection(client: Any, prefix: str) -> None:
+    DHTVectorStore(client, embedding=MODEL, prefix=f"x{prefix}").add_texts(["tea"], ids=["1"])
+    client.put(f"{prefix}1", client.get(f"x{prefix}1"))  # As after loading a dump of the prefix.
+    with pytest.raises(InvalidRequest, match="8 dimensions, not 4"):
+        DHTVectorStore(client, embedding=DeterministicFakeEmbedding(size=4), prefix=prefix).similarity_search("tea")
+    store = DHTVectorStore(client, embedding=MODEL, prefix=prefix)
+    assert store.similarity_search("tea") == store.get_by_filter() == [Document("tea", id="1")]
+    assert not client.exists(f"vectors:{prefix}")
+
+
+def test_a_slow_write_leaves_the_next_collection_alone(client: Any, prefix: str) -> None:
+    store = DHTVectorStore(client, embedding=MODEL, prefix=prefix, model="old")
+    put_many = store._keys.put_many
+
+    async def late(*given: Any) -> None:
+        await store._dht.drop_collection(prefix)
+        await store._dht.collection(prefix, dims=8, model="new")
+        await put_many(*given)
+
+    with mock.patch.object(store._keys, "put_many", late), pytest.raises(InvalidRequest, match="created again"):
+        store.add_texts(["tea"])
+    assert not client.scan(prefix)
+
+
+def test_documents_follow_update_fields_and_survive_an_empty_filter(client: Any, prefix: str) -> None:
+    store = DHTVectorStore(client, embedding=MODEL, prefix=prefix)
+    store.add_texts(["tea"], [{"who": "ada", "year": 2026}], ids=["1"])
+    client.collection(prefix).update_fields("1", {"who": "bob"}, remove=["year"])
+    with pytest.raises(InvalidRequest, match="must have a condition"):
+        store.delete(["1"], filter={})
+    assert [each.metadata for each in store.get_by_filter({"who": "bob"})] == [{"who": "bob"}]

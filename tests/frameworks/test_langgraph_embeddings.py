@@ -167,3 +167,16 @@ def test_a_large_item_is_searched(client, prefix) -> None:
     for query in (None, "bead"):
         (found,) = store.search(("a",), query=query, filter={"text": "bead"})
         assert len(found.value["picture"]) == 9 << 20
+
+
+def test_a_filter_that_nodes_cannot_evaluate_reads_pages_that_fit_in_a_reply(client, prefix):
+    store = DHTStore(client, prefix=prefix, index={"dims": len(LETTERS), "embed": Letters(), "fields": ["text"]})
+    value = {"text": "a", "padding": "x" * 2_000_000}
+    store.batch([PutOp(("m",), f"{n:02}", value | {"tags": [n]}) for n in range(20)])
+    assert [each.key for each in store.search(("m",), query="a", filter={"tags": {"$contains": 19}}, limit=3)] == ["19"]
+
+
+def test_a_field_name_does_not_replace_another_fields_number(client, prefix):
+    store = DHTStore(client, prefix=prefix, index={"dims": len(LETTERS), "embed": Letters()})
+    store.put(("m",), "k", {"stars": 5, "#stars": "five"})
+    assert len(store.search(("m",), query="a", filter={"stars": 5, "#stars": "five"})) == 1

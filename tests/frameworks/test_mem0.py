@@ -71,3 +71,17 @@ def test_user_with_more_than_a_page_of_memories_is_listed_and_deleted(memory: An
     assert len({*listed(memory, "ada")}) == 1089
     memory.delete_all(user_id="ada")
     assert listed(memory, "ada") == [] and len(listed(memory, "bob")) == 11
+
+
+def test_entity_linking_is_refused_and_changes_no_memory(
+    memory: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The extractor stands in for spaCy. One entity is new, and the other equals the memory."""
+    entities = [("PROPER", "Assam"), ("PROPER", "Drinks tea")]
+    monkeypatch.setattr("mem0.memory.main.extract_entities", lambda _: entities)
+    monkeypatch.setattr("mem0.memory.main.extract_entities_batch", lambda texts, **_: [entities] * len(texts))
+    (tea,) = memory.add("hello", user_id="ada")["results"]
+    assert listed(memory, "ada") == ["Drinks tea"] and "does not support mem0's entity linking" in caplog.text
+    memory.update(tea["id"], "Assam")
+    assert listed(memory, "ada") == ["Assam"]
+    assert [each["memory"] for each in memory.search("Assam", filters={"user_id": "ada"})["results"]] == ["Assam"]

@@ -133,6 +133,16 @@ async def test_references_are_found_by_vector_search(client: DHTClient) -> None:
             await memories.nearest("near", vector)  # type: ignore[arg-type]
 
 
+async def test_dropping_a_types_collection_deletes_only_the_embeddings(client: DHTClient) -> None:
+    memories = MemoryIndex(client)
+    await memories.put({"memory_type": "t", "key": "plain"})
+    assert await memories.nearest("t", [1, 0, 0]) == [] and not await client.scan("vectors:mem-by:t:")
+    await memories.put({"memory_type": "t", "key": "old"}, vector=[1, 0])
+    assert await client.drop_collection("mem-by:t:=:")
+    new = await memories.put({"memory_type": "t", "key": "new"}, vector=[0, 1])
+    assert len(await memories.newest("t")) == 3 and await memories.nearest("t", [1, 0]) == [(new, 0)]
+
+
 async def test_refused_calls_do_not_fix_the_dimensions(client: DHTClient) -> None:
     memories, ref = MemoryIndex(client), {"memory_type": "unset", "key": "k"}
     for call in (

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from datetime import date
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -17,6 +19,7 @@ from agi.core.dht import NewItem
 from agi.core.dht.errors import InvalidRequest, NotFound
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.search.definitions import DefinitionStore
+from agi.core.dht.search.manager import Indexes
 
 Item = pb.PutItemsRequest.Item
 
@@ -92,6 +95,27 @@ async def test_the_audit_log_has_each_deleted_item(tmp_path: Path) -> None:
         await served.stub.DeleteItems(pb.DeleteItemsRequest(collection="n:", where='{"n": {"$gt": 0}}'))
     lines = map(json.loads, (tmp_path / "n0" / "audit-000001.log").read_text("utf-8").splitlines())
     assert [line["keys"] for line in lines if line["what"] == "delete"] == [["n:"], ["n:1", "n:2"]]
+
+
+async def test_a_search_without_a_deadline_waits_for_a_loading_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    read_all = Indexes._read_all
+
+    async def slow(*given: Any) -> None:
+        await asyncio.sleep(0.7)
+        await read_all(*given)
+
+    monkeypatch.setattr(Indexes, "_read_all", slow)
+    async with Cluster(1, settings={"dht.network.timeout_ms": 500}) as cluster, serving(cluster.node(0)) as served:
+        await (await (await cluster.client()).collection("n:", dims=1)).put("a", [1])
+        assert len((await served.stub.Search(pb.SearchRequest(collection="n:", vector=[1]))).hits) == 1
+
+
+async def test_a_later_model_is_recorded() -> None:
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        for model in ("", "a"):
+            await served.stub.Collection(pb.CollectionRequest(collection="n:", dims=1, model=model))
+        _, detail = await failure(served.stub.Collection(pb.CollectionRequest(collection="n:", dims=1, model="b")))
+        assert detail.code == InvalidRequest.code
 
 
 async def test_an_overlapping_prefix_is_refused() -> None:

@@ -13,7 +13,14 @@ from datetime import timedelta
 from typing import Any
 
 from agi.core.dht.client import Collection, DHTClient
-from agi.core.dht.client.api.search import checked_k, definition_key, open_collection, verify
+from agi.core.dht.client.api.search import (
+    check_vacant,
+    checked_k,
+    definition_key,
+    open_collection,
+    open_undefined,
+    verify,
+)
 from agi.core.dht.client.api.transactions import Transaction
 from agi.core.dht.cognitive.atomic import transact_with_retries
 from agi.core.dht.cognitive.codec import Proto
@@ -82,6 +89,7 @@ class MemoryIndex:
                 definition = (await self._collection(prefix)).definition
             except NotFound:
                 definition = new = _definition(vector)
+                await check_vacant(self._client, prefix)
             fields = {f"{field}={value}": True for field, value in labels(made) if field}
             name = next(name for name in values if name.startswith(prefix))
             values[name] = pack_item(fields, vectors_of(vector, definition.dims), definition.dims, b"")
@@ -189,7 +197,11 @@ class MemoryIndex:
         cosine similarity. Raises InvalidRequest if the vector's dimensions differ from the stored ones."""
         given = _filter_labels(session_id, task_type, scenario_id, tag, success)
         limit = checked_k(limit)
-        collection = await self._collection(_prefix(memory_type), vector)
+        prefix = _prefix(memory_type)
+        try:
+            collection = await self._collection(prefix)
+        except NotFound:
+            collection = await open_undefined(self._client, prefix, _definition(vector))
         where = FlatFilter({f"{field}={value}": True for field, value in given.items()})
         hits = {hit.key[TIME_DIGITS + 1 :]: hit for hit in await collection.search(vector, limit, where=where)}
         refs = await self.get_many(memory_type, hits)
@@ -199,16 +211,14 @@ class MemoryIndex:
             if ref is not None and f"{collection.prefix}{hits[key].key}" in entries(ref)
         ]
 
-    async def _collection(self, prefix: str, vector: Vector | None = None) -> Collection:
-        """Returns the collection of a memory type's embeddings. Without a `vector` to define it by, raises NotFound if
-        there is none."""
+    async def _collection(self, prefix: str) -> Collection:
+        """Returns the collection of a memory type's embeddings. Raises NotFound."""
         known = self._collections.get(prefix)
         if known is not None:
             with suppress(NotFound, InvalidRequest):  # It was dropped, so it is opened again.
                 await verify(known)
                 return known
-        dims = None if vector is None else _definition(vector).dims
-        known = self._collections[prefix] = await open_collection(self._client, prefix, dims, nests=True)
+        known = self._collections[prefix] = await open_collection(self._client, prefix)
         return known
 
     async def delete(self, memory_type: str, key: str) -> bool:

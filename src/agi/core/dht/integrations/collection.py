@@ -10,11 +10,19 @@ from functools import partial
 from typing import Any, TypeVar
 
 from agi.core.dht.client import Collection, CollectionItem, DHTClient, Hit
-from agi.core.dht.client.api.search import drop, open_collection, verify
+from agi.core.dht.client.api.search import (
+    check_vacant,
+    confirm,
+    drop,
+    open_collection,
+    open_undefined,
+    slices_of,
+    verify,
+)
 from agi.core.dht.errors import InvalidRequest, NotFound, ProtocolMismatch
 from agi.core.dht.integrations.keyspace import OwnKeys
 from agi.core.dht.parts.large import indexed_part
-from agi.core.dht.protocol.formats.vectors import HITS_MAX, Definition, Vector, item_of, vectors_of
+from agi.core.dht.protocol.formats.vectors import HITS_MAX, TOO_LARGE, Definition, Vector, item_of
 from agi.core.dht.search.filters import Filter
 from agi.core.dht.types import VALUE_BYTES_MAX
 
@@ -49,9 +57,18 @@ class OwnCollection:
         self._keys = keys
         self._opened: tuple[DHTClient, Collection] | None = None
 
-    async def define(self, definition: Definition) -> None:
-        """Creates the collection if necessary. Raises InvalidRequest if it has another definition."""
-        await self._keys.call_with_retries(partial(self._open, definition))
+    async def put_many(self, definition: Definition, items: Mapping[str, bytes], ttl_s: float | None = None) -> None:
+        """Stores items, and creates the collection if necessary. Raises InvalidRequest if it has another definition,
+        and NotFound if it is dropped during a write."""
+        for some in slices_of(items):
+            collection = await self._keys.call_with_retries(partial(self._open, definition, writes=True))
+            await self._keys.put_many(some, ttl_s)
+            await confirm(collection, {collection.prefix + name: value for name, value in some.items()})
+
+    async def check_prefix(self) -> None:
+        """Raises InvalidRequest if another collection's items could be mistaken for the integration's."""
+        start = await self._keys.start()
+        await self._keys.call_with_retries(lambda client, timeout: check_vacant(client, start, timeout))
 
     async def search(
         self,
@@ -63,10 +80,11 @@ class OwnCollection:
         under: str = "",
     ) -> list[Hit]:
         """Returns the `k` nearest items that fit."""
-        vectors_of(vector, definition.dims)  # An invalid query must not define the collection.
 
         async def page(size: int, last: Hit | None, client: DHTClient, timeout: float | None) -> list[Hit]:
-            search = partial((await self._open(definition, client, timeout)).search, under=under, timeout=timeout)
+            search = partial(
+                (await self._open_to_read(definition, client, timeout)).search, under=under, timeout=timeout
+            )
             try:
                 return await search(vector, size, where=where, after=last)
             except ProtocolMismatch:  # Nodes of version 0.7 know only basic filters, and a search's first page.
@@ -80,26 +98,25 @@ class OwnCollection:
 
     async def list_items(
         self,
-        model: str,
         limit: float,
         where: Mapping[str, Any],
         fits: Callable[[CollectionItem], bool],
         after: str | None = None,
     ) -> list[CollectionItem]:
-        """Returns the first `limit` items that fit, in key order. `model` is recorded if the items have no definition,
-        as after loading a dump of their prefix."""
+        """Returns the first `limit` items that fit, in key order."""
+        sampled: Definition | None = None
 
         async def page(
             size: int, last: CollectionItem | None, client: DHTClient, timeout: float | None
         ) -> list[CollectionItem]:
-            collection = await self._open(None, client, timeout)
+            collection = await self._open_to_read(sampled, client, timeout)
             return await collection.list_items(size, where=where, after=last.key if last else after, timeout=timeout)
 
         with suppress(NotFound):
             return await self._collect(page, limit, fits)
         async for entry in self._keys.iterate_entries(page_size=1):
             if (item := item_of(entry.value)) is not None:
-                await self.define(Definition(item.dims, model=model))
+                sampled = Definition(item.dims)
                 return await self._collect(page, limit, fits)
         return []
 
@@ -107,6 +124,7 @@ class OwnCollection:
         """Deletes the integration's keys and the collection's definition. Nested prefixes keep their keys."""
         start, keys = await self._keys.start(), self._keys
         if not await keys.call_with_retries(lambda client, timeout: drop(client, start, keys.owns_key, timeout)):
+            await self.check_prefix()
             await keys.delete_prefix()
         self._opened = None
 
@@ -119,24 +137,42 @@ class OwnCollection:
         start, size = await self._keys.start(), int(min(limit, HITS_MAX))
         found: list[Item] = []
         last: Item | None = None
+        most = HITS_MAX
         while len(found) < limit:
-            items = await self._keys.call_with_retries(partial(page, size, last))
+            try:
+                items = await self._keys.call_with_retries(partial(page, size, last))
+            except InvalidRequest as error:
+                if size == 1 or TOO_LARGE not in error.message:
+                    raise
+                size = most = size // 2
+                continue
             for item in items:
                 if len(found) < limit and self._keys.owns_key(start + item.key) and fits(item):
                     found.append(replace(item, entry=replace(item.entry, key=item.key)))
             if len(items) < size:
                 break
-            last, size = items[-1], min(MORE * size, HITS_MAX)
+            last, size = items[-1], min(MORE * size, most)
         return found
 
-    async def _open(self, wanted: Definition | None, client: DHTClient, timeout: float | None) -> Collection:
+    async def _open_to_read(self, wanted: Definition | None, client: DHTClient, timeout: float | None) -> Collection:
+        try:
+            return await self._open(wanted, client, timeout, writes=False)
+        except NotFound:
+            if wanted is None:
+                raise
+        return await open_undefined(client, await self._keys.start(), wanted, timeout, self._keys.owns_key)
+
+    async def _open(
+        self, wanted: Definition | None, client: DHTClient, timeout: float | None, *, writes: bool
+    ) -> Collection:
         if self._opened is not None and self._opened[0] is client:
             collection = self._opened[1]
-            if wanted is None or collection.definition.fits(wanted):
+            known = collection.definition
+            if wanted is None or (known.fits(wanted) and not (writes and wanted.model and not known.model)):
                 with suppress(NotFound, InvalidRequest):  # It was dropped, so it is opened again.
                     await verify(collection, timeout)
                     return collection
-        opening = partial(open_collection, client, await self._keys.start(), timeout=timeout, nests=True)
+        opening = partial(open_collection, client, await self._keys.start(), timeout=timeout, nests=True, writes=writes)
         if wanted is None:
             collection = await opening()
         else:

@@ -9,6 +9,7 @@ import msgspec
 
 from agi.core.dht.cli import options, output
 from agi.core.dht.cli.connection import cluster_options, connected
+from agi.core.dht.cli.transfer import files
 from agi.core.dht.errors import UNREADABLE, InvalidRequest, NotFound
 
 if TYPE_CHECKING:
@@ -96,7 +97,7 @@ def search(
     if update is not None and fields is None and not remove:
         raise click.UsageError("--update requires --fields or --remove")
     conditions, changes = _object(where, "--where"), _object(fields, "--fields")
-    near: Any = None if vector is None else _numbers(vector.read())
+    near: Any = None if vector is None else _numbers(files.blocking(vector).read())
     with connected() as client:
         if not collection:
             _list(client)
@@ -107,9 +108,9 @@ def search(
             return
         if dims is not None:
             _check_arguments(action, dims, conditions, under, limit, changes, near)
-        items = client.collection(collection, dims=dims, metric=metric, model=model)
-        if options.given("--metric") and items.definition.metric != metric:  # To the client, cosine stands for any.
-            raise InvalidRequest(f"{collection!r:.80} has the metric {items.definition.metric}; got --metric {metric}")
+        items = client.collection(
+            collection, dims=dims, metric=metric if options.given("--metric") else None, model=model
+        )
         if not action:
             _describe(collection, items.definition)
         elif update is not None:

@@ -6,7 +6,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from itertools import groupby
 from typing import IO
@@ -164,13 +164,22 @@ class PartsStore:
         self._client = client
         self._core = core_of(client)
 
-    async def delete_prefix(self, prefix: str, chosen: Callable[[Entry], bool], timeout: float | None) -> int:
+    async def delete_prefix(
+        self,
+        prefix: str,
+        chosen: Callable[[Entry], bool],
+        timeout: float | None,
+        proceeds: Callable[[], Awaitable[bool]] | None = None,
+    ) -> int:
         """Deletes the keys under a prefix for which `chosen` returns True, and the chunks or other parts that their
-        values reference. Returns the number of keys deleted."""
+        values reference. Returns the number of keys deleted. `proceeds` is called between reading a page and deleting
+        it, and ends the call by returning False."""
         count = 0
         cursor = self.start_scan(prefix, timeout=timeout)
         while cursor.has_pages:
             named = {entry.key: _parts_to_delete(entry) for entry in await self._next_page(cursor) if chosen(entry)}
+            if named and proceeds is not None and not await proceeds():
+                break
             failure: BatchError | None = None
             try:
                 count += sum((await self._client.delete_many(named, timeout=timeout)).values())

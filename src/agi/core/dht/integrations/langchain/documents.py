@@ -11,7 +11,6 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Mapping
-from datetime import date
 from functools import partial
 from typing import Any
 
@@ -77,10 +76,19 @@ def _convert(refusal: InvalidRequest, value: Any) -> Any:
 
 
 def document_of(name: str, payload: bytes, fields: Mapping[str, Field]) -> Document:
+    """Decodes an item. Its fields take precedence, because only they have dates and the changes of `update_fields`."""
     text, metadata = json.loads(payload)
-    # Only the fields know which strings of the JSON are dates.
-    metadata |= {key: value for key, value in fields.items() if isinstance(value, date | list | dict)}
+    if COMPLETE in fields:
+        metadata = {key: value for key, value in metadata.items() if key in fields}
+    metadata |= {
+        key: value for key, value in fields.items() if key != COMPLETE and not _rounds(value, metadata.get(key))
+    }
     return Document(id=name, page_content=text, metadata=metadata)
+
+
+def _rounds(field: Field, original: Any) -> bool:
+    """Whether a field is the float that stands for a very large or infinite number."""
+    return isinstance(field, float) and isinstance(original, int | float) and min(abs(field), abs(original)) >= 1 << 63
 
 
 def where_of(wanted: Filter, *, lists: bool = True) -> dict[str, Any]:

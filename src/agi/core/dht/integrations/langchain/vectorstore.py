@@ -15,7 +15,7 @@ from agi.core.dht.integrations.collection import OwnCollection, model_of, warn_i
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.integrations.langchain import mem0
 from agi.core.dht.integrations.langchain.documents import document_of, pack_document, where_of
-from agi.core.dht.protocol.formats.vectors import HITS_MAX, Definition, item_of
+from agi.core.dht.protocol.formats.vectors import HITS_MAX, Definition, dims_of, item_of
 from agi.core.dht.search.filters import Filter
 from agi.core.dht.types import VALUE_BYTES_MAX, whole_number
 
@@ -126,6 +126,7 @@ class DHTVectorStore(Integration, VectorStore):
         texts: Sequence[str] | None = None,
     ) -> list[str]:
         """Adds precomputed embeddings, as mem0 does. Without `texts`, each text is taken from the metadata's `data`."""
+        mem0.refuse_entities()
         if texts is None:
             texts = [str(metadata.get("data", "")) for metadata in metadatas or [{}] * len(embeddings)]
         return self._wait(self._add(texts, metadatas, ids, embeddings))
@@ -142,12 +143,11 @@ class DHTVectorStore(Integration, VectorStore):
             raise InvalidRequest("texts, embeddings, ids and metadatas must have the same length")
         if not names:
             return names
-        dims, items = len(vectors[0]), {}
+        dims, items = dims_of(vectors[0]), {}
         for name, text, metadata, vector in zip(names, texts, metadatas or [{}] * len(texts), vectors, strict=True):
             items[name] = pack_document(text, metadata, vector, dims)
             warn_if_unsearchable(name, items[name])
-        await self._items.define(Definition(dims, model=self._model))
-        await self._keys.put_many(items)
+        await self._items.put_many(Definition(dims, model=self._model), items)
         return names
 
     def delete(self, ids: list[str] | None = None, **kwargs: Any) -> bool:
@@ -162,17 +162,19 @@ class DHTVectorStore(Integration, VectorStore):
         return await self._run(self._delete(ids, kwargs))
 
     async def _delete(self, ids: list[str] | None, arguments: dict[str, Any]) -> bool:
-        filtered = bool(arguments)
+        # Without ids, even `filter=None` must not turn into a request to delete everything.
+        filtered = any(ids is None or each is not None for each in arguments.values())
         wanted = _filter(arguments.pop("filter", None), arguments, "delete")
+        if filtered and not wanted.where:
+            raise InvalidRequest("the filter must have a condition; got none. `delete()` deletes all documents")
         if ids is not None:
             names = _names(ids)
             if wanted.where:
                 names = [str(each.id) for each in await self._get(names) if wanted.matches(each.metadata)]
             await self._keys.delete_many(names)
         elif not filtered:
+            await self._items.check_prefix()
             await self._keys.delete_many([name async for name in self._keys.iterate_keys()])
-        elif not wanted.where:
-            raise InvalidRequest("the filter must have a condition; got none. `delete()` deletes all documents")
         else:
             after = None
             while page := await self._list(wanted, HITS_MAX, after):
@@ -208,7 +210,7 @@ class DHTVectorStore(Integration, VectorStore):
         return [*map(_document, self._wait(self._list(Filter(filter), most, after)))]
 
     async def _list(self, wanted: Filter, limit: float, after: str | None) -> list[CollectionItem]:
-        return await self._items.list_items(self._model, limit, where_of(wanted), _fits(wanted), after)
+        return await self._items.list_items(limit, where_of(wanted), _fits(wanted), after)
 
     @property
     def _collection(self) -> mem0.MemoryListing:
@@ -256,6 +258,7 @@ class DHTVectorStore(Integration, VectorStore):
         self, embedding: list[float], k: int = 4, *, filter: Where = None, **kwargs: Any
     ) -> list[tuple[Document, float]]:
         """The search that mem0 calls. It returns relevance scores, and `filter` is in mem0's syntax."""
+        mem0.refuse_entities()
         found = self.similarity_search_with_score_by_vector(embedding, k, filter=mem0.translate(filter), **kwargs)
         return [(document, _relevance(score)) for document, score in found]
 

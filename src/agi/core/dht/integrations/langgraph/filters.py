@@ -113,6 +113,8 @@ def fields_of(value: Mapping[str, Any]) -> dict[str, Field]:
 
 def _fields(value: Mapping[str, Any], path: str) -> Iterator[tuple[str, Field]]:
     for name, each in value.items():
+        if str(name).startswith(NUMBER):  # It could replace another field's number, and no node filters on it.
+            continue
         if isinstance(each, Mapping):
             yield from _fields(each, f"{path}{name}{BETWEEN}")
             continue

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from typing import Any, TypeAlias
 
 from agi.core.dht.coordinator.consensus import decided
-from agi.core.dht.errors import InvalidRequest, from_wire
+from agi.core.dht.errors import InvalidRequest, Unavailable, from_wire
 from agi.core.dht.node.grpc.messages import REPLY_BYTES_MAX, ServiceCall, record_of
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.parts.large import head_of
@@ -19,12 +20,13 @@ from agi.core.dht.protocol.formats.vectors import (
     COSINE,
     DEFINITIONS,
     HITS_MAX,
+    LOADING_S,
     Definition,
     item_of,
     pack_item,
     vectors_of,
 )
-from agi.core.dht.protocol.registers.consensus import IF_ABSENT, IF_VERSION, NAME_BYTES, PUT, REMOVE
+from agi.core.dht.protocol.registers.consensus import IF_ABSENT, IF_EQUALS, IF_VERSION, NAME_BYTES, PUT, REMOVE
 from agi.core.dht.protocol.wire.messages import Get, GetReply, Op, Put, Scan, ScanReply
 from agi.core.dht.protocol.wire.search_messages import Nearest, NearestReply
 from agi.core.dht.search.definitions import DefinitionStore, check_named
@@ -73,6 +75,10 @@ class Definitions(DefinitionStore):
         await self._operate(prefix, REMOVE, IF_VERSION, version=version)
         self._call.wrote = False
 
+    async def swap(self, prefix: str, old: bytes, new: bytes) -> None:
+        await self._operate(prefix, PUT, IF_EQUALS, new, expected=old)
+        self._call.wrote = True
+
     async def _operate(self, prefix: str, *arguments: Any, **named: Any) -> int:
         op = Op(secrets.token_bytes(NAME_BYTES), DEFINITIONS + encode_key(prefix), *arguments, **named)
         return decided(await self._coordinator.proposer.operate(op, self._call.timeout_ms / 1000)).version
@@ -84,7 +90,7 @@ async def define(call: ServiceCall, definitions: Definitions) -> pb.CollectionRe
     request: pb.CollectionRequest = call.request
     wanted = Definition(request.dims, request.metric or COSINE, request.model) if request.dims else None
     found = await definitions.open(request.collection, wanted)
-    check_named(request.collection, found, request.metric or COSINE, request.model)
+    check_named(request.collection, found, request.metric or None, request.model)
     return pb.CollectionResponse(dims=found.dims, metric=found.metric, model=found.model)
 
 
@@ -104,11 +110,28 @@ async def search(message: Nearest, call: ServiceCall, definitions: Definitions, 
     """Raises InvalidRequest if the hits do not fit in one response, NotFound, Unavailable."""
     await _set_definition(message, call, definitions)
     message.vector = vectors_of(call.request.vector, message.dims)
-    answer = await find(message, call)
+    answer = await _find_loaded(message, call, find)
     hits = _hits(answer, message.collection)
     if len(hits) < len(answer.keys):
         raise InvalidRequest("the search results do not fit in one gRPC response: lower the request's `limit`")
     return pb.SearchResponse(hits=hits)
+
+
+async def _find_loaded(message: Nearest, call: ServiceCall, find: Find) -> NearestReply:
+    """Runs a search. If the call has no deadline, it waits for nodes that are loading the collection."""
+    message.waits, now = call.context.time_remaining() is None, asyncio.get_running_loop().time
+    until, loading = now() + LOADING_S, False
+    while now() < until:
+        try:
+            answer = await find(message, call)
+        except Unavailable as error:
+            if not (loading and error.retryable):
+                raise
+            loading = False  # A node that is busy loading may miss one deadline.
+            continue
+        if not (loading := answer.loading):
+            return answer
+    raise Unavailable(f"the nodes are still indexing {call.request.collection!r:.80} after {LOADING_S:g} s")
 
 
 async def list_items(message: Nearest, call: ServiceCall, definitions: Definitions, find: Find) -> pb.ListItemsResponse:

@@ -39,6 +39,10 @@ VECTORS_MAX = 1024
 """An item has at most this many vectors."""
 HITS_MAX = 1000
 """A search returns at most this many items."""
+TOO_LARGE = "the matching items are too large for one reply: request fewer results"
+"""The message by which integrations recognize a page that must be smaller."""
+LOADING_S = 600.0
+"""How long a search without a timeout waits for nodes that are loading the collection."""
 LENGTH_MAX = 1e18
 """Maximum norm of a vector, so that dot products fit in 32-bit floats."""
 
@@ -58,12 +62,19 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
         dims: the number of dimensions.
         model: the name of the embedding model, if the application specified one.
         dropping: the collection is being dropped, so it cannot be opened or used.
+        drop_id: distinguishes that drop from those of earlier and later collections under the prefix.
+        emptied: the drop has deleted all items.
+        exclusive: no other collection may overlap this one. Integrations, which tell their own items from each other's,
+            do not set it, and neither did earlier versions.
     """
 
     dims: int
     metric: str = COSINE
     model: str = ""
     dropping: bool = False
+    drop_id: int = 0
+    emptied: bool = False
+    exclusive: bool = False
 
     def check(self) -> None:
         """Validates the definition. Raises InvalidRequest."""
