@@ -20,7 +20,7 @@ import secrets
 import msgspec
 
 from agi.core.dht.errors import StorageCorrupt
-from agi.core.dht.parts import Parts
+from agi.core.dht.parts import AmbiguousParts
 
 MARK = b"\0agi.dht.journal\1\0"
 """The magic prefix that identifies a manifest."""
@@ -125,7 +125,7 @@ def named(key: str, head: JournalHead) -> list[str]:
     return [chunk_key(key, id) for run in head.runs for id in run.ids]
 
 
-def is_part(key: str, value: bytes | None) -> bool:
+def _is_part(key: str, value: bytes | None) -> bool:
     """Returns whether a key under CHUNK_PREFIX is a chunk, an index or an integration's marker. Applications use
     hexadecimal ids too, such as timestamps, so a key with one is a chunk only if its value is a list of records."""
     if _CHUNK.fullmatch(key) is None:
@@ -153,4 +153,6 @@ def _head(part: str) -> str | None:
     return found and found["key"].replace("%3A", ":").replace("%25", "%")
 
 
-CHUNKS = Parts(prefix=CHUNK_PREFIX, heads="", named=_named, head=_head, is_inner=_is_index)
+CHUNKS = AmbiguousParts(
+    prefix=CHUNK_PREFIX, heads="", named=_named, head=_head, is_inner=_is_index, recognizes=_is_part
+)
