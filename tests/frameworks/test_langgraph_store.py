@@ -11,7 +11,7 @@ from langgraph.store.base import GetOp, InvalidNamespaceError, ListNamespacesOp,
 from langgraph.store.memory import InMemoryStore
 
 from agi.core.dht.integrations.langgraph import DHTStore
-from agi.core.dht.integrations.langgraph.items import MARK
+from agi.core.dht.integrations.langgraph.items import MARK, packed
 
 LABELS = ["a", "b", "a:b", "50%", "~c", "long " * 40]
 
@@ -126,3 +126,21 @@ def test_a_large_item_is_deleted_whole(client, prefix) -> None:
     assert len(store.search(("a",))[0].value["picture"]) == 9_000_000
     store.delete(("a",), "k")
     assert [*client.iterate_keys(prefix)] == [] == [key for key in client.iterate_keys("large:") if prefix[:-1] in key]
+
+
+@pytest.mark.parametrize("size", [1, 9_000_000])
+def test_a_read_refreshes_only_the_item_that_it_read(client, prefix, monkeypatch, size) -> None:
+    store, key = DHTStore(client, prefix=prefix, ttl={"refresh_on_read": True}), f"{prefix}a:k"
+    store.put(("a",), "k", {"draft": "x" * size}, ttl=10)
+    version = client.get_entry(key).version
+    store.get(("a",), "k")
+    assert client.get_entry(key).version > version
+    renew = store._renew
+
+    async def after_a_put(entries):
+        await store._write({"a:k": (packed(("a",), "k", {"final": "x" * size}, None), None)})
+        await renew(entries)
+
+    monkeypatch.setattr(store, "_renew", after_a_put)
+    assert "draft" in store.get(("a",), "k").value
+    assert not client.get_entry(key).expires_at
