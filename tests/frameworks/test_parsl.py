@@ -128,3 +128,11 @@ def test_a_hit_does_not_renew_the_ttl(client, prefix, task):
         memoizer.update_memo_result(task, 2)  # As Parsl does, also after a hit.
         versions.add(client.get_entry(prefix + task["hashsum"]).version)
     assert len(versions) == 1
+
+
+def test_parameter_names_count_for_an_app_with_keyword_arguments(client, prefix, task):
+    memoizer, task = DHTMemoizer(client, prefix=prefix), {**task, "args": (), "kwargs": {"a": 5, "b": 1}}
+    for app in (lambda a, b: a - b, lambda b, a: b - a):
+        task["func"] = app
+        assert memoizer.check_memo(task) is None
+        memoizer.update_memo_result(task, app(**task["kwargs"]))

@@ -36,15 +36,18 @@ _AS_VALUE = ""
 """Stands for any use of a variable other than reading one of its attributes."""
 
 
-def fingerprint(*values: object, with_state: bool = True) -> str:
+def fingerprint(*values: object, with_state: bool = True, by_position: bool = False) -> str:
     """Hashes functions and other values by everything that determines their behaviour: code, constants, defaults, and
     the application's objects and modules that they reference. The hash is stable across runs, and across hosts with the
     same Python version.
 
     The traversal stops at installed packages. Their objects contribute only their type if they cannot be pickled.
     Without `with_state`, so do all mutable objects, and variables that the code assigns to are left out.
+    `by_position` says that the given functions get no keyword arguments, so the names of their parameters do not count.
     """
-    return _hash(_Describer(values, with_state=with_state).describe(values))
+    describer = _Describer(values, with_state=with_state)
+    describer.by_position = [getattr(each, "__code__", None) for each in values if by_position]
+    return _hash(describer.describe(values))
 
 
 def fingerprint_of_helpers(function: object, arguments: Iterable[object] = ()) -> str:
@@ -69,10 +72,12 @@ class _Describer:
 
     Attributes:
         has_helpers: whether a function has referenced code or a constant of the application, other than a root.
+        by_position: the code whose parameter names are left out.
     """
 
     def __init__(self, roots: tuple[object, ...], *, with_state: bool) -> None:
         self.has_helpers = False
+        self.by_position: list[object] = []
         self._roots = [*map(id, roots)]
         self._with_state = with_state
         self._seen: dict[int, tuple[int, object]] = {}
@@ -211,7 +216,8 @@ class _Describer:
         counts = code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount, code.co_flags
         table = getattr(code, "co_exceptiontable", b"")
         parameters = code.co_varnames[code.co_posonlyargcount : code.co_argcount + code.co_kwonlyargcount]
-        return counts, parameters, code.co_code, table, code.co_names, tuple(map(self.describe, code.co_consts))
+        names = () if code in self.by_position else filter(str.isidentifier, parameters)  # A comprehension's is ".0".
+        return counts, code.co_code, table, code.co_names, tuple(map(self.describe, code.co_consts)), *names
 
     def _members(self, kind: type) -> object:
         wanted = {name: self._input(each) for name, each in [*vars(kind).items()] if _is_member(name, each)}

@@ -24,8 +24,8 @@ with needs("parsl"):
 SUBMITTED = "dht_submitted"
 """The entry of a task's record that holds its functions, and their fingerprint when the task was submitted."""
 HIT = "dht_hit"
-"""The entry that says whether a task's result came from the cache. Parsl offers such a result for storing too, which
-would renew its TTL."""
+"""The entry that holds the future of a result from the cache. Parsl offers such a result for storing too, which would
+renew its TTL."""
 
 
 class DHTMemoizer(CachesValues, Memoizer):
@@ -49,23 +49,25 @@ class DHTMemoizer(CachesValues, Memoizer):
         self._shared_client.open()
 
     def check_memo(self, task: TaskRecord) -> Future[Any] | None:
-        task["hashsum"], task[HIT] = None, False
+        task["hashsum"], task[HIT] = None, None
         if not task["memoize"]:
             return None
         with harmless(f"the app {task['func_name']} runs, since its result cannot be read"):
             functions = [*map(_unwrapped, _functions(task))]
-            name = hashlib.sha256("".join([make_hash(task), *map(fingerprint, functions)]).encode()).hexdigest()
+            positional = functions[0] if isinstance(task["func"], FunctionType) and not task["kwargs"] else None
+            codes = [fingerprint(each, by_position=each is positional) for each in functions]
+            name = hashlib.sha256("".join([make_hash(task), *codes]).encode()).hexdigest()
             task[SUBMITTED] = functions, fingerprint(*functions, with_state=False)
             task["hashsum"] = name
             if value := self._wait(self._keys.get_many([name])).get(name):
                 found: Future[Any] = Future()
                 found.set_result(pickle.loads(value))
-                task[HIT] = True
+                task[HIT] = found
                 return found
         return None
 
     def update_memo_result(self, task: TaskRecord, r: Any) -> None:
-        if not task.get("hashsum") or task.get(HIT):
+        if not task.get("hashsum") or (task.get(HIT) and task[HIT].result() is r):
             return
         with harmless(f"a result of the app {task['func_name']} was not stored"):
             functions, before = task.pop(SUBMITTED, ((), None))

@@ -25,7 +25,6 @@ with needs("langchain"):
     from langchain_core.load import Serializable, dumps, loads
     from langchain_core.outputs import ChatGeneration, ChatGenerationChunk, Generation, GenerationChunk
     from langchain_core.stores import BaseStore
-    from pydantic import BaseModel
 
 warnings.filterwarnings("ignore", "The function `loads` is in beta", module=__name__)  # Users cannot act on it.
 
@@ -206,7 +205,7 @@ class _Pickler(pickle.Pickler):
     for structured output accepts both."""
 
     def reducer_override(self, value: Any) -> Any:
-        if isinstance(value, BaseModel) and not isinstance(value, Serializable):
+        if hasattr(type(value), "model_dump") and not isinstance(value, Serializable):
             return dict, (value.model_dump(mode="json", by_alias=True),)
         return NotImplemented
 
