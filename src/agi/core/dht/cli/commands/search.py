@@ -108,9 +108,9 @@ def search(
             return
         if dims is not None:
             _check_arguments(action, dims, conditions, under, limit, changes, near)
-        items = client.collection(
-            collection, dims=dims, metric=metric if options.given("--metric") else None, model=model
-        )
+        items = client.collection(collection, dims=dims, metric=metric, model=model)
+        if options.given("--metric") and items.definition.metric != metric:  # To the client, cosine stands for any.
+            raise InvalidRequest(f"{collection!r:.80} has the metric {items.definition.metric}; got --metric {metric}")
         if not action:
             _describe(collection, items.definition)
         elif update is not None:

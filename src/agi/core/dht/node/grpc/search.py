@@ -90,7 +90,7 @@ async def define(call: ServiceCall, definitions: Definitions) -> pb.CollectionRe
     request: pb.CollectionRequest = call.request
     wanted = Definition(request.dims, request.metric or COSINE, request.model) if request.dims else None
     found = await definitions.open(request.collection, wanted)
-    check_named(request.collection, found, request.metric or None, request.model)
+    check_named(request.collection, found, request.metric or COSINE, request.model)
     return pb.CollectionResponse(dims=found.dims, metric=found.metric, model=found.model)
 
 
