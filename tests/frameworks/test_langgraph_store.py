@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from datetime import UTC, datetime
 from math import inf
@@ -11,7 +12,7 @@ from langgraph.store.base import GetOp, InvalidNamespaceError, ListNamespacesOp,
 from langgraph.store.memory import InMemoryStore
 
 from agi.core.dht.integrations.langgraph import DHTStore
-from agi.core.dht.integrations.langgraph.items import MARK, packed
+from agi.core.dht.integrations.langgraph.items import MARK
 
 LABELS = ["a", "b", "a:b", "50%", "~c", "long " * 40]
 
@@ -138,7 +139,7 @@ def test_a_read_refreshes_only_the_item_that_it_read(client, prefix, monkeypatch
     renew = store._renew
 
     async def after_a_put(entries):
-        await store._write({"a:k": (packed(("a",), "k", {"final": "x" * size}, None), None)})
+        await asyncio.to_thread(store.put, ("a",), "k", {"final": "x" * size}, ttl=None)
         await renew(entries)
 
     monkeypatch.setattr(store, "_renew", after_a_put)
