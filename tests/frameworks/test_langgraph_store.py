@@ -143,5 +143,6 @@ def test_a_read_refreshes_only_the_item_that_it_read(client, prefix, monkeypatch
         await renew(entries)
 
     monkeypatch.setattr(store, "_renew", after_a_put)
+    monkeypatch.delattr("agi.core.dht.integrations.keyspace.retry_until_known")  # A conflict must not delay the read.
     assert "draft" in store.get(("a",), "k").value
     assert not client.get_entry(key).expires_at

@@ -270,14 +270,14 @@ class OwnKeys:
             op = new_op(key, TOUCH, ttl_seconds)
             op.condition, op.version = IF_VERSION, entry.version
             try:
-                await core_of(client).execute(op, timeout)
+                with contextlib.suppress(VersionConflict):  # It would be retried otherwise.
+                    await core_of(client).execute(op, timeout)
             except InvalidRequest as error:
                 if type(error) is not InvalidRequest:  # As in `DHTClient.touch`, this class means a chunked value.
                     raise
                 await LargeValues(client).touch(key, ttl_seconds, timeout, entry.version)
 
-        with contextlib.suppress(VersionConflict):
-            await self.call_with_retries(attempt)
+        await self.call_with_retries(attempt)
 
     async def renew(self, page: Iterable[Entry], until_ms: float) -> None:
         """Resets the TTL of the entries in a page of `iterate_stored`, except those that expire after `until_ms`."""
