@@ -208,10 +208,12 @@ class Dispatcher:
         batch.asked = readers = AskedNode(self._number(), node.node_id, node.run_id, now)
         if batch.kind >= BatchKind.UPDATE:
             readers.asked_us, readers.blurred = node.boottime_us(now), node.is_blurred(now)
+            # The last reply's clock may be older than the tombstones collected since, which hides the outcome (R4).
+            since = max(node.hlc, node.version_at(now))
             for op in batch.ops:
                 op.retry = batch.unsure
                 if not op.retry:
-                    op.since = node.hlc
+                    op.since = since
         try:
             self._transmit(batch, node, retry=False)
         except (TransportError, Overloaded) as error:
