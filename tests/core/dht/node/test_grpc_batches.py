@@ -8,7 +8,7 @@ from cluster import Cluster
 from served import BIG, INVALID, LONG, PATIENT_S, UNAVAILABLE, Served, entry_of, failure, serving
 from wine import large_grpc_messages
 
-from agi.core.dht.node.grpc.messages import BATCH_KEYS_MAX
+from agi.core.dht.node.grpc.messages import BATCH_KEYS_MAX, cursor_of
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.types import Consistency
 
@@ -175,6 +175,10 @@ async def test_scan_pages_are_in_utf8_byte_order() -> None:
         assert (await served.scan(reverse=True)).reverse and not (await served.scan()).reverse
         first = await served.scan(prefix="k", limit=3, reverse=True)
         assert (await failure(served.scan(prefix="k", cursor=first.next_cursor)))[0] == INVALID
+        for beyond in (b"", b"zzz"):
+            forged = cursor_of(beyond, b"k1", b"k1\xff", reverse=True)
+            page = await served.scan(prefix="k1", reverse=True, cursor=forged)
+            assert page.entries and all(entry.key.startswith("k1") for entry in page.entries)
         first = await served.scan(prefix="k", limit=3)
         rest = await other.scan(prefix="k", cursor=first.next_cursor)  # A cursor is valid at any node.
         assert [entry.key for entry in [*first.entries, *rest.entries]] == under_k

@@ -385,7 +385,9 @@ def resume_at(cursor: bytes, low: bytes, high: bytes, *, reverse: bool) -> tuple
     check, following = cursor[:_CURSOR_CHECK_BYTES], cursor[_CURSOR_CHECK_BYTES:]
     if len(following) > KEY_BYTES_MAX + 1 or check != _cursor_check(following, low, high, reverse):
         raise InvalidRequest("the cursor belongs to another scan: all other fields must match those of the first page")
-    return (low, following) if reverse else (max(low, following), high)
+    if not reverse:  # The checksum has no secret, so a cursor must never widen the range that was authorized.
+        return max(low, following), high
+    return low, min(filter(None, (following, high)), default=b"")
 
 
 def _cursor_check(following: bytes, low: bytes, high: bytes, reverse: bool) -> bytes:
