@@ -190,3 +190,10 @@ async def test_connect_reports_nodes_at_their_connection_limit() -> None:
             node._links_max = node._links + 1  # Enough to fetch the member list.
         with pytest.raises(Overloaded, match=r"reached its limit of \d+ links"):
             await cluster.client(timeout=1)
+
+
+async def test_a_cluster_that_is_recreated_with_one_node_less_is_no_impostor() -> None:
+    async with Cluster(4) as cluster:
+        view = (await cluster.client())._core.live().cluster
+        recreated = [{"epoch": 1, "members": [{"disk_id": f"new{i}"} for i in range(count)]} for count in (1, 2, 3)]
+        assert [view.is_impostor(topology) for topology in recreated] == [True, True, False]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -135,7 +136,10 @@ async def fetch_status(core: ClientCore) -> dict[str, NodeStatus]:
 
 async def fetch_topology(core: ClientCore) -> ClusterTopology:
     """Returns the topology as reported by any one node."""
-    topology: ClusterTopology = await _query_any(core, "topology")
+    answer = await _query_any(core, "topology")
+    if answer["epoch"] > (session := core.live()).cluster.epoch:  # The next call must know the members that it lists.
+        session.adopt(copy.deepcopy(answer))
+    topology: ClusterTopology = answer
     return topology
 
 
