@@ -209,7 +209,8 @@ class Dispatcher:
         if batch.kind >= BatchKind.UPDATE:
             readers.asked_us, readers.blurred = node.boottime_us(now), node.is_blurred(now)
             # The last reply's clock may be older than the tombstones collected since, which hides the outcome (R4).
-            since = max(node.hlc, node.version_at(now))
+            # The estimate stops at a real reading, because the node refuses one that is too far ahead.
+            since = max(node.hlc, min(node.version_at(now), self._cluster.polled_hlc))
             for op in batch.ops:
                 op.retry = batch.unsure
                 if not op.retry:
