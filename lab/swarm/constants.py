@@ -199,6 +199,7 @@ EXEMPT = {
     "queues.operations.KEYS",
     "queues.operations.BODY_BYTES_MAX",
     "queues.operations.ERROR_BYTES",
+    "queues.operations.NAME_BYTES_MAX",
     "watch.feeds.FEEDS_MAX",
     "watch.subscriptions.WATCHES_MAX",
     # Estimates of memory and message sizes.
@@ -223,6 +224,7 @@ EXEMPT = {
     # Code that needs sockets, threads or processes.
     "client.api.large_values.STEP_BYTES",
     "client.cluster.diagnose.READ_BYTES",
+    "client.queues.lease_keeper.RELAYS_MAX",
     "client.sync.fast_path.READ_BYTES_MAX",
     "client.sync.fast_path.VALUE_BYTES_MAX",
     "client.sync.sockets.RECEIVE_BYTES",
@@ -234,6 +236,9 @@ EXEMPT = {
     "membership.joins.WAITING_MAX",
     "replica.identity.HISTORY_EPOCHS_MAX",
     # Not varied yet. Only direct tests, `make sim-scale` and the benchmarks reach these.
+    "client.api.search.SAMPLE_KEYS",
+    "client.api.search.SLICE_BYTES",
+    "client.api.search.SLICE_KEYS",
     "coordinator.transactions.HEARTBEATS_MAX",
     "protocol.replication.antientropy.NODES_MAX",
     "protocol.swim.broadcast.CLAIMS_BYTES_MAX",

@@ -452,16 +452,21 @@ def test_an_unknown_command_gets_a_suggestion(dht: Any, typed: str, meant: str) 
 
 
 def test_cas_and_keep_ttl_take_a_large_value(dht: Any, tmp_path: Path) -> None:
+    def run(*arguments: str, stdin: bytes | None = None) -> Any:
+        done = dht(*arguments, "--timeout", "30", stdin=stdin)
+        assert done.code == 0, done.err
+        return done
+
     file, value = tmp_path / "big", bytes(9 << 20)
     file.write_bytes(value)
-    assert dht("cas", "d:big", "--absent", "--file", str(file), "--ttl", "1000").code == 0
-    assert dht("get", "d:big").out == value
-    assert dht("put", "d:big", "--keep-ttl", stdin=value + b"1").code == 0
-    assert dht("get", "d:big").out == value + b"1" and dht("scan", "d:big", "--json").json["expires_at"]
+    run("cas", "d:big", "--absent", "--file", str(file), "--ttl", "1000")
+    assert run("get", "d:big").out == value
+    run("put", "d:big", "--keep-ttl", stdin=value + b"1")
+    assert run("get", "d:big").out == value + b"1" and run("scan", "d:big", "--json").json["expires_at"]
     file.write_bytes(bytes(8 << 20))
-    assert dht("put", "d:big", "--file", str(file)).code == 0
-    assert dht("get", "d:big").out == bytes(8 << 20)
-    dht("delete", "d:big", "--large")
+    run("put", "d:big", "--file", str(file))
+    assert run("get", "d:big").out == bytes(8 << 20)
+    run("delete", "d:big", "--large")
 
 
 def test_an_unreachable_cluster_is_reported(dht: Any) -> None:

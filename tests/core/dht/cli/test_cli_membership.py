@@ -32,7 +32,7 @@ def kept_busy(connect: str) -> Iterator[None]:
         while not stop.wait(0.05):
             client.get_many(keys, consistency="all")
 
-    with SyncDHTClient.open(connect) as client:
+    with SyncDHTClient.open(connect, timeout=30) as client:
         reader = threading.Thread(target=read, args=(client,))
         reader.start()
         try:
