@@ -287,13 +287,13 @@ class Bootstrap:
         return None
 
     def _hidden_cluster(self) -> NotYet | None:
-        """Returns why to wait if a name has more addresses than nodes are expected, and some never replied. A cluster
-        that is being scaled up looks like that to its new nodes while the old ones are down."""
+        """Returns why to wait if a name has enough addresses for a whole cluster that never replied. A cluster that
+        is being scaled up looks like that to its new nodes while the old ones are down."""
         for entry in self.addresses:
             for ipv6 in (False, True):  # A node may have an address of each family, and listen on only one.
                 places = [p for p in self.places(entry) if p.startswith("[") == ipv6 and p not in self._without]
                 silent = [place for place in places if place not in self._heard]
-                if len(places) > self._expected and 0 < len(silent) < len(places):
+                if self._expected <= len(silent) < len(places):
                     return NotYet(
                         f"{entry} has {len(places)} addresses, more than the {self._expected} of "
                         f"cluster.expected_nodes: waiting for {_listed(silent)}, where a cluster may exist",
