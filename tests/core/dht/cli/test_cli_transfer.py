@@ -548,7 +548,7 @@ def test_atomic_load_reads_the_whole_input(dht: Any, tmp_path: Path) -> None:
 
 
 def test_the_addresses_of_redis_ports_are_not_copied(dht: Any) -> None:
-    assert dht("put", "resp:port:n0", "7").code == 0 and dht("dump", "resp:port:").out == b""
+    assert dht("put", "resp:port:n0", "7").code == 0 and b"resp:port:" not in dht("dump", "resp:").out
     assert dht("delete", "resp:port:n0").code == 0
     went = dht("load", "-", stdin=_rows({"key": "resp:port:n0", "value": "7"}))
     assert went.code == 0 and "belongs to a Redis port" in went.err and dht("dump", "resp:port:").out == b""
