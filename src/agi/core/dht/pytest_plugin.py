@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import shutil
+import threading
+import time
 from collections.abc import Generator, Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -66,6 +68,8 @@ class _SharedCluster:
         state, keys = self.inspect(delete=True)
         if state is None or state != self.initial or keys:
             self._threads._wait(self._restart_empty())
+            for client in self._threads._clients:
+                _wait_until_reconnected(client)
             self.initial, _ = self.inspect()
         self.used = False
 
@@ -103,6 +107,22 @@ class _SharedCluster:
             held.close()
         del local.nodes[NODES:], local.addresses[NODES:], local._held[NODES:]
         await local.__aenter__()
+
+
+def _wait_until_reconnected(client: SyncDHTClient) -> None:
+    """A client refuses nodes with new disks until it has learned that the whole cluster was recreated."""
+    from agi.core.dht.errors import DHTError, TransportError, Unavailable
+
+    deadline = time.monotonic() + TIMEOUT_S
+    while time.monotonic() < deadline:
+        try:
+            client.topology()
+        except (Unavailable, TransportError):
+            threading.Event().wait(0.05)
+        except DHTError:  # A test has closed it.
+            return
+        else:
+            return
 
 
 _SHARED: dict[pytest.Config, _SharedCluster] = {}
