@@ -76,6 +76,9 @@ async def test_the_ca_is_rotated_under_load(tmp_path: Path) -> None:
         await told()
         drop_old(certificates.folder)
         await told()
+        # The nodes now close their connections. A write that this interrupts needs its node in order to be resent.
+        await asyncio.sleep(4.0)
+        await client.wait_healthy(timeout=60)
         assert await cluster.stop_node(0) == 0  # All links to it are re-established.
         await cluster.start_node(0)
         await cluster.wait_ready()
