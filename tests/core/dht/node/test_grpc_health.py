@@ -58,7 +58,7 @@ async def test_a_node_that_has_not_formed_is_not_serving() -> None:
 
 
 async def test_watchers_get_every_change_until_shutdown(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service_health, "WATCHERS_MAX", 3)
+    monkeypatch.setattr(service_health, "WATCHERS_MAX", 2)
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
         stub: Any = HealthStub(served.channel)
         async with asyncio.timeout(2 * PATIENT_S):

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
-from cluster import WAIT_S, Cluster
+from cluster import WAIT_S, Cluster, until
 from served import failure, serving
 
 from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.node.grpc.queues import POLL_INTERVAL_S
 from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.queues.operations import QueueKeys, QueueSteps
@@ -77,3 +78,15 @@ async def test_a_job_that_arrives_after_a_long_wait_has_a_fresh_lease() -> None:
         await served.stub.AddJobs(pb.AddJobsRequest(queue="q", bodies=[b"pay"]))
         assert (await waiting).body == b"pay"
         assert not (await following(pb.NextJobRequest(queue="q", worker="b", number=1))).found
+
+
+async def test_a_waiting_worker_keeps_a_short_lease() -> None:
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        request = pb.NextJobRequest(queue="q", worker="a", number=1, wait_ms=30_000, lease_ms=1000)
+        waiting, lease = served.stub.NextJob(request, timeout=40), QueueKeys("q").worker("a")
+        await until(lambda: cluster.held(lease)[0])
+        first = cluster.held(lease)
+        async with asyncio.timeout(POLL_INTERVAL_S / 2):
+            await until(lambda: cluster.held(lease)[0] not in (None, *first))
+        assert await (await cluster.client()).get(lease) is not None
+        waiting.cancel()

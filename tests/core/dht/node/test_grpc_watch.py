@@ -10,9 +10,10 @@ import pytest
 from certificates import Certificates
 from cluster import Cluster, until
 from grpc import StatusCode
-from served import INVALID, UNAVAILABLE, Served, failure, serving
+from served import INVALID, PATIENT_S, UNAVAILABLE, Served, failure, serving
 from wine import large_grpc_messages
 
+from agi.core.dht.node.handlers import watch_relay
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.roles import Role, RoleCommand, pack
 from agi.core.dht.watch import subscriptions
@@ -97,3 +98,17 @@ async def test_an_oversized_value_does_not_break_a_watch() -> None:
         async with serving(cluster.node(0)) as patient:
             event = await patient.stub.Watch(pb.WatchRequest(key="p:large", value_bytes_max=8 << 20)).read()
             assert (event.key, event.value) == ("p:large", large)
+
+
+async def test_a_node_ends_its_watches_once_it_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watch_relay, "POLL_S", 0.0)
+    monkeypatch.setattr(watch_relay, "CUT_OFF_S", 0.0)
+    async with Cluster(3) as cluster, serving(cluster.node(0)) as served, asyncio.timeout(PATIENT_S):
+        stream = _watch(served, key="k")
+        assert (await stream.read()).complete
+        await cluster.down(1)
+        await served.put("k", b"v")
+        assert (await stream.read()).value == b"v"
+        await cluster.down(2)
+        status, detail = await failure(stream.read())
+        assert status is UNAVAILABLE and detail.retryable and "n1, n2 missing" in detail.message

@@ -115,7 +115,7 @@ async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         stack.push_async_callback(http.close)
         service.register(ports.server)
         ports.admit(http.arrivals)
-        await ports.start(node.guard.admissions)
+        await ports.start(node.descriptors, node.guard.admissions)
         redis = Port(Users("", "", node.guard.identity), mock.Mock(), secured=True)
         sidecar = Admissions(node.guard.identity)
         stack.push_async_callback(cancel_all, [asyncio.create_task(sidecar.keep())])

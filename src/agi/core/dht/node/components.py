@@ -98,17 +98,27 @@ class NodeComponents(NodeBase):
             return self.bootstrap.reason if self.bootstrap is not None else "starting"
         if self.restoring:
             return f"the restore of snapshot {self.restoring} has not finished; if it was interrupted, run it again"
-        if trouble := self.sweeper.store_away or self.epochs.not_stored or self.stall.reason:
+        if trouble := self.sweeper.store_away or self.epochs.not_stored or self.stall.reason or self.cut_off:
             return trouble
-        missing = sorted(self.peers.all.keys() - self.peers.usable.keys())
-        if missing and self.config.replication.factor > 1 and not self._enough_connected(self.topology):
-            why = self.peers.all[missing[0]].last_error
-            reason = f"too few peers are connected for quorums: {', '.join(missing)} missing{why and f' ({why})'}"
-            return reason if any(peer.hello for peer in self.peers.all.values()) else f"{reason}; {_ALONE}"
         me = self.topology.by_id.get(self.node_id)
         if me is not None and me.state == JOINING:
             return f"joining: {self.migration.arcs_done} of {self.migration.arcs} token ranges received"
         return ""
+
+    @property
+    def cut_off(self) -> str:
+        """Why the node reaches too few peers for quorums, or an empty string if it reaches enough."""
+        missing = sorted(self.peers.all.keys() - self.peers.usable.keys())
+        if (
+            not missing
+            or self.topology is None
+            or self.config.replication.factor == 1
+            or self._enough_connected(self.topology)
+        ):
+            return ""
+        why = self.peers.all[missing[0]].last_error
+        reason = f"too few peers are connected for quorums: {', '.join(missing)} missing{why and f' ({why})'}"
+        return reason if any(peer.hello for peer in self.peers.all.values()) else f"{reason}; {_ALONE}"
 
     def up(self, key: bytes) -> list[str]:
         """Returns the ids of the nodes that store a key and that this node can reach, itself included, in ring

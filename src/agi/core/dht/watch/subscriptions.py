@@ -522,6 +522,7 @@ class WatchManager:
         self._ranges: dict[int, Subscription] = {}
         self._alike: dict[object, dict[Subscription, None]] = {}
         self._of: dict[RangeListener, Subscription] = {}
+        self._exempt: set[RangeListener] = set()
         self._reading: dict[int, _Read] = {}
         self._overdue: dict[int, _Read] = {}
         self._next_at = inf
@@ -531,13 +532,21 @@ class WatchManager:
 
     # --- listeners
 
-    def open(self, start: bytes, end: bytes, listener: RangeListener, timeout_s: float) -> None:
-        """Subscribes a listener to a range. Raises Overloaded."""
+    def open(
+        self, start: bytes, end: bytes, listener: RangeListener, timeout_s: float, *, exempt: bool = False
+    ) -> None:
+        """Subscribes a listener to a range. Raises Overloaded.
+
+        Args:
+            exempt: the watch does not count towards WATCHES_MAX, because the caller has its own limit.
+        """
+        if exempt:
+            self._exempt.add(listener)
         self.begin(Subscription(self, self.number(), start, end, timeout_s), listener)
 
     def begin(self, subscription: Subscription, listener: RangeListener) -> None:
         """Starts a prepared subscription for this listener. Raises Overloaded."""
-        if len(self._of) >= WATCHES_MAX:
+        if listener not in self._exempt and len(self._of) - len(self._exempt) >= WATCHES_MAX:
             raise Overloaded(f"this client has {WATCHES_MAX} watches already: close some, or watch a common prefix")
         self._add(subscription, [listener])
 
@@ -550,6 +559,7 @@ class WatchManager:
         self.wake(subscription)
 
     def close(self, listener: RangeListener) -> None:
+        self._exempt.discard(listener)
         subscription = self._of.pop(listener, None)
         if subscription is not None:
             del subscription.listeners[listener]

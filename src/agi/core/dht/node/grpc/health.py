@@ -7,6 +7,7 @@ leaves.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Collection
 from typing import Any
 
@@ -19,7 +20,8 @@ from agi.core.dht.errors import Overloaded
 from agi.core.dht.transport.grpc_status import abort
 
 WATCHERS_MAX = 256
-"""The maximum number of open Watch calls. Further ones fail with Overloaded."""
+"""The maximum number of open Watch calls, apart from the first of each connection. Further ones fail with Overloaded.
+The first is never refused, because gRPC's client-side health check would then take the node for unhealthy."""
 POLL_S = 0.2
 
 
@@ -39,6 +41,8 @@ class Health(HealthServicer):
         self._closed = False
         self._changed = asyncio.Event()
         self._watchers = 0
+        self._connections: Counter[str] = Counter()
+        """The number of watchers on each connection that has any."""
 
     def refresh(self) -> None:
         """Sends the node's serving status to all health watchers if it has changed."""
@@ -79,9 +83,11 @@ class Health(HealthServicer):
 
     async def Watch(self, request: HealthCheckRequest, context: aio.ServicerContext[Any, Any]) -> None:
         """Streams the node's health status (SERVING or NOT_SERVING): first the current one, then every change."""
-        if self._watchers >= WATCHERS_MAX:
-            await abort(context, Overloaded(f"{WATCHERS_MAX} calls are already watching this node's health"))
+        peer = context.peer()
+        if peer in self._connections and self._watchers - len(self._connections) >= WATCHERS_MAX:
+            await abort(context, Overloaded("this connection is already watching this node's health"))
         self._watchers += 1
+        self._connections[peer] += 1
         try:
             self._watched.set()
             self.refresh()
@@ -96,5 +102,8 @@ class Health(HealthServicer):
                 await changed.wait()
         finally:
             self._watchers -= 1
+            self._connections[peer] -= 1
+            if not self._connections[peer]:
+                del self._connections[peer]
             if not self._watchers:
                 self._watched.clear()

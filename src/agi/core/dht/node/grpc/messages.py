@@ -367,6 +367,7 @@ def range_of(request: pb.ScanRequest) -> tuple[bytes, bytes]:
         high = low + b"\xff"  # Sorts after every key with the prefix, because this byte never occurs in UTF-8.
     if request.start:
         low = max(low, encode_key(request.start))
+        low = min(low, high or low)  # An empty range stays within the prefix, which the caller may read.
     if request.end:
         end = encode_key(request.end)
         high = min(high, end) if high else end
@@ -379,13 +380,16 @@ def cursor_of(following: bytes, low: bytes, high: bytes, *, reverse: bool) -> by
     return _cursor_check(following, low, high, reverse) + following
 
 
-def resume_at(cursor: bytes, low: bytes, high: bytes, *, reverse: bool) -> tuple[bytes, bytes]:
-    """Returns the start and end key of the part of a scan that remains after a cursor. Raises InvalidRequest if the
-    cursor belongs to another scan."""
+def rest_of(request: pb.ScanRequest) -> tuple[bytes, bytes]:
+    """Returns the start and end key of the part of a scan that remains after its cursor, if it has one. Raises
+    InvalidRequest if the cursor belongs to another scan."""
+    (low, high), cursor, reverse = range_of(request), request.cursor, request.reverse
+    if not cursor:
+        return low, high
     check, following = cursor[:_CURSOR_CHECK_BYTES], cursor[_CURSOR_CHECK_BYTES:]
     if len(following) > KEY_BYTES_MAX + 1 or check != _cursor_check(following, low, high, reverse):
         raise InvalidRequest("the cursor belongs to another scan: all other fields must match those of the first page")
-    if not reverse:  # The checksum has no secret, so a cursor must never widen the range that was authorized.
+    if not reverse:  # The checksum has no secret, so a cursor must never widen the range.
         return max(low, following), high
     return low, min(filter(None, (following, high)), default=b"")
 

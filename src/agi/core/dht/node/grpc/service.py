@@ -71,10 +71,11 @@ from agi.core.dht.node.grpc.messages import (
     may_be_resent,
     parent_of,
     raise_first,
+    range_of,
     record_of,
     reported,
+    rest_of,
     result_of,
-    resume_at,
     trace_of,
 )
 from agi.core.dht.node.grpc.parts import parts_reader
@@ -218,32 +219,34 @@ class Service:
         if self._in_flight >= CALLS_MAX:
             busy = Overloaded(f"{CALLS_MAX} calls are already in flight at {self._node.node_id}")
             await _fail(context, busy, request)
-        self._in_flight += 1
         operation = "" if isinstance(request, DecodeError) else row.counted
         calls, began, parent = self._node.client_calls, self._node.clock.monotonic(), parent_of(context)
         own, failure = None if parent is None else Parent.new(parent.trace_id), ""
         call = None
         try:
-            if isinstance(request, DecodeError):
-                raise InvalidRequest(f"the request cannot be decoded: {request}")
-            call = self._call(request, context)
-            if own is not None:
-                call.trace = f"{call.trace or f'{self._name}:{call.number}'} {own}"
-            self._audit(call, row.level, row.event, lambda: row.keys(request))
-            message = row.to_message(request, call)
-            self._authorize(message, call)
-            if row.event != "delete" and type(message) is messages.Update and (deleted := deleted_by(message)):
-                self._audit(call, WRITES, "delete", partial(texts_of, deleted))
-            if self._node.guard is None:
-                return await self._execute(row, message, call)
-            return await self._execute_while_allowed(self._node.guard, row, message, call)
+            self._in_flight += 1
+            try:
+                if isinstance(request, DecodeError):
+                    raise InvalidRequest(f"the request cannot be decoded: {request}")
+                call = self._call(request, context)
+                if own is not None:
+                    call.trace = f"{call.trace or f'{self._name}:{call.number}'} {own}"
+                self._audit(call, row.level, row.event, lambda: row.keys(request))
+                message = row.to_message(request, call)
+                self._authorize(message, call)
+                if row.event != "delete" and type(message) is messages.Update and (deleted := deleted_by(message)):
+                    self._audit(call, WRITES, "delete", partial(texts_of, deleted))
+                if self._node.guard is None:
+                    return await self._execute(row, message, call)
+                return await self._execute_while_allowed(self._node.guard, row, message, call)
+            finally:
+                self._in_flight -= 1  # Before the abort, which waits for a caller that has stopped reading.
         except DHTError as error:
             failure = "" if isinstance(error, ANSWERS) else type(error).__name__
             if operation:
                 calls.failed(operation, error)
             await _fail(context, error, request, call)
         finally:
-            self._in_flight -= 1
             if operation:
                 batch = getattr(request, "keys", None) or getattr(request, "entries", None) or (request,)
                 took_s = self._node.clock.monotonic() - began
@@ -493,7 +496,7 @@ class Service:
     async def _next_job(self, message: messages.Update, call: ServiceCall) -> pb.NextJobResponse:
         call.repeatable = True
         self._node.ready_coordinator()
-        return await queues.next_job(self._node, call)
+        return await queues.next_job(self._node, call, partial(self._long_call, "waiting for jobs", queues.WAITERS_MAX))
 
     # --- locks and streams
 
@@ -586,9 +589,7 @@ class Service:
     # --- scans
 
     async def _scan(self, message: messages.Scan, call: ServiceCall) -> pb.ScanResponse:
-        low, high, reverse = message.start, message.end, message.reverse
-        if call.request.cursor:
-            message.start, message.end = resume_at(call.request.cursor, low, high, reverse=reverse)
+        (low, high), reverse = range_of(call.request), message.reverse
         message.end = before_reserved(message.end)
         page: messages.ScanReply = await self._request(self._node.ready_coordinator().scan, message, call)
         omitted: set[bytes] = set()
@@ -983,9 +984,7 @@ CALLS = {
     "GetStream": CallRow(requests.get_stream, Service._get_stream, "", ALL, "get", _key),
     "PutStream": CallRow(requests.update, Service._put_stream, "", WRITES, "put", _key, uploads=True),
     "Touch": CallRow(requests.update, Service._touch, "update", WRITES, "touch", _key),
-    "Scan": CallRow(
-        requests.scan, Service._scan, "scan", ALL, "scan", lambda asked: [asked.prefix + asked.start, asked.end]
-    ),
+    "Scan": CallRow(requests.scan, Service._scan, "scan", ALL, "scan", lambda asked: texts_of(rest_of(asked))),
     "Collection": CallRow(requests.collection, Service._collection, "", WRITES, "collection", _collection),
     "PutItems": CallRow(requests.put_items, Service._put_items, "put_many", WRITES, "put", _items),
     "Search": CallRow(requests.search, Service._search, "search", ALL, "search", _collection),

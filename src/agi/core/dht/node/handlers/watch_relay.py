@@ -10,7 +10,7 @@ import itertools
 from collections.abc import Mapping
 from typing import Any
 
-from agi.core.dht.errors import ClientClosed, DHTError, TimedOut
+from agi.core.dht.errors import ClientClosed, DHTError, NotReady, TimedOut
 from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.protocol.timers import TICK_S
 from agi.core.dht.protocol.wire.messages import Changes, Follow, Followed, Get, GetReply, Message, Took, Unfollow
@@ -29,6 +29,8 @@ HEAD_BYTES = 32
 """How many leading bytes of a value a polled watch event carries. They are enough to tell the value's Redis type."""
 POLL_S = 1.0
 """How often the watches are checked against the current cluster members and connections, and idle ones are closed."""
+CUT_OFF_S = 5.0
+"""After this long without a quorum, a node ends its watches, because it may be missing the other nodes' writes."""
 EARLY_MS = 100
 """The tolerance for clock skew: a key that disappears up to this long before its expiry counts as expired."""
 
@@ -95,9 +97,11 @@ class RelayedWatches:
         self._asked: dict[int, _PolledEvents] = {}
         self.watch_manager = WatchManager(self, node.clock, itertools.count(1).__next__)
 
-    def open(self, start: bytes, end: bytes, listener: RangeListener, timeout_s: float) -> None:
-        """Starts a watch of a key range. Raises Overloaded."""
-        self.watch_manager.open(start, end, listener, timeout_s)
+    def open(
+        self, start: bytes, end: bytes, listener: RangeListener, timeout_s: float, *, exempt: bool = False
+    ) -> None:
+        """Starts a watch of a key range, like `WatchManager.open`. Raises Overloaded."""
+        self.watch_manager.open(start, end, listener, timeout_s, exempt=exempt)
         if not self._ticks:
             self._ticks = True
             self._node.own(self._tick(), "watches of callers")
@@ -134,11 +138,16 @@ class RelayedWatches:
 
     async def _tick(self) -> None:
         clock, looked_at = self._node.clock, 0.0
+        connected_at = clock.monotonic()
         while len(self.watch_manager):
             now = clock.monotonic()
             if now > looked_at + POLL_S:
                 looked_at = now
                 self._close_idle(now)
+                if not (reason := self._node.cut_off):
+                    connected_at = now
+                elif now > connected_at + CUT_OFF_S:
+                    self.watch_manager.end(NotReady(f"{self._node.node_id} is cut off: {reason}"))
                 self.watch_manager.wake_all()
             self.watch_manager.tick(now)
             await asyncio.sleep(TICK_S)
