@@ -161,7 +161,7 @@ fill its memory, with `Overloaded`.
 
 | resource | limit | when exceeded |
 |---|---|---|
-| Records of the memory store and of the Redis store | `storage.memory_max_mb`, half of the memory of the machine or container; an eighth more for urgent repairs and for values under consensus | `StorageFull` for writes that need more room. Reads, deletes and smaller values still work. |
+| Records of the memory store and of the Redis store | `storage.memory_max_mb`, half of the memory of the machine or container; an eighth more for urgent repairs, of which values under consensus may use three quarters | `StorageFull` for writes that need more room. Reads, deletes and smaller values still work. |
 | Disk space, disk quota and open files of the data directory | those of the system | `StorageFull` for values, and a node that is not ready. Reads and [deletes](#a-full-disk) still work. The node resumes writes automatically within 15 s of space becoming available. |
 | Memory of RocksDB | `storage.cache_size_mb` ({DEFAULTS.storage.cache_size_mb} MiB), and 24 MiB of write buffers | a flush to disk |
 | Filters and indexes of RocksDB's tables outside that cache | 64 MiB, at 1 to 2 bytes a key | Those of further tables compete for the cache. |

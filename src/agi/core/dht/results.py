@@ -342,6 +342,8 @@ class GarbageCollectionStatus(TypedDict, total=False):
     """The number of deleted and expired consensus keys removed since the node started."""
     stopped_by: list[str]
     """The replicas that are down, without which garbage collection cannot proceed."""
+    failure: str
+    """Why the rounds that this node leads have been failing for a minute or more, or an empty string."""
     slowing_writers: bool
     """Whether the node delays writes because garbage collection is behind."""
     overdue_s: dict[str, int]

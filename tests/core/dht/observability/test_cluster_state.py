@@ -114,6 +114,7 @@ def test_the_backlog_is_reported_only_when_something_is_wrong() -> None:
     assert (
         backlog({"a": node(), "b": older, "c": {"error": "down"}, "d": node(stopped_by=["c"], tombstones=None)}) == []
     )
+    assert backlog({"a": node(failure="b is full")}) == ["garbage collection keeps failing at a: b is full"]
     late = {"rounds": 7200, "parts": 0}
     troubled = {"a": node(stopped_by=["d"], overdue_s=late), "b": node(slowing_writers=True), "c": node(overdue_s=late)}
     assert backlog(troubled) == [

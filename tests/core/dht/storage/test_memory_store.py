@@ -195,3 +195,15 @@ def test_available_memory_is_the_minimum_of_machine_and_cgroups(
     nothing = memory_bytes(tmp_path / "nowhere")
     assert nothing > 1 << 28
     assert memory_bytes(lay(tmp_path, files)) == (limit or nothing)
+
+
+async def test_values_under_consensus_leave_room_for_repairs() -> None:
+    store = MemoryStore(token_of, max_mb=1)
+    await store.open()
+    with pytest.raises(StorageFull):
+        for key in (b"%d" % at for at in range(2000)):
+            store.write(inserts({key: rec(key, bytes(1000), hlc=REGISTERED + 1)}))
+    repair = inserts({b"missed": rec(b"missed", bytes(20_000))})
+    repair.urgent = True
+    store.write(repair)
+    assert store.read([b"missed"]) != [None]

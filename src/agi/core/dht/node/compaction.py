@@ -97,3 +97,5 @@ class Compaction:
                 await asyncio.sleep(RETRY_S)
         if down := self._reclaimer.replicas_down:
             raise Unavailable(f"garbage stays in the token ranges of {', '.join(down)} until they are up")
+        for error in self._reclaimer.left_out.values():
+            raise error

@@ -389,6 +389,8 @@ def backlog(states: Answers) -> list[str]:
         down = ", ".join(sorted({name for each in stopped for name in each["stopped_by"]}))
         lines.append(f"garbage collection waits for {down}, with up to {waiting:,} deleted and expired keys per node")
     for name, each in nodes.items():
+        if failure := each.get("failure"):
+            lines.append(f"garbage collection keeps failing at {name}: {failure}")
         if each.get("slowing_writers"):
             lines.append(f"{name} is slowing writes, until its garbage collection has caught up")
         late = {chore: late_s for chore, late_s in each.get("overdue_s", {}).items() if late_s >= OVERDUE_S}

@@ -63,8 +63,9 @@ def status() -> None:
     "not_compared": [node ids], "progress": {"peer", "done": 0 to 1, "keys", "left_s"} during a long repair, or null},
     "change": {"note", "ready", "arcs", "arcs_done", "keys", "bytes", "left_s"}, "reclaim":
     {"floor_age_s", "tombstones", "oldest_tombstone_s": both null before the first count, "reclaimed", "retired",
-    "stopped_by": [down nodes that block garbage collection], "slowing_writers", "overdue_s": {background task: how late
-    it is}}, "peers": {node id: {"connected", "status", "error"}}}]}. A peer's status is ALIVE, SUSPECT, DEAD or LEFT.
+    "stopped_by": [down nodes that block garbage collection], "failure": why its rounds keep failing,
+    "slowing_writers", "overdue_s": {background task: how late it is}}, "peers": {node id: {"connected", "status",
+    "error"}}}]}. A peer's status is ALIVE, SUSPECT, DEAD or LEFT.
 
     Examples:
 

@@ -1,0 +1,89 @@
+"""Garbage collection while a replica is full, down or cut off from another."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from cluster import LOST, Cluster, KeptStore, until
+from test_reclaim import KEYS, SETTINGS, round_
+
+from agi.core.dht.protocol.registers.consensus import PUT, name_of
+from agi.core.dht.protocol.wire.messages import Op
+from agi.core.dht.repair import reclaim
+from agi.core.dht.ring import token_bytes
+from agi.core.dht.types import Consistency
+
+pytestmark = pytest.mark.usefixtures("hurried")
+RUNNING = {**SETTINGS, "dht.reclaim.interval_ms": 2000, "dht.versions.max_clock_skew_ms": 500}
+
+
+def with_a_small_store(count: int, small: int, settings: dict[str, int]) -> Cluster:
+    def store(i: int) -> KeptStore:
+        return KeptStore(token_bytes("xxh3"), max_mb=1 if i == small else 64)
+
+    return Cluster(count, settings=settings, store=store)
+
+
+@pytest.mark.parametrize("full", [0, 2])
+async def test_a_store_that_is_full_of_expired_registers_recovers(full: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reclaim, "RETRY_S", 1.0)
+    # No periodic scan comes in time, so the failed round has to bring one forward.
+    async with with_a_small_store(3, full, {**RUNNING, "dht.reclaim.interval_ms": 3_600_000}) as cluster:
+        client = await cluster.client()
+        for key in KEYS:
+            await cluster.node(1).ready_coordinator().proposer.operate(expiring(key, 40_000), 5)
+        await client.put("permanent", bytes(200_000))
+        assert cluster.held("permanent")[full] is None
+        await asyncio.sleep(3)
+        cluster.node(0).chores.wake(reclaim.ROUNDS)
+        await until(lambda: all(cluster.held(key) == [None] * 3 for key in KEYS))
+        assert None not in cluster.held("permanent")
+
+
+def expiring(key: str, size: int) -> Op:
+    return Op(name_of(key, 0), key.encode(), PUT, value=bytes(size), ttl_ms=2000)
+
+
+@pytest.mark.parametrize("interval_ms", [0, 2000])
+async def test_an_expired_register_loses_its_value_without_a_round(
+    interval_ms: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reclaim, "CALM_S", 1.0)
+    monkeypatch.setattr(reclaim, "COUNT_S", 2.0)
+    async with Cluster(3, settings={**RUNNING, "dht.reclaim.interval_ms": interval_ms}) as cluster:
+        client = await cluster.client()
+        await client.put("k", bytes(5000), 1, if_absent=True)
+        await client.put("live", bytes(5000), 60, if_absent=True)
+        await cluster.down(0)
+        await until(lambda: all(len(record or b"") < 200 for record in cluster.held("k")[1:]))
+        assert await client.get("live") == bytes(5000)
+
+
+async def test_a_full_replica_stops_collection_only_in_its_ranges(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reclaim, "FAILING_S", 1.0)
+    async with with_a_small_store(5, 4, RUNNING) as cluster:
+        client = await cluster.client()
+        missed = next(key for key in map("large{}".format, range(100)) if {0, 4} <= {*cluster.holders(key)})
+        cluster.plant(0, missed, bytes(1_500_000), at_ms=cluster.clocks[0].wall_ms())
+        await client.delete_many(KEYS, consistency=Consistency.ALL)
+        leader = cluster.node(0).reclaimer
+        await until(lambda: leader.state()["failure"])
+        assert leader.state()["failure"].startswith("n4 cannot take part: the memory store is full")
+        for key in KEYS:
+            if 0 in (holders := cluster.holders(key)):
+                assert any(cluster.held(key)) == (4 in holders)
+        await client.delete(missed, consistency=Consistency.ALL)
+        await until(lambda: not leader.state()["failure"] and not any(any(cluster.held(key)) for key in KEYS))
+
+
+async def test_a_broken_link_between_followers_stops_collection_only_in_their_ranges() -> None:
+    async with Cluster(5, settings=SETTINGS, hasty=True) as cluster:
+        await (await cluster.client()).delete_many(KEYS, consistency=Consistency.ALL)
+        cluster.rule(lambda src, dst, message: LOST if {src, dst} == {"n3", "n4"} else None)
+        await until(lambda: cluster.node(3).reclaimer.replicas_down == ["n4"])
+        assert await round_(cluster)
+        assert list(cluster.node(0).reclaimer.left_out) in (["n3"], ["n4"])
+        led = {key: {*holders} for key in KEYS if 0 in (holders := cluster.holders(key))}
+        assert {any(cluster.held(key)) for key in led if not led[key] & {3, 4}} == {False}
+        assert {any(cluster.held(key)) for key in led if led[key] >= {3, 4}} == {True}
