@@ -18,6 +18,7 @@ from agi.core.dht.membership import joins, migration
 from agi.core.dht.node import chunk_gc, node
 from agi.core.dht.node.grpc import health, messages, receipts, service, streams
 from agi.core.dht.node.grpc import locks as grpc_locks
+from agi.core.dht.node.grpc import queues as grpc_queues
 from agi.core.dht.node.handlers import queries, replica_requests
 from agi.core.dht.node.http import server
 from agi.core.dht.node.lifecycle import limits
@@ -36,7 +37,7 @@ from agi.core.dht.search import filters, manager
 from agi.core.dht.storage import reserve
 from agi.core.dht.storage.rocksdb import engine, key_filter
 from agi.core.dht.transactions import attempt
-from agi.core.dht.transport import base, grpc, keepalive, legacy_grpc_tunnel, native
+from agi.core.dht.transport import base, descriptors, grpc, keepalive, legacy_grpc_tunnel, native
 from agi.core.dht.watch import feeds, inbox, subscriptions
 
 DEFAULTS = Config()
@@ -125,10 +126,11 @@ Values of {size(types.BULK_VALUE_BYTES)} or more use a separate connection (`net
 | resource | limit | when exceeded |
 |---|---|---|
 | Accepted links | {node.LINKS_MAX:,}, and at most half of the process's open files (it asks for {limits.OPEN_FILES:,}) | `Overloaded` |
+| gRPC connections | {descriptors.GRPC_DESCRIPTORS} open files each, until they and the links use {descriptors.GRPC_SHARE:.1%} of that half: {int(limits.OPEN_FILES // 2 * descriptors.GRPC_SHARE // descriptors.GRPC_DESCRIPTORS):,} with the default | the connection is closed, and the node logs `link_refused` |
 | Time until a new native link sends its handshake | {base.HELLO_TIMEOUT_S:g} s | the link is closed |
 | Partial handshakes of all new links | {size(native.HELLOS_BYTES_MAX)} | the link is closed |
 | Unsent bytes of a link | 64 MiB | `Overloaded` for the next message |
-| Concurrent gRPC calls | {service.CALLS_MAX:,}, plus {grpc_locks.WAITERS_MAX:,} of `AcquireLock`, {streams.STREAMS_MAX} streamed values and {health.WATCHERS_MAX} health watchers | `Overloaded` |
+| Concurrent gRPC calls | {service.CALLS_MAX:,}, plus {grpc_locks.WAITERS_MAX:,} of `AcquireLock`, {grpc_queues.WAITERS_MAX:,} of `NextJob` that wait, {streams.STREAMS_MAX} streamed values, and {health.WATCHERS_MAX} health watchers beyond one for each connection | `Overloaded` |
 | HTTP connections | {server.CONNECTIONS_MAX} connections, {size(server.REQUEST_BYTES_MAX)} for a request, {server.IDLE_TIMEOUT_S:g} s of silence | a closed connection. A new one replaces the one that has waited longest for its client. |
 | Wait of a stopping node for its clients | {node.GOODBYE_S:g} s, and at most `network.drain_timeout_ms` | closed links |
 
