@@ -15,6 +15,8 @@ from agi.core.dht.observability.audit_heads import SignedHead, sign
 from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.security.dns_and_env_names import IDENTITY_VARIABLE
 from agi.core.dht.security.node_certificate import node_identity
+from agi.core.dht.security.passwords import user_of
+from agi.core.dht.security.revoked import latest_issue_time, remember
 
 
 @pytest.fixture(autouse=True)
@@ -60,13 +62,33 @@ def test_a_log_that_a_dropped_ca_signed_is_intact_but_not_signed(run_cli: Any, t
 
 def test_certs_prints_the_next_step_of_a_ca_rotation(run_cli: Any, tmp_path: Path) -> None:
     certs = ("--certs", str(tmp_path / "c"))
-    assert "Then reissue all user identities, and run this again." in run_cli("certs", "rotate", *certs).text
+    assert run_cli("certs", "node", "n3", *certs).code == 0
+    first = run_cli("certs", "rotate", *certs).text
+    assert "Copy ca.crt" in first and "Then reissue all user identities and passwords, and run this again." in first
     assert run_cli("certs", "rotate", "--drop-old", *certs).code == 11
     assert "Then run this again with --drop-old" in run_cli("certs", "rotate", *certs).text
     assert "still trusts an earlier CA" in run_cli("certs", "rotate", *certs).err
+    early = run_cli("certs", "rotate", "--drop-old", *certs)
+    assert early.code == 11 and "the old CA issued n3.pem in" in early.err
+    assert run_cli("certs", "node", "n3", *certs).code == 0
     last = run_cli("certs", "rotate", "--drop-old", *certs).text
     assert "only the new CA is trusted" in last and "Then reissue all user identities once more" in last
-    assert len(run_cli("certs", "show", *certs, "--json").json) == 2
+    assert len(run_cli("certs", "show", *certs, "--json").json) == 3
+
+
+def test_a_password_follows_the_last_revocation_and_precedes_the_next(run_cli: Any, tmp_path: Path) -> None:
+    def since() -> int:
+        made = run_cli("certs", "password", "ann", "--role", "reader", "--certs", str(tmp_path)).text.strip()
+        who = user_of(made, (tmp_path / "ca.crt").read_bytes())
+        assert who is not None
+        return who.since
+
+    identity, mark = tmp_path / "ann.pem", since() + 300
+    assert not latest_issue_time(identity)
+    remember(identity, mark)
+    assert mark < since() <= latest_issue_time(identity)
+    assert run_cli("certs", "user", "ann", "--role", "reader", "--certs", str(tmp_path)).code == 0
+    assert mark < since() <= latest_issue_time(identity)
 
 
 @pytest.mark.parametrize(

@@ -132,6 +132,7 @@ def test_leaked_key_is_reported_and_not_copied_further(tmp_path: Path, caplog: p
     rotate(tmp_path, "dht")
     assert not keys_in((tmp_path / "ca.crt").read_bytes())
     rotate(tmp_path, "dht")
+    use(tmp_path)
     drop_old(tmp_path)
     caplog.clear()
     assert certificate not in use(tmp_path) and not caplog.messages
