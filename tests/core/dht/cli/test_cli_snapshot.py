@@ -32,7 +32,7 @@ from agi.core.dht.client.cluster.connections import Connections
 from agi.core.dht.node.handlers.queries import Queries
 from agi.core.dht.node.http.prometheus import NodeSamples
 from agi.core.dht.parts.redis_trees import NODE_PREFIX
-from agi.core.dht.protocol.catalog import ACCESS, ROW_OF, WRITES
+from agi.core.dht.protocol.catalog import ACCESS, ROW_OF
 from agi.core.dht.protocol.roles import Role, RoleCommand, pack, unpack_table
 from agi.core.dht.protocol.wire.messages import Query
 from agi.core.dht.redis.engine import endpoints
@@ -410,9 +410,12 @@ def test_snapshot_commands_are_audited_without_their_data():
     order = msgspec.msgpack.encode({"step": "export", "name": "N", "roles": b"x" * 1000})
     assert describe(Query(1, "snapshot", 0, order))[:3] == (ACCESS, "snapshot", (b"export N",))
     assert describe(Query(1, "restore", 0, order))[0] == ACCESS
-    assert describe(Query(1, "restore_records", 0, b"values"))[:3] == (WRITES, "restore_records", ())
+    assert describe(Query(1, "restore_records", 0, b"values"))[:3] == (ACCESS, "restore_records", ())
     assert describe(Query(1, "snapshot@n1", 0, order))[:3] == (ACCESS, "snapshot@n1", (b"export N",))
-    assert describe(Query(1, "restore_records@n1", 0, b"values"))[:3] == (WRITES, "restore_records@n1", ())
+    assert describe(Query(1, "restore_records@n1", 0, b"values"))[:3] == (ACCESS, "restore_records@n1", ())
+    read = msgspec.msgpack.encode({"name": "N", "file": "F", "offset": 0})
+    assert describe(Query(1, "snapshot_read@n1", 0, read))[:3] == (ACCESS, "snapshot_read@n1", (b"N F",))
+    assert describe(Query(1, "snapshot_read", 0, b""))[0] > ACCESS
 
 
 async def test_interrupted_restore_serves_nothing_until_it_is_rerun(backup, command, monkeypatch):

@@ -30,7 +30,7 @@ async def tell(node: ClusterNode | None) -> int:
     """Sends the node's chain head to its witnesses now."""
     assert node is not None and node.auditor is not None and node.audit_witnesses is not None
     node.auditor.log.sync(node.auditor.log.head)
-    return await node.audit_witnesses.tell()
+    return await node.audit_witnesses.tell(node.audit_witnesses.signed_head())
 
 
 def made_again(path: Path, first: int) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from structlog.testing import capture_logs
 
 from agi.core.dht.errors import StorageCorrupt, StorageError, StorageFull
 from agi.core.dht.observability import audit
@@ -223,3 +224,35 @@ def test_full_disk_raises_and_leaves_no_partial_line(tmp_path: Path, monkeypatch
     monkeypatch.undo()
     log.close()
     assert checked(tmp_path).problems == [] and keys(tmp_path) == ["key 0", "key 1", "key 3"]
+
+
+def test_a_restart_keeps_the_entries_after_a_zeroed_sector(tmp_path: Path) -> None:
+    log, file = opened(tmp_path), tmp_path / "audit-000001.log"
+    write(log, 0, 50)
+    log.close()
+    with file.open("r+b") as damaged:
+        damaged.seek(1024)
+        damaged.write(bytes(512))
+    before, problems = file.read_bytes(), checked(tmp_path).problems
+    with capture_logs() as lines:
+        log = opened(tmp_path)
+    write(log, 50, 1)
+    log.close()
+    assert file.read_bytes().startswith(before) and [line["event"] for line in lines] == ["audit_log_damaged"]
+    assert problems and (checked(tmp_path).problems, checked(tmp_path).last) == (problems, 52)
+
+
+@pytest.mark.parametrize("edited", ["live", "archive"])
+def test_every_copy_of_a_file_is_verified(tmp_path: Path, edited: str) -> None:
+    folders = live, archive = tmp_path / "live", tmp_path / "archive"
+    log = opened(live)
+    write(log, 0, 3)
+    shutil.copytree(live, archive)
+    write(log, 3, 3)
+    log.close()
+    for order in (folders, folders[::-1]):
+        assert [(found.last, found.problems) for found in check(find_files(order))] == [(7, [])]
+    file = tmp_path / edited / "audit-000001.log"
+    file.write_bytes(file.read_bytes().replace(b"key 1", b"key 9"))
+    for order in (folders, folders[::-1]):
+        assert "line 3: it differs from" in check(find_files(order))[0].problems[0]

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import random
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -19,7 +22,9 @@ from agi.core.dht.node.auth.audit import Auditor
 from agi.core.dht.observability.audit import AuditLog
 from agi.core.dht.observability.audit_check import check
 from agi.core.dht.observability.audit_heads import SignedHead, pack_head, sign, signature_error, unpack_head
+from agi.core.dht.protocol.access import NODE
 from agi.core.dht.protocol.roles import Role, RoleCommand, pack
+from agi.core.dht.protocol.wire.messages import Get
 from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.transport.refusals import REASONS_MAX
 
@@ -129,5 +134,52 @@ async def test_one_users_denials_do_not_hide_anothers(tmp_path: Path) -> None:
         for client, key in [*((ann, str(n)) for n in range(3 * REASONS_MAX)), (bob, "plan")]:
             with pytest.raises(AccessDenied):
                 await client.put(key, b"v")
-    denied = [line["who"] for line in lines_of(tmp_path / "n0" / "audit-000001.log") if "error" in line]
-    assert denied == ["ann"] * (REASONS_MAX + 1) + ["bob"]
+        total = cluster.node(0).denials.total
+    denied = [line for line in lines_of(tmp_path / "n0" / "audit-000001.log") if "error" in line]
+    assert [line["who"] for line in denied[: REASONS_MAX + 2]] == ["ann"] * (REASONS_MAX + 1) + ["bob"]
+    assert sum(1 + line.get("more", 0) for line in denied) == total, "the later entries count the suppressed ones"
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_every_denial_and_refused_connection_is_logged_or_counted(tmp_path: Path, seed: int) -> None:
+    rng, clock, now = random.Random(seed), mock.Mock(), 0.0
+    auditor = Auditor(AuditLog(tmp_path, 1 << 30), "access", clock)
+    auditor.start("n0")
+    for _ in range(500):
+        now = clock.monotonic.return_value = now + rng.choice([0.01] * 50 + [4.0, 11.0])
+        reason = str(rng.randrange(2 * REASONS_MAX))
+        auditor.denied("ann", "", Get(0, 0, 0, [reason.encode()]))
+        auditor.connections.add("link_refused", reason)
+    auditor.stop()
+    for what in ("get", "refused"):
+        counts = [1 + line.get("more", 0) for line in lines_of(tmp_path / "audit-000001.log") if line["what"] == what]
+        assert len(counts) < sum(counts) == 500
+
+
+async def test_a_quiet_node_signs_its_last_entries_and_signs_again_with_a_new_certificate(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agi.core.dht.node.auth.audit_witnesses.HEADS_S", 0.005)
+    monkeypatch.setattr("agi.core.dht.node.auth.audit.SYNC_S", 1000.0)
+    certificates = Certificates(tmp_path / "certs")
+    async with Cluster(2, factor=1, certificates=certificates, auditor=audited(tmp_path)) as cluster:
+        node, witness = cluster.living()
+        assert node.auditor is not None and node.guard is not None
+        log, witnesses, witness.audit_witnesses = node.auditor.log, witness.audit_witnesses, None
+
+        def heads(of: str) -> list[int]:
+            return [line["line"] for line in lines_of(tmp_path / of / "audit-000001.log") if line["what"] == "head"]
+
+        log.sync(log.head)
+        log.write("delete")
+        entry = log.head.number
+        await until(lambda: heads("n0") == [entry - 1])
+        log.sync(log.head)
+        await until(lambda: heads("n0")[-1] >= entry)
+        await asyncio.sleep(0.05)  # No witness takes it meanwhile.
+        witness.audit_witnesses = witnesses
+        await until(lambda: heads("n1"))
+        assert heads("n1") == heads("n0")[1:]
+        certificates.make("n0", kind=NODE)
+        assert node.guard.identity.refresh()
+        await until(lambda: len(heads("n1")) == 2)

@@ -141,21 +141,25 @@ class AuditLog:
 
     def _resume(self, path: Path) -> None:
         """Reopens an existing log file for appending after its last complete line. A partial line left by a crash is
-        cut off, because its request was never acknowledged."""
+        cut off, because its request was never acknowledged. Damage before an intact line stays, for `audit verify` to
+        report."""
         descriptor = os.open(path, os.O_RDWR | os.O_APPEND | system.O_PLAIN)
         size = os.fstat(descriptor).st_size
         try:
             with mmap.mmap(descriptor, 0, access=mmap.ACCESS_READ) as content:
+                end = content.rfind(b"\n") + 1
                 # After a power loss, unsynced lines may read as zeros.
-                lost = content.find(b"\0")
-                end = content.rfind(b"\n", 0, lost if lost >= 0 else size) + 1
+                while b"\0" in (last := content[content.rfind(b"\n", 0, max(end - 1, 0)) + 1 : end]):
+                    end -= len(last)
                 first = msgspec.json.decode(content[: content.find(b"\n") + 1], type=AuditLine)
-                last = content[content.rfind(b"\n", 0, end - 1) + 1 : end]
+                has_hole = content.find(b"\0", 0, end) >= 0
             number = msgspec.json.decode(last, type=AuditLine).n
         except (ValueError, *UNREADABLE):  # An empty file cannot be mapped.
             os.close(descriptor)
             _log.warning("audit_log_damaged", file=str(path), effect="a new log begins")
             return
+        if has_hole:
+            _log.warning("audit_log_damaged", file=str(path), effect="the log continues after its last intact entry")
         if end < size:
             os.ftruncate(descriptor, end)
         self._descriptor, self._size = descriptor, end

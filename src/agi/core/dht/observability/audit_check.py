@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import zip_longest
 from pathlib import Path
 from typing import NamedTuple
 
@@ -85,10 +86,21 @@ def check(files: Iterable[Path], authorities: bytes = b"", retired: bytes = b"")
         retired: those of dropped CAs. Their signatures are no problem, but prove nothing: the key may have leaked.
     """
     parts: dict[str, dict[int, tuple[Path, AuditLine]]] = {}
+    copies: list[tuple[Path, AuditLine]] = []
     for path in files:
         first = _first_line(path)
-        parts.setdefault(first.log, {})[first.file] = path, first
+        known, own = parts.setdefault(first.log, {}), (path, first)
+        if first.file in known:  # A copy may be older, and so shorter. The longest is verified.
+            shorter, own = sorted((known[first.file], own), key=lambda each: each[0].stat().st_size)
+            copies.append(shorter)
+        known[first.file] = own
     logs = {name: Log(next(iter(found.values()))[1].node, name) for name, found in parts.items()}
+    for path, first in copies:
+        longest = parts[first.log][first.file][0]
+        for at, (line, other) in enumerate(zip_longest(_lines(path), _lines(longest)), 1):
+            if line is not None and line != other:
+                logs[first.log].blame(f"{path}, line {at}: it differs from {longest}, a copy of the same file")
+                break
     for witnessed in [
         each for found in parts.values() for path, first in found.values() for each in _heads(path, first)
     ]:

@@ -12,6 +12,7 @@ logged the first time, and then at most every RETRY_S seconds, with the number o
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 
 import structlog
 
@@ -42,28 +43,49 @@ class Refusals:
         self._clock = clock
         self._heard = heard
         self._logged: dict[str, tuple[float, int]] = {}
+        self._owed: dict[str, Callable[[int], None]] = {}
+        """For each reason, the function that logs its last suppressed line."""
 
     def add(self, event: str, reason: str, **who: str) -> None:
         """Counts a refused link, and logs it unless its reason is rate-limited."""
         self.total += 1
-        left_out = self.left_out(reason, self._clock.monotonic())
+        write = partial(self._write, event, reason, who)
+        left_out = self.left_out(reason, self._clock.monotonic(), write if self._heard is not None else None)
         if left_out is not None:
-            say = _log.info if self.quiet else _log.warning
-            say(event, **who, error=reason, left_out=left_out)
-            if self._heard is not None:
-                self._heard(reason, left_out, who)
+            write(left_out)
 
-    def left_out(self, reason: str, now: float) -> int | None:
+    def _write(self, event: str, reason: str, who: Mapping[str, str], left_out: int) -> None:
+        say = _log.info if self.quiet else _log.warning
+        say(event, **who, error=reason, left_out=left_out)
+        if self._heard is not None:
+            self._heard(reason, left_out, who)
+
+    def flush(self, now: float) -> None:
+        """Logs the last suppressed line of each reason whose interval has passed, so that none goes uncounted."""
+        for reason in [reason for reason in self._owed if now >= self._logged[reason][0] + RETRY_S]:
+            count = self._logged[reason][1]
+            self._logged[reason] = now, 0
+            self._owed.pop(reason)(count - 1)
+
+    def left_out(self, reason: str, now: float, later: Callable[[int], None] | None = None) -> int | None:
         """Applies the log rate limit for connections refused for this reason. Returns None if this refusal must not be
-        logged, otherwise the number of log lines suppressed since the last one."""
+        logged, otherwise the number of log lines suppressed since the last one.
+
+        Args:
+            later: logs this refusal, given that number. `flush` calls it if no other line reports the count first.
+        """
         logged = self._logged
         if reason not in logged and len(logged) >= REASONS_MAX:
+            self.flush(now)
             logged = self._logged = {each: last for each, last in logged.items() if now < last[0] + RETRY_S}
             if len(logged) >= REASONS_MAX:
                 reason = ""
         at, count = logged.get(reason, (now - RETRY_S, 0))
         if now < at + RETRY_S:
             logged[reason] = at, count + 1
+            if later is not None:
+                self._owed[reason] = later
             return None
+        self._owed.pop(reason, None)
         logged[reason] = now, 0
         return count

@@ -23,7 +23,7 @@ from agi.core.dht.protocol.wire.messages import Update
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.runtime.tasks import in_thread
 from agi.core.dht.transport.base import Link
-from agi.core.dht.transport.refusals import Refusals
+from agi.core.dht.transport.refusals import RETRY_S, Refusals
 from agi.core.dht.transport.sessions import PeerSession
 
 _log = structlog.get_logger("agi.core.dht.node.auth.audit")
@@ -49,18 +49,20 @@ class Auditor:
 
     Attributes:
         level: the same setting as a number: ACCESS, WRITES or ALL.
-        events: the number of log entries, excluding those that only record the hash of an audit log.
+        last_event: the number of the last log entry, apart from those that only record the hash of an audit log.
+        connections: counts and logs the connections that the node refuses.
         refusals: counts the requests that were refused because they could not be logged.
     """
 
     def __init__(self, log: AuditLog, level: str, clock: Clock) -> None:
         self.log = log
         self.level = LEVELS[level]
-        self._heads = 0
+        self._last_head = self._event_before = 0
         self._events = {kind: describe for kind, (least, describe) in _LINES.items() if least <= self.level}
         self._clock = clock
         self._denials: defaultdict[str, Refusals] = defaultdict(partial(Refusals, clock))
         """A rate limit per user, so that one user's denials hide no other's."""
+        self.connections = Refusals(clock, self.refused)
         self.refusals = Refusals(clock)
         self._troubles = Refusals(clock)
 
@@ -77,6 +79,7 @@ class Auditor:
         while True:
             await asyncio.sleep(SYNC_S)
             self.log.check_free_space()
+            self._count_suppressed(self._clock.monotonic())
             head = self.log.head
             if head != self.log.synced:
                 await in_thread(partial(self.log.sync, head))
@@ -89,11 +92,16 @@ class Auditor:
         """Closes the log, if it is open."""
         if not self.log.is_open:
             return
+        self._count_suppressed(self._clock.monotonic() + RETRY_S)
         try:
             self.log.write("stop")
             self.log.close()
         except StorageError as error:
             _log.warning("audit_log_ends_early", error=str(error))
+
+    def _count_suppressed(self, now: float) -> None:
+        for refusals in (self.connections, *self._denials.values()):
+            refusals.flush(now)
 
     @property
     def trouble(self) -> str:
@@ -101,13 +109,14 @@ class Auditor:
         return self.log.trouble
 
     @property
-    def events(self) -> int:
-        return self.log.head.number - self._heads
+    def last_event(self) -> int:
+        last = self.log.head.number
+        return self._event_before if last == self._last_head else last
 
     def keep_head(self, head: SignedHead, of: str) -> None:
         """Records another node's signed chain head (the number and hash of its latest audit line) in this audit log, as
         evidence against later tampering. Raises StorageError."""
-        self._heads += 1
+        self._event_before = self.last_event
         self.log.write(
             "head",
             f"node {of}",
@@ -118,6 +127,7 @@ class Auditor:
             signature=head.signature,
             certificate=head.certificate,
         )
+        self._last_head = self.log.head.number
 
     # --- client activity
 
@@ -167,9 +177,13 @@ class Auditor:
         """Logs a denied request, rate-limited per user, operation and key."""
         _, describe = _LINES.get(type(message), (ACCESS, None))
         _, what, keys, trace = describe(message) if describe is not None else (ACCESS, type(message).__name__, (), "")
-        more = self._denials[who].left_out(f"{what} {keys[:1]!r}", self._clock.monotonic())
-        if more is not None:
+
+        def write(more: int) -> None:
             self._note(what, who, peer, texts_of(keys), trace, error="AccessDenied", more=more)
+
+        more = self._denials[who].left_out(f"{what} {keys[:1]!r}", self._clock.monotonic(), write)
+        if more is not None:
+            write(more)
 
     def _note(self, *event: Any, **fields: Any) -> None:
         """Writes an audit entry and only warns if that fails. It is for events that cannot be refused, such as a

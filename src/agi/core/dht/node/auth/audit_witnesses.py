@@ -45,26 +45,34 @@ class AuditWitnesses:
 
     async def publish_loop(self) -> None:
         """Periodically sends the audit log's latest hash to the nodes that keep a copy of it, until cancelled."""
-        reported = 0
+        signed, certificate = 0, 0
+        unwitnessed: SignedHead | None = None
         while True:
             await asyncio.sleep(HEADS_S)
-            events = self._auditor.events
-            if events == reported or not self._auditor.log.synced.number:
-                continue
-            try:
-                await self.tell()
-                reported = events
-            except StorageError as error:  # The disk is full, so the log cannot grow until space is freed.
-                _log.warning("audit_head_not_written", error=str(error))
+            synced = self._auditor.log.synced.number
+            current = 0 if self._identity is None else self._identity.changes
+            # A signature stops counting when its CA is dropped, so a new certificate signs again.
+            if synced and (min(synced, self._auditor.last_event) > signed or current != certificate):
+                try:
+                    unwitnessed = self.signed_head()
+                    signed, certificate = synced, current
+                except StorageError as error:  # The disk is full, so the log cannot grow until space is freed.
+                    _log.warning("audit_head_not_written", error=str(error))
+            if unwitnessed is not None and await self.tell(unwitnessed):
+                unwitnessed = None
 
-    async def tell(self) -> int:
-        """Sends the hash of the audit log's latest synced line to the nodes that keep a copy of it, and returns how
-        many recorded it."""
+    def signed_head(self) -> SignedHead:
+        """Returns the hash of the audit log's latest synced line. With a certificate, also signs and logs it. Raises
+        StorageError."""
         log = self._auditor.log
-        head = SignedHead(self._node.node_id, log.name, log.synced.number, log.synced.chain)
+        head = SignedHead(self._node.node_id, log.name, *log.synced)
         if self._identity is not None:
             head = sign(head, self._identity.parts)
             self._auditor.keep_head(head, self._node.node_id)
+        return head
+
+    async def tell(self, head: SignedHead) -> int:
+        """Sends a chain head to the nodes that keep a copy of it, and returns how many recorded it."""
         packed, kept = pack_head(head), 0
         others = list(self._node.peers.usable)
         self._node.rng.shuffle(others)
