@@ -18,7 +18,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import sys
 import threading
 from collections.abc import Coroutine, Mapping
 from pathlib import Path
@@ -29,6 +28,7 @@ from agi.core.dht import system
 from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.errors import ConfigError, DHTError, NotReady
 from agi.core.dht.runtime.tasks import all_of
+from agi.core.dht.runtime.working_directory import module_command
 
 if TYPE_CHECKING:
     from agi.core.dht.results import NodeStatus
@@ -136,7 +136,7 @@ class LocalCluster:
             arguments += ["--path", str(self.folder / f"n{i}")]
         for key, value in settings.items():
             arguments += ["--set", f"{key}={value}"]
-        return [sys.executable, "-m", "agi.core.dht.server", *arguments]
+        return [*module_command("agi.core.dht.server"), *arguments]
 
     async def start_node(self, i: int) -> NodeProcess:
         """Starts or restarts a node, and waits until it is listening. Raises DHTError with the tail of its log."""

@@ -35,6 +35,7 @@ class _SharedCluster:
         initial: the summary that `inspect` returned after the last reset.
         used: whether a test or fixture may have used the cluster since the last reset.
         owners: the active fixtures of a wider scope that have changed the cluster. A reset would undo their work.
+        fixtures: the names of the fixtures through which a test reaches the cluster.
     """
 
     def __init__(self, local: LocalCluster, threads: ClusterOfThreads) -> None:
@@ -42,6 +43,7 @@ class _SharedCluster:
         self.used = False
         self._kept = 0
         self.owners: set[object] = set()
+        self.fixtures = {"dht_cluster"}
         self.initial, _ = self.inspect()
 
     def inspect(self, *, delete: bool = False) -> tuple[object, list[str]]:
@@ -101,12 +103,40 @@ class _SharedCluster:
         for i, node in enumerate(local.nodes):
             if node is not None and node.alive:
                 await local.kill(i)
+        # Clients take a cluster of at most half the size for an impostor, unless its epoch is higher (I1).
+        epoch = await self._last_epoch() if len(local.nodes) >= 2 * NODES else 0
+        for i in range(len(local.nodes)):
             with contextlib.suppress(FileNotFoundError):
                 shutil.rmtree(local.folder / f"n{i}")
         for held in local._held[NODES:]:
             held.close()
         del local.nodes[NODES:], local.addresses[NODES:], local._held[NODES:]
         await local.__aenter__()
+        if epoch:
+            await self._advance_beyond(epoch)
+
+    async def _last_epoch(self) -> int:
+        """Returns the highest epoch that a stopped node has stored."""
+        from agi.core.dht.errors import StorageError
+        from agi.core.dht.replica.identity import Ledger
+        from agi.core.dht.storage.rocksdb.meta import StoredMetadata
+
+        epoch = 0
+        for i in range(len(self._local.nodes)):
+            with contextlib.suppress(StorageError):  # The node was removed, or never started.
+                topology = await Ledger(StoredMetadata(self._local.folder / f"n{i}")).topology.load()
+                epoch = max(epoch, 0 if topology is None else topology.epoch)
+        return epoch
+
+    async def _advance_beyond(self, epoch: int) -> None:
+        """Changes a weight back and forth, which moves no data, until the cluster's epoch is higher than this one."""
+        from agi.core.dht.client import DHTClient
+
+        async with DHTClient(timeout=TIMEOUT_S) as client:
+            await client.connect(self._local.addresses, timeout=TIMEOUT_S)
+            while (await client.topology())["epoch"] <= epoch:
+                for weight in (2, 1):
+                    await client.set_weight("n0", weight, timeout=TIMEOUT_S)
 
 
 def _wait_until_reconnected(client: SyncDHTClient) -> None:
@@ -160,7 +190,7 @@ def _dht_isolation(request: pytest.FixtureRequest) -> Iterator[None]:
         shared.reset()
     yield
     shared = _SHARED.get(request.config)
-    if shared is not None and "dht_cluster" in request.fixturenames:
+    if shared is not None and not shared.fixtures.isdisjoint(request.fixturenames):
         shared.end_test()
 
 
@@ -171,6 +201,7 @@ def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Gen
     if request.scope == "function" or (shared is None and fixturedef.argname == "dht_cluster"):
         yield
         return
+    _note_requests(fixturedef.argname, request)
     if shared is not None:
         shared.reset()
     before = None if shared is None else shared.inspect()
@@ -183,3 +214,16 @@ def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Gen
     if shared.inspect() != before:
         shared.owners.add(fixturedef)
     request.addfinalizer(lambda: shared.end_fixture(fixturedef))
+
+
+def _note_requests(name: str, request: pytest.FixtureRequest) -> None:
+    """Notices if a fixture gets the cluster with `getfixturevalue`, which pytest reports only for its first test."""
+    get, config = request.getfixturevalue, request.config
+
+    def get_and_note(argname: str) -> Any:
+        value = get(argname)
+        if (shared := _SHARED.get(config)) is not None and argname in shared.fixtures:
+            shared.fixtures.add(name)
+        return value
+
+    request.getfixturevalue = get_and_note  # type: ignore[method-assign]  # pytest has no hook for this.

@@ -18,7 +18,7 @@ from cluster import until
 from agi.core.dht import DHTClient, DHTError, SyncDHTClient, cli
 from agi.core.dht.client.api.restore import ClusterRestore
 from agi.core.dht.config import load_config
-from agi.core.dht.errors import FolderUnusable
+from agi.core.dht.errors import ConnectFailed, FolderUnusable
 from agi.core.dht.local_mode import autostart
 from agi.core.dht.node.lifecycle.process import ShutdownRequests, keep_running
 from agi.core.dht.replica.identity import Ledger
@@ -233,7 +233,7 @@ class Operator:
     def open(self):
         before = {*self.path.glob("dht.*")}
         places = autostart.reach_directory(str(self.path))
-        if places[0].startswith("unix:"):
+        if min(places).startswith("unix:"):
             return self._open()
         assert {*self.path.glob("dht.*")} == before
         with mock.patch.object(autostart, "reach_directory", return_value=places):  # Spares the wait for the members.
@@ -314,3 +314,35 @@ async def test_a_copy_of_a_member_does_not_lead_to_the_live_cluster(tmp_path):
     assert "before its removal" in await refusal(copy)
     shutil.copy(snapshot / "SNAPSHOT", copy)
     assert "part of snapshot" in await refusal(copy)
+
+
+@pytest.mark.parametrize("port", [0, 1])
+async def test_a_member_does_not_lead_to_another_store_on_a_former_port(tmp_path, port):
+    async with Nodes() as ports:
+        addresses = [ports.address() for _ in range(2)]
+        async with Nodes() as nodes:
+            members = [await nodes.serve(tmp_path / str(i), each, addresses) for i, each in enumerate(addresses)]
+            await until(lambda: all(node.serving for node in members))
+        assert not (tmp_path / "0" / "dht.open").exists()
+        async with Nodes() as nodes:
+            await nodes.client(await nodes.serve(tmp_path / "other", addresses[port]))
+            places = await asyncio.to_thread(autostart.reach_directory, str(tmp_path / "0"))
+            with (
+                mock.patch.object(autostart, "reach_directory", return_value=places),
+                pytest.raises(ConnectFailed, match="has other data" if port else "none of its nodes answers"),
+            ):
+                await DHTClient.open(tmp_path / "0", connect_timeout=0.5)
+
+
+async def test_the_client_of_a_directory_does_not_follow_its_port_to_another_store(tmp_path):
+    async with Nodes() as nodes:
+        address = nodes.address()
+        async with Nodes() as first:
+            await first.client(await first.serve(tmp_path / "state", address))
+            client = await nodes.enter_async_context(await DHTClient.open(tmp_path / "state", timeout=0.5))
+            nodes.enter_context(mock.patch.object(autostart, "reach_directory", side_effect=ConnectFailed("slow")))
+        await (await nodes.client(await nodes.serve(tmp_path / "other", address))).put("who", b"other")
+        with pytest.raises(DHTError, match="another cluster"):
+            await client._core.live().learn(address)
+        with pytest.raises(DHTError):
+            await client.get("who")

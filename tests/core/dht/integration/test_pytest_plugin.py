@@ -53,7 +53,7 @@ def test_fixtures_work_as_documented(tmp_path: Path) -> None:
 @pytest.mark.timeout(300)
 def test_the_fixtures_isolate_tests(tmp_path: Path) -> None:
     source = Path(__file__).with_name("untidy_application.py").read_text(encoding="utf-8")
-    assert "15 passed" in run_tests(tmp_path, source)
+    assert "18 passed" in run_tests(tmp_path, source)
 
 
 @pytest.mark.long

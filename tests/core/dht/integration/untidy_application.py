@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 
 import pytest
 
@@ -77,8 +78,10 @@ def test_a_paused_node(client, dht_cluster):
     dht_cluster.pause(1)
 
 
-def test_another_node(client, dht_cluster):
-    assert dht_cluster.add_node() == 3
+def test_twice_the_nodes(client, lasting, dht_cluster):
+    assert [dht_cluster.add_node() for _ in range(3)] == [3, 4, 5]
+    while len(lasting.topology()["members"]) < 6:
+        threading.Event().wait(0.1)
 
 
 class TestWithData:
@@ -102,6 +105,16 @@ def test_a_cluster_that_is_requested_late(request):
         own.connect(request.getfixturevalue("dht_cluster").addresses)
         assert own.get("plain") is None
         own.put("plain", b"2")
+
+
+@pytest.fixture(scope="module")
+def indirect(request):
+    return request.getfixturevalue("dht_cluster").client(timeout=30.0)
+
+
+@pytest.mark.parametrize("turn", [1, 2, 3])
+def test_a_wider_fixture_that_requests_the_cluster_late(indirect, turn):
+    assert indirect.incr("turns") == 1
 
 
 def test_nothing_is_left(client):

@@ -19,6 +19,7 @@ from unittest import mock
 import pytest
 
 from agi.core.dht import ConnectFailed, DHTClient, FolderUnusable, InvalidRequest, ReadOnly, SyncDHTClient
+from agi.core.dht.client.queues.lease_keeper_process import Keeper
 from agi.core.dht.errors import BootstrapConflict, DHTError, StorageCorrupt
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.local_mode import autostart, lock_files
@@ -276,9 +277,10 @@ def test_the_node_inherits_neither_backports_nor_limits(tmp_path: Path) -> None:
     (shared := tmp_path / "state").mkdir()
     shared.chmod(0o2770)
     code = """
-import os, resource, sys
+import os, resource, signal, sys
 sys.path.append(sys.argv[2])
 os.umask(0o077)
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 resource.setrlimit(resource.RLIMIT_NOFILE, (128, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
 from agi.core.dht import SyncDHTClient
 from agi.core.dht.local_mode.lock_files import listener
@@ -291,6 +293,7 @@ with SyncDHTClient.open(sys.argv[1]):
     if hasattr(resource, "prlimit"):  # Only Linux shows these.
         assert os.readlink(f"/proc/{node}/cwd") == sys.argv[1]  # See storage/pinned.py.
         assert resource.prlimit(node, resource.RLIMIT_NOFILE)[0] > 128
+        assert "SigBlk:\\t" + "0" * 16 in open(f"/proc/{node}/status").read()
     print("done")
 """
     assert run(code, shared, tmp_path / "packages") == "done"
@@ -341,17 +344,50 @@ def test_file_system_without_sockets_gets_a_suggested_workaround(
 
 
 @pytest.mark.posix
-def test_a_client_refuses_a_copy_that_replaces_its_directory(closed: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("in_place", [False, True])
+def test_a_client_refuses_a_copy_that_replaces_its_directory(closed: Path, tmp_path: Path, in_place: bool) -> None:
     directory = shutil.copytree(closed, tmp_path / "state")
     with SyncDHTClient.open(directory, timeout=30) as client:
         assert client.incr("k:counter") == 8
-        directory.rename(tmp_path / "old")
-        shutil.copytree(closed, directory)
+        copy = pickle.loads(pickle.dumps(client))
+        keeper = Keeper(mock.Mock(), {"addresses": client._place[0], "store": client._inner._queues.keeper._store})
+        if not in_place:
+            directory.rename(tmp_path / "old")
+        shutil.copytree(closed, directory, dirs_exist_ok=True)
         before = files(directory)
+        while in_use(directory):  # The node has yet to notice.
+            lock_files.pause(0.01)
         for _ in range(2):
             with pytest.raises(DHTError):
                 client.incr("k:counter", timeout=0.7)
-    assert {name for name, state in files(directory).items() if state != before.get(name)} <= {lock_files.LOG}
+        with pytest.raises(FolderUnusable, match="was replaced"):
+            copy.get("k:counter")
+        assert not keeper._connect()
+    changed = {name for name, state in files(directory).items() if state != before.get(name)}
+    assert changed <= ({lock_files.LOG, "LOCK", "state"} if in_place else {lock_files.LOG})
+
+
+@pytest.mark.linux
+def test_serve_pins_and_shares_its_directory_and_keeps_relative_paths(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("secrets.py").write_text("raise SystemExit('the application has a module of this name')")
+    (state := tmp_path / "n0").mkdir()
+    state.chmod(0o2770)
+    (state / "dht.yaml").touch(0o600)
+    settings = {"security.certs": "certs", "security.mode": "optional", "audit.path": "audit"}
+    umask = os.umask(0o077)
+    try:
+        with LocalCluster(1, Path(), settings=settings) as cluster:
+            assert Path(f"/proc/{listener(str(state))}/cwd").samefile(state)
+            cluster.client(timeout=30).put("large", LARGE)
+            assert [path.stat().st_mode & 0o067 for path in state.glob("values-*")] == [0o040]
+    finally:
+        os.umask(umask)
+    assert [path.name for path in state.iterdir() if path.stat().st_mode & 0o067 != 0o060] == ["dht.yaml"]
+    assert Path("certs/admin.pem").exists() and Path("audit").is_dir()
+    assert not Path("n0.sock").exists() and not (state / lock_files.HOLDER).exists()
 
 
 @pytest.mark.posix

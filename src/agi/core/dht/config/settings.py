@@ -41,6 +41,7 @@ from agi.core.dht.errors import ConfigError
 from agi.core.dht.protocol.swim.detector import Pace
 from agi.core.dht.ring import VNODES_MAX
 from agi.core.dht.runtime.memory_limit import within_memory
+from agi.core.dht.runtime.working_directory import absolute
 from agi.core.dht.types import Consistency, Node, format_address, parse_address
 
 ROOT = "dht"
@@ -163,7 +164,7 @@ class Config:
         path = self.storage.path
         if "{node_id}" in path:
             path = path.replace("{node_id}", path_name(self.store_name(bound_port)))
-        return Path(os.path.expanduser(path)).absolute()  # noqa: PTH111  # Path's raises for an unknown user
+        return absolute(path)
 
     @property
     def audit_level(self) -> str:
@@ -175,14 +176,14 @@ class Config:
     def audit_folder(self, bound_port: int | None = None) -> Path:
         """The directory of the audit log."""
         if self.audit.path:
-            return Path(os.path.expanduser(self.audit.path)).absolute()  # noqa: PTH111  # as in `storage_path`
+            return absolute(self.audit.path)
         return self.storage_path(bound_port) / "audit"  # In a container, this may be the only persistent volume.
 
     @property
     def key_file(self) -> Path | None:
         """The encryption key file, or None if values are stored in plaintext."""
         path = self.storage.key_file
-        return Path(os.path.expanduser(path)).absolute() if path else None  # noqa: PTH111  # as in `storage_path`
+        return absolute(path) if path else None
 
     @property
     def needs_unix_socket(self) -> bool:

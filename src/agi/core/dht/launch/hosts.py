@@ -8,7 +8,6 @@ import shlex
 import shutil
 import socket
 import subprocess
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -18,8 +17,9 @@ import msgspec
 from agi.core.dht.errors import ConfigError
 from agi.core.dht.launch.messages import LaunchCommand, Seat
 from agi.core.dht.runtime.byte_order_mark import without_mark
+from agi.core.dht.runtime.working_directory import module_command
 
-MEMBER = (sys.executable, "-m", "agi.core.dht.launch.member")
+MEMBER = tuple(module_command("agi.core.dht.launch.member"))
 REMOTE_SHELL = "ssh -o BatchMode=yes"
 SRUN = (
     "--quiet",

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 
+from agi.core.dht.errors import InvalidAddress
+
 SCHEME = "file:"
 _PATH_PREFIXES = ("~", *(dots + separator for dots in ("", ".", "..") for separator in {"/", os.sep}))
 
@@ -13,7 +15,7 @@ def directory_of(text: object) -> str | None:
 
     A directory is a path object, `file:...`, or a string that starts with `/`, `./`, `../` or `~`. On Windows it
     may also have backslashes or a drive. A bare word is a host, because `open("localhost")` must not silently create a
-    local store.
+    local store. Raises InvalidAddress for a URI with another host.
     """
     if isinstance(text, os.PathLike):
         path = os.fsdecode(text)
@@ -21,14 +23,32 @@ def directory_of(text: object) -> str | None:
         return None
     elif (path := text.strip()).startswith(SCHEME):
         path = path.removeprefix(SCHEME)
-        if path.startswith("///"):  # A URI. Clients' own addresses have a single slash, and are not quoted.
-            from urllib.parse import unquote  # Every command imports this module.
-
-            path = unquote(path[2:], errors="surrogateescape")
+        if path.startswith("//"):  # Clients' own addresses have a single slash, and are not quoted.
+            path = _path_of_uri(path)
         path = path[1:] if path.startswith("/") and _has_drive(path[1:]) else path
     elif path not in (".", "..") and not path.startswith(_PATH_PREFIXES) and not _has_drive(path):
         return None
-    return os.path.abspath(os.path.expanduser(path))  # noqa: PTH100, PTH111  # Path's raise for an unknown user
+    return _absolute(os.path.expanduser(path))  # noqa: PTH111  # Path's raises for an unknown user
+
+
+def _path_of_uri(rest: str) -> str:
+    from urllib.parse import unquote  # Every command imports this module.
+
+    host, slash, path = rest[2:].partition("/")
+    if host.lower() in ("", "localhost"):
+        return unquote(slash + path, errors="surrogateescape")
+    if os.path.splitdrive(rest)[0]:  # A share on Windows.
+        return rest
+    raise InvalidAddress(f"the host of a file URI must be empty or localhost, as in file:///srv/state; got {host!r}")
+
+
+def _absolute(path: str) -> str:
+    """Like the operating system, takes `link/..` for the parent of the link's target. Other links are not resolved."""
+    plain = os.path.abspath(path)  # noqa: PTH100  # Path.absolute keeps "..".
+    differs = os.pardir in path and os.path.realpath(path) != os.path.realpath(plain)
+    if differs and not os.access(f"{plain}{os.sep}CURRENT", os.F_OK):  # Versions before 0.8.6 created the store there.
+        return os.path.realpath(path)
+    return plain[1:] if plain.startswith("//") else plain  # It would look like a URI's host.
 
 
 def _has_drive(path: str) -> bool:
@@ -39,4 +59,4 @@ def _has_drive(path: str) -> bool:
 
 def address_of(directory: str) -> str:
     """Returns the address by which clients refer to a local-mode directory."""
-    return SCHEME + directory
+    return SCHEME + directory + (os.sep if directory[-1:].isspace() else "")  # Parsing strips spaces.

@@ -38,8 +38,9 @@ _PYTHON_SETTINGS = ("PYTHONHOME", "PYTHONPYCACHEPREFIX", "PYTHONUSERBASE")
 """The interpreter settings that the node inherits. They locate libraries and compiled modules."""
 
 
-def reach_directory(directory: str, timeout_s: float = START_S, *, again: bool = False) -> list[str]:
-    """Returns the addresses that serve the directory's data. Blocks while a node starts.
+def reach_directory(directory: str, timeout_s: float = START_S, *, again: bool = False) -> dict[str, str]:
+    """Returns the addresses that serve the directory's data, each with the disk id that must answer there, if known.
+    Blocks while a node starts.
 
     This is the directory's socket or, if it belongs to a cluster member that is not running, the other members.
 
@@ -49,20 +50,20 @@ def reach_directory(directory: str, timeout_s: float = START_S, *, again: bool =
     Raises StorageError or a subclass, ConnectFailed.
     """
     if listener(directory) is not None:
-        return [_socket(directory)]
+        return _socket(directory)
     if again and not Path(directory, "CURRENT").exists():
         raise FolderUnusable(f"{directory} was deleted or moved while it was in use")
     until = system.boottime() + timeout_s  # freezegun fakes `time.monotonic`, but only for some callers.
     try:
         with _untouched_if_refused(directory) as before, starting(directory, timeout_s) as first:
             if listener(directory) is not None:  # Another client started it first.
-                return [_socket(directory)]
+                return _socket(directory)
             if not first:
                 raise ConnectFailed(
                     f"another process is opening {directory}, and did not finish within {timeout_s:g} s"
                 )
             addresses = _start(directory, until)
-            if addresses != [_socket(directory)]:  # No node serves the directory here.
+            if addresses != _socket(directory):  # No node serves the directory here.
                 _remove_new(directory, (LOG, LOCK), before)
             return addresses
     except OSError as error:
@@ -76,8 +77,8 @@ def reach_directory(directory: str, timeout_s: float = START_S, *, again: bool =
         raise FolderUnusable(message) from error
 
 
-def _socket(directory: str) -> str:
-    return f"unix:{Path(directory, SOCKET)}"
+def _socket(directory: str) -> dict[str, str]:
+    return {f"unix:{Path(directory, SOCKET)}": ""}
 
 
 @contextlib.contextmanager
@@ -135,7 +136,7 @@ def _prepare(directory: str) -> list[str]:
     return names
 
 
-def _start(directory: str, until: float) -> list[str]:
+def _start(directory: str, until: float) -> dict[str, str]:
     """Starts the node and waits until it is serving. Raises its startup error, if any."""
     python, environment = _python(), _environment()
     name = standby.standby_name(directory, (python, environment["PYTHONPATH"]))
@@ -149,8 +150,7 @@ def _start(directory: str, until: float) -> list[str]:
     answer = json.loads(report)
     if "error" in answer:
         raise from_wire(*answer["error"])
-    members: list[str] = answer["members"]
-    return members or [_socket(directory)]
+    return {address: answer.get("disks", {}).get(address, "") for address in answer["members"]} or _socket(directory)
 
 
 def _spawn(directory: str, python: str, environment: dict[str, str], standby_name: str) -> int:

@@ -25,7 +25,7 @@ SOCKET = "dht.sock"
 LOCK = "dht.lock"
 """Locked by the process that is starting or replacing the directory's node, and by the node while it closes."""
 HOLDER = "dht.open"
-"""Records the process and host that have the directory open, and the node's address if it has one."""
+"""Records the process and host that have the directory open, and a served node's address and disk id."""
 WANTED = "dht.wanted"
 """Created by `agi-dht serve` to request a takeover. The local-mode node then exits."""
 LOG = "dht.log"
@@ -48,23 +48,30 @@ def listener(directory: str) -> int | None:
 
 
 def holder_of(directory: str) -> dict[str, Any]:
-    """Returns the `pid`, `host` and, if any, `address` that the directory's last node recorded."""
+    """Returns the `pid`, `host` and, if any, `address` and `disk_id` that the directory's last node recorded."""
     try:
         return dict(json.loads(Path(directory, HOLDER).read_text()))
     except (OSError, ValueError, TypeError):
         return {}
 
 
-def record_holder(directory: str, address: str = "") -> None:
-    """Records that this process has the directory open."""
-    holder = {"pid": os.getpid(), "host": socket.gethostname()}
+def record_holder(directory: str, **node: str) -> None:
+    """Records that this process has the directory open, with the `address` and `disk_id` of its node, if any."""
+    path = Path(directory, HOLDER)
     with contextlib.suppress(OSError):  # Best effort: it only helps diagnostics and clients on other hosts.
-        Path(directory, HOLDER).write_text(json.dumps({**holder, "address": address} if address else holder))
+        path.unlink(missing_ok=True)  # It may be another user's.
+        path.write_text(json.dumps({**_this_process(), **node}))
 
 
 def clear_holder(directory: str) -> None:
-    with contextlib.suppress(OSError):
-        Path(directory, HOLDER).unlink()
+    """Removes this process's record, but not that of the directory's next node."""
+    if _this_process().items() <= holder_of(directory).items():
+        with contextlib.suppress(OSError):
+            Path(directory, HOLDER).unlink()
+
+
+def _this_process() -> dict[str, object]:
+    return {"pid": os.getpid(), "host": socket.gethostname()}
 
 
 def is_store_file(name: str) -> bool:

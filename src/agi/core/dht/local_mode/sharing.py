@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 
 from agi.core.dht import system
-from agi.core.dht.storage import files
+from agi.core.dht.storage import files, retire
 
 
 def node_umask(folder: str, umask: int) -> int:
@@ -19,3 +20,11 @@ def node_umask(folder: str, umask: int) -> int:
 def share(directory: str, name: str) -> None:
     """Makes a file of this user's accessible to the directory's owner and writing group, as far as it may."""
     files.share(Path(directory), Path(directory, name))
+
+
+def share_all(directory: str) -> None:
+    """Calls `share` for each of the store's files, but not for those that a user keeps beside them."""
+    with contextlib.suppress(OSError):
+        for path in Path(directory).iterdir():
+            if retire.is_own(path.name):
+                share(directory, path.name)

@@ -16,6 +16,7 @@ from agi.core.dht.errors import ConfigError
 from agi.core.dht.observability.tracing import TraceSpan
 from agi.core.dht.runtime.throttle import Throttle
 from agi.core.dht.runtime.version import program_version
+from agi.core.dht.runtime.working_directory import absolute
 
 SPANS_PER_S = 500
 TIMEOUT_S = 1
@@ -44,6 +45,9 @@ class SpanExport:
             from opentelemetry.trace import SpanContext, SpanKind, Status, StatusCode, TraceFlags
         except ImportError:
             raise ConfigError("observability.export_spans needs: pip install 'agi-hpc[tracing]'") from None
+        for name, path in list(os.environ.items()):  # The node may have changed its working directory.
+            if path and name.startswith("OTEL_EXPORTER_OTLP_") and name.endswith(("_CERTIFICATE", "_CLIENT_KEY")):
+                os.environ[name] = str(absolute(path))
         about = {"service.name": "agi-dht", "service.namespace": cluster, "service.instance.id": node_id}
         # OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES take precedence.
         resource = Resource.create({**about, "service.version": program_version()}).merge(

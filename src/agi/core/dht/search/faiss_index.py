@@ -26,6 +26,7 @@ import structlog
 
 from agi.core.dht import system
 from agi.core.dht.protocol.formats.vectors import COSINE, Definition
+from agi.core.dht.runtime import working_directory
 from agi.core.dht.search.dense import Array, DenseVectors, unit
 from agi.core.dht.search.faiss_worker import ANSWER, KEEP, LEARN, NAME, READY, REQUEST, candidates_max
 
@@ -183,6 +184,7 @@ class CandidateFinder:
                     stdout=subprocess.DEVNULL,
                     process_group=0,  # Ctrl+C is for the node.
                     env={**HUGE_PAGES, **os.environ, **ONE_THREAD},
+                    cwd=working_directory.for_children(),
                 )
             except OSError:
                 self._socket.close()

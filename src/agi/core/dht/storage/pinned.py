@@ -11,22 +11,35 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from agi.core.dht.errors import FolderUnusable
+from agi.core.dht.runtime import working_directory
 
 _pinned: set[Path] = set()
 
 
+def pin(directory: Path) -> None:
+    """Makes this the working directory. Only a process that does nothing but serve the directory may do so. Raises
+    FolderUnusable."""
+    try:
+        working_directory.enter(directory)
+    except OSError as error:
+        raise FolderUnusable(f"cannot open {directory}: {error.strerror or error}") from error
+    _pinned.add(directory)
+
+
+def unpin() -> None:
+    """Undoes `pin`, if it was called. The store must be closed, or it would write into the next working directory."""
+    _pinned.clear()
+    working_directory.leave()
+
+
 @contextlib.contextmanager
 def pinned(directory: Path) -> Iterator[None]:
-    """Makes this the working directory until the block exits. Only a process that does nothing but serve the directory
-    may do so. Raises FolderUnusable."""
-    with contextlib.ExitStack() as stack:
-        try:
-            stack.enter_context(contextlib.chdir(directory))
-        except OSError as error:
-            raise FolderUnusable(f"cannot open {directory}: {error.strerror or error}") from error
-        _pinned.add(directory)
-        stack.callback(_pinned.remove, directory)
+    """Calls `pin`, and `unpin` when the block exits."""
+    pin(directory)
+    try:
         yield
+    finally:
+        unpin()
 
 
 def stable_path(directory: Path) -> Path:

@@ -33,7 +33,7 @@ _NODE_FILE = re.compile(r"SNAPSHOT|dht\.(damaged|lock|log|manifest|open|sock|unf
 def set_aside(directory: Path) -> Path:
     """Moves a removed node's data out of the way, so that the next start finds no data, and returns its new path.
     Raises OSError, StorageError."""
-    if not directory.is_symlink() and all(_is_own(path.name) for path in directory.iterdir()):
+    if not directory.is_symlink() and all(is_own(path.name) for path in directory.iterdir()):
         aside = _free(directory)
         with contextlib.suppress(OSError):
             system.despite_conflicts(lambda: directory.rename(aside))
@@ -42,7 +42,8 @@ def set_aside(directory: Path) -> Path:
     return _move_files(directory)
 
 
-def _is_own(name: str) -> bool:
+def is_own(name: str) -> bool:
+    """Whether a node has created this entry of its data directory."""
     return name == SNAPSHOTS or is_database_file(name) or _NODE_FILE.fullmatch(name) is not None
 
 
@@ -56,7 +57,7 @@ def finish(directory: Path) -> None:
 def _move_files(directory: Path) -> Path:
     unfinished = directory / UNFINISHED
     for path in list(directory.iterdir()):
-        if _is_own(path.name):
+        if is_own(path.name):
             path.rename(unfinished / path.name)
     return unfinished.rename(_free(directory, inside=True))
 

@@ -148,7 +148,7 @@ def spawn_daemon(
         ]
         words = command(report)
         # gevent patches `subprocess` and `os` to work only in the main thread, but leaves `posix` alone.
-        spawn = partial(posix.posix_spawnp, words[0], words, environment, file_actions=actions)
+        spawn = partial(posix.posix_spawnp, words[0], words, environment, file_actions=actions, setsigmask=())
         try:
             pid = spawn(setsid=True)
         except NotImplementedError:  # Python was built for a C library before glibc 2.26, or for an old macOS.

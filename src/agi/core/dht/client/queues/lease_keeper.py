@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from agi.core.dht import system
+from agi.core.dht.client.cluster.local_mode import store_identity
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.client.queues import lease_keeper_process as shared
 from agi.core.dht.protocol.registers.locks import MARGIN
@@ -57,12 +58,13 @@ class LeaseKeeper:
         self._table: shared.LeaseTable | None = None
         self._process: system.HelperProcess | None = None
         self._serials = itertools.count(1)
+        self._store = ""
         self._relays: set[RelayGuard] = set()
         self._end: weakref.finalize[Any, Any] | None = None
 
     def connected(self, addresses: list[str]) -> None:
         """Records the client's addresses, and the directory in which it found a relative identity file."""
-        self._addresses = addresses
+        self._addresses, self._store = addresses, store_identity(addresses[0])
         with contextlib.suppress(OSError):  # The directory was deleted.
             self._directory = Path.cwd()
 
@@ -115,6 +117,7 @@ class LeaseKeeper:
                 "table": system.shared_as(memory.fileno()),
                 "valid": 1 - MARGIN,
                 "client": settings,
+                "store": self._store,
                 "addresses": self._addresses if is_local else list(dict.fromkeys([*self._addresses, *members])),
             }
             stdin.write(json.dumps(given, default=os.fspath).encode())

@@ -9,14 +9,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
+import secrets
 from pathlib import Path
 
 import msgspec
 
-from agi.core.dht.errors import FolderUnusable
+from agi.core.dht.errors import DHTError, FolderUnusable
+from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.protocol.wire.snapshots import SnapshotInfo
 from agi.core.dht.ring.topology import Topology, unpack
-from agi.core.dht.types import parse_address
+from agi.core.dht.transport.handshake import NullLinkHandler, greet
+from agi.core.dht.transport.native import NativeTransport
+from agi.core.dht.types import PROTOCOL_VERSION, parse_address
 
 CONNECT_S, CLOSED_S = 1.0, 0.1
 """How long a node may take to accept a connection, and a proxy without a node behind it to close one."""
@@ -49,7 +53,7 @@ async def refuse_copy(directory: str, topology: Topology, node_id: str) -> None:
         return
     if _RETIRED.fullmatch(Path(directory).name):
         raise FolderUnusable(f"{directory} has the data of {owner.node_id} from before its removal. {_ADVICE}")
-    if await _is_listening(owner.address):
+    if await _is_listening(owner.address) and not await _is_unrelated(owner.address, topology):
         raise FolderUnusable(
             f"{directory} is a copy, because its node {owner.node_id} is running at {owner.address}. {_ADVICE}"
         )
@@ -66,3 +70,15 @@ async def _is_listening(address: str) -> bool:
             except TimeoutError:  # A node waits for the client to speak first.
                 return True
     return False
+
+
+async def _is_unrelated(address: str, topology: Topology) -> bool:
+    """Whether a node of another cluster answers at this address. One that requires TLS does not tell."""
+    hello = Hello(PROTOCOL_VERSION, "client", f"c{secrets.token_hex(6)}")
+    try:
+        link, theirs = await greet(NativeTransport(), address, hello, NullLinkHandler(), CONNECT_S)
+    except DHTError:
+        return False
+    link.abort()
+    members = unpack(theirs.topology).members if theirs.topology else ()
+    return {theirs.disk_id, *(each.disk_id for each in members)}.isdisjoint(each.disk_id for each in topology.members)

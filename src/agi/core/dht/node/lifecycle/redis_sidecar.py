@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import os
 import socket
-import sys
 from collections.abc import Sequence
 
 import msgspec
@@ -19,6 +18,7 @@ import structlog
 
 from agi.core.dht.node.handlers.pubsub import PortFeed
 from agi.core.dht.node.node import ClusterNode
+from agi.core.dht.runtime import working_directory
 
 _log = structlog.get_logger("agi.core.dht.node.lifecycle.redis_sidecar")
 
@@ -87,7 +87,11 @@ async def _run(node: ClusterNode, sockets: Sequence[socket.socket]) -> int:
     # The sidecar must not inherit the identity of the user who started the node.
     environment = {name: value for name, value in os.environ.items() if not name.startswith("AGI_DHT_")}
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", MODULE, stdin=asyncio.subprocess.PIPE, pass_fds=descriptors, env=environment
+        *working_directory.module_command(MODULE),
+        stdin=asyncio.subprocess.PIPE,
+        pass_fds=descriptors,
+        env=environment,
+        cwd=working_directory.for_children(),
     )
     assert process.stdin is not None
     order = SidecarMessage(

@@ -10,6 +10,7 @@ from pathlib import Path
 import structlog
 
 from agi.core.dht.config import Config
+from agi.core.dht.runtime.working_directory import absolute
 
 _log = structlog.get_logger("agi.core.dht.node.lifecycle.secrets_in_git")
 
@@ -32,8 +33,7 @@ async def warn_of_tracked_keys(config: Config) -> None:
 def _tracked_keys(config: Config) -> list[str]:
     found = _tracked(config.key_file.parent, config.key_file.name) if config.key_file is not None else []
     if config.security.certs:
-        directory = Path(os.path.expanduser(config.security.certs)).absolute()  # noqa: PTH111  # as in Config
-        found += _tracked(directory, "*.key", "*.pem")
+        found += _tracked(absolute(config.security.certs), "*.key", "*.pem")
     return found
 
 

@@ -21,6 +21,7 @@ from agi.core.dht.config import Config, is_loopback
 from agi.core.dht.errors import ClusterError, HelloRefused
 from agi.core.dht.observability.background_writer import Writer
 from agi.core.dht.ring.topology import JOINING
+from agi.core.dht.runtime.working_directory import absolute
 from agi.core.dht.types import MemberStatus, format_address, parse_address
 
 if TYPE_CHECKING:
@@ -124,7 +125,8 @@ def _connection_hint(node: ClusterNode) -> str:
     if node.guard is None or node.guard.identity.plain:
         return f"{connect}, console at http://{display_address(node.http_address)}"
     admin = Path(node.config.security.certs) / "admin.pem"
-    return f"{connect} with --identity {admin if admin.exists() else 'FILE'}; `agi-dht console` shows the console"
+    identity = admin if absolute(admin).exists() else "FILE"
+    return f"{connect} with --identity {identity}; `agi-dht console` shows the console"
 
 
 def display_address(address: str) -> str:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import socket
-from pathlib import Path
 
 import structlog
 
 from agi.core.dht.config import Config
 from agi.core.dht.protocol.access import ADMIN
+from agi.core.dht.runtime.working_directory import absolute
 from agi.core.dht.security.files import typed_errors
 from agi.core.dht.security.identity import Identity
 
@@ -26,7 +25,7 @@ def certificate_of(config: Config, node_id: str, host: str) -> Identity | None:
     from agi.core.dht.security.node_certificate import node_identity  # Imported only when TLS is configured.
 
     hosts = [host, socket.gethostname(), "localhost", "127.0.0.1", "::1"]
-    directory = Path(os.path.expanduser(config.security.certs))  # noqa: PTH111  # Path's raises for an unknown user
+    directory = absolute(config.security.certs)
     admin = directory / f"{ADMIN}.pem"
     with typed_errors(directory):
         known = admin.exists()

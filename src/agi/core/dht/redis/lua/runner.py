@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import hashlib
 import importlib.util
-import sys
 import time
 from collections import Counter, OrderedDict, deque
 from collections.abc import Awaitable, Callable, Hashable
@@ -21,6 +20,7 @@ import structlog
 from agi.core.dht.redis.lua.worker import KeyCopy, ScriptRequest, ScriptResult
 from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE
 from agi.core.dht.redis.resp.replies import error_of
+from agi.core.dht.runtime.working_directory import module_command
 
 _log = structlog.get_logger("agi.core.dht.redis.lua.runner")
 
@@ -144,7 +144,7 @@ class Scripts:
         if not has_lua():
             raise _NO_LUA
         pipe = asyncio.subprocess.PIPE
-        process = await asyncio.create_subprocess_exec(sys.executable, "-m", MODULE, stdin=pipe, stdout=pipe)
+        process = await asyncio.create_subprocess_exec(*module_command(MODULE), stdin=pipe, stdout=pipe)
         self._process = process
         assert process.stdout is not None
         try:

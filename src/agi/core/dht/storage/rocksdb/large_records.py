@@ -202,7 +202,7 @@ class LargeRecords:
 
 
 def _check_in_place(engine: Engine) -> None:
-    if engine.displaced:
+    if engine.seems_displaced:
         raise FolderUnusable("the data directory was emptied, moved or replaced while it was in use")
 
 

@@ -1,0 +1,31 @@
+"""The process-wide settings of a node that has its process to itself, unlike one that is embedded in an application."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from pathlib import Path
+
+from agi.core.dht import system
+from agi.core.dht.errors import FolderUnusable
+from agi.core.dht.local_mode.sharing import node_umask
+from agi.core.dht.storage.pinned import pin, unpin
+
+
+class DedicatedProcess:
+    """Sets the working directory and the umask while a store is open, as the background node of local mode does."""
+
+    def __init__(self) -> None:
+        self._umask = os.umask(0o077)
+        os.umask(self._umask)
+
+    def enter(self, directory: str) -> None:
+        with contextlib.suppress(OSError, FolderUnusable):  # Opening the store reports it.
+            os.umask(node_umask(directory, self._umask))
+            if system.DELETES_OPEN_FILES:  # Otherwise the directory of an open store cannot be moved.
+                pin(Path(directory))
+
+    def leave(self) -> None:
+        """Call it only once the store is closed."""
+        os.umask(self._umask)
+        unpin()

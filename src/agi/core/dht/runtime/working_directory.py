@@ -1,0 +1,51 @@
+"""Lets a node change its working directory (storage/pinned.py) without changing what its user's relative paths mean."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from pathlib import Path
+
+_original: Path | None = None
+
+
+def enter(directory: Path) -> None:
+    """Makes this the working directory until `leave`. Raises OSError."""
+    global _original
+    try:
+        original = _original or Path.cwd()
+    except FileNotFoundError:  # It was deleted, so no relative path can be in use.
+        original = Path(os.sep)
+    sys.path[:] = [entry or str(original) for entry in sys.path]  # `python -c` imports from the working directory.
+    os.chdir(directory)
+    _original = original
+
+
+def leave() -> None:
+    """Returns to the original working directory, if that is still possible."""
+    global _original
+    if _original is not None:
+        os.chdir(for_children() or os.sep)
+        with contextlib.suppress(OSError):
+            if Path.cwd() == _original:
+                _original = None
+
+
+def absolute(path: str | Path) -> Path:
+    """Returns a path that the user gave as an absolute one, with `~` expanded."""
+    return Path(_original or "", os.path.expanduser(path)).absolute()  # noqa: PTH111  # Path's raises for an unknown user
+
+
+def for_children() -> Path | None:
+    """Returns the `cwd` of a child process, in which it finds the modules that this process found."""
+    return _original if _original is None or os.access(_original, os.X_OK) else Path(os.sep)
+
+
+def module_command(module: str) -> list[str]:
+    """Returns the command that runs one of this package's modules. It does not import from the working directory, where
+    a `secrets.py` would shadow the standard library, unless the package itself is there."""
+    with contextlib.suppress(OSError):
+        if Path(__file__).parents[4].samefile(absolute(os.curdir)):
+            return [sys.executable, "-m", module]
+    return [sys.executable, "-P", "-m", module]
