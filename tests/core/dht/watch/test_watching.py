@@ -23,6 +23,7 @@ from agi.core.dht import (
     Unavailable,
     WatchEvent,
 )
+from agi.core.dht.protocol.formats import record
 from agi.core.dht.protocol.roles import Role, RoleCommand, pack
 from agi.core.dht.protocol.wire.messages import (
     FRESH,
@@ -37,11 +38,12 @@ from agi.core.dht.protocol.wire.messages import (
 )
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.runtime.clock import SystemClock
+from agi.core.dht.runtime.tasks import cancel_all
 from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.watch import subscriptions as following
 from agi.core.dht.watch.feeds import FeedPace
 from agi.core.dht.watch.reader import Watch
-from agi.core.dht.watch.reconcile import READ_KEYS
+from agi.core.dht.watch.reconcile import READ_KEYS, VERIFY_S
 from agi.core.dht.watch.subscriptions import WatchIntervals
 
 
@@ -488,6 +490,52 @@ async def test_every_task_is_woken_by_a_change_to_a_copy(cluster: Cluster) -> No
         await asyncio.gather(*tasks)
         with pytest.raises(TimedOut):
             await copy.changed(1)
+
+
+@pytest.mark.parametrize("in_wait_for", [False, True])
+async def test_a_busy_task_gets_the_change_that_woke_another(cluster: Cluster, in_wait_for: bool) -> None:
+    client = await cluster.client()
+    async with client.copy("k") as copy:
+        applied = {}
+
+        async def follow(work_s: float) -> None:
+            while True:
+                applied[work_s] = copy.get("k")
+                await asyncio.sleep(work_s)
+                await (asyncio.wait_for(copy.changed(), 60) if in_wait_for else copy.changed())
+
+        tasks = [asyncio.create_task(follow(work_s)) for work_s in (0, 1)]
+        for values in ([b"1"], [b"2", b"3"]):
+            for value in values:
+                await asyncio.sleep(0.3)
+                await client.put("k", value)
+            await asyncio.sleep(3)
+            assert applied == {0: value, 1: value}
+        await cancel_all(tasks)
+
+        async def wait_once() -> None:
+            await copy.changed(1)
+
+        with pytest.raises(TimedOut):  # A task that starts now has missed nothing.
+            await asyncio.create_task(wait_once())
+
+
+async def test_a_watch_stops_rereading_a_key_that_no_replica_has(cluster: Cluster) -> None:
+    client = await cluster.client()
+    manager = client._core.live().watch_manager
+    async with client.copy("k") as copy:
+        (subscription,) = manager._ranges.values()
+        # As if the key had been deleted and collected before the watch could read it.
+        subscription.reconciler.report("n0", b"k", record.pack(b"k", b"v", 5, 7), manager.clock.monotonic())
+        manager.wake(subscription)
+        await cluster.down(2)
+        await asyncio.sleep(VERIFY_S + 1)
+        assert subscription.reconciler.overruled  # The replica that is down may have it.
+        await cluster.up(2)
+        await asyncio.sleep(VERIFY_S + 1)
+        before = manager.reads
+        await asyncio.sleep(5)
+        assert manager.reads == before and not subscription.reconciler.overruled and not copy.changes
 
 
 async def test_a_cache_serves_no_expired_value_that_it_read_after_a_suspend(

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-from collections.abc import AsyncIterator, Collection, Iterator, Mapping
-from typing import Self
+from collections.abc import AsyncIterator, Collection, Coroutine, Iterator, Mapping
+from typing import Any, Self
 
 from agi.core.dht.client import DHTClient, LiveCopy, SyncLiveCopy
 from agi.core.dht.cognitive.codec import Proto
@@ -15,7 +15,7 @@ from agi.core.dht.errors import DHTError, InvalidTTL, InvalidValue
 from agi.core.dht.parts.escaping import part
 from agi.core.dht.proto.dht_cognitive_pb2 import ServiceInfo
 from agi.core.dht.runtime.retry import retry_until_known
-from agi.core.dht.runtime.tasks import cancel_all
+from agi.core.dht.runtime.tasks import as_async, cancel_all
 from agi.core.dht.types import real_number
 
 LEASE_S = 15.0
@@ -120,9 +120,10 @@ class Services(_Entries):
     def __init__(self, copy: LiveCopy) -> None:
         self._copy: LiveCopy = copy
 
-    async def changed(self, timeout: float | None = None) -> None:
+    @as_async
+    def changed(self, timeout: float | None = None) -> Coroutine[Any, Any, None]:
         """Waits until an entry has been added, removed or renewed since the last call. Raises TimedOut."""
-        await self._copy.changed(timeout)
+        return self._copy.changed(timeout)
 
     async def __aenter__(self) -> Self:
         await self._copy.__aenter__()

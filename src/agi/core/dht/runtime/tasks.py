@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import signal
+import sys
 from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 from typing import Any, TypeVar
@@ -13,8 +15,17 @@ from agi.core.dht import system
 from agi.core.dht.errors import from_wire
 
 T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
 
 CANCEL_INTERVAL_S = 0.5
+
+
+def as_async(function: F) -> F:
+    """Marks a plain function that returns a coroutine, so that mocks and frameworks see an async function."""
+    if sys.version_info >= (3, 12):
+        return inspect.markcoroutinefunction(function)
+    function.__code__ = function.__code__.replace(co_flags=function.__code__.co_flags | inspect.CO_COROUTINE)
+    return function
 
 
 async def until_sigterm(work: Coroutine[Any, Any, T]) -> T:

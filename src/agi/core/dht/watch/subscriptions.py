@@ -40,7 +40,7 @@ from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.transport.base import Link
 from agi.core.dht.types import Consistency
 from agi.core.dht.watch.ranges import of_key
-from agi.core.dht.watch.reconcile import READ_KEYS, Reconciler, Sets
+from agi.core.dht.watch.reconcile import READ_KEYS, VERIFY_S, Reconciler, Sets
 
 WATCHES_MAX = 1024
 REQUEST_INTERVAL_S = 0.3
@@ -478,6 +478,8 @@ class Subscription:
             keys = [key for key in reconciler.to_read(now) if key not in self.reading]
             if keys:
                 owner.read(self, keys, now)
+            if keys := reconciler.to_verify(now):
+                owner.verify(self, keys, now)
         if self.overdue:
             undecided = (key for key in self.overdue if key in reconciler.due or key in reconciler.overruled)
             self.overdue = {key: self.overdue[key] for key in undecided}
@@ -525,6 +527,7 @@ class WatchManager:
         self._exempt: set[RangeListener] = set()
         self._reading: dict[int, _Read] = {}
         self._overdue: dict[int, _Read] = {}
+        self._verifying: dict[int, _Read] = {}
         self._next_at = inf
 
     def __len__(self) -> int:
@@ -593,7 +596,7 @@ class WatchManager:
             del self._alike[subscription.alike]
         for name in subscription.feeds:
             self.send(name, Unfollow(subscription.id))
-        for reads in (self._reading, self._overdue):
+        for reads in (self._reading, self._overdue, self._verifying):
             for number in [number for number, read in reads.items() if read.subscription is subscription]:
                 del reads[number]
 
@@ -701,8 +704,26 @@ class WatchManager:
             subscription.reading.update(keys)
             self._reading[number] = _Read(subscription, keys, now, now + timeout_s + 0.1)
 
+    def verify(self, subscription: Subscription, keys: list[bytes], now: float) -> None:
+        """Reads these keys at ALL. Nothing waits for the result, because the read fails while any replica is down."""
+        number = self.number()
+        if self.view.read(Get(number, Consistency.ALL, int(VERIFY_S * 1000), keys)):
+            self.reads += 1
+            self._verifying[number] = _Read(subscription, keys, now, now + VERIFY_S)
+
+    def _take_verified(self, read: _Read, reply: GetReply) -> None:
+        if reply.error is None:
+            now, failed = self.clock.monotonic(), dict(reply.errors or ())
+            for place, key in enumerate(read.keys):
+                if place not in failed:
+                    read.subscription.reconciler.verified(key, read.began, now)
+            self.wake(read.subscription)
+
     def take_read(self, reply: GetReply) -> bool:
         """Passes a read's reply to the watch that issued the read. Returns False if no watch is waiting for it."""
+        if reply.id in self._verifying:
+            self._take_verified(self._verifying.pop(reply.id), reply)
+            return True
         is_late = reply.id in self._overdue
         read = (self._overdue if is_late else self._reading).pop(reply.id, None)
         if read is None:
@@ -739,5 +760,6 @@ class WatchManager:
             subscription.reading.difference_update(keys)
             for key in keys:
                 subscription.overdue.setdefault(key, began)
-        for number in [number for number, read in self._overdue.items() if now > read.until + LATE_REPLY_S]:
-            del self._overdue[number]
+        for reads in (self._overdue, self._verifying):
+            for number in [number for number, read in reads.items() if now > read.until + LATE_REPLY_S]:
+                del reads[number]
