@@ -216,6 +216,14 @@ def test_an_aliased_field_keeps_its_value(kind) -> None:
     assert kind(Aliased).decode(kind(Aliased).encode(Aliased(user_id=7))).fields == {"user_id": 7}
 
 
+@pytest.mark.parametrize("kind", [Json, MessagePack])
+def test_a_model_that_cannot_be_read_back_is_rejected(kind) -> None:
+    for codec, value in ((kind(Model), Model(other=1)), (kind(list[Model]), [Model(other=1)])):
+        with pytest.raises(InvalidValue, match="cannot be read back"):
+            codec.encode(value)
+    assert kind().decode(kind().encode(None)) is None
+
+
 def test_json_rejects_what_it_would_alter_in_models_and_numpy_scalars() -> None:
     numpy = pytest.importorskip("numpy")
     for value in (b"hello", float("inf"), numpy.float32("nan")):
