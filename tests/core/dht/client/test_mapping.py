@@ -98,6 +98,10 @@ def test_invalid_keys(client: SyncDHTClient) -> None:
     assert "" not in client.map()
     with pytest.raises(InvalidKey):
         client.map("\ud800")
+    for call in (client.map, client.scan, lambda prefix: list(client.iterate_keys(prefix))):
+        for missing in (None, 0):
+            with pytest.raises(InvalidKey):
+                call(missing)
 
 
 @pytest.mark.parametrize(
