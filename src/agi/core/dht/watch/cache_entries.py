@@ -13,6 +13,7 @@ Rules such as (C2) are in docs/protocol.md.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from math import inf
 from typing import NamedTuple, Protocol
@@ -20,7 +21,7 @@ from typing import NamedTuple, Protocol
 from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS, HEADER, HELD, expires_ms_of
 from agi.core.dht.watch.reconcile import NOTHING, Stamp, is_newer, stamp_of
 
-ENTRY_BYTES = 450
+ENTRY_BYTES = 500
 """The memory overhead of one cache entry in bytes, in addition to its key and value."""
 UNKNOWN: Stamp = b"\xff" * 17
 """A placeholder version that sorts above all real ones. It means that the key has changed to an unknown state."""
@@ -90,7 +91,7 @@ class CacheEntries:
         self._bytes_max = bytes_max
         self._bytes = 0
         self._now, self._boottime = now, boottime
-        self._entries: dict[bytes, CachedValue] = {}
+        self._entries: OrderedDict[bytes, CachedValue] = OrderedDict()  # A dict is slow to find its oldest entry.
         self._reading: dict[bytes, list[InFlightRead]] = {}
         self._ended: dict[bytes, tuple[float, Stamp, float]] = {}
         """Detects overlapping reads that disagree. For each key with reads in flight: when the last read ended, the

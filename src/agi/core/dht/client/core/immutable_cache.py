@@ -7,6 +7,7 @@ A client caches the values it has read (`once=`). A node on the same host may al
 from __future__ import annotations
 
 import logging
+from collections import OrderedDict
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -21,7 +22,7 @@ from agi.core.dht.types import whole_number
 
 _log = logging.getLogger("agi.core.dht.client")
 
-ENTRY_BYTES = 250
+ENTRY_BYTES = 300
 """The memory overhead of a cache entry, excluding its key and value."""
 
 
@@ -43,7 +44,7 @@ class WriteOnceCache:
         self._bytes_max = size
         self._bytes = 0
         self._clock = clock
-        self._values: dict[bytes, tuple[bytes, float]] = {}
+        self._values: OrderedDict[bytes, tuple[bytes, float]] = OrderedDict()  # A dict is slow to find its oldest.
 
     def get(self, key: bytes) -> bytes | None:
         """Returns the cached value, or None on a miss."""
