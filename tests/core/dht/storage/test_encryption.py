@@ -348,3 +348,16 @@ async def test_kill_during_key_rotation_loses_nothing(tmp_path: Path, key_file: 
         async with opened(folder, key_file) as store:
             keys = [b"%d" % number for number in range(stored)]
             assert await store.get_many(keys) == list(map(rec, keys))
+
+
+async def test_the_remnants_in_an_emptied_store_are_scrubbed(tmp_path: Path, key_file: Path) -> None:
+    folder, secret = tmp_path / "data", b"7f3a9c1e5b2d8046"
+    content = {b"small": rec(b"small", secret), b"large": rec(b"large", secret + random.Random(1).randbytes(100_000))}
+    async with opened(folder, None) as store:
+        await store.apply(inserts(content))
+    async with opened(folder, None) as store:
+        await store.apply(RecordBatch(purges=list(content)))
+    assert found_in(folder, secret)
+    async with opened(folder, key_file):
+        pass
+    assert not found_in(folder, secret)

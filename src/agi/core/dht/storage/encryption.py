@@ -78,16 +78,19 @@ class RecordCipher:
         self._watching: asyncio.Task[None] | None = None
         self._seen: object = None
 
-    async def start(self, store: RecordStore) -> None:
+    async def start(self, store: RecordStore, *, has_remnants: bool = False) -> None:
         """Loads an open store's data keys, and generates a new one, which is durable before any record uses it.
 
         Raises KeyFileUnusable if the key file does not match the data.
+
+        Args:
+            has_remnants: whether the store's files may keep deleted records, so that an empty store needs a pass too.
         """
         self._forget()
         self._seen, keys = await asyncio.to_thread(self._read)
         kept = await data_keys.load(store)
         if kept is None:
-            self.whole = await _is_empty(store)
+            self.whole = not has_remnants and await _is_empty(store)
         else:
             self._take(kept, {key.id: key for key in keys})
         number = max(self._secrets, default=0) + 1
