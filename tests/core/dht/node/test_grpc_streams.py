@@ -213,3 +213,13 @@ async def test_a_slow_upload_keeps_its_work_record(collected: bool, monkeypatch:
         assert (await failure(call))[0] == UNAVAILABLE if collected else await call
         assert await client.get("k") == (None if collected else VALUE)
         await left(client, 0 if collected else 11)
+
+
+async def test_an_upload_deletes_a_bounded_number_of_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(streams, "DELETE_CHUNKS_MAX", 8)
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        client = await cluster.client()
+        await upload(served, VALUE)
+        await left(client, 11)
+        await upload(served, b"small")
+        await left(client, 3)

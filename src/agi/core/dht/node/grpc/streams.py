@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import secrets
 from collections.abc import Awaitable, Callable, Iterable
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -54,6 +55,9 @@ OUTLIVE_S = 60.0
 DRAIN_S = 1.0
 """How long a failed upload is read and discarded before the error is sent."""
 DELETE_KEYS = 1000
+DELETE_CHUNKS_MAX = 100_000
+"""How many chunks of a value an upload deletes itself, since a manifest may claim any number. Garbage collection finds
+the rest (node/chunk_gc.py)."""
 
 
 async def send(node: ClusterNode, call: ServiceCall, record: bytes | None) -> None:
@@ -267,8 +271,8 @@ class Upload:
     async def _remove(self, heads: Iterable[LargeHead]) -> None:
         """Deletes the chunks of these values, and then the work record."""
         for head in heads:
-            chunks = head.chunk_names(self._key)
-            for first in range(0, len(chunks), DELETE_KEYS):
-                await self._store.delete(chunks[first : first + DELETE_KEYS])
+            chunks = islice(large.ChunkNames(self._key, head), DELETE_CHUNKS_MAX)
+            while batch := list(islice(chunks, DELETE_KEYS)):
+                await self._store.delete(batch)
         if self._head.id:
             await self._store.delete([self._work])
