@@ -28,6 +28,7 @@ from agi.core.dht.security.passwords import user_of
 from agi.core.dht.transport.base import CONNECT_TIMEOUT_S, Link, LinkHandler
 from agi.core.dht.transport.listener import LINGER_S
 from agi.core.dht.transport.native import NativeTransport
+from agi.core.dht.transport.sniff import is_tls
 
 _log = structlog.get_logger("agi.core.dht.redis.auth")
 
@@ -159,10 +160,10 @@ class ConnectionAcceptor:
         return None if self._identity is None else self._identity.web
 
     def protocol(self, start: bytes) -> Connection:
-        return Connection(self._port, self._admissions)
+        return Connection(self._port, self._admissions, is_plain=not is_tls(start))
 
     def plain(self, start: bytes) -> bytes | None:
-        if self._identity is None:
+        if self._identity is None or self._identity.plain:
             return None
         if start[:4] in (b"GET ", b"POST", b"HEAD", b"PUT ", b"OPTI"):
             return HTTP_ANSWER

@@ -43,6 +43,7 @@ class SidecarMessage(msgspec.Struct):
         sockets: the file descriptors to listen on.
         identity: the node's key, certificate and CA certificates as PEM. Empty without TLS.
         heard: a pub/sub message from another node (protocol/access.py, PUBLISH).
+        plain: whether a port with TLS also accepts plaintext connections.
     """
 
     identity: str = ""
@@ -54,6 +55,7 @@ class SidecarMessage(msgspec.Struct):
     log_level: str = "info"
     log_format: str = "auto"
     heard: bytes = b""
+    plain: bool = False
 
 
 def _line_of(heard: bytes) -> bytes:
@@ -96,7 +98,7 @@ async def _run(node: ClusterNode, sockets: Sequence[socket.socket]) -> int:
     assert process.stdin is not None
     order = SidecarMessage(
         _identity(node), node.node_id, node.address, node.unix_path, descriptors, node.config.redis.flush,
-        settings.log_level, settings.log_format,
+        settings.log_level, settings.log_format, plain=node.guard is not None and node.guard.identity.plain,
     )  # fmt: skip
     ended = asyncio.get_running_loop().create_task(process.wait(), name="redis port ends")
     try:

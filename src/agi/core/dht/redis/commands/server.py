@@ -76,7 +76,7 @@ async def select(session: Session, number: bytes) -> Any:
 async def auth(session: Session, *words: bytes) -> Any:
     if len(words) > 2:
         raise SYNTAX
-    if not session.port.secured:
+    if session.is_open:
         if len(words) == 1:
             raise RedisError(
                 "ERR AUTH <password> called without any password configured for the default user. Are you sure your "
