@@ -22,7 +22,7 @@ from agi.core.dht.types import whole_number
 
 _log = logging.getLogger("agi.core.dht.client")
 
-ENTRY_BYTES = 300
+ENTRY_BYTES = 250
 """The memory overhead of a cache entry, excluding its key and value."""
 
 
