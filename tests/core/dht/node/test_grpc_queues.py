@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from cluster import WAIT_S, Cluster, until
+from cluster import WAIT_S, Cluster
 from served import failure, serving
 
 from agi.core.dht.errors import InvalidRequest
@@ -84,9 +84,10 @@ async def test_a_waiting_worker_keeps_a_short_lease() -> None:
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
         request = pb.NextJobRequest(queue="q", worker="a", number=1, wait_ms=30_000, lease_ms=1000)
         waiting, lease = served.stub.NextJob(request, timeout=40), QueueKeys("q").worker("a")
-        await until(lambda: cluster.held(lease)[0])
-        first = cluster.held(lease)
+        client, versions = await cluster.client(), set[int]()
         async with asyncio.timeout(POLL_INTERVAL_S / 2):
-            await until(lambda: cluster.held(lease)[0] not in (None, *first))
-        assert await (await cluster.client()).get(lease) is not None
+            while len(versions) < 4:  # The first two are written before the wait.
+                if (entry := await client.get_entry(lease)) is not None:
+                    versions.add(entry.version)
+                await asyncio.sleep(0.02)
         waiting.cancel()

@@ -10,6 +10,7 @@ from unittest import mock
 
 import pytest
 from certificates import Certificates
+from cluster import until
 
 from agi.core.dht.config import Config
 from agi.core.dht.config.schema import SecurityConfig
@@ -36,7 +37,8 @@ async def test_only_local_plaintext_clients_need_no_login(
 ) -> None:
     monkeypatch.setattr(connection, "is_loopback", lambda host: host == "127.0.0.1")
     identity = Certificates(tmp_path).node("n0", plain=optional)
-    acceptor = ConnectionAcceptor(Port(Users("", "", identity), mock.Mock(), secured=True), Admissions(identity))
+    port = Port(Users("", "", identity), mock.Mock(), secured=True)
+    acceptor = ConnectionAcceptor(port, Admissions(identity))
     listening, tls = socket.create_server(("127.0.0.1", 0)), None
     listener = SniffingListener([listening], lambda start: acceptor)
     if client == "tls":
@@ -45,9 +47,11 @@ async def test_only_local_plaintext_clients_need_no_login(
     async with asyncio.timeout(10):
         reader, writer = await asyncio.open_connection(*listening.getsockname(), ssl=tls, local_addr=source)
         writer.write(b"PING\r\nQUIT\r\n")
-        assert (await reader.read()).startswith(reply)
+        answer = await reader.read()
     writer.transport.abort()
     await listener.close()
+    await until(lambda: not port.sessions)
+    assert answer.startswith(reply)
 
 
 @pytest.mark.posix
