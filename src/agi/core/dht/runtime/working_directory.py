@@ -44,7 +44,7 @@ def for_children() -> Path | None:
 
 def module_command(module: str) -> list[str]:
     """Returns the command that runs one of this package's modules. It does not import from the working directory, where
-    a `secrets.py` would shadow the standard library, unless the package itself is there."""
+    a script could shadow the standard library, unless the package itself is there."""
     with contextlib.suppress(OSError):
         if Path(__file__).parents[4].samefile(absolute(os.curdir)):
             return [sys.executable, "-m", module]
