@@ -122,15 +122,83 @@ async def test_keyless_commands_run_before_or_after_the_commit_or_are_refused() 
         commands = ("GET a", "DBSIZE", "SET a 1", "CLIENT GETNAME", "SELECT 99", "SET b 1", "DBSIZE", "GET a")
         replies = await transact(ask, *commands)
         assert isinstance(replies.pop(4), RedisError) and replies == [None, 0, OK, None, OK, 2, b"1"]
-        for command in ("DBSIZE", "KEYS *", "SCAN 0", "RANDOMKEY", "MEMORY USAGE a", "OBJECT ENCODING a", "HELLO 3"):
-            with pytest.raises(RedisError, match=f"EXECABORT nothing was written: {command.split()[0]} must come"):
-                await transact(ask, "INCR a", "SELECT 1", command, "INCR b")
+        with pytest.raises(RedisError, match="EXECABORT nothing was written: HELLO must come"):
+            await transact(ask, "INCR a", "SELECT 1", "HELLO 3", "INCR b")
         await ask("WATCH a")
         assert await ask("INCR a") == 2
         assert await transact(ask, "SELECT 1", "INCR b") is NO_LIST and ask.session.database == 0
         await ask("WATCH a")
-        with pytest.raises(RedisError, match="KEYS is not supported in a transaction with WATCH"):
-            await transact(ask, "KEYS *")
+        with pytest.raises(RedisError, match="INFO is not supported in a transaction with WATCH"):
+            await transact(ask, "INFO")
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        *("DBSIZE", "KEYS [bc]", "SCAN 0", "SCAN 0 TYPE list", "SCAN 0 MATCH c", "RANDOMKEY"),
+        *("MEMORY USAGE c", "MEMORY USAGE a", "OBJECT ENCODING c", "OBJECT IDLETIME c", "OBJECT REFCOUNT a"),
+    ],
+)
+async def test_inspecting_commands_see_the_writes_of_their_transaction(command: str) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        await ask("MSET a 1 b 2")
+        *_, inside, _ = await transact(ask, "DEL a b", "RPUSH c x", command, "SET d 1")
+        await ask("DEL d")
+        assert inside == await ask(command)
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+async def test_transactions_that_count_keys_are_serializable(monkeypatch: pytest.MonkeyPatch, nodes: int) -> None:
+    monkeypatch.setattr(atomic, "STEP_S", 30)
+    async with Cluster(nodes, factor=nodes) as cluster:
+        callers = [Caller(await cluster.client(host=f"port{number}")) for number in range(3)]
+        callers.append(Caller.beside(callers[0]))
+        delay_messages(cluster)
+        replies = await asyncio.gather(
+            *(transact(ask, "DBSIZE", f"SET k{number} 1", "DBSIZE") for number, ask in enumerate(callers))
+        )
+        assert sorted(replies) == [[count, OK, count + 1] for count in range(4)]
+
+
+async def test_a_script_that_creates_a_key_has_no_phantoms(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(atomic, "STEP_S", 30)
+    script = "if(#redis.call('KEYS','holder:*')<2)then\nredis.call('SET',KEYS[1],1)return(1)end\nreturn(0)"
+    async with Cluster(3) as cluster:
+        callers = [Caller(await cluster.client())]
+        callers += [Caller.beside(callers[0]) for _ in range(3)]
+        try:
+            await callers[0]("EVAL return(1) 0")
+            won = await asyncio.gather(*(ask(f"EVAL {script} 1 holder:{number}") for number, ask in enumerate(callers)))
+            assert sorted(encode(each, 2) for each in won) == [b":0\r\n"] * 2 + [b":1\r\n"] * 2
+        finally:
+            await callers[0].session.port.scripts.close()
+
+
+@pytest.mark.parametrize(
+    ("commands", "replies", "left"),
+    [
+        (("FLUSHDB", "SET old 1"), [OK, OK], None),
+        (("FLUSHALL",), [OK], None),
+        (("DBSIZE", "SET old 1"), [2, OK], b"1"),
+        (("KEYS new", "DBSIZE"), [[b"new"], 2], b"1"),
+    ],
+)
+async def test_a_transaction_misses_no_key_that_is_created_before_its_commit(
+    monkeypatch: pytest.MonkeyPatch, commands: tuple[str, ...], replies: list[Any], left: bytes | None
+) -> None:
+    async with Cluster(3) as cluster:
+        ask, other = Caller(await cluster.client(), flush=True), Caller(await cluster.client())
+        await ask("SET old 0")
+        store = await ask.session.store()
+
+        async def interfere(changed: Any) -> None:
+            monkeypatch.undo()
+            await other("SET new 1")
+            await store.store_parts(changed)
+
+        monkeypatch.setattr(store, "store_parts", interfere)
+        assert await transact(ask, *commands) == replies and await other("GET new") == left
 
 
 @pytest.mark.parametrize(

@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Any
 
-from agi.core.dht.redis.commands.keyspace import listed
 from agi.core.dht.redis.engine.atomic import Run, names_in, run_atomically
 from agi.core.dht.redis.engine.command_table import call
+from agi.core.dht.redis.engine.listings import Listing
 from agi.core.dht.redis.engine.session import Session, need
 from agi.core.dht.redis.lua.runner import SCRIPT_S, has_lua
 from agi.core.dht.redis.lua.worker import KeyCopy, ScriptRequest
 from agi.core.dht.redis.model.item import integer
 from agi.core.dht.redis.model.keyset import LoadedKeys
+from agi.core.dht.redis.model.values import key_of
 from agi.core.dht.redis.resp.replies import OK, EncodedReply, RedisError, error_of, format_argument, unknown_subcommand
 from agi.core.dht.transactions.attempt import KEYS_MAX
 
@@ -102,7 +103,8 @@ def script_of(session: Session, title: str, request: list[bytes]) -> Run:
             if not (result.missing or result.missing_lists):
                 break
             for pattern in result.missing_lists:
-                lists[pattern] = list((await listed(session, pattern))[0].values())
+                found = await Listing(session, pattern).read_for(loaded)
+                lists[pattern] = [key_of(name, session.prefix) for name in found]
                 names.update(loaded.changed)  # The store lacks the earlier writes of this transaction.
             names.update(result.missing)
             discovered.update(result.missing)

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from functools import partial
 from itertools import chain
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from agi.core.dht.errors import AccessDenied, StorageCorrupt
 from agi.core.dht.parts.redis_trees import TREE_ID_BYTES
@@ -40,6 +40,14 @@ class KeysMissing(Exception):  # control flow, not an error
         self.names = names
 
 
+class KeyRange(Protocol):
+    """A range of keys that a transaction has listed (redis/engine/listings.py)."""
+
+    has_changed: bool
+
+    async def is_current(self, written: Mapping[str, bool]) -> bool: ...
+
+
 async def _refuse(names: list[str]) -> None:
     raise KeysMissing(names)
 
@@ -54,6 +62,9 @@ class LoadedKeys:
         items: the value and expiry of each loaded key, by its name in the cluster.
         publishes: the PUBLISH commands to run after the commit.
         used: the keys that commands have accessed. The outcome does not depend on the other loaded keys.
+        listings: the key ranges that commands have listed, or None outside a transaction.
+        keys_when_listed: how many keys were loaded when the last listing began.
+        is_multi: whether the commands are those of a MULTI block.
         has_script: whether a script has run, which may use keys that it did not declare.
         in_thread: whether commands run in a thread, so that a long one delays neither other clients nor its
             transaction's heartbeats.
@@ -65,7 +76,10 @@ class LoadedKeys:
         "budget",
         "has_script",
         "in_thread",
+        "is_multi",
         "items",
+        "keys_when_listed",
+        "listings",
         "load",
         "now",
         "prefix",
@@ -80,7 +94,9 @@ class LoadedKeys:
         self.now, self.prefix, self.items, self.load, self.read = now, prefix, items, load, read
         self.publishes: list[list[bytes]] = []
         self.used: set[str] = set()
-        self.has_script = self.in_thread = False
+        self.listings: list[KeyRange] | None = None
+        self.keys_when_listed = 0
+        self.has_script = self.in_thread = self.is_multi = False
         self.budget = Budget()
         self._latest: list[str] = []
         """The keys of the latest command."""

@@ -1,0 +1,139 @@
+"""Lists the keys of a Redis database, and protects a transaction that has listed them against phantoms (X17)."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from bisect import bisect_left
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+
+from agi.core.dht.client.api.base import core_of
+from agi.core.dht.client.api.scan import ScanCursor, next_keys, start_scan
+from agi.core.dht.client.core.base import ClientCore
+from agi.core.dht.errors import Unavailable
+from agi.core.dht.redis.engine.session import Session
+from agi.core.dht.redis.model.glob import glob, literal
+from agi.core.dht.redis.model.keyset import KeysMissing, LoadedKeys
+from agi.core.dht.redis.model.values import OWN_PREFIXES, is_in_database, key_of, store_prefix_for
+
+PAGE = 1000
+"""The minimum number of keys that a SCAN page covers, regardless of COUNT, because each page costs several messages."""
+SCANS_AT_ONCE = 16
+RECHECK_S, RECHECK_FACTOR = 0.1, 4
+"""A step of a recheck may take RECHECK_S plus RECHECK_FACTOR times as long as the listing took."""
+
+
+def spans_of(session: Session, cursor: ScanCursor) -> list[ScanCursor]:
+    """Splits a range so that it skips the internal keys and other databases, which lie within that of database 0."""
+    return list(cursor.without(() if session.prefix else map(str.encode, OWN_PREFIXES)))
+
+
+async def listed(
+    session: Session, pattern: bytes, start: str | None = None, most: int = sys.maxsize
+) -> tuple[dict[str, bytes], str | None]:
+    """Lists the keys of the selected Redis database that match a glob pattern, examining at most `most` keys from
+    `start` on.
+
+    Returns a mapping from each key's name in the cluster to its Redis name, and the key to resume from, or None at the
+    end.
+    """
+    test = None if pattern == b"*" else glob(pattern)
+    prefix = store_prefix_for(literal(pattern), session.prefix)
+    core = core_of((await session.store()).client)
+    found: dict[str, bytes] = {}
+    seen = 0
+    for span in spans_of(session, start_scan(core, prefix, start=start, page_size=min(PAGE, most))):
+        while not span.over:
+            for name in await next_keys(core, span):
+                if seen >= most:
+                    return found, name
+                seen += 1
+                key = key_of(name, session.prefix)
+                if test is None or test.match(key):
+                    found[name] = key
+    return found, None
+
+
+class Listing:
+    """The keys of the selected database that match a glob pattern, or those of all databases if it is None.
+
+    Attributes:
+        names: their names in the cluster, once they have been read.
+        has_changed: whether a recheck has found other keys.
+    """
+
+    def __init__(self, session: Session, pattern: bytes | None) -> None:
+        self._session, self._pattern = session, pattern
+        self._test = None if pattern in (None, b"*") else glob(pattern or b"")
+        self._seconds = 0.0
+        self.names: list[str] = []
+        self.has_changed = False
+
+    def covers(self, name: str) -> bool:
+        """Returns whether a key of this name is listed if it exists."""
+        if self._pattern is None:
+            return not name.startswith(OWN_PREFIXES) or name.startswith("resp:db")
+        prefix = self._session.prefix
+        return is_in_database(name, prefix) and (self._test is None or bool(self._test.match(key_of(name, prefix))))
+
+    async def read(self) -> list[str]:
+        core = core_of((await self._session.store()).client)
+        began = core.clock.monotonic()
+        self.names = [name for span in self._spans(core) for name in await self._scan(core, span)]
+        self._seconds = core.clock.monotonic() - began
+        return self.names
+
+    async def read_for(self, loaded: LoadedKeys) -> list[str]:
+        """Lists the stored keys for a transaction, which can then recheck them. Raises KeysMissing outside one."""
+        if loaded.listings is None:
+            raise KeysMissing([])
+        loaded.listings.append(self)
+        loaded.keys_when_listed = len(loaded.items)
+        return await self.read()
+
+    async def is_current(self, written: Mapping[str, bool]) -> bool:
+        """Lists the keys again, and returns whether they are the same. It skips the transaction's own intents, which
+        would block it. `written` tells for each of them whether the key exists."""
+        core = core_of((await self._session.store()).client)
+        found = {name for name, exists in written.items() if exists and self.covers(name)}
+        skipped = sorted(map(str.encode, written))
+        parts = [part for span in self._spans(core) for part in _between(span, skipped)]
+        # Two transactions may wait for each other's intents. The jitter lets one outlast the other (X8).
+        seconds = (RECHECK_S + RECHECK_FACTOR * self._seconds) * (1 + core.rng.random())
+        try:
+            for at in range(0, len(parts), SCANS_AT_ONCE):
+                scans = [asyncio.ensure_future(self._scan(core, part)) for part in parts[at : at + SCANS_AT_ONCE]]
+                try:
+                    async with asyncio.timeout(seconds * len(scans) ** 0.5):
+                        found.update(*await asyncio.gather(*scans))
+                finally:
+                    for scan in scans:
+                        scan.cancel()
+                    await asyncio.gather(*scans, return_exceptions=True)
+        except (TimeoutError, Unavailable):
+            return False
+        self.has_changed = found != set(self.names)
+        return not self.has_changed
+
+    def _spans(self, core: ClientCore) -> list[ScanCursor]:
+        if self._pattern is None:
+            return [start_scan(core)]
+        return spans_of(self._session, start_scan(core, store_prefix_for(literal(self._pattern), self._session.prefix)))
+
+    async def _scan(self, core: ClientCore, span: ScanCursor) -> list[str]:
+        found: list[str] = []
+        while not span.over:
+            found += filter(self.covers, await next_keys(core, span))
+        return found
+
+
+def _between(span: ScanCursor, keys: list[bytes]) -> Iterator[ScanCursor]:
+    """Yields the parts of a range that lie around these sorted keys."""
+    low = span.low
+    for key in keys[bisect_left(keys, low) : bisect_left(keys, span.high) if span.high else None]:
+        if low < key:
+            yield replace(span, low=low, high=key)
+        low = key + b"\0"
+    if not span.high or low < span.high:
+        yield replace(span, low=low)
