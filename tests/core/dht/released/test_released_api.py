@@ -15,6 +15,8 @@ from released import describe
 from released.lost import lost, refused
 from released.unpacked import HERE, VERSIONS
 
+pytestmark = pytest.mark.heavy
+
 OFFERED: dict[str, dict[str, Any]] = {
     version: yaml.load((HERE / version / "offered.yaml").read_text("utf-8"), yaml.CSafeLoader) for version in VERSIONS
 }

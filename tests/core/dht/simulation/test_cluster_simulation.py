@@ -544,6 +544,7 @@ def test_many_seeds_print_totals_and_failures_print_a_replay_command(
     assert f"replay it with `make sim SEED={caught}`" in capsys.readouterr().out
 
 
+@pytest.mark.long
 def test_run_without_any_faults_fails_as_untested(capsys: pytest.CaptureFixture[str]) -> None:
     drawn = map(Scenario.draw, range(1, 100))
     calm = next(each.seed for each in drawn if each.profile is Profile.CALM and not each.faults_from_start)
