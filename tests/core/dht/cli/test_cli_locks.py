@@ -286,6 +286,56 @@ def test_a_killed_script_keeps_the_lock_until_its_program_has_exited(tmp_path: P
     assert result == (-signal.SIGTERM, True) and saved.exists()
 
 
+@pytest.mark.parametrize(("name", "trap", "code"), [("TERM", ":", 143), ("TERM", "exit 0", 0), ("USR1", ":", 138)])
+def test_a_script_with_a_trap_keeps_the_lock_until_its_program_has_exited(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, trap: str, code: int
+) -> None:
+    monkeypatch.setattr(subprocesses, "LINGER_S", 0.0)
+    saved = tmp_path / "saved"
+    program = f"trap '' {name}; kill -{name} {os.getpid()}; sleep 0.3; touch {saved}"
+    result = subprocesses.run(["sh", "-c", f"trap '{trap}' {name}; ({program}) & wait"], os.environ, lambda: True, 0.0)
+    assert result == (code, True) and saved.exists()
+
+
+@pytest.mark.parametrize(
+    ("ending", "linger_s", "code"),
+    [
+        ("kill -KILL $$", 60, -signal.SIGKILL),
+        ("kill -TERM $$", 0.1, -signal.SIGTERM),
+        ("trap 'exit 1' INT; kill -INT $PPID; wait", 0.1, 1),
+        ("trap 'exit 1' INT; us=$PPID; (while sleep 0.2; do kill -INT $us; done) & wait", 60, 1),
+    ],
+    ids=["crash", "only the leader is signalled", "Ctrl-C", "Ctrl-C again"],
+)
+def test_orphans_cannot_keep_the_lock_for_ever(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: str, linger_s: float, code: int
+) -> None:
+    monkeypatch.setattr(subprocesses, "LINGER_S", linger_s)
+    monkeypatch.setattr(subprocesses, "KILLED_S", 0.1)
+    pid, deadline = tmp_path / "pid", time.monotonic() + 10
+    script = f"trap '' INT; sleep 60 & echo $! > {pid}; {ending}"
+    before = signal.signal(signal.SIGINT, lambda *_: None)  # The tests may run with SIGINT ignored.
+    try:
+        result = subprocesses.run(["sh", "-c", script], os.environ, lambda: time.monotonic() < deadline, 0.1)
+    finally:
+        signal.signal(signal.SIGINT, before)
+    assert result == (code, True) and state(int(pid.read_text())) in "Z"
+
+
+def test_a_command_that_ends_normally_may_leave_a_process_behind(tmp_path: Path) -> None:
+    noted = tmp_path / "pid"
+    assert subprocesses.run(["sh", "-c", f"sleep 60 & echo $! > {noted}"], os.environ, lambda: True, 0.1) == (0, True)
+    pid = int(noted.read_text())
+    assert state(pid) not in "Z"
+    os.kill(pid, signal.SIGKILL)
+
+
+def test_the_command_gets_the_inherited_descriptors_and_no_others(helpers: Any, cluster: Any) -> None:
+    program = "import os; print(*(n for n in range(3, 256) if os.path.exists(f'/dev/fd/{n}')))"
+    command = ["sh", "-c", 'exec "$@" 7</dev/null', "sh", *helpers.command("lock", "c:descriptors", *python(program))]
+    assert subprocess.check_output(command, env=helpers.unmeasured(cluster.connect), timeout=30) == b"7\n"
+
+
 def test_ignored_signals_are_not_forwarded(helpers: Any, cluster: Any) -> None:
     """This is the case under nohup."""
     program = "import sys; print('ready', flush=True); sys.stdin.readline(); print('done', flush=True)"

@@ -30,7 +30,10 @@ KILLED_S = 1.0
 """How long to wait for the child command's process group to disappear after SIGKILL. Unreaped zombies would otherwise
 make the wait endless."""
 NOTE_S = 2.0
+LINGER_S = 10.0
+"""How long the rest of a group may outlive its leader if it may have missed the signal that ended the leader."""
 FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGTSTP, *system.WARNINGS)
+_KEYBOARD = (signal.SIGINT, signal.SIGQUIT)
 _WANT_TERMINAL = (signal.SIGTTIN, signal.SIGTTOU)
 
 
@@ -47,22 +50,21 @@ def run(
 ) -> CommandResult:
     """Runs a command, forwarding this process's signals to the command's process group.
 
-    If a signal kills the command, the call also waits for the rest of its group: a script dies at once, while the
-    program that it started may still be saving its state.
+    If a signal ends the command, the call returns only once its whole group has exited: a script dies at once, while
+    the program that it started may still be saving its state. `_linger_s` says when such processes are terminated.
 
     If `allowed` returns False or an exception occurs, the group gets SIGTERM, then SIGKILL after `grace_s`, and the
     call returns once the group is empty. Processes that have left the group are out of reach. Raises OSError.
     """
     group = _ProcessGroup()
     with group.forwarding_signals():
-        child = subprocess.Popen(command, env=environment, process_group=0)
+        # The command gets the descriptors that we inherited, such as that of `<(...)`. Our own are close-on-exec.
+        child = subprocess.Popen(command, env=environment, process_group=0, close_fds=False)
         terminal = _Terminal(group)
         exited = False
         try:
             group.begin(child.pid)
-            exited = _wait_while_allowed(child, terminal, allowed) and (
-                child.returncode >= 0 or _drain_while_allowed(group, allowed)
-            )
+            exited = _wait_while_allowed(child, terminal, allowed) and _drain(group, child, allowed, grace_s)
         finally:
             try:
                 if not exited:
@@ -86,12 +88,39 @@ def _wait_while_allowed(child: subprocess.Popen[bytes], terminal: _Terminal, all
         terminal.follow(child.pid, allowed)
 
 
-def _drain_while_allowed(group: _ProcessGroup, allowed: Callable[[], bool]) -> bool:
-    """Like `_wait_while_allowed`, for the processes that outlive their group's leader."""
-    note_at = time.monotonic() + NOTE_S
+def _linger_s(code: int, forwarded: int, grace_s: float) -> float | None:
+    """Returns how long the rest of a group may outlive its leader, or None if no signal is involved, in which case it
+    is left alone. `code` is the leader's return code, and `forwarded` the last signal sent to the group, or 0."""
+    if code < 0 and -code not in FORWARDED_SIGNALS:
+        return 0.0  # The leader crashed, and its workers would wait for it for ever.
+    if code < 0:
+        cause = -code
+    elif code - 128 in FORWARDED_SIGNALS:  # A script with a trap, or a wrapper.
+        cause = code - 128
+    elif forwarded:
+        cause = 0
+    else:
+        return None
+    if forwarded == signal.SIGTERM or (forwarded == cause and cause in system.WARNINGS):
+        return math.inf  # Every process was told to stop, and may take as long as the leader could have.
+    # The background jobs of a script ignore SIGINT and SIGQUIT, and another sender may have signalled only the leader.
+    return max(LINGER_S, grace_s)
+
+
+def _drain(group: _ProcessGroup, child: subprocess.Popen[bytes], allowed: Callable[[], bool], grace_s: float) -> bool:
+    """Like `_wait_while_allowed`, for the processes that outlive their group's leader. Terminates them when their time
+    is up, or on Ctrl-C."""
+    linger_s = _linger_s(child.returncode, group.forwarded, grace_s)
+    if linger_s is None:
+        return True
+    group.forwarded = 0
+    note_at, end_at = time.monotonic() + NOTE_S, time.monotonic() + linger_s
     while group.is_running():
         if not allowed():
             return False
+        if group.forwarded in _KEYBOARD or time.monotonic() >= end_at:
+            group.end(child, grace_s)
+            break
         if time.monotonic() > note_at:
             note_at = math.inf
             with contextlib.suppress(OSError):  # stderr may be closed.
@@ -105,6 +134,8 @@ class _ProcessGroup:
 
     def __init__(self) -> None:
         self.number = 0
+        self.forwarded = 0
+        """The last signal that was forwarded, other than SIGTSTP, or 0."""
         self._early: list[int] = []
 
     def begin(self, number: int) -> None:
@@ -166,6 +197,8 @@ class _ProcessGroup:
             return
 
         def forward(number: int, _frame: Any) -> None:
+            if number != signal.SIGTSTP:
+                self.forwarded = number
             if self.number:
                 self.send(number)
             else:

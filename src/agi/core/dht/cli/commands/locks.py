@@ -72,7 +72,12 @@ def lock(name: str, command: tuple[str, ...], ttl: float, timeout: float | None,
     SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGXCPU and SIGTSTP are forwarded to the command's process
     group, unless they were ignored at startup (as under nohup). On a terminal, Ctrl-C reaches the command. Ctrl-Z
     suspends both the command and agi-dht, and the lease is not renewed until they resume. If the lock has been lost by
-    then, the command is terminated. If a signal kills the command, the lock is held until its whole group has exited.
+    then, the command is terminated.
+
+    If the command is killed, or exits after a signal, the lock is held until its whole group has exited. After a
+    forwarded SIGTERM, or a forwarded SIGUSR1, SIGUSR2 or SIGXCPU that ended the command, the remaining processes may
+    take any time. Otherwise they are terminated: at once after a crash or another Ctrl-C, and else after 10 s, or
+    --grace if that is longer.
 
     The exit code is the command's, or 128 + N if signal N killed it. It is 30 if the wait for the lock timed out, and
     29 if the lock was lost.
