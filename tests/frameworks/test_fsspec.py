@@ -278,6 +278,67 @@ def test_a_transaction_defers_its_files(fs):
         assert int(fs.cat("b")) == int(data)
 
 
+def test_a_transaction_leaves_other_threads_alone(fs, options):
+    def save_in_a_transaction():
+        with fs.transaction:
+            fs.write_text("theirs", "2")
+
+    with ThreadPoolExecutor(1) as pool:
+        with fs.transaction:
+            fs.write_text("mine", "1")
+            file = pool.submit(fsspec.open("dht://open", "wb", **options).open).result(30)
+            file.write(b"first, ")
+            pool.submit(save_in_a_transaction).result(30)
+            assert fs.find("") == ["theirs"]
+        assert fs.find("") == ["mine", "theirs"]
+        file.write(b"second"), file.close()
+        with pytest.raises(KeyError), fs.transaction:
+            pool.submit(fs.write_text, "closed", "3").result(30)
+            raise KeyError
+        assert fs.cat(["open", "closed"]) == {"open": b"first, second", "closed": b"3"}
+
+        fs.start_transaction()
+        fs.write_text("late", "4")
+        with pytest.raises(RuntimeError, match="same thread"):
+            pool.submit(fs.end_transaction).result(30)
+        assert not fs.exists("late")
+        fs.end_transaction()
+        pool.submit(fs.transaction.__enter__().__exit__, None, None, None).result(30)
+        fs.write_text("after", "5")
+        assert fs.exists("late") and fs.exists("after")
+
+
+def test_a_transaction_leaves_other_tasks_alone(fs):
+    async def save(name, turns):
+        with contextlib.suppress(KeyError), fs.transaction:
+            fs.write_text(name, "1")
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            if name == "failed":
+                raise KeyError
+
+    async def both():
+        await asyncio.gather(save("kept", 2), save("failed", 1))
+
+    asyncio.run(both())
+    assert fs.find("") == ["kept"]
+
+
+def test_a_text_file_can_be_committed_or_discarded(fs):
+    file = fs.open("a", "w")
+    file.write("kept")
+    try:
+        raise KeyError
+    except KeyError:
+        file.commit()
+    for name in ("commit", "discard"):
+        with fs.open(name, "w", autocommit=False) as file:
+            file.write("kept")
+        assert not fs.exists(name)
+        getattr(file, name)()
+    assert fs.cat(fs.find("")) == {"a": b"kept", "commit": b"kept"}
+
+
 @pytest.mark.parametrize("mode", ["w", "a", "r+"])
 def test_a_transaction_refuses_a_text_file_that_is_still_open(mode, fs):
     fs.pipe("f", b"old")
@@ -579,16 +640,30 @@ def test_roles_restrict_file_access(tmp_path):
     with LocalCluster(1, tmp_path, storage="memory", settings=settings, identity=certs / "admin.pem") as cluster:
         command = [sys.executable, "-m", "agi.core.dht.cli", "certs", "user", "ada", "--role", "reader"]
         subprocess.run([*command, "--certs", certs], check=True, capture_output=True, timeout=60)
-        admin, ada = (
+        command[-3:] = "ann", "--role", "own"
+        subprocess.run([*command, "--certs", certs], check=True, capture_output=True, timeout=60)
+        command[3:] = "--connect", cluster.addresses[0], "--identity", certs / "admin.pem", "access", "set", "own"
+        rules = "--read", "files:{user}/", "--write", "files:{user}/"
+        subprocess.run([*command, *rules], check=True, capture_output=True, timeout=60)
+        admin, ada, ann = (
             fsspec.filesystem("dht", connect=cluster.addresses, identity=certs / f"{name}.pem")
-            for name in ("admin", "ada")
+            for name in ("admin", "ada", "ann")
         )
         admin.pipe("f", LARGE[: 2 * MIB])
         assert ada.cat("f") == LARGE[: 2 * MIB] and ada.ls("", detail=False) == ["f"]
         for call in (lambda: ada.pipe("f", b""), lambda: ada.pipe("f", LARGE), lambda: ada.rm("f")):
             with pytest.raises(PermissionError):
                 call()
-        admin.disconnect(), ada.disconnect()
+        assert not ann.exists("ann")
+        ann.makedirs("ann/sub"), ann.makedirs("ann", exist_ok=True), ann.pipe("ann/f", b"1")
+        ann.get("ann/", str(tmp_path / "copy"), recursive=True)
+        assert ann.info("ann")["type"] == "directory" and (tmp_path / "copy/f").read_bytes() == b"1"
+        for call in (ann.cat, ann.info, lambda path: ada.rm(path, recursive=True)):
+            with pytest.raises(PermissionError):
+                call("f")
+        ann.rm("ann", recursive=True)
+        assert admin.ls("", detail=False) == ["f"]
+        admin.disconnect(), ada.disconnect(), ann.disconnect()
 
 
 @pytest.mark.parametrize("how", ["fs.open", "fsspec.open", "binary", "callback", "async"])

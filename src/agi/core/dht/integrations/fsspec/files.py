@@ -378,7 +378,17 @@ class TextFile(io.TextIOWrapper):
         self._file = file
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        self.close() if kind is None else self._file.discard()
+        self.close() if kind is None else self.discard()
+
+    def commit(self) -> None:
+        """Stores the file and closes it. Raises OSError."""
+        if not self.closed:
+            self.flush()
+        self._file.commit()
+
+    def discard(self) -> None:
+        """Closes the file without storing it."""
+        self._file.discard()
 
 
 class DeferredFile:

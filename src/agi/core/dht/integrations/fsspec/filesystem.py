@@ -6,11 +6,14 @@ import asyncio
 import contextlib
 import errno
 import os
+import threading
 from collections.abc import AsyncIterator
 from contextvars import ContextVar
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from agi.core.dht.client.api.large_values import STEP_BYTES, steps_of, write_all
 from agi.core.dht.client.arguments import CONNECT_VARIABLE, addresses_of
@@ -52,7 +55,7 @@ _MODES = ("rb", "wb", "xb", "ab", "r+b", "w+b", "x+b")
 _Ttl = float | timedelta | None
 
 _clients: dict[str, SharedClient] = {}
-"""One client per cluster and identity. fsspec creates a file system for each thread and combination of options."""
+"""One client per cluster and identity. fsspec creates a file system for each combination of options."""
 _putting: ContextVar[tuple[asyncio.Semaphore | None, _Ttl]] = ContextVar("putting", default=(None, None))
 """A bound on the directories that the current `put` creates concurrently, and their TTL. fsspec starts them all at
 once, and without the call's options."""
@@ -67,6 +70,14 @@ class _Environment:
         with contextlib.suppress(FileNotFoundError):  # It has been deleted.
             directory = str(Path.cwd())
         return os.environ.get(CONNECT_VARIABLE), os.environ.get("AGI_DHT_IDENTITY"), directory
+
+
+@dataclass(slots=True)
+class _Caller:
+    """The transaction state of one thread or asyncio task."""
+
+    transaction: Any = None
+    has_started: bool = False
 
 
 class DHTFileSystem(AsyncFileSystem):
@@ -96,6 +107,7 @@ class DHTFileSystem(AsyncFileSystem):
     ) -> None:
         refuse_arguments(options.keys() - _COMMON_OPTIONS, "the dht:// file system")
         ttl_to_ms(ttl_seconds)
+        self._callers = WeakKeyDictionary[object, _Caller]()
         super().__init__(batch_size=batch_size, **options)
         addresses, certificate = addresses_of(connect), identity or self._environment[1]
         self._resolved: dict[str, Any] = {}
@@ -129,6 +141,40 @@ class DHTFileSystem(AsyncFileSystem):
         if isinstance(path, list):
             return [cls._strip_protocol(each) for each in path]
         return normalized(super()._strip_protocol(path))
+
+    # --- transactions. fsspec keeps their state in the file system, which all threads and tasks share.
+
+    def _caller(self) -> _Caller:
+        task = None
+        with contextlib.suppress(RuntimeError):  # No event loop is running.
+            task = asyncio.current_task()
+        owner = task or threading.current_thread()
+        caller = self._callers.get(owner)
+        if caller is None or (caller.transaction and caller.transaction.fs is None):  # It may have ended elsewhere.
+            caller = self._callers[owner] = _Caller()
+        return caller
+
+    @property
+    def _transaction(self) -> Any:
+        return self._caller().transaction
+
+    @_transaction.setter
+    def _transaction(self, transaction: Any) -> None:
+        self._caller().transaction = transaction
+
+    @property
+    def _intrans(self) -> bool:
+        return self._caller().has_started
+
+    @_intrans.setter
+    def _intrans(self, has_started: bool) -> None:
+        self._caller().has_started = has_started
+
+    def end_transaction(self) -> None:
+        # The inherited method would return as if it had stored the other caller's files.
+        if not self._intrans and any(each.has_started for each in self._callers.values()):
+            raise RuntimeError("a transaction must be ended in the same thread or task that started it")
+        super().end_transaction()
 
     # --- listing
 
@@ -226,8 +272,15 @@ class DHTFileSystem(AsyncFileSystem):
         await self._remove(await self._expand_path(path, recursive=recursive, maxdepth=maxdepth), recursive=recursive)
 
     async def _remove(self, paths: list[str], *, recursive: bool) -> None:
-        store = self._store
-        files = await store.run(paths[0], store.delete([path for path in paths if path]))
+        store, names = self._store, [path for path in paths if path]
+        files = set[str]()
+        if recursive and paths[0]:
+            try:
+                files = await store.run(paths[0], store.delete([names.pop(0)]))
+            except PermissionError:  # A role for a directory does not cover a file of the same name.
+                if await self._isfile(paths[0]):
+                    raise
+        files |= await store.run(paths[0], store.delete(names))
         if recursive:
             parents = {path.rpartition("/")[0] for path in paths}
             await store.run(paths[0], store.delete([f"{p}/" for p in paths if p not in files or p in parents]))

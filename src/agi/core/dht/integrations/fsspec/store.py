@@ -119,8 +119,13 @@ class FileStore(KeepsValues):
     async def entry(self, path: str) -> Entry | None:
         if not path:
             return None
-        key = await self._keys.start() + path
-        return await self._keys.call_with_retries(lambda client, limit: core_of(client).read_entry(key, None, limit))
+        key, call = await self._keys.start() + path, self._keys.call_with_retries
+        try:
+            return await call(lambda client, limit: core_of(client).read_entry(key, None, limit))
+        except AccessDenied:
+            # A role for a directory does not cover a file of the same name. Any other role is denied here too.
+            await call(lambda client, limit: core_of(client).read_entry(f"{key}/", None, limit))
+            return None
 
     async def file(self, path: str) -> Entry:
         """Like `entry`, but raises FileNotFoundError or IsADirectoryError."""
