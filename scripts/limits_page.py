@@ -182,7 +182,8 @@ You can free space on a full disk by deleting keys. To allow this, each node res
 file `reserve` of its data directory. When the disk or a quota is full, the node releases this space and accepts only deletes. It
 reclaims the deleted data, and resumes writes once there is room for the whole reserve and {size(reserve.SPARE_BYTES)} more.
 
-A node with less than {size(reserve.SHARE * reserve.STEP_BYTES)} of data has no reserve. It refuses deletions, too, until there is room for its log and {size(reserve.RESUME_SPARE_BYTES)} more.
+A node with less than {size(reserve.SHARE * reserve.STEP_BYTES)} of data has no reserve, nor has one that reached this size with less than {size(2 * reserve.STEP_BYTES)} free.
+It refuses deletions, too, until there is room for its log and {size(reserve.RESUME_SPARE_BYTES)} more.
 
 Network file systems and some quotas report a full disk late, and may drop writes that they had accepted. The node therefore keeps
 its writes since the last sync, and replays them as soon as there is space. It may lose them if it is killed before that, and always

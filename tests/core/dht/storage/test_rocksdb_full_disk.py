@@ -469,6 +469,20 @@ async def test_a_store_that_is_only_opened_briefly_gets_a_reserve(
     assert (tmp_path / "reserve").stat().st_size > 0
 
 
+@pytest.mark.parametrize("size", [4000, 100_000])
+async def test_the_reserve_keeps_up_with_a_burst(size: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    step, path = 1 << 20, tmp_path / "reserve"
+    monkeypatch.setattr(reserve, "STEP_BYTES", step)
+    for name, value in (("CHECK_S", 600), ("IDLE_S", 600), ("CHECK_BYTES", 100_000)):
+        monkeypatch.setattr(reserve_keeper, name, value)
+    async with opened(tmp_path) as store:
+        await until(lambda: store._keeper._fitted >= 0, "the first check")
+        for key in (b"%d" % number for number in range(7 * step // size)):
+            store.write(inserts({key: rec(key, bytes(size))}))
+        assert path.stat().st_size == step, "it exists before any background task has run"
+        await until(lambda: path.stat().st_size >= 2 * step, "the reserve grows")
+
+
 async def test_a_store_that_is_only_opened_briefly_frees_what_was_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

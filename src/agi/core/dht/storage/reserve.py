@@ -43,6 +43,10 @@ class Reserve:
         except OSError:
             return False
 
+    @property
+    def exists(self) -> bool:
+        return self._path.exists()
+
     def release(self) -> bool:
         """Empties the placeholder file, so that deletions can use its disk space. Returns whether that freed any.
         Raises OSError."""
@@ -65,14 +69,14 @@ class Reserve:
         Returns whether it reached the target size. May run in any thread. Raises OSError, leaving the size unchanged.
         """
         size = self._path.stat().st_size if self._path.exists() else 0
-        wanted = min(_wanted(data_bytes), size + _free(self._directory) // 2) // STEP_BYTES * STEP_BYTES
+        wanted = min(wanted_bytes(data_bytes), size + _free(self._directory) // 2) // STEP_BYTES * STEP_BYTES
         if wanted > size:
             self._grow(size, wanted)
         elif wanted == 0:
             self._path.unlink(missing_ok=True)
         elif wanted <= size // 2:
             os.truncate(self._path, wanted)
-        return wanted == _wanted(data_bytes)
+        return wanted == wanted_bytes(data_bytes)
 
     def restore(self, data_bytes: int, *, compacts: bool = False) -> bool:
         """Reserves disk space again after a full disk, by regrowing the emptied placeholder file. Returns False if
@@ -80,7 +84,7 @@ class Reserve:
 
         May run in any thread. Raises OSError, leaving the file empty.
         """
-        wanted = _wanted(data_bytes)
+        wanted = wanted_bytes(data_bytes)
         if _free(self._directory) < wanted * (2 if compacts else 1) + SPARE_BYTES:
             return False
         if wanted == 0:
@@ -107,7 +111,7 @@ class Reserve:
             os.close(handle)
 
 
-def _wanted(data_bytes: int) -> int:
+def wanted_bytes(data_bytes: int) -> int:
     return min(data_bytes // SHARE, BYTES_MAX) // STEP_BYTES * STEP_BYTES
 
 

@@ -12,6 +12,7 @@ import structlog
 
 from agi.core.dht.errors import StorageError
 from agi.core.dht.runtime.tasks import in_thread
+from agi.core.dht.storage import reserve as sizes
 from agi.core.dht.storage.base import RecordStore
 from agi.core.dht.storage.reserve import Reserve, has_room
 from agi.core.dht.storage.rocksdb import wal_check
@@ -23,6 +24,8 @@ _log = structlog.get_logger("agi.core.dht.storage.rocksdb.reserve_keeper")
 
 CHECK_S, IDLE_S, FAILED_S = 0.5, 2.0, 15.0
 """How often a store resizes its reserve: normally, while it is idle, and while a quota prevents restoring it."""
+CHECK_BYTES = 1 << 20
+"""The reserve is also checked after this many bytes were written, because an upload can fill the disk in less time."""
 
 
 class ReserveKeeper:
@@ -45,12 +48,35 @@ class ReserveKeeper:
         self._lock = asyncio.Lock()
         self._fitted = -1
         """The data size for which the reserve was last sized in full."""
+        self._unchecked = 0
+        self._grown = asyncio.Event()
+
+    def wrote(self, engine: Engine, size: int) -> None:
+        """Notes a write. The reserve's first step is allocated at once, since a store that fills its disk without one
+        cannot even delete. Further steps are left to the background task."""
+        self._unchecked += size
+        if self._unchecked < CHECK_BYTES or self._lock.locked() or self._store.short is not None:
+            return
+        self._unchecked, first = 0, sizes.SHARE * sizes.STEP_BYTES
+        if sizes.wanted_bytes(self._fitted) == sizes.BYTES_MAX:
+            return
+        try:
+            if self._reserve.exists:
+                if sizes.wanted_bytes(self._data_bytes(engine)) > sizes.wanted_bytes(self._fitted) >= 0:
+                    self._grown.set()
+            elif self._data_bytes(engine) >= first:
+                self._fitted = first if self._reserve.fit(first) else -1
+        except Exception as error:  # noqa: BLE001  # as in `check`
+            _log.debug("reserve_not_kept", error=str(error))
 
     async def run(self) -> None:
         """Checks the reserve periodically until cancelled, and first at once, because the run may be short."""
         wait_s, state = 0.0, 0
         while True:
-            await asyncio.sleep(wait_s)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(wait_s):
+                    await self._grown.wait()
+            self._grown.clear()
             wait_s, short, engine = CHECK_S, self._store.short, self._writable()
             if engine is None:
                 continue
@@ -79,8 +105,7 @@ class ReserveKeeper:
             return True
 
     async def _adjust(self, engine: Engine) -> None:
-        store, short, numbers = self._store, self._store.short, engine.numbers()
-        size = numbers["sst_bytes"] + numbers["memtable_bytes"] + self._collector.large.files.size
+        store, short, size = self._store, self._store.short, self._data_bytes(engine)
         if short is None:
             if size != self._fitted:
                 self._fitted = size if await in_thread(partial(self._reserve.fit, size)) else -1
@@ -88,6 +113,10 @@ class ReserveKeeper:
         compacts = not self._compactor.settled(engine) or engine.compacting
         if await in_thread(partial(self._reserve.restore, size, compacts=compacts)) and store.short is short:
             store.short = None
+
+    def _data_bytes(self, engine: Engine) -> int:
+        numbers = engine.numbers()
+        return numbers["sst_bytes"] + numbers["memtable_bytes"] + self._collector.large.files.size
 
     def _writable(self) -> Engine | None:
         try:
