@@ -26,6 +26,7 @@ from agi.core.dht.errors import InvalidRequest, StorageError, VersionConflict
 from agi.core.dht.protocol.entry import DHTEntry
 from agi.core.dht.ring import HashRing, Node
 from agi.core.dht.runtime.clock import SystemClock
+from agi.core.dht.runtime.decoders import msgpack_decoder
 
 __all__ = ["ClusterBackend", "DataMigrator", "MigrationPlan"]
 
@@ -239,7 +240,7 @@ async def _move_one(entry: DHTEntry, source: StorageBackend, target: StorageBack
     async with asyncio.timeout(STORE_TIMEOUT_S):
         now: DHTEntry | None = entry
         stored = await source.get(intent_key)
-        intent = None if stored is None else msgspec.msgpack.decode(stored.value, type=_Intent)
+        intent = None if stored is None else msgpack_decoder(_Intent)(stored.value)
         while now is not None:
             entry = copy.copy(now)  # A store may return its own object, which the application can edit.
             there = await target.get(key)
@@ -281,7 +282,7 @@ async def _put(store: StorageBackend, entry: DHTEntry) -> None:
 async def _drop_finished(record: DHTEntry, source: StorageBackend) -> None:
     """Deletes an intent record whose entry has left the source."""
     async with asyncio.timeout(STORE_TIMEOUT_S):
-        if await source.get(msgspec.msgpack.decode(record.value, type=_Intent).key) is None:
+        if await source.get(msgpack_decoder(_Intent)(record.value).key) is None:
             await source.delete(record.key)
 
 

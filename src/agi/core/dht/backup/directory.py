@@ -26,6 +26,7 @@ from agi.core.dht import system
 from agi.core.dht.errors import UNREADABLE, FolderUnusable, InvalidRequest, StorageCorrupt, StorageError, StorageFull
 from agi.core.dht.protocol.wire.snapshots import FileName, ReplicaSets, SnapshotInfo
 from agi.core.dht.ring.topology import unpack
+from agi.core.dht.runtime.decoders import json_decoder
 from agi.core.dht.storage.files import file_checksum, is_system_file
 
 MARKER = "agi-dht-backup"
@@ -163,12 +164,12 @@ class BackupDirectory:
         with self._reading():
             text = path.read_bytes()
         try:
-            stored = msgspec.json.decode(text, type=_ManifestFile)
+            stored = json_decoder(_ManifestFile)(text)
             if stored.format != FORMAT:
                 raise FolderUnusable(f"{path} has format {stored.format}, but this version reads {FORMAT}: upgrade")
             if stored.checksum != xxhash.xxh3_128_hexdigest(bytes(stored.snapshot)):
                 raise StorageCorrupt(f"the manifest {path} fails its checksum")
-            manifest = msgspec.json.decode(stored.snapshot, type=BackupManifest)
+            manifest = json_decoder(BackupManifest)(stored.snapshot)
         except UNREADABLE as error:
             raise StorageCorrupt(f"the manifest {path} is damaged: {error}") from None
         if manifest.info.name != name:

@@ -14,8 +14,9 @@ from agi.core.dht.errors import InvalidRequest, Unavailable
 from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.protocol.formats.record import is_sound
 from agi.core.dht.protocol.roles import unpack_table
-from agi.core.dht.protocol.wire.snapshots import RestoreCommand, RestoredRecords, decode_request
+from agi.core.dht.protocol.wire.snapshots import RestoreCommand, RestoredRecords
 from agi.core.dht.replica.replica import OwnWrite
+from agi.core.dht.runtime.decoders import decode_request
 
 _DATA_RANGES = (b"", b"resp:port-"), (b"resp:port.", b"resp:port:"), (b"resp:port;", None)
 """All keys except those with which the Redis ports announce themselves, even in a new cluster."""

@@ -25,8 +25,9 @@ import structlog
 
 from agi.core.dht.errors import UNREADABLE, DHTError, InvalidRequest, StorageCorrupt, StorageFull, Unavailable
 from agi.core.dht.node.components import NodeComponents
-from agi.core.dht.protocol.wire.snapshots import SnapshotCommand, SnapshotInfo, SnapshotRead, decode_request
+from agi.core.dht.protocol.wire.snapshots import SnapshotCommand, SnapshotInfo, SnapshotRead
 from agi.core.dht.replica.identity import MetadataItem
+from agi.core.dht.runtime.decoders import decode_request, json_decoder
 from agi.core.dht.storage.checkpoints import Checkpoints
 
 _log = structlog.get_logger("agi.core.dht.node.snapshots")
@@ -42,7 +43,7 @@ PART_BYTES = 2 * 1024 * 1024
 def _rank_of(label: bytes) -> int:
     """Returns 0 if the label is damaged."""
     try:
-        return msgspec.json.decode(label, type=SnapshotInfo).rank
+        return json_decoder(SnapshotInfo)(label).rank
     except UNREADABLE:
         return 0
 

@@ -27,6 +27,7 @@ import structlog
 
 from agi.core.dht import system
 from agi.core.dht.errors import UNREADABLE, FolderUnusable, StorageError, StorageFull
+from agi.core.dht.runtime.decoders import json_decoder
 
 _log = structlog.get_logger("agi.core.dht.observability.audit")
 
@@ -151,9 +152,9 @@ class AuditLog:
                 # After a power loss, unsynced lines may read as zeros.
                 while b"\0" in (last := content[content.rfind(b"\n", 0, max(end - 1, 0)) + 1 : end]):
                     end -= len(last)
-                first = msgspec.json.decode(content[: content.find(b"\n") + 1], type=AuditLine)
+                first = json_decoder(AuditLine)(content[: content.find(b"\n") + 1])
                 has_hole = content.find(b"\0", 0, end) >= 0
-            number = msgspec.json.decode(last, type=AuditLine).n
+            number = json_decoder(AuditLine)(last).n
         except (ValueError, *UNREADABLE):  # An empty file cannot be mapped.
             os.close(descriptor)
             _log.warning("audit_log_damaged", file=str(path), effect="a new log begins")

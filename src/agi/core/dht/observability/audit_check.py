@@ -13,11 +13,10 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import NamedTuple
 
-import msgspec
-
 from agi.core.dht.errors import UNREADABLE, StorageCorrupt
 from agi.core.dht.observability.audit import CHAIN_FIELD, NAMES, AuditLine
 from agi.core.dht.observability.audit_heads import SignedHead, head_in, signature_error
+from agi.core.dht.runtime.decoders import json_decoder
 
 PROBLEMS_MAX = 20
 """The maximum number of problems reported per log."""
@@ -133,7 +132,7 @@ def _heads(path: Path, first: AuditLine) -> Iterator[WitnessedHead]:
     for line in _lines(path):
         if b'"what":"head"' in line:
             try:
-                yield WitnessedHead(head_in(msgspec.json.decode(line, type=AuditLine)), first.node)
+                yield WitnessedHead(head_in(json_decoder(AuditLine)(line)), first.node)
             except UNREADABLE:  # The chain check reports it.
                 continue
 
@@ -141,7 +140,7 @@ def _heads(path: Path, first: AuditLine) -> Iterator[WitnessedHead]:
 def _first_line(path: Path) -> AuditLine:
     with path.open("rb") as file:
         try:
-            line = msgspec.json.decode(file.readline(), type=AuditLine)
+            line = json_decoder(AuditLine)(file.readline())
         except UNREADABLE:
             line = AuditLine(0, "", "")
     if line.what != "file" or not line.log:
@@ -176,7 +175,7 @@ def _check_file(path: Path, first: AuditLine, log: Log, authorities: bytes, reti
     log.since = log.since or first.at
     log.last = expected - 1
     try:
-        log.until = msgspec.json.decode(line, type=AuditLine).at
+        log.until = json_decoder(AuditLine)(line).at
     except UNREADABLE:
         log.blame(f"{path.name}: its last line cannot be read")
     return chain

@@ -14,6 +14,7 @@ import msgspec
 from agi.core.dht.errors import UNREADABLE, InvalidRequest
 from agi.core.dht.observability.audit import AuditLine
 from agi.core.dht.protocol.access import NODE
+from agi.core.dht.runtime.decoders import msgpack_decoder
 from agi.core.dht.security.pem_parts import PemParts
 
 CHAIN_CHARS = 64
@@ -90,7 +91,7 @@ def pack_head(head: SignedHead) -> bytes:
 def unpack_head(packed: bytes) -> SignedHead:
     """Decodes the signed audit log hash (chain head) that another node sent. Raises InvalidRequest."""
     try:
-        head = msgspec.msgpack.decode(packed, type=SignedHead)
+        head = msgpack_decoder(SignedHead)(packed)
     except UNREADABLE as error:
         raise InvalidRequest(f"invalid audit log head: {error}") from None
     if len(head.chain) != CHAIN_CHARS or len(head.certificate) + len(head.signature) > CERTIFICATE_CHARS_MAX:

@@ -21,6 +21,7 @@ import msgspec
 
 from agi.core.dht.errors import StorageCorrupt
 from agi.core.dht.parts import AmbiguousParts
+from agi.core.dht.runtime.decoders import msgpack_decoder
 
 MARK = b"\0agi.dht.journal\1\0"
 """The magic prefix that identifies a manifest."""
@@ -72,7 +73,7 @@ class JournalHead(msgspec.Struct, array_like=True):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(JournalHead).decode
+_decode = msgpack_decoder(JournalHead)
 _decode_records = msgspec.msgpack.Decoder(list[bytes]).decode
 
 

@@ -13,6 +13,7 @@ import msgspec
 
 from agi.core.dht.parts import Parts
 from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment, encode_chunk, members_of
+from agi.core.dht.runtime.decoders import msgpack_decoder
 from agi.core.dht.types import KEY_BYTES_MAX, VALUE_BYTES_MAX
 
 MARK = b"\0agi.dht.redis\1"
@@ -33,7 +34,7 @@ class SequenceHead(msgspec.Struct, array_like=True):
     runs: list[Segment]
 
 
-_decode = msgspec.msgpack.Decoder(SequenceHead).decode
+_decode = msgpack_decoder(SequenceHead)
 
 
 def escaped(key: str) -> str:

@@ -25,6 +25,7 @@ import msgspec
 from agi.core.dht.parts import Parts
 from agi.core.dht.parts.redis_lists import MARK, escaped, unescaped
 from agi.core.dht.protocol.formats.chunked_list import members_of
+from agi.core.dht.runtime.decoders import msgpack_decoder
 
 HASH, SET, SORTED_SET = b"H", b"S", b"Z"
 HEADS = (MARK + HASH, MARK + SET, MARK + SORTED_SET)
@@ -76,7 +77,7 @@ class TreeHead(msgspec.Struct, array_like=True):
         return nodes_under(self.home or key) + self.id.hex()
 
 
-decode_head = msgspec.msgpack.Decoder(TreeHead).decode
+decode_head = msgpack_decoder(TreeHead)
 
 
 def head_of(value: bytes) -> TreeHead | None:

@@ -11,6 +11,7 @@ and the CA issues the user's next certificate above the revocation time.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from functools import reduce
 from operator import or_
 from typing import TypeVar
@@ -73,6 +74,8 @@ class RoleCommand(msgspec.Struct, array_like=True, frozen=True):
 
 EMPTY = Table()
 _encode = msgspec.msgpack.Encoder().encode
+_table = msgspec.msgpack.Decoder(Table).decode
+_command = msgspec.msgpack.Decoder(RoleCommand).decode
 
 
 def pack(table: Table | RoleCommand) -> bytes:
@@ -81,22 +84,22 @@ def pack(table: Table | RoleCommand) -> bytes:
 
 def unpack_table(packed: bytes) -> Table:
     """Decodes a role table. Raises InvalidRequest."""
-    return _decoded(packed, Table, "table")
+    return _decoded(packed, _table, "table")
 
 
 def table_of(answer: object) -> Table:
     """Builds the table of custom roles and revoked users from a node's already decoded reply to a role command."""
-    return msgspec.convert(answer, Table)
+    return _table(_encode(answer))
 
 
 def unpack_command(packed: bytes) -> RoleCommand:
     """Decodes a role command. Raises InvalidRequest."""
-    return _decoded(packed, RoleCommand, "command")
+    return _decoded(packed, _command, "command")
 
 
-def _decoded(packed: bytes, kind: type[T], what: str) -> T:
+def _decoded(packed: bytes, decode: Callable[[bytes], T], what: str) -> T:
     try:
-        return msgspec.msgpack.decode(packed, type=kind)
+        return decode(packed)
     except UNREADABLE as error:
         raise InvalidRequest(f"role {what} is malformed or not supported by this version: {error}") from None
 

@@ -65,6 +65,7 @@ from agi.core.dht.protocol.registers.queues import (
     job_of,
     pack,
 )
+from agi.core.dht.runtime.decoders import msgpack_decoder
 from agi.core.dht.runtime.tasks import all_of, first_of
 from agi.core.dht.types import KEY_BYTES_MAX, VALUE_BYTES_MAX, encode_key
 
@@ -208,7 +209,7 @@ def lease_of(value: bytes) -> WorkerLease:
         raise InvalidRequest("a worker's lease key contains a value that is not a lease") from None
 
 
-_lease = msgspec.msgpack.Decoder(WorkerLease).decode
+_lease = msgpack_decoder(WorkerLease)
 dead_record_of = msgspec.msgpack.Decoder(tuple[bytes, str, int]).decode
 """Decodes a dead-letter record into the encoded job, its error and the time of that error."""
 
@@ -232,7 +233,7 @@ class OutboxEntry(msgspec.Struct, array_like=True):
         return joined if len(joined.encode()) <= JOB_CHUNK_BYTES else None
 
 
-outbox_entry_of = msgspec.msgpack.Decoder(OutboxEntry).decode
+outbox_entry_of = msgpack_decoder(OutboxEntry)
 
 
 @dataclass(frozen=True, slots=True)

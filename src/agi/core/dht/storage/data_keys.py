@@ -8,6 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from agi.core.dht.errors import UNREADABLE, KeyFileUnusable, StorageCorrupt
+from agi.core.dht.runtime.decoders import msgpack_decoder
 from agi.core.dht.storage.base import RecordStore
 
 NAME = "sealing"
@@ -39,7 +40,7 @@ def decode(raw: bytes | None) -> StoredDataKeys | None:
     if not raw:
         return None
     try:
-        return msgspec.msgpack.decode(raw, type=StoredDataKeys)
+        return msgpack_decoder(StoredDataKeys)(raw)
     except UNREADABLE as error:
         raise StorageCorrupt(f"the store's data keys cannot be read: {error}") from None
 

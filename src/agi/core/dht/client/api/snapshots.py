@@ -47,6 +47,7 @@ from agi.core.dht.protocol.wire.snapshots import (
     SnapshotStep,
 )
 from agi.core.dht.ring.topology import Topology, unpack
+from agi.core.dht.runtime.decoders import convert, json_decoder
 from agi.core.dht.runtime.tasks import all_of, cancel_all, in_thread
 from agi.core.dht.types import real_number
 
@@ -315,7 +316,7 @@ class SnapshotTransfer:
         try:
             for name, size in sorted(sizes.items()):
                 checksum = await self._taken.read(node, name)
-                file = files[name] = msgspec.convert({"size": size, "checksum": checksum}, BackupFile)
+                file = files[name] = convert({"size": size, "checksum": checksum}, BackupFile)
                 if await in_thread(partial(self._backup.defect, file)):  # This also replaces a damaged copy.
                     await self._copy_file(node, name, file)
                 else:
@@ -426,7 +427,7 @@ async def list_snapshots(core: ClientCore) -> tuple[list[SnapshotInfo], dict[str
     for node, labels in sorted(replies.items()):
         for label in labels:
             try:
-                info = msgspec.json.decode(label, type=SnapshotInfo)
+                info = json_decoder(SnapshotInfo)(label)
             except UNREADABLE:
                 name = label.decode() if re.match(NAME_PATTERN.encode(), label) else "*"
                 errors[node] = StorageCorrupt(

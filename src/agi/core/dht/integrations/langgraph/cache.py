@@ -15,6 +15,7 @@ from agi.core.dht.integrations.cache_base import CachesValues, harmless
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.integrations.langgraph.writes import Typed
 from agi.core.dht.parts.escaping import part
+from agi.core.dht.runtime.decoders import msgpack_decoder
 
 with needs("langgraph"):
     from langgraph.cache.base import BaseCache, FullKey, Namespace
@@ -24,7 +25,7 @@ READ_FAILED = "cached results of nodes cannot be read, so the nodes run"
 WRITE_FAILED = "results of nodes were not cached"
 
 _encode = msgspec.msgpack.Encoder().encode
-_typed = msgspec.msgpack.Decoder(Typed).decode
+_typed = msgpack_decoder(Typed)
 
 
 class DHTNodeCache(CachesValues, BaseCache[Any]):

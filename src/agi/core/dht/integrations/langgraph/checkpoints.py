@@ -27,6 +27,7 @@ from agi.core.dht.integrations.langgraph.leases import MARKERS, Lease, Leases, h
 from agi.core.dht.integrations.langgraph.writes import PAGE_LINK, Typed, Write, WriteLists, opened, typed
 from agi.core.dht.parts.escaping import part
 from agi.core.dht.parts.large import MARK
+from agi.core.dht.runtime.decoders import msgpack_decoder
 from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.types import SCAN_LIMIT_MAX, Entry
 
@@ -96,7 +97,7 @@ class Copy(NamedTuple):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_step = msgspec.msgpack.Decoder(CheckpointStep).decode
+_step = msgpack_decoder(CheckpointStep)
 
 
 class Steps:

@@ -30,6 +30,7 @@ import msgspec
 from agi.core.dht.client.core.base import UPKEEP_S
 from agi.core.dht.errors import DHTError, Unavailable
 from agi.core.dht.integrations.keyspace import OwnKeys
+from agi.core.dht.runtime.decoders import msgpack_decoder
 from agi.core.dht.types import Entry
 
 log = logging.getLogger("agi.core.dht.integrations")
@@ -61,8 +62,8 @@ class _Renewals(msgspec.Struct, array_like=True, frozen=True):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_lease = msgspec.msgpack.Decoder(Lease).decode
-_renewals = msgspec.msgpack.Decoder(_Renewals).decode
+_lease = msgpack_decoder(Lease)
+_renewals = msgpack_decoder(_Renewals)
 
 _running: dict[asyncio.Task[None], int] = {}
 """All running renewals, each with the id of its process."""

@@ -19,6 +19,7 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from agi.core.dht.integrations.keyspace import OwnKeys
+from agi.core.dht.runtime.decoders import msgpack_decoder
 
 Typed: TypeAlias = tuple[str, bytes]
 """The output of a LangGraph serializer: a type name and the bytes."""
@@ -47,8 +48,8 @@ class Write(msgspec.Struct, array_like=True, frozen=True):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-opened = msgspec.msgpack.Decoder(list[Write]).decode
-typed = msgspec.msgpack.Decoder(Typed).decode
+opened = msgpack_decoder(list[Write])
+typed = msgpack_decoder(Typed)
 
 
 class _ListFull(Exception):

@@ -39,6 +39,7 @@ from agi.core.dht.protocol.registers.consensus import (
     name_of,
 )
 from agi.core.dht.protocol.wire.messages import Op, OpResult, WireError
+from agi.core.dht.runtime.decoders import msgpack_decoder
 
 KEPT_MS = 600_000
 """For how long after an attempt a retry is recognized."""
@@ -79,7 +80,7 @@ class Receipt(msgspec.Struct, array_like=True):
         return response
 
 
-_decode = msgspec.msgpack.Decoder(Receipt).decode
+_decode = msgpack_decoder(Receipt)
 
 
 class Claim:

@@ -36,15 +36,7 @@ from agi.core.dht.protocol.catalog import refuse
 from agi.core.dht.protocol.formats.record import FLAGS, TOMBSTONE
 from agi.core.dht.protocol.registers.consensus import BALLOT_BYTES, is_register, state_of
 from agi.core.dht.protocol.wire.messages import Hello, Query, QueryReply, ReplicaRead, ReplicaReadReply, WireError
-from agi.core.dht.protocol.wire.snapshots import (
-    AT,
-    RELAYED,
-    RESTORE,
-    RESTORE_RECORDS,
-    SNAPSHOT,
-    SNAPSHOT_READ,
-    decode_request,
-)
+from agi.core.dht.protocol.wire.snapshots import AT, RELAYED, RESTORE, RESTORE_RECORDS, SNAPSHOT, SNAPSHOT_READ
 from agi.core.dht.results import (
     ClusterTopology,
     FastTransports,
@@ -55,6 +47,7 @@ from agi.core.dht.results import (
     ReplicaCopy,
     SecurityStatus,
 )
+from agi.core.dht.runtime.decoders import decode_request, msgpack_decoder
 from agi.core.dht.runtime.tasks import answered
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.sessions import PeerSession
@@ -148,7 +141,7 @@ class Queries:
         Returns their sequence number as an acknowledgement, or 0 if this version cannot decode them.
         """
         try:
-            report = msgspec.msgpack.decode(packed, type=CallReport)
+            report = msgpack_decoder(CallReport)(packed)
         except UNREADABLE as error:
             _log.debug("calls_not_counted", client=session.name, error=str(error))
             return 0
@@ -384,7 +377,7 @@ class Queries:
 
 def _order(packed: bytes) -> MemberCommand:
     try:
-        return msgspec.msgpack.decode(packed, type=MemberCommand)
+        return msgpack_decoder(MemberCommand)(packed)
     except UNREADABLE as error:
         raise InvalidRequest(f"malformed membership command: {error}") from None
 

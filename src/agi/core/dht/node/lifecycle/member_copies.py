@@ -18,6 +18,7 @@ from agi.core.dht.errors import DHTError, FolderUnusable
 from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.protocol.wire.snapshots import SnapshotInfo
 from agi.core.dht.ring.topology import Topology, unpack
+from agi.core.dht.runtime.decoders import json_decoder
 from agi.core.dht.transport.handshake import NullLinkHandler, greet
 from agi.core.dht.transport.native import NativeTransport
 from agi.core.dht.types import PROTOCOL_VERSION, parse_address
@@ -37,7 +38,7 @@ def refuse_snapshot(directory: str, stored: Topology | None = None) -> None:
     The label stays when a snapshot is restored, so one that has ever been opened is judged by its `stored` topology.
     """
     try:
-        label = msgspec.json.decode(Path(directory, "SNAPSHOT").read_bytes(), type=SnapshotInfo)
+        label = json_decoder(SnapshotInfo)(Path(directory, "SNAPSHOT").read_bytes())
     except (OSError, msgspec.MsgspecError):
         return
     taken = unpack(label.topology)

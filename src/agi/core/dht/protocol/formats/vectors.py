@@ -100,10 +100,13 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
         return msgspec.json.encode(self)
 
 
+_definition = msgspec.json.Decoder(Definition).decode
+
+
 def definition_of(value: bytes) -> Definition:
     """Decodes and validates a stored definition. Raises StorageCorrupt."""
     try:
-        found = msgspec.json.decode(value, type=Definition)
+        found = _definition(value)
         found.check()
     except (*UNREADABLE, InvalidRequest) as error:
         raise StorageCorrupt(f"the definition of a collection cannot be read: {error}") from None

@@ -51,6 +51,7 @@ class Sighting(NamedTuple):
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(LockRecord).decode
+msgspec.msgpack.Decoder(Sighting)  # Resolves its fields before other modules share it (runtime/decoders.py).
 
 
 def pack_lock(record: LockRecord) -> bytes:

@@ -35,6 +35,7 @@ HINT_OVERHEAD_BYTES = 400
 _CHECKSUM_BYTES = 8
 _UNKNOWN = object()
 _Row: TypeAlias = tuple[str, str, int, int, int, bytes, bytes]
+_row = msgspec.msgpack.Decoder(_Row).decode
 
 
 class Dropped(enum.StrEnum):
@@ -96,7 +97,7 @@ def unpack_hint(name: bytes, packed: bytes) -> Hint:
     if xxhash.xxh3_64_digest(body) != packed[:_CHECKSUM_BYTES]:
         raise StorageCorrupt(f"the hint of key {name[16:80]!r} fails its checksum")
     try:
-        hint = Hint(*msgspec.msgpack.decode(body, type=_Row))
+        hint = Hint(*_row(body))
     except UNREADABLE as error:
         raise StorageCorrupt(f"the hint of key {name[16:80]!r} cannot be read: {error}") from None
     if hint.name != name:

@@ -7,15 +7,12 @@ unknown query, and so counts as absent.
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 import msgspec
 
-from agi.core.dht.errors import UNREADABLE, InvalidRequest
 from agi.core.dht.ring.topology import Topology
 from agi.core.dht.ring.transition import has_quorum
-
-T = TypeVar("T")
 
 SNAPSHOT, SNAPSHOT_READ, RESTORE, RESTORE_RECORDS = "snapshot", "snapshot_read", "restore", "restore_records"
 """The queries that carry a `SnapshotCommand`, a `SnapshotRead`, a `RestoreCommand` and `RestoredRecords`."""
@@ -90,14 +87,6 @@ class RestoredRecords(msgspec.Struct, frozen=True):
     digest: str
     keys: list[bytes]
     records: list[bytes]
-
-
-def decode_request(packed: bytes, kind: type[T]) -> T:
-    """Raises InvalidRequest."""
-    try:
-        return msgspec.msgpack.decode(packed, type=kind)
-    except UNREADABLE as error:
-        raise InvalidRequest(f"malformed {kind.__name__}: {error}") from None
 
 
 class ReplicaSets:

@@ -13,6 +13,7 @@ import structlog
 from agi.core.dht import system
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import DHTError
+from agi.core.dht.runtime.decoders import json_decoder
 
 _log = structlog.get_logger("agi.core.dht.redis.engine.endpoints")
 
@@ -38,7 +39,7 @@ class PortAddress(NamedTuple):
     machine: str = ""
 
 
-_decode = msgspec.json.Decoder(PortAddress).decode
+_decode = json_decoder(PortAddress)
 
 
 def place_of(host: str, port: int, *, secured: bool) -> PortAddress:

@@ -20,6 +20,7 @@ import structlog
 from agi.core.dht.redis.lua.worker import KeyCopy, ScriptRequest, ScriptResult
 from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE
 from agi.core.dht.redis.resp.replies import error_of
+from agi.core.dht.runtime.decoders import msgpack_decoder
 from agi.core.dht.runtime.working_directory import module_command
 
 _log = structlog.get_logger("agi.core.dht.redis.lua.runner")
@@ -37,7 +38,7 @@ RECENT_CALLS, USUAL_CALLS = 8, 3
 USUAL_KEYS_MAX, CALLERS_MAX = 32, 1000
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(ScriptResult).decode
+_decode = msgpack_decoder(ScriptResult)
 _BUSY = error_of("BUSY timed out waiting for other clients' scripts; nothing was written")
 _TOO_LONG = error_of(f"ERR the script took longer than {SCRIPT_S:g} s and was killed; nothing was written")
 _ENDED = error_of("ERR the script used too much memory and was killed; nothing was written")

@@ -44,6 +44,7 @@ from agi.core.dht.redis.resp.replies import (
     format_argument,
     number_text,
 )
+from agi.core.dht.runtime.decoders import msgpack_decoder
 from agi.core.dht.runtime.signals import ignore_warnings
 
 TRIAL_STEPS = 20_000_000
@@ -248,7 +249,7 @@ FetchChunks: TypeAlias = Callable[[list[bytes]], dict[bytes, bytes]]
 FetchKeys: TypeAlias = Callable[[list[str]], dict[str, KeyCopy]]
 """The same for keys."""
 _decode_chunks = msgspec.msgpack.Decoder(dict[bytes, bytes]).decode
-_decode_copies = msgspec.msgpack.Decoder(dict[str, KeyCopy]).decode
+_decode_copies = msgpack_decoder(dict[str, KeyCopy])
 
 
 @cache
@@ -592,7 +593,7 @@ def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The port ignores it too.
     ignore_warnings()
     os.closerange(3, 1 << 20)  # Close the sockets inherited from the port.
-    decode = msgspec.msgpack.Decoder(ScriptRequest).decode
+    decode = msgpack_decoder(ScriptRequest)
     run(
         ScriptRequest(b"return redis.call('get', 'k')", [], [], {"k": KeyCopy()}, "", 0, 2, False)
     )  # Triggers all lazy imports.

@@ -26,6 +26,7 @@ from agi.core.dht.redis.model.chunked_list import Sequence
 from agi.core.dht.redis.model.large_collections import LargeCollection, LargeHash, LargeScores, LargeSet
 from agi.core.dht.redis.model.tree import BTree
 from agi.core.dht.redis.resp.replies import RedisError
+from agi.core.dht.runtime.decoders import msgpack_decoder
 from agi.core.dht.types import KEY_BYTES_MAX
 
 _FIRST = 0x10FE00
@@ -196,8 +197,8 @@ _KINDS: dict[type, tuple[bytes, str]] = {
 _encode = msgspec.msgpack.Encoder().encode
 _hash = msgspec.msgpack.Decoder(dict[bytes, bytes]).decode
 _items = msgspec.msgpack.Decoder(list[bytes]).decode
-_long = msgspec.msgpack.Decoder(SequenceHead).decode
-_stream = msgspec.msgpack.Decoder(_StoredStream).decode
+_long = msgpack_decoder(SequenceHead)
+_stream = msgpack_decoder(_StoredStream)
 _scores = msgspec.msgpack.Decoder(dict[bytes, float]).decode
 
 
