@@ -8,6 +8,7 @@ import json
 import os
 import signal
 import socket
+import subprocess
 import sys
 from pathlib import Path
 
@@ -59,6 +60,21 @@ async def test_a_node_that_cannot_start_stops_the_others() -> None:
     programs = "import sys; sys.stdin.read()", f"raise SystemExit({ConfigError.exit_code})"
     supervisor = Supervisor([[sys.executable, "-c", program] for program in programs])
     assert await asyncio.wait_for(supervisor.run(False), WAIT_S) == ConfigError.exit_code
+
+
+@pytest.mark.posix
+def test_a_restarted_node_does_not_inherit_a_deleted_log(tmp_path: Path) -> None:
+    log = tmp_path / "log"
+    node = f"if [ -e ran ]; then echo restarted >&2; else touch ran; rm {log}; exit 1; fi"
+    program = f"""import asyncio
+from agi.core.dht.node.lifecycle import per_host
+from agi.core.dht.observability import logs
+logs.configure("info", "json")
+per_host.RESTART_S = 0
+asyncio.run(per_host.Supervisor([["sh", "-c", {node!r}]]).run(False))"""
+    with log.open("ab") as file:
+        subprocess.run([sys.executable, "-c", program], stderr=file, cwd=tmp_path, check=True, timeout=WAIT_S)
+    assert "restarted\n" in log.read_text()
 
 
 def two_ports(stack: contextlib.ExitStack) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -112,6 +113,25 @@ def test_writer_switches_to_the_new_file_after_rotation(
         writer.file.check_now = True
     _say(writer, b"3")
     assert log.read_bytes() == b"3" and moved.read_bytes() == (b"12" if way == "made after a while" else b"1")
+
+
+@pytest.mark.posix
+def test_a_log_that_filled_the_disk_is_reopened_once_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "RETRY_S", 0.01)
+    monkeypatch.setattr(log_rotation, "POLL_INTERVAL_S", 0)
+    path, write = tmp_path / "log", os.write
+    writer = _logs_to(path)
+    full = path.stat()
+
+    def write_unless_full(descriptor: int, data: bytes) -> int:
+        if os.path.samestat(os.fstat(descriptor), full):
+            path.unlink(missing_ok=True)
+            raise OSError(errno.ENOSPC, "full")
+        return write(descriptor, data)
+
+    monkeypatch.setattr(os, "write", write_unless_full)
+    _say(writer, b"line\n")
+    assert path.read_bytes() == b"line\n"
 
 
 def test_copytruncate_leaves_no_hole(tmp_path: Path) -> None:

@@ -113,6 +113,8 @@ class Writer:
                 left = left[os.write(self._descriptor, left) :]
             except OSError:  # The disk is full, or the reader is gone or slow. This may be temporary.
                 _sleep(RETRY_S)
+                self.file.follow()  # A deleted log takes up space until it is closed.
+                self.file.trim()
         self.file.trim()
 
 

@@ -99,6 +99,13 @@ def follow_moved_file() -> None:
         _writer.file.check_now = True
 
 
+def reopen_file() -> None:
+    """Like `follow_moved_file`, but at once, for a process whose children inherit its stderr."""
+    if _writer is not None:
+        _writer.file.check_now = True
+        _writer.file.follow()
+
+
 def limit_file(bytes_max: int, *, spares_others: bool = False) -> None:
     """Makes the file to which stderr is redirected lose its oldest lines beyond this size, unless that is 0. With
     `spares_others`, it loses only log lines."""

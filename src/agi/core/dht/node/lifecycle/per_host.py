@@ -21,6 +21,7 @@ from agi.core.dht.config import Config
 from agi.core.dht.errors import ConfigError, ConnectFailed, DHTError, FolderMismatch, FolderUnusable, KeyFileUnusable
 from agi.core.dht.node.lifecycle.addresses import own_addresses
 from agi.core.dht.node.lifecycle.data_dir import NODE_ID, check_before_start
+from agi.core.dht.observability.logs import reopen_file
 from agi.core.dht.runtime import numa
 from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.types import format_address, parse_address
@@ -135,7 +136,7 @@ class Supervisor:
         for number in (signal.SIGTERM, signal.SIGINT):
             system.on_signal(loop, number, self._terminate)
         for number in system.HANG_UP:
-            system.on_signal(loop, number, partial(self._forward, number))
+            system.on_signal(loop, number, partial(self._hang_up, number))
         if stop_with_stdin:
             await system.on_end_of_stdin(loop, self.stop)
         await all_of(self._keep_running(index) for index in range(len(self._commands)))
@@ -155,6 +156,10 @@ class Supervisor:
             if not process.stdin.is_closing():
                 process.stdin.write(b"\n")
         self._forward(signal.SIGTERM)
+
+    def _hang_up(self, number: int) -> None:
+        reopen_file()
+        self._forward(number)
 
     def _forward(self, number: int) -> None:
         for process in self._running.values():
@@ -178,6 +183,7 @@ class Supervisor:
                 await asyncio.wait_for(self._stopping.wait(), RESTART_S)
 
     async def _run_once(self, index: int) -> int:
+        reopen_file()  # A node cannot find the path of a log that has been rotated before its start.
         # A session of its own, or Ctrl-C would reach the node twice and cut short its leave.
         process = await asyncio.create_subprocess_exec(
             *self._commands[index], stdin=asyncio.subprocess.PIPE, **system.OWN_SESSION
