@@ -4,7 +4,8 @@ groups:
   - name: agi-dht
     rules:
       - alert: DhtNotReady
-        expr: dht_ready == 0
+        # A join may take hours, and the other nodes serve meanwhile. DhtChangeStuck covers one that stalls.
+        expr: dht_ready == 0 unless dht_joining == 1
         for: 2m
         labels: {severity: critical}
         annotations:

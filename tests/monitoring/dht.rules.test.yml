@@ -7,6 +7,8 @@ tests:
     input_series:
       - {series: 'up{job="dht",instance="a"}', values: '1x420'}
       - {series: 'dht_ready{job="dht",instance="a"}', values: '1x420'}
+      - {series: 'dht_ready{job="dht",instance="new"}', values: '0x320 1x99'}
+      - {series: 'dht_joining{job="dht",instance="new"}', values: '1x320 0x99'}
       - {series: 'dht_store_up{job="dht",instance="a"}', values: '1x420'}
       - {series: 'dht_write_stall_seconds{job="dht",instance="a"}', values: '0 6 0x418'}
       - {series: 'dht_members{job="dht",instance="a",status="alive"}', values: '3x420'}

@@ -77,6 +77,22 @@ def test_status_describes_problems_in_words(
     assert lines[7:] == [
         "n3 is stopped: restart it. If it is permanently lost: agi-dht remove n3", "n1 keeps 2 hints for n3",
     ]  # fmt: skip
+    # A node that its peers see alive, or that is no member, is not to be removed.
+    alive = {name: {**there, "peers": {**both, "n3": both["n1"]}} for name in ("n1", "n2")}
+    lines = text(topology("n1", "n2", "n3"), {**alive, "n3": {"error": "no store"}, "x": {"error": "another cluster"}})
+    assert lines[5].split()[-1] == "unreachable"
+    assert lines[8:] == ["n3 does not answer: no store", "x does not answer: another cluster"]
+
+    def tolerated(*groups: str) -> int | None:
+        """Only the nodes within a group, one letter each, are connected."""
+        names = sorted(set("".join(groups)))
+        views = {
+            a: {b: {**both["n1"], "connected": any({a, b} <= {*group} for group in groups)} for b in names if b != a}
+            for a in names
+        }
+        return ClusterState(topology(*names), {name: {**there, "peers": views[name]} for name in names}, {}).tolerated
+
+    assert [tolerated("abc"), tolerated("ab", "c"), tolerated("ab", "bc"), tolerated("ab", "cd", "ef")] == [1, 0, 0, -1]
     alone = text(topology("n1"), {"n1": {**states["n1"], "peers": {}}})
     assert alone[0] == "One copy of each key. With two more nodes, any one can fail."
     early = {**states["n1"], "ready": False, "waiting_for": "...", "missing_peers": ["n2:7000", "n3:7000"]}

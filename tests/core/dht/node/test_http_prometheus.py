@@ -318,11 +318,13 @@ async def test_membership_change_metrics() -> None:
         )
         joiner = await cluster.add(wait=False)
         await until(lambda: joiner.topology is not None and joiner.migration.ready)
-        during = await _scrape(cluster.node(0))
+        await until(lambda: not joiner.cut_off)
+        during, joining = await _scrape(cluster.node(0)), await _scrape(joiner)
         end()
         await cluster.settled()
         after, joined = await _scrape(cluster.node(0)), await _scrape(joiner)
     assert [each["dht_change_under_way", ""] for each in (before, during, after)] == [0, 1, 0]
+    assert [each["dht_joining", ""] for each in (during, joining, joined)] == [0, 1, 0]
     assert during["dht_change_arcs", "lacking"] > 0 == after["dht_change_arcs", "lacking"]
     assert joined["dht_migration_keys_total", ""] > 0 < joined["dht_migration_bytes_total", ""]
 

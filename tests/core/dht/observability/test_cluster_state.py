@@ -84,6 +84,19 @@ def test_top_distinguishes_unknown_metrics_from_zero() -> None:
     assert verdict_of(found).text == "No node answers, so the cluster's state is unknown."
 
 
+def test_a_node_that_is_cut_off_does_not_speak_for_the_cluster() -> None:
+    answers = {name: _answer(failures_tolerated=0, without_quorum=0.0) for name in "ab"}
+    answers["c"] = _answer(ready=False, failures_tolerated=0, without_quorum=1.0)
+    assert verdict_of(summarize([_member(name) for name in "abc"], answers)).text.startswith("All keys are available")
+
+
+def test_only_a_node_that_its_peers_have_lost_is_to_be_replaced() -> None:
+    members = [_member(name) | {"reachable": name != "c", "status": "ALIVE"} for name in "abc"]
+    answers = {"a": _answer(), "b": {"error": "its store failed"}, "c": {"error": "c is not connected"}}
+    found = remedies({"members": members, "factor": 3, "in_transition": False}, answers)
+    assert [each["command"] for each in found] == ["agi-dht replace c --connect a:7000"]
+
+
 def test_waiting_and_joining_nodes_show_their_state() -> None:
     answers = {"a": _answer(ready=False, waiting_for="too few peers"), "b": _answer()}
     found = summarize([_member("a"), _member("b", "joining")], answers)

@@ -14,10 +14,10 @@ from typing import Any, NamedTuple
 
 from agi.core.dht.observability.humanize import left_text, repair_text, size_text, span_text
 from agi.core.dht.observability.latencies import in_ms, latencies, quantile
-from agi.core.dht.ring import TOKENS
+from agi.core.dht.ring import TOKENS, Ring
 from agi.core.dht.ring.hosts import by_host, can_spread, hosts_down, shares_hosts, spare_hosts
 from agi.core.dht.ring.topology import Member, Topology
-from agi.core.dht.ring.transition import JointRing, has_quorum, least_spare, majority
+from agi.core.dht.ring.transition import JointRing, has_quorum, least_spare, majority, spare_replicas
 from agi.core.dht.types import NOWHERE, MemberStatus
 
 Answers = Mapping[str, Mapping[str, Any]]
@@ -104,9 +104,10 @@ class ClusterState:
             nobody = {"node_id": "", "reachable": False}
             self.nodes += [{**nobody, "address": address, "error": error} for address, error in silent.items()]
         self.ready = bool(topology) and all(node.get("ready", False) for node in self.nodes)
-        self.tolerated = _tolerated(topology, self.serving()) if topology else None
+        self.tolerated = self._count_tolerated() if topology else None
         self._placed = Topology.from_reply(topology) if topology else None
-        self.hosts_tolerated = None if self._placed is None else spare_hosts(self._placed, self.serving())
+        most = max(0, self.tolerated or 0)
+        self.hosts_tolerated = None if self._placed is None else min(most, spare_hosts(self._placed, self.serving()))
         self._shares_hosts = self._placed is not None and shares_hosts(self._placed)
         self.lacking = too_few(topology) if topology else []
         self.reasons = missing(topology, states) if topology else []
@@ -137,6 +138,23 @@ class ClusterState:
         }
         reached = {name for node in serving.values() for name, peer in node["peers"].items() if peer.get("connected")}
         return frozenset(name for name in serving if len(serving) == 1 or name in reached)
+
+    def _count_tolerated(self) -> int:
+        """Like `_tolerated`, but a replica counts only the replicas to which it is connected. A key has a quorum if one
+        of its replicas reaches a majority."""
+        up = self.serving()
+        reach = {
+            node["node_id"]: up
+            & {node["node_id"], *(name for name, peer in node["peers"].items() if peer["connected"])}
+            for node in self.nodes
+            if node["node_id"] in up
+        }
+
+        def spare(replicas: tuple[str, ...]) -> int:
+            seen = [spare_replicas(replicas, reach.get(name, ())) for name in replicas]
+            return min((count for count in seen if count >= 0), default=max(seen))
+
+        return min(map(spare, {part.replicas for part in _quorum_ring(self.topology).partitions()}))
 
     @property
     def _is_healthy_local_store(self) -> bool:
@@ -176,8 +194,8 @@ class ClusterState:
             compared = "-" if age_s is None else span_text(age_s).replace(" ", "")
         return known | {
             "state": "ready" if node["ready"] else "waiting",
-            "keys": keys,
-            "bytes": size_text(node["bytes"]),
+            "keys": "-" if _has_no_counts(node) else keys,
+            "bytes": "-" if _has_no_counts(node) else size_text(node["bytes"]),
             "epoch": f"{node['epoch']}{f' of generation {generation}' if generation > 1 else ''}",
             "hints": str(hints),
             "compared": compared,
@@ -185,8 +203,18 @@ class ClusterState:
             "peers": f"{sum(peer['connected'] for peer in peers)}/{len(peers)}",
         }
 
+    def _is_down(self, node: Mapping[str, Any]) -> bool:
+        """Whether a member has no status, and no other member sees it alive either."""
+        members = {member["node_id"] for member in self.topology.get("members", ())}
+        others = [other for other in self.nodes if other["reachable"] and other["node_id"] in members]
+        links = [other["peers"].get(node["node_id"], {}) for other in others]
+        is_seen = any(link.get("connected") and link.get("status") == "ALIVE" for link in links)
+        return node["node_id"] in members and not node["reachable"] and not is_seen
+
     def _gone(self, node: Mapping[str, Any]) -> str:
         """Returns whether an unreachable node stopped cleanly or is down, according to its peers."""
+        if self.topology and not self._is_down(node):
+            return "unreachable"
         others = [other for other in self.nodes if other["reachable"]]
         seen = {other["peers"].get(node["node_id"], {}).get("status") for other in others}
         return MemberStatus.LEFT.word if "LEFT" in seen else MemberStatus.DEAD.word
@@ -223,14 +251,14 @@ class ClusterState:
     def advice(self) -> Iterator[str]:
         """Yields warnings and suggested actions for an operator."""
         gone = []
-        silent = {node["node_id"] for node in self.nodes if not node["reachable"]}
+        silent = {node["node_id"] for node in self.nodes if not node["reachable"] and self._is_down(node)}
         dead_hosts = _dead_hosts(self.topology, silent)
         for host, names in dead_hosts.items():
             lost = f"If it is permanently lost: agi-dht replace --host {host}"
             yield f"host {host} is down, with {', '.join(names)}: restart it. {lost}"
         for node in self.nodes:
             name = node["node_id"]
-            if not node["reachable"] and self.topology:
+            if name in silent:
                 gone.append(_unreachable_prefix(name))
                 if not any(name in names for names in dead_hosts.values()):
                     yield f"{name} is {self._gone(node)}: restart it. If it is permanently lost: agi-dht remove {name}"
@@ -302,9 +330,19 @@ def _copies(topology: Mapping[str, Any]) -> int:
 def _tolerated(topology: Mapping[str, Any], up: frozenset[str]) -> int:
     """Returns how many more nodes can fail before some key loses its quorum, given the nodes that are `up`. Negative if
     a key already has."""
-    ring = Topology.from_reply(topology).ring()
-    spare: int = least_spare(ring.after if topology["lost"] and isinstance(ring, JointRing) else ring, up)
+    spare: int = least_spare(_quorum_ring(topology), up)
     return spare
+
+
+def _quorum_ring(topology: Mapping[str, Any]) -> Ring | JointRing:
+    """Returns the ring whose replica sets need quorums."""
+    ring = Topology.from_reply(topology).ring()
+    return ring.after if topology["lost"] and isinstance(ring, JointRing) else ring
+
+
+def _has_no_counts(answer: Mapping[str, Any]) -> bool:
+    """Whether a node's `keys` and `bytes` are placeholders, because its storage backend is unreachable."""
+    return not (answer.get("serves", True) or answer.get("keys_exact") or answer.get("keys"))
 
 
 def _fast_transports(node: Mapping[str, Any]) -> Iterator[str]:
@@ -433,18 +471,17 @@ def summarize(members: Sequence[Mapping[str, Any]], answers: Answers) -> dict[st
     telling = [answer for answer in heard if "missing" in answer]
     recent = [answer["recent"] for answer in telling]
     reasons = _reasons(answers)
-    hosts = [answer["hosts"] for answer in telling if answer["ready"] and answer.get("hosts")]
+    ready = [answer for answer in telling if answer["ready"]]  # A node that is cut off sees no quorum for any key.
+    hosts = [answer["hosts"] for answer in ready if answer.get("hosts")]
     return {
         "whole": not reasons and bool(telling),
         "missing": reasons,
-        "failures_tolerated": min(
-            (answer["failures_tolerated"] for answer in telling if answer["ready"]), default=None
-        ),
+        "failures_tolerated": min((answer["failures_tolerated"] for answer in ready), default=None),
         "host_failures_tolerated": min((each["tolerated"] for each in hosts), default=None),
         "can_spread": any(each["can_spread"] for each in hosts),
         "replicas": max((answer.get("replicas", 3) for answer in telling), default=0),
         "factor": max((answer.get("factor", 3) for answer in telling), default=0),
-        "without_quorum": max((answer.get("without_quorum", 0.0) for answer in telling), default=0.0),
+        "without_quorum": max((answer.get("without_quorum", 0.0) for answer in ready or telling), default=0.0),
         "lag_s": max((answer["lag_s"] for answer in telling), default=None),
         **{f"{name}_s": _rate(recent, name) for name in ("reads", "writes", "read_keys", "write_keys", "failed")},
         **latencies(recent),
@@ -513,7 +550,8 @@ def _row(member: Mapping[str, Any], answer: Mapping[str, Any] | None) -> dict[st
         row["operations_s"] = _rate([recent], "replica_operations")
         row["p99_ms"] = in_ms(quantile(recent["replica_latencies"], 0.99))
         row["cpu"] = round(recent["cpu_s"] / recent["seconds"], 3)
-    return row | {name: answer.get(name) for name in COPIED_FIELDS}
+    row |= {name: answer.get(name) for name in COPIED_FIELDS}
+    return row | dict.fromkeys(("keys", "keys_exact", "bytes")) if _has_no_counts(answer) else row
 
 
 def _rate(recent: Sequence[Mapping[str, Any]], name: str) -> float | None:
@@ -534,7 +572,8 @@ def remedies(topology: Mapping[str, Any], answers: Answers) -> list[dict[str, st
     if at == NOWHERE:
         return [{"why": "One local-mode node holds all data. Serve it, and start two more nodes:", "command": _SERVED}]
     found: list[tuple[str, str]] = []
-    silent = answers.keys() - heard.keys()
+    alive = {each["node_id"] for each in topology["members"] if each.get("reachable") and each["status"] == "ALIVE"}
+    silent = answers.keys() - heard.keys() - alive
     for host, names in _dead_hosts(topology, silent).items():
         found.append(
             (f"Restart host {host}. If it is permanently lost, replace it:", f"replace --host {shlex.quote(host)}")

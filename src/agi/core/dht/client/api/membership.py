@@ -218,7 +218,8 @@ async def wait_healthy(
                     on_progress(lines)
                 await asyncio.sleep(POLL_S)
     except TimeoutError:
-        raise TimedOut(f"not healthy after {timeout:g} s: {'; '.join(lines)}") from None
+        why = "; ".join(lines) or "the last poll found no problem, but a second one must confirm that"
+        raise TimedOut(f"not healthy after {timeout:g} s: {why}") from None
 
 
 class MembershipCalls(CallGroup):

@@ -162,8 +162,9 @@ const REPLICAS = [
 const latest = (row) => Object.entries(row.reclaim?.overdue_s ?? {}).reduce((a, b) => (b[1] > a[1] ? b : a), ["", 60]);
 
 function Collection({ row }) {
-  const { stopped_by, slowing_writers } = row.reclaim ?? {};
+  const { stopped_by, slowing_writers, failure } = row.reclaim ?? {};
   if (stopped_by?.length) return html`<span class="warn">waiting for ${stopped_by.join(", ")}</span>`;
+  if (failure) return html`<span class="warn">failing: ${failure}</span>`;
   if (slowing_writers) return html`<span class="warn">behind, and slowing writers</span>`;
   return stopped_by ? "normal" : UNKNOWN;
 }
