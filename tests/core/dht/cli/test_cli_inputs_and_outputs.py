@@ -62,7 +62,7 @@ def test_a_subcommand_uses_the_options_of_its_group(dht):
     assert done.code and "no:port" in done.err
 
 
-BENCH = "bench", "--workload", "a,cas", "--callers", "1", "--seconds", "0.01", "--keys", "10", "--batch", "10"
+BENCH = "bench", "--workload", "a,cas", "--callers", "1", "--seconds", "0.01", "--keys", "10"
 
 
 def test_bench_leaves_existing_keys_unchanged(dht):

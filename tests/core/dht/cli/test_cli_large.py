@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import io
 import os
 import select
 import sys
@@ -14,6 +15,7 @@ import msgspec
 import pytest
 
 from agi.core.dht import SyncDHTClient, SyncValueWriter, cli
+from agi.core.dht.cli import output
 from agi.core.dht.cli.transfer import files
 from agi.core.dht.parts import large
 
@@ -128,3 +130,18 @@ def test_out_may_be_a_pipe(dht: Any, client: SyncDHTClient) -> None:
         with os.fdopen(writing, "wb"):
             assert dht("get", "big:k", "--out", f"/dev/fd/{writing}").code == 0
         assert pipe.read() == b"v"
+
+
+@pytest.mark.posix
+@pytest.mark.parametrize("buffering", [0, 1 << 12, 1 << 20])
+def test_output_waits_for_the_reader_of_a_non_blocking_pipe(buffering: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    data, received = bytes(range(251)) * 1000, bytearray()
+    reading, writing = os.pipe()
+    os.set_blocking(writing, False)
+    monkeypatch.setattr(output, "select", type("Select", (), {"select": lambda *_: received.extend(pipe.read(5000))}))
+    with os.fdopen(reading, "rb", buffering=0) as pipe:
+        with io.TextIOWrapper(os.fdopen(writing, "wb", buffering=buffering)) as stdout, monkeypatch.context() as patch:
+            patch.setattr(sys, "stdout", stdout)
+            output.write(data)
+            output.flush()
+        assert received + pipe.readall() == data

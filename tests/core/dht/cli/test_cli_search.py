@@ -66,4 +66,6 @@ def test_items_are_counted_listed_and_deleted_by_filter(dht: Any, cluster: Any) 
     assert found == {"key": "1", "value": "text", "fields": {"due": {"$date": "2026-02-01"}}}
     for wrong in (("--update", "1"), changes, ("--update", "1", "--fields", "[]"), ("--drop", "--model", "m")):
         assert dht("search", "days:", *wrong).code == 2
-    assert [dht("search", "days:", "--drop").code for _ in range(2)] == [0, 1]
+    assert dht("search", "days:", "--update", "1", *changes, "--json").json == {"updated": "1"}
+    assert dht("search", "days:", "--drop", "--json").json == {"dropped": "days:"}
+    assert dht("search", "days:", "--drop").code == 1

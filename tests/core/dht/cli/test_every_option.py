@@ -114,7 +114,6 @@ ALREADY_TRUE = {
     ("dump kk --to out.jsonl", "--overwrite"): "a file is always replaced",
     ("certs user ann --role reader", "--overwrite"): "there is no such file",
     ("certs node n3", "--overwrite"): "there is no such file",
-    ("search v: --update a --remove g", "--json"): "there is no output",
     ("top --once", "--sort"): "there is one node",
 }
 """The options that ask for what the command does anyway."""

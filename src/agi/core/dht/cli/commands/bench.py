@@ -113,6 +113,7 @@ def bench(
             options.refuse("--identity", why="applies only to a running cluster, or with --set security.certs")
             os.environ.pop(IDENTITY_VARIABLE, None)  # The temporary nodes have no certificates.
         connect = None
+    batch = batch if options.given("--batch") else min(batch, keys)
     load = Load(keys, value_bytes, batch, run="" if connect is None else f"{secrets.token_hex(6)}:")
     load.check()
     plan = _plan(workload, callers)

@@ -74,7 +74,8 @@ def search(
     Applications store items through client.collection(COLLECTION). Without an argument, this lists the collections.
 
     --json prints {"collection", "dims", "metric", "model"} per collection, {"key", "score", "value", "fields"} per
-    item, and {"count"} or {"deleted"}. A date is written as {"$date": "2026-03-01"}, also in --where and --fields.
+    item, and {"count"}, {"deleted"}, {"updated": key} or {"dropped": collection}. A date is written as {"$date":
+    "2026-03-01"}, also in --where and --fields.
 
     Examples:
 
@@ -105,6 +106,8 @@ def search(
         if drop:
             if not client.drop_collection(collection):
                 raise NotFound(f"there is no collection {collection!r:.80}")
+            if output.as_json():
+                output.document({"dropped": collection})
             return
         if dims is not None:
             _check_arguments(action, dims, conditions, under, limit, changes, near)
@@ -116,6 +119,8 @@ def search(
         elif update is not None:
             if not items.update_fields(update, changes, remove=remove):
                 raise NotFound(f"{items.prefix}{update} does not exist")
+            if output.as_json():
+                output.document({"updated": update})
         elif count:
             _number("count", items.count(where=conditions, under=under))
         elif delete:
