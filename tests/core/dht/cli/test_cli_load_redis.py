@@ -172,8 +172,24 @@ def test_a_scan_survives_a_closed_connection_but_not_a_restart(server: RedisServ
 def test_a_replica_that_is_out_of_sync_is_reported(server: RedisServer, source: Any) -> None:
     with socket.socket() as primary:
         primary.bind(("127.0.0.1", 0))
+        source.set("k", 1)
+        items = items_of(server.url)
+        assert next(items).key == "k"
         source.replicaof(*primary.getsockname())
-        assert "not in sync" in read(server.url)[1][server.url]
+        assert "not in sync" in next(items).error
+        assert ["not in sync" in item.error for item in items_of(server.url)] == [True, False]
+        source.execute_command("ACL", "SETUSER", "default", "-info")
+        assert "requires INFO" in read(server.url)[1][server.url]
+
+
+def test_a_collection_with_an_oversized_member_is_left_out(server: RedisServer, source: Any) -> None:
+    member = bytes(9 << 20)
+    source.rpush("list", "a", member, "b")
+    source.xadd("stream", {"f": member})
+    source.hset("hash", "f", member)
+    values, errors = read(server.url)
+    assert not values and errors.keys() == {"list", "stream", "hash"}
+    assert all("under 8 MiB" in error for error in errors.values())
 
 
 def test_every_primary_of_a_cluster_is_read(tmp_path: Path) -> None:

@@ -132,8 +132,20 @@ class Server:
         info = self.info()
         if mode := info.get("redis_mode") or info.get("server_mode"):
             return mode
+        return str(self._hello().get(b"mode", b"standalone").decode())
+
+    def _hello(self) -> dict[bytes, Any]:
         [hello] = self.pipeline([("HELLO", 2)])  # Every user may run it.
-        return "standalone" if is_error(hello) else str(fields_of(hello).get(b"mode", b"standalone").decode())
+        return {} if is_error(hello) else fields_of(hello)
+
+    def staleness(self) -> str:
+        """Returns why this server's keys may be out of date, or "" if it is a primary or a replica that is in sync."""
+        info = self.info()
+        if info.get("master_link_status", "up") != "up":
+            return "this replica is not in sync with its primary, so keys may be missing or out of date"
+        if not info and self._hello().get(b"role") == b"replica":
+            return "this replica may be out of sync with its primary: checking that requires INFO (+info)"
+        return ""
 
     def select(self, database: int) -> None:
         if database != self._connection.db:

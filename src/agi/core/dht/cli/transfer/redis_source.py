@@ -73,6 +73,7 @@ class RedisSource:
         self._sizes: dict[Server, dict[int, int]] = {}
         """The number of keys in each database of each server."""
         self._problems: list[LoadItem] = []
+        self._stale: set[Server] = set()
         self._fields_can_expire = True
         self._shortened = False
         self._uses_trees = False
@@ -115,8 +116,8 @@ class RedisSource:
 
     def _databases(self, server: Server, database: int | None) -> dict[int, int]:
         info = server.info()
-        if info.get("master_link_status", "up") != "up":
-            why = "this replica is not in sync with its primary, so keys may be missing or out of date"
+        if why := server.staleness():
+            self._stale.add(server)
             self._problems.append(LoadItem(server.name, error=why))
         sizes = {database or 0: server.call("DBSIZE")}
         if database is None:
@@ -139,6 +140,8 @@ class RedisSource:
                 before = server.slots() if self._slots else None
                 for database in sizes:
                     yield from self._scan(server, database, prefix)
+                if server not in self._stale and (why := server.staleness()):
+                    yield LoadItem(server.name, error=why)
                 # A key that moves to a node that has already been scanned is in neither scan.
                 if self._slots and (before is None or before[1] != self._slots[server] or server.slots() != before):
                     why = "hash slots moved during the import, so keys may be missing: run it again after resharding"
