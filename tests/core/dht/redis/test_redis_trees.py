@@ -21,7 +21,7 @@ from agi.core.dht.protocol.access import Permissions
 from agi.core.dht.redis import read
 from agi.core.dht.redis.commands.dispatch import run
 from agi.core.dht.redis.datatypes import sorted_sets
-from agi.core.dht.redis.engine import atomic, executor, trees
+from agi.core.dht.redis.engine import atomic, chunks, executor, trees
 from agi.core.dht.redis.engine.endpoints import KNOWS_PREFIX, PREFIX, TREES
 from agi.core.dht.redis.engine.executor import Executor
 from agi.core.dht.redis.lua import runner
@@ -395,7 +395,7 @@ async def test_a_flush_is_atomic_whenever_a_process_is_killed(victim: str, comma
 async def test_unconfirmed_nodes_are_written_again(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
-        ask, put_many, losses = Caller(client), client.put_many, trees.STORE_ATTEMPTS + 1
+        ask, put_many, losses = Caller(client), client.put_many, chunks.STORE_ATTEMPTS + 1
 
         async def lossy(items: dict[str, bytes], **options: Any) -> None:
             nonlocal losses

@@ -5,16 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, TypeVar
+from weakref import WeakValueDictionary
 
 import structlog
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.batching.state_machine import BatchKind
-from agi.core.dht.errors import DHTError
+from agi.core.dht.errors import BatchError, DHTError, OutcomeUnknown, Unavailable
 from agi.core.dht.parts.redis_lists import chunks_under, has_room
 from agi.core.dht.parts.redis_trees import NODE_ID_BYTES, nodes_under
 from agi.core.dht.protocol.formats.chunked_list import INLINE_BYTES, INLINE_MEMBERS, PIECE, Segment
@@ -30,7 +31,9 @@ from agi.core.dht.types import VALUE_BYTES_MAX, Consistency
 _log = structlog.get_logger("agi.core.dht.redis.engine.chunks")
 
 T = TypeVar("T")
-ATTEMPTS_MAX = 50
+ATTEMPTS_MAX, STORE_ATTEMPTS = 50, 3
+FREE_S = 2.0
+"""How long DEL and flushes wait for the space of a collection to be freed. The rest is freed after the reply."""
 PENDING_MEMBERS, PENDING_LEAST = 512, 16
 """How many unacknowledged entries a stream keeps in its main record before they move to separate chunks: about
 PENDING_MEMBERS across all consumers, but at least PENDING_LEAST for each."""
@@ -77,19 +80,33 @@ def _excess(value: Any) -> list[list[Segment]]:
 
 def new_chunks(value: Any) -> list[NewChunks]:
     """Builds new chunks for the members that no longer fit in a list's or stream's main record (its manifest). They
-    must be stored before the manifest. Raises ChunksMissing."""
+    must be stored before the manifest. Raises ChunksMissing, RedisError."""
     bound_bytes = 16 if type(value) is Stream else 0
-    return [NewChunks(runs, bound_bytes) for runs in _excess(value)]
+    new = [NewChunks(runs, bound_bytes) for runs in _excess(value)]
+    if any(len(chunk) > VALUE_BYTES_MAX for made in new for chunk in made.packed.values()):
+        raise MEMBER_TOO_LARGE
+    return new
 
 
 async def put_parts(client: DHTClient, parts: dict[str, bytes]) -> None:
-    """Stores chunks or tree nodes at QUORUM or above, like the manifest that will reference them."""
-    await client.put_many(parts, consistency=max(Consistency.QUORUM, core_of(client).level(BatchKind.PUT, None)))
+    """Stores chunks or tree nodes at QUORUM or above, like the manifest that will reference them. They are immutable
+    and not yet referenced, so a write with an unknown outcome can be repeated, and a failure means that the command has
+    changed nothing."""
+    level = max(Consistency.QUORUM, core_of(client).level(BatchKind.PUT, None))
+    for _ in range(STORE_ATTEMPTS):
+        try:
+            await client.put_many(parts, consistency=level)
+            return
+        except BatchError as error:
+            parts, reason = {key: parts[key] for key in error.failed}, next(iter(error.failed.values()))
+            if not isinstance(reason, OutcomeUnknown):
+                raise reason from None
+    raise Unavailable("the replicas did not confirm the new parts of this collection") from reason
 
 
-def _windows(parts: dict[str, bytes]) -> Iterator[dict[str, bytes]]:
+def _windows(parts: dict[bytes, bytes]) -> Iterator[dict[bytes, bytes]]:
     """Splits chunks into requests that are small enough for a transaction's heartbeats to queue behind (X14)."""
-    window: dict[str, bytes] = {}
+    window: dict[bytes, bytes] = {}
     size = 0
     for key, part in parts.items():
         if window and size + len(part) > BULK_WINDOW_SIZE:
@@ -112,6 +129,7 @@ class ChunkStore:
         self._client, self._own = client, own
         self._rng = random.Random()
         self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._freeing: WeakValueDictionary[str, asyncio.Task[None]] = WeakValueDictionary()
 
     async def read(self, name: str, ids: list[bytes]) -> None:
         """Loads chunks or tree nodes that are stored under a key's name into the cache. Raises ChunkGone, DHTError."""
@@ -149,7 +167,17 @@ class ChunkStore:
     def discard(self, name: str, ids: frozenset[bytes]) -> None:
         """Schedules the deletion of unreferenced chunks."""
         if ids:
-            self.later(min(ids).hex(), self._drop(name, ids))
+            self.free(name, self._drop(name, ids))
+
+    def free(self, name: str, steps: Awaitable[None]) -> None:
+        """Deletes parts of a key's value in the background."""
+        self.later(task := self._rng.randbytes(16).hex(), steps)
+        self._freeing[name] = self._tasks[task]
+
+    async def freed(self, names: Iterable[str]) -> None:
+        """Waits for at most FREE_S until the latest `free` of each of these keys has finished."""
+        if tasks := [task for name in names if (task := self._freeing.get(name)) is not None]:
+            await asyncio.wait(tasks, timeout=FREE_S)
 
     def must_move(self, name: str, value: Any) -> bool:
         """Returns whether members of a list or stream should move into chunks. No other value is ever rewritten in the
@@ -228,10 +256,14 @@ class ChunkStore:
     async def _store_chunks(self, name: str, value: Any) -> list[NewChunks]:
         new = await self.run(name, partial(new_chunks, value))
         packed = {key: each for made in new for key, each in made.packed.items()}
-        if any(len(chunk) > VALUE_BYTES_MAX for chunk in packed.values()):
-            raise MEMBER_TOO_LARGE
-        for window in _windows({chunks_under(name) + key.hex(): each for key, each in packed.items()}):
-            await put_parts(await self._own(), window)
+        sent: set[bytes] = set()
+        try:
+            for window in _windows(packed):
+                sent.update(window)
+                await put_parts(await self._own(), {chunks_under(name) + key.hex(): window[key] for key in window})
+        except DHTError:
+            self.discard(name, frozenset(sent))
+            raise
         CHUNK_CACHE.add(packed)
         return new
 
