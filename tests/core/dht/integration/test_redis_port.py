@@ -89,6 +89,20 @@ def test_a_client_survives_the_kill_of_another_node_and_of_its_sidecar(cluster: 
     assert len(client.hgetall("h")) == 301 and 0 < client.ttl("h") <= 1000
 
 
+def test_a_stopping_node_answers_the_commands_that_it_has_received() -> None:
+    settings = {"redis.port": "0", "replication.factor": "1", "network.drain_timeout_ms": "60000"}
+    with LocalCluster(1, storage="memory", settings=settings) as cluster:
+        port = port_of(cluster, 0)
+        with redis.Redis(port=port, retry=PATIENT) as client:
+            sidecar = int(client.info("server")["process_id"])
+        with socket.create_connection(("127.0.0.1", port), timeout=WAIT_S) as sock, sock.makefile("rb") as replies:
+            sock.sendall(b"PING\r\nINCR n\r\n" * 200 + b"BLPOP empty 0\r\n")
+            assert replies.readline() == b"+PONG\r\n"
+            os.kill(sidecar, signal.SIGTERM)  # Some supervisors signal every process.
+            assert cluster.stop_node(0) == 0
+            assert replies.read() == b"+PONG\r\n".join(b":%d\r\n" % n for n in range(1, 201))
+
+
 def test_pubsub_and_pushes_reach_clients_at_other_nodes(cluster: ClusterOfThreads) -> None:
     here, there = (redis.Redis(port=port_of(cluster, i), retry=PATIENT, socket_timeout=WAIT_S) for i in (0, 1))
     hearer = here.pubsub(ignore_subscribe_messages=True)

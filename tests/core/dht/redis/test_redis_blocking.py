@@ -152,3 +152,17 @@ async def test_disconnected_client_pops_nothing() -> None:
         ask.session.gone = True
         await Caller.beside(ask)("RPUSH l a")
         assert await waiting is NO_LIST and await ask("LLEN l") == 1
+
+
+async def test_a_delete_at_another_node_unblocks_a_consumer() -> None:
+    async with Cluster(1, factor=1) as cluster, asyncio.timeout(20):
+        ask, other = Caller(await cluster.client()), Caller(await cluster.client())
+        await ask("XGROUP CREATE s g $ MKSTREAM")
+        waiters = ask.session.port.waiters
+        await until(lambda: waiters.watch(["s"]))
+        waiting = asyncio.create_task(ask("XREADGROUP GROUP g c BLOCK 0 STREAMS s >"))
+        await until(lambda: len(waiters) == 1)
+        await asyncio.sleep(0.1)  # Creating the consumer wakes it once more.
+        await other("DEL s")
+        with pytest.raises(RedisError, match="UNBLOCKED"):
+            await waiting

@@ -5,22 +5,25 @@ from __future__ import annotations
 import asyncio
 import socket
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from cluster import Cluster, until
 from redis_callers import Caller
 from structlog.testing import capture_logs
 
+from agi.core.dht.errors import BatchError, DHTError, StorageFull, TimedOut
 from agi.core.dht.parts.redis_lists import CHUNK_PREFIX
 from agi.core.dht.protocol.access import USER, Principal
 from agi.core.dht.redis import connection
 from agi.core.dht.redis.auth import Users
 from agi.core.dht.redis.commands import transactions
 from agi.core.dht.redis.connection import Connection
+from agi.core.dht.redis.engine import endpoints
 from agi.core.dht.redis.engine.session import Session
 from agi.core.dht.redis.model.item import ONE_KEY
-from agi.core.dht.redis.resp.replies import RedisError
+from agi.core.dht.redis.resp.replies import NO_LIST, RedisError
+from agi.core.dht.runtime.tasks import cancel_all
 
 VALUE, COUNT = b"x" * 10_000, 500
 PAIR = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$%d\r\n%b\r\n*2\r\n$3\r\nGET\r\n$1\r\nk\r\n" % (len(VALUE), VALUE)
@@ -188,3 +191,42 @@ async def test_slow_transaction_sends_keepalive_output_to_its_client(monkeypatch
             resumed.set()
             assert heard + await reader.read() == queued + b"*200\r\n" + b"$-1\r\n" * 200 + b"+OK\r\n"
             writer.close()
+
+
+async def test_a_drain_answers_received_commands_and_drops_blocked_ones() -> None:
+    async with Cluster(1, factor=1) as cluster, asyncio.timeout(20):
+        ask = Caller(await cluster.client())
+        port = ask.session.port
+        await ask("RPUSH l a")
+        blocked = asyncio.create_task(replies_to(ask, b"BLPOP empty 0\r\nINCR n\r\n"))
+        await until(lambda: len(port.waiters) == 1)
+        busy = asyncio.create_task(replies_to(ask, b"INCR n\r\nBLPOP l 0\r\n"))
+        while not port.counts["INCR"]:  # noqa: ASYNC110  # The command must still be in flight.
+            await asyncio.sleep(0)
+        await port.drain(60)
+        assert not port.sessions
+        assert (await blocked, await busy) == (b"", b":1\r\n*2\r\n$1\r\nl\r\n$1\r\na\r\n")
+
+
+@pytest.mark.parametrize(("error", "is_down"), [(TimedOut("hung"), True), (StorageFull("full"), False)])
+async def test_a_port_that_cannot_reach_the_cluster_sends_sentinel_clients_away(
+    error: DHTError, is_down: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(endpoints, "ADVERTISE_S", 0.01)
+    async with Cluster(1, factor=1) as cluster, asyncio.timeout(20):
+        ask = Caller(await cluster.client())
+        port = ask.session.port
+        connected = asyncio.create_task(replies_to(ask, b"PING\r\n"))
+        await until(lambda: port.counts["PING"])
+        put_many = AsyncMock(side_effect=BatchError({"resp:port:n0": error, "resp:port-knows-pieces:n0": error}))
+        monkeypatch.setattr(ask.client, "put_many", put_many)
+        advertising = asyncio.create_task(port.places.advertise(port.dismiss_clients))
+        await until(lambda: put_many.call_count > endpoints.DOWN_AFTER)
+        assert [each.is_dismissed for each in port.sessions.values()] in (([], [True]) if is_down else ([False],))
+        assert (b"s_down" in (await ask("SENTINEL MASTERS"))[0][b"flags"]) == is_down
+        assert (await ask("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster") is NO_LIST) == is_down
+        put_many.side_effect = None
+        await until(lambda: not port.places.is_down)
+        port.dismiss_clients()
+        assert await connected == b"+PONG\r\n"
+        await cancel_all([advertising])

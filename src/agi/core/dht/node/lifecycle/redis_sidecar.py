@@ -35,7 +35,7 @@ BACKLOG = 1024
 
 class SidecarMessage(msgspec.Struct):
     """A message from a node to its Redis sidecar process, sent as a JSON line on stdin. The first has the settings, and
-    later ones only `identity` or `heard`.
+    later ones only `identity`, `heard` or `drain_s`.
 
     Attributes:
         address: the node's address.
@@ -44,6 +44,7 @@ class SidecarMessage(msgspec.Struct):
         identity: the node's key, certificate and CA certificates as PEM. Empty without TLS.
         heard: a pub/sub message from another node (protocol/access.py, PUBLISH).
         plain: whether a port with TLS also accepts plaintext connections.
+        drain_s: tells the sidecar to finish its commands within this time, and exit.
     """
 
     identity: str = ""
@@ -56,69 +57,94 @@ class SidecarMessage(msgspec.Struct):
     log_format: str = "auto"
     heard: bytes = b""
     plain: bool = False
+    drain_s: float | None = None
 
 
 def _line_of(heard: bytes) -> bytes:
     return msgspec.json.encode(SidecarMessage(heard=heard)) + b"\n"
 
 
-async def supervise_redis_sidecar(node: ClusterNode, sockets: Sequence[socket.socket]) -> None:
-    """Runs the sidecar until cancelled, restarting it whenever it exits."""
-    loop = asyncio.get_running_loop()
-    for sock in sockets:
-        sock.listen(BACKLOG)  # Connections queue up while the sidecar starts.
-    pause_s = PAUSE_S
-    while True:
-        began = loop.time()
-        code: int | None = None
-        try:
-            code = await _run(node, sockets)
-        except OSError as error:  # The process could not be spawned, or its stdin broke.
-            _log.warning("redis_port_not_started", reason=str(error))
-        if loop.time() - began > STEADY_S:
-            pause_s = PAUSE_S
-        _log.error("redis_port_ended", exit_code=code, starts_again_s=pause_s)
-        await asyncio.sleep(pause_s)
-        pause_s = min(PAUSE_S_MAX, 2 * pause_s)
+class RedisSidecar:
+    """Runs a node's Redis sidecar process on these bound sockets."""
 
+    def __init__(self, node: ClusterNode, sockets: Sequence[socket.socket]) -> None:
+        self._node, self._sockets = node, sockets
+        self._running: tuple[asyncio.StreamWriter, asyncio.Task[int]] | None = None
+        """The stdin of the process, and the task that waits for its exit."""
+        self._is_draining = False
 
-async def _run(node: ClusterNode, sockets: Sequence[socket.socket]) -> int:
-    """Runs the sidecar once and returns its exit code."""
-    settings = node.config.observability
-    descriptors = [sock.fileno() for sock in sockets]
-    # The sidecar must not inherit the identity of the user who started the node.
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("AGI_DHT_")}
-    process = await asyncio.create_subprocess_exec(
-        *working_directory.module_command(MODULE),
-        stdin=asyncio.subprocess.PIPE,
-        pass_fds=descriptors,
-        env=environment,
-        cwd=working_directory.for_children(),
-    )
-    assert process.stdin is not None
-    order = SidecarMessage(
-        _identity(node), node.node_id, node.address, node.unix_path, descriptors, node.config.redis.flush,
-        settings.log_level, settings.log_format, plain=node.guard is not None and node.guard.identity.plain,
-    )  # fmt: skip
-    ended = asyncio.get_running_loop().create_task(process.wait(), name="redis port ends")
-    try:
-        process.stdin.write(msgspec.json.encode(order) + b"\n")
-        node.on_pubsub = PortFeed(process.stdin, _line_of)
-        while not ended.done():
-            await asyncio.wait((ended,), timeout=POLL_S)
-            if (now := _identity(node)) != order.identity:
-                order.identity = now
-                process.stdin.write(msgspec.json.encode(SidecarMessage(now)) + b"\n")
-        return ended.result()
-    finally:
-        node.on_pubsub = None
-        process.stdin.close()
+    async def supervise(self) -> None:
+        """Runs the sidecar until it is drained or this is cancelled, restarting it whenever it exits."""
+        loop = asyncio.get_running_loop()
+        pause_s = PAUSE_S
+        while not self._is_draining:
+            began = loop.time()
+            code: int | None = None
+            try:
+                for sock in self._sockets:
+                    sock.listen(BACKLOG)  # Connections queue up while the sidecar starts.
+                code = await self._run_once()
+            except OSError as error:  # The process could not be spawned, or its stdin broke.
+                _log.warning("redis_port_not_started", reason=str(error))
+            if self._is_draining:
+                return
+            if loop.time() - began > STEADY_S:
+                pause_s = PAUSE_S
+            _log.error("redis_port_ended", exit_code=code, starts_again_s=pause_s)
+            await asyncio.sleep(pause_s)
+            pause_s = min(PAUSE_S_MAX, 2 * pause_s)
+
+    async def drain(self, seconds: float) -> None:
+        """Has the sidecar refuse new clients, answer the commands that it has received, and exit. Waits for at most
+        `seconds`. Call it while the node still serves, because those commands may need the node."""
+        self._is_draining = True
+        if self._running is None or self._running[1].done():
+            return
+        pipe, ended = self._running
+        for sock in self._sockets:
+            sock.close()  # Otherwise new clients would queue up instead of trying another node.
+        self._node.on_pubsub = None
+        pipe.write(msgspec.json.encode(SidecarMessage(drain_s=seconds)) + b"\n")
+        await asyncio.wait((ended,), timeout=seconds)
+
+    async def _run_once(self) -> int:
+        """Runs the sidecar once and returns its exit code."""
+        node, settings = self._node, self._node.config.observability
+        descriptors = [sock.fileno() for sock in self._sockets]
+        # The sidecar must not inherit the identity of the user who started the node.
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("AGI_DHT_")}
+        process = await asyncio.create_subprocess_exec(
+            *working_directory.module_command(MODULE),
+            stdin=asyncio.subprocess.PIPE,
+            pass_fds=descriptors,
+            env=environment,
+            cwd=working_directory.for_children(),
+        )
+        assert process.stdin is not None
+        order = SidecarMessage(
+            _identity(node), node.node_id, node.address, node.unix_path, descriptors, node.config.redis.flush,
+            settings.log_level, settings.log_format, plain=node.guard is not None and node.guard.identity.plain,
+        )  # fmt: skip
+        ended = asyncio.get_running_loop().create_task(process.wait(), name="redis port ends")
+        self._running = process.stdin, ended
         try:
-            await asyncio.wait((ended,), timeout=STOP_S)
+            process.stdin.write(msgspec.json.encode(order) + b"\n")
+            node.on_pubsub = PortFeed(process.stdin, _line_of)
+            while not ended.done():
+                await asyncio.wait((ended,), timeout=POLL_S)
+                if (now := _identity(node)) != order.identity and not self._is_draining:
+                    order.identity = now
+                    process.stdin.write(msgspec.json.encode(SidecarMessage(now)) + b"\n")
+            return ended.result()
         finally:
-            if process.returncode is None:
-                with contextlib.suppress(ProcessLookupError):
-                    process.kill()
+            node.on_pubsub = self._running = None
+            process.stdin.close()
+            try:
+                await asyncio.wait((ended,), timeout=STOP_S)
+            finally:
+                if process.returncode is None:
+                    with contextlib.suppress(ProcessLookupError):
+                        process.kill()
 
 
 def _identity(node: ClusterNode) -> str:

@@ -21,7 +21,7 @@ from agi.core.dht.redis.engine.waiters import Waiter, Waiters
 from agi.core.dht.redis.model.item import INT_MAX, floating
 from agi.core.dht.redis.model.keyset import MULTI_KEY, LoadedKeys, multi_key_command, perform_with
 from agi.core.dht.redis.model.values import Stream, kind_stored
-from agi.core.dht.redis.resp.replies import NO_LIST, WRONG_TYPE, RedisError, error_of
+from agi.core.dht.redis.resp.replies import NO_LIST, WRONG_TYPE, RedisError, Replies, error_of
 
 FIRST_POLL_S, POLL_S, WATCHED_POLL_S = 0.005, 0.25, 60.0
 Take: TypeAlias = Callable[[list[bytes]], Awaitable[Any]]
@@ -77,6 +77,7 @@ async def _wait(session: Session, keys: tuple[bytes, ...], wait: bytes, take: Ta
     try:
         with waiters.enqueue(names, () if shared else set(names) - {names[0]}) as session.waits:
             waiter = session.waits
+            waiter.reads_stream = shared
             ready = set(names) if shared else waiters.turns(waiter)
             while not session.gone and not session.unblocked:
                 if ready:
@@ -88,6 +89,9 @@ async def _wait(session: Session, keys: tuple[bytes, ...], wait: bytes, take: Ta
                 left_s = until - time.monotonic()
                 if left_s <= 0:
                     return NO_LIST
+                if session.is_dismissed:  # No reply, so that the client resends it. It may not expect a timeout.
+                    session.ends = True
+                    return Replies()
                 turns = set(names) if shared else waiters.turns(waiter)
                 most_s = WATCHED_POLL_S if waiters.watch(names) or not turns else pause_s
                 called = await waiter.wait(min(left_s, most_s))

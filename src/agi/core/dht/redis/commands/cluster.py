@@ -10,7 +10,7 @@ from typing import Any
 from agi.core.dht.redis.engine.command_table import call
 from agi.core.dht.redis.engine.endpoints import PortAddress
 from agi.core.dht.redis.engine.session import Session, need
-from agi.core.dht.redis.resp.replies import OK, Verbatim, unknown_subcommand
+from agi.core.dht.redis.resp.replies import NO_LIST, OK, Verbatim, unknown_subcommand
 
 SLOTS = 16384
 
@@ -54,16 +54,16 @@ async def readonly(session: Session) -> Any:
 
 @call(-2)
 async def sentinel(session: Session, what: bytes, *words: bytes) -> Any:
-    """Handles SENTINEL. Each node's Redis port reports itself as the master, because a client that can query it can
-    also use it."""
-    own = session.port.places.own
+    """Handles SENTINEL. Each node's Redis port reports itself as the master. One that cannot reach the cluster
+    reports the master as down, so that the client asks the next."""
+    own, is_down = session.port.places.own, session.port.places.is_down
 
     def master(name: bytes) -> dict[bytes, bytes]:
         return {
             b"name": name,
             b"ip": own.host.encode(),
             b"port": b"%d" % own.port,
-            b"flags": b"master",
+            b"flags": b"master,s_down" if is_down else b"master",
             b"num-slaves": b"0",
             b"num-other-sentinels": b"0",
             b"quorum": b"1",
@@ -72,7 +72,7 @@ async def sentinel(session: Session, what: bytes, *words: bytes) -> Any:
     match what.upper():
         case b"GET-MASTER-ADDR-BY-NAME":
             need(words, 1, "sentinel|get-master-addr-by-name")
-            return [own.host.encode(), b"%d" % own.port]
+            return NO_LIST if is_down else [own.host.encode(), b"%d" % own.port]
         case b"MASTERS":
             return [master(b"mymaster")]
         case b"MASTER":

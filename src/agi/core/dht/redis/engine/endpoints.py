@@ -12,7 +12,7 @@ import structlog
 
 from agi.core.dht import system
 from agi.core.dht.client import DHTClient
-from agi.core.dht.errors import DHTError
+from agi.core.dht.errors import BatchError, DHTError, Overloaded, StorageFull
 from agi.core.dht.runtime.decoders import json_decoder
 
 _log = structlog.get_logger("agi.core.dht.redis.engine.endpoints")
@@ -25,6 +25,8 @@ read."""
 TREES = b"trees"
 ADVERTISE_S, ADDRESS_TTL_S = 5.0, 20.0
 """How often each node's Redis server rewrites the key that announces its address, and the TTL of that key."""
+DOWN_AFTER = 2
+"""A port is down after this many consecutive announcements have not reached the cluster."""
 REACH_S = 0.2
 FRESH_S = 0.5
 LOOPBACK = "127.0.0.1"
@@ -80,18 +82,32 @@ class PortDirectory:
         self._client = client
         self._alive: list[PortAddress] = [own]
         self._seen_at = float("-inf")
+        self._misses = 0
 
-    async def advertise(self) -> None:
+    @property
+    def is_down(self) -> bool:
+        return self._misses >= DOWN_AFTER
+
+    async def advertise(self, on_down: Callable[[], None]) -> None:
         """Periodically writes this Redis server's address to a key with a TTL, so that the other nodes can list it.
-        Runs forever."""
+        Calls `on_down` whenever the port goes down. Runs forever."""
         while True:
-            try:
-                encoded = msgspec.json.encode(self.own)
-                knows = f"{KNOWS_PREFIX}{self.name}"
-                await (await self._client()).put_many({knows: TREES, self._key: encoded}, ttl_seconds=ADDRESS_TTL_S)
-            except DHTError as error:
-                _log.info("place_not_told", reason=error.message)
+            self._misses = 0 if await self._announce() else self._misses + 1
+            if self._misses == DOWN_AFTER:
+                _log.warning("redis_port_down", reason="it cannot reach the cluster", effect="clients are disconnected")
+                on_down()
             await asyncio.sleep(ADVERTISE_S)
+
+    async def _announce(self) -> bool:
+        """Returns whether the cluster has answered. One that is full or busy is no better through another port."""
+        items = {f"{KNOWS_PREFIX}{self.name}": TREES, self._key: msgspec.json.encode(self.own)}
+        try:
+            await (await self._client()).put_many(items, ttl_seconds=ADDRESS_TTL_S, timeout=ADVERTISE_S)
+        except DHTError as error:
+            _log.info("place_not_told", reason=error.message)
+            failed = error.failed if isinstance(error, BatchError) else dict.fromkeys(items, error)
+            return any(key not in failed or isinstance(failed[key], (StorageFull, Overloaded)) for key in items)
+        return True
 
     async def alive(self) -> list[PortAddress]:
         """Returns the addresses of the cluster's Redis servers that currently accept connections, sorted so that every

@@ -44,7 +44,7 @@ class Waiter:
 
     def __init__(self, names: Iterable[str], slow: Iterable[str]) -> None:
         self.names, self.slow = frozenset(names), frozenset(slow)
-        self.waits = self.checking = self.found_nothing = False
+        self.waits = self.checking = self.found_nothing = self.reads_stream = False
         self.late: set[str] = set()
         self._called: set[str] = set()
         self._call = asyncio.Event()
@@ -139,7 +139,8 @@ class Waiters:
         return notified
 
     async def _watch(self, name: str) -> None:
-        """Wakes a key's waiters on each push. Stops after LINGER_S without a change, if no client is waiting."""
+        """Wakes a key's waiters on each push, and when their stream is deleted. Stops after LINGER_S without a
+        change, if no client is waiting."""
         try:
             client = await self._client()
             async with watching(client, self._proxy, key=name) as watch:
@@ -152,7 +153,7 @@ class Waiters:
                         continue
                     if event.complete:
                         self._watched.add(name)
-                    if event.value is not None:
+                    if event.value is not None or any(each.reads_stream for each in self._queues.get(name, ())):
                         self.wake(name)
         except DHTError as error:
             self._backoff_until = time.monotonic() + BACKOFF_S

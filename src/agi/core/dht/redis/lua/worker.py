@@ -590,7 +590,8 @@ def _fetch_keys(names: list[str]) -> dict[str, KeyCopy]:
 
 
 def main() -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The port ignores it too.
+    for number in (signal.SIGINT, signal.SIGTERM):  # The port ignores them too.
+        signal.signal(number, signal.SIG_IGN)
     ignore_warnings()
     os.closerange(3, 1 << 20)  # Close the sockets inherited from the port.
     decode = msgpack_decoder(ScriptRequest)
