@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 import subprocess
 from datetime import UTC, datetime
+from typing import Annotated
 
 import pydantic
 import pytest
@@ -151,3 +152,23 @@ def test_a_parsed_model_is_cached_as_a_dict_and_an_unreadable_response_is_not_st
     assert cached(range(3)) is None and not [*client.iterate_keys(prefix)]
     assert "was not cached: builtins.range is not allowed" in caplog.text
     assert cached(Answer(n=1))[0].message.additional_kwargs == {"parsed": {"n": 1}}
+
+    class Percent(Answer):
+        n: Annotated[float, pydantic.AfterValidator(lambda n: n / 100)]
+
+    class Excluded(Answer):
+        n: int = pydantic.Field(0, exclude=True)
+
+    class Aliased(Answer):
+        n: int = pydantic.Field(serialization_alias="number")
+
+    class Unchecked:
+        """Is stored as version 0.8.6 stored every model."""
+
+        def __reduce__(self):
+            return dict, ({"n": 1},)
+
+    cache.clear()
+    for kind in (Percent, Excluded, Aliased):
+        assert cached(kind(n=80)) is None and f"{kind.__name__} cannot be rebuilt" in caplog.text
+    assert cached(Unchecked()) is None

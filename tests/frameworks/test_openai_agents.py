@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import random
+from unittest import mock
 
 import pytest
 from agents import Agent, Runner, SQLiteSession, function_tool, set_tracing_disabled
-from agents.memory import Session
+from agents.memory import OpenAIResponsesCompactionSession, Session
 from agents.testing import ScriptedModel, assistant_message, function_call
 
 from agi.core.dht import InvalidRequest
@@ -64,3 +65,18 @@ async def test_invalid_input_raises_and_stores_nothing(client, prefix) -> None:
     with pytest.raises(TypeError):
         await session.add_items([{"content": "a"}, {"content": object()}])
     assert await session.get_items() == []
+
+
+async def test_a_limit_behind_a_wrapper_sends_no_output_without_its_call(client, prefix) -> None:
+    set_tracing_disabled(True)
+    inner = DHTSession(client, "ada", prefix=prefix, session_settings={"limit": 2})
+    call = {"type": "function_call", "call_id": "1", "name": "weather", "arguments": "{}"}
+    output = {"type": "function_call_output", "call_id": "1", "output": "rain"}
+    await inner.add_items([call, output, {"role": "assistant", "content": "It rains."}])
+    session = OpenAIResponsesCompactionSession(
+        "ada", inner, client=mock.Mock(), should_trigger_compaction=lambda _: False
+    )
+    result = await Runner.run(
+        Agent("guide", model=ScriptedModel([[assistant_message("Bye.")]])), "Thanks", session=session
+    )
+    assert [item.get("content") for item in result.input] == ["It rains.", "Thanks"]

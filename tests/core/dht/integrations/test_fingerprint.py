@@ -188,6 +188,11 @@ def test_the_fingerprint_of_helpers_ignores_libraries_and_state() -> None:
 
     assert helpers("import json\nfrom math import sin\nA = {}\ndef process(): return json, sin, A, process") == ""
     assert helpers("N = 0\ndef process():\n global N\n N += 1") == ""
+    method = "import re\nfindall = re.compile('%s').findall\ndef process(): return findall"
+    assert helpers(method % "a") == helpers(method % "a") != helpers(method % "b")
+    for held in ("random.Random(%d).random", "[%d].append"):
+        source = f"import random\nA = {held}\ndef process(): return A"
+        assert helpers(source % 1) == helpers(source % 2)
     assert helpers("process = lambda: 1") != helpers("process = lambda: 2")
     for held in ("%d", "(1, %d)", "{'f': lambda: %d}", "pathlib.Path('%d')"):
         source = f"import pathlib\nA = {held}\ndef process(): return A"
@@ -200,6 +205,17 @@ EDITS = {
     "built-in function": ("held = math.{}", "sin", "cos"),
     "ufunc": ("import numpy\nheld = numpy.{}", "sin", "cos"),
     "getter": ("held = operator.itemgetter({})", "0", "1"),
+    "slice": ("held = (slice(None), slice(0, {}))", "1", "2"),
+    "time zone": ("import zoneinfo\nheld = zoneinfo.ZoneInfo('{}')", "UTC", "Asia/Tokyo"),
+    "binary format": ("import struct\nheld = struct.Struct('{}h').pack", "<", ">"),
+    "method of a string": ("held = '{{:.{}f}}'.format", "1", "3"),
+    "method of a class": ("import datetime\nheld = datetime.{}.fromisoformat", "date", "datetime"),
+    "vectorized": ("import numpy\nheld = numpy.vectorize(lambda n: n, otypes=[{}])", "int", "float"),
+    "frozen object": (
+        "import dataclasses\n@dataclasses.dataclass(eq=False, frozen=True)\nclass A:\n n: int\nheld = A({})",
+        "1",
+        "2",
+    ),
     "enum": ("class held(enum.Enum):\n A = {}", "1", "2"),
     "struct": ("class held(msgspec.Struct):\n n: int = {}", "1", "2"),
     "struct's factory": ("class held(msgspec.Struct):\n n: int = msgspec.field(default_factory=lambda: {})", "1", "2"),

@@ -7,6 +7,7 @@ define `process` in `__main__`, and would get each other's results. docs/integra
 from __future__ import annotations
 
 import argparse
+import datetime
 import dis
 import enum
 import functools
@@ -14,6 +15,7 @@ import hashlib
 import itertools
 import operator
 import pickle
+import struct
 import sys
 import types
 from collections import defaultdict, deque
@@ -32,6 +34,9 @@ PLAIN = (type(None), bool, int, float, complex, str, bytes, type(...))
 _ADDING = frozenset(("append", "extend", "add"))
 _FIELD_SETTINGS = "default", "default_factory", "annotation", "metadata", "alias", "validation_alias"
 """The attributes of a Pydantic field that affect an instance's values."""
+_VECTORIZE_SETTINGS = "pyfunc", "otypes", "excluded", "signature"
+_IMMUTABLE = operator.itemgetter, operator.attrgetter, operator.methodcaller, slice, struct.Struct, datetime.tzinfo
+"""Immutable classes that may lack a hash of their own."""
 _AS_VALUE = ""
 """Stands for any use of a variable other than reading one of its attributes."""
 
@@ -97,6 +102,12 @@ class _Describer:
                 return self._code(value)
             case types.MethodType():
                 return self.describe(value.__func__), self.describe(value.__self__)
+            case types.BuiltinFunctionType() if _is_bound(value):
+                return value.__name__, self.describe(self._input(value.__self__))
+            case slice():
+                return "slice", self.describe((value.start, value.stop, value.step))
+            case struct.Struct() if type(value) is struct.Struct:  # It cannot be pickled.
+                return "struct", value.format
             case functools.partial() | functools.partialmethod():
                 return self.describe(value.func), self.describe(value.args), self.describe(value.keywords)
             case staticmethod() | classmethod():
@@ -133,6 +144,8 @@ class _Describer:
     def _object(self, value: Any) -> object:
         kind, is_own = self.describe(type(value)), is_application_module(type(value).__module__)
         attributes = getattr(value, "__dict__", {})
+        if (type(value).__module__, type(value).__name__) == ("numpy", "vectorize"):
+            return kind, self.describe([attributes.get(name) for name in _VECTORIZE_SETTINGS])
         inner = attributes.get("__wrapped__") or attributes.get("func")
         if isinstance(inner, types.FunctionType):  # Decorators such as `functools.cache` store the function there.
             is_wrapper = "__wrapped__" in attributes and not is_own  # Its other attributes are a library's bookkeeping.
@@ -287,9 +300,16 @@ def _is_helper(value: object) -> bool:
     value = _unwrap(value)
     if isinstance(value, types.FunctionType):
         return _is_application_function(value) or value.__closure__ is not None
+    if isinstance(value, types.BuiltinFunctionType) and _is_bound(value):
+        return _is_constant(value.__self__)
     if callable(value) and not isinstance(value, functools.partial | types.MethodType):
         return is_application_module((value if isinstance(value, type) else type(value)).__module__)
     return not isinstance(value, types.ModuleType)
+
+
+def _is_bound(builtin: types.BuiltinFunctionType) -> bool:
+    """Whether a built-in is a method of an object, such as `"{:.1f}".format`, as opposed to a module's function."""
+    return not isinstance(builtin.__self__, types.ModuleType | None)
 
 
 def _is_alias(variable: str, value: object) -> bool:
@@ -333,8 +353,6 @@ def _is_member(name: str, value: object) -> bool:
 
 def _is_constant(value: object) -> bool:
     """Whether an object is immutable, as far as its class shows: such classes define their own hash."""
-    if isinstance(value, types.BuiltinFunctionType):  # A bound method, such as `random.random`, has its object's state.
-        return isinstance(value.__self__, types.ModuleType)
-    if isinstance(value, operator.itemgetter | operator.attrgetter | operator.methodcaller):
+    if isinstance(value, _IMMUTABLE) or getattr(getattr(type(value), "__dataclass_params__", None), "frozen", False):
         return True
     return type(value).__hash__ not in (None, object.__hash__)

@@ -17,6 +17,7 @@ from agi.core.dht.parts.escaping import part
 with needs("openai-agents"):
     from agents import TResponseInputItem
     from agents.memory import (
+        SessionABC,
         SessionSettings,
         await_session_mutation,
         coerce_session_settings,
@@ -27,7 +28,7 @@ with needs("openai-agents"):
 T = TypeVar("T")
 
 
-class DHTSession(KeepsValues):
+class DHTSession(KeepsValues, SessionABC):
     """Stores the conversation history of one session.
 
         await Runner.run(agent, "Hello", session=DHTSession(client, "ada"))
@@ -59,7 +60,13 @@ class DHTSession(KeepsValues):
 
     async def get_items(self, limit: int | None = None) -> list[TResponseInputItem]:
         limit = resolve_session_limit(limit, self.session_settings)
+        # Behind a wrapper, the runner learns of the limit only here, and then drops tool outputs whose calls were cut
+        # off. The hook is private to the SDK, so a later version may lack it.
+        if (window := getattr(self, "_take_history_window", lambda: None)()) is not None:
+            window.limit = limit
         return [json.loads(record) for record in await self._do(lambda journal: journal.newest(limit)) or ()]
+
+    _windowed_get_items = get_items
 
     async def add_items(self, items: list[TResponseInputItem]) -> None:
         if items:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import hashlib
 import io
 import pickle
@@ -42,8 +43,8 @@ ANSWERS: list[Any] = [
 """The allowlist of classes that may be deserialized from the cluster."""
 VALUES = {
     *(("datetime", name) for name in ("date", "datetime", "time", "timedelta", "timezone")),
-    *(("builtins", name) for name in ("dict", "set", "frozenset", "bytearray", "complex")),
-    *(("uuid", "UUID"), ("decimal", "Decimal"), ("langchain_core.messages.base", "TextAccessor")),
+    *(("builtins", name) for name in ("set", "frozenset", "bytearray", "complex")),
+    *(("copy", "copy"), ("uuid", "UUID"), ("decimal", "Decimal"), ("langchain_core.messages.base", "TextAccessor")),
 }
 """The allowlist of types that may be nested in a response."""
 PICKLED = b"\0agi.dht.answers\1"
@@ -202,12 +203,17 @@ def _safe_prefix(key: str) -> str:
 
 class _Pickler(pickle.Pickler):
     """Stores an application's Pydantic models as dicts, because their classes are not allowlisted. LangChain's parser
-    for structured output accepts both."""
+    for structured output validates such a dict again, so a model that would change on the way is refused."""
 
     def reducer_override(self, value: Any) -> Any:
-        if hasattr(type(value), "model_dump") and not isinstance(value, Serializable):
-            return dict, (value.model_dump(mode="json", by_alias=True),)
-        return NotImplemented
+        if not hasattr(type(value), "model_dump") or isinstance(value, Serializable):
+            return NotImplemented
+        with contextlib.suppress(Exception):  # A validator may raise anything.
+            fields = value.model_dump(mode="json", by_alias=True)
+            if type(value)(**copy.deepcopy(fields)) == value:
+                # Version 0.8.6 named `dict` here without checking. Lookups refuse that name, so its entries are misses.
+                return copy.copy, (fields,)
+        raise pickle.PicklingError(f"{type(value).__qualname__} cannot be rebuilt from its model_dump()")
 
 
 class _RestrictedUnpickler(pickle.Unpickler):
