@@ -13,6 +13,7 @@ from agi.core.dht.launch import interfaces, member
 from agi.core.dht.launch.hosts import LaunchPlan, find_places, hosts_named, on_hosts
 from agi.core.dht.launch.messages import LaunchCommand, MemberPlace, Members, Seat
 from agi.core.dht.launch.nodes import LaunchedNodes
+from agi.core.dht.runtime import memory_limit
 
 PLACES = [
     MemberPlace(0, "n1", "10.0.0.1:5000"),
@@ -124,9 +125,12 @@ def test_node_is_given_its_peers_and_its_host_as_rack() -> None:
     assert "--peers" not in member.arguments(LaunchCommand(), PLACES[0], Members("job-7", PLACES[:1]))
 
 
-def test_nodes_of_one_host_share_its_memory() -> None:
-    shared = member.defaults(LaunchCommand(), PLACES[0], Members("c", PLACES))
-    assert 16 <= int(shared["DHT_STORAGE_MEMORY_MAX_MB"]) <= member.memory_bytes() / 4 / 2**20
+def test_nodes_of_one_host_share_its_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in member.defaults(LaunchCommand(), PLACES[0], Members("c", PLACES)).items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(memory_limit, "_allowed_bytes", memory_limit._allowed_bytes.__wrapped__)  # It is cached.
+    monkeypatch.setattr(memory_limit, "_aside_bytes", 0)
+    assert memory_limit.private_bytes() == memory_limit.memory_bytes() // 2
     assert member.defaults(LaunchCommand(), PLACES[2], Members("c", PLACES)) == {"DHT_OBSERVABILITY_LOG_LEVEL": "error"}
 
 

@@ -9,9 +9,9 @@ import time
 import pytest
 
 from agi.core.dht.errors import ConfigError, DHTError, NotReady
-from agi.core.dht.launch import nodes
+from agi.core.dht.launch import member, nodes
 from agi.core.dht.launch.hosts import LaunchPlan
-from agi.core.dht.launch.messages import LaunchCommand, MemberPlace, Seat
+from agi.core.dht.launch.messages import LaunchCommand, MemberPlace, NodeFailed, Seat
 from agi.core.dht.launch.nodes import LaunchedNodes
 
 FAILED = """echo '{"type":"failed","rank":1,"host":"n1","code":%d}'"""
@@ -72,9 +72,13 @@ def test_silent_hosts_are_named() -> None:
 
 
 def test_login_output_of_a_host_is_forwarded(capfd: pytest.CaptureFixture[str]) -> None:
-    with start(f"echo Welcome to n0; {FAILED % 1}; read end") as members, pytest.raises(DHTError, match="with code 1"):
-        asyncio.run(members.form(30))
-    assert capfd.readouterr().err == "Welcome to n0\n"
+    member._send(NodeFailed(1, "n1", 1))
+    message = capfd.readouterr().out
+    for welcome in ("Welcome to n0\n", "Welcome to n0"):
+        script = f"printf '{welcome}{message}'; read end"
+        with start(script) as members, pytest.raises(DHTError, match="with code 1"):
+            asyncio.run(members.form(30))
+        assert capfd.readouterr().err == "Welcome to n0\n"
 
 
 def test_members_that_do_not_exit_are_stopped(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import socket
 from pathlib import Path
@@ -9,11 +10,13 @@ from unittest import mock
 
 import pytest
 
-from agi.core.dht.errors import ConfigError, FolderMismatch, NotReady
+from agi.core.dht.errors import ConfigError, FolderMismatch, IdentityRefused, NotReady
 from agi.core.dht.launch import discovery, stored
 from agi.core.dht.launch.discovery import LaunchClaim, Notice
 from agi.core.dht.launch.messages import MemberPlace
 from agi.core.dht.ring.topology import Member, Topology
+from agi.core.dht.security.authority import open_authority
+from agi.core.dht.security.job_certificates import identity_for, shared_home
 
 pytestmark = pytest.mark.linux
 
@@ -63,6 +66,39 @@ def test_another_cluster_at_the_same_address_is_not_reused(answering: dict[str, 
     answering["cluster"] = "second"
     with LaunchClaim("lab", "data", 1) as claim:
         assert claim.found is None
+
+
+def test_a_refusal_shows_that_a_cluster_is_gone_only_if_the_client_had_what_it_required(
+    answering: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "environ", {**os.environ, "AGI_DHT_IDENTITY": "ann.pem"})
+    monkeypatch.setattr(discovery, "_is_listening", lambda _: True)
+    refusing = mock.Mock(**{"return_value.connect.side_effect": IdentityRefused("TLS only")})
+    monkeypatch.setattr(discovery, "SyncDHTClient", refusing)
+    open_authority(Path("certs"), "first")
+    for name, identity in (("missing", ""), ("unusable", "certs/ca.crt")):
+        LaunchClaim(name, "", 1).publish(Notice("n1:1", identity, "in job 1"))
+        with pytest.raises(NotReady, match="cannot be used: TLS only"):
+            LaunchClaim(name, "", 60)
+    for name, identity in (("valid", "certs/admin.pem"), ("open", "")):
+        LaunchClaim(name, "", 1).publish(Notice("n1:1", identity, "in job 1", is_open=not identity))
+        with LaunchClaim(name, "", 1) as claim:
+            assert claim.found is None
+    assert (identity_for(["n1:1"], os.environ), identity_for(["n1:2"], os.environ)) == ("", "ann.pem")
+
+
+def test_a_directory_is_reserved_while_its_cluster_forms(tmp_path: Path) -> None:
+    data = str(tmp_path / "new/data")
+    with LaunchClaim(None, data, 1), pytest.raises(ConfigError, match=r"another launch on .*data has not formed"):
+        LaunchClaim(None, data, 0.05)
+    with LaunchClaim(None, data, 0.05) as claim:
+        assert claim.found is None
+
+
+def test_a_name_leaves_the_home_directory_private(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    with LaunchClaim("lab", "", 1):
+        assert shared_home().stat().st_mode & 0o777 == 0o700
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from agi.core.dht.security.job_certificates import ADDRESSES, JobDirectory, envi
 
 pytestmark = pytest.mark.posix  # Only `agi-dht launch` creates these directories.
 
-NODES = ["10.0.0.1:5000", "10.0.0.2:5001"]
+NODES = ["10.0.0.1:5000", "127.0.0.1:5001"]
 
 
 @pytest.fixture(autouse=True)
@@ -86,6 +86,35 @@ def test_hosts_without_a_node_find_the_identity_in_the_home_directory(
     assert not found.parent.parent.exists()
 
 
+def test_the_copy_in_the_home_directory_lasts_as_long_as_the_directory_of_the_launchers_host(root: Path) -> None:
+    launcher = begun()
+    launcher.write({"admin.pem": "key", "ca.crt": "authority"})
+    launcher.share()
+    copy = job_certificates.shared_home() / launcher.path.name
+    beside, elsewhere = JobDirectory(launcher.path), JobDirectory(root / "n2" / launcher.path.name)
+    elsewhere.write(launcher.read())
+    elsewhere.close()
+    os.close(launcher._open)  # The launcher is killed.
+    assert copy.exists()
+    beside.close()
+    assert not copy.exists()
+
+
+def test_a_home_directory_that_the_umask_left_open_is_made_private(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    planted = job_certificates.shared_home() / "job-planted"
+    planted.mkdir(parents=True)
+    (planted / ADDRESSES).write_text("10.0.0.9:5000")
+    for each in (planted, planted.parent):
+        each.chmod(0o775)
+    folder = begun()
+    folder.write({"admin.pem": "key", "ca.crt": "authority"})
+    folder.share()
+    monkeypatch.setattr(job_certificates, "ROOT", root.with_name("n2"))
+    assert Path(identity_for(NODES, {})).read_text() == "key"
+    assert identity_for(["10.0.0.9:5000"], {}) == ""
+    folder.close()
+
+
 def test_cached_identity_of_an_earlier_node_at_the_same_address_is_removed() -> None:
     folder = begun()
     folder.write({"admin.pem": "key"})
@@ -104,7 +133,7 @@ def test_job_identity_is_used_only_for_its_own_nodes(before: dict[str, str]) -> 
     inside = before | environment(folder.path, before)
     for addresses in (NODES, ["localhost:5001"]):
         assert identity_for(addresses, inside) == str(folder.path / "admin.pem")
-    elsewhere = ["10.0.0.1:7000"]
+    elsewhere = ["10.0.0.1:7000", "127.0.0.2:5001", "localhost:5000"]
     assert identity_for(elsewhere, inside) == before.get("AGI_DHT_IDENTITY", "")
     another = begun()  # a launch within the launch
     assert identity_for(elsewhere, inside | environment(another.path, inside)) == before.get("AGI_DHT_IDENTITY", "")

@@ -29,12 +29,15 @@ from agi.core.dht.errors import (
 )
 from agi.core.dht.local_mode.lock_files import starting
 from agi.core.dht.security.files import write_file
-from agi.core.dht.security.job_certificates import identity_for, shared_home
+from agi.core.dht.security.identity import identity_of
+from agi.core.dht.security.job_certificates import identity_for, make_shared_home, set_open_nodes
 from agi.core.dht.types import parse_address
 
 PROBE_TIMEOUT_S = 3.0
 """The timeout of one attempt to reach a cluster that an earlier `agi-dht launch` advertised in a file."""
 BESIDE_DATA = "launch.json"
+DATA_LOCK = ".launch.lock"
+"""Locked in the data directory until the launch has written its notice there."""
 
 
 class Notice(msgspec.Struct):
@@ -48,6 +51,7 @@ class Notice(msgspec.Struct):
         cluster: the cluster's name, because another cluster may have its addresses later.
         path: the data directory when the launch started, or an empty string for in-memory storage.
         options: the launch's options that shape the cluster, with their values. Versions up to 0.8.0 recorded none.
+        is_open: whether the nodes are known to use no certificates.
     """
 
     connect: str
@@ -56,6 +60,7 @@ class Notice(msgspec.Struct):
     cluster: str = ""
     path: str = ""
     options: dict[str, str] | None = None
+    is_open: bool = False
 
     def job_identity(self) -> str:
         """Returns the path of the client certificate that the launch created for itself, as this host finds it, or an
@@ -89,6 +94,11 @@ class LaunchClaim:
                         return
                     sys.stderr.write(f"the cluster {name} that ran {notice.where} is unreachable; starting another\n")
                 self._files.append(file)
+            if data:
+                with contextlib.suppress(OSError):  # The nodes report an unusable directory.
+                    Path(data).mkdir(parents=True, exist_ok=True)
+                    if not self._lock.enter_context(starting(data, wait_s, DATA_LOCK)):
+                        raise ConfigError(f"another launch on {data} has not formed its cluster within {wait_s:g} s")
             if data and (holder := _beside(data)) is not None and _is_running(holder, self._files[0], wait_s):
                 raise ConfigError(
                     f"{data} is in use {holder.where}. Connect to its cluster with AGI_DHT_CONNECT={holder.connect}"
@@ -114,8 +124,8 @@ class LaunchClaim:
         )
 
     def publish(self, notice: Notice) -> None:
-        """Writes the files that tell other jobs how to connect to the newly formed cluster, and releases the lock on
-        its name. Raises ConfigError."""
+        """Writes the files that tell other jobs how to connect to the newly formed cluster, and releases the locks on
+        its name and data directory. Raises ConfigError."""
         self._published = notice
         for file in self._files:
             try:
@@ -139,8 +149,8 @@ def _discovery_file(name: str) -> Path:
     if not re.fullmatch(r"\w[\w.-]{0,63}", name, re.ASCII):
         raise ConfigError(f"--name must be 1 to 64 letters, digits, dots, hyphens or underscores; got {name!r}")
     try:
-        directory = shared_home() / "named"
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        directory = make_shared_home() / "named"
+        directory.mkdir(mode=0o700, exist_ok=True)
     except (OSError, RuntimeError) as error:
         advice = "pass AGI_DHT_CONNECT to other jobs instead"
         raise ConfigError(f"--name requires a writable home directory: {error}; {advice}") from None
@@ -167,23 +177,35 @@ def _is_running(notice: Notice, file: Path, wait_s: float) -> bool:
     """Returns whether the cluster of an earlier launch's notice still runs. It is gone only if nothing listens at its
     addresses, or something else does. Raises NotReady if that is still unclear after `wait_s`."""
     until = time.monotonic() + wait_s
+    set_open_nodes(notice.connect if notice.is_open else "")
     while True:
-        client = SyncDHTClient(identity=notice.identity or notice.job_identity() or None)
+        identity = notice.identity or notice.job_identity()
+        client = SyncDHTClient(identity=identity or None)
         try:
             client.connect(notice.connect, timeout=PROBE_TIMEOUT_S)
             return not (notice.cluster and _is_another(client, notice.cluster))
-        except (HelloRefused, IdentityRefused, InvalidAddress, ProtocolMismatch):
+        except (HelloRefused, InvalidAddress, ProtocolMismatch):
             return False
         except DHTError as error:
+            # The cluster itself refuses a client that lacks its certificate.
+            if isinstance(error, IdentityRefused) and (notice.is_open or _is_valid(identity)):
+                return False
             if not any(map(_is_listening, notice.connect.split(","))):
                 return False
-            if isinstance(error, ConfigError) or time.monotonic() >= until:
+            if isinstance(error, ConfigError | IdentityRefused) or time.monotonic() >= until:
                 raise NotReady(
                     f"the cluster that was started {notice.where} cannot be used: {error}. If that job has ended, "
                     f"delete {file}"
                 ) from error
         finally:
             client.close()
+
+
+def _is_valid(identity: str) -> bool:
+    try:
+        return bool(identity and identity_of(identity))
+    except DHTError:
+        return False
 
 
 def _is_listening(address: str) -> bool:

@@ -32,6 +32,7 @@ class LaunchCommand(msgspec.Struct):
         logs: the directory for per-node logs; empty to use the launcher's stderr.
         certs: the cluster's certificate directory; empty to disable authentication.
         private: whether the certificates exist only for this launch, in which case each host gets a copy.
+        is_open: whether the nodes use no certificates, not even those of the setting `security.certs`.
         settings: additional node settings, as KEY=VALUE.
         environment: settings from the launcher's environment, and the job's memory limit.
         seat: the node's index and host, or None if they come from Slurm's environment variables.
@@ -44,6 +45,7 @@ class LaunchCommand(msgspec.Struct):
     logs: str = ""
     certs: str = ""
     private: bool = False
+    is_open: bool = False
     settings: list[str] = []
     environment: dict[str, str] = {}
     seat: Seat | None = None

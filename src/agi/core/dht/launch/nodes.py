@@ -30,7 +30,7 @@ from agi.core.dht.local import wait_ready
 from agi.core.dht.runtime.signals import ignoring_warnings
 from agi.core.dht.runtime.tasks import first_of
 from agi.core.dht.security.authority import open_authority
-from agi.core.dht.security.job_certificates import ADDRESSES, IDENTITY, JobDirectory, forget
+from agi.core.dht.security.job_certificates import ADDRESSES, IDENTITY, JobDirectory, forget, set_open_nodes
 from agi.core.dht.types import parse_address
 
 END_S = 30.0
@@ -54,7 +54,7 @@ class LaunchedNodes:
     def __init__(self, places: LaunchPlan, order: LaunchCommand) -> None:
         self.members: list[MemberPlace] = []
         self._places = places
-        self._logs = order.logs
+        self._logs, self._is_open = order.logs, order.is_open
         stored = self._stored = StoredCluster(order.path)
         self.cluster = cluster_name(order, stored.name, places.job)
         if warning := stored.check_count(places.count):
@@ -108,6 +108,7 @@ class LaunchedNodes:
                 _send(starter, Members(self.cluster, self.members, certificates))
             names = [place.node_id for place in self.members]
             remaining = max(0.0, deadline - time.monotonic())
+            set_open_nodes(self.connect if self._is_open else "")
             ready = wait_ready(self.connect.split(","), names, remaining, self._identity)
             await first_of(ready, self._next(messages))  # `_next` raises if a node exits.
 
@@ -203,7 +204,7 @@ class LaunchedNodes:
             try:
                 message = msgspec.json.decode(line, type=MemberPlace | NodeFailed)
             except msgspec.MsgspecError:  # A node's startup message, or output from a site's prolog scripts.
-                if not line.startswith(b"{"):
+                if line.strip() and not line.startswith(b"{"):
                     sys.stderr.write(line.decode(errors="replace"))
                 continue
             if isinstance(message, MemberPlace):

@@ -30,6 +30,8 @@ JOB_MEMORY = {
 }
 """Maps each Slurm memory variable (in MiB) to the variable that holds its per-host multiplier."""
 JOB_VARIABLES = frozenset([*JOB_MEMORY, *filter(None, JOB_MEMORY.values())])
+SHARERS_VARIABLE = "AGI_DHT_NODES_ON_HOST"
+"""The environment variable in which `agi-dht launch` tells a node how many nodes share its memory limit."""
 
 _aside_bytes = 0
 """The shared memory reserved by this process. Cgroups charge it to the process."""
@@ -85,7 +87,8 @@ def has_room(size: int) -> bool:
 
 @cache
 def _allowed_bytes() -> int:
-    return memory_bytes() // _processes
+    launched = os.environ.get(SHARERS_VARIABLE, "")
+    return memory_bytes() // max(_processes, int(launched) if launched.isdecimal() else 1)
 
 
 def memory_bytes(root: Path = Path("/"), environ: Mapping[str, str] = os.environ) -> int:

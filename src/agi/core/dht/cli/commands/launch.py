@@ -191,6 +191,7 @@ def launch(
         logs=logs,
         certs=str(job_certificates.new_path()) if private else certs,
         private=private,
+        is_open=not (private or config.security.certs),
         settings=list(settings),
         environment={
             name: value for name, value in os.environ.items() if name.startswith("DHT_") or name in JOB_VARIABLES
@@ -247,7 +248,7 @@ def _run(
             identity = os.environ[IDENTITY_VARIABLE] if order.certs else ""
             # Private certificates have a different path on each host, so clients look them up by cluster address.
             shared, where = "" if order.private else identity, f"{places.where} of {socket.gethostname()}"
-            claim.publish(Notice(nodes.connect, shared, where, nodes.cluster, order.path, options))
+            claim.publish(Notice(nodes.connect, shared, where, nodes.cluster, order.path, options, order.is_open))
             count = "1 node serves" if places.count == 1 else f"{places.count} nodes serve"
             output.note(f"{count} {places.where} after {time.monotonic() - began:.1f} s")
             use = partial(_use_cluster, Notice(nodes.connect, identity, ""), program, nodes.members)
