@@ -11,6 +11,8 @@ SIZES: dict[str, tuple[float, ...]] = {
     "protocol.formats.record._COPIED_BYTES_MAX": BYTES,
     "client.api.locks.SEEN_MAX": (1, 2),
     "client.api.parts.PARTS_AT_ONCE": FEW,
+    "client.api.search.SLICE_BYTES": BYTES,
+    "client.api.search.SLICE_KEYS": FEW,
     "client.core.read_modify_write.REMEMBERED_BYTES": (200, 2000),
     "client.core.read_modify_write.REMEMBERED_VALUE_BYTES": BYTES,
     "client.core.read_modify_write.RESULTS_BYTES_MAX": BYTES,
@@ -237,8 +239,6 @@ EXEMPT = {
     "replica.identity.HISTORY_EPOCHS_MAX",
     # Not varied yet. Only direct tests, `make sim-scale` and the benchmarks reach these.
     "client.api.search.SAMPLE_KEYS",
-    "client.api.search.SLICE_BYTES",
-    "client.api.search.SLICE_KEYS",
     "coordinator.transactions.HEARTBEATS_MAX",
     "protocol.replication.antientropy.NODES_MAX",
     "protocol.swim.broadcast.CLAIMS_BYTES_MAX",

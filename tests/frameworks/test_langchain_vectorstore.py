@@ -226,10 +226,10 @@ def test_a_slow_write_leaves_the_next_collection_alone(client: Any, prefix: str)
     store = DHTVectorStore(client, embedding=MODEL, prefix=prefix, model="old")
     put_many = store._keys.put_many
 
-    async def late(*given: Any) -> None:
+    async def late(*given: Any) -> dict[str, int]:
         await store._dht.drop_collection(prefix)
         await store._dht.collection(prefix, dims=8, model="new")
-        await put_many(*given)
+        return await put_many(*given)
 
     with mock.patch.object(store._keys, "put_many", late), pytest.raises(InvalidRequest, match="created again"):
         store.add_texts(["tea"])

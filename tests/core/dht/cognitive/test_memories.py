@@ -143,6 +143,14 @@ async def test_dropping_a_types_collection_deletes_only_the_embeddings(client: D
     assert len(await memories.newest("t")) == 3 and await memories.nearest("t", [1, 0]) == [(new, 0)]
 
 
+async def test_other_dimensions_do_not_hide_loaded_embeddings(client: DHTClient) -> None:
+    ref = await MemoryIndex(client).put({"memory_type": "loaded", "key": "a"}, vector=[1, 0])
+    await client.delete("vectors:mem-by:loaded:=:")
+    with pytest.raises(InvalidRequest, match="2 dimensions, not 1"):
+        await MemoryIndex(client).put({"memory_type": "loaded", "key": "b"}, vector=[1])
+    assert await MemoryIndex(client).nearest("loaded", [1, 0]) == [(ref, 1)]
+
+
 async def test_refused_calls_do_not_fix_the_dimensions(client: DHTClient) -> None:
     memories, ref = MemoryIndex(client), {"memory_type": "unset", "key": "k"}
     for call in (

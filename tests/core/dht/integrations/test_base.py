@@ -24,10 +24,10 @@ class Notes(Integration):
     default_prefix = "notes:"
 
     async def aput(self, name: str, text: bytes) -> None:
-        return await self._run(self._keys.put_many({name: text}))
+        await self._run(self._keys.put_many({name: text}))
 
     def put(self, name: str, text: bytes) -> None:
-        return self._wait(self._keys.put_many({name: text}))
+        self._wait(self._keys.put_many({name: text}))
 
     async def aget(self, name: str) -> bytes | None:
         return await self._run(self._keys.get(name))

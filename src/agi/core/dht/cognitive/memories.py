@@ -14,6 +14,7 @@ from typing import Any
 
 from agi.core.dht.client import Collection, DHTClient
 from agi.core.dht.client.api.search import (
+    check_dims,
     check_vacant,
     checked_k,
     definition_key,
@@ -25,7 +26,7 @@ from agi.core.dht.client.api.transactions import Transaction
 from agi.core.dht.cognitive.atomic import transact_with_retries
 from agi.core.dht.cognitive.codec import Proto
 from agi.core.dht.cognitive.common import checked_client, checked_id, now_ms
-from agi.core.dht.errors import InvalidRequest, InvalidValue, NotFound
+from agi.core.dht.errors import AccessDenied, InvalidRequest, InvalidValue, NotFound
 from agi.core.dht.parts.escaping import part
 from agi.core.dht.parts.memories import HEAD_PREFIX, TIME_DIGITS, TIME_MAX, descending, entries, entries_under, labels
 from agi.core.dht.proto.dht_cognitive_pb2 import MemoryRef
@@ -90,6 +91,8 @@ class MemoryIndex:
             except NotFound:
                 definition = new = _definition(vector)
                 await check_vacant(self._client, prefix)
+                with suppress(AccessDenied):  # Other dimensions would hide the embeddings of a loaded dump.
+                    await check_dims(self._client, prefix, new)
             fields = {f"{field}={value}": True for field, value in labels(made) if field}
             name = next(name for name in values if name.startswith(prefix))
             values[name] = pack_item(fields, vectors_of(vector, definition.dims), definition.dims, b"")

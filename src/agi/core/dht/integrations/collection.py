@@ -11,15 +11,17 @@ from typing import Any, TypeVar
 
 from agi.core.dht.client import Collection, CollectionItem, DHTClient, Hit
 from agi.core.dht.client.api.search import (
+    check_dims,
     check_vacant,
     confirm,
     drop,
+    hidden_by_older_nodes,
     open_collection,
     open_undefined,
     slices_of,
     verify,
 )
-from agi.core.dht.errors import InvalidRequest, NotFound, ProtocolMismatch
+from agi.core.dht.errors import AccessDenied, InvalidRequest, NotFound, ProtocolMismatch
 from agi.core.dht.integrations.keyspace import OwnKeys
 from agi.core.dht.parts.large import indexed_part
 from agi.core.dht.protocol.formats.vectors import HITS_MAX, TOO_LARGE, Definition, Vector, item_of
@@ -61,9 +63,11 @@ class OwnCollection:
         """Stores items, and creates the collection if necessary. Raises InvalidRequest if it has another definition,
         and NotFound if it is dropped during a write."""
         for some in slices_of(items):
-            collection = await self._keys.call_with_retries(partial(self._open, definition, writes=True))
-            await self._keys.put_many(some, ttl_s)
-            await confirm(collection, {collection.prefix + name: value for name, value in some.items()})
+            collection = await self._keys.call_with_retries(partial(self._open_to_write, definition))
+            versions = await self._keys.put_many(some, ttl_s)
+            await confirm(collection, {collection.prefix + name: version for name, version in versions.items()})
+            for name in hidden_by_older_nodes(collection, some):
+                log.warning("%r exceeds 8 MiB, so searches may miss it until no node runs version 0.7", name)
 
     async def check_prefix(self) -> None:
         """Raises InvalidRequest if another collection's items could be mistaken for the integration's."""
@@ -82,9 +86,8 @@ class OwnCollection:
         """Returns the `k` nearest items that fit."""
 
         async def page(size: int, last: Hit | None, client: DHTClient, timeout: float | None) -> list[Hit]:
-            search = partial(
-                (await self._open_to_read(definition, client, timeout)).search, under=under, timeout=timeout
-            )
+            collection = await self._open_to_read(definition, client, timeout, under)
+            search = partial(collection.search, under=under, timeout=timeout)
             try:
                 return await search(vector, size, where=where, after=last)
             except ProtocolMismatch:  # Nodes of version 0.7 know only basic filters, and a search's first page.
@@ -154,21 +157,34 @@ class OwnCollection:
             last, size = items[-1], min(MORE * size, most)
         return found
 
-    async def _open_to_read(self, wanted: Definition | None, client: DHTClient, timeout: float | None) -> Collection:
+    async def _open_to_read(
+        self, wanted: Definition | None, client: DHTClient, timeout: float | None, under: str = ""
+    ) -> Collection:
         try:
             return await self._open(wanted, client, timeout, writes=False)
         except NotFound:
             if wanted is None:
                 raise
-        return await open_undefined(client, await self._keys.start(), wanted, timeout, self._keys.owns_key)
+        return await open_undefined(client, await self._keys.start(), wanted, timeout, self._keys.owns_key, under)
+
+    async def _open_to_write(self, wanted: Definition, client: DHTClient, timeout: float | None) -> Collection:
+        try:
+            collection = await self._open(wanted, client, timeout, writes=False)
+            if collection.definition.model or not wanted.model:
+                return collection
+        except NotFound:  # A definition with other dimensions would hide the items of a loaded dump.
+            with suppress(AccessDenied):
+                await check_dims(client, await self._keys.start(), wanted, timeout, self._keys.owns_key)
+        self._opened = None
+        return await self._open(wanted, client, timeout, writes=True)
 
     async def _open(
         self, wanted: Definition | None, client: DHTClient, timeout: float | None, *, writes: bool
     ) -> Collection:
         if self._opened is not None and self._opened[0] is client:
             collection = self._opened[1]
-            known = collection.definition
-            if wanted is None or (known.fits(wanted) and not (writes and wanted.model and not known.model)):
+            known = collection._expected
+            if wanted is None or (known.fits(wanted) and (known.model or not wanted.model)):
                 with suppress(NotFound, InvalidRequest):  # It was dropped, so it is opened again.
                     await verify(collection, timeout)
                     return collection

@@ -220,21 +220,22 @@ class OwnKeys:
 
     # --- writing
 
-    async def put_many(self, items: Mapping[str, bytes], ttl_seconds: float | None = None) -> None:
+    async def put_many(self, items: Mapping[str, bytes], ttl_seconds: float | None = None) -> dict[str, int]:
         start, ttl_seconds = await self.start(), ttl_seconds or self.ttl_seconds
         small: dict[str, bytes] = {}
         large: dict[str, bytes] = {}
         for name, value in items.items():
             kind = large if len(value) > VALUE_BYTES_MAX or value.startswith(MARK) else small
             kind[start + name] = value
-        await self._in_slices(
+        versions = await self._in_slices(
             [*small],
             lambda client, some, timeout: client.put_many(
                 {key: small[key] for key in some}, ttl_seconds=ttl_seconds, timeout=timeout
             ),
         )
         for key in large:
-            await self._put_large(key, large[key], ttl_seconds)
+            versions[key] = await self._put_large(key, large[key], ttl_seconds)
+        return {key[len(start) :]: version for key, version in versions.items()}
 
     async def update(
         self,
@@ -360,7 +361,7 @@ class OwnKeys:
     async def _delete(self, keys: list[str]) -> dict[str, bool]:
         return await self._in_slices(keys, lambda client, some, timeout: client.delete_many(some, timeout=timeout))
 
-    async def _put_large(self, key: str, value: bytes, ttl_seconds: float | None) -> None:
+    async def _put_large(self, key: str, value: bytes, ttl_seconds: float | None) -> int:
         """Stores a large value. Only its manifest has a TTL, so that renewing it copies nothing. The nodes delete the
         orphaned chunks."""
 
@@ -369,7 +370,7 @@ class OwnKeys:
             terms = replace(values.terms(key, ttl_seconds, timeout), lasting_chunks=is_collectable(key))
             return values.put(key, value, terms)
 
-        await self.call_with_retries(put)
+        return await self.call_with_retries(put)
 
     def _to_named_entry(self, entry: Entry) -> Entry:
         """Returns a copy of an entry without the integration's prefix in its key."""
