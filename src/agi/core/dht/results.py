@@ -398,7 +398,7 @@ class NodeStatus(TypedDict, total=False):
     keys: int
     """The number of stored records, including tombstones."""
     keys_exact: bool
-    """False while `keys` is an estimate."""
+    """False while `keys` is an estimate. If the storage backend is unreachable, `keys` and `bytes` are also 0."""
     bytes: int
     storage: str
     """The name of the storage backend."""

@@ -26,6 +26,7 @@ from agi.core.dht.backup import merge
 from agi.core.dht.backup.directory import BackupDirectory
 from agi.core.dht.backup.reader import OpenDatabases, open_snapshot
 from agi.core.dht.cli import node_queries
+from agi.core.dht.cli.commands.console import ClientBackend
 from agi.core.dht.client.api import restore, snapshots
 from agi.core.dht.client.api.snapshots import list_snapshots
 from agi.core.dht.client.cluster.connections import Connections
@@ -397,6 +398,15 @@ async def test_only_admins_take_snapshots_and_roles_are_restored(tmp_path, nodes
         for what in ("snapshot_read", "restore", "restore_records", "snapshot@n0", "restore@n0", "surviving_keys"):
             with pytest.raises(errors.AccessDenied):
                 await writer._core.live().query("n0", what)
+        agent = await source.client(host="agent")
+        for client, what in (
+            (writer, "give_up@n0"),
+            (writer, "compact@n0"),
+            (writer, "prefixes@n0"),
+            (agent, "queues@n0"),
+        ):
+            with pytest.raises(errors.AccessDenied):
+                await client._core.live().query("n0", what)
         await admin.snapshot(tmp_path / "backup", max_pause=5)
     assert (await command("restore", tmp_path / "backup", "--into", tmp_path / "state")).code == 0
     assert list(unpack_table(read_meta(tmp_path / "state", ["roles"])[0]).roles) == ["agents"]
@@ -596,6 +606,11 @@ async def test_one_forwarded_port_is_enough(tmp_path, nodes_on_disk, command):
             run = await command("snapshot", "--to", backup, "--max-pause", 5, "--json", on=source)
             assert run.json["absent"] == {}
             assert (await command("top", "--once", "--json", on=source)).json["unanswered"] == []
+            assert [(await command(upkeep, on=source)).code for upkeep in ("repair", "compact")] == [0, 0]
+            console = ClientBackend(await source.client())
+            for what in ("prefixes", "waiters", "indexes", "queues"):
+                assert "error" not in await console.ask("n1", what)
+            assert len((await console.ask("n1", "locate", b"key:1"))["replicas"]) == 3
             with mock.patch.object(target.stores[1], "sealing", dict):
                 refused(await command(*restoring, on=target), errors.KeyFileUnusable, "n1 would store it as plaintext")
             assert (await command(*restoring, on=target)).code == 0
@@ -606,6 +621,18 @@ async def test_one_forwarded_port_is_enough(tmp_path, nodes_on_disk, command):
     assert not list(tmp_path.glob("node*/snapshots/*"))
     refused(await command(*restoring, "--connect", tmp_path / "state"), errors.KeyFileUnusable, "use --into")
     assert not (tmp_path / "state").exists()
+
+
+async def test_monitoring_does_not_wait_for_an_address_that_drops_packets():
+    find = Connections._find
+
+    async def only_n0(self, connection, handler):
+        return await (find(self, connection, handler) if connection.node.node_id == "n0" else asyncio.Future())
+
+    async with Cluster(2) as cluster:
+        with mock.patch.object(Connections, "_find", only_n0):
+            session = (await cluster.client(0))._core.live()
+            assert (await asyncio.wait_for(session.query("n1", "stats", b"", 3), 3))["node_id"] == "n1"
 
 
 async def test_a_snapshot_waits_for_the_client_to_reconnect(nodes_on_disk):

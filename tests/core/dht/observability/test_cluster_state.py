@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest import mock
 
 import pytest
 from cluster import Cluster
 
 from agi.core.dht.cli.commands import top
+from agi.core.dht.errors import StorageError
 from agi.core.dht.observability.cluster_state import (
+    ClusterState,
     backlog,
     headline,
     remedies,
@@ -146,3 +149,16 @@ async def test_connected_nodes_that_cannot_store_writes_count_as_failed(monkeypa
             away.add(cluster.node(i).sweeper)
             summary = summarize_topology(await client.topology(), await client.stats())
             assert expected in verdict_of(summary).text and not summary["whole"]
+
+
+async def test_a_node_whose_store_is_unreachable_reports_why(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(3) as cluster:
+        client, store = await cluster.client(), cluster.node(2).store
+        monkeypatch.setattr(store, "stuck", lambda: "the server is down")
+        monkeypatch.setattr(store, "stats", mock.AsyncMock(side_effect=StorageError("the server is down")))
+        topology = await client.topology()
+        state = ClusterState(topology, await client.status(), {})
+        assert "n2 is not ready: the server is down" in state.advice()
+        assert state.cells(state.nodes[2], people=True)["keys"] == "-"
+        row = summarize_topology(topology, await client.stats())["nodes"][2]
+        assert (row["state"], row["error"], row["keys"]) == ("waiting", "the server is down", None)

@@ -89,6 +89,8 @@ class ClientBackend:
         return dict(await self._client.topology())
 
     async def ask(self, name: str, what: str, key: bytes = b"") -> Any:
+        if what == "locate":  # Any node can answer, and this one may be out of reach.
+            return await self._client.locate(key.decode())
         return await core_of(self._client).live().query(name, what, key, QUERY_TIMEOUT_S)
 
     def reads(self, who: Principal, key: bytes) -> bool:

@@ -14,6 +14,7 @@ import structlog
 from agi.core.dht.coordinator.requests import TIMEOUT_MS_MAX
 from agi.core.dht.errors import (
     UNREADABLE,
+    AccessDenied,
     DHTError,
     InvalidRequest,
     NotReady,
@@ -49,6 +50,7 @@ from agi.core.dht.results import (
 )
 from agi.core.dht.runtime.decoders import decode_request, msgpack_decoder
 from agi.core.dht.runtime.tasks import answered
+from agi.core.dht.storage.base import StoreStats
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.sessions import PeerSession
 
@@ -115,7 +117,7 @@ class Queries:
                 return self._node.roles.compare(session, request.key), None
             async with asyncio.timeout(min(max(1, request.timeout_ms), TIMEOUT_MS_MAX) / 1000):
                 if AT in request.what:
-                    return await self._relay(request), None
+                    return await self._relay(session, request), None
                 return await self.answer(request.what, request.key), None
         except DHTError as error:
             return b"", error.to_wire()
@@ -125,11 +127,14 @@ class Queries:
             _log.exception("query_failed", what=request.what)
             return b"", DHTError(f"{self._node.node_id} cannot answer the {request.what!r} query: {error!r}").to_wire()
 
-    async def _relay(self, request: Query) -> bytes:
+    async def _relay(self, session: PeerSession, request: Query) -> bytes:
         """Forwards a query to the node that it names, and returns that node's answer."""
         what, _, name = request.what.partition(AT)
         if what not in RELAYED:
             raise InvalidRequest(f"the query {what!r:.40} cannot be forwarded")
+        if what == "queues" and session.permissions is not None and b"" not in session.permissions.readable:
+            # The other node does not know the user, so it would list every queue.
+            raise AccessDenied("forwarding the 'queues' query requires permission to read all keys")
         reply = await self._node.calls.call(name, Query(0, what, request.timeout_ms, request.key))
         assert isinstance(reply, QueryReply)
         return reply.body
@@ -257,7 +262,7 @@ class Queries:
         """Returns this node's state and its view of its peers."""
         node = self._node
         missing = node.bootstrap.missing if node.bootstrap is not None and node.topology is None else ()
-        stats = await node.store.stats()
+        stats = await self._store_stats()
         return {
             "node_id": node.node_id,
             "address": node.address,
@@ -292,6 +297,15 @@ class Queries:
             },
         }
 
+    async def _store_stats(self) -> StoreStats:
+        """Returns the store's statistics, or zeros if it is known to have failed. The node can then report why."""
+        try:
+            return await self._node.store.stats()
+        except DHTError:
+            if not self._node.write_trouble:
+                raise
+            return StoreStats(0, False, 0, {})
+
     def _fast_transports(self) -> FastTransports:
         """Returns the state and traffic of shared memory and UCX, if they are configured."""
         table, traffic = self._node.table, self._node.traffic
@@ -317,7 +331,7 @@ class Queries:
 
     async def stats(self) -> NodeStatistics:
         node = self._node
-        stats = await node.store.stats()
+        stats = await self._store_stats()
         metrics = node.metrics
         return {
             "node_id": node.node_id,

@@ -16,9 +16,10 @@ from agi.core.dht.ring.transition import has_quorum
 
 SNAPSHOT, SNAPSHOT_READ, RESTORE, RESTORE_RECORDS = "snapshot", "snapshot_read", "restore", "restore_records"
 """The queries that carry a `SnapshotCommand`, a `SnapshotRead`, a `RestoreCommand` and `RestoredRecords`."""
-MONITORING = frozenset(("status", "stats", "work", "slow", "spans"))
-"""The queries by which a node reports on itself, in the same way to every user."""
-RELAYED = frozenset((SNAPSHOT, SNAPSHOT_READ, RESTORE, RESTORE_RECORDS, *MONITORING))
+MONITORING = frozenset(("status", "stats", "work", "slow", "spans", "prefixes", "waiters", "indexes", "queues"))
+"""The queries by which a node reports on itself."""
+_UPKEEP = "repair", "give_up", "repair_state", "compact", "compact_state"
+RELAYED = frozenset((SNAPSHOT, SNAPSHOT_READ, RESTORE, RESTORE_RECORDS, *MONITORING, *_UPKEEP))
 AT = "@"
 """A node forwards the query "WHAT@NODE" for a client that cannot reach NODE, if WHAT is in RELAYED."""
 PAUSE_MS_MAX = 5000
