@@ -320,7 +320,14 @@ def test_the_next_backup_reuses_the_files_of_an_interrupted_transfer(tmp_path: P
             ):
                 await client.snapshot(backup, max_pause=5)
             assert not BackupDirectory(backup).names()
-            taken = await client.snapshot(backup, max_pause=5)
+            obsolete = [backup / "files" / (digit * 32) for digit in "01"]
+            obsolete[0].write_bytes(b"of no file's size")
+            obsolete[1].write_bytes(bytes(max(BackupDirectory(backup).leftovers().values())))
+            left = list[bool]()
+            taken = await client.snapshot(
+                backup, max_pause=5, on_progress=lambda *_: left.extend(map(Path.exists, obsolete))
+            )
+            assert left and not any(left), "obsolete files must make room before the transfer"
             assert taken["transferred"] <= taken["bytes"] - len(value)
 
     asyncio.run(main())  # In real time, because virtual time could skip ahead of the store's threads.

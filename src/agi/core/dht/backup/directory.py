@@ -15,7 +15,7 @@ import os
 import re
 import secrets
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Annotated, Self
 
@@ -264,18 +264,26 @@ class BackupDirectory:
             system.despite_conflicts(lambda: partial.replace(self._manifests / f"{manifest.info.name}.json"))
             system.sync_path(self._manifests)
 
-    def delete(self, names: list[str]) -> None:
-        """Deletes these snapshots, and every file that no other snapshot needs."""
+    def leftovers(self) -> dict[str, int]:
+        """Returns the sizes of the files that no snapshot needs, such as those of an interrupted backup, by name."""
+        with self._reading():
+            needed = set[str]()
+            for name in self.names():  # Even a damaged manifest keeps its files, in case someone repairs it.
+                needed.update(_CHECKSUM.findall((self._manifests / f"{name}.json").read_text("latin-1")))
+            return {
+                path.name: path.stat().st_size
+                for path in self._files.iterdir()
+                if path.suffix == _PARTIAL or (_CHECKSUM.fullmatch(path.name) and path.name not in needed)
+            }
+
+    def delete(self, names: list[str], spared: Collection[str] = ()) -> None:
+        """Deletes these snapshots, and every file that no other snapshot needs, unless its checksum is in `spared`."""
         with self.writing():
             for name in names:
                 (self._manifests / f"{name}.json").unlink()
             system.sync_path(self._manifests)
-            needed = set[str]()
-            for name in self.names():  # Even a damaged manifest keeps its files, in case someone repairs it.
-                needed.update(_CHECKSUM.findall((self._manifests / f"{name}.json").read_text("latin-1")))
-            for path in self._files.iterdir():
-                if path.suffix == _PARTIAL or (_CHECKSUM.fullmatch(path.name) and path.name not in needed):
-                    path.unlink()
+            for name in self.leftovers().keys() - spared:
+                (self._files / name).unlink()
 
     def prune(self, added: BackupManifest, keep: int | None) -> tuple[list[str], dict[str, str]]:
         """Deletes the snapshots of the cluster of `added`, except for that one and the latest `keep`. Returns their

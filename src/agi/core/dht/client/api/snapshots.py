@@ -32,6 +32,7 @@ from agi.core.dht.errors import (
     InvalidRequest,
     OlderNode,
     StorageCorrupt,
+    StorageError,
     Unavailable,
 )
 from agi.core.dht.protocol.hlc import physical_ms
@@ -299,6 +300,8 @@ class SnapshotTransfer:
         taken = self._taken
         sizes = await taken.step("export", taken.info.nodes)
         self._total = sum(sum(files.values()) for files in sizes.values())
+        with contextlib.suppress(StorageError):  # `prune` reports it, once the snapshot is safe.
+            await self._delete_obsolete(sizes)
         try:
             files = await taken.gather(sizes, lambda node: self._copy_checkpoint(node, sizes[node]), None)
         except _BackupError as failure:
@@ -310,6 +313,23 @@ class SnapshotTransfer:
         deleted, damaged = await in_thread(partial(self._backup.prune, manifest, keep))
         summary = taken.summary(files, deleted)
         return {**summary, "bytes": manifest.size, "transferred": self._transferred, "damaged": damaged}
+
+    async def _delete_obsolete(self, sizes: dict[str, dict[str, int]]) -> None:
+        """Deletes the files of interrupted backups that this one cannot reuse, so that they never fill the disk."""
+        leftovers = await in_thread(self._backup.leftovers)
+        lengths, spared = set(leftovers.values()), set[str]()
+
+        async def spare(node: str) -> None:
+            alike = {name: size for name, size in sizes[node].items() if size in lengths}
+            try:
+                async with asyncio.timeout(STEP_S):  # The other nodes' checkpoints expire if they wait too long.
+                    spared.update([await self._taken.read(node, name) for name in alike])
+            except (DHTError, TimeoutError):
+                spared.update(name for name, size in leftovers.items() if size in alike.values())
+
+        if leftovers:
+            await all_of(map(spare, sizes))
+            await in_thread(partial(self._backup.delete, [], spared))
 
     async def _copy_checkpoint(self, node: str, sizes: dict[str, int]) -> dict[str, BackupFile]:
         files = {}
