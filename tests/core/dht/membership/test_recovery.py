@@ -7,7 +7,7 @@ import asyncio
 import contextlib
 
 import pytest
-from cluster import LOST, Cluster, until
+from cluster import LOST, Cluster, KeptStore, until
 from test_changes import HASTY, KEYS, blocked, filled, placed
 
 from agi.core.dht.client import DHTClient
@@ -30,6 +30,7 @@ from agi.core.dht.protocol.wire.node_messages import (
     TopologyDigest,
     TopologyUpdate,
 )
+from agi.core.dht.ring import token_bytes
 from agi.core.dht.ring.topology import GENERATION_EPOCHS
 from agi.core.dht.ring.transition import JointSet
 from agi.core.dht.types import MemberStatus
@@ -107,6 +108,45 @@ async def test_a_leave_that_a_recovery_undid_is_not_reported_as_success() -> Non
         assert [member["node_id"] for member in after["members"]] == ["n3", "n4"]
         with pytest.raises(ChangeRefused, match=r"at epoch 1003 \(done: recovered without n0, n1, n2\)"):
             await leaving
+
+
+@pytest.mark.parametrize("lost", [["n0"], ["n0", "n1"]])
+async def test_recovery_while_a_disk_is_being_replaced(lost: list[str]) -> None:
+    async with Cluster(3, settings=HASTY) as cluster:
+        client = await maimed(cluster, 1)
+        end = cluster.rule(blocked)
+        cluster.stores[1] = KeptStore(token_bytes("xxh3"))
+        cluster._per_node = {1: {"dht.cluster.replaces": "n1"}}
+        await cluster.up(1, wait=False)
+        await until(lambda: all(node.topology is not None and node.topology.in_transition for node in cluster.living()))
+        await cluster.connected()
+        await cluster.down(0)
+        await noticed(cluster, 0)
+        with pytest.raises(Unavailable, match="n1 is still joining"):
+            await cluster.node(1).epochs.recovery.propose(lost, 1.0)
+        plan = await client.plan("recover", lost=lost)
+        assert (plan["lost"], plan["survivors"], plan["doubtful_share"]) == (["n0", "n1"], ["n2"], 1)
+        end()
+        after = await client.recover(lost, confirm="dht", timeout=10)
+        assert after["note"] == "done: recovered without n0, n1"
+        assert await client.get_many(KEYS) == {key: key.encode() for key in KEYS}
+        await until(lambda: cluster.fatal)
+        notice = cluster.node(1).removal_notice
+        assert notice is not None and notice.asks_again
+
+
+async def test_a_decided_recovery_can_be_requested_again() -> None:
+    async with Cluster(5, settings=HASTY) as cluster:
+        client, lost = await maimed(cluster, 2, 3, 4), ["n2", "n3", "n4"]
+        end = cluster.rule(blocked)
+        for _ in range(2):
+            with pytest.raises(Unavailable, match="still in progress"):
+                await client.recover(lost, confirm="dht", timeout=0.01)
+        end()
+        for _ in range(2):
+            assert (await client.recover(lost, confirm="dht"))["epoch"] == 2 + GENERATION_EPOCHS
+        with pytest.raises(InvalidRequest):
+            await client.recover([*lost, "n9"], confirm="dht")
 
 
 async def test_recovery_without_a_lost_majority_is_refused_and_changes_nothing() -> None:

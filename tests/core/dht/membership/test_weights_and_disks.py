@@ -215,7 +215,8 @@ def test_aborted_disk_replacement_restores_the_old_disk() -> None:
     assert change.in_transition and not change.recovering and change.origin == first.origin
     assert change.undone(0).members == first.members
     assert {m.disk_id for m in change.finished(0).members} == {"disk0", "new", "disk2"}
-    # A recovery during the change rolls it back first.
+    # A recovery during the change drops the new disk, and the old one stays lost.
+    assert change.recovered(["n0"], 0).lost == tuple(members[:2])
     assert {m.node_id: m.disk_id for m in change.recovered(["n1"], 0).members} == {"n0": "disk0", "n2": "disk2"}
 
 

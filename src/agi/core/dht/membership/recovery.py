@@ -50,11 +50,13 @@ class Recovery(Voter):
 
     def survivors(self, base: Topology, lost: Collection[str]) -> list[str]:
         """Returns the surviving members, all of which must consent to a disaster recovery. Raises InvalidRequest, or
-        ChangeRefused if no recovery is needed or a survivor is unreachable."""
+        ChangeRefused if no recovery is needed or a survivor is unreachable, or Unavailable if this node is joining."""
         me = self._node.node_id
+        if base.by_id[me].state == JOINING:  # The recovery would drop this node before it could announce the outcome.
+            raise Unavailable(f"{me} is still joining: send the command to a full member")
         if not lost:
             raise InvalidRequest("at least one node must be listed as lost")
-        if unknown := sorted(set(lost) - base.by_id.keys()):
+        if unknown := sorted(set(lost) - base.by_id.keys() - {member.node_id for member in base.lost}):
             raise InvalidRequest(f"there is no node {unknown[0]!r} in the cluster")
         if me in lost:
             raise InvalidRequest(
@@ -62,7 +64,7 @@ class Recovery(Voter):
                 "nodes, or send the command to a surviving node"
             )
         self._refuse_if_voters_reachable(base)
-        self._refuse_if_connected(lost)
+        self._refuse_if_connected(base, lost)
         # A node that was still joining is dropped and joins again, since no quorum depended on it yet.
         survivors = [m.node_id for m in base.members if m.state != JOINING and m.node_id not in lost]
         reached = self._reached()
@@ -87,8 +89,10 @@ class Recovery(Voter):
                 "recover, so remove the dead nodes instead"
             )
 
-    def _refuse_if_connected(self, lost: Collection[str]) -> None:
-        alive = sorted(name for name in lost if name in self._node.peers.connected)
+    def _refuse_if_connected(self, base: Topology, lost: Collection[str]) -> None:
+        """A node whose old disk is already lost may be connected with its new one, which has no say."""
+        already = {member.node_id for member in base.lost}
+        alive = sorted(name for name in lost if name in self._node.peers.connected and name not in already)
         if alive:
             raise ChangeRefused(
                 f"cannot declare {', '.join(alive)} lost: still running and connected to {self._node.node_id}"
@@ -121,7 +125,7 @@ class Recovery(Voter):
                     raise ChangeRefused(
                         f"{self._node.node_id} has since advanced to epoch {mine.epoch}: run the recovery again"
                     )
-                self._refuse_if_connected([member.node_id for member in value.lost])
+                self._refuse_if_connected(mine, [member.node_id for member in value.lost])
             if request.generation != mine.generation + 1:
                 raise ChangeRefused(
                     f"{self._node.node_id} is at a different recovery generation ({mine.generation}): run the recovery "

@@ -93,8 +93,8 @@ def remove(node: str, force: bool, lose_data: bool, dry_run: bool, wait: float, 
     """Remove a dead node from the cluster.
 
     The remaining replicas stream its data to other nodes. The command is refused while the node is alive. If the node
-    is restarted later, it retires its old data and joins as a new member. If it was only partitioned, it exits when it
-    learns of the removal. Exit codes are the same as for `leave`.
+    is restarted later, it retires its old data and joins as a new member. If it was only partitioned, and the removal
+    has completed, it exits when it reconnects. Exit codes are the same as for `leave`.
 
     The command is also refused if some keys have lost a majority of their replicas. In that case, restart one of the
     dead nodes. If that is impossible, --lose-data proceeds with the remaining replicas, and acknowledged writes that

@@ -95,9 +95,9 @@ def recover(lost: str, confirm: str | None, wait: float) -> None:
     re-replicated. A recovery cannot be cancelled. If a lost node does start again, it retires its old data and joins as
     a new member.
 
-    Without --confirm, the command only previews the result. After exit code 12 or 15, run it again against any node to
-    complete the recovery. Never let two halves of a cluster declare each other lost: the nodes of both halves stop when
-    they reconnect.
+    Without --confirm, the command only previews the result. After exit code 12 or 15, run it again against any node,
+    with the lost nodes' ids, to complete the recovery. Never let two halves of a cluster declare each other lost: the
+    nodes of both halves stop when they reconnect.
 
     --json prints the new topology, as `leave` does. Without --confirm it prints {"cluster", "generation", "epoch",
     "lost", "survivors", "voters", "gone_share", "doubtful_share", "note", "arcs", "moves", "shares"}. Shares are from 0
@@ -109,9 +109,12 @@ def recover(lost: str, confirm: str | None, wait: float) -> None:
 
         agi-dht topology recover --lost node3,node4,node5 --confirm dht
     """
+    from agi.core.dht.ring.topology import recovered_without
+
     names = [name.strip() for name in lost.split(",") if name.strip()]
     with connected() as client:
-        names = node_ids(client, names)
+        gone = set(names).intersection(recovered_without(client.topology()["note"]))  # An earlier run has begun.
+        names = [*sorted(gone), *node_ids(client, [name for name in names if name not in gone])]
         if confirm is not None:
             after = client.recover(names, confirm=confirm, timeout=wait, on_progress=ChangeProgress().show)
             show_topology(after)
