@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from agi.core.dht.client import DHTClient, Queue, Transaction
@@ -25,10 +26,11 @@ from agi.core.dht.protocol.registers.queues import head_of
 from agi.core.dht.queues.operations import QueueSteps
 from agi.core.dht.testing.checks import Finding
 from agi.core.dht.testing.host import Host
-from agi.core.dht.testing.scenario import Profile, Scenario
+from agi.core.dht.testing.scenario import Profile, Scenario, Turn
 from agi.core.dht.testing.simulation import Simulation
 from lab.harness import ProgramsRun
 from lab.job_locations import describe_missing, dumped_jobs
+from lab.queue_bursts import BurstRun
 from lab.report import Report
 from lab.transactions import TransactionRun
 
@@ -42,7 +44,9 @@ DEATHS = 0.01
 """The probability that the host crashes before or after a step."""
 MOVED_BYTES_PER_S = 128 * 1024
 """The streaming rate to new members. A queue then takes a few seconds to move, like the few keys of other runs."""
-STEPS = ("change", "get", "put", "delete", "scan", "replace", "remove")
+BURSTS_EVERY = 5
+"""Every fifth seed runs without failures instead, and requires each job to run exactly once (lab/queue_bursts.py)."""
+STEPS = ("change", "get", "get_chunk", "put", "delete", "scan", "replace", "remove")
 
 
 class _CrashingStore:
@@ -241,4 +245,8 @@ class QueueRun(ProgramsRun):
         self.counts["done again"] = sum(count > 1 for count in self.done.values())
 
 
-run_queues = QueueRun.of_seed
+def run_queues(
+    seed: int, profile: Profile | None = None, turn: Turn | None = None, trace_path: Path | None = None
+) -> Report:
+    run = BurstRun if profile is None and seed % BURSTS_EVERY == 0 else QueueRun
+    return run.of_seed(seed, profile, turn, trace_path)

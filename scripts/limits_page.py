@@ -29,7 +29,7 @@ from agi.core.dht.protocol.registers import locks
 from agi.core.dht.protocol.replication import merkle
 from agi.core.dht.protocol.registers import queues
 from agi.core.dht.protocol.formats import vectors
-from agi.core.dht.queues import operations
+from agi.core.dht.queues import operations, slots
 from agi.core.dht.repair import handoff, merkle_responder
 from agi.core.dht.ring import consistent
 from agi.core.dht.runtime import malloc, memory_limit
@@ -83,6 +83,7 @@ described in [configuration.md](configuration.md).
 | Total size of the values that a transaction writes | {size(attempt.BYTES_MAX)} | `InvalidRequest` |
 | Size of a job in a queue | {operations.BODY_BYTES_MAX:,} bytes | `InvalidValue` |
 | Length of a queue's name, percent-encoded | {operations.NAME_BYTES_MAX} bytes | `InvalidKey` from `add` |
+| Additions in flight per queue and client | {slots.SLOTS_MAX} | the others wait; `Overloaded` at their timeout |
 | Jobs in flight per queue | {queues.IN_FLIGHT_MAX:,} | the others wait |
 | Length of a lock's name | that of a key, less the {len(types.LOCK_PREFIX)} bytes of `{types.LOCK_PREFIX.decode()}` | `InvalidKey` |
 | Keys of `get_many`, `put_many` and `delete_many` | none; the client splits them into frames of up to {batch.BATCH_KEYS_MAX:,} keys and {size(types.BATCH_BYTES_MAX)}, so a call is not atomic | `BatchError` with the keys that failed |

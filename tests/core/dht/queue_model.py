@@ -29,6 +29,7 @@ from agi.core.dht.protocol.registers.queues import (
     head_of,
     pack,
 )
+from agi.core.dht.protocol.registers.slot_table import Slot
 from agi.core.dht.queues.backup import merged
 
 
@@ -42,6 +43,8 @@ class PiecesAndHead:
         self.now_ms = 1000
         self.late: list[ChunkStored] = []
         self.old: list[NextJobs] = []
+        self.additions: list[tuple[int, AddJobs]] = []
+        self.slots = [Slot(self.rng.getrandbits(64), 0) for _ in range(3)]
 
     def happens(self, share: float) -> bool:
         return self.faults and self.rng.random() < share
@@ -82,10 +85,21 @@ class PiecesAndHead:
 
     def add(self, *jobs: bytes, apart: bool = False) -> None:
         if not apart:
-            self.do(AddJobs(self.new_id(), list(jobs)))
+            self._add(AddJobs(self.new_id(), list(jobs)))
             return
         self.pieces[piece := self.new_id()] = encode_chunk(list(jobs))
-        self.do(AddJobs(self.new_id(), runs=[Segment(len(jobs), PIECE, piece)]))
+        self._add(AddJobs(self.new_id(), runs=[Segment(len(jobs), PIECE, piece)]))
+
+    def _add(self, command: AddJobs) -> None:
+        """An older client sends no slot. An addition with one may arrive again after many others."""
+        if not self.happens(0.2):
+            slot = self.slots.pop(self.rng.randrange(len(self.slots)))
+            command.slot = Slot(slot.id, slot.sequence + 1)
+            self.slots.append(command.slot)
+            self.additions.append((self.now_ms, command))
+        self.do(command)
+        if self.happens(0.1) and (recent := [each for ms, each in self.additions if self.now_ms - ms < 50_000]):
+            self._once(self.rng.choice(recent))
 
     def load(self) -> list[bytes]:
         """Loads the dump of another queue, which has a running job. Returns the dump's jobs."""

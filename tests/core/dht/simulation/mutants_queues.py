@@ -15,6 +15,7 @@ from unittest import mock
 
 import msgspec
 import queue_crashes as crashes
+import queue_flow as flow
 import queue_scenarios as scenarios
 from cluster import Cluster
 from queue_model import do_all_jobs
@@ -30,6 +31,7 @@ from agi.core.dht.client.queues.worker import QueueWorker
 from agi.core.dht.protocol.formats import chunked_list
 from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment
 from agi.core.dht.protocol.registers import queues as queue
+from agi.core.dht.protocol.registers import slot_table
 from agi.core.dht.protocol.registers.queues import (
     AddJobs,
     ChunkStored,
@@ -41,7 +43,7 @@ from agi.core.dht.protocol.registers.queues import (
 )
 from agi.core.dht.queues import backup, operations
 from agi.core.dht.queues.operations import LoadedJob, QueueKeys, QueueSteps
-from lab.queues import run_queues
+from lab.queues import BURSTS_EVERY, run_queues
 
 Plant = Callable[[], AbstractContextManager[Any]]
 Catch = Callable[[int], None]
@@ -51,6 +53,10 @@ Catch = Callable[[int], None]
 def simulated(seed: int) -> None:
     report = run_queues(seed)
     assert not report.findings, str(report)
+
+
+def in_bursts(seed: int) -> None:
+    simulated(BURSTS_EVERY * seed)
 
 
 def hears_at_once(_: int) -> None:
@@ -152,6 +158,16 @@ def addition_unknown() -> AbstractContextManager[Any]:
         queue._add(head, *rest)
 
     return mock.patch.dict(queue._CHANGES, {AddJobs: careless})
+
+
+def slots_are_ignored() -> AbstractContextManager[Any]:
+    """Q2: an addition is recognised by its slot. Here only by its id, which a burst of others displaces."""
+    return mock.patch.object(slot_table, "has_seen", lambda *_: False)
+
+
+def relay_is_cut_short() -> AbstractContextManager[Any]:
+    """Q12: a relay that is stopped finishes its current entry. Here it ends at once."""
+    return mock.patch.object(operations, "RELAY_END_S", 0.0)
 
 
 def number_is_enough() -> AbstractContextManager[Any]:
@@ -377,6 +393,8 @@ def swept_keys_are_forgotten() -> AbstractContextManager[Any]:
 PLANTED: dict[str, tuple[Plant, Catch]] = {
     "worker-unnamed": (worker_unnamed, do_all_jobs),
     "addition-unknown": (addition_unknown, do_all_jobs),
+    "slots-are-ignored": (slots_are_ignored, in_bursts),
+    "relay-is-cut-short": (relay_is_cut_short, flow.a_client_closes_during_its_relay),
     "number-is-enough": (number_is_enough, do_all_jobs),
     "unknown-job-stays": (unknown_job_stays, gives_back_what_it_does_not_know),
     "ended-before-stored": (ended_before_stored, dies_while_it_fails),

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable
+from functools import cached_property
 
 from agi.core.dht.coordinator.coordinator import Coordinator
 from agi.core.dht.errors import NotReady
@@ -20,6 +22,7 @@ from agi.core.dht.node.compaction import Compaction
 from agi.core.dht.node.shm_table import HostTable
 from agi.core.dht.node.stall import StallDetector
 from agi.core.dht.protocol.wire.messages import Hello
+from agi.core.dht.queues.slots import SlotPool
 from agi.core.dht.repair.antientropy import AntiEntropy
 from agi.core.dht.repair.handoff import Handoff
 from agi.core.dht.repair.reclaim import Reclaimer
@@ -76,6 +79,11 @@ class NodeComponents(NodeBase):
         leaves the cluster: clients fail over, and in-flight requests finish before the connections close.
         """
         return self._settled and not self.stopping and not self._leaving and not self.restoring
+
+    @cached_property
+    def queue_slots(self) -> SlotPool:
+        """The slots in which this node adds jobs to queues."""
+        return SlotPool(lambda: secrets.token_bytes(8))
 
     @property
     def traffic(self) -> Traffic | None:

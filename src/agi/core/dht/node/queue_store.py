@@ -66,14 +66,20 @@ class NodeQueueStore:
         return self._rng.randbytes(8)
 
     async def change(self, head: str, command: QueueCommand) -> QueueAnswer:
+        return await self._node.queue_slots.send(head, command, self._retry_for_s, partial(self._change, head))
+
+    async def _change(self, head: str, command: QueueCommand, retry_s: float) -> QueueAnswer:
         op = m.Op(secrets.token_bytes(NAME_BYTES), head.encode(), QUEUE, UNCONDITIONAL, pack(command))
-        result = await self._known(partial(self._operate, op))
+        result = await retry_until_known(partial(self._operate, op), retry_s)
         assert result.record is not None, "a queue command returns a record even when it is retried"
         return answer_of(result.record)
 
     async def get(self, keys: Collection[str]) -> dict[str, bytes | None]:
         found = await self._records(keys)
         return {key: None if record is None else record[HEADER:] for key, record in zip(keys, found, strict=True)}
+
+    async def get_chunk(self, key: str) -> bytes | None:
+        return (await self.get([key]))[key]
 
     async def created_ms(self, key: str) -> int | None:
         (record,) = await self._records([key])

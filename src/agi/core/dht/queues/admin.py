@@ -12,7 +12,16 @@ import xxhash
 
 from agi.core.dht.errors import TimedOut
 from agi.core.dht.protocol.formats.chunked_list import MEMBERS, PIECE, Segment, decode_index, members_of
-from agi.core.dht.protocol.registers.queues import AddJobs, JobsDue, QueueHead, StoredJob, head_of, job_of, pack
+from agi.core.dht.protocol.registers.queues import (
+    AddJobs,
+    InFlightJob,
+    JobsDue,
+    QueueHead,
+    StoredJob,
+    head_of,
+    job_of,
+    pack,
+)
 from agi.core.dht.queues.operations import ID_SIZE, MISSING, RELAY_S, QueueSteps, dead_record_of, enqueued_at, lease_of
 
 COUNT_MAX = 10_000
@@ -32,7 +41,11 @@ FINISHED_S = 86400.0
 
 @dataclass(frozen=True, slots=True)
 class RunningJob:
-    """A running job. `worker` is the worker's host and process, or its id if it has died."""
+    """A running job. `worker` is the worker's host and process, or its id if it has died.
+
+    `tries` counts its failed attempts. For a job that is stored in a chunk, which `status` does not read, it counts
+    only those since the job's last delay.
+    """
 
     worker: str
     seconds: float
@@ -91,6 +104,9 @@ async def status(steps: QueueSteps) -> QueueStatus:
         lease = found[keys.worker(worker)]
         return f"{worker} (dead)" if lease is None else lease_of(lease).place
 
+    def tries(taken: InFlightJob) -> int:
+        return taken.tries + sum(job_of(job).tries for job in taken.run.members)
+
     delayed = await store.count(keys.later, f"{keys.later}~", COUNT_MAX)
     return QueueStatus(
         waiting=head.ready,
@@ -100,7 +116,8 @@ async def status(steps: QueueSteps) -> QueueStatus:
         oldest_s=await (_overdue_s(steps) if delayed and not head.ready else oldest_s(steps, head)),
         idle=len(head.waiting),
         running=tuple(
-            RunningJob(place(taken.worker), max(0, now_ms - taken.since_ms) / 1000, taken.tries) for taken in head.taken
+            RunningJob(place(taken.worker), max(0, now_ms - taken.since_ms) / 1000, tries(taken))
+            for taken in head.taken
         ),
     )
 

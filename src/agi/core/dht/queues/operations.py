@@ -66,7 +66,7 @@ from agi.core.dht.protocol.registers.queues import (
     pack,
 )
 from agi.core.dht.runtime.decoders import msgpack_decoder
-from agi.core.dht.runtime.tasks import all_of, first_of
+from agi.core.dht.runtime.tasks import all_of, first_of, stopping_gracefully
 from agi.core.dht.types import KEY_BYTES_MAX, VALUE_BYTES_MAX, encode_key
 
 _log = logging.getLogger("agi.core.dht.queues")
@@ -103,6 +103,8 @@ RETRY_MARK_S = 600.0
 """How long the mark of a retry outlives its due time. Two rounds of a dump must fit into it."""
 RELAY_S = 5.0
 """An outbox entry is left to its client for this long after the commit, and to a relay after each renewal."""
+RELAY_END_S = 5.0
+"""How long a cancelled relay may take to finish its current entry, whose jobs a successor might add again."""
 RENEW_S = 1.0
 """How often a relay or a sweep renews its lease. Most of them end before the first renewal."""
 MISSING = ":missing"
@@ -129,6 +131,9 @@ class QueueStore(Protocol):
     async def change(self, head: str, command: QueueCommand) -> QueueAnswer: ...
 
     async def get(self, keys: Collection[str]) -> dict[str, bytes | None]: ...
+
+    async def get_chunk(self, key: str) -> bytes | None:
+        """Reads a chunk of jobs, which may be large."""
 
     async def put(self, items: Mapping[str, bytes], ttl_s: float | None = None) -> None: ...
 
@@ -491,26 +496,31 @@ class QueueSteps:
         lease, free_s = self.keys.relay_lease(next(iter(entries))), added_at + RENEW_S - self.store.boottime()
         await self._with_lease(lease, partial(self._relay_all, values, is_first=free_s > 0), free_s=free_s)
 
-    async def _relay_all(self, entries: Mapping[str, bytes], *, is_first: bool = False) -> None:
+    async def _relay_all(self, entries: Mapping[str, bytes], stop: asyncio.Event, *, is_first: bool = False) -> None:
         """Relays a transaction's outbox entries, in order where they have the same delay."""
         by_delay: dict[float, dict[str, bytes]] = {}
         for key, value in entries.items():
             by_delay.setdefault(outbox_entry_of(value).delay_s, {})[key] = value
-        await all_of(self._relay_in_order(group, delay_s, is_first) for delay_s, group in by_delay.items())
+        await all_of(self._relay_in_order(group, delay_s, is_first, stop) for delay_s, group in by_delay.items())
 
-    async def _relay_in_order(self, entries: dict[str, bytes], delay_s: float, is_first: bool) -> None:
+    async def _relay_in_order(
+        self, entries: dict[str, bytes], delay_s: float, is_first: bool, stop: asyncio.Event
+    ) -> None:
         """Relays entries with the same delay, except for those that another process has relayed meanwhile."""
         # A commit creates its keys at slightly different times. Every relay finds the time of the last entry.
         committed_ms = await self.store.created_ms(next(reversed(entries))) if delay_s and len(entries) > 1 else None
         for key, value in entries.items():
-            if is_first or (await self.store.get([key]))[key] is not None:
+            is_left = is_first or (await self.store.get([key]))[key] is not None
+            if stop.is_set():
+                return
+            if is_left:
                 await self.relay(key, value, committed_ms)
             is_first = False
 
     async def _with_lease(
         self,
         key: str,
-        relay: Callable[[], Coroutine[Any, Any, None]],
+        relay: Callable[[asyncio.Event], Coroutine[Any, Any, None]],
         *,
         free_s: float = 0.0,
         stale: bytes | None = None,
@@ -519,6 +529,7 @@ class QueueSteps:
         too few additions to deduplicate two relays on a busy queue.
 
         Args:
+            relay: gets an event that is set if this call is cancelled, after which it must start no other entry.
             free_s: how long the relay may run before it needs the lease.
             stale: the last renewal of a relay that is presumed dead.
         """
@@ -539,11 +550,14 @@ class QueueSteps:
                 if not await renew():
                     return
 
+        async def run() -> None:
+            await first_of(relay(stop), keep())
+
         if free_s <= 0 and not await renew():
             return
-        guard = self.guard(key)
+        guard, stop = self.guard(key), asyncio.Event()
         try:
-            await first_of(relay(), keep())
+            await stopping_gracefully(run(), stop.set, RELAY_END_S)
         finally:
             guard.release()
         if held is not None:
@@ -557,11 +571,11 @@ class QueueSteps:
             self._outbox_seen[what] = since = seen.get(what, self.store.boottime())
             return self.store.boottime() - since >= RELAY_S
 
-        async def relay(transaction: str) -> None:
+        async def relay(transaction: str, stop: asyncio.Event) -> None:
             entries: dict[str, bytes] = {}
             async for page in self.pages(transaction, f"{transaction}~", SWEEP_JOBS):
                 entries.update(page)
-            await self._relay_all(entries)
+            await self._relay_all(entries, stop)
 
         async for found in self.pages(outbox, f"{outbox}~", SWEEP_JOBS):
             # An entry is created by the commit, which may be long after the time in its key.
@@ -725,8 +739,7 @@ class QueueSteps:
         return read.result()
 
     async def _read(self, chunk: bytes) -> list[bytes] | None:
-        key = self.keys.chunk_key(chunk)
-        value = (await self.store.get([key]))[key]
+        value = await self.store.get_chunk(self.keys.chunk_key(chunk))
         return None if value is None else members_of(value)
 
     # --- leases

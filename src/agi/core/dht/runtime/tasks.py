@@ -94,6 +94,22 @@ async def first_of(*work: Coroutine[Any, Any, object]) -> None:
         await cancel_all(tasks)
 
 
+async def stopping_gracefully(work: Coroutine[Any, Any, None], stop: Callable[[], object], grace_s: float) -> None:
+    """Runs a coroutine. If cancelled, calls `stop` and gives the coroutine `grace_s` to end before it cancels it."""
+    task, loop = asyncio.ensure_future(work), asyncio.get_running_loop()
+    try:
+        await asyncio.wait([task])
+    except asyncio.CancelledError:
+        stop()
+        until = loop.time() + grace_s
+        while not task.done() and loop.time() < until:
+            with contextlib.suppress(asyncio.CancelledError):  # `cancel_all` cancels repeatedly.
+                await asyncio.wait([task], timeout=until - loop.time())
+        await cancel_all([task])
+        raise
+    task.result()
+
+
 async def all_of(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """Runs coroutines concurrently and returns their results in order. On the first error, cancels the others and
     raises it. Unlike `asyncio.gather`, a cancelled call always raises CancelledError, even if a coroutine fails

@@ -29,7 +29,7 @@ from agi.core.dht.client.api.transactions import (
     seconds_left,
 )
 from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
-from agi.core.dht.client.queues.signals import is_in_signal_handler, stopped_by_sigterm
+from agi.core.dht.client.queues.signals import is_in_signal_handler, is_terminating, stopped_by_sigterm
 from agi.core.dht.client.queues.transactions import QueueEffects
 from agi.core.dht.client.queues.work_loop import CHECK_FIRST_S, CHECK_MAX_S, WorkLoop, check_job_function
 from agi.core.dht.client.queues.worker import QueueManager
@@ -170,7 +170,7 @@ class Queue(Unsendable):
         self._attempts = count
         self._keys = QueueKeys(name)
         self._adding = self._steps(TIMEOUT_S)
-        self._patient = ClientQueueStore(manager.client, math.inf, manager.later)
+        self._patient = ClientQueueStore(manager.client, math.inf, manager.later, manager.traffic)
         self._working = QueueSteps(self._patient, self._keys, count)
         self._adding.guard = self._working.guard = manager.keeper.guard
         self._consumer = Consumer(manager, self._working, lease_s)
@@ -181,9 +181,9 @@ class Queue(Unsendable):
         return f"<Queue {self.name!r}>"
 
     def _steps(self, retry_for_s: float) -> QueueSteps:
-        return QueueSteps(
-            ClientQueueStore(self._manager.client, retry_for_s, self._manager.later), self._keys, self._attempts
-        )
+        manager = self._manager
+        store = ClientQueueStore(manager.client, retry_for_s, manager.later, manager.traffic)
+        return QueueSteps(store, self._keys, self._attempts)
 
     # --- producers
 
@@ -407,7 +407,10 @@ class Queue(Unsendable):
             if self._stopped:
                 return 0
             async with contextlib.nullcontext() if self._manager.simulated else stopped_by_sigterm(loop.stop):
-                return await loop.run(count)
+                succeeded = await loop.run(count)
+                if is_terminating():
+                    await self._manager.end_relays()
+                return succeeded
         finally:
             self._loops.remove(loop)
 

@@ -36,6 +36,11 @@ class _Process:
 _process = _Process()
 
 
+def is_terminating() -> bool:
+    """Returns whether SIGTERM will end the process once its workers have stopped."""
+    return _process.terminating
+
+
 def _running() -> list[Callable[[], None]]:
     """Returns the stop functions of the workers, except those whose event loop was abandoned."""
     return [stop for stop, loop in _process.workers.copy().items() if loop.is_running()]

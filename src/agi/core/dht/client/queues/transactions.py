@@ -62,7 +62,7 @@ class QueueEffects:
     async def __call__(self) -> None:
         """Starts all relays and acknowledgements, and waits briefly for them. They go on in the background."""
         tasks = [
-            outbox.manager.later(outbox.steps.relay_committed(outbox.entries, outbox.added_at))
+            outbox.manager.relay(outbox.steps.relay_committed(outbox.entries, outbox.added_at))
             for outbox in self._outboxes.values()
             if outbox.entries
         ]

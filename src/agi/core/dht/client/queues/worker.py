@@ -17,6 +17,7 @@ from collections.abc import Coroutine, Iterator
 from typing import Any
 
 from agi.core.dht.client.api.base import KeyValueClient, core_of
+from agi.core.dht.client.api.queue_store import QueueTraffic
 from agi.core.dht.client.queues.isolation import PROCESS, Isolation
 from agi.core.dht.client.queues.lease_keeper import RESTART_S, KeptLease, LeaseKeeper, worker_place
 from agi.core.dht.errors import DHTError
@@ -49,6 +50,7 @@ class QueueManager:
         workers: the running workers, by name.
         closed: whether the client is closing, so that no new worker may start.
         simulated: whether the client runs on a simulated clock, and therefore leaves signals and processes alone.
+        relays: the background operations that move outbox entries into their queues.
         isolation: the suspects of this process. A simulated client counts as a process of its own.
     """
 
@@ -56,10 +58,12 @@ class QueueManager:
         self.client = client
         self.core = core_of(client)
         self.workers: dict[str, QueueWorker] = {}
+        self.traffic = QueueTraffic(self.core)
         self.closed = False
         self.simulated = type(self.core.clock) is not SystemClock
         self.isolation = Isolation() if self.simulated else PROCESS
         self.keeper = LeaseKeeper(self.core, None if self.simulated else settings)
+        self.relays: dict[asyncio.Task[None], None] = {}
         self._tasks: dict[asyncio.Task[None], None] = {}
 
     def later(self, steps: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -68,6 +72,18 @@ class QueueManager:
         self._tasks[task] = None
         task.add_done_callback(self._finished)
         return task
+
+    def relay(self, steps: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Runs a relay in the background."""
+        self.relays[task := self.later(steps)] = None
+        task.add_done_callback(self.relays.pop)
+        return task
+
+    async def end_relays(self) -> None:
+        """Lets each relay finish its current outbox entry, and leaves the others to other processes (Q12)."""
+        if self.relays:
+            await cancel_all(self.relays)
+            await self.flush()  # Those entries may have workers to wake.
 
     def _finished(self, task: asyncio.Task[None]) -> None:
         del self._tasks[task]
@@ -97,7 +113,10 @@ class QueueManager:
         closing = [asyncio.create_task(worker.close()) for worker in self.workers.values()]
         if pending := [*closing, *self._tasks]:
             await asyncio.wait(pending, timeout=CLOSE_WAIT_S)
-        await cancel_all([*closing, *self._tasks])
+        try:
+            await self.end_relays()
+        finally:
+            await cancel_all([*closing, *self._tasks])
 
 
 @contextlib.contextmanager
@@ -288,8 +307,11 @@ class QueueWorker:
         """Relays abandoned outbox entries (Q12). This has its own task, because a scan must not delay a renewal."""
         while True:
             await asyncio.sleep(POLL_S)
-            with _errors_logged():
-                await self._steps.relay_abandoned()
+            relay = self._manager.relay(self._steps.relay_abandoned())
+            try:
+                await asyncio.wait([relay])
+            finally:
+                relay.cancel()  # It finishes its current entry, for which this worker's jobs must not wait.
 
     def _lose(self) -> None:
         """Cancels all jobs after the lease has expired, because they may be redelivered now."""

@@ -279,7 +279,7 @@ class SyncQueue(SyncWrapper[Queue]):
         function runs to its end even if its job is cancelled or handed back.
         """
         check_job_function(function)
-        threads = _JobThreads(function, self, replace_stuck=time_limit is not None)
+        threads = _JobThreads(function, self)
         try:
             with sigterm_handler():
                 return self._call(
@@ -328,14 +328,11 @@ class _JobThreads:
 
     They stop with the process, even in the middle of a job. An executor's threads would keep the process alive after
     Ctrl-C until their functions returned. Under gevent, each job gets a greenlet in the thread that called `work`.
-
-    Args:
-        replace_stuck: whether to start another thread in place of one that is still running a cancelled job.
+    A thread that is still running a cancelled job is replaced, or the next job would wait for it.
     """
 
-    def __init__(self, function: Callable[[bytes], object], queue: SyncQueue, *, replace_stuck: bool) -> None:
+    def __init__(self, function: Callable[[bytes], object], queue: SyncQueue) -> None:
         self._function = function
-        self._replace_stuck = replace_stuck
         self._queue = queue
         self._jobs: SimpleQueue[tuple[SyncJob, Future[None]] | None] = SimpleQueue()
         self._threads = self._running = 0
@@ -361,8 +358,7 @@ class _JobThreads:
             self._running -= 1
             if not done.done():
                 PROCESS.add_stray(done)
-                if self._replace_stuck:
-                    self._stuck.append(done)
+                self._stuck.append(done)
 
     def end(self) -> None:
         for _ in range(self._threads):

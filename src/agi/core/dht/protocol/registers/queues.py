@@ -28,11 +28,15 @@ from agi.core.dht.protocol.formats.chunked_list import (
     put_in_place,
     take_first,
 )
+from agi.core.dht.protocol.registers import slot_table
+from agi.core.dht.protocol.registers.slot_table import Slot
 
 MOVE_MS, SWEEP_MS = 2000, 5000
 """A client that is spilling jobs to a chunk, or sweeping for delayed jobs, is presumed dead after this time."""
 ADDED = 64
-"""How many recent additions are remembered for deduplication."""
+"""How many recent additions are remembered by id. This detects repeats by another process or an older client."""
+DUE_SOON_MS = 15_000
+"""Idle workers learn of a later due time when they poll."""
 IN_FLIGHT_MAX = 4096
 """Maximum number of running jobs, each of which makes every write of the head record larger."""
 _SINGLE_USE = re.compile(rb"queue:[^:]+:job-(?:outbox|done):")
@@ -134,6 +138,7 @@ class QueueHead(msgspec.Struct, array_like=True):
         swept: the keys of the last batch that a sweep has added, until a sweep completes. They may still exist, so the
             next sweep deletes them first (Q20). An older node drops it.
         loaded: the id of the last load of a dump, which may have restored keys that were swept before.
+        slots: the table that detects retransmitted additions (slot_table.py). An older node drops it.
     """
 
     runs: list[Segment] = []
@@ -152,6 +157,7 @@ class QueueHead(msgspec.Struct, array_like=True):
     reported: dict[bytes, int] = {}
     swept: SweptKeys | None = None
     loaded: bytes = b""
+    slots: bytes = b""
 
     @property
     def in_use(self) -> bool:
@@ -202,7 +208,7 @@ class AddJobs(msgspec.Struct, array_like=True, tag="add"):
     """Appends jobs: `jobs` inline, and `runs` in chunks that are already stored. For delayed jobs, `sweep` is the id of
     the sweep that found them, whose deadline is then extended. With `fenced`, any sweep but the latest is refused.
     Older clients do not set it, because they would delete the refused jobs. `swept` are the keys that stored the
-    jobs."""
+    jobs. `slot` is the same in each retransmission, and older clients send none."""
 
     name: bytes
     jobs: list[bytes] = []
@@ -210,6 +216,7 @@ class AddJobs(msgspec.Struct, array_like=True, tag="add"):
     sweep: int = 0
     fenced: bool = False
     swept: SweptKeys | None = None
+    slot: Slot | None = None
 
 
 class NextJobs(msgspec.Struct, array_like=True, tag="next"):
@@ -344,7 +351,7 @@ def apply_encoded(value: bytes | None, command: bytes, now_ms: int) -> tuple[byt
 def changed(value: bytes | None, command: QueueCommand, now_ms: int) -> tuple[bytes, QueueAnswer]:
     """Applies a command to the head record, at a cost independent of the queue's length. Raises InvalidRequest."""
     head, answer = head_of(value), QueueAnswer()
-    head.finished_ms = 0
+    head.finished_ms, head.slots = 0, slot_table.without_idle(head.slots, now_ms)
     _CHANGES[type(command)](head, command, now_ms, answer)
     answer.ready, answer.sweep_ms, answer.now_ms = head.ready, head.sweep_ms(now_ms), now_ms
     return _encode(head), answer
@@ -354,12 +361,19 @@ def changed(value: bytes | None, command: QueueCommand, now_ms: int) -> tuple[by
 
 
 def _add(head: QueueHead, command: AddJobs, now_ms: int, answer: QueueAnswer) -> None:
-    if command.name in head.added:
+    if (slot := command.slot) is not None and not slot.is_valid:
+        raise InvalidRequest(f"an addition's slot must be two unsigned 64-bit integers; got {tuple(slot)}")
+    if slot is not None and slot_table.has_seen(head.slots, slot):
         return
-    if command.fenced and command.sweep != head.sweep:
+    is_known = command.name in head.added
+    if not is_known and command.fenced and command.sweep != head.sweep:
         answer.refused = True
         if len(head.added) < ADDED:  # Otherwise this may be a late duplicate, whose chunks are in use.
             answer.gone += [run.id for run in command.runs]
+        return
+    if slot is not None:
+        head.slots = slot_table.recorded(head.slots, slot, now_ms)
+    if is_known:
         return
     head.added = [*head.added[1 - ADDED :], command.name]
     head.swept = command.swept or head.swept
@@ -426,7 +440,7 @@ def _next(head: QueueHead, command: NextJobs, now_ms: int, answer: QueueAnswer) 
         returned = [mine.pop(number) for number in list(mine) if number in back]  # In the order of delivery.
         head.taken = [taken for taken in head.taken if taken.worker != command.worker or taken.number not in back]
         head.requeue(returned)
-    if command.worker in head.waiting:
+    if was_idle := command.worker in head.waiting:
         head.waiting.remove(command.worker)
     for number in command.take:
         taken = mine.get(number) or _take(head, command, number, now_ms, answer)
@@ -440,6 +454,8 @@ def _next(head: QueueHead, command: NextJobs, now_ms: int, answer: QueueAnswer) 
         head.waiting.append(command.worker)
     elif head.ready and head.waiting and not answer.open:
         _wake(head, 1, answer)  # The worker that was woken for them may be dead (Q9).
+    elif was_idle and _is_due_soon(head, now_ms):
+        _wake(head, 1, answer)
     if command.take and 0 < head.sweep_ms(now_ms) <= now_ms:
         _start_sweep(head, now_ms, answer)
     answer.gone += _unnamed(head, chunks)
@@ -480,10 +496,15 @@ def _left(head: QueueHead, command: WorkersLeft, now_ms: int, answer: QueueAnswe
     head.requeue([taken for taken in head.taken if taken.worker in gone], crashed=command.died)
     head.taken = [taken for taken in head.taken if taken.worker not in gone]
     head.waiting = [worker for worker in head.waiting if worker not in gone]
-    _wake(head, head.ready, answer)
+    _wake(head, head.ready or int(_is_due_soon(head, now_ms)), answer)
 
 
 # --- delayed jobs
+
+
+def _is_due_soon(head: QueueHead, now_ms: int) -> bool:
+    """Returns whether a worker that stops waiting must wake another, since it may be the only one with a timer."""
+    return 0 < head.due_ms <= now_ms + DUE_SOON_MS
 
 
 def _start_sweep(head: QueueHead, now_ms: int, answer: QueueAnswer) -> None:

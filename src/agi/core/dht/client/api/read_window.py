@@ -1,0 +1,50 @@
+"""Flow control for reads of a queue's chunks, whose sizes are not known in advance."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+T = TypeVar("T")
+
+FIRST, WIDEST = 2, 32
+SLOW_S = 1.0
+"""A read that takes longer shows that the link is saturated."""
+
+
+class ReadWindow:
+    """Limits concurrent reads, with additive increase and multiplicative decrease. Without a limit, large reads on a
+    slow link would all time out behind each other's replies."""
+
+    def __init__(self) -> None:
+        self._width = FIRST
+        self._running = 0
+        self._waiting: deque[asyncio.Future[None]] = deque()
+
+    async def run(self, read: Callable[[], Awaitable[T]]) -> T:
+        """Calls `read` when it is its turn."""
+        loop = asyncio.get_running_loop()
+        self._waiting.append(turn := loop.create_future())
+        self._admit()
+        try:
+            await turn
+            began = loop.time()
+            try:
+                return await read()
+            finally:
+                if loop.time() - began > SLOW_S:
+                    self._width = max(1, self._width // 2)
+                elif self._waiting:  # Only a full window shows that a wider one may work.
+                    self._width = min(WIDEST, self._width + 1)
+        finally:
+            if not turn.cancel() and not turn.cancelled():
+                self._running -= 1
+                self._admit()
+
+    def _admit(self) -> None:
+        while self._waiting and self._running < self._width:
+            if not (turn := self._waiting.popleft()).done():
+                self._running += 1
+                turn.set_result(None)

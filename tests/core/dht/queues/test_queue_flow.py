@@ -1,0 +1,146 @@
+"""Job queues with many additions in flight, slow links and stuck threads."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from typing import Any
+from unittest import mock
+
+import pytest
+from cluster import Cluster, ThreadedCluster
+from queue_crashes import cut_off, in_virtual_time
+from queue_scenarios import run_all
+
+from agi.core.dht.errors import InvalidRequest, Overloaded, Unavailable
+from agi.core.dht.node.queue_store import NodeQueueStore
+from agi.core.dht.protocol.registers import slot_table
+from agi.core.dht.protocol.registers.queues import ADDED, AddJobs, JobsDue, NextJobs, WorkersLeft, changed, head_of
+from agi.core.dht.protocol.registers.slot_table import Slot
+from agi.core.dht.queues import slots
+from agi.core.dht.queues.operations import QueueSteps
+
+
+def test_the_slot_table_is_bounded_in_size_and_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(slot_table, "REMEMBERED", 3)
+    value = None
+    for number, slot in enumerate([Slot(1, 1), Slot(2, 256), Slot(3, 1), Slot(1, 2), Slot(256, 1)]):
+        value, _ = changed(value, AddJobs(number.to_bytes(8), [b"job"], slot=slot), 10_000 * number)
+
+    def remembered(now_ms: int) -> list[int]:
+        table = head_of(changed(value, JobsDue(0), now_ms)[0]).slots
+        return [number for number in (1, 2, 3, 256) if slot_table.has_seen(table, Slot(number, 1))]
+
+    assert head_of(value).ready == 5
+    assert [remembered(ms) for ms in (80_000, 81_000, 101_000)] == [[1, 3, 256], [1, 256], []]
+    with pytest.raises(InvalidRequest, match="slot"):
+        changed(value, AddJobs(bytes(8), slot=Slot(-1, 1)), 0)
+
+
+@in_virtual_time()
+async def test_a_node_that_retries_an_addition_on_a_busy_queue_adds_it_once(cluster: Cluster) -> None:
+    queue, store = (await cluster.client()).queue("jobs"), NodeQueueStore(cluster.node(0), 5)
+    operate = store._operate
+
+    async def twice(*arguments: Any) -> Any:
+        await operate(*arguments)
+        for _ in range(ADDED):
+            await queue.add(b"other")
+        return await operate(*arguments)
+
+    with mock.patch.object(store, "_operate", twice):
+        await QueueSteps(store, queue._keys, 5).add([b"job"], 0)
+    assert (await queue.status()).waiting == ADDED + 1
+
+
+@in_virtual_time()
+async def test_additions_wait_for_a_slot_in_order_and_within_their_timeout(cluster: Cluster) -> None:
+    queue, bodies = (await cluster.client(host="p")).queue("jobs"), [b"%d" % number for number in range(20)]
+    with mock.patch.object(slots, "SLOTS_MAX", 2):
+        await asyncio.gather(*map(queue.add, bodies))
+        assert len((await queue._adding.head()).slots) == 2 * 20
+        assert await run_all(queue) == bodies
+        cut_off(cluster, "p")
+        stuck = asyncio.gather(queue.add(b"1"), queue.add(b"2"), return_exceptions=True)
+        await asyncio.sleep(0.01)
+        with pytest.raises(Overloaded, match="at most 2 additions"):
+            await queue.add(b"3", timeout=1)
+        await stuck
+
+
+async def test_a_forked_process_does_not_use_its_parents_slots() -> None:
+    pool, send = slots.SlotPool(iter([b"parent..", b"child..."]).__next__), mock.AsyncMock()
+    for pid in (1, 1, 2):
+        with mock.patch.object(slots.os, "getpid", return_value=pid):
+            await pool.send("head", AddJobs(bytes(8)), 1, send)
+    used = [(call.args[0].slot.id.to_bytes(8), call.args[0].slot.sequence) for call in send.call_args_list]
+    assert used == [(b"parent..", 1), (b"parent..", 2), (b"child...", 1)]
+
+
+@pytest.mark.parametrize(("jobs", "transfer_s", "most_s"), [(32, 0.4, 15), (2, 7, 90)])
+def test_a_worker_loads_large_jobs_over_a_slow_link(jobs: int, transfer_s: float, most_s: float) -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        client, loop, busy_until = await cluster.client(), asyncio.get_running_loop(), 0.0
+        queue, get_many = client.queue("jobs"), client.get_many
+        for _ in range(jobs):
+            await queue.add(bytes(1000))
+
+        async def throttled(keys: list[str], *, timeout: float, **options: Any) -> Any:
+            nonlocal busy_until
+            if ":piece:" in keys[0]:  # A reply occupies the link even if it comes too late.
+                busy_until = max(busy_until, loop.time()) + transfer_s
+                await asyncio.sleep(min(wait_s := busy_until - loop.time(), timeout))
+                if wait_s > timeout:
+                    raise Unavailable("the read timed out")
+            return await get_many(keys, timeout=timeout, **options)
+
+        with mock.patch.object(client, "get_many", throttled):
+            async with asyncio.timeout(most_s):
+                assert await queue.work(lambda _: asyncio.sleep(0), concurrency=jobs, idle=0) == jobs
+
+    run()
+
+
+@pytest.mark.parametrize("leaves", [WorkersLeft(["a"], died=False), NextJobs("a")], ids=["exits", "stops waiting"])
+@pytest.mark.parametrize(("due_ms", "woken"), [(1000, ["b"]), (3_600_000, [])])
+def test_a_worker_that_leaves_passes_on_its_timer(leaves: Any, due_ms: int, woken: list[str]) -> None:
+    value, _ = changed(None, JobsDue(due_ms), 0)
+    for worker in "ab":
+        value, _ = changed(value, NextJobs(worker, [1], waits=True), 0)
+    assert changed(value, leaves, 0)[1].wake == woken
+
+
+@in_virtual_time()
+async def test_status_counts_the_attempts_before_a_delay(cluster: Cluster) -> None:
+    queue = (await cluster.client()).queue("jobs")
+    await queue.add(b"job")
+    for tries, delay in enumerate((0.1, 0, 0.1)):
+        job = await queue.take()
+        assert [each.tries for each in (await queue.status()).running] == [tries]
+        await job.fail(delay=delay)
+
+
+def test_a_thread_whose_job_was_lost_is_replaced() -> None:
+    cluster, release, started = ThreadedCluster(1), threading.Event(), list[bytes]()
+    try:
+        with cluster.client() as client:
+            queue = client.queue("jobs")
+            queue.add_many([b"stuck", b"next"])
+
+            async def lose_the_lease() -> None:
+                queue._inner._consumer.worker._lose()
+
+            def function(body: bytes) -> None:
+                if body == b"stuck":
+                    queue._call(lose_the_lease())
+                    release.wait(10)
+                else:
+                    queue.stop()
+                started.append(body)
+
+            queue.work(function)
+            assert started == [b"next"]
+    finally:
+        release.set()
+        cluster.stop()
