@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from collections.abc import AsyncIterator, Iterator, Sequence
+import itertools
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -286,6 +288,71 @@ async def test_slow_reader_costs_bounded_memory_and_gets_the_newest_states(clust
             newest[event.key] = event.value
 
 
+@asynccontextmanager
+async def _writing(client: DHTClient, keys: Callable[[int], Iterable[str]], lifetime: int = 0) -> AsyncIterator[None]:
+    """Writes each round's number to its keys, twice a second, and deletes the keys `lifetime` rounds later."""
+
+    async def write() -> None:
+        for round_ in itertools.count():
+            await client.put_many(dict.fromkeys(keys(round_), b"%d" % round_))
+            if 0 < lifetime <= round_:
+                await client.delete_many(list(keys(round_ - lifetime)))
+            await asyncio.sleep(0.5)
+
+    writer = asyncio.create_task(write())
+    try:
+        await asyncio.sleep(1)
+        yield
+    finally:
+        await cancel_all([writer])
+
+
+@pytest.mark.parametrize("keys_max", [1000, 20])
+async def test_a_copy_opens_and_catches_up_although_writes_outpace_its_link(keys_max: int) -> None:
+    async with Cluster(1) as cluster:
+        client, writer = await cluster.client(host="watcher"), await cluster.client()
+        cluster.living()[0].feeds.pace = FeedPace(keys_max=keys_max, batch_keys=10, window=1)
+        client._core.live().watch_manager.intervals = WatchIntervals(took_s=0.0)
+        cluster.rule(lambda src, dst, message: (0.2,) if isinstance(message, Changes) else None)
+        keys = [f"k{number:03}" for number in range(100)]
+        async with _writing(writer, lambda _: keys), asyncio.timeout(40), client.copy("k") as copy:
+            assert len(copy) == len(keys)
+            written = await writer.get_many(keys)
+            await copy.catch_up(20)
+            assert all(int(copy[key]) >= int(written[key]) for key in keys)
+
+
+async def test_a_reader_that_stays_behind_gets_a_complete_snapshot() -> None:
+    async with Cluster(1) as cluster:
+        client, writer = await cluster.client(), await cluster.client()
+        cluster.living()[0].feeds.pace = FeedPace(keys_max=20, batch_keys=5, window=128)
+        client._core.live().watch_manager.intervals = WatchIntervals(ready_max=10)
+        keys, seen = {f"k{number:03}" for number in range(60)}, set()
+        await writer.put_many({f"{key}:still": b"" for key in keys})
+        async with _writing(writer, lambda _: sorted(keys)), asyncio.timeout(60), client.watch(prefix="k") as watch:
+            while not (event := await watch.next()).complete:
+                seen.add(event.key)
+                await asyncio.sleep(0.05)
+        assert len(seen) == 2 * len(keys)
+
+
+async def test_a_reader_that_stays_behind_forgets_deleted_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(following, "GONE_MAX", 20)
+    async with Cluster(1) as cluster:
+        client, writer = await cluster.client(), await cluster.client()
+        cluster.living()[0].feeds.pace = FeedPace(keys_max=20, batch_keys=5, window=128)
+        manager = client._core.live().watch_manager
+        manager.intervals = WatchIntervals(ready_max=10, took_s=0.0)
+        async with client.watch(prefix="k") as watch:
+            await _beginning(watch)
+            (subscription,) = manager._ranges.values()
+            async with _writing(writer, lambda round_: [f"k{round_:04}:{each}" for each in range(40)], lifetime=2):
+                for _ in range(200):
+                    await watch.next(10)
+                    await asyncio.sleep(0.1)
+                assert subscription.reconciler.gone < 100
+
+
 async def test_changes_are_delivered_after_all_nodes_lost_the_feed(cluster: Cluster) -> None:
     """One key has changed, another was deleted, and its tombstone is gone too."""
     client, writer = await cluster.client(host="watcher"), await cluster.client()
@@ -433,6 +500,19 @@ async def test_watch_that_cannot_start_fails_in_time(cluster: Cluster) -> None:
     await cluster.down(1)
     with pytest.raises(Unavailable, match="too few nodes responded"):
         await client.watch("k").next(30)
+
+
+async def test_watch_whose_first_reads_keep_failing_fails_in_time(cluster: Cluster) -> None:
+    client = await cluster.client(host="watcher", timeout=3)
+    await client.put("large", b"x" * 10_000, consistency="ALL")
+    async with client.copy("large") as running:
+        cut = cluster.rule(lambda src, dst, message: LOST if isinstance(message, ReplicaRead) else None)
+        await client.put("large", b"y" * 10_000)
+        with pytest.raises(Unavailable, match="could not read its initial state"):
+            await client.watch("large").next(30)
+        cut()
+        await running.catch_up(30)
+        assert running["large"] == b"y" * 10_000
 
 
 async def test_failed_read_of_a_changed_value_is_retried(cluster: Cluster) -> None:

@@ -111,6 +111,45 @@ class LivePage(Protocol):
     async def scan(self, done: Callable[[Page, WireError | None], None]) -> None: ...
 
 
+class Backlog:
+    """What a feed must send before it answers a probe: everything that was outstanding when it took the probe up. Later
+    changes and overflows add nothing, so the probe is answered even if the client never catches up with the writers.
+
+    Attributes:
+        keys, spans: the keys and key ranges that remain. The keys are sent before any others.
+        unacked: the part of the backlog in each unacknowledged batch, which returns to it if the batch is lost.
+        last: the number of the last batch that the client needs.
+        epoch: the node's topology epoch at the start.
+    """
+
+    __slots__ = ("epoch", "keys", "last", "spans", "unacked")
+
+    def __init__(self, feed: ClientFeed, unsettled: Iterable[bytes], epoch: int) -> None:
+        self.keys, self.spans = feed.dirty.copy(), feed.ahead.copy()
+        if feed.ahead:  # The scan may miss these.
+            self.keys.update(dict.fromkeys(filter(feed.will_pass, unsettled)))
+        self.unacked = {number: ([], [span]) if span else (keys, []) for number, (keys, span) in feed.unacked.items()}
+        self.last, self.epoch = feed.number, epoch
+
+    def note_sent(self, number: int, keys: list[bytes], span: KeyRange | None) -> None:
+        if span is None:
+            keys, spans = [key for key in keys if key in self.keys], []
+            for key in keys:
+                del self.keys[key]
+        else:
+            low, high = span
+            keys, spans = [], _non_empty((max(start, low), min(end, high)) for start, end in self.spans)
+            below = _non_empty((start, min(end, low)) for start, end in self.spans)
+            self.spans = below + _non_empty((max(start, high), end) for start, end in self.spans)
+        if keys or spans:
+            self.unacked[number], self.last = (keys, spans), number
+
+    def note_lost(self, number: int) -> None:
+        keys, spans = self.unacked.pop(number, ([], []))
+        self.keys.update(dict.fromkeys(keys))
+        self.spans += spans
+
+
 class ClientFeed:
     """A node's state for one watch of one client: the changes that it still has to send, and those awaiting
     acknowledgement.
@@ -126,13 +165,15 @@ class ClientFeed:
         reading: a page of that scan is being read, so the scan's position is unknown.
         lost: `dirty` overflowed during that read, so the scan restarts after the page.
         full: the client cannot accept more changes for now.
-        probes: the client's requests to be told once all earlier changes are sent. Each maps to the number of keys in
-            `dirty` that must be sent first, or to None if the scan must finish first.
+        probe: the number of the client's last request to be told once all earlier changes are sent.
+        asked: the client is waiting for the answer.
+        backlog: what must be sent first, or None until the probe is taken up. It outlives the answer, because the
+            client asks again if it had to drop a batch.
     """
 
     __slots__ = (
-        "ahead", "dirty", "full", "key", "left_at", "link", "listing", "living", "lost", "name", "number", "probes",
-        "range", "reading", "sent_at", "session", "turn", "unacked", "unacked_keys", "waits",
+        "ahead", "asked", "backlog", "dirty", "full", "key", "left_at", "link", "listing", "living", "lost", "name",
+        "number", "probe", "range", "reading", "sent_at", "session", "turn", "unacked", "unacked_keys", "waits",
     )  # fmt: skip
 
     def __init__(self, key: tuple[Any, int], name: int, span: Range) -> None:
@@ -144,10 +185,10 @@ class ClientFeed:
         self.left_at = self.sent_at = 0.0
         self.dirty: dict[bytes, None] = {}
         self.unacked: dict[int, tuple[list[bytes], KeyRange | None]] = {}
-        self.number = self.listing = self.unacked_keys = 0
+        self.number = self.listing = self.probe = self.unacked_keys = 0
         self.ahead: list[KeyRange] = []
-        self.full = self.living = self.reading = self.lost = self.turn = self.waits = False
-        self.probes: dict[int, int | None] = {}
+        self.full = self.living = self.reading = self.lost = self.turn = self.waits = self.asked = False
+        self.backlog: Backlog | None = None
 
     def will_pass(self, key: bytes) -> bool:
         return any(start <= key < end for start, end in self.ahead)
@@ -159,18 +200,17 @@ class ClientFeed:
         at = self.ahead[0][0] if self.ahead else start
         self.dirty.clear()
         self.ahead = [(at, end), (start, at)] if at > start else [(start, end)]
-        self.probes = dict.fromkeys(self.probes)
 
     def requeue_unacked(self) -> None:
         """Queues the changes that the watching client has not acknowledged, so that they are sent again."""
         unacked, self.unacked, self.unacked_keys = self.unacked, {}, 0
-        for keys, span in unacked.values():
+        for number, (keys, span) in unacked.items():
             if span is not None:
                 self.ahead.append(span)
             else:
                 self.dirty.update(dict.fromkeys(keys))
-        if unacked:
-            self.probes = dict.fromkeys(self.probes)
+            if self.backlog is not None:
+                self.backlog.note_lost(number)
 
 
 class Feeds:
@@ -269,7 +309,8 @@ class Feeds:
         """Discards all that a feed has to send, and tells its client that it has lost its state."""
         self._behind.discard(feed)
         feed.name = self._rng.getrandbits(48)
-        feed.dirty, feed.unacked, feed.unacked_keys, feed.probes = {}, {}, 0, {}
+        feed.dirty, feed.unacked, feed.unacked_keys = {}, {}, 0
+        feed.asked, feed.backlog = False, None
         self._tell(feed, Followed(feed.key[1], feed.name))
         self._send_changes(feed, self._depart(feed, []), [], [])  # Tells the client where the batch numbers continue.
 
@@ -293,17 +334,19 @@ class Feeds:
         for feed in awake:
             if feed.link is None or feed.reading or feed.full or feed.unacked_keys >= self.pace.window:
                 continue
+            if feed.asked and feed.backlog is None:
+                feed.backlog = Backlog(feed, self._replica.unsettled(), self._epoch())
+            waiting = (feed.backlog and feed.backlog.keys) or feed.dirty
             feed.turn = not feed.turn
-            if feed.ahead and (feed.turn or not feed.dirty):
+            if feed.ahead and (feed.turn or not waiting):
                 feed.reading = True
                 self._own(self._read_page(feed), "feed")
-            elif feed.dirty:
-                keys = list(islice(feed.dirty, self.pace.batch_keys))
+            elif waiting:
+                keys = list(islice(waiting, self.pace.batch_keys))
                 for key in keys:
-                    del feed.dirty[key]
+                    feed.dirty.pop(key, None)
                 if len(feed.dirty) <= self.pace.keys_max:
                     self._behind.discard(feed)
-                feed.probes = {probe: left and max(0, left - len(keys)) for probe, left in feed.probes.items()}
                 batches.setdefault(tuple(keys), []).append((feed, self._depart(feed, keys)))
             self._answer(feed)
         for batch, feeds in batches.items():
@@ -318,6 +361,8 @@ class Feeds:
             feed.sent_at = self._clock.monotonic()
         feed.unacked[feed.number] = keys, span
         feed.unacked_keys += max(len(keys), BATCH_LEAST)
+        if feed.backlog is not None:
+            feed.backlog.note_sent(feed.number, keys, span)
         self._owing[feed] = None
         return feed.number
 
@@ -336,7 +381,8 @@ class Feeds:
                 if feed.unacked.pop(number, None) is not None:
                     feed.unacked_keys -= max(len(keys), BATCH_LEAST)
                     feed.dirty.update(dict.fromkeys(keys))
-                    feed.probes = dict.fromkeys(feed.probes)
+                    if feed.backlog is not None:
+                        feed.backlog.note_lost(number)
                     self._bound(feed)
                 asyncio.get_running_loop().call_later(RETRY_S, self._wake, feed)
             return
@@ -356,7 +402,7 @@ class Feeds:
         self._metrics.watch_records += len(keys)
         first = next(iter(feed.unacked), number)
         self._tell(feed, Changes(feed.key[1], feed.name, number, keys, records, span, self._epoch(), first))
-        if feed.dirty or feed.ahead or feed.probes:
+        if feed.dirty or feed.ahead or feed.asked:
             self._wake(feed)
 
     async def _read_page(self, feed: ClientFeed) -> None:
@@ -389,19 +435,16 @@ class Feeds:
             feed.rescan()
         elif feed.ahead:
             feed.dirty = {key: None for key in feed.dirty if not feed.will_pass(key)}
-        feed.probes = dict.fromkeys(feed.probes)
         if error is None:
             number = self._depart(feed, keys, (start, reached))
             self._send_changes(feed, number, keys, [_wire_record(record) for _, record in page.items], (start, reached))
 
     def _answer(self, feed: ClientFeed) -> None:
-        """Answers each of the client's progress requests (probes) for which all earlier changes have now been sent."""
-        for probe, left in list(feed.probes.items()):
-            if left is None and not feed.ahead and not feed.reading:
-                feed.probes[probe] = left = len(feed.dirty)
-            if left == 0:
-                del feed.probes[probe]
-                self._tell(feed, Followed(feed.key[1], feed.name, probe, feed.number, None, self._epoch()))
+        """Answers the client's progress request (probe) if all earlier changes have now been sent."""
+        backlog = feed.backlog
+        if feed.asked and backlog is not None and not backlog.keys and not backlog.spans:
+            feed.asked = False
+            self._tell(feed, Followed(feed.key[1], feed.name, feed.probe, backlog.last, None, backlog.epoch))
 
     def _tell(self, feed: ClientFeed, message: Message) -> None:
         if feed.link is not None and feed.session is not None:
@@ -426,7 +469,7 @@ class Feeds:
             feed.requeue_unacked()
         feed.full = False
         if request.lists and request.probe != feed.listing:  # The request may be a duplicate.
-            feed.listing, feed.living = request.probe, request.living
+            feed.listing, feed.living, feed.backlog = request.probe, request.living, None
             if feed.reading:  # The page being read belongs to an earlier scan.
                 feed.lost = True
                 feed.dirty.clear()
@@ -435,8 +478,11 @@ class Feeds:
                 feed.rescan()
         self._bound(feed)
         if request.probe:
-            feed.probes[request.probe] = None
-        link.send(Followed(request.id, feed.name))
+            if request.probe != feed.probe:  # A client has one probe at a time, and repeats it until it is answered.
+                feed.probe, feed.backlog = request.probe, None
+            feed.asked = True
+        # A page that is being read has no number yet.
+        link.send(Followed(request.id, feed.name, batch=feed.number + feed.reading, asked_at=request.asked_at))
         self._wake(feed)
 
     def _begin(self, session: PeerSession, number: int, span: KeyRange) -> ClientFeed:
@@ -464,11 +510,13 @@ class Feeds:
         for number in confirmed:
             keys, _ = feed.unacked.pop(number)
             feed.unacked_keys -= max(len(keys), BATCH_LEAST)
+            if feed.backlog is not None:
+                feed.backlog.unacked.pop(number, None)
         if feed.full and not request.full:
             feed.requeue_unacked()
             self._bound(feed)
         feed.full = request.full
-        if feed.dirty or feed.ahead or feed.probes:
+        if feed.dirty or feed.ahead or feed.asked:
             self._wake(feed)
 
     def unfollow(self, session: PeerSession, link: Link, request: Unfollow) -> None:
@@ -525,6 +573,10 @@ class Feeds:
             self._ranges.remove(around)
         if not self._feeds:
             self._replica.feeds = None
+
+
+def _non_empty(spans: Iterable[KeyRange]) -> list[KeyRange]:
+    return [(start, end) for start, end in spans if start < end]
 
 
 def _wire_record(record: bytes | None) -> bytes | None:

@@ -34,6 +34,7 @@ from agi.core.dht.protocol.wire.messages import (
     Message,
     Took,
     Unfollow,
+    WireError,
 )
 from agi.core.dht.ring.transition import majority
 from agi.core.dht.runtime.clock import Clock
@@ -155,20 +156,24 @@ class Feed:
         listing: the node has been asked to resend all watched keys.
         probe, probe_at: the id of the outstanding probe, and when it was first sent.
         answer: the number of the batch that must be processed before the probe counts as answered.
+        fresh_since: every batch that is still to be processed was read after this time. Unlike `proven`, it advances
+            however far the watch is behind.
+        barrier: a batch number, and the value of `fresh_since` once that batch is processed.
         taken: the number of the last processed batch of changes.
         early: batches that arrived out of order.
         refused: the error with which the node refused the watch.
     """
 
     __slots__ = (
-        "answer", "asked_at", "due_at", "early", "epoch", "link", "listing", "name", "probe", "probe_at", "proven",
-        "proven_epoch", "refused", "renewed_at", "synced", "taken", "unconfirmed", "whole_since",
+        "answer", "asked_at", "barrier", "due_at", "early", "epoch", "fresh_since", "link", "listing", "name", "probe",
+        "probe_at", "proven", "proven_epoch", "refused", "renewed_at", "synced", "taken", "unconfirmed", "whole_since",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.link: Link | None = None
         self.refused: DHTError | None = None
-        self.asked_at = self.probe_at = self.proven = self.renewed_at = -inf
+        self.asked_at = self.probe_at = self.proven = self.renewed_at = self.fresh_since = -inf
+        self.barrier: tuple[int, float] | None = None
         self.whole_since = inf
         self.synced = self.listing = False
         self.answer: int | None = None
@@ -182,7 +187,7 @@ class Feed:
         self.name, self.renewed_at = name, now
         self.synced = self.listing = False
         self.probe = self.taken = 0
-        self.answer = None
+        self.answer = self.barrier = None
         self.early.clear()
 
 
@@ -199,6 +204,7 @@ class Subscription:
         reading: the keys with a quorum read in flight.
         overdue: the keys whose read has timed out but may still be answered, each with the start of the oldest such
             read.
+        failing: until the watch has begun, the keys whose reads keep failing, each with the time of the first failure.
         read_timeout_s: the timeout of the next read.
     """
 
@@ -212,12 +218,14 @@ class Subscription:
         self.delivered_until = self.wanted = self.next_at = -inf
         self.reading: set[bytes] = set()
         self.overdue: dict[bytes, float] = {}
+        self.failing: dict[bytes, float] = {}
         self.timeout_s, self.read_timeout_s = timeout_s, READ_TIMEOUT_S
         self._owner = owner
         self._progress_at = owner.clock.monotonic()
         self._until: float | None = None
         """The next value of `delivered_until`, while the reconciler still awaits keys."""
         self._stopped = False
+        self._unreadable: Unavailable | None = None
 
     @property
     def full(self) -> bool:
@@ -230,6 +238,7 @@ class Subscription:
         return bool(self.listeners) and all(listener.full for listener in self.listeners)
 
     def _deliver(self, key: bytes, version: int, value: bytes | None) -> None:
+        self.failing.pop(key, None)
         for listener in list(self.listeners):
             listener.on_change(key, version, value)
 
@@ -323,7 +332,7 @@ class Subscription:
         feed.asked_at = now
         if not feed.probe:
             feed.probe, feed.probe_at = self._owner.number(), now
-        self._owner.send(name, Follow(self.id, self.start, self.end, feed.listing, feed.probe, not self.begun))
+        self._owner.send(name, Follow(self.id, self.start, self.end, feed.listing, feed.probe, not self.begun, now))
 
     def _catch_up(self, name: str, feed: Feed, now: float) -> None:
         """Recovers the changes that a watch may have missed before a node started, or restarted, sending them (W9).
@@ -381,6 +390,7 @@ class Subscription:
             return
         self.delivered_until = self._until
         self._until = None
+        self.failing.clear()
         begins, self.begun = not self.begun, True
         for listener in list(self.listeners):
             if begins:
@@ -389,6 +399,10 @@ class Subscription:
 
     def _check_progress(self, spare: int, now: float) -> None:
         """Raises Unavailable if the initial snapshot has made no progress within the timeout."""
+        if self._unreadable is not None:
+            raise self._unreadable
+        if self._all_listeners_full():
+            self.failing.clear()  # No reads are retried meanwhile.
         missing = [name for name, feed in self.feeds.items() if not self._counts(feed)]
         if self._stopped or len(missing) <= spare:
             self._progress_at = now
@@ -414,11 +428,18 @@ class Subscription:
         if feed.link is not link:
             feed.answer = None  # A reply may have been lost on the previous link. The node will resend it.
         feed.link = link
+        if message.asked_at is not None and feed.barrier is None:
+            feed.barrier = message.batch, message.asked_at
+            self._check_barrier(feed)
         if message.probe and message.probe == feed.probe:
             feed.answer, feed.epoch = message.batch, message.epoch
             self._check_answer(feed)
         elif not feed.synced and not feed.probe:
             self._catch_up(node.node_id, feed, now)
+
+    def _check_barrier(self, feed: Feed) -> None:
+        if feed.barrier is not None and feed.taken >= feed.barrier[0]:
+            feed.fresh_since, feed.barrier = max(feed.fresh_since, feed.barrier[1]), None
 
     def _check_answer(self, feed: Feed) -> None:
         if feed.answer is None or feed.taken < feed.answer:
@@ -447,6 +468,7 @@ class Subscription:
         while (batch := feed.early.pop(feed.taken + 1, None)) is not None:  # In order (W10).
             feed.taken += 1
             self._take_batch(node.node_id, batch, now)
+        self._check_barrier(feed)
         self._check_answer(feed)
         if feed.early:
             feed.early = {number: batch for number, batch in feed.early.items() if number > feed.taken}
@@ -484,9 +506,16 @@ class Subscription:
             undecided = (key for key in self.overdue if key in reconciler.due or key in reconciler.overruled)
             self.overdue = {key: self.overdue[key] for key in undecided}
         if reconciler.gone:
-            proven = sorted(feed.proven for feed in self.feeds.values())
+            fresh = sorted(max(feed.proven, feed.fresh_since) for feed in self.feeds.values())
             # A minority of replicas cannot cause an older state to be delivered.
-            reconciler.forget(proven[min(owner.spare(len(proven)), len(proven) - 1)], self.reading, self.overdue)
+            reconciler.forget(fresh[min(owner.spare(len(fresh)), len(fresh) - 1)], self.reading, self.overdue)
+
+    def read_failed(self, keys: list[bytes], error: WireError, now: float) -> None:
+        """Ends a watch that is still starting if the reads of a key that it needs have failed for the whole timeout."""
+        for key in () if self.begun else keys:
+            if key in self.reconciler.due and now > self.failing.setdefault(key, now) + self.timeout_s:
+                self._unreadable = Unavailable(f"the watch could not read its initial state: {from_wire(*error)}")
+                return
 
     def read_took(self, took_s: float) -> None:
         """Adapts the timeout of reads to the duration of one that has ended or timed out."""
@@ -736,6 +765,8 @@ class WatchManager:
         if reply.error is not None or len(reply.records) != len(keys):
             for key in () if is_late else keys:
                 reconciler.failed(key, now)
+            if reply.error is not None:
+                subscription.read_failed(keys, reply.error, now)
             return True
         failed = dict(reply.errors or ())
         for place, (key, record) in enumerate(zip(keys, reply.records, strict=True)):
@@ -743,9 +774,11 @@ class WatchManager:
                 continue  # Another read has settled the key, and a deletion may since have been forgotten.
             if place not in failed:
                 overdue.pop(key, None)
+                subscription.failing.pop(key, None)
                 reconciler.settled(key, record, began)
             elif failed[place][0] != Truncated.code:  # The others stay due.
                 reconciler.failed(key, now)
+                subscription.read_failed([key], failed[place], now)
         self.wake(subscription)
         subscription.continue_catch_up(now)
         if len(keys) + len(reconciler.due) > READ_KEYS and subscription.id in self._ranges:

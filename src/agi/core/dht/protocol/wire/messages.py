@@ -395,6 +395,8 @@ class Follow(Request):
     changes."""
     living: bool = False
     """Whether that list may omit deleted and expired records (W8)."""
+    asked_at: float | None = None
+    """The time by the client's clock, which the node returns at once."""
 
 
 class Followed(Message):
@@ -410,6 +412,8 @@ class Followed(Message):
     error: WireError | None = None
     epoch: int = 0
     """The sequence number of the node's topology. Set only when the client checks that its watch is up to date."""
+    asked_at: float | None = None
+    """The request's `asked_at`, in the immediate reply. All batches after `batch` are read later than that."""
 
 
 BATCH_LEAST = 32
