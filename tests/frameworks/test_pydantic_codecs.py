@@ -51,3 +51,39 @@ def test_a_model_that_rejects_its_own_dump_is_not_stored(kind) -> None:
     for value in (Strict(at=datetime.datetime(2020, 1, 1)), Computed()):
         with pytest.raises(InvalidValue, match="cannot be read back"):
             kind(type(value)).encode(value)
+
+
+class OwnInit(BaseModel):
+    retry_count: int = Field(0, alias="retryCount")
+
+    def __init__(self, **data) -> None:
+        super().__init__(**data)
+
+
+class Extra(OwnInit, extra="allow"):
+    pass
+
+
+class OutAlias(BaseModel, serialize_by_alias=True):
+    retry_count: int = Field(0, serialization_alias="retryCount")
+
+
+class Outer(BaseModel):
+    inner: list[OutAlias]
+
+
+class Secret(BaseModel):
+    token: str = Field("", alias="Token", exclude=True)
+
+
+class ByName(OwnInit, populate_by_name=True):
+    pass
+
+
+def test_a_model_that_ignores_a_field_of_its_dump_is_not_stored(kind) -> None:
+    for value in (OwnInit(retryCount=5), Extra(retryCount=5), Outer(inner=[OutAlias(retry_count=5)])):
+        with pytest.raises(InvalidValue, match="ignores the field retry_count"):
+            kind(type(value)).encode(value)
+    for value, back in ((OwnInit(), OwnInit()), (ByName(retryCount=5),) * 2, (Secret(Token="t"), Secret())):
+        codec = kind(type(value))
+        assert codec.decode(codec.encode(value)).model_dump() == back.model_dump()

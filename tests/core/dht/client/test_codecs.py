@@ -8,7 +8,7 @@ import io
 import math
 import pickle
 import warnings
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any
@@ -153,6 +153,14 @@ def test_messagepack_accepts_everything_that_msgspec_encodes() -> None:
     for refused in (1 << 64, object()):
         with pytest.raises(InvalidValue, match="MessagePack"):
             codec.encode(refused)
+
+
+def test_colliding_dict_keys_in_a_field_are_refused() -> None:
+    for kind in (make_dataclass("Row", [("table", dict)]), msgspec.defstruct("Row", [("table", dict)])):
+        for codec in (Json(), Json(kind)):
+            with pytest.raises(InvalidValue, match="two dict keys collide"):
+                codec.encode(kind({1: "a", "1": "b"}))
+            assert codec.encode(kind({1: "a", "2": "b"})) == b'{"table":{"1":"a","2":"b"}}'
 
 
 @pytest.mark.filterwarnings("ignore:MessagePack gives")
