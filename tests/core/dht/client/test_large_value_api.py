@@ -17,13 +17,13 @@ from agi.core.dht import DHTClient, InvalidKey, InvalidTTL, InvalidValue, Storag
 from agi.core.dht.client.api import chunk_store, large_values, scan
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.api.chunk_store import ChunkStore
-from agi.core.dht.client.core import upload_window
 from agi.core.dht.errors import BatchError, OutcomeUnknown, StorageFull
 from agi.core.dht.parts.large import WORK_PREFIX
 from agi.core.dht.parts.reassembly import MANIFESTS
 from agi.core.dht.protocol.registers.consensus import IF_VERSION, PUT, State, outcome
 from agi.core.dht.protocol.registers.operations import apply
 from agi.core.dht.protocol.wire.messages import Message, Op, Put, ReplicaPut
+from agi.core.dht.runtime import transfer_window
 from agi.core.dht.types import VALUE_BYTES_MAX
 
 
@@ -310,7 +310,7 @@ def test_a_late_retry_is_refused_for_every_coordinator() -> None:
 
 @pytest.mark.parametrize("fails", [False, True])
 async def test_concurrent_uploads_share_a_window(fails: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(upload_window, "WINDOW_BYTES", 8000)
+    monkeypatch.setattr(transfer_window, "WINDOW_BYTES", 8000)
     store, sending, most = ChunkStore._store, list[int](), list[int]()
 
     async def counting(self: ChunkStore, items: dict[str, bytes], *rest: Any) -> Any:
@@ -334,6 +334,32 @@ async def test_concurrent_uploads_share_a_window(fails: bool, monkeypatch: pytes
         results = await asyncio.gather(*puts, return_exceptions=True)
         assert [type(each) for each in results] == [Unavailable if fails else type(None)] * 6
         assert max(most) == 8 and len(most) == (2 if fails else 12)
+
+
+@pytest.mark.parametrize("failing_s", [0, 1, 10])
+async def test_only_a_slow_failure_fails_the_transfers_behind_it(failing_s: int) -> None:
+    now = [0.0]
+    window = transfer_window.TransferWindow(lambda: now[0], 1)
+
+    async def transfer(seconds: float, error: Exception | None = None) -> None:
+        async with window.room(1, 10):
+            await asyncio.sleep(0)
+            now[0] += seconds
+            if error is not None:
+                raise error
+
+    calls = transfer(9), transfer(9), transfer(failing_s, Unavailable("its TTL has expired")), transfer(1), transfer(1)
+    results = await asyncio.gather(*calls, return_exceptions=True)
+    assert [each is None for each in results] == [True, True, False, failing_s < 10, failing_s < 10]
+
+
+async def test_delete_large_frees_all_chunks_of_a_long_key() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        client, key = await cluster.client(), "k" * 1000
+        await client.put_large(key, some(2000))
+        await client.put(key, b"small")
+        await client.put_large(key, some(2000))
+        assert await client.delete_large(key) and await keys(client) == []
 
 
 def refuse_puts(client: DHTClient, monkeypatch: pytest.MonkeyPatch) -> None:

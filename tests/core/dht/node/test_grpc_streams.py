@@ -15,9 +15,11 @@ from served import EXHAUSTED, FAILED, INVALID, PATIENT_S, UNAVAILABLE, Served, f
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api import chunk_store, large_values
+from agi.core.dht.coordinator.coordinator import read_records
 from agi.core.dht.errors import FenceRejected, StorageCorrupt
 from agi.core.dht.node.grpc import streams
 from agi.core.dht.node.grpc.receipts import Claim
+from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.parts import large
 from agi.core.dht.proto import dht_pb2 as pb
 
@@ -121,6 +123,34 @@ async def test_an_unfinished_upload_leaves_nothing() -> None:
             call = served.stub.PutStream()
             assert (await failure(call))[0] == UNAVAILABLE
         assert await client.get("k") == b"old"
+
+
+async def test_concurrent_calls_share_the_nodes_byte_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agi.core.dht.runtime.transfer_window.WINDOW_BYTES", 2 * streams.GROUP * CHUNK)
+    monkeypatch.setattr("agi.core.dht.node.grpc.parts.UNCHUNKED_BYTES_MAX", CHUNK)
+    value, in_flight, most = VALUE[: 10 * CHUNK], list[int](), list[int]()
+
+    def counting(call: Any, keys_of: Any) -> Any:
+        async def counted(first: Any, second: Any, *rest: Any) -> Any:
+            in_flight.append(count := str(keys_of(second)).count(large.CHUNK_PREFIX))
+            most.append(sum(in_flight))
+            try:
+                await asyncio.sleep(0.005)
+                return await call(first, second, *rest)
+            finally:
+                in_flight.remove(count)
+
+        return counted
+
+    monkeypatch.setattr(NodeQueueStore, "put", counting(NodeQueueStore.put, list))
+    monkeypatch.setattr("agi.core.dht.node.grpc.parts.read_records", counting(read_records, lambda get: get.keys))
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        await asyncio.gather(*(upload(served, value, key=key) for key in "abcdef"))
+        assert {data for _, data in await asyncio.gather(*(download(served, key) for key in "abcdef"))} == {value}
+        counted = cluster.node(0).client_calls.operations
+        assert (counted["put"].keys, counted["get"].keys) == (6, 6)
+        await asyncio.gather(*map(served.get, "abcdef"))
+        assert max(most) == 2 * streams.GROUP
 
 
 async def test_a_manifest_is_not_written_after_the_lease_on_its_chunks(monkeypatch: pytest.MonkeyPatch) -> None:

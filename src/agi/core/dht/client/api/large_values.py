@@ -48,6 +48,7 @@ from agi.core.dht.parts.large import (
     packed,
 )
 from agi.core.dht.parts.reassembly import MANIFESTS, reassemble
+from agi.core.dht.protocol.access import ADMIN, NODE, WRITER
 from agi.core.dht.protocol.formats import vectors
 from agi.core.dht.runtime.loop_affinity import Unsendable
 from agi.core.dht.runtime.tasks import in_thread
@@ -359,7 +360,7 @@ class ValueWriter(Unsendable):
                 raise
         finally:
             self._is_busy = False
-        if self._work and self._core.cleans_up:
+        if self._work and self._may_clean_up():
             try:
                 await self._store.clean_up(self._began_ms)
             except DHTError as error:
@@ -379,6 +380,12 @@ class ValueWriter(Unsendable):
             await self.abort()
         elif not (self._version or self._is_aborted):  # This raises if the block has hidden a call's error.
             await self.commit()
+
+    def _may_clean_up(self) -> bool:
+        """Only the built-in roles are known to be allowed to list work records, and the nodes log each denial."""
+        identity = self._core.session and self._core.session.connections.identity
+        is_allowed = not identity or identity.principal.kind == NODE or {ADMIN, WRITER} & set(identity.principal.roles)
+        return self._core.cleans_up and (bool(is_allowed) or not large.is_collectable(self.key))
 
     def _check_open(self) -> None:
         if self._closed:
@@ -630,7 +637,7 @@ class LargeValues:
     async def delete(self, key: str, *, timeout: float | None = None) -> bool:
         store = ChunkStore(self._client, timeout)
         _, old = await store.replace(key, None, "", self.terms(key, None, timeout))
-        if old is None or not old.startswith(large.MARK):
+        if old is None or not old.startswith(large.MARK) or not large.is_collectable(key):
             # An error must not say that nothing was deleted. The nodes collect orphans too.
             with contextlib.suppress(AccessDenied if old is None else DHTError):
                 await store.delete_orphans(key)

@@ -40,6 +40,7 @@ from agi.core.dht.protocol.registers.consensus import (
     TOUCH,
 )
 from agi.core.dht.protocol.wire.messages import KeyError_, Op, OpResult, UpdateReply, WireError
+from agi.core.dht.runtime.transfer_window import TransferWindow
 from agi.core.dht.transport.grpc_status import error_detail
 from agi.core.dht.types import (
     KEY_BYTES_MAX,
@@ -138,6 +139,7 @@ class ServiceCall:
         levels: the cluster's default consistency levels.
         batch: the validated keys, if this is a batch call.
         context: gRPC's context of the call.
+        downloads, uploads: the flow control of chunks, which all calls of the node share.
         write: sends one response of a streaming call.
         peer: returns the caller's address, as gRPC reports it.
         who: the authenticated caller, or None without TLS.
@@ -154,6 +156,7 @@ class ServiceCall:
         "budget_s",
         "claim",
         "context",
+        "downloads",
         "levels",
         "number",
         "peer",
@@ -162,6 +165,7 @@ class ServiceCall:
         "request",
         "timeout_ms",
         "trace",
+        "uploads",
         "who",
         "write",
         "writes",
@@ -177,6 +181,8 @@ class ServiceCall:
         self.levels = levels
         self.batch: CheckedKeys
         self.context: Context
+        self.downloads: TransferWindow
+        self.uploads: TransferWindow
         self.write: Callable[[Any], Awaitable[None]]
         self.peer: Callable[[], str]
         self.who: Principal | None = None

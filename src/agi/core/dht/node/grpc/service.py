@@ -95,6 +95,7 @@ from agi.core.dht.protocol.registers.consensus import LOOK, NAME_BYTES, PUT, REM
 from agi.core.dht.protocol.replication.dedup import RequestTable
 from agi.core.dht.protocol.wire import messages, search_messages
 from agi.core.dht.runtime.tasks import resolve
+from agi.core.dht.runtime.transfer_window import TransferWindow
 from agi.core.dht.security.admissions import Admission
 from agi.core.dht.transport.grpc import SERVICE_NAME, caller_of
 from agi.core.dht.transport.grpc_proxy import caller_address, connection_of
@@ -162,6 +163,8 @@ class Service:
         """Serves clients that tunnel the native protocol through the streaming gRPC call `Exchange`."""
         self._in_flight = 0
         self._lasting: Counter[str] = Counter()
+        share = node.config.bytes_max("dht.requests.pending_bytes_max_mb") // 8  # A read is charged for each replica.
+        self._downloads, self._uploads = (TransferWindow(node.clock.monotonic, share) for _ in range(2))
         self._numbers = 0
         self._waiting: dict[asyncio.Future[Any], type[DHTError]] = {}
         self._writes: dict[tuple[str, int], list[asyncio.Future[Any]]] = {}
@@ -319,6 +322,7 @@ class Service:
         self._numbers += 1
         call = ServiceCall(request, self._numbers, left_ms, trace_of(context), self._node.config.replication)
         call.context, call.write, call.peer = context, context.write, context.peer
+        call.downloads, call.uploads = self._downloads, self._uploads
         guard = self._node.guard
         if guard is not None:
             call.who = caller_of(context)
@@ -981,8 +985,8 @@ CALLS = {
     "AcquireLock": CallRow(locks.checked, Service._acquire_lock, "", WRITES, "put", _lock),
     "RenewLock": CallRow(locks.checked, Service._renew_lock, "update", WRITES, "put", _lock),
     "ReleaseLock": CallRow(locks.checked, Service._release_lock, "update", WRITES, "put", _lock),
-    "GetStream": CallRow(requests.get_stream, Service._get_stream, "", ALL, "get", _key),
-    "PutStream": CallRow(requests.update, Service._put_stream, "", WRITES, "put", _key, uploads=True),
+    "GetStream": CallRow(requests.get_stream, Service._get_stream, "get", ALL, "get", _key),
+    "PutStream": CallRow(requests.update, Service._put_stream, "put", WRITES, "put", _key, uploads=True),
     "Touch": CallRow(requests.update, Service._touch, "update", WRITES, "touch", _key),
     "Scan": CallRow(requests.scan, Service._scan, "scan", ALL, "scan", lambda asked: texts_of(rest_of(asked))),
     "Collection": CallRow(requests.collection, Service._collection, "", WRITES, "collection", _collection),

@@ -160,7 +160,8 @@ class Upload:
     def __init__(self, node: ClusterNode, call: ServiceCall, op: Op) -> None:
         self._node, self._call, self._op = node, call, op
         self._key: str = call.request.key
-        self._store = NodeQueueStore(node, min(STEP_S, call.timeout_ms / 1000))
+        self._step_s = min(STEP_S, call.timeout_ms / 1000)
+        self._store = NodeQueueStore(node, self._step_s)
         self._expires = node.clock.monotonic() + op.ttl_ms / 1000 if op.ttl_ms else None
         self._head = LargeHead(0, CHUNK_BYTES)
         """Describes the chunks that may have been stored. It has an id from the first of them on."""
@@ -234,8 +235,9 @@ class Upload:
             await self._store.put({self._work: self._key.encode()})
         self._head = LargeHead(head.size + len(data), CHUNK_BYTES, head.id)
         chunks = (bytes(data[at : at + CHUNK_BYTES]) for at in range(0, len(data), CHUNK_BYTES))
-        ttl_s = None if self._expires is None else min(TTL_MS_MAX / 1000, self._left_s() + OUTLIVE_S)
-        await self._store.put(dict(zip(self._head.chunk_names(self._key, head.size), chunks, strict=True)), ttl_s)
+        async with self._call.uploads.room(len(data), self._step_s):
+            ttl_s = None if self._expires is None else min(TTL_MS_MAX / 1000, self._left_s() + OUTLIVE_S)
+            await self._store.put(dict(zip(self._head.chunk_names(self._key, head.size), chunks, strict=True)), ttl_s)
 
     @property
     def _work(self) -> str:
