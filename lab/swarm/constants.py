@@ -16,7 +16,7 @@ SIZES: dict[str, tuple[float, ...]] = {
     "client.core.read_modify_write.REMEMBERED_BYTES": (200, 2000),
     "client.core.read_modify_write.REMEMBERED_VALUE_BYTES": BYTES,
     "client.core.read_modify_write.RESULTS_BYTES_MAX": BYTES,
-    "client.core.upload_window.WINDOW_BYTES": BYTES,
+    "runtime.transfer_window.WINDOW_BYTES": BYTES,
     "client.batching.batch.BATCH_KEYS_MAX": FEW,
     "client.batching.bulk.PARTS_MAX": (1, 2),
     "client.batching.direct_puts.BYTES_MAX": BYTES,

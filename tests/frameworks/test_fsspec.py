@@ -654,6 +654,9 @@ def test_roles_restrict_file_access(tmp_path):
         for call in (lambda: ada.pipe("f", b""), lambda: ada.pipe("f", LARGE), lambda: ada.rm("f")):
             with pytest.raises(PermissionError):
                 call()
+        ann.pipe("ann/large", LARGE[: 2 * MIB])
+        assert ann._store._dht._core.cleans_up, "it has not run into a denial"
+        ann.rm("ann/large")
         assert not ann.exists("ann")
         ann.makedirs("ann/sub"), ann.makedirs("ann", exist_ok=True), ann.pipe("ann/f", b"1")
         ann.get("ann/", str(tmp_path / "copy"), recursive=True)

@@ -215,13 +215,14 @@ async def test_chunks_outlive_their_value_whatever_touch_does(key: str) -> None:
         for ttls in ((50,), (1000,), (5000, 2000, 3000), (None,), (10,)):
             assert all(await asyncio.gather(*((client, other)[n % 2].touch(key, ttl) for n, ttl in enumerate(ttls))))
             value, *chunks = await expiries(client, key)
-            assert len(chunks) == 5 and min(chunks) >= value and await client.get(key) == SHORT
+            assert len(chunks) == (5 if large.is_collectable(key) else 6), "a long key has an owner record"
+            assert min(chunks) >= value and await client.get(key) == SHORT
             assert any(
                 value - core_of(client).nodes_ms() == pytest.approx((ttl or value) * 1000, abs=9000) for ttl in ttls
             )
             ids.add((await client.scan("large:", 1))[0].key)
             if not large.is_collectable(key) and ttls[0] in (1000, 5000):
-                assert max(chunks) < float("inf"), "no node would collect these chunks"
+                assert max(chunks) < float("inf"), "the nodes would be slow to collect these chunks"
         assert len(ids) == 2 or not large.is_collectable(key), "only the first extension copies the value"
 
 

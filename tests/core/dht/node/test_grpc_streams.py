@@ -153,6 +153,16 @@ async def test_concurrent_calls_share_the_nodes_byte_limit(monkeypatch: pytest.M
         assert max(most) == 2 * streams.GROUP
 
 
+async def test_a_long_key_gets_an_owner_record() -> None:
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        client, key = await cluster.client(), "k" * 1000
+        await upload(served, VALUE, key=key)
+        await left(client, 11 + 1)
+        assert (await client.scan(large.CHUNK_PREFIX))[-1].value == key.encode()
+        await upload(served, b"small", key=key)
+        await left(client, 0)
+
+
 async def test_a_manifest_is_not_written_after_the_lease_on_its_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     assert (streams.LEASE_MS, streams.OUTLIVE_S) == (chunk_store.LEASE_MS, chunk_store.OUTLIVE_S)
     monkeypatch.setattr(streams, "LEASE_MS", -60_000)

@@ -35,7 +35,7 @@ from agi.core.dht.errors import (
     Unavailable,
     VersionConflict,
 )
-from agi.core.dht.parts.large import WORK_PREFIX, chunks_under, head_of, is_collectable, new_id, work_under
+from agi.core.dht.parts.large import WORK_PREFIX, ChunkNames, chunks_under, head_of, is_collectable, new_id, work_under
 from agi.core.dht.protocol.formats.record import HEADER, hlc_of
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.registers.consensus import IF_ABSENT, IF_VERSION, PAST_DEADLINE, PUT, REMOVE
@@ -327,9 +327,9 @@ class ChunkStore:
 
 
 def chunks_of(key: str, stored: bytes | None) -> list[str]:
-    """Returns the keys of a stored value's chunks."""
+    """Returns the keys of a stored value's chunks, and last that of its owner record, if any."""
     head = head_of(stored)
-    return [] if head is None else head.chunk_names(key)
+    return [] if head is None else list(ChunkNames(key, head))
 
 
 def _is_transient(error: DHTError) -> bool:

@@ -158,7 +158,8 @@ class LargeValueCalls(CallGroup):
     async def delete_large(self: KeyValueClient, key: str, *, timeout: float | None = None) -> bool:
         """Deletes a value and its chunks, which `delete` leaves to the nodes. Returns whether the value existed.
 
-        Also deletes chunks that were orphaned by a plain `put` or `delete` of the key.
+        Also deletes chunks that a plain `put` or `delete` has orphaned, unless the value has chunks of its own and
+        the nodes will soon collect the others.
 
         Raises InvalidKey, Unavailable (nothing was deleted), OutcomeUnknown.
         """
@@ -427,6 +428,8 @@ class ValueWriter(Unsendable):
             self._renew_later()
         self._head = LargeHead(head.size + sum(map(len, chunks)), head.chunk_bytes, head.id)
         named = dict(zip(self._head.chunk_names(self.key, head.size), chunks, strict=True))
+        if not head.size:
+            named |= large.owner_records(self.key, head.id)
         expires_ms = await self._store.write_chunks(named, self._terms)
         self._lease.expires_ms = min(expires_ms, self._lease.expires_ms or expires_ms)
 
@@ -439,7 +442,7 @@ class ValueWriter(Unsendable):
             async with asyncio.timeout(CANCELLED_S if isinstance(error, asyncio.CancelledError) else None):
                 await self._stop_renewing()
                 if self._work:
-                    await self._store.discard(self._head.chunk_names(self.key), self._work)
+                    await self._store.discard(list(large.ChunkNames(self.key, self._head)), self._work)
 
     def _renew_later(self) -> None:
         """Keeps the work record fresh however slowly the value is written, unless the writer is garbage-collected."""

@@ -237,7 +237,8 @@ class Upload:
         chunks = (bytes(data[at : at + CHUNK_BYTES]) for at in range(0, len(data), CHUNK_BYTES))
         async with self._call.uploads.room(len(data), self._step_s):
             ttl_s = None if self._expires is None else min(TTL_MS_MAX / 1000, self._left_s() + OUTLIVE_S)
-            await self._store.put(dict(zip(self._head.chunk_names(self._key, head.size), chunks, strict=True)), ttl_s)
+            named = dict(zip(self._head.chunk_names(self._key, head.size), chunks, strict=True))
+            await self._store.put(named if head.size else named | large.owner_records(self._key, head.id), ttl_s)
 
     @property
     def _work(self) -> str:
