@@ -28,6 +28,7 @@ from agi.core.dht.errors import (
     ProtocolMismatch,
 )
 from agi.core.dht.local_mode.lock_files import starting
+from agi.core.dht.runtime.decoders import json_decoder
 from agi.core.dht.security.files import write_file
 from agi.core.dht.security.identity import identity_of
 from agi.core.dht.security.job_certificates import identity_for, make_shared_home, set_open_nodes
@@ -159,7 +160,7 @@ def _discovery_file(name: str) -> Path:
 
 def _read(file: Path) -> Notice | None:
     try:
-        return msgspec.json.decode(file.read_bytes(), type=Notice)
+        return json_decoder(Notice)(file.read_bytes())
     except (OSError, msgspec.MsgspecError):
         return None
 

@@ -27,6 +27,7 @@ from agi.core.dht.launch.hosts import LaunchPlan
 from agi.core.dht.launch.messages import LaunchCommand, MemberPlace, Members, NodeFailed, node_id
 from agi.core.dht.launch.stored import StoredCluster, cluster_name
 from agi.core.dht.local import wait_ready
+from agi.core.dht.runtime.decoders import json_decoder
 from agi.core.dht.runtime.signals import ignoring_warnings
 from agi.core.dht.runtime.tasks import first_of
 from agi.core.dht.security.authority import open_authority
@@ -145,7 +146,7 @@ class LaunchedNodes:
         async with self._listening() as messages:
             while left and (line := await messages.readline()):
                 with contextlib.suppress(msgspec.MsgspecError):  # The node writes to the same pipe.
-                    left.discard(msgspec.json.decode(line, type=NodeFailed).rank)
+                    left.discard(json_decoder(NodeFailed)(line).rank)
 
     def end(self) -> None:
         """Stops all nodes and waits for them to exit."""
@@ -202,7 +203,7 @@ class LaunchedNodes:
             if not line:
                 raise DHTError(f"no node is running {self._places.where}; the errors above say why")
             try:
-                message = msgspec.json.decode(line, type=MemberPlace | NodeFailed)
+                message = json_decoder(MemberPlace | NodeFailed)(line)
             except msgspec.MsgspecError:  # A node's startup message, or output from a site's prolog scripts.
                 if line.strip() and not line.startswith(b"{"):
                     sys.stderr.write(line.decode(errors="replace"))
