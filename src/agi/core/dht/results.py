@@ -290,6 +290,8 @@ class EncryptionStatus(TypedDict, total=False):
     """Whether all data is encrypted."""
     plaintext_snapshots: list[str]
     """The snapshots that still contain plaintext. Absent if there are none."""
+    plaintext_directories: list[str]
+    """The same for the node's retired data directories."""
 
 
 class SecurityStatus(TypedDict):

@@ -330,6 +330,13 @@ async def test_a_killed_restore_into_a_directory_can_be_repeated(tmp_path, backu
     assert not list(tmp_path.rglob("*.restoring*"))
 
 
+async def test_a_restored_directory_starts_beside_retired_data(tmp_path, backup, command):
+    (tmp_path / "state.removed-1").mkdir()
+    assert (await command("restore", backup, "--into", tmp_path / "state")).code == 0
+    async with Cluster(1, store=lambda _: RocksStore(tmp_path / "state", token_bytes("xxh3"))) as cluster:
+        assert await (await cluster.client()).get_many(DATA) == DATA
+
+
 async def test_snapshots_on_the_nodes_are_listed_rotated_copied_and_deleted(tmp_path, nodes_on_disk, command):
     async with nodes_on_disk(2, wal_sync=WalSync.GROUP) as cluster:
         client = await cluster.client()
@@ -783,10 +790,11 @@ async def test_a_damaged_single_node_exports_its_intact_keys(tmp_path, nodes_on_
 
 
 async def test_status_names_a_snapshot_with_plaintext(nodes_on_disk, command):
-    sealed = {"key": "3f9a12cd", "whole": False, "plaintext_snapshots": ["NAME"]}
+    sealed = {"key": "3f9a12cd", "whole": False, "plaintext_snapshots": ["NAME"], "plaintext_directories": ["OLD"]}
     async with nodes_on_disk(1) as cluster:
         with mock.patch.object(cluster.stores[0], "sealing", return_value=sealed):
-            assert "snapshot NAME still has plaintext" in (await command("status", on=cluster)).text
+            text = (await command("status", on=cluster)).text
+            assert "snapshot NAME still has plaintext" in text and "still has plaintext: delete OLD" in text
 
 
 @pytest.mark.posix

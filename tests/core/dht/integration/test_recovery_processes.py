@@ -73,8 +73,10 @@ async def test_cluster_recovers_from_losing_three_of_five_nodes(tmp_path: Path) 
         code, said = await cli("topology", "--json", "--connect", connect)
         assert (json.loads(said)["generation"], json.loads(said)["epoch"]) == (1, 1)
 
-        code, said = await cli("topology", "recover", "--lost", "n2,n3,n4", "--confirm", "dht", "--connect", connect)
-        assert code == 0 and "done: recovered without n2, n3, n4" in said, said
+        confirmed = "topology", "recover", "--lost", "n2,n3,n4", "--confirm", "dht", "--connect", connect
+        for _ in range(2):  # An operator who missed the outcome runs it again.
+            code, said = await cli(*confirmed)
+            assert code == 0 and "done: recovered without n2, n3, n4" in said, said
         code, said = await cli("topology", "--connect", connect)
         assert code == 0 and "epoch 1002 of generation 2" in said
         code, said = await cli("wait-healthy", "--connect", connect)

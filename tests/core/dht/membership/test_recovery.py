@@ -132,7 +132,7 @@ async def test_recovery_while_a_disk_is_being_replaced(lost: list[str]) -> None:
         assert await client.get_many(KEYS) == {key: key.encode() for key in KEYS}
         await until(lambda: cluster.fatal)
         notice = cluster.node(1).removal_notice
-        assert notice is not None and notice.asks_again
+        assert notice is not None and notice.asks_again and not notice.replaces
 
 
 async def test_a_decided_recovery_can_be_requested_again() -> None:

@@ -7,6 +7,7 @@ import contextlib
 import errno
 import os
 import random
+import shutil
 import stat
 from unittest import mock
 
@@ -130,6 +131,26 @@ async def test_the_group_of_a_shared_directory_may_delete_its_snapshots(tmp_path
         await store.checkpoints.keep("a", b"label")
     for path in (tmp_path / "snapshots", tmp_path / "snapshots/a", *tmp_path.glob("snapshots/a/*.sst")):
         assert path.stat().st_mode & stat.S_IWGRP, path
+
+
+async def test_retired_plaintext_is_reported_until_it_is_deleted(tmp_path):
+    write_keys(tmp_path / "key", [new_key()])
+    retired = []
+    for cipher in (None, RecordCipher(tmp_path / "key")):
+        async with opened(tmp_path / "store", cipher=cipher) as store:
+            store.write(inserts({b"k": rec(b"k", os.urandom(50))}))
+        retired.append(await store.set_aside())
+    async with opened(tmp_path / "store", cipher=RecordCipher(tmp_path / "key")) as store:
+        assert store.sealing() == {"key": mock.ANY, "whole": False, "plaintext_directories": retired[:1]}
+        shutil.rmtree(retired[0])
+        assert store.sealing() == {"key": mock.ANY, "whole": True}
+
+
+async def test_data_retired_under_the_name_of_a_deleted_directory_is_kept(tmp_path):
+    async with opened(tmp_path / "store") as store:
+        pass
+    await store.set_aside(str(tmp_path / "store.removed-1"))
+    assert (tmp_path / "store.removed-1/CURRENT").exists()
 
 
 async def test_a_snapshot_with_plaintext_is_reported_until_it_is_deleted(tmp_path):

@@ -311,6 +311,9 @@ class ClusterState:
             {name for node in self.nodes for name in node.get("sealed", {}).get("plaintext_snapshots", ())}
         ):
             yield f"snapshot {name} still has plaintext: agi-dht snapshot --delete {name}"
+        for node in self.nodes:
+            for path in node.get("sealed", {}).get("plaintext_directories", ()):
+                yield f"the retired data of {node['node_id']} still has plaintext: delete {path}"
         if self.unchecked:
             yield NOT_CHECKED + ", ".join(self.unchecked)
 

@@ -24,6 +24,7 @@ from agi.core.dht.storage import data_keys
 from agi.core.dht.storage.checkpoints import Checkpoints
 from agi.core.dht.storage.files import BLOCK_BYTES, share
 from agi.core.dht.storage.retire import SNAPSHOTS
+from agi.core.dht.storage.retire import kept as retired_directories
 from agi.core.dht.storage.rocksdb.engine import MIB, Engine, as_storage_error, get
 from agi.core.dht.storage.rocksdb.image import StoreImage, read_part
 from agi.core.dht.storage.rocksdb.meta import stored_name, unpack_meta
@@ -82,6 +83,7 @@ class CheckpointDirectory(Checkpoints):
         self._temporary: dict[str, _Pinned] = {}
         self._checksums: dict[tuple[object, ...], str] = {}
         self._plaintext: set[str] = set()
+        self._retired_plaintext: list[Path] = []
 
     def _path(self, name: str) -> Path:
         kept = self._root / name
@@ -205,9 +207,17 @@ class CheckpointDirectory(Checkpoints):
     # --- plaintext in an encrypted store
 
     async def find_plaintext(self) -> None:
-        """Finds the checkpoints that were taken before all data was encrypted. Opening each holds the GIL briefly."""
+        """Finds the checkpoints and retired data directories from before all data was encrypted. Opening each holds the
+        GIL briefly."""
         names = list(await self.labels())
         self._plaintext = await in_thread(lambda: {name for name in names if not _is_encrypted(self._path(name))})
+        self._retired_plaintext = await in_thread(
+            lambda: [path for path in retired_directories(self._directory) if not _is_all_encrypted(path)]
+        )
+
+    def retired_with_plaintext(self) -> list[str]:
+        self._retired_plaintext = [path for path in self._retired_plaintext if path.exists()]
+        return sorted(map(str, self._retired_plaintext))
 
     def with_plaintext(self) -> list[str]:
         self._plaintext = {name for name in self._plaintext if name in self._temporary or self._path(name).exists()}
@@ -270,10 +280,15 @@ def _checksum(read: Callable[[int, int], bytes]) -> str:
     return str(state.hexdigest())
 
 
-def _is_encrypted(checkpoint: Path) -> bool:
-    """Whether a checkpoint is known to have no plaintext."""
+def _is_all_encrypted(retired: Path) -> bool:
+    """Whether a retired data directory and its snapshots are known to have no plaintext."""
+    return _is_encrypted(retired, "CURRENT") and all(map(_is_encrypted, retired.glob(f"{SNAPSHOTS}/*")))
+
+
+def _is_encrypted(checkpoint: Path, marker: str = LABEL) -> bool:
+    """Whether a checkpoint is known to have no plaintext. It is complete only if it has the file `marker`."""
     try:
-        if not (checkpoint / LABEL).exists():
+        if not (checkpoint / marker).exists():
             return False
         engine = Engine(checkpoint, MIB, read_only=True)
         try:
