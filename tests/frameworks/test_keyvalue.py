@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import random
 
+import httpx2
 import pytest
 from fastmcp import Client, FastMCP
+from fastmcp.client.transports import StreamableHttpTransport
 from fastmcp.server import create_proxy
 from fastmcp.server.context import Context
 from fastmcp.server.middleware.caching import ResponseCachingMiddleware
@@ -149,7 +151,22 @@ def mounting(inner: FastMCP, namespace: str | None = None) -> FastMCP:
     return gateway
 
 
+def proxy_with(**credentials) -> FastMCP:
+    return create_proxy(StreamableHttpTransport("http://127.0.0.1:1", **credentials), name="gateway")
+
+
+def api_with(**credentials) -> FastMCP:
+    document = {"openapi": "3.1.0", "info": {"title": "api", "version": "1"}, "paths": {}}
+    return FastMCP.from_openapi(document, httpx2.AsyncClient(base_url="http://127.0.0.1:1", **credentials))
+
+
 GATEWAYS = {
+    "proxy's header": lambda which: proxy_with(headers={"X-Key": which}),
+    "proxy's token": lambda which: proxy_with(auth=which),
+    "API's header": lambda which: api_with(headers={"Authorization": which}),
+    "API's user": lambda which: api_with(auth=(which, "password")),
+    "API's parameter": lambda which: api_with(params={"key": which}),
+    "API's cookie": lambda which: api_with(cookies={"key": which}),
     "mounted": lambda which: mounting(answering(which)),
     "nested": lambda which: mounting(mounting(answering(which), "inner")),
     "namespace": lambda which: mounting(answering("same"), which),

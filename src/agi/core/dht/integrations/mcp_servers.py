@@ -20,6 +20,8 @@ STATE = "fastmcp_state"
 _RANDOM = re.compile(r"(?<![0-9a-f])[0-9a-f]{8}-?([0-9a-f]{4}-?){3}[0-9a-f]{12}(?![0-9a-f])")
 _NO_NAME = re.compile(r"FastMCP-[0-9a-f]{4}")
 """Matches the random name that FastMCP gives an unnamed server at each start."""
+_CREDENTIALS = "token", "_auth_header", "_username", "_client_id", "_scopes", "_func"
+"""The attributes that identify the caller in the `Auth` classes of FastMCP and httpx. Their others change with use."""
 
 _answers: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 
@@ -52,7 +54,8 @@ def _server() -> Any:
 
 async def _functions(provider: Any) -> list[Any]:
     """Returns what distinguishes a server, or one of its providers, from others of the same name: the functions behind
-    its tools, resources and prompts, including mounted ones, and the addresses that it forwards to."""
+    its tools, resources and prompts, including mounted ones, and the addresses and credentials with which it forwards.
+    """
     if hasattr(provider, "providers"):
         return [each for inner in provider.providers for each in await _functions(inner)]
     if hasattr(provider, "_inner"):  # It is mounted with a namespace or other names.
@@ -61,7 +64,7 @@ async def _functions(provider: Any) -> list[Any]:
         client = provider.client_factory()
         provider = (await client if inspect.isawaitable(client) else client).transport
         if not hasattr(provider, "server"):
-            return [repr(provider), getattr(provider, "env", None), getattr(provider, "cwd", None)]
+            return [repr(provider), getattr(provider, "env", None), getattr(provider, "cwd", None), *_caller(provider)]
     if is_application_module(type(provider).__module__):
         return [provider]
     if (server := getattr(provider, "server", None)) is not None:
@@ -70,8 +73,21 @@ async def _functions(provider: Any) -> list[Any]:
         return []
     lists = provider.list_tools, provider.list_resources, provider.list_resource_templates, provider.list_prompts
     found = [getattr(each, "fn", each.name) for listed in lists for each in await listed()]
-    url = getattr(getattr(provider, "_client", None), "base_url", None)  # That of an OpenAPI server.
-    return found if url is None else [str(url), *found]
+    client = getattr(provider, "_client", None)  # That of an OpenAPI server.
+    url = getattr(client, "base_url", None)
+    return found if url is None else [str(url), *_caller(client), *found]
+
+
+def _caller(client: Any) -> list[Any]:
+    """Returns the credentials of an HTTP client or transport, because the responses may be meant for them alone."""
+    found: list[Any] = [
+        sorted(map(repr, (getattr(client, name, None) or {}).items())) for name in ("headers", "params")
+    ]
+    found.append(sorted(repr((each.name, each.value)) for each in getattr(getattr(client, "cookies", None), "jar", ())))
+    auth = getattr(client, "auth", None)
+    if is_application_module(type(auth).__module__):
+        return [*found, auth]
+    return [*found, *(getattr(auth, name, None) for name in _CREDENTIALS)]
 
 
 def _name(server: Any) -> str:
