@@ -286,14 +286,15 @@ def test_a_killed_script_keeps_the_lock_until_its_program_has_exited(tmp_path: P
     assert result == (-signal.SIGTERM, True) and saved.exists()
 
 
-@pytest.mark.parametrize(("name", "trap", "code"), [("TERM", ":", 143), ("TERM", "exit 0", 0), ("USR1", ":", 138)])
+@pytest.mark.parametrize(("name", "code"), [("TERM", 143), ("TERM", 0), ("USR1", 128 + signal.SIGUSR1)])
 def test_a_script_with_a_trap_keeps_the_lock_until_its_program_has_exited(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, trap: str, code: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, code: int
 ) -> None:
     monkeypatch.setattr(subprocesses, "LINGER_S", 0.0)
     saved = tmp_path / "saved"
     program = f"trap '' {name}; kill -{name} {os.getpid()}; sleep 0.3; touch {saved}"
-    result = subprocesses.run(["sh", "-c", f"trap '{trap}' {name}; ({program}) & wait"], os.environ, lambda: True, 0.0)
+    script = f"trap 'exit {code}' {name}; ({program}) & while :; do sleep 0.05; done"
+    result = subprocesses.run(["sh", "-c", script], os.environ, lambda: True, 0.0)
     assert result == (code, True) and saved.exists()
 
 
@@ -320,6 +321,11 @@ def test_orphans_cannot_keep_the_lock_for_ever(
     finally:
         signal.signal(signal.SIGINT, before)
     assert result == (code, True) and state(int(pid.read_text())) in "Z"
+
+
+def test_a_later_signal_does_not_limit_the_time_that_sigterm_allows() -> None:
+    """systemd can send SIGHUP right after SIGTERM."""
+    assert subprocesses._linger_s(-signal.SIGHUP, {signal.SIGTERM, signal.SIGHUP}, 1.0) == float("inf")
 
 
 def test_a_command_that_ends_normally_may_leave_a_process_behind(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from agi.core.dht import system
@@ -33,7 +33,7 @@ NOTE_S = 2.0
 LINGER_S = 10.0
 """How long the rest of a group may outlive its leader if it may have missed the signal that ended the leader."""
 FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGTSTP, *system.WARNINGS)
-_KEYBOARD = (signal.SIGINT, signal.SIGQUIT)
+_KEYBOARD = frozenset((signal.SIGINT, signal.SIGQUIT))
 _WANT_TERMINAL = (signal.SIGTTIN, signal.SIGTTOU)
 
 
@@ -88,11 +88,11 @@ def _wait_while_allowed(child: subprocess.Popen[bytes], terminal: _Terminal, all
         terminal.follow(child.pid, allowed)
 
 
-def _linger_s(code: int, forwarded: int, grace_s: float) -> float | None:
+def _linger_s(code: int, forwarded: Collection[int], grace_s: float) -> float | None:
     """Returns how long the rest of a group may outlive its leader, or None if no signal is involved, in which case it
-    is left alone. `code` is the leader's return code, and `forwarded` the last signal sent to the group, or 0."""
+    is left alone. `code` is the leader's return code, and `forwarded` the signals sent to the group."""
     if code < 0 and -code not in FORWARDED_SIGNALS:
-        return 0.0  # The leader crashed, and its workers would wait for it for ever.
+        return 0.0  # The leader crashed, and its workers would wait for it forever.
     if code < 0:
         cause = -code
     elif code - 128 in FORWARDED_SIGNALS:  # A script with a trap, or a wrapper.
@@ -101,7 +101,7 @@ def _linger_s(code: int, forwarded: int, grace_s: float) -> float | None:
         cause = 0
     else:
         return None
-    if forwarded == signal.SIGTERM or (forwarded == cause and cause in system.WARNINGS):
+    if signal.SIGTERM in forwarded or (cause in forwarded and cause in system.WARNINGS):
         return math.inf  # Every process was told to stop, and may take as long as the leader could have.
     # The background jobs of a script ignore SIGINT and SIGQUIT, and another sender may have signalled only the leader.
     return max(LINGER_S, grace_s)
@@ -113,12 +113,12 @@ def _drain(group: _ProcessGroup, child: subprocess.Popen[bytes], allowed: Callab
     linger_s = _linger_s(child.returncode, group.forwarded, grace_s)
     if linger_s is None:
         return True
-    group.forwarded = 0
+    group.forwarded.clear()
     note_at, end_at = time.monotonic() + NOTE_S, time.monotonic() + linger_s
     while group.is_running():
         if not allowed():
             return False
-        if group.forwarded in _KEYBOARD or time.monotonic() >= end_at:
+        if group.forwarded & _KEYBOARD or time.monotonic() >= end_at:
             group.end(child, grace_s)
             break
         if time.monotonic() > note_at:
@@ -134,8 +134,8 @@ class _ProcessGroup:
 
     def __init__(self) -> None:
         self.number = 0
-        self.forwarded = 0
-        """The last signal that was forwarded, other than SIGTSTP, or 0."""
+        self.forwarded: set[int] = set()
+        """The signals that have been forwarded, other than SIGTSTP."""
         self._early: list[int] = []
 
     def begin(self, number: int) -> None:
@@ -198,7 +198,7 @@ class _ProcessGroup:
 
         def forward(number: int, _frame: Any) -> None:
             if number != signal.SIGTSTP:
-                self.forwarded = number
+                self.forwarded.add(number)
             if self.number:
                 self.send(number)
             else:
