@@ -26,7 +26,7 @@ from agi.core.dht.membership import joins
 from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS, HEADER, TOMBSTONE
 from agi.core.dht.testing.check_reclaim import unreclaimed_record
 from agi.core.dht.testing.checks import Call, Finding, History, Outcome, check_history, check_scan
-from agi.core.dht.testing.cluster import CONVERGE_S, SimCluster
+from agi.core.dht.testing.cluster import CONVERGE_S, RECLAIM_LAG_MS, SimCluster
 from agi.core.dht.testing.history import Completion as Decided
 from agi.core.dht.testing.history import OperationHistory as Decisions
 from agi.core.dht.testing.scenario import (
@@ -234,6 +234,8 @@ class _Trial:
         if not scenario.read_last:
             await self._equal()
         if "reclaim.interval_ms" in scenario.settings:
+            if scenario.profile is Profile.CALM:  # It ends so soon that its tombstones would all be allowed to stay.
+                await asyncio.sleep(RECLAIM_LAG_MS / 1000)
             await self._reclaimed()
             await self._judged(self._check_cluster)
 

@@ -225,9 +225,7 @@ MUTANTS = (
     ),
     Mutant("sums-unfolded", "T7: a hash includes every write", bugs.sums_unfolded, Profile.CHURN, Turn.MOVE, seed=2),
     Mutant("sums-unbuilt", "T7: only built trees give hashes", bugs.sums_of_unbuilt_trees, Profile.CHURN, Turn.MOVE),
-    Mutant(
-        "cleanup-unnoted", "G4: every tombstone is found", bugs.cleanup_unnoted, Profile.CALM, seed=9, check="reclaimed"
-    ),
+    Mutant("cleanup-unnoted", "G4: every tombstone is found", bugs.cleanup_unnoted, Profile.CALM, check="reclaimed"),
     Mutant(
         "reclaimed-by-time",
         "G1: a tombstone is collected only by agreement",
