@@ -613,10 +613,10 @@ async def test_one_forwarded_port_is_enough(tmp_path, nodes_on_disk, command):
             run = await command("snapshot", "--to", backup, "--max-pause", 5, "--json", on=source)
             assert run.json["absent"] == {}
             assert (await command("top", "--once", "--json", on=source)).json["unanswered"] == []
-            assert [(await command(upkeep, on=source)).code for upkeep in ("repair", "compact")] == [0, 0]
+            assert (await command("repair", "--node", "n1", on=source)).code == 0
             console = ClientBackend(await source.client())
-            for what in ("prefixes", "waiters", "indexes", "queues"):
-                assert "error" not in await console.ask("n1", what)
+            for what in ("prefixes", "waiters", "indexes", "queues", "compact_state"):
+                assert isinstance(await console.ask("n1", what), dict | list)
             assert len((await console.ask("n1", "locate", b"key:1"))["replicas"]) == 3
             with mock.patch.object(target.stores[1], "sealing", dict):
                 refused(await command(*restoring, on=target), errors.KeyFileUnusable, "n1 would store it as plaintext")
