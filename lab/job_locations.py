@@ -7,7 +7,9 @@ from collections.abc import Collection, Mapping
 from agi.core.dht.protocol.formats.chunked_list import MEMBERS, PIECE, Segment, decode_index, members_of
 from agi.core.dht.protocol.registers.queues import head_of, job_of
 from agi.core.dht.queues.admin import dead_jobs
-from agi.core.dht.queues.operations import QueueKeys, QueueSteps, dead_record_of, outbox_entry_of
+from agi.core.dht.queues.keys import QueueKeys
+from agi.core.dht.queues.operations import QueueSteps, dead_record_of
+from agi.core.dht.queues.outbox import outbox_entry_of
 
 JOBS_MAX = 10_000
 SHOWN = 3

@@ -24,12 +24,11 @@ from agi.core.dht.node.http import server
 from agi.core.dht.node.lifecycle import limits
 from agi.core.dht.observability import background_writer, rendering
 from agi.core.dht.protocol import admission, roles
-from agi.core.dht.protocol.replication import group_commit
-from agi.core.dht.protocol.registers import locks
-from agi.core.dht.protocol.replication import merkle
-from agi.core.dht.protocol.registers import queues
 from agi.core.dht.protocol.formats import vectors
-from agi.core.dht.queues import operations, slots
+from agi.core.dht.protocol.registers import locks, queues
+from agi.core.dht.protocol.replication import group_commit, merkle
+from agi.core.dht.queues import additions, slots
+from agi.core.dht.queues import keys as queue_keys
 from agi.core.dht.repair import handoff, merkle_responder
 from agi.core.dht.ring import consistent
 from agi.core.dht.runtime import malloc, memory_limit
@@ -81,8 +80,8 @@ described in [configuration.md](configuration.md).
 | Lease of a lock (`ttl`) | {locks.LEASE_MS_MIN / 1000:g} s to {locks.LEASE_MS_MAX // HOUR_MS} hours | `InvalidTTL` |
 | Keys that a transaction reads or writes | {attempt.KEYS_MAX} | `InvalidRequest` |
 | Total size of the values that a transaction writes | {size(attempt.BYTES_MAX)} | `InvalidRequest` |
-| Size of a job in a queue | {operations.BODY_BYTES_MAX:,} bytes | `InvalidValue` |
-| Length of a queue's name, percent-encoded | {operations.NAME_BYTES_MAX} bytes | `InvalidKey` from `add` |
+| Size of a job in a queue | {additions.BODY_BYTES_MAX:,} bytes | `InvalidValue` |
+| Length of a queue's name, percent-encoded | {queue_keys.NAME_BYTES_MAX} bytes | `InvalidKey` from `add` |
 | Additions in flight per queue and client | {slots.SLOTS_MAX} | the others wait; `Overloaded` at their timeout |
 | Jobs in flight per queue | {queues.IN_FLIGHT_MAX:,} | the others wait |
 | Length of a lock's name | that of a key, less the {len(types.LOCK_PREFIX)} bytes of `{types.LOCK_PREFIX.decode()}` | `InvalidKey` |

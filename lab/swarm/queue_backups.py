@@ -7,7 +7,7 @@ from collections.abc import Collection
 from agi.core.dht.client import Queue
 from agi.core.dht.client.queues.queue import restore_head
 from agi.core.dht.queues import admin
-from agi.core.dht.queues.operations import QueueKeys
+from agi.core.dht.queues.keys import QueueKeys
 from lab.swarm.caller import Caller
 from lab.swarm.model import label
 

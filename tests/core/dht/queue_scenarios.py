@@ -16,7 +16,7 @@ from still_time import StillLoop
 from agi.core.dht import DHTClient, Queue, TimedOut, Transaction
 from agi.core.dht.client.queues import work_loop
 from agi.core.dht.client.queues.queue import restore_head
-from agi.core.dht.queues.operations import new_lease
+from agi.core.dht.queues.leases import new_lease
 
 
 def scenario(run: Callable[[DHTClient], Awaitable[None]]) -> Callable[[int], None]:

@@ -11,7 +11,8 @@ from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.node.grpc.queues import POLL_INTERVAL_S
 from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.proto import dht_pb2 as pb
-from agi.core.dht.queues.operations import QueueKeys, QueueSteps
+from agi.core.dht.queues.keys import QueueKeys
+from agi.core.dht.queues.operations import QueueSteps
 
 
 async def test_grpc_and_native_clients_share_a_queue() -> None:

@@ -25,7 +25,7 @@ from agi.core.dht.protocol.wire.messages import (
     Update,
 )
 from agi.core.dht.protocol.wire.search_messages import Nearest
-from agi.core.dht.queues.operations import QueueKeys
+from agi.core.dht.queues.keys import QueueKeys
 
 SAMPLES = {
     "read": [

@@ -20,7 +20,7 @@ from agi.core.dht.protocol.formats.chunked_list import PIECE
 from agi.core.dht.protocol.registers.queues import JobsDue
 from agi.core.dht.protocol.roles import Role, RoleCommand, pack
 from agi.core.dht.queues import admin
-from agi.core.dht.queues.operations import QueueKeys
+from agi.core.dht.queues.keys import QueueKeys
 
 
 async def poll(cluster: Cluster) -> dict[str, tuple[int, int, int]]:

@@ -16,7 +16,8 @@ from test_queue_races import now, slowly
 from agi.core.dht import InvalidKey, OutcomeUnknown, Transaction, Unavailable
 from agi.core.dht.client.queues.queue import restore_head
 from agi.core.dht.node.queue_store import NodeQueueStore
-from agi.core.dht.queues import admin, operations
+from agi.core.dht.queues import additions, admin, operations, outbox, sweeps
+from agi.core.dht.queues import keys as queue_keys
 
 
 def numbers(count: int) -> list[bytes]:
@@ -49,7 +50,7 @@ async def test_a_closing_client_ends_its_sweep_after_the_current_batch(cluster: 
     queue = client.queue("jobs")
     await queue.add_many(numbers(20), delay=0.01)
     await asyncio.sleep(0.1)
-    with mock.patch.object(operations, "SWEEP_JOBS", 2), slowly(queue._patient, "delete", 0.3):
+    with mock.patch.object(sweeps, "SWEEP_JOBS", 2), slowly(queue._patient, "delete", 0.3):
         await (await queue.take()).done()
         await client.close()
     began = now()
@@ -106,11 +107,13 @@ def test_a_transactions_delayed_jobs_start_in_order_after_its_commit(kind: str) 
         async def skewed(store: NodeQueueStore, key: str) -> int | None:
             """The commit creates the later entries first."""
             found = await created_ms(store, key)
-            return found and found - queue._keys.first_place(key) // operations.ENTRY_PLACES
+            return found and found - queue._keys.first_place(key) // queue_keys.ENTRY_PLACES
 
         relay = mock.AsyncMock() if kind == "abandoned" else queue._adding.relay
         with (
-            mock.patch.multiple(operations, ADD_JOBS=2, SWEEP_JOBS=4, CHUNK_JOBS=2 if kind == "entries" else 512),
+            mock.patch.multiple(outbox, ADD_JOBS=2, SWEEP_JOBS=4, CHUNK_JOBS=2 if kind == "entries" else 512),
+            mock.patch.multiple(additions, ADD_JOBS=2, CHUNK_JOBS=2 if kind == "entries" else 512),
+            mock.patch.object(sweeps, "SWEEP_JOBS", 4),
             mock.patch.object(queue._adding, "relay", relay),
             mock.patch.object(NodeQueueStore, "created_ms", skewed),
         ):
@@ -122,8 +125,8 @@ def test_a_transactions_delayed_jobs_start_in_order_after_its_commit(kind: str) 
 
 
 def test_the_keys_of_delayed_jobs_sort_by_place() -> None:
-    places = [0, 15, 16, 4095, 4096, 70_000, operations.ENTRY_PLACES, 127 * operations.ENTRY_PLACES]
-    assert all(a + "f" < b + "0" for a, b in itertools.pairwise(map(operations._sortable, places)))
+    places = [0, 15, 16, 4095, 4096, 70_000, queue_keys.ENTRY_PLACES, 127 * queue_keys.ENTRY_PLACES]
+    assert all(a + "f" < b + "0" for a, b in itertools.pairwise(map(additions._sortable, places)))
 
 
 @pytest.mark.parametrize("first", ["runs", "succeeds", "fails"])
@@ -158,7 +161,7 @@ async def test_an_overdue_job_counts_as_the_oldest(cluster: Cluster) -> None:
 async def test_a_takeover_renews_the_idempotency_key(cluster: Cluster) -> None:
     client = await cluster.client()
     queue = client.queue("jobs")
-    await client.put(queue._keys.key("key"), operations.NEW + bytes(8), ttl_seconds=8)
+    await client.put(queue._keys.key("key"), additions.NEW + bytes(8), ttl_seconds=8)
     for _ in range(2):
         await queue.add(b"job", key="key")
         await asyncio.sleep(5)
@@ -185,9 +188,9 @@ async def test_a_finished_queue_leaves_no_excuses_behind(cluster: Cluster) -> No
 @in_virtual_time()
 async def test_the_longest_name_leaves_room_for_every_key(cluster: Cluster) -> None:
     client = await cluster.client()
-    queue, too_long = (client.queue("n" * (operations.NAME_BYTES_MAX + extra)) for extra in (0, 1))
+    queue, too_long = (client.queue("n" * (queue_keys.NAME_BYTES_MAX + extra)) for extra in (0, 1))
     job: Any = operations.StoredJob(bytes(16), b"job", tries=1)
-    await queue._adding._add([job], 1, bytes(8), 0, operations.ENTRY_PLACES)
+    await queue._adding._add([job], 1, bytes(8), 0, queue_keys.ENTRY_PLACES)
     await queue._adding.wake(["w" * 64])
     for call in (too_long.add(b"job"), too_long.add(b"job", key="k"), client.transact(lambda _: too_long.add(b"job"))):
         with pytest.raises(InvalidKey, match="queue name must be at most 941 bytes"):

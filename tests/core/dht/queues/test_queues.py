@@ -28,8 +28,8 @@ from agi.core.dht.client.queues import queue as queues
 from agi.core.dht.client.queues import work_loop
 from agi.core.dht.protocol.registers.queues import StoredJob, pack
 from agi.core.dht.queues import admin
+from agi.core.dht.queues.additions import BODY_BYTES_MAX
 from agi.core.dht.queues.admin import QueueStatus
-from agi.core.dht.queues.operations import BODY_BYTES_MAX
 from agi.core.dht.runtime.clock import SystemClock
 
 

@@ -41,8 +41,9 @@ from agi.core.dht.protocol.registers.queues import (
     NextJobs,
     QueueHead,
 )
-from agi.core.dht.queues import backup, operations
-from agi.core.dht.queues.operations import LoadedJob, QueueKeys, QueueSteps
+from agi.core.dht.queues import backup, leases, outbox
+from agi.core.dht.queues.keys import QueueKeys
+from agi.core.dht.queues.operations import LoadedJob, QueueSteps
 from lab.queues import BURSTS_EVERY, run_queues
 
 Plant = Callable[[], AbstractContextManager[Any]]
@@ -167,7 +168,7 @@ def slots_are_ignored() -> AbstractContextManager[Any]:
 
 def relay_is_cut_short() -> AbstractContextManager[Any]:
     """Q12: a relay that is stopped finishes its current entry. Here it ends at once."""
-    return mock.patch.object(operations, "RELAY_END_S", 0.0)
+    return mock.patch.object(outbox, "RELAY_END_S", 0.0)
 
 
 def number_is_enough() -> AbstractContextManager[Any]:
@@ -268,9 +269,9 @@ def lost_worker_goes_on() -> AbstractContextManager[Any]:
 
 def lease_only_expires() -> AbstractContextManager[Any]:
     """Q7: a worker that does not renew its lease is dead. Here only one whose lease has expired."""
-    lease_of = operations.lease_of
+    lease_of = leases.lease_of
     return mock.patch.object(
-        operations, "lease_of", lambda value: msgspec.structs.replace(lease_of(value), lease_s=math.inf)
+        leases, "lease_of", lambda value: msgspec.structs.replace(lease_of(value), lease_s=math.inf)
     )
 
 

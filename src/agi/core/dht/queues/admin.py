@@ -22,7 +22,11 @@ from agi.core.dht.protocol.registers.queues import (
     job_of,
     pack,
 )
-from agi.core.dht.queues.operations import ID_SIZE, MISSING, RELAY_S, QueueSteps, dead_record_of, enqueued_at, lease_of
+from agi.core.dht.queues.additions import enqueued_at
+from agi.core.dht.queues.keys import ID_SIZE, MISSING
+from agi.core.dht.queues.leases import lease_of
+from agi.core.dht.queues.operations import QueueSteps, dead_record_of
+from agi.core.dht.queues.outbox import RELAY_S
 
 COUNT_MAX = 10_000
 """Counts of delayed and dead-lettered jobs are capped at this number."""

@@ -22,7 +22,10 @@ import msgspec
 from agi.core.dht.errors import UNREADABLE, InvalidRequest
 from agi.core.dht.protocol.formats.chunked_list import MEMBERS, PIECE, Segment, decode_index, members_of
 from agi.core.dht.protocol.registers.queues import ADDED, QueueHead, RequeuedJob, head_of, job_of, place_of
-from agi.core.dht.queues.operations import KEYS, RETRY_MARK_S, QueueKeys, dead_record_of, outbox_entry_of
+from agi.core.dht.queues.additions import RETRY_MARK_S
+from agi.core.dht.queues.keys import KEYS, QueueKeys
+from agi.core.dht.queues.operations import dead_record_of
+from agi.core.dht.queues.outbox import outbox_entry_of
 from agi.core.dht.types import Entry
 
 ROUNDS = 16

@@ -34,8 +34,8 @@ from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, InvalidVal
 from agi.core.dht.parts import is_part
 from agi.core.dht.parts.reserved import PROCESS_PREFIXES
 from agi.core.dht.queues import backup
-from agi.core.dht.queues.operations import KEYS as QUEUES
-from agi.core.dht.queues.operations import QueueKeys
+from agi.core.dht.queues.keys import KEYS as QUEUES
+from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.transactions.attempt import KEYS_MAX
 from agi.core.dht.types import BATCH_BYTES_MAX, LOCK_PREFIX, VALUE_BYTES_MAX, encode_key
 

@@ -11,7 +11,7 @@ from agi.core.dht.cli import output
 from agi.core.dht.cli.connection import cluster_options, connected
 from agi.core.dht.cli.transfer import decoding, files
 from agi.core.dht.errors import BatchError, InvalidRequest
-from agi.core.dht.queues.operations import KEYS, QueueKeys
+from agi.core.dht.queues.keys import KEYS, QueueKeys
 
 if TYPE_CHECKING:
     from agi.core.dht.client import SyncDHTClient

@@ -21,7 +21,7 @@ from agi.core.dht.parts.large import MARK, size_of
 from agi.core.dht.parts.reassembly import read_attempts
 from agi.core.dht.protocol.access import prefix_end
 from agi.core.dht.queues.backup import EntryStore, QueueDump, queue_of
-from agi.core.dht.queues.operations import QueueKeys
+from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.runtime.retry import TIMEOUT_S
 from agi.core.dht.types import VALUE_BYTES_MAX, Consistency, Entry, encode_key
 

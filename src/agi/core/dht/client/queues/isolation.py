@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from agi.core.dht import system
-from agi.core.dht.queues.operations import SPARED_CRASHES
+from agi.core.dht.queues.leases import SPARED_CRASHES
 
 ISOLATE_S = 5.0
 """A job that has run this long is not waited for, and holds up no other job."""

@@ -23,7 +23,9 @@ from agi.core.dht.client.cluster.local_mode import store_identity
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.client.queues import lease_keeper_process as shared
 from agi.core.dht.protocol.registers.locks import MARGIN
-from agi.core.dht.queues.operations import ID_SIZE, RELAY_S, RelayGuard, lease_of
+from agi.core.dht.queues.keys import ID_SIZE
+from agi.core.dht.queues.leases import lease_of
+from agi.core.dht.queues.outbox import RELAY_S, RelayGuard
 from agi.core.dht.security.job_certificates import identity_for
 
 _log = logging.getLogger("agi.core.dht.client")

@@ -147,7 +147,7 @@ class Keeper:
         if is_frozen(self._settings["parent"]) or not self._connect():
             return
         errors = importlib.import_module("agi.core.dht.errors")
-        value = importlib.import_module("agi.core.dht.queues.operations").new_lease(
+        value = importlib.import_module("agi.core.dht.queues.leases").new_lease(
             self._settings["place"], lease_s, os.urandom(8)
         )
         sent = boottime()

@@ -37,8 +37,11 @@ from agi.core.dht.errors import DHTError, InvalidKey, InvalidRequest, InvalidTTL
 from agi.core.dht.protocol.registers.locks import LEASE_MS_MAX
 from agi.core.dht.protocol.registers.queues import NextJobs
 from agi.core.dht.queues import admin, backup
+from agi.core.dht.queues.additions import DONE, TAKEOVER_S
 from agi.core.dht.queues.admin import DeadJob, QueueStatus
-from agi.core.dht.queues.operations import DONE, REDELIVERY_S, TAKEOVER_S, QueueKeys, QueueSteps
+from agi.core.dht.queues.keys import QueueKeys
+from agi.core.dht.queues.leases import REDELIVERY_S
+from agi.core.dht.queues.operations import QueueSteps
 from agi.core.dht.runtime.loop_affinity import Unsendable
 from agi.core.dht.runtime.retry import TIMEOUT_S
 from agi.core.dht.types import check_timeout, real_number, whole_number

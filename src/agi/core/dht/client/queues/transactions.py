@@ -9,7 +9,8 @@ from dataclasses import dataclass, field
 from agi.core.dht.client.api.transactions import Transaction
 from agi.core.dht.client.queues.consumer import Consumer, Delivery
 from agi.core.dht.client.queues.worker import QueueManager
-from agi.core.dht.queues.operations import OutboxEntry, QueueSteps
+from agi.core.dht.queues.operations import QueueSteps
+from agi.core.dht.queues.outbox import OutboxEntry
 
 
 @dataclass

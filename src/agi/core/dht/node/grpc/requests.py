@@ -22,7 +22,7 @@ from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.formats.vectors import DEFINITIONS
 from agi.core.dht.protocol.registers.consensus import LOOK, PUT, QUEUE, REMOVE
 from agi.core.dht.protocol.wire import messages, search_messages
-from agi.core.dht.queues.operations import QueueKeys
+from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.types import LOCK_PREFIX, SCAN_LIMIT_MAX, Consistency, check_value, encode_key
 from agi.core.dht.watch.ranges import of_key, of_prefix
 

@@ -138,7 +138,7 @@ class QueueHead(msgspec.Struct, array_like=True):
         swept: the keys of the last batch that a sweep has added, until a sweep completes. They may still exist, so the
             next sweep deletes them first (Q20). An older node drops it.
         loaded: the id of the last load of a dump, which may have restored keys that were swept before.
-        slots: the table that detects retransmitted additions (slot_table.py). An older node drops it.
+        slots: detects retransmitted additions (protocol/registers/slot_table.py). An older node drops it.
     """
 
     runs: list[Segment] = []

@@ -1,0 +1,195 @@
+"""Adds jobs to a queue: at once, after a delay, or once per idempotency key (Q11)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import Any
+
+import msgspec
+import xxhash
+
+from agi.core.dht.errors import InvalidRequest, InvalidValue, OutcomeUnknown, Unavailable
+from agi.core.dht.protocol.formats.chunked_list import INLINE_BYTES, INLINE_MEMBERS, PIECE, Segment, encode_chunk
+from agi.core.dht.protocol.registers.queues import AddJobs, JobsDue, StoredJob, SweptKeys, pack
+from agi.core.dht.queues.commands import CommandSteps
+from agi.core.dht.queues.keys import ID_SIZE
+from agi.core.dht.types import VALUE_BYTES_MAX, encode_key
+
+BODY_BYTES_MAX = VALUE_BYTES_MAX - 4096
+"""Leaves room in the value for the idempotency key and the attempt count."""
+INLINE_JOB_BYTES = 512
+"""Larger jobs go straight into chunks, because many of them running would make the head record large."""
+CHUNK_JOBS, JOB_CHUNK_BYTES = 512, 256 * 1024
+ADD_JOBS, ADD_BYTES = 4096, 4 * 1024 * 1024
+"""Larger additions are split into several commands."""
+KEY_S = 86400.0
+"""How long an idempotency key is remembered, and a transaction's completion of a job after its acknowledgement."""
+DONE, ADDED, NEW = b"done", b"added", b"new"
+"""The states of an idempotency key, each followed by a job's id. Clients up to 0.7.1 omit it after ADDED and DONE."""
+TAKEOVER_S = 5.0
+"""How long a producer waits for another one that is adding the same idempotency key."""
+RETRY_MARK_S = 600.0
+"""How long the mark of a retry outlives its due time. Two rounds of a dump must fit into it."""
+
+
+class AdditionSteps(CommandSteps):
+    """The operations of a producer."""
+
+    async def add(self, bodies: Iterable[bytes], delay_s: float, name: bytes = b"", since_ms: int = 0) -> None:
+        """Appends jobs to the queue. Raises InvalidValue if a body is too large.
+
+        Calls with the same `name`, and the same `since_ms` as the start of the delay, are one addition (Q2).
+        """
+        store, now_ms, seeds = self.store, since_ms or self.store.wall_ms(), itertools.count()
+        new_id: Callable[[], bytes] = (lambda: xxhash.xxh3_64_digest(name, next(seeds))) if name else store.new_id
+        jobs = [StoredJob(new_id(), checked_body(body), added_ms=now_ms) for body in bodies]
+        self.keys.check_length()
+        place = 0
+        for part in in_batches(jobs, ADD_JOBS, ADD_BYTES):
+            await self._add(part, delay_s, new_id(), since_ms, place)
+            place += len(part)
+
+    async def add_once(
+        self, body: bytes, delay_s: float, key: str, takeover_s: float = TAKEOVER_S, since_ms: int = 0, place: int = 0
+    ) -> None:
+        """Adds a job unless one was already added with this idempotency key (Q11).
+
+        The producer that creates the key's record adds the job, and the others wait for it. After `takeover_s` one of
+        them adds a copy, because that producer may have crashed. The record then decides which copy runs.
+        """
+        store, record, body = self.store, self.keys.key(key), checked_body(body)
+        self.keys.check_length()
+        encode_key(record)
+        name = store.new_id()
+        known = await store.replace(record, None, NEW + name, KEY_S + delay_s)
+        while known != NEW + name:
+            if known is None:  # The record has expired.
+                name = store.new_id()
+                known = await store.replace(record, None, NEW + name, KEY_S + delay_s)
+            elif not known.startswith(NEW):
+                return
+            elif (latest := await self._await_change(record, known, takeover_s)) != known:
+                known = latest
+            elif (other := known.removeprefix(NEW)) in (await self.head()).added:
+                known = await store.replace(record, known, ADDED + other, None)
+            else:
+                name = other[:ID_SIZE] + store.new_id()
+                known = await store.replace(record, known, NEW + name, KEY_S + delay_s)
+        try:
+            await self._add([StoredJob(name, body, key, added_ms=store.wall_ms())], delay_s, name, since_ms, place)
+        except InvalidRequest:  # The head key does not contain a queue.
+            await store.remove(record, NEW + name)
+            raise
+        with _after_storing():
+            await self._elect(record, known, name)
+
+    async def _await_change(self, key: str, value: bytes, seconds: float) -> bytes | None:
+        """Polls a key until it no longer has this value, for up to `seconds`. Returns its last value."""
+        until, pause_s = self.store.boottime() + seconds, 0.01
+        while True:
+            await asyncio.sleep(max(0.0, min(pause_s, until - self.store.boottime())))
+            found = (await self.store.get([key]))[key]
+            if found != value or self.store.boottime() >= until:
+                return found
+            pause_s = min(2 * pause_s, 1.0)
+
+    async def _elect(self, record: str, known: bytes | None, job_id: bytes) -> bytes | None:
+        """Makes an enqueued copy of a job the one that runs, unless another already is. Returns the key's record."""
+        while known is not None and known.startswith(NEW + job_id[:ID_SIZE]):
+            known = await self.store.replace(record, known, ADDED + job_id, None)
+        return known
+
+    async def _add(
+        self, jobs: list[StoredJob], delay_s: float, name: bytes, since_ms: int = 0, first_place: int = 0
+    ) -> list[str]:
+        """Adds jobs, and returns the keys that it wrote for a delay, which starts at `since_ms` or else now. Jobs that
+        are due together are ordered by their places, which count from `first_place`."""
+        if delay_s <= 0:
+            await self.append(list(map(pack, jobs)), name)
+            return []
+        # Take the start of the delay from the node that will decide its end, so that clock skew cannot stretch it.
+        due_ms = (since_ms or await self.now_ms()) + int(delay_s * 1000)
+        marks = await self.mark_retries(jobs, due_ms, delay_s) if jobs[0].tries else []
+        prefix, unique = f"{self.keys.later}{due_ms:013d}:", name[-4:].hex()  # The key is never reused (Q10).
+        items = {
+            f"{prefix}{_sortable(place)}{job.id.hex()}:{unique}": pack(enqueued_at(job, due_ms))
+            for place, job in enumerate(jobs, first_place)
+        }
+        with _after_storing() if len(items) > 1 else contextlib.nullcontext():  # A put may fail for only some keys.
+            await self.store.put(items)
+        with _after_storing():
+            # Read the head only after storing the jobs, because a sweeper clears the due time before it scans (Q8).
+            if not 0 < (await self.head()).due_ms <= due_ms:
+                await self.change(JobsDue(due_ms))
+        return [*items, *marks]
+
+    async def mark_retries(self, jobs: list[StoredJob], due_ms: int = 0, delay_s: float = 0.0) -> list[str]:
+        """Records that failed jobs will enter the head record again. Returns the marks' keys, which are unique."""
+        keys = [f"{self.keys.retry}{due_ms:013d}:{job.id.hex()}:{self.store.new_id()[:4].hex()}" for job in jobs]
+        await self.store.put(dict.fromkeys(keys, b""), delay_s + RETRY_MARK_S)
+        return keys
+
+    async def append(self, jobs: list[bytes], name: bytes, sweep: int = 0, swept: SweptKeys | None = None) -> bool:
+        """Appends encoded jobs, deduplicated by the id `name`. `sweep` is the id of the sweep that found them under the
+        keys `swept`, if any. Returns False, and adds nothing, if that sweep is over."""
+        size, command = sum(map(len, jobs)), partial(AddJobs, name, sweep=sweep, fenced=bool(sweep), swept=swept)
+        if 2 * len(jobs) <= INLINE_MEMBERS and 2 * size <= INLINE_BYTES and max(map(len, jobs)) <= INLINE_JOB_BYTES:
+            return not (await self.change(command(jobs))).refused
+        if not self._has_commanded:
+            await self.head()  # A command needs read permission and a valid queue, and its refusal would orphan chunks.
+        chunks = {self.store.new_id(): part for part in in_batches(jobs, CHUNK_JOBS, JOB_CHUNK_BYTES)}
+        await self.store.put({self.keys.chunk_key(chunk): encode_chunk(part) for chunk, part in chunks.items()})
+        runs = [Segment(len(part), PIECE, chunk) for chunk, part in chunks.items()]
+        return not (await self.change(command(runs=runs))).refused
+
+
+@contextlib.contextmanager
+def _after_storing() -> Iterator[None]:
+    """Replaces the errors which claim that nothing was written."""
+    try:
+        yield
+    except Unavailable as error:
+        raise OutcomeUnknown(f"the job may have been added, but a later step failed: {error.message}") from error
+
+
+def _sortable(place: int) -> str:
+    """Formats a delayed job's place for its key. Small places have the form that older clients write."""
+    return f"{place:03x}" if place < 1 << 12 else f"g{place:010x}"
+
+
+def enqueued_at(job: StoredJob, ms: int) -> StoredJob:
+    """Returns the job with a new time of enqueuing, which always increases (Q10)."""
+    return msgspec.structs.replace(job, added_ms=max(ms, job.added_ms + 1))
+
+
+def checked_body(body: object) -> bytes:
+    """Validates a job's body and returns it as bytes. Raises InvalidValue."""
+    if not isinstance(body, bytes | bytearray | memoryview):
+        raise InvalidValue(
+            f"job body must be bytes; got {type(body).__name__}: encode it, for example with json.dumps(job).encode()"
+        )
+    if len(body) > BODY_BYTES_MAX:
+        raise InvalidValue(
+            f"job body must be at most {BODY_BYTES_MAX} bytes; got {len(body)}: store it with put_large, and "
+            "add a job with its key"
+        )
+    return bytes(body)
+
+
+def in_batches(jobs: list[Any], most: int, most_bytes: int) -> Iterator[list[Any]]:
+    """Splits jobs, encoded or not, into batches within both limits. An oversized job gets a batch of its own."""
+    part: list[Any] = []
+    size = 0
+    for job in jobs:
+        length = len(job.body if isinstance(job, StoredJob) else job)
+        if part and (len(part) >= most or size + length > most_bytes):
+            yield part
+            part, size = [], 0
+        part.append(job)
+        size += length
+    if part:
+        yield part

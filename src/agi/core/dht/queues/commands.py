@@ -1,0 +1,74 @@
+"""Sends commands to a queue's head record, and does the follow-up work that their replies ask for."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+
+from agi.core.dht.protocol.formats.chunked_list import packed
+from agi.core.dht.protocol.registers.queues import (
+    ChunkStored,
+    IndexRead,
+    JobsDue,
+    NextJobs,
+    QueueAnswer,
+    QueueCommand,
+    QueueHead,
+    head_of,
+)
+from agi.core.dht.queues.keys import QueueKeys
+from agi.core.dht.queues.store import QueueStore
+
+WAKE_UP_S = 60.0
+
+
+class CommandSteps:
+    """Access to one queue's head record, on which all other operations build.
+
+    Attributes:
+        not_idle: is called with a worker's name after a command has removed it from the idle workers.
+    """
+
+    def __init__(self, store: QueueStore, keys: QueueKeys) -> None:
+        self.not_idle: Callable[[str], None] = lambda _: None
+        self.store = store
+        self.keys = keys
+        self._has_commanded = False
+
+    async def pages(self, start: str, end: str, limit: int) -> AsyncIterator[list[tuple[str, bytes]]]:
+        """Yields the keys and values of a range, up to `limit` at a time."""
+        while start < end and (found := await self.store.scan(start, end, limit)):
+            yield found
+            start = found[-1][0] + "\0"
+
+    async def now_ms(self) -> int:
+        """Returns the current time on the clock that decides when delayed jobs are due."""
+        return (await self.change(JobsDue(0))).now_ms
+
+    async def head(self) -> QueueHead:
+        """Reads the head record. Raises InvalidRequest if its key contains something else."""
+        return head_of((await self.store.get([self.keys.head]))[self.keys.head])
+
+    async def change(self, command: QueueCommand) -> QueueAnswer:
+        """Applies a command to the head record, and schedules the follow-up work that its reply asks for."""
+        answer = await self.store.change(self.keys.head, command)
+        self._has_commanded = True
+        if isinstance(command, NextJobs) and (answer.taken or not command.waits):
+            self.not_idle(command.worker)
+        if answer.wake:
+            self.store.later(self.wake(answer.wake))
+        if answer.gone and not isinstance(command, IndexRead | ChunkStored):
+            self.store.later(self.store.delete([self.keys.chunk_key(chunk) for chunk in answer.gone]))
+        if answer.move:
+            self.store.later(self._move(answer))
+        return answer
+
+    async def wake(self, workers: list[str]) -> None:
+        await self.store.put({self.keys.wake_key(worker): self.store.new_id() for worker in workers}, WAKE_UP_S)
+
+    async def _move(self, answer: QueueAnswer) -> None:
+        """Spills inline jobs or segments from the head record to a chunk."""
+        chunks, new = packed(answer.move, self.store.new_id)
+        await self.store.put({self.keys.chunk_key(chunk): value for chunk, value in chunks.items()})
+        done = await self.change(ChunkStored(answer.moves, [run.named() for run in answer.move], new))
+        if done.gone:  # Workers have taken all of these jobs in the meantime.
+            await self.store.delete([self.keys.chunk_key(chunk) for chunk in chunks])

@@ -1,0 +1,114 @@
+"""The keys of a job queue, where NAME is its escaped name:
+
+    queue:NAME:head                  the head record, which is the source of truth (protocol/registers/queues.py)
+    queue:NAME:job-dead:JOB:TIME     a dead-lettered job, with its last error
+    queue:NAME:job-done:JOB          shows that a transaction has completed a job (Q19)
+    queue:NAME:job-key:KEY           the state of the addition with this idempotency key
+    queue:NAME:job-later:TIME:JOB:ID a delayed job; JOB starts with its place among those that were added together
+    queue:NAME:job-outbox:TIME:ID    jobs that a transaction has committed, on their way into the queue
+    queue:NAME:job-relay:TIME:ID     the lease of the process that relays a transaction's outbox entries
+    queue:NAME:job-retry:TIME:JOB:ID shows that a job is retried at this time, or 0 for `retry_dead` (Q14, Q17)
+    queue:NAME:job-spared:PLACE:N    shows that a job was one of several in its Nth worker crash
+    queue:NAME:piece:ID              a chunk of jobs, or an index chunk (protocol/formats/chunked_list.py)
+    queue:NAME:worker:ID             a worker's lease
+    queue:NAME:worker-bell:ID        a worker's wake-up key
+
+A job that moves is stored in its new place before it is deleted from the old one (Q3), and never returns to a key that
+it has left (Q10).
+"""
+
+from __future__ import annotations
+
+from urllib.parse import quote, unquote
+
+from agi.core.dht.errors import InvalidKey
+from agi.core.dht.protocol.formats.chunked_list import Segment
+from agi.core.dht.protocol.registers.queues import StoredJob
+from agi.core.dht.types import KEY_BYTES_MAX, encode_key
+
+KEYS = "queue:"
+"""The keys of all queues begin with this."""
+NAME_BYTES_MAX = KEY_BYTES_MAX - 83
+"""Leaves room for the rest of a queue's longest keys, those of delayed jobs and of gRPC workers."""
+ENTRY_PLACES = 1 << 24
+"""The places that each outbox entry of a transaction has for its delayed jobs. No entry has as many jobs."""
+ID_SIZE = 8
+"""The length of a job's id. A producer that takes over an addition appends as many bytes again for its own copy."""
+MISSING = ":missing"
+"""The key suffix of a dead-letter record that stands for jobs whose chunk is missing."""
+
+
+class QueueKeys:
+    """Builds the keys of one queue. Raises InvalidKey for an invalid queue name."""
+
+    def __init__(self, name: str) -> None:
+        if not isinstance(name, str) or not name:
+            raise InvalidKey(f"queue name must be a non-empty str; got {name!r:.40}")
+        try:
+            self.prefix = f"{KEYS}{quote(name, safe=' /@+=,')}:"
+        except UnicodeEncodeError as error:
+            raise InvalidKey(f"queue name must be valid Unicode: {error.reason}") from None
+        encode_key(self.chunk_key(bytes(8)))
+        self.name = name
+        self.head = f"{self.prefix}head"
+        self.dead = f"{self.prefix}job-dead:"
+        self.later = f"{self.prefix}job-later:"
+        self.outbox = f"{self.prefix}job-outbox:"
+        self.relay = f"{self.prefix}job-relay:"
+        self.retry = f"{self.prefix}job-retry:"
+        self.excuses = f"{self.prefix}job-spared:"
+
+    @classmethod
+    def of(cls, key: str) -> tuple[QueueKeys | None, str]:
+        """Returns the queue that a key belongs to, if any, and the key at which to continue a scan for the next
+        queue."""
+        prefix = key[: key.find(":", len(KEYS)) + 1]
+        name = unquote(prefix.removeprefix(KEYS).removesuffix(":"))
+        if not name:
+            return None, key + "\0"
+        try:
+            keys = cls(name)
+        except InvalidKey:  # An unrelated key that happens to have this prefix.
+            return None, key + "\0"
+        return keys if keys.prefix == prefix else None, prefix[:-1] + ";"  # ";" follows ":".
+
+    def check_length(self) -> None:
+        """Raises InvalidKey if the name is too long for some keys. Workers may still drain such a queue."""
+        if (length := len(self.prefix) - len(KEYS) - 1) > NAME_BYTES_MAX:
+            raise InvalidKey(f"queue name must be at most {NAME_BYTES_MAX} bytes when percent-encoded; got {length}")
+
+    def chunk_key(self, chunk: bytes) -> str:
+        return f"{self.prefix}piece:{chunk.hex()}"
+
+    def worker(self, worker: str) -> str:
+        return f"{self.prefix}worker:{worker}"
+
+    def wake_key(self, worker: str) -> str:
+        return f"{self.prefix}worker-bell:{worker}"
+
+    def key(self, key: str) -> str:
+        return f"{self.prefix}job-key:{key}"
+
+    def relay_lease(self, entry: str) -> str:
+        """Returns the key of an outbox entry's lease, which all entries of a transaction share."""
+        return self.relay + ":".join(entry.removeprefix(self.outbox).split(":")[:2])
+
+    def first_place(self, entry: str) -> int:
+        """Returns the place of an outbox entry's first job among those of its transaction."""
+        _, _, *number = entry.removeprefix(self.outbox).split(":")
+        return int(number[0], 16) * ENTRY_PLACES if number else 0
+
+    def done(self, job: StoredJob) -> str:
+        return f"{self.prefix}job-done:{job.id[:ID_SIZE].hex()}"
+
+    def dead_job(self, job: StoredJob) -> str:
+        """Returns a job's dead-letter key. It differs after `retry_dead`, which increases `added_ms` (Q10)."""
+        return f"{self.dead}{job.id.hex()}:{job.added_ms:013d}"
+
+    def spared(self, run: Segment, crash: int) -> str:
+        return f"{self.excuses}{run.id.hex()}.{run.start}:{crash}"
+
+
+def time_of(key: str, prefix: str) -> int:
+    """Returns the time that follows `prefix` in a key."""
+    return int(key.removeprefix(prefix)[:13])

@@ -1,0 +1,99 @@
+"""The leases of a queue's workers, and the recovery of dead workers' jobs (Q7)."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import msgspec
+
+from agi.core.dht.errors import UNREADABLE, InvalidRequest
+from agi.core.dht.protocol.registers.queues import InFlightJob, QueueHead, WorkersLeft
+from agi.core.dht.queues.commands import CommandSteps
+from agi.core.dht.queues.keys import QueueKeys
+from agi.core.dht.queues.store import QueueStore
+from agi.core.dht.runtime.decoders import msgpack_decoder
+
+SPARED_CRASHES = 3
+"""Only a job's first crashes can be excused, because workers that call `take` do not isolate suspects."""
+REDELIVERY_S = 30 * 86400.0
+"""How long the marks that a crashed worker's job needs wait for the next worker."""
+
+
+class WorkerLease(msgspec.Struct, array_like=True, frozen=True):
+    """A worker's lease. The worker counts as alive while this record changes at least once per `lease_s`, measured by
+    the observer's clock.
+
+    The record also has a TTL, whose expiry shows immediately that the worker is dead. That alone is not enough, because
+    nodes whose clocks disagree may keep it for hours (Q7).
+
+    Attributes:
+        place: where the worker runs, for operators.
+        beat: a number that changes with each renewal.
+    """
+
+    place: str
+    lease_s: float
+    beat: int
+
+
+def new_lease(place: str, lease_s: float, random: bytes) -> bytes:
+    """Encodes a renewal of a worker's lease."""
+    return msgspec.msgpack.encode(WorkerLease(place, lease_s, int.from_bytes(random)))
+
+
+def lease_of(value: bytes) -> WorkerLease:
+    """Decodes a worker's lease. Raises InvalidRequest if the value is not one."""
+    try:
+        return _lease(value)
+    except UNREADABLE:
+        raise InvalidRequest("a worker's lease key contains a value that is not a lease") from None
+
+
+_lease = msgpack_decoder(WorkerLease)
+
+
+class LeaseSteps(CommandSteps):
+    """The operations on workers' leases."""
+
+    def __init__(self, store: QueueStore, keys: QueueKeys) -> None:
+        super().__init__(store, keys)
+        self._heartbeats: dict[str, tuple[int, float]] = {}
+        """For each other worker, its last heartbeat and when this process first saw it."""
+
+    async def renew(self, worker: str, place: str, lease_s: float) -> None:
+        """Renews a worker's lease (Q7). `place` shows operators where the worker runs."""
+        await self.store.put({self.keys.worker(worker): new_lease(place, lease_s, self.store.new_id())}, lease_s)
+
+    async def free_dead(self, head: QueueHead) -> list[str]:
+        """Requeues the jobs of workers whose leases have expired, and returns those workers' ids."""
+        workers = dict.fromkeys([*(taken.worker for taken in head.taken), *head.waiting])
+        sent_at = self.store.boottime()  # This process may stall while the reply is on its way.
+        leases = await self.store.get([self.keys.worker(worker) for worker in workers]) if workers else {}
+        dead, known, now = [], self._heartbeats, self.store.boottime()
+        self._heartbeats = {}
+        for worker in workers:
+            value = leases[self.keys.worker(worker)]
+            lease = None if value is None else lease_of(value)
+            if lease is not None:
+                heartbeat, since = known.get(worker, (-1, 0.0))
+                self._heartbeats[worker] = heartbeat, since = (
+                    (heartbeat, since) if heartbeat == lease.beat else (lease.beat, now)
+                )
+            if lease is None or sent_at >= since + lease.lease_s:
+                dead.append(worker)
+        if dead:
+            await self._spare([taken for taken in head.taken if taken.worker in dead])
+            await self.change(WorkersLeft(dead))
+        return dead
+
+    async def _spare(self, jobs: list[InFlightJob]) -> None:
+        """Excuses the crash for jobs that shared their process, since any of them may have caused it (Q13)."""
+        counts = Counter(job.worker for job in jobs)
+        shared = [job for job in jobs if (job.shared or counts[job.worker] > 1) and job.crashes < SPARED_CRASHES]
+        if shared:
+            await self.store.put({self.keys.spared(job.run, job.crashes + 1): b"" for job in shared}, REDELIVERY_S)
+
+    async def leave(self, worker: str) -> None:
+        """Requeues all jobs of a worker that is shutting down, and deletes its lease."""
+        await self.change(WorkersLeft([worker], died=False))
+        await self.store.delete([self.keys.worker(worker), self.keys.wake_key(worker)])

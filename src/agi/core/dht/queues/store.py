@@ -1,0 +1,61 @@
+"""The storage interface on which queue operations run. A client and a node each implement it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Coroutine, Mapping
+from typing import Any, Protocol
+
+from agi.core.dht.protocol.registers.queues import QueueAnswer, QueueCommand
+
+
+class QueueStore(Protocol):
+    """The storage interface of a queue. Each call retries until its outcome is known, and reads see every acknowledged
+    write."""
+
+    def wall_ms(self) -> int: ...
+
+    def boottime(self) -> float: ...
+
+    def new_id(self) -> bytes:
+        """Returns 8 random bytes."""
+
+    async def change(self, head: str, command: QueueCommand) -> QueueAnswer: ...
+
+    async def get(self, keys: Collection[str]) -> dict[str, bytes | None]: ...
+
+    async def get_chunk(self, key: str) -> bytes | None:
+        """Reads a chunk of jobs, which may be large."""
+
+    async def put(self, items: Mapping[str, bytes], ttl_s: float | None = None) -> None: ...
+
+    async def delete(self, keys: Collection[str]) -> None: ...
+
+    async def scan(self, start: str, end: str, limit: int) -> list[tuple[str, bytes]]:
+        """Returns the first page of a range, which is limited in bytes too. It is empty only if the range is."""
+
+    async def first_key(self, start: str, end: str) -> str | None: ...
+
+    async def count(self, start: str, end: str, most: int) -> int:
+        """Counts the keys of a range, up to `most`."""
+
+    async def older(self, start: str, end: str, before_ms: float) -> list[str]:
+        """Returns the keys of a range that were created before this time, and have no TTL."""
+
+    async def created_ms(self, key: str) -> int | None:
+        """Returns when a key was created, or None if it is absent."""
+
+    async def list_keys(self, prefix: str) -> list[str]:
+        """Returns the keys with a prefix."""
+
+    async def replace(self, key: str, expected: bytes | None, value: bytes, ttl_s: float | None) -> bytes | None:
+        """Compare-and-swap: stores `value` if the key contains `expected` (None for absent), and returns the key's
+        resulting value. Without `ttl_s`, the key keeps its expiry time."""
+
+    async def remove(self, key: str, expected: bytes) -> None:
+        """Compare-and-delete: deletes the key if it contains `expected`."""
+
+    async def settle(self, key: str) -> None:
+        """Runs a consensus round on the key, after which no unfinished write of it can take effect."""
+
+    def later(self, steps: Coroutine[Any, Any, None]) -> None:
+        """Runs follow-up work in the background. If it fails, other clients complete it."""

@@ -1,0 +1,93 @@
+"""Sweeps, which move delayed and dead-lettered jobs into the queue (Q8, Q20)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+import xxhash
+
+from agi.core.dht.protocol.registers.queues import AddJobs, JobsDue, QueueHead, SweptKeys
+from agi.core.dht.queues.additions import AdditionSteps
+from agi.core.dht.queues.keys import QueueKeys, time_of
+from agi.core.dht.queues.store import QueueStore
+from agi.core.dht.runtime.tasks import first_of
+
+RENEW_S = 1.0
+"""How often a relay or a sweep renews its lease. Most of them end before the first renewal."""
+SWEEP_JOBS = 500
+
+
+class SweepSteps(AdditionSteps):
+    """The operations on jobs that wait under keys of their own.
+
+    Attributes:
+        is_closing: returns whether a sweep should leave its remaining batches to another process.
+    """
+
+    def __init__(self, store: QueueStore, keys: QueueKeys) -> None:
+        super().__init__(store, keys)
+        self.is_closing: Callable[[], bool] = bool
+
+    async def sweep(
+        self, now_ms: int, name: int = 0, first: Callable[[QueueHead], Awaitable[object]] | None = None
+    ) -> None:
+        """Sweeps for delayed jobs and enqueues those that are due. `name` is the sweep's id, if the head record
+        assigned it. The sweep stops if another client has taken it over, or if the queue was deleted.
+
+        Args:
+            first: other work that needs the sweep's lease. It gets the head record.
+        """
+        later = self.keys.later
+
+        async def sweep() -> None:
+            head = await self.head()
+            if head.swept is not None:
+                await self._delete_swept(head.swept)
+            if first is not None:
+                await first(head)
+            while found := await self.store.scan(later, f"{later}{now_ms + 1:013d}", SWEEP_JOBS):
+                if not await self.enqueue_stored(dict(found), head, name):
+                    return
+                if self.is_closing():
+                    break
+            await self.change(JobsDue(await self.next_due_ms(), name))
+
+        async def keep() -> None:
+            while True:
+                await asyncio.sleep(RENEW_S)
+                await self.change(AddJobs(self.store.new_id(), sweep=name, fenced=True))
+
+        await first_of(sweep(), keep())
+
+    async def enqueue_stored(self, jobs: dict[str, bytes], head: QueueHead, sweep: int) -> bool:
+        """Moves encoded jobs from their keys into the queue, exactly once even if the caller stops halfway (Q20).
+        Returns False, and moves nothing, if the caller's sweep is over."""
+        # The id is the same in another sweep, because an older node does not record the keys.
+        addition = xxhash.xxh3_64_digest(" ".join(jobs).encode() + head.loaded)
+        swept = SweptKeys(min(jobs), max(jobs), list(map(_hash_of, jobs))) if sweep else None
+        if not await self.append(list(jobs.values()), addition, sweep, swept):
+            return False
+        await self.store.delete(list(jobs))
+        return True
+
+    async def _delete_swept(self, swept: SweptKeys) -> None:
+        """Deletes the keys of a batch that an interrupted sweep has already enqueued."""
+        hashes = set(swept.hashes)
+        async for found in self.pages(swept.first, swept.last + "\0", SWEEP_JOBS):
+            if keys := [key for key, _ in found if _hash_of(key) in hashes]:
+                await self.store.delete(keys)
+
+    async def schedule_sweep(self) -> None:
+        """Sets the due time in the head record, for a producer that crashed after storing a delayed job."""
+        if (due_ms := await self.next_due_ms()) and not 0 < (await self.head()).due_ms <= due_ms:
+            await self.change(JobsDue(due_ms))
+
+    async def next_due_ms(self) -> int:
+        """Returns when the first delayed job is due, or 0 if there is none."""
+        key = await self.store.first_key(self.keys.later, f"{self.keys.later}~")
+        return 0 if key is None else time_of(key, self.keys.later)
+
+
+def _hash_of(key: str) -> int:
+    return xxhash.xxh3_64_intdigest(key.encode())
