@@ -333,7 +333,9 @@ async def test_a_killed_restore_into_a_directory_can_be_repeated(tmp_path, backu
 async def test_a_restored_directory_starts_beside_retired_data(tmp_path, backup, command):
     (tmp_path / "state.removed-1").mkdir()
     assert (await command("restore", backup, "--into", tmp_path / "state")).code == 0
-    async with Cluster(1, store=lambda _: RocksStore(tmp_path / "state", token_bytes("xxh3"))) as cluster:
+    store = RocksStore(tmp_path / "state", token_bytes("xxh3"))
+    async with Cluster(1, store=lambda _: store, formed=False) as cluster:
+        await until(lambda: cluster.node(0).topology is not None)
         assert await (await cluster.client()).get_many(DATA) == DATA
 
 
@@ -808,10 +810,10 @@ async def test_a_node_whose_directory_was_replaced_takes_no_snapshot(tmp_path, n
             yield
             shutil.copytree(folder.rename(tmp_path / "moved"), folder)
 
-        with pytest.raises(errors.StorageError, match="was moved"):
+        with pytest.raises(errors.StorageError, match="was emptied, moved or replaced"):
             await store.checkpoints.create("during", replacing())
         before = set(folder.rglob("*"))
-        with pytest.raises(errors.StorageError, match="was moved"):
+        with pytest.raises(errors.StorageError, match="was emptied, moved or replaced"):
             await store.checkpoints.create("after", contextlib.nullcontext())
         assert set(folder.rglob("*")) == before
 

@@ -10,6 +10,8 @@ from __future__ import annotations
 import struct
 from typing import NamedTuple
 
+import msgspec
+
 IDLE_S = 60
 """An unused slot is forgotten after this time."""
 REMEMBERED = 8192
@@ -28,6 +30,9 @@ class Slot(NamedTuple):
     @property
     def is_valid(self) -> bool:
         return all(0 <= number < 1 << 64 for number in self)
+
+
+msgspec.msgpack.Decoder(Slot)  # Resolves its fields before other modules share it (runtime/decoders.py).
 
 
 def has_seen(table: bytes, slot: Slot) -> bool:
