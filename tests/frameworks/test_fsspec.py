@@ -785,3 +785,86 @@ def test_a_write_of_4_mib_is_one_retriable_call(fs):
     with fs.open("f", "wb") as file:
         file.write(bytes(4 * MIB))
         assert file._writer is None
+
+
+@pytest.mark.parametrize("call", ["mv", "cp", "get"])
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [("run", ["run/x", "run/y"]), ("run/", ["x", "y"]), ("a.csv", ["a.csv"]), ("*.csv", ["a.csv"])],
+)
+def test_a_top_level_name_is_kept_in_a_target_directory(call, source, expected, fs, tmp_path):
+    fs.pipe({"run/x": b"", "run/y": b"", "a.csv": b""})
+    target_fs, target = (LocalFileSystem(), f"{tmp_path}/") if call == "get" else (fs, "done/")
+    getattr(fs, call)(source, target, recursive=source.startswith("run"))
+    assert target_fs.find(target) == [target + name for name in expected]
+
+
+def test_a_move_to_the_url_of_the_root(fs):
+    fs.pipe("d/e/x", b"")
+    fs.mv("dht://d/e", "dht://", recursive=True)
+    assert fs.find("") == ["e/x"]
+
+
+def test_a_move_onto_a_file_copies_nothing(fs):
+    fs.pipe(files := {"d/a": b"1", "d/e/b": b"2", "file": b"3"})
+    with pytest.raises(FileExistsError):
+        fs.mv("d", "file", recursive=True)
+    assert fs.cat(fs.find("")) == files
+
+
+def test_a_transaction_leaves_forked_workers_alone(fs):
+    def work():
+        with fs.open("worker", "wb") as own:
+            own.write(b"shard")
+        with pytest.raises(OSError, match="only by the process that opened it"), inherited:
+            inherited.write(b"lost")
+
+    with fs.transaction:
+        inherited = fs.open("parent", "wb")
+        (worker := multiprocessing.get_context("fork").Process(target=work, daemon=True)).start()
+        worker.join(30)
+        assert worker.exitcode == 0 and fs.find("") == ["worker"]
+    assert fs.cat(fs.find("")) == {"parent": b"", "worker": b"shard"}
+
+
+def test_transfers_work_at_exit(fs, options, tmp_path):
+    (tmp_path / "up").write_bytes(b"state")
+    program = f"""
+import atexit, fsspec
+import agi.core.dht.integrations.fsspec
+fs = fsspec.filesystem("dht", **{options!r})
+atexit.register(fs.get, "f", {str(tmp_path / "down")!r})
+atexit.register(fs.put, {str(tmp_path / "up")!r}, "f")
+"""
+    if sys.version_info >= (3, 12):  # It cannot start the client's thread at exit.
+        program += "fs.exists('f')"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
+    assert not done.stderr and (tmp_path / "down").read_bytes() == fs.cat("f") == b"state"
+
+
+def test_commit_returns_only_if_the_file_is_stored(fs):
+    winner, loser, discarded = (fs.open("f", "xb") for _ in range(3))
+    winner.commit()
+    winner.commit()
+    with pytest.raises(FileExistsError):
+        loser.commit()
+    with discarded:
+        discarded.discard()
+    for file in (loser, discarded):
+        with pytest.raises(OSError, match="write it again"):
+            file.commit()
+    with fs.transaction:
+        fs.open("g", "wb").discard()
+    assert fs.find("") == ["f"]
+
+
+def test_the_longest_key_is_an_ordinary_file(fs, prefix):
+    path = "d/\u00e9".ljust(1023 - len(prefix), "a")
+    assert not fs.exists(path)
+    with pytest.raises(FileNotFoundError):
+        fs.rm(path)
+    fs.pipe("f", b"1")
+    fs.copy("f", path)
+    assert fs.ls(path, detail=False) == fs.ls("d", detail=False) == [path]
+    fs.rm(path, recursive=True)
+    assert fs.find("") == ["f"]

@@ -19,6 +19,8 @@ client, unless the application supplied one. Subclasses must therefore use `self
 from __future__ import annotations
 
 import asyncio
+import contextvars
+import functools
 import os
 import secrets
 import threading
@@ -36,6 +38,7 @@ from agi.core.dht.errors import ClientClosed, DHTError, InvalidRequest
 from agi.core.dht.integrations.journal import SMALL_BYTES, Journal
 from agi.core.dht.integrations.keyspace import RETRY_FOR_S, OwnKeys, owner
 from agi.core.dht.runtime.loop_affinity import FORKED
+from agi.core.dht.runtime.native_threads import NativeExecutor
 
 T = TypeVar("T")
 
@@ -237,7 +240,7 @@ class Integration:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await _in_thread(self.close)
+        await in_thread(self.close)
 
     # --- helpers for subclasses
 
@@ -267,10 +270,10 @@ class Integration:
     async def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Runs a coroutine on the client's event loop without blocking the caller's."""
         if asyncio._get_running_loop() is None:  # The caller runs under trio.
-            return await _in_thread(self._wait, coroutine)
+            return await in_thread(self._wait, coroutine)
         if not self._shared_client.connected:  # Connecting blocks.
             try:
-                await asyncio.to_thread(lambda: self._shared_client.client)
+                await in_thread(lambda: self._shared_client.client)
             except BaseException:
                 coroutine.close()
                 raise
@@ -324,10 +327,17 @@ class Integration:
         return core_of(client).loop
 
 
-async def _in_thread(call: Callable[..., T], *arguments: Any) -> T:
-    """Like `asyncio.to_thread`, but also works under trio."""
-    if asyncio._get_running_loop() is not None:
-        return await asyncio.to_thread(call, *arguments)
+async def in_thread(call: Callable[..., T], *arguments: Any) -> T:
+    """Like `asyncio.to_thread`, but also works under trio, and after the main thread has returned."""
+    if (loop := asyncio._get_running_loop()) is not None:
+        run = functools.partial(contextvars.copy_context().run, call, *arguments)
+        try:
+            running = loop.run_in_executor(None, run)
+        except RuntimeError as error:
+            if "shutdown" not in str(error):  # An executor that cannot start a thread has still queued the call.
+                raise
+            running = loop.run_in_executor(NativeExecutor(), run)
+        return await running
     from anyio import to_thread  # Frameworks that support trio depend on anyio.
 
     return cast(T, await to_thread.run_sync(call, *arguments))

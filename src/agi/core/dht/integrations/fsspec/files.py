@@ -143,6 +143,7 @@ class WritingFile(io.BufferedIOBase):
 
     _is_ended = True
     """Whether the file has been committed or discarded."""
+    _is_stored = False
     is_text = False
     """Whether it was opened in text mode, and so is written through a buffering wrapper."""
 
@@ -269,9 +270,11 @@ class WritingFile(io.BufferedIOBase):
 
     def commit(self) -> None:
         """Stores the file and closes it. Raises OSError, and FileExistsError if the mode is "x" and another writer was
-        first."""
-        if self._is_ended:
+        first. Does nothing if the file has been stored."""
+        if self._is_stored:
             return
+        if self._is_ended:
+            raise failure(errno.EBADF, self.path, "the file was discarded, or an earlier commit failed: write it again")
         try:
             if self._has_failed:
                 raise failure(errno.EIO, self.path, "the file was not stored, because an earlier write failed")
@@ -289,6 +292,7 @@ class WritingFile(io.BufferedIOBase):
             else:
                 self._send_buffer()
                 self._call(ValueWriter.commit)
+            self._is_stored = True
         finally:
             self.discard()
 
@@ -322,7 +326,13 @@ class WritingFile(io.BufferedIOBase):
         return writer
 
     def _finish(self) -> None:
-        self.commit() if self.autocommit else super().close()
+        if self._is_ended:
+            return
+        if self.autocommit:
+            self.commit()
+        else:
+            super().close()
+            self._check_process()
 
     def _check_open(self) -> None:
         if self.closed:
@@ -402,4 +412,5 @@ class DeferredFile:
         if self._file.is_text and not self._file.closed:
             self.discard()
             raise failure(errno.EBUSY, self._file.path, "the file was not stored: close it before its transaction ends")
-        self._file.commit()
+        if not self._file._is_ended:
+            self._file.commit()

@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 
 from agi.core.dht.client.api.large_values import STEP_BYTES, steps_of, write_all
 from agi.core.dht.client.arguments import CONNECT_VARIABLE, addresses_of
-from agi.core.dht.integrations.base import SharedClient, refuse_arguments
+from agi.core.dht.integrations.base import SharedClient, in_thread, refuse_arguments
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.integrations.fsspec.files import DeferredFile, ReadingFile, TextFile, WritingFile
 from agi.core.dht.integrations.fsspec.store import (
@@ -80,6 +80,20 @@ class _Caller:
     has_started: bool = False
 
 
+class _Rooted:
+    """A view of a file system whose expanded paths start with a slash. fsspec's `copy` and `get` take a name without
+    one for its own parent, and so would drop a top-level name from their targets."""
+
+    def __init__(self, fs: DHTFileSystem) -> None:
+        self._fs = fs
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._fs, name)
+
+    async def _expand_path(self, *arguments: Any, **options: Any) -> list[str]:
+        return [f"/{path}" for path in await self._fs._expand_path(*arguments, **options)]
+
+
 class DHTFileSystem(AsyncFileSystem):
     """The file system behind `dht://path`. The arguments are its storage options.
 
@@ -107,7 +121,8 @@ class DHTFileSystem(AsyncFileSystem):
     ) -> None:
         refuse_arguments(options.keys() - _COMMON_OPTIONS, "the dht:// file system")
         ttl_to_ms(ttl_seconds)
-        self._callers = WeakKeyDictionary[object, _Caller]()
+        self._callers: dict[int, WeakKeyDictionary[object, _Caller]] = {}
+        """By process ID, because a fork keeps the thread object but cannot end the thread's transaction."""
         super().__init__(batch_size=batch_size, **options)
         addresses, certificate = addresses_of(connect), identity or self._environment[1]
         self._resolved: dict[str, Any] = {}
@@ -149,9 +164,10 @@ class DHTFileSystem(AsyncFileSystem):
         with contextlib.suppress(RuntimeError):  # No event loop is running.
             task = asyncio.current_task()
         owner = task or threading.current_thread()
-        caller = self._callers.get(owner)
+        callers = self._callers.setdefault(os.getpid(), WeakKeyDictionary())
+        caller = callers.get(owner)
         if caller is None or (caller.transaction and caller.transaction.fs is None):  # It may have ended elsewhere.
-            caller = self._callers[owner] = _Caller()
+            caller = callers[owner] = _Caller()
         return caller
 
     @property
@@ -172,7 +188,7 @@ class DHTFileSystem(AsyncFileSystem):
 
     def end_transaction(self) -> None:
         # The inherited method would return as if it had stored the other caller's files.
-        if not self._intrans and any(each.has_started for each in self._callers.values()):
+        if not self._intrans and any(each.has_started for some in self._callers.values() for each in some.values()):
             raise RuntimeError("a transaction must be ended in the same thread or task that started it")
         super().end_transaction()
 
@@ -319,12 +335,17 @@ class DHTFileSystem(AsyncFileSystem):
 
     async def _move(self, pairs: list[tuple[str, str]], *, recursive: bool) -> None:
         store, copied = self._store, dict[str, int]()
+        parents = {source.rpartition("/")[0] for source, _ in pairs}
 
         async def copy_key(source: str, target: str) -> bool:
             if (entry := await store.run(source, store.entry(source))) is not None:
                 await self._upload(target, self._blocks(source, entry), expiry_of(entry), None)
                 copied[source] = entry.version
             return entry is not None
+
+        async def check_directory(source: str, target: str) -> None:
+            if await self._isfile(target) and not await self._isfile(source):
+                raise failure(errno.EEXIST, target)
 
         async def copy(source: str, target: str) -> None:
             if await copy_key(source, target):
@@ -333,8 +354,8 @@ class DHTFileSystem(AsyncFileSystem):
                 raise failure(errno.ENOENT, source)
             if not recursive:
                 raise failure(errno.EISDIR, source, "moving a directory requires recursive=True")
-            if await self._isfile(target):
-                raise failure(errno.EEXIST, target)
+            if source not in parents:
+                await check_directory(source, target)
             if target:
                 await copy_key(f"{source}/", f"{target}/")
             elif (marker := await store.run(source, store.entry(f"{source}/"))) is not None:  # The root has no marker.
@@ -344,6 +365,7 @@ class DHTFileSystem(AsyncFileSystem):
             await store.run(name, store.delete_version(name, copied[name]))
 
         _refuse_overlaps(pairs)
+        await _run_coros_in_chunks([check_directory(*pair) for pair in pairs if pair[0] in parents], self.batch_size)
         await _run_coros_in_chunks([copy(*pair) for pair in pairs], self.batch_size)
         await _run_coros_in_chunks([delete(name) for name in copied], self.batch_size)
 
@@ -360,6 +382,11 @@ class DHTFileSystem(AsyncFileSystem):
         _check_hints("pipe", hints)
         path = self._strip_protocol(path)
         await self._store.run(path, self._store.write(path, value, self._ttl(ttl_seconds), _required_version(mode)))
+
+    async def _copy(self, path1: Any, path2: Any, *arguments: Any, **options: Any) -> None:
+        if path2 == "dht://":  # fsspec would strip the slashes, and create the directory "dht:".
+            path2 = "/"
+        await AsyncFileSystem._copy(_Rooted(self), path1, path2, *arguments, **options)
 
     async def _cp_file(
         self,
@@ -405,16 +432,19 @@ class DHTFileSystem(AsyncFileSystem):
         _check_hints("put", hints)
 
         async def blocks() -> AsyncIterator[bytes]:
-            while data := await asyncio.to_thread(file.read, STEP_BYTES):
+            while data := await in_thread(file.read, STEP_BYTES):
                 yield data
                 callback.relative_update(len(data))
 
-        if await asyncio.to_thread(os.path.isdir, lpath):
+        if await in_thread(os.path.isdir, lpath):
             await self._make_directory(self._strip_protocol(rpath), ttl_seconds)
             return
-        with await asyncio.to_thread(Path(lpath).open, "rb") as file:
+        with await in_thread(Path(lpath).open, "rb") as file:
             callback.set_size(os.fstat(file.fileno()).st_size)
             await self._upload(self._strip_protocol(rpath), blocks(), self._ttl(ttl_seconds), _required_version(mode))
+
+    async def _get(self, *arguments: Any, **options: Any) -> Any:
+        return await AsyncFileSystem._get(_Rooted(self), *arguments, **options)
 
     async def _get_file(self, rpath: str, lpath: Any, *, callback: Any = DEFAULT_CALLBACK, **hints: Any) -> None:
         _check_hints("get", hints)
@@ -422,15 +452,15 @@ class DHTFileSystem(AsyncFileSystem):
         try:
             entry = await self._store.run(path, self._store.file(path))
         except IsADirectoryError:
-            await asyncio.to_thread(os.makedirs, lpath, exist_ok=True)
+            await in_thread(lambda: Path(lpath).mkdir(parents=True, exist_ok=True))
             return
         callback.set_size(size_of(entry.value))
         with contextlib.ExitStack() as opened:
             file = lpath
             if not hasattr(lpath, "write"):
-                file = opened.enter_context(await asyncio.to_thread(Path(lpath).open, "wb"))
+                file = opened.enter_context(await in_thread(Path(lpath).open, "wb"))
             async for data in self._blocks(path, entry):
-                await asyncio.to_thread(write_all, file, data)
+                await in_thread(write_all, file, data)
                 callback.relative_update(len(data))
 
     async def _blocks(self, path: str, entry: Entry) -> AsyncIterator[bytes]:

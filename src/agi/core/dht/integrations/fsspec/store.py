@@ -36,7 +36,7 @@ from agi.core.dht.parts.large import is_collectable, size_of
 from agi.core.dht.parts.reassembly import read_attempts
 from agi.core.dht.protocol.access import prefix_end
 from agi.core.dht.runtime.tasks import all_of
-from agi.core.dht.types import SCAN_LIMIT_MAX, Entry
+from agi.core.dht.types import KEY_BYTES_MAX, SCAN_LIMIT_MAX, Entry
 
 T = TypeVar("T")
 Expiry: TypeAlias = float | datetime | None
@@ -123,6 +123,8 @@ class FileStore(KeepsValues):
         try:
             return await call(lambda client, limit: core_of(client).read_entry(key, None, limit))
         except AccessDenied:
+            if await self._is_longest(path):
+                raise
             # A role for a directory does not cover a file of the same name. Any other role is denied here too.
             await call(lambda client, limit: core_of(client).read_entry(f"{key}/", None, limit))
             return None
@@ -219,7 +221,13 @@ class FileStore(KeepsValues):
             return directory_info(path)
         raise failure(errno.ENOENT, path)
 
+    async def _is_longest(self, path: str) -> bool:
+        """Returns whether the path's key leaves no room for a slash, so that it can only name a file."""
+        return len((await self._keys.start() + path).encode(errors="replace")) == KEY_BYTES_MAX
+
     async def is_directory(self, path: str) -> bool:
+        if await self._is_longest(path):
+            return False
         return not path or await anext(self._keys.iterate_keys(f"{path}/", page_size=1), None) is not None
 
     async def make_directory(self, path: str, ttl_seconds: float | None) -> None:
@@ -230,15 +238,19 @@ class FileStore(KeepsValues):
             await self.write(f"{path}/", b"", ttl_seconds, None)
 
     async def remove_directory(self, path: str) -> None:
-        async for name in self._keys.iterate_keys(f"{path}/" if path else "", page_size=2):
-            if name != f"{path}/":
-                raise failure(errno.ENOTEMPTY, path)
-        if not await self.delete([f"{path}/"]):
-            raise failure(errno.ENOENT if await self.entry(path) is None else errno.ENOTDIR, path)
+        if not await self._is_longest(path):
+            async for name in self._keys.iterate_keys(f"{path}/" if path else "", page_size=2):
+                if name != f"{path}/":
+                    raise failure(errno.ENOTEMPTY, path)
+            if await self.delete([f"{path}/"]):
+                return
+        raise failure(errno.ENOENT if await self.entry(path) is None else errno.ENOTDIR, path)
 
     async def listing(self, path: str, depth: int | None, *, sizes: bool, stem: str = "") -> list[dict[str, Any]]:
         """Returns the files and directories below a directory, at most `depth` levels down, whose names start with
         `stem`. Without `sizes`, files have only a name and a type."""
+        if await self._is_longest(path):
+            return []
         directories, files = await self._names(f"{path}/" if path else "", stem, depth)
         found = [directory_info(name) for name in directories]
         if not sizes:
