@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 from cluster import WAIT_S, Cluster
 from served import failure, serving
 
@@ -92,3 +93,20 @@ async def test_a_waiting_worker_keeps_a_short_lease() -> None:
                     versions.add(entry.version)
                 await asyncio.sleep(0.02)
         waiting.cancel()
+
+
+@pytest.mark.parametrize("ends", ["node", "worker"])
+async def test_an_interrupted_wait_does_not_hold_up_the_queue(ends: str) -> None:
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served, asyncio.timeout(WAIT_S):
+        waiting = served.stub.NextJob(pb.NextJobRequest(queue="q", worker="a", number=1, wait_ms=30_000), timeout=40)
+        steps = QueueSteps(NodeQueueStore(cluster.node(0), WAIT_S), QueueKeys("q"), 5)
+        while not (await steps.head()).waiting:  # noqa: ASYNC110  # polled
+            await asyncio.sleep(0.01)
+        if ends == "node":
+            served.service.withdraw()
+            _, detail = await failure(waiting)
+            assert detail.retryable and "is stopping" in detail.message
+        else:
+            waiting.cancel()
+            while (await steps.head()).waiting:  # noqa: ASYNC110  # polled
+                await asyncio.sleep(0.01)

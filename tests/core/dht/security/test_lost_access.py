@@ -17,6 +17,8 @@ import pytest
 from certificates import Certificates
 from cluster import Cluster, until
 from grpc import aio
+from grpc_health.v1.health_pb2 import HealthCheckRequest
+from grpc_health.v1.health_pb2_grpc import HealthStub
 from node.served import Served, _channel, failure
 from node.test_audit_witnesses import audited
 from security.test_audited_access import lines_of
@@ -88,6 +90,11 @@ class Site:
         await served.get("k")
         return lambda: served.channel.get_state() is grpc.ChannelConnectivity.READY
 
+    async def health(self) -> IsOpen:
+        channel = (await self.served()).channel
+        await HealthStub(channel).Check(HealthCheckRequest())
+        return lambda: channel.get_state() is grpc.ChannelConnectivity.READY
+
     def http(self) -> Awaitable[IsOpen]:
         return self.stream(self.port, b"HEAD /metrics HTTP/1.1\r\nHost: x\r\n\r\n", b" 200 ")
 
@@ -157,11 +164,11 @@ async def test_connections_of_every_protocol_close(
 ) -> None:
     monkeypatch.setattr("agi.core.dht.transport.grpc_proxy.REFUSED_S", 0.0)
     site.certificates.make("ann", "agent", days=0.5)
-    opened = {kind: await getattr(site, kind)() for kind in ("native", "grpc", "http", "redis")}
+    opened = {kind: await getattr(site, kind)() for kind in ("native", "grpc", "health", "http", "redis")}
     site.guard.admissions.recheck()
     assert all(is_open() for is_open in opened.values())
     if lose is _revoke:
-        del opened["redis"]  # The sidecar has no role table. It acts for ann over a native link, which closes.
+        del opened["redis"]  # Without a subscription it stays open. It acts for ann over a native link, which closes.
     await lose(site)
     await until(lambda: not any(is_open() for is_open in opened.values()))
 

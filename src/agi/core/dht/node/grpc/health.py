@@ -31,9 +31,16 @@ class Health(HealthServicer):
     Args:
         services: the known service names. "" means the whole server.
         is_serving: returns the current status.
+        on_call: called at the start of each call.
     """
 
-    def __init__(self, services: Collection[str], is_serving: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        services: Collection[str],
+        is_serving: Callable[[], bool],
+        on_call: Callable[[aio.ServicerContext[Any, Any]], None],
+    ) -> None:
+        self._on_call = on_call
         self._watched = asyncio.Event()
         self._services = frozenset(services)
         self._is_serving = is_serving
@@ -75,6 +82,7 @@ class Health(HealthServicer):
 
     async def Check(self, request: HealthCheckRequest, context: aio.ServicerContext[Any, Any]) -> HealthCheckResponse:
         """Returns whether the node is SERVING or NOT_SERVING, or fails with NOT_FOUND for an unknown service name."""
+        self._on_call(context)
         self.refresh()
         status = self._status(request.service)
         if status == HealthCheckResponse.SERVICE_UNKNOWN:
@@ -83,6 +91,7 @@ class Health(HealthServicer):
 
     async def Watch(self, request: HealthCheckRequest, context: aio.ServicerContext[Any, Any]) -> None:
         """Streams the node's health status (SERVING or NOT_SERVING): first the current one, then every change."""
+        self._on_call(context)
         peer = context.peer()
         if peer in self._connections and self._watchers - len(self._connections) >= WATCHERS_MAX:
             await abort(context, Overloaded("this connection is already watching this node's health"))

@@ -42,7 +42,6 @@ from agi.core.dht.coordinator.consensus import decided
 from agi.core.dht.coordinator.reads import TRUNCATED
 from agi.core.dht.coordinator.requests import TIMEOUT_MS_MAX, ReplyTo
 from agi.core.dht.errors import (
-    ClientClosed,
     DHTError,
     FenceRejected,
     IdentityRefused,
@@ -170,7 +169,7 @@ class Service:
         self._writes: dict[tuple[str, int], list[asyncio.Future[Any]]] = {}
         """The calls waiting for each write, by write id. Retries add further calls."""
         self._tried: RequestTable[OperationState] = RequestTable(node.config.requests.dedup_entries)
-        self._health = Health(("", SERVICE_NAME), lambda: not node.waiting_for)
+        self._health = Health(("", SERVICE_NAME), lambda: not node.waiting_for, self._identify)
         self._poll: asyncio.Task[None] | None = None
         self._debug = node.config.observability.log_level == "debug"
         """Whether the log level is debug, in which case every request is logged with its correlation id."""
@@ -330,6 +329,11 @@ class Service:
         if guard is not None or self._node.auditor is not None:
             self._admit(call.who, context.peer())
         return call
+
+    def _identify(self, context: Context) -> None:
+        """Records the user of a connection that may make only health checks, so that it closes when access ends."""
+        if self._node.guard is not None and (admission := connection_of(context.peer()).admission) is not None:
+            admission.who = caller_of(context)
 
     def _admit(self, who: Principal | None, peer: str) -> None:
         """Authenticates a call, and logs a connection's first call as its login. Raises IdentityRefused.
@@ -683,8 +687,6 @@ class Service:
                 else:
                     message.gone = not event.complete
                 await call.write(message)
-        except ClientClosed as error:
-            raise NotReady(error.message) from None
         finally:
             self._in_flight += 1
             listener.close()

@@ -10,7 +10,7 @@ import itertools
 from collections.abc import Mapping
 from typing import Any
 
-from agi.core.dht.errors import ClientClosed, DHTError, NotReady, TimedOut
+from agi.core.dht.errors import DHTError, NotReady, TimedOut
 from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.protocol.timers import TICK_S
 from agi.core.dht.protocol.wire.messages import Changes, Follow, Followed, Get, GetReply, Message, Took, Unfollow
@@ -155,7 +155,7 @@ class RelayedWatches:
 
     def end(self) -> None:
         """Ends all watches, so that their callers fail over to other nodes."""
-        self.watch_manager.end(ClientClosed(f"{self._node.node_id} is stopping: watch at another node"))
+        self.watch_manager.end(NotReady(f"{self._node.node_id} is stopping: watch at another node"))
 
     # --- messages
 
