@@ -216,6 +216,8 @@ class NodeSnapshots:
             barrier = self._begin(command)
         if command.step == "prepare":
             await barrier.prepared.wait()
+            if self._node.roles is not None:
+                await self._node.roles.repair_register()
         elif command.step == "pause":
             barrier.pause()
         else:
