@@ -12,6 +12,7 @@ from redis_callers import Caller
 from agi.core.dht.errors import AccessDenied
 from agi.core.dht.node.handlers import pubsub as relay
 from agi.core.dht.protocol.access import USER, Principal
+from agi.core.dht.protocol.roles import Role, Table
 from agi.core.dht.redis.commands import pubsub
 from agi.core.dht.redis.commands.dispatch import run
 from agi.core.dht.redis.connection import UNREAD_BYTES_MAX, Connection
@@ -125,25 +126,32 @@ def test_subscriber_that_never_reads_is_disconnected() -> None:
     assert transport.ended and transport.size <= UNREAD_BYTES_MAX + (1 << 20)
 
 
-async def test_subscriber_that_loses_permission_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("command", "enough", "too_little"),
+    [
+        ("SUBSCRIBE news", "resp:channel:news", "resp:shard:"),
+        ("SSUBSCRIBE news", "resp:shard:news", "resp:channel:"),
+        ("PSUBSCRIBE news.*", "resp:channel:news.", "resp:channel:news.a"),
+    ],
+)
+async def test_subscriber_that_loses_permission_is_disconnected(command: str, enough: str, too_little: str) -> None:
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
-        session, shut = ask.session, asyncio.Event()
-        session.who, session.shut = Principal("dht", USER, "ann"), shut.set
+        session, allowed = ask.session, {"agent": Role((enough,))}
+        session.who = Principal("dht", USER, "ann", ("agent",))
         session.port.sessions[session.id] = session
-        monkeypatch.setattr(pubsub, "RECHECK_S", 0.001)
-        judging = asyncio.create_task(pubsub.recheck_subscribers(session.port))
-        await ask("PSUBSCRIBE news.*")
-        await asyncio.sleep(0.02)
-        assert not shut.is_set()
 
-        def refuse(prefix: str) -> None:
-            assert prefix == "resp:channel:news."
-            raise AccessDenied("ann may not do this")
+        def is_shut_by(table: Table) -> bool:
+            shut = asyncio.Event()
+            session.shut = shut.set
+            pubsub.adopt_roles(session.port, table)
+            return shut.is_set()
 
-        monkeypatch.setattr(ask.client, "iterate", refuse)
-        await shut.wait()
-        judging.cancel()
+        assert not is_shut_by(Table(1)), "it has no subscription"
+        await ask(command)
+        assert not is_shut_by(Table(2, allowed, {"bob": 1}))
+        assert is_shut_by(Table(3, {"agent": Role((too_little,))}))
+        assert is_shut_by(Table(4, allowed, {"ann": 1}))
 
 
 async def test_subscribers_receive_keyspace_notifications() -> None:

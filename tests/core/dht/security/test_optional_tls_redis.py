@@ -16,6 +16,7 @@ from agi.core.dht.config import Config
 from agi.core.dht.config.schema import SecurityConfig
 from agi.core.dht.config.storing import RedisConfig
 from agi.core.dht.node.lifecycle.ports import Ports
+from agi.core.dht.protocol.access import USER, Principal
 from agi.core.dht.redis import connection
 from agi.core.dht.redis.auth import ConnectionAcceptor, Users
 from agi.core.dht.redis.engine.session import Port
@@ -28,6 +29,7 @@ from agi.core.dht.transport.listener import SniffingListener
     [
         (True, "local", b"+PONG"),
         pytest.param(True, "remote", b"-NOAUTH", marks=pytest.mark.linux),
+        (True, "password", b"+OK"),
         (True, "tls", b"-NOAUTH"),
         (False, "local", b"-ERR this port requires TLS"),
     ],
@@ -36,7 +38,8 @@ async def test_only_local_plaintext_clients_need_no_login(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, optional: bool, client: str, reply: bytes
 ) -> None:
     monkeypatch.setattr(connection, "is_loopback", lambda host: host == "127.0.0.1")
-    identity = Certificates(tmp_path).node("n0", plain=optional)
+    certificates = Certificates(tmp_path)
+    identity = certificates.node("n0", plain=optional)
     port = Port(Users("", "", identity), mock.Mock(), secured=True)
     acceptor = ConnectionAcceptor(port, Admissions(identity))
     listening, tls = socket.create_server(("127.0.0.1", 0)), None
@@ -46,6 +49,9 @@ async def test_only_local_plaintext_clients_need_no_login(
     source = ("127.0.0.2" if client == "remote" else "127.0.0.1", 0)
     async with asyncio.timeout(10):
         reader, writer = await asyncio.open_connection(*listening.getsockname(), ssl=tls, local_addr=source)
+        if client == "password":
+            password = certificates.authority.password(Principal("dht", USER, "ann", ("reader",)))
+            writer.write(f"AUTH ann {password}\r\n".encode())
         writer.write(b"PING\r\nQUIT\r\n")
         answer = await reader.read()
     writer.transport.abort()

@@ -1,8 +1,8 @@
 """Supervises the sidecar process that serves the Redis protocol (redis/port.py).
 
 It is a separate process because it uses as much CPU as the node and must not delay the node's replies. It inherits the
-bound sockets, so no connection is refused while it restarts. Its stdin carries certificate updates and pub/sub messages
-from other nodes, and closes when the node exits.
+bound sockets, so no connection is refused while it restarts. Its stdin carries new certificates and roles, and pub/sub
+messages from other nodes. It closes when the node exits.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import structlog
 
 from agi.core.dht.node.handlers.pubsub import PortFeed
 from agi.core.dht.node.node import ClusterNode
+from agi.core.dht.protocol.roles import pack
 from agi.core.dht.runtime import working_directory
 
 _log = structlog.get_logger("agi.core.dht.node.lifecycle.redis_sidecar")
@@ -28,14 +29,14 @@ PAUSE_S, PAUSE_S_MAX = 0.2, 10.0
 STEADY_S = 60.0
 """If the Redis sidecar process ran this long before it exited, the delay before its restart returns to the minimum."""
 POLL_S = 1.0
-"""How often to check whether the sidecar needs the node's renewed certificate."""
+"""How often to check whether the sidecar needs the node's renewed certificate, or a new role table."""
 STOP_S = 3.0
 BACKLOG = 1024
 
 
 class SidecarMessage(msgspec.Struct):
     """A message from a node to its Redis sidecar process, sent as a JSON line on stdin. The first has the settings, and
-    later ones only `identity`, `heard` or `drain_s`.
+    later ones only `identity`, `heard`, `roles` or `drain_s`.
 
     Attributes:
         address: the node's address.
@@ -45,6 +46,7 @@ class SidecarMessage(msgspec.Struct):
         heard: a pub/sub message from another node (protocol/access.py, PUBLISH).
         plain: whether a port with TLS also accepts plaintext connections.
         drain_s: tells the sidecar to finish its commands within this time, and exit.
+        roles: the encoded role table, after it has changed.
     """
 
     identity: str = ""
@@ -58,6 +60,7 @@ class SidecarMessage(msgspec.Struct):
     heard: bytes = b""
     plain: bool = False
     drain_s: float | None = None
+    roles: bytes = b""
 
 
 def _line_of(heard: bytes) -> bytes:
@@ -130,7 +133,11 @@ class RedisSidecar:
         try:
             process.stdin.write(msgspec.json.encode(order) + b"\n")
             node.on_pubsub = PortFeed(process.stdin, _line_of)
+            sent = 0
             while not ended.done():
+                if node.guard is not None and node.guard.table.number != sent and not self._is_draining:
+                    sent = node.guard.table.number
+                    process.stdin.write(msgspec.json.encode(SidecarMessage(roles=pack(node.guard.table))) + b"\n")
                 await asyncio.wait((ended,), timeout=POLL_S)
                 if (now := _identity(node)) != order.identity and not self._is_draining:
                     order.identity = now

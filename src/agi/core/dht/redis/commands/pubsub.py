@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 from typing import Any
 
 import structlog
 
-from agi.core.dht.errors import AccessDenied, BatchError, DHTError, IdentityRefused
+from agi.core.dht.errors import AccessDenied, BatchError
+from agi.core.dht.protocol.access import USER, Permissions, prefix_end
+from agi.core.dht.protocol.roles import Table, is_revoked, permissions_of
 from agi.core.dht.redis.engine.command_table import call
 from agi.core.dht.redis.engine.pubsub import PREFIXES, packed
 from agi.core.dht.redis.engine.session import Port, Session, need
@@ -17,9 +18,6 @@ from agi.core.dht.redis.model.values import name_of
 from agi.core.dht.redis.resp.replies import Push, Replies, unknown_subcommand
 
 _log = structlog.get_logger("agi.core.dht.redis.commands.pubsub")
-
-RECHECK_S = 10.0
-"""How often the permissions of subscribers are rechecked."""
 
 
 def _register_publish(name: str, kind: str) -> None:
@@ -49,16 +47,23 @@ async def _authorize(session: Session, kind: str, words: tuple[bytes, ...]) -> N
     elif session.who is not None:
         client = (await session.store()).client
         for word in words:
-            begins = name_of(literal(word), PREFIXES[""]) if literal(word) else PREFIXES[""]
-            async for _ in client.iterate(begins):
+            async for _ in client.iterate(_prefix_of(word)):
                 break
+
+
+def _prefix_of(pattern: bytes) -> str:
+    """Returns the key prefix that covers all channels of a pattern."""
+    return name_of(literal(pattern), PREFIXES[""]) if literal(pattern) else PREFIXES[""]
 
 
 def _register_subscribe(name: str, kind: str) -> None:
     title = name.lower().encode()
 
     async def run(session: Session, *words: bytes) -> Any:
-        await _authorize(session, kind, words)
+        roles = None
+        while roles is not session.port.roles:  # A table that arrives meanwhile would miss these subscriptions.
+            roles = session.port.roles
+            await _authorize(session, kind, words)
         replies = []
         for word in words:
             session.port.channels.add(session, kind, word)
@@ -103,17 +108,32 @@ async def pubsub(session: Session, what: bytes, *words: bytes) -> Any:
     raise unknown_subcommand("PUBSUB", what)
 
 
-async def recheck_subscribers(port: Port) -> None:
-    """Periodically disconnects subscribers that have lost permission for a subscription. Runs forever."""
-    while True:
-        await asyncio.sleep(RECHECK_S)
-        for session in list(port.sessions.values()):
-            try:
-                for kind, words in session.subscribed.items():
-                    if words:
-                        await _authorize(session, kind, tuple(words))
-            except (AccessDenied, IdentityRefused) as error:
-                _log.info("subscriber_shut_out", user=str(session.who), reason=error.message)
-                session.shut()
-            except DHTError as error:  # The permissions are unknown, so keep the connection.
-                _log.debug("subscriber_not_judged", reason=error.message)
+def adopt_roles(port: Port, table: Table) -> None:
+    """Applies a new role table to the subscribers."""
+    port.roles = table
+    for session in list(port.sessions.values()):
+        recheck_subscriber(session)
+
+
+def recheck_subscriber(session: Session) -> None:
+    """Disconnects a subscriber whose user has been revoked, or lacks permission for a subscription."""
+    who, table = session.who, session.port.roles
+    if who is None or who.kind != USER or not any(session.subscribed.values()):
+        return
+    permissions = permissions_of(who, table)
+    subscriptions = ((kind, word) for kind, words in session.subscribed.items() for word in words)
+    if is_revoked(who, table):
+        reason = "the user was revoked"
+    elif not all(_permits(permissions, kind, word) for kind, word in subscriptions):
+        reason = "the user's roles do not allow a subscription"
+    else:
+        return
+    _log.info("subscriber_shut_out", user=str(who), reason=reason)
+    session.shut()
+
+
+def _permits(permissions: Permissions, kind: str, word: bytes) -> bool:
+    if kind != "p":
+        return permissions.reads(name_of(word, PREFIXES[kind]).encode())
+    prefix = _prefix_of(word).encode()
+    return permissions.reads_range(prefix, prefix_end(prefix))

@@ -6,6 +6,7 @@ import os
 import time as clock
 from typing import Any
 
+from agi.core.dht.redis.commands.pubsub import recheck_subscriber
 from agi.core.dht.redis.engine.command_table import CALLS, call
 from agi.core.dht.redis.engine.session import Session, need
 from agi.core.dht.redis.model.glob import glob
@@ -76,7 +77,9 @@ async def select(session: Session, number: bytes) -> Any:
 async def auth(session: Session, *words: bytes) -> Any:
     if len(words) > 2:
         raise SYNTAX
-    if session.is_open:
+    name = words[0].decode("utf-8", "replace") if len(words) == 2 else ""
+    who = session.port.logins.by_password(name, words[-1].decode("utf-8", "replace")) if session.port.secured else None
+    if who is None and session.is_open:
         if len(words) == 1:
             raise RedisError(
                 "ERR AUTH <password> called without any password configured for the default user. Are you sure your "
@@ -85,12 +88,11 @@ async def auth(session: Session, *words: bytes) -> Any:
         if words[0] != b"default":
             raise _WRONG_PASSWORD
         return OK  # Authentication is off, as for a Redis default user without a password.
-    name = words[0].decode("utf-8", "replace") if len(words) == 2 else ""
-    who = session.port.logins.by_password(name, words[-1].decode("utf-8", "replace"))
     if who is None:
         _refusals.add("redis_login_refused", "the password is invalid or has expired", peer=session.peer)
         raise _WRONG_PASSWORD
     session.log_in(who)
+    recheck_subscriber(session)
     return OK
 
 
