@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from agi.core.dht.errors import StorageCorrupt, StorageError, StorageFull
+from agi.core.dht.errors import StorageError, StorageFull
 from agi.core.dht.observability import audit
 from agi.core.dht.observability.audit import AuditLog
 from agi.core.dht.observability.audit_check import Log, check, find_files
@@ -193,8 +193,17 @@ def test_a_damaged_file_does_not_keep_the_node_from_starting(tmp_path: Path) -> 
     write(log, 0, 1)
     log.close()
     assert checked(tmp_path / "audit-000002.log").problems == []
-    with pytest.raises(StorageCorrupt, match=r"audit-000001\.log does not start with an audit log header"):
-        check(find_files([tmp_path]))
+    intact, damaged = check(find_files([tmp_path]))
+    assert not intact.problems
+    assert damaged.problems == [f"{tmp_path / 'audit-000001.log'} does not start with an audit log header"]
+
+
+def test_a_damaged_last_hash_does_not_keep_the_node_from_starting(tmp_path: Path) -> None:
+    opened(tmp_path).close()
+    path = tmp_path / "audit-000001.log"
+    path.write_bytes(path.read_bytes().replace(b'"chain"', b'"chaio"'))
+    opened(tmp_path).close()
+    assert [bool(log.problems) for log in check(find_files([tmp_path]))] == [True, False]
 
 
 def test_full_disk_raises_and_leaves_no_partial_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -155,6 +155,7 @@ class AuditLog:
                 first = json_decoder(AuditLine)(content[: content.find(b"\n") + 1])
                 has_hole = content.find(b"\0", 0, end) >= 0
             number = json_decoder(AuditLine)(last).n
+            chain = last[last.rindex(CHAIN_FIELD) + len(CHAIN_FIELD) : -3]
         except (ValueError, *UNREADABLE):  # An empty file cannot be mapped.
             os.close(descriptor)
             _log.warning("audit_log_damaged", file=str(path), effect="a new log begins")
@@ -165,7 +166,7 @@ class AuditLog:
             os.ftruncate(descriptor, end)
         self._descriptor, self._size = descriptor, end
         self._next, self.name = number + 1, first.log
-        self._chain = last[last.rindex(CHAIN_FIELD) + len(CHAIN_FIELD) : -3]
+        self._chain = chain
 
     def _begin(self) -> None:
         """Starts the next file, after syncing the current one so that it cannot lose its tail."""

@@ -13,7 +13,7 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import NamedTuple
 
-from agi.core.dht.errors import UNREADABLE, StorageCorrupt
+from agi.core.dht.errors import UNREADABLE
 from agi.core.dht.observability.audit import CHAIN_FIELD, NAMES, AuditLine
 from agi.core.dht.observability.audit_heads import SignedHead, head_in, signature_error
 from agi.core.dht.runtime.decoders import json_decoder
@@ -76,9 +76,7 @@ def find_files(paths: Iterable[Path]) -> list[Path]:
 
 def check(files: Iterable[Path], authorities: bytes = b"", retired: bytes = b"") -> list[Log]:
     """Checks audit log files for tampering, using the hashes that each node recorded for the others. Returns one result
-    per log.
-
-    Raises StorageCorrupt if a file is not an audit log, and OSError.
+    per log, and one without a node or name for each file that has no header. Raises OSError.
 
     Args:
         authorities: the trusted CA certificates as PEM. Without any, signatures are not checked.
@@ -86,8 +84,11 @@ def check(files: Iterable[Path], authorities: bytes = b"", retired: bytes = b"")
     """
     parts: dict[str, dict[int, tuple[Path, AuditLine]]] = {}
     copies: list[tuple[Path, AuditLine]] = []
+    headless: list[Log] = []
     for path in files:
-        first = _first_line(path)
+        if (first := _first_line(path)) is None:
+            headless.append(Log("", "", problems=[f"{path} does not start with an audit log header"]))
+            continue
         known, own = parts.setdefault(first.log, {}), (path, first)
         if first.file in known:  # A copy may be older, and so shorter. The longest is verified.
             shorter, own = sorted((known[first.file], own), key=lambda each: each[0].stat().st_size)
@@ -123,7 +124,7 @@ def check(files: Iterable[Path], authorities: bytes = b"", retired: bytes = b"")
             log.blame(
                 f"{witnessed.by} witnessed line {witnessed.head.number} in another log of {log.node}, which is not here"
             )
-    return list(logs.values())
+    return [*logs.values(), *headless]
 
 
 def _heads(path: Path, first: AuditLine) -> Iterator[WitnessedHead]:
@@ -137,15 +138,13 @@ def _heads(path: Path, first: AuditLine) -> Iterator[WitnessedHead]:
                 continue
 
 
-def _first_line(path: Path) -> AuditLine:
+def _first_line(path: Path) -> AuditLine | None:
     with path.open("rb") as file:
         try:
             line = json_decoder(AuditLine)(file.readline())
         except UNREADABLE:
-            line = AuditLine(0, "", "")
-    if line.what != "file" or not line.log:
-        raise StorageCorrupt(f"{path} does not start with an audit log header")
-    return line
+            return None
+    return line if line.what == "file" and line.log else None
 
 
 def _lines(path: Path) -> Iterator[bytes]:

@@ -67,6 +67,9 @@ def verify(context: click.Context, files: tuple[Path, ...], certs: Path | None) 
         )
     else:
         for log in logs:
+            if not log.name:
+                output.line(f"not verified: {log.problems[0]}")
+                continue
             verdict = "intact" if not log.problems else f"{len(log.problems)} problems"
             if certs is not None:
                 verdict += f", signed up to line {log.signed}" if log.signed else ", not signed"
