@@ -84,7 +84,7 @@ def test_a_password_follows_the_last_revocation_and_precedes_the_next(run_cli: A
         return who.since
 
     identity, mark = tmp_path / "ann.pem", since() + 300
-    assert not latest_issue_time(identity)
+    assert latest_issue_time(identity) >= mark - 301 and not identity.with_suffix(".revoked").exists()
     remember(identity, mark)
     assert mark < since() <= latest_issue_time(identity)
     assert run_cli("certs", "user", "ann", "--role", "reader", "--certs", str(tmp_path)).code == 0
