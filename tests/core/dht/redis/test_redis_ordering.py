@@ -11,12 +11,15 @@ import pytest
 from cluster import Cluster, until
 from redis_callers import Caller, empty_cache, pairs, quiet, words_of
 
+from agi.core.dht.client.api.base import core_of
+from agi.core.dht.client.batching.state_machine import BatchKind
 from agi.core.dht.errors import AccessDenied, OutcomeUnknown, VersionConflict
 from agi.core.dht.redis import pipelines
 from agi.core.dht.redis.commands import transactions
 from agi.core.dht.redis.engine import atomic, trees
 from agi.core.dht.redis.model import tree
 from agi.core.dht.redis.resp.replies import NO_LIST, OK, WRONG_TYPE, RedisError, encode
+from agi.core.dht.types import Consistency
 
 
 def delay_messages(cluster: Cluster) -> None:
@@ -152,13 +155,15 @@ async def test_inspecting_commands_see_the_writes_of_their_transaction(command: 
 async def test_transactions_that_count_keys_are_serializable(monkeypatch: pytest.MonkeyPatch, nodes: int) -> None:
     monkeypatch.setattr(atomic, "STEP_S", 30)
     async with Cluster(nodes, factor=nodes) as cluster:
-        callers = [Caller(await cluster.client(host=f"port{number}")) for number in range(3)]
-        callers.append(Caller.beside(callers[0]))
+        callers = [Caller(await cluster.client(host=f"port{number}")) for number in range(2)]
+        callers += [Caller.beside(callers[0]) for _ in range(10)]
+        for caller in callers[2:]:  # As at a real port, one user's connections share an executor.
+            caller.session.keys = await callers[0].session.store()
         delay_messages(cluster)
         replies = await asyncio.gather(
             *(transact(ask, "DBSIZE", f"SET k{number} 1", "DBSIZE") for number, ask in enumerate(callers))
         )
-        assert sorted(replies) == [[count, OK, count + 1] for count in range(4)]
+        assert sorted(replies) == [[count, OK, count + 1] for count in range(12)]
 
 
 async def test_a_script_that_creates_a_key_has_no_phantoms(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -175,12 +180,36 @@ async def test_a_script_that_creates_a_key_has_no_phantoms(monkeypatch: pytest.M
             await callers[0].session.port.scripts.close()
 
 
+async def test_only_the_last_script_to_delete_its_key_finds_none(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(atomic, "STEP_S", 30)
+    script = "redis.call('DEL',KEYS[1])return#redis.call('KEYS','worker:*')"
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client(read_consistency="ONE"))
+        try:
+            await ask("MSET worker:0 1 worker:1 1 worker:2 1")
+            await ask("EVAL return(1) 0")
+            left = await asyncio.gather(*(Caller.beside(ask)(f"EVAL {script} 1 worker:{n}") for n in range(3)))
+            assert sorted(encode(each, 2) for each in left) == [b":0\r\n", b":1\r\n", b":2\r\n"]
+        finally:
+            await ask.session.port.scripts.close()
+
+
+async def test_the_port_uses_quorums_and_flushes_around_native_locks() -> None:
+    async with Cluster(3) as cluster:
+        ask = Caller(await cluster.client(read_consistency="ONE", write_consistency="ONE"), flush=True)
+        async with (await cluster.client()).lock("native"):
+            assert await transact(ask, "SET a 1", "FLUSHDB", "EXISTS a") == [OK, OK, 0]
+        levels = {core_of(ask.client).level(kind, None) for kind in (BatchKind.GET, BatchKind.PUT)}
+        assert levels == {Consistency.QUORUM}
+
+
 @pytest.mark.parametrize(
     ("commands", "replies", "left"),
     [
         (("FLUSHDB", "SET old 1"), [OK, OK], None),
         (("FLUSHALL",), [OK], None),
         (("DBSIZE", "SET old 1"), [2, OK], b"1"),
+        (("EXISTS old", "DBSIZE"), [1, 2], b"1"),
         (("KEYS new", "DBSIZE"), [[b"new"], 2], b"1"),
     ],
 )

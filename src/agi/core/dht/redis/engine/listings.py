@@ -59,12 +59,13 @@ class Listing:
     """The keys of the selected database that match a glob pattern, or those of all databases if it is None.
 
     Attributes:
+        prefix: the prefix of the selected database.
         names: their names in the cluster, once they have been read.
         has_changed: whether a recheck has found other keys.
     """
 
     def __init__(self, session: Session, pattern: bytes | None) -> None:
-        self._session, self._pattern = session, pattern
+        self._session, self._pattern, self.prefix = session, pattern, session.prefix
         self._test = None if pattern in (None, b"*") else glob(pattern or b"")
         self._seconds = 0.0
         self.names: list[str] = []
@@ -74,7 +75,7 @@ class Listing:
         """Returns whether a key of this name is listed if it exists."""
         if self._pattern is None:
             return not name.startswith(OWN_PREFIXES) or name.startswith("resp:db")
-        prefix = self._session.prefix
+        prefix = self.prefix
         return is_in_database(name, prefix) and (self._test is None or bool(self._test.match(key_of(name, prefix))))
 
     async def read(self) -> list[str]:
@@ -89,17 +90,18 @@ class Listing:
         if loaded.listings is None:
             raise KeysMissing([])
         loaded.listings.append(self)
-        loaded.keys_when_listed = len(loaded.items)
         return await self.read()
 
-    async def is_current(self, written: Mapping[str, bool]) -> bool:
-        """Lists the keys again, and returns whether they are the same. It skips the transaction's own intents, which
-        would block it. `written` tells for each of them whether the key exists."""
+    async def is_current(self, written: Mapping[str, bool], may_grow: bool) -> bool:
+        """Lists the keys again, and returns whether they are the same, or with `may_grow` whether none is gone.
+
+        It skips the transaction's own intents, which would block it. `written` tells whether each of their keys exists.
+        """
         core = core_of((await self._session.store()).client)
         found = {name for name, exists in written.items() if exists and self.covers(name)}
         skipped = sorted(map(str.encode, written))
         parts = [part for span in self._spans(core) for part in _between(span, skipped)]
-        # Two transactions may wait for each other's intents. The jitter lets one outlast the other (X8).
+        # Transactions at two ports may wait for each other's intents. The jitter lets one outlast the other (X8).
         seconds = (RECHECK_S + RECHECK_FACTOR * self._seconds) * (1 + core.rng.random())
         try:
             for at in range(0, len(parts), SCANS_AT_ONCE):
@@ -113,13 +115,13 @@ class Listing:
                     await asyncio.gather(*scans, return_exceptions=True)
         except (TimeoutError, Unavailable):
             return False
-        self.has_changed = found != set(self.names)
+        self.has_changed = not found.issuperset(self.names) if may_grow else found != set(self.names)
         return not self.has_changed
 
     def _spans(self, core: ClientCore) -> list[ScanCursor]:
         if self._pattern is None:
             return [start_scan(core)]
-        return spans_of(self._session, start_scan(core, store_prefix_for(literal(self._pattern), self._session.prefix)))
+        return spans_of(self._session, start_scan(core, store_prefix_for(literal(self._pattern), self.prefix)))
 
     async def _scan(self, core: ClientCore, span: ScanCursor) -> list[str]:
         found: list[str] = []

@@ -43,9 +43,11 @@ class KeysMissing(Exception):  # control flow, not an error
 class KeyRange(Protocol):
     """A range of keys that a transaction has listed (redis/engine/listings.py)."""
 
+    prefix: str
+    names: list[str]
     has_changed: bool
 
-    async def is_current(self, written: Mapping[str, bool]) -> bool: ...
+    async def is_current(self, written: Mapping[str, bool], may_grow: bool) -> bool: ...
 
 
 async def _refuse(names: list[str]) -> None:
@@ -63,7 +65,6 @@ class LoadedKeys:
         publishes: the PUBLISH commands to run after the commit.
         used: the keys that commands have accessed. The outcome does not depend on the other loaded keys.
         listings: the key ranges that commands have listed, or None outside a transaction.
-        keys_when_listed: how many keys were loaded when the last listing began.
         is_multi: whether the commands are those of a MULTI block.
         has_script: whether a script has run, which may use keys that it did not declare.
         in_thread: whether commands run in a thread, so that a long one delays neither other clients nor its
@@ -78,7 +79,6 @@ class LoadedKeys:
         "in_thread",
         "is_multi",
         "items",
-        "keys_when_listed",
         "listings",
         "load",
         "now",
@@ -95,7 +95,6 @@ class LoadedKeys:
         self.publishes: list[list[bytes]] = []
         self.used: set[str] = set()
         self.listings: list[KeyRange] | None = None
-        self.keys_when_listed = 0
         self.has_script = self.in_thread = self.is_multi = False
         self.budget = Budget()
         self._latest: list[str] = []
