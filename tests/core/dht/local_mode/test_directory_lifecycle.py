@@ -19,10 +19,12 @@ from unittest import mock
 import pytest
 
 from agi.core.dht import ConnectFailed, DHTClient, FolderUnusable, InvalidRequest, ReadOnly, SyncDHTClient
+from agi.core.dht.client.cluster.local_mode import LocalModeConnector
 from agi.core.dht.client.queues.lease_keeper_process import Keeper
-from agi.core.dht.errors import BootstrapConflict, DHTError, StorageCorrupt
+from agi.core.dht.errors import BootstrapConflict, DHTError, StorageCorrupt, Unavailable
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.local_mode import autostart, lock_files
+from agi.core.dht.local_mode.address import SCHEME
 from agi.core.dht.local_mode.lock_files import listener, other_file
 from agi.core.dht.local_mode.sharing import node_umask
 from agi.core.dht.node.lifecycle import local_mode
@@ -365,6 +367,33 @@ def test_a_client_refuses_a_copy_that_replaces_its_directory(closed: Path, tmp_p
         assert not keeper._connect()
     changed = {name for name, state in files(directory).items() if state != before.get(name)}
     assert changed <= ({lock_files.LOG, "LOCK", "state"} if in_place else {lock_files.LOG})
+
+
+@pytest.mark.posix
+def test_a_client_refuses_a_copy_that_is_served_at_the_same_address(tmp_path: Path) -> None:
+    directory = tmp_path / "n0"
+    with LocalCluster(1, tmp_path) as cluster, SyncDHTClient.open(directory, timeout=30) as client:
+        assert client.incr("n") == 1
+        with lock_files.starting(str(directory), 30):  # Otherwise the client would start a background node.
+            cluster.kill(0)
+            shutil.copytree(directory.rename(tmp_path / "old"), directory, ignore=shutil.ignore_patterns("*.sock"))
+            cluster.start_node(0)
+        assert cluster.client(timeout=30).get("n") == b"1"
+        with pytest.raises(Unavailable, match="replaced by another store"):
+            client.get("n", timeout=1.5)
+
+
+@pytest.mark.posix
+async def test_a_client_of_the_other_members_does_not_recreate_the_directory(
+    store: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(autostart, "reach_directory", lambda *_, **__: {"member:7000": "disk"})
+    connector, greet = LocalModeConnector(), mock.AsyncMock(return_value=(mock.Mock(), mock.Mock(disk_id="disk")))
+    await connector.greet(f"{SCHEME}{store}", greet)
+    shutil.rmtree(store)
+    with pytest.raises(FolderUnusable, match="was deleted"):
+        await connector.greet(f"{SCHEME}{store}", greet)
+    connector.check_only_node("disk")  # That member's data is elsewhere.
 
 
 @pytest.mark.linux

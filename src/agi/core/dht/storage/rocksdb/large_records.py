@@ -58,6 +58,7 @@ class LargeRecords:
         try:
             self.files = ValueFiles(stable_path(directory))
             self._recover(engine)
+            engine.watch_value_file(self.files.is_replaced)
         except Exception as error:
             raise as_storage_error(error, f"cannot open the value files in {directory}", opening=True) from error
 

@@ -2,6 +2,7 @@
 
 LOCK reveals a directory that was swapped as a whole. But it is the same in every version of a store, so git, rsync and
 `cp` keep it when they put another version in place. They do change CURRENT, because each run starts its own MANIFEST.
+A version from the current run may differ only in the files that take the writes: the newest log and value file.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from agi.core.dht.storage.dir_lock import is_replaced
 from agi.core.dht.storage.files import open_shared, share
 from agi.core.dht.storage.rocksdb.manifest import manifest_of
 from agi.core.dht.storage.rocksdb.missing_files import MARKER
+from agi.core.dht.storage.rocksdb.wal_check import wal_files
 
 HEAD_BYTES = 4096
 """The first bytes of a MANIFEST list tables by their random ids, and never change."""
@@ -28,11 +30,23 @@ class _Seen(NamedTuple):
     head: bytes
 
 
+class _Log(NamedTuple):
+    number: int
+    path: str
+    inode: int
+    size: int
+    listed_at: int
+    """The directory's modification time when this was its newest log."""
+
+
 class OwnFiles:
     """The files that identify a database that was just opened. Any thread may use it. Raises OSError.
 
     Args:
         may_roll_over: whether RocksDB has a reason to replace a MANIFEST of this size.
+
+    Attributes:
+        is_value_file_replaced: the same check for the active value file, which RocksDB does not know of.
     """
 
     def __init__(self, directory: Path, may_roll_over: Callable[[int], bool]) -> None:
@@ -41,11 +55,13 @@ class OwnFiles:
         self._may_roll_over = may_roll_over
         self._lock_file = (directory / "LOCK").stat()
         self._seen = self._look()
+        self._log = self._newest_log()
+        self.is_value_file_replaced: Callable[[], bool] = bool
 
     def seem_replaced(self) -> bool:
-        """Like `are_replaced` with a single system call, but misses the loss of files other than CURRENT."""
+        """Like `are_replaced` but looks only at CURRENT and at the files that were last known to take the writes."""
         with contextlib.suppress(OSError):
-            if self._stamp() == self._seen.current:
+            if self._stamp() == self._seen.current and self._is_log_unchanged() and not self.is_value_file_replaced():
                 return False
         return self.are_replaced()
 
@@ -53,6 +69,8 @@ class OwnFiles:
         if is_replaced(self._directory, self._lock_file):
             return True
         try:
+            if self.is_value_file_replaced() or not self._is_log_intact():
+                return True
             while True:
                 stamp = self._stamp()
                 is_intact = self._is_intact(stamp)
@@ -91,6 +109,40 @@ class OwnFiles:
         if is_intact:
             self._seen = now
         return is_intact
+
+    def _is_log_unchanged(self) -> bool:
+        """Whether the log that was last seen is still in place, and has only grown."""
+        before = self._log
+        try:
+            found = os.stat(before.path)  # noqa: PTH116  # Every sync calls this, and a Path is slower.
+        except FileNotFoundError:
+            return False
+        if found.st_ino != before.inode or found.st_size < before.size:
+            return False
+        if found.st_size > before.size and self._log is before:
+            self._log = before._replace(size=found.st_size)
+        return True
+
+    def _is_log_intact(self) -> bool:
+        """Whether the newest log is the one that was last seen, or a later one. RocksDB deletes only older logs."""
+        while True:
+            before, changed_at = self._log, self._directory.stat().st_mtime_ns
+            is_unchanged = self._is_log_unchanged()
+            if is_unchanged and changed_at == before.listed_at:
+                return True
+            with contextlib.suppress(FileNotFoundError):
+                if (now := self._newest_log()).number > before.number or (is_unchanged and now[:3] == before[:3]):
+                    self._log = now
+                    return True
+            if is_unchanged or self._directory.stat().st_mtime_ns == changed_at:  # Or the listing missed a new log.
+                return is_unchanged
+
+    def _newest_log(self) -> _Log:
+        changed_at = self._directory.stat().st_mtime_ns
+        if not (logs := wal_files(self._directory)):
+            raise FileNotFoundError(f"{self._directory} has no write-ahead log")
+        found = logs[-1].stat()
+        return _Log(int(logs[-1].stem), str(logs[-1]), found.st_ino, found.st_size, changed_at)
 
     def _is_retired(self, manifest: Path) -> bool:
         try:

@@ -35,7 +35,7 @@ RocksDB had stored for the key before may follow it."""
 
 
 class ValueFiles:
-    """The value files of one store. All methods run in the event loop, except `sync` and `delete`.
+    """The value files of one store. All methods run in the event loop, except `sync`, `delete` and `is_replaced`.
 
     A reference is `0xFE | file number (4) | offset (4) | length (4) | xxh3-64 of the record (8)`. Its bytes 1 to 8 are
     the record's position, which increases with every append.
@@ -55,6 +55,8 @@ class ValueFiles:
         self._sizes = dict(self.live)
         self._number = max(self.live, default=0)
         self._writer = -1
+        self._active: tuple[int, str, int] | None = None
+        """The number, path and inode of the file that receives appends."""
         self._position = self._number, self.live.get(self._number, 0)
         self._unsynced: dict[int, int] = {}
         self._synced = self._position
@@ -122,6 +124,19 @@ class ValueFiles:
         self._writer, self._number = handle, number
         self._position = number, 0
         self.live[number] = 0
+        self._active = number, str(self.path(number)), os.fstat(handle).st_ino
+
+    def is_replaced(self) -> bool:
+        """Whether another program has deleted, replaced or truncated the active file. Raises OSError."""
+        if (active := self._active) is None:
+            return False
+        number, path, inode = active
+        written = self.size_of(number)
+        with contextlib.suppress(FileNotFoundError):
+            found = os.stat(path)  # noqa: PTH116  # Every sync calls this, and a Path is slower.
+            if found.st_ino == inode and found.st_size >= written:
+                return False
+        return self._active is active  # Otherwise the event loop has since finished the file, and may collect it.
 
     def begin_after(self, number: int) -> None:
         """Makes new files use numbers above this one, so that they sort after the recorded sync position."""
@@ -131,6 +146,7 @@ class ValueFiles:
 
     def finish(self) -> int:
         """Closes the active file, so that the next record starts a new one. Returns a lower bound on its number."""
+        self._active = None
         if self._writer >= 0:
             os.close(self._writer)
             self._writer = -1
