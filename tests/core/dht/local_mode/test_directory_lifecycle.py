@@ -324,6 +324,30 @@ def test_an_interrupted_first_start_is_completed(tmp_path: Path) -> None:
     assert other_file(["LOG"]) == "LOG"
 
 
+@pytest.mark.linux
+def test_a_path_may_contain_any_bytes(store: Path) -> None:
+    with SyncDHTClient.open(store.rename(store.with_name(os.fsdecode(b"caf\xe9\n"))), timeout=30) as client:
+        assert client.get("k:large") == LARGE
+
+
+async def test_a_node_that_loses_the_race_for_the_store_reports_the_winner(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(local_mode, "_served_at", mock.AsyncMock(side_effect=["", "unix:winner"]))
+    monkeypatch.setattr(local_mode, "_store", mock.AsyncMock(side_effect=FolderUnusable("it is locked")))
+    monkeypatch.setattr(local_mode, "in_use", lambda _: True)
+    await local_mode._run(str(tmp_path), report := mock.Mock(), mock.Mock())
+    assert report.call_args.args[0]["members"] == ["unix:winner"]
+
+
+@pytest.mark.parametrize(("system_ms", "is_stored"), [(5_000_000, False), (1_400_000, True)])
+async def test_a_short_run_stores_its_time_if_the_system_clock_is_behind(system_ms: int, is_stored: bool) -> None:
+    node = mock.AsyncMock(clock=mock.Mock(wall_ms=lambda: 5_000_000, own=mock.Mock(wall_ms=lambda: system_ms)))
+    node.ledger.stored_ms = 4_997_000
+    await local_mode.LocalNode.tidy(node)
+    assert node.ledger.advance_time.called == is_stored
+
+
 def test_open_gives_up_on_a_node_that_does_not_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     silent, other_end = os.pipe()
     monkeypatch.setattr(autostart, "_spawn", lambda *_: silent)

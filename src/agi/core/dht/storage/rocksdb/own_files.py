@@ -17,7 +17,6 @@ from agi.core.dht.storage.dir_lock import is_replaced
 from agi.core.dht.storage.files import open_shared, share
 from agi.core.dht.storage.rocksdb.manifest import manifest_of
 from agi.core.dht.storage.rocksdb.missing_files import MARKER
-from agi.core.dht.storage.rocksdb.wal_check import wal_files
 
 HEAD_BYTES = 4096
 """The first bytes of a MANIFEST list tables by their random ids, and never change."""
@@ -139,10 +138,12 @@ class OwnFiles:
 
     def _newest_log(self) -> _Log:
         changed_at = self._directory.stat().st_mtime_ns
-        if not (logs := wal_files(self._directory)):
+        names = os.listdir(self._directory)  # noqa: PTH208  # `glob` would mistake an error for an empty directory.
+        if not (logs := [(int(name[:-4]), name) for name in names if name.endswith(".log") and name[:-4].isdecimal()]):
             raise FileNotFoundError(f"{self._directory} has no write-ahead log")
-        found = logs[-1].stat()
-        return _Log(int(logs[-1].stem), str(logs[-1]), found.st_ino, found.st_size, changed_at)
+        number, name = max(logs)
+        found = (self._directory / name).stat()
+        return _Log(number, str(self._directory / name), found.st_ino, found.st_size, changed_at)
 
     def _is_retired(self, manifest: Path) -> bool:
         try:
