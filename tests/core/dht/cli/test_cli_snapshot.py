@@ -34,6 +34,7 @@ from agi.core.dht.node.handlers.queries import Queries
 from agi.core.dht.node.http.prometheus import NodeSamples
 from agi.core.dht.parts.redis_trees import NODE_PREFIX
 from agi.core.dht.protocol.catalog import ACCESS, ROW_OF
+from agi.core.dht.protocol.registers.consensus import REMOVE
 from agi.core.dht.protocol.roles import Role, RoleCommand, pack, unpack_table
 from agi.core.dht.protocol.wire.messages import Query
 from agi.core.dht.redis.engine import endpoints
@@ -416,6 +417,7 @@ async def test_only_admins_take_snapshots_and_roles_are_restored(tmp_path, nodes
         ):
             with pytest.raises(errors.AccessDenied):
                 await client._core.live().query("n0", what)
+        await source.node(0).roles._run(REMOVE)  # As if its replicas had been lost.
         await admin.snapshot(tmp_path / "backup", max_pause=5)
     assert (await command("restore", tmp_path / "backup", "--into", tmp_path / "state")).code == 0
     assert list(unpack_table(read_meta(tmp_path / "state", ["roles"])[0]).roles) == ["agents"]

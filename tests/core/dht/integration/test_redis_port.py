@@ -208,3 +208,5 @@ def test_certificates_and_passwords_grant_users_their_permissions(tmp_path: Path
         with pytest.raises(redis.AuthenticationError, match="bob was revoked"):
             while bob.get("k"):
                 pass  # Its connection ends within some seconds.
+        with pytest.raises(redis.ConnectionError):
+            hearer.get_message(timeout=WAIT_S)
