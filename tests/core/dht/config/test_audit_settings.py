@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc
+import pytest
 from effects import effect_of, failure, get, put
 from integration.process_harness import asking, node, refused
 
@@ -70,6 +71,18 @@ async def test_the_log_is_stored_at_the_path(tmp_path: Path) -> None:
     ended = await refused(tmp_path, "--port", 0, "--storage", "memory", *arguments)
     assert ended.code == FolderUnusable.exit_code
     assert ended.error.startswith(f"cannot keep the audit log in {tmp_path}/file/log: Not a directory; set audit.path")
+
+
+def test_two_nodes_cannot_share_an_audit_path(tmp_path: Path) -> None:
+    config = load_config(None, {}, {"dht.audit.level": "all", "dht.audit.path": str(tmp_path)})
+    first, second = _auditor(config, 7000), _auditor(config, 7001)
+    assert first is not None and second is not None
+    first.start("a")
+    with pytest.raises(FolderUnusable, match="another node is writing"):
+        second.start("b")
+    first.stop()
+    second.start("b")
+    second.stop()
 
 
 @effect_of("audit.keep_mb")

@@ -89,6 +89,7 @@ class AuditLog:
     Args:
         directory: the directory for the `audit-NUMBER.log` files; created if missing.
         keep_bytes: the total size above which the oldest files are deleted.
+        exclusive: whether to lock the directory while the log is open.
 
     Attributes:
         name: the log's random id, which persists across restarts.
@@ -96,7 +97,9 @@ class AuditLog:
         trouble: why the last write failed, or empty if it succeeded.
     """
 
-    def __init__(self, directory: Path, keep_bytes: int) -> None:
+    def __init__(self, directory: Path, keep_bytes: int, *, exclusive: bool = False) -> None:
+        self._exclusive = exclusive
+        self._lock = contextlib.ExitStack()
         self._directory = directory
         self._node_id = ""
         self._keep_bytes = keep_bytes
@@ -120,6 +123,8 @@ class AuditLog:
         self._node_id = node_id
         try:
             system.make_private_directory(self._directory, parents=True)
+            if self._exclusive:
+                self._lock_directory()
             files = self._files()
             while files and not files[max(files)].stat().st_size:  # Left behind by a log rotation tool.
                 files.pop(max(files)).unlink()
@@ -131,6 +136,16 @@ class AuditLog:
         except OSError as error:
             way = "set audit.path to another folder, or audit.level to off"
             raise FolderUnusable(f"cannot keep the audit log in {self._directory}: {error.strerror}; {way}") from error
+
+    def _lock_directory(self) -> None:
+        try:
+            self._lock.callback(os.close, system.lock_directory(self._directory.resolve()))
+        except BlockingIOError:
+            raise FolderUnusable(
+                f"each node needs its own audit.path, but another node is writing to {self._directory}"
+            ) from None
+        except OSError as error:  # Some network file systems cannot lock a directory.
+            _log.debug("audit_log_not_locked", error=str(error))
 
     @property
     def is_open(self) -> bool:
@@ -300,3 +315,4 @@ class AuditLog:
             finally:
                 os.close(self._descriptor)
                 self._descriptor = -1
+                self._lock.close()
