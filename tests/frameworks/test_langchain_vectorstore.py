@@ -243,3 +243,11 @@ def test_documents_follow_update_fields_and_survive_an_empty_filter(client: Any,
     with pytest.raises(InvalidRequest, match="must have a condition"):
         store.delete(["1"], filter={})
     assert [each.metadata for each in store.get_by_filter({"who": "bob"})] == [{"who": "bob"}]
+
+
+def test_the_filter_for_the_nodes_loses_and_refuses_nothing(client: Any, prefix: str) -> None:
+    store = DHTVectorStore(client, embedding=MODEL, prefix=prefix)
+    store.add_texts(["a", "b"], [{2024: 5, "n": 7}, {2024: 4}], ids=["a", "b"])
+    for where in ({"2024": {"$gte": 5}}, {"$or": [{"n": n} for n in range(256)]}):
+        for found in (store.similarity_search("a", filter=where), store.get_by_filter(where)):
+            assert [each.id for each in found] == ["a"]

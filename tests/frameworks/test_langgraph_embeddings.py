@@ -6,6 +6,7 @@ import math
 import random
 import re
 from collections import Counter
+from enum import Enum
 
 import filter_model
 import pytest
@@ -180,3 +181,14 @@ def test_a_field_name_does_not_replace_another_fields_number(client, prefix):
     store = DHTStore(client, prefix=prefix, index={"dims": len(LETTERS), "embed": Letters()})
     store.put(("m",), "k", {"stars": 5, "#stars": "five"})
     assert len(store.search(("m",), query="a", filter={"stars": 5, "#stars": "five"})) == 1
+
+
+def test_a_query_does_not_change_what_a_filter_matches(client, prefix):
+    mail = Enum("Channel", {"MAIL": "mail"}, type=str).MAIL
+    store = DHTStore(client, prefix=prefix, index=index(fields=["text"]))
+    value = {"by": {mail: "yes"}, True: 1, None: "x", "cut": "\ud83d", "\ud83d": 2, "pair": "\ud83d\ude00", "n": 7}
+    store.batch([PutOp(("m",), "k", value | {"text": "a"}), PutOp(("m",), "other", {"text": "a"})])
+    filters = [{"by": {mail: "yes"}}, {"true": 1}, {"null": "x"}, {"cut": "\ud83d"}, {"\ud83d": 2}]
+    for where in [*filters, {"pair": "\U0001f600"}, {"$or": [{"n": n} for n in range(300)]}]:
+        for query in (None, "a"):
+            assert [each.key for each in store.search(("m",), query=query, filter=where)] == ["k"], (query, where)

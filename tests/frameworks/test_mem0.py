@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta, timezone
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from langchain_core.embeddings import DeterministicFakeEmbedding
 from langchain_core.language_models import FakeListChatModel
 
+from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.integrations.langchain import DHTVectorStore
 
 
@@ -85,3 +88,36 @@ def test_entity_linking_is_refused_and_changes_no_memory(
     memory.update(tea["id"], "Assam")
     assert listed(memory, "ada") == ["Assam"]
     assert [each["memory"] for each in memory.search("Assam", filters={"user_id": "ada"})["results"]] == ["Assam"]
+
+
+def test_refused_update_keeps_the_memory(memory: Any) -> None:
+    (tea,) = memory.add("hello", user_id="ada", metadata={"year": 2026})["results"]
+    with pytest.raises(InvalidRequest, match="source"):
+        memory.update(tea["id"], "Has a dog", metadata={"source": uuid4()})
+    with pytest.raises(InvalidRequest, match="32 dimensions"):
+        memory.vector_store.update(tea["id"], [1.0] * 16, {"data": "Has a dog", "user_id": "ada"})
+    assert listed(memory, "ada", year=2026) == ["Drinks tea"]
+    memory.vector_store.update(tea["id"], [1.0] * 32, {"data": "Has a dog", "user_id": "ada"})
+    assert listed(memory, "ada") == ["Has a dog"] and listed(memory, "ada", year=2026) == []
+
+
+def test_time_ranges_compare_instants(memory: Any) -> None:
+    noon = datetime(2026, 3, 1, 12, tzinfo=UTC)
+
+    def spellings(hour: int) -> list[str]:
+        time = noon + timedelta(hours=hour)
+        zoned = [time.astimezone(timezone(timedelta(hours=offset))).isoformat() for offset in (0, 2, -8)]
+        return [*zoned, f"{time:%Y-%m-%dT%H:%M:%SZ}", f"{time:%Y-%m-%d %H:%M}"]
+
+    hours = {text: hour for hour in (-1, 0, 1) for text in spellings(hour)} | {"soon": None}
+    payloads = [{"data": text, "user_id": "ada", "due": text} for text in hours]
+    memory.vector_store.insert([[1.0] * 32] * len(hours), payloads, [*hours])
+    for bound in spellings(0):
+        for filters, wanted in (
+            ({"due": {"gte": bound}}, (0, 1)),
+            ({"due": {"gt": "2026-03-01", "lt": bound, "contains": "2026"}}, (-1,)),
+            ({"NOT": [{"due": {"lte": bound}}]}, (1, None)),
+            ({"OR": [{"due": {"gt": bound}}, {"due": "soon"}]}, (1, None)),
+        ):
+            found = {each.id for each in memory.vector_store.search("", [1.0] * 32, 20, filters)}
+            assert found == {*listed(memory, "ada", **filters)} == {text for text in hours if hours[text] in wanted}

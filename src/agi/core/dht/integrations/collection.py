@@ -48,6 +48,15 @@ def warn_if_unsearchable(name: str, item: bytes) -> None:
         log.warning("%r is stored, but no search will find it: its metadata and vectors alone exceed 8 MiB", name)
 
 
+def _for_nodes(where: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Returns a derived filter, or none if the nodes would refuse it, for example because it exceeds a limit."""
+    try:
+        Filter(where)
+    except InvalidRequest:
+        return {}
+    return where
+
+
 class OwnCollection:
     """Searches and lists an integration's items, with retries.
 
@@ -84,6 +93,7 @@ class OwnCollection:
         under: str = "",
     ) -> list[Hit]:
         """Returns the `k` nearest items that fit."""
+        where = _for_nodes(where)
 
         async def page(size: int, last: Hit | None, client: DHTClient, timeout: float | None) -> list[Hit]:
             collection = await self._open_to_read(definition, client, timeout, under)
@@ -107,6 +117,7 @@ class OwnCollection:
         after: str | None = None,
     ) -> list[CollectionItem]:
         """Returns the first `limit` items that fit, in key order."""
+        where = _for_nodes(where)
         sampled: Definition | None = None
 
         async def page(

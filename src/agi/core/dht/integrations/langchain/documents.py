@@ -18,7 +18,7 @@ from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.protocol.formats.metadata import Field, field_of, from_numpy, name_of
 from agi.core.dht.protocol.formats.vectors import Vector, pack_item, vectors_of
-from agi.core.dht.search.filters import AMONG, AND, EQUAL, EXISTS, NOT_AMONG, OR, ORDER, Filter
+from agi.core.dht.search.filters import AMONG, AND, EQUAL, EXISTS, NOT_AMONG, OR, ORDER, OTHER, Filter
 
 with needs("langchain"):
     from langchain_core.documents import Document
@@ -95,14 +95,15 @@ def where_of(wanted: Filter, *, lists: bool = True) -> dict[str, Any]:
     """Returns a filter for the nodes that matches the same complete items, and at least the same other ones.
 
     Args:
-        lists: also match items whose fields lack a list that has the wanted element. Version 0.7 cannot evaluate that.
+        lists: also match items whose fields lack the compared value, such as a long list or one whose name is not a
+            string. Version 0.7 cannot evaluate that.
     """
     safe = {name: each for name, each in wanted.basic_part().items() if _is_safe(each)}
     rest = {name: each for name, each in wanted.where.items() if name not in safe}
     incomplete = {COMPLETE: {EXISTS: False}}
     clauses = [{OR: [incomplete, rest]}] if rest else []
     for name, each in [*safe.items()] if lists else ():
-        if not isinstance(each, dict) or EQUAL in each or AMONG in each:
+        if not isinstance(each, dict) or each.keys() - {OTHER, NOT_AMONG}:  # These two match a missing field.
             clauses.append({OR: [{name: safe.pop(name)}, incomplete | {name: {EXISTS: False}}]})
     return safe | {AND: clauses} if len(clauses) > 1 else safe | dict(*clauses)
 

@@ -155,6 +155,8 @@ class DHTVectorStore(Integration, VectorStore):
 
         Raises InvalidRequest for an empty filter or any other argument, and deletes nothing.
         """
+        if mem0.is_replacing(ids):  # The write that follows replaces the memory, and must leave it intact if it fails.
+            return True
         return self._wait(self._delete(ids, kwargs))
 
     async def adelete(self, ids: list[str] | None = None, **kwargs: Any) -> bool:
@@ -206,15 +208,22 @@ class DHTVectorStore(Integration, VectorStore):
         self, filter: Where = None, *, limit: int | None = None, after: str | None = None
     ) -> list[Document]:
         """Returns the documents that match a filter, ordered by id. For the next page, pass the last id as `after`."""
-        most = math.inf if limit is None else _count(limit, "limit")
-        return [*map(_document, self._wait(self._list(Filter(filter), most, after)))]
+        return self._documents(filter, limit, after, None)
 
-    async def _list(self, wanted: Filter, limit: float, after: str | None) -> list[CollectionItem]:
-        return await self._items.list_items(limit, where_of(wanted), _fits(wanted), after)
+    def _documents(
+        self, filter: Where, limit: int | None, after: str | None, test: mem0.MetadataTest | None
+    ) -> list[Document]:
+        most = math.inf if limit is None else _count(limit, "limit")
+        return [*map(_document, self._wait(self._list(Filter(filter), most, after, test)))]
+
+    async def _list(
+        self, wanted: Filter, limit: float, after: str | None, test: mem0.MetadataTest | None = None
+    ) -> list[CollectionItem]:
+        return await self._items.list_items(limit, where_of(wanted), _fits(wanted, test), after)
 
     @property
     def _collection(self) -> mem0.MemoryListing:
-        return mem0.MemoryListing(self.get_by_filter)
+        return mem0.MemoryListing(self._documents)
 
     # --- searching
 
@@ -259,8 +268,9 @@ class DHTVectorStore(Integration, VectorStore):
     ) -> list[tuple[Document, float]]:
         """The search that mem0 calls. It returns relevance scores, and `filter` is in mem0's syntax."""
         mem0.refuse_entities()
-        found = self.similarity_search_with_score_by_vector(embedding, k, filter=mem0.translate(filter), **kwargs)
-        return [(document, _relevance(score)) for document, score in found]
+        plain, in_range = mem0.parse(filter)
+        hits = self._wait(self._search(embedding, k, plain, kwargs, in_range))
+        return [(_document(hit), _relevance(hit.score)) for hit in hits]
 
     def max_marginal_relevance_search(
         self,
@@ -297,13 +307,20 @@ class DHTVectorStore(Integration, VectorStore):
     def _select_relevance_score_fn(self) -> Callable[[float], float]:
         return _relevance
 
-    async def _search(self, vector: Sequence[float], k: int, filter: Where, arguments: dict[str, Any]) -> list[Hit]:
+    async def _search(
+        self,
+        vector: Sequence[float],
+        k: int,
+        filter: Where,
+        arguments: dict[str, Any],
+        test: mem0.MetadataTest | None = None,
+    ) -> list[Hit]:
         threshold = arguments.pop("score_threshold", None)
         if threshold is not None and (not isinstance(threshold, SupportsFloat) or math.isnan(threshold)):
             raise InvalidRequest(f"score_threshold must be a number; got {threshold!r:.40}")
         wanted, definition = _filter(filter, arguments, "a search"), Definition(len(vector), model=self._model)
         where = where_of(wanted, lists=all(node.filters for node in core_of(self._dht).live().cluster.up))
-        hits = await self._items.search(definition, vector, _count(k, "k"), where, _fits(wanted))
+        hits = await self._items.search(definition, vector, _count(k, "k"), where, _fits(wanted, test))
         return [hit for hit in hits if threshold is None or _relevance(hit.score) >= float(threshold)]
 
 
@@ -320,8 +337,12 @@ def _filter(filter: Where, arguments: dict[str, Any], call: str) -> Filter:
     return Filter(where if filter is None else filter)
 
 
-def _fits(wanted: Filter) -> Callable[[CollectionItem], bool]:
-    return lambda item: not wanted.where or wanted.matches(_document(item).metadata)
+def _fits(wanted: Filter, test: mem0.MetadataTest | None) -> Callable[[CollectionItem], bool]:
+    def fits(item: CollectionItem) -> bool:
+        metadata = _document(item).metadata
+        return wanted.matches(metadata) and (test is None or test(metadata))
+
+    return fits if wanted.where or test else lambda item: True
 
 
 def _document(item: CollectionItem) -> Document:

@@ -13,9 +13,11 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from typing import Any, TypeAlias
 
-from agi.core.dht.protocol.formats.metadata import Field, from_numpy, is_scalar
+from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.protocol.formats.metadata import Field, field_of, from_numpy, is_scalar, name_of
 from agi.core.dht.search import filters
 from agi.core.dht.search.filters import AND, LOGICAL, MISSING, NOT, OPERATORS, OR, ORDER, kind_of, value_at
 
@@ -107,8 +109,13 @@ def _number(value: Any) -> float | None:
 
 
 def fields_of(value: Mapping[str, Any]) -> dict[str, Field]:
-    """Returns the metadata on which nodes can filter an item."""
-    return dict(_fields(value, ""))
+    """Returns the metadata on which nodes can filter an item. It omits names and strings that metadata cannot hold,
+    which no filter for the nodes can hold either."""
+    fields = {}
+    for name, each in _fields(value, ""):
+        with suppress(InvalidRequest):
+            fields[name_of(name)] = field_of(each, name)
+    return fields
 
 
 def _fields(value: Mapping[str, Any], path: str) -> Iterator[tuple[str, Field]]:
