@@ -39,7 +39,7 @@ CALLS: dict[str, tuple[str, Callable[[Any], Awaitable[Any]]]] = {
     "ReleaseLock": ("write", lambda stub: stub.ReleaseLock(pb.ReleaseLockRequest(**HELD))),
     "PutStream": ("write", lambda stub: stub.PutStream(iter(UPLOAD))),
     "GetStream": ("read", lambda stub: last_of(stub.GetStream(pb.GetStreamRequest(key="s")))),
-    "Collection": ("write", lambda stub: stub.Collection(pb.CollectionRequest(collection="c", dims=2))),
+    "Collection": ("write", lambda stub: stub.Collection(pb.CollectionRequest(collection="new", dims=2))),
     "PutItems": ("write", lambda stub: stub.PutItems(pb.PutItemsRequest(collection="c", items=[ITEM]))),
     "Search": ("read", lambda stub: stub.Search(pb.SearchRequest(collection="c", vector=[1, 0]))),
     "ListItems": ("read", lambda stub: stub.ListItems(pb.ListItemsRequest(collection="c"))),
@@ -83,6 +83,20 @@ async def test_each_role_can_call_only_its_permitted_methods(role: str, tmp_path
             else:
                 status, detail = await failure(call(served.stub))
                 assert (status, detail.code) == (grpc.StatusCode.PERMISSION_DENIED, AccessDenied.code), name
+
+
+async def test_a_reader_opens_a_collection_with_dims_and_changes_nothing(tmp_path: Path) -> None:
+    certificates = Certificates(tmp_path)
+    certificates.make("ann", "reader")
+    async with (
+        Cluster(1, certificates=certificates) as cluster,
+        serving(cluster.node(0), caller=certificates.user("ann")) as served,
+    ):
+        cluster.plant(0, "vectors:c", b'{"dims":2}', at_ms=1000)
+        found = await served.stub.Collection(pb.CollectionRequest(collection="c", dims=2, model="m"))
+        assert (found.dims, found.model) == (2, "")
+        status, _ = await failure(served.stub.Collection(pb.CollectionRequest(collection="c", dims=3)))
+        assert status == grpc.StatusCode.INVALID_ARGUMENT
 
 
 async def test_denied_key_does_not_fail_its_batch(tmp_path: Path) -> None:

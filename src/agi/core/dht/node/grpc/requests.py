@@ -86,14 +86,19 @@ def scan(request: pb.ScanRequest, call: ServiceCall) -> messages.Scan:
 
 def collection(request: pb.CollectionRequest, call: ServiceCall) -> messages.Get | messages.Put:
     """Converts a request to create or describe a vector collection to a write or read of the key that stores its
-    definition.
+    definition. A caller who may not write it can still compare `dims` with an existing collection.
 
     The result is used only to check permissions. node/grpc/search.py executes the request.
     """
+    write = definition_write(request, call)
+    if request.dims and (call.permissions is None or call.permissions.writes(write.keys[0])):
+        return write
+    return messages.Get(call.number, Consistency.QUORUM, call.timeout_ms, write.keys)
+
+
+def definition_write(request: pb.CollectionRequest, call: ServiceCall) -> messages.Put:
     keys = [DEFINITIONS + encode_key(request.collection)]
-    if request.dims:
-        return messages.Put(call.number, Consistency.QUORUM, call.timeout_ms, keys, [b""])
-    return messages.Get(call.number, Consistency.QUORUM, call.timeout_ms, keys)
+    return messages.Put(call.number, Consistency.QUORUM, call.timeout_ms, keys, [b""])
 
 
 def put_items(request: pb.PutItemsRequest, call: ServiceCall) -> messages.Put:

@@ -84,12 +84,12 @@ class Definitions(DefinitionStore):
         return decided(await self._coordinator.proposer.operate(op, self._call.timeout_ms / 1000)).version
 
 
-async def define(call: ServiceCall, definitions: Definitions) -> pb.CollectionResponse:
+async def define(call: ServiceCall, definitions: Definitions, *, writes: bool) -> pb.CollectionResponse:
     """Creates or reads a vector collection's definition: its dimensions, distance metric and embedding model. Raises
     InvalidRequest, NotFound, Unavailable, OutcomeUnknown."""
     request: pb.CollectionRequest = call.request
     wanted = Definition(request.dims, request.metric or COSINE, request.model) if request.dims else None
-    found = await definitions.open(request.collection, wanted)
+    found = await definitions.open(request.collection, wanted, writes=writes)
     check_named(request.collection, found, request.metric or COSINE, request.model)
     return pb.CollectionResponse(dims=found.dims, metric=found.metric, model=found.model)
 

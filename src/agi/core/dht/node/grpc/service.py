@@ -624,7 +624,12 @@ class Service:
 
     async def _collection(self, message: messages.Message, call: ServiceCall) -> pb.CollectionResponse:
         call.repeatable = True
-        return await search.define(call, self._definitions(call))
+        try:
+            return await search.define(call, self._definitions(call), writes=isinstance(message, messages.Put))
+        except NotFound:
+            if call.request.dims:  # The caller wanted to create it.
+                self._authorize(requests.definition_write(call.request, call), call)
+            raise
 
     async def _put_items(self, message: messages.Put, call: ServiceCall) -> pb.BatchPutResponse:
         await search.pack_items(message, call, self._definitions(call))
