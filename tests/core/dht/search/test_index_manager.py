@@ -140,3 +140,17 @@ def test_a_new_index_answers_only_once_it_has_every_acknowledged_write(monkeypat
             task.cancel()
 
     run_simulation(main, seed=1)
+
+
+async def test_empty_index_of_a_redefined_collection_is_evicted() -> None:
+    """Otherwise it would count each item of the new collection as skipped."""
+    clock = mock.Mock()
+    indexes = Indexes("n1", mock.Mock(), clock, lambda work, _: work.close(), 1 << 30)
+    for now, prefix, dims in ((0.0, b"other:", 2), (0.0, b"notes:", 2), (0.1, b"notes:", 3)):
+        clock.monotonic.return_value = now
+        kept = indexes._get_or_create(manager.IndexId(prefix, dims, "cosine"))
+        kept.index, kept.ready = await manager._new_index(dims, "cosine"), True
+    indexes.tick(0.2)
+    assert len(indexes.state()) == 3, "a search may still be in flight"
+    indexes.tick(10.0)
+    assert [(each.collection, each.dims) for each in indexes.state()] == [("other:", 2), ("notes:", 3)]
