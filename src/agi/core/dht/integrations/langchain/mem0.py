@@ -55,7 +55,7 @@ def is_replacing(ids: object) -> bool:
 def parse(where: Mapping[str, Any] | None) -> tuple[dict[str, Any] | None, MetadataTest | None]:
     """Splits a mem0 filter into one for the nodes, and a test for the conditions with a time range, if there are any.
     mem0 stores times as text, which the nodes would compare regardless of time zones."""
-    plain, timed, fields = {}, {}, set[str]()
+    plain, timed, fields = dict[str, Any](), dict[str, Any](), set[str]()
     for name, wanted in (where or {}).items():
         _translate({name: wanted}, found := set[str]())
         (timed if found else plain)[name] = wanted
