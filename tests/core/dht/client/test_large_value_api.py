@@ -394,6 +394,27 @@ async def test_a_touch_that_fails_halfway_does_not_claim_to_have_written_nothing
             await client.touch("k", None)
 
 
+@pytest.mark.parametrize("kind", [Unavailable, OutcomeUnknown])
+async def test_chunks_are_retried_until_the_timeout(kind: type[Unavailable], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(chunk_store, "PAUSE_S", 0.001)
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client()
+        put_many, refusals = client.put_many, 3 * chunk_store.ATTEMPTS
+
+        async def busy(items: dict[str, bytes], **options: Any) -> dict[str, int]:
+            nonlocal refusals
+            if (refusals := refusals - 1) >= 0:
+                raise BatchError(dict.fromkeys(items, kind("the link is full")))
+            return await put_many(items, **options)
+
+        monkeypatch.setattr(client, "put_many", busy)
+        await client.put_large("k", some(3000), timeout=WAIT_S)
+        refusals = 10**9
+        with pytest.raises(kind, match="the link is full"):
+            await client.put_large("k", some(3000, seed=1), timeout=0.1)
+        assert await client.get("k") == some(3000)
+
+
 async def test_the_timeout_applies_to_every_request(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()

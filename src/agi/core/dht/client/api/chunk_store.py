@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import itertools
 import secrets
 from dataclasses import dataclass
 
@@ -51,7 +52,7 @@ OUTLIVE_S = 60.0
 expired."""
 ATTEMPTS, PAUSE_S = 4, 0.1
 """The number of attempts to write or delete a large value's chunks and bookkeeping keys, and the base of the linear
-backoff between attempts."""
+backoff between attempts. A write to busy nodes is also retried until its timeout has passed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,23 +180,27 @@ class ChunkStore:
         self, items: dict[str, bytes], ttl_seconds: float | None = None, level: Consistency = Consistency.QUORUM
     ) -> dict[str, int]:
         """Writes the items. The writes are idempotent, so they are retried even after OutcomeUnknown."""
-        for attempts in range(1, ATTEMPTS + 1):
+        until = asyncio.get_running_loop().time() + self._core.seconds(self._timeout)
+        for attempts in itertools.count(1):
             try:
                 return await self._client.put_many(
                     items, ttl_seconds=ttl_seconds, consistency=level, timeout=self._timeout
                 )
             except BatchError as error:
-                await self._back_off(error, attempts)
+                await self._back_off(error, attempts, until)
                 if ttl_seconds is None:  # Otherwise all are resent, because only their versions tell when they expire.
                     items = {name: items[name] for name in error.failed}
         raise AssertionError("unreachable: the last attempt raises")
 
-    async def _back_off(self, error: BatchError, attempts: int) -> None:
+    async def _back_off(self, error: BatchError, attempts: int, until: float = 0.0) -> None:
         """Backs off before the next attempt, or raises the underlying error if retrying would not help."""
         reason = next((each for each in error.failed.values() if not _is_transient(each)), _first_error(error))
-        if attempts >= ATTEMPTS or not _is_transient(reason):
+        # Other clients' uploads can fill a node's links, which fails a write at once with one of these errors.
+        may_be_busy = type(reason) in (Unavailable, OutcomeUnknown, Overloaded)
+        has_time = may_be_busy and asyncio.get_running_loop().time() < until
+        if (attempts >= ATTEMPTS and not has_time) or not _is_transient(reason):
             raise reason from None
-        await asyncio.sleep(PAUSE_S * attempts * (0.5 + self._core.rng.random()))
+        await asyncio.sleep(PAUSE_S * min(attempts, ATTEMPTS) * (0.5 + self._core.rng.random()))
 
     def left_s(self, terms: WriteTerms) -> float | None:
         """Returns what is left of the TTL, if there is one."""
