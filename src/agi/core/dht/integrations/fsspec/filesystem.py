@@ -439,7 +439,7 @@ class DHTFileSystem(AsyncFileSystem):
         if await in_thread(os.path.isdir, lpath):
             await self._make_directory(self._strip_protocol(rpath), ttl_seconds)
             return
-        with await in_thread(Path(lpath).open, "rb") as file:
+        with await in_thread(lambda: Path(lpath).open("rb")) as file:
             callback.set_size(os.fstat(file.fileno()).st_size)
             await self._upload(self._strip_protocol(rpath), blocks(), self._ttl(ttl_seconds), _required_version(mode))
 
