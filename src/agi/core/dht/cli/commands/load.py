@@ -30,6 +30,7 @@ from agi.core.dht.cli.transfer.missing_parts import (
 from agi.core.dht.cli.transfer.node_time import nodes_clock
 from agi.core.dht.cli.transfer.prefixing import prefixed
 from agi.core.dht.cli.transfer.rows import Columns, LoadItem, joined
+from agi.core.dht.cli.transfer.shared_parts import with_own_parts
 from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, InvalidValue, Unavailable
 from agi.core.dht.parts import is_part
 from agi.core.dht.parts.reserved import PROCESS_PREFIXES
@@ -180,6 +181,8 @@ def load(
         else:
             # Many bad rows suggest the wrong file, but many bad Redis keys say nothing about the others.
             items = without_manifests(client, joined(items))
+            if not from_redis:  # Its parts have new names already.
+                items = with_own_parts(client, items)
             report = _store(client, items, progress, None if from_redis else FAILURES_MAX)
     _print_report(report)
     if report.failed or report.stopped or (from_redis and report.skipped):
