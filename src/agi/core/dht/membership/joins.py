@@ -84,7 +84,7 @@ def plan_join(base: Topology, joiners: Sequence[Joiner], is_down: Callable[[str]
     if new:
         notes.append(f"{', '.join(new)} {'joins' if len(new) == 1 else 'join'}")
     plan = JoinPlan([*members.values(), *everyone[len(base.members) :]], "; ".join(notes), tuple(sorted(lost)))
-    msgspec.structs.replace(base, members=tuple(plan.members)).check_unique()
+    msgspec.structs.replace(base, members=tuple(plan.members)).check_unique(allow_moved=True)
     return plan
 
 
