@@ -286,7 +286,7 @@ def test_a_killed_script_keeps_the_lock_until_its_program_has_exited(tmp_path: P
     assert result == (-signal.SIGTERM, True) and saved.exists()
 
 
-@pytest.mark.parametrize(("name", "code"), [("TERM", 143), ("TERM", 0), ("USR1", 128 + signal.SIGUSR1)])
+@pytest.mark.parametrize(("name", "code"), [("TERM", 143), ("TERM", 0), ("USR1", 0), ("USR2", 1)])
 def test_a_script_with_a_trap_keeps_the_lock_until_its_program_has_exited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, code: int
 ) -> None:
@@ -301,12 +301,13 @@ def test_a_script_with_a_trap_keeps_the_lock_until_its_program_has_exited(
 @pytest.mark.parametrize(
     ("ending", "linger_s", "code"),
     [
-        ("kill -KILL $$", 60, -signal.SIGKILL),
+        ("kill -KILL $$", 0.1, -signal.SIGKILL),
+        ("exit 137", 0.1, 137),
+        ("exit 2", 0.1, 2),
         ("kill -TERM $$", 0.1, -signal.SIGTERM),
-        ("trap 'exit 1' INT; kill -INT $PPID; wait", 0.1, 1),
         ("trap 'exit 1' INT; us=$PPID; (while sleep 0.2; do kill -INT $us; done) & wait", 60, 1),
     ],
-    ids=["crash", "only the leader is signalled", "Ctrl-C", "Ctrl-C again"],
+    ids=["crash", "crash in a script", "crash in make", "only the leader is signalled", "Ctrl-C again"],
 )
 def test_orphans_cannot_keep_the_lock_for_ever(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: str, linger_s: float, code: int
@@ -323,9 +324,18 @@ def test_orphans_cannot_keep_the_lock_for_ever(
     assert result == (code, True) and state(int(pid.read_text())) in "Z"
 
 
-def test_a_later_signal_does_not_limit_the_time_that_sigterm_allows() -> None:
-    """systemd can send SIGHUP right after SIGTERM."""
-    assert subprocesses._linger_s(-signal.SIGHUP, {signal.SIGTERM, signal.SIGHUP}, 1.0) == float("inf")
+def test_a_signal_during_the_wait_lifts_its_time_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(subprocesses, "LINGER_S", 0.0)
+    saved, is_running, numbers = tmp_path / "saved", subprocesses._ProcessGroup.is_running, [signal.SIGTERM]
+
+    def signal_once(group: Any) -> bool:
+        if numbers:
+            signal.raise_signal(numbers.pop())
+        return is_running(group)
+
+    monkeypatch.setattr(subprocesses._ProcessGroup, "is_running", signal_once)
+    script = f"trap '' TERM; (sleep 0.3; touch {saved}) & exit 1"
+    assert subprocesses.run(["sh", "-c", script], os.environ, lambda: True, 0.0) == (1, True) and saved.exists()
 
 
 def test_a_command_that_ends_normally_may_leave_a_process_behind(tmp_path: Path) -> None:
@@ -453,6 +463,37 @@ def test_ctrl_c_interrupts_the_command(terminal: Any, helpers: Any, read: str) -
     shown.type(CTRL_C)
     assert shown.shows(b"ended with ") == b"%d" % (128 + signal.SIGINT)
     assert state(pid) in "Z"
+
+
+RUN = """
+import os, sys
+from agi.core.dht.cli import subprocesses
+subprocesses.NOTE_S = 0
+print("returned:", subprocesses.run(["sh", "-c", sys.argv[1]], os.environ, lambda: True, 1.0).code, flush=True)
+sys.stdin.read()  # The end of the session could hang up the processes that are left.
+"""
+
+
+@pytest.mark.parametrize("interrupted", [False, True])
+def test_after_a_prompt_the_group_is_awaited_only_if_it_was_interrupted(terminal: Any, interrupted: bool) -> None:
+    script = "read x; trap '' INT; sleep 60 & trap 'exit 0' INT; echo ready $!; read x; exit 0"
+    shown = terminal([sys.executable, "-c", RUN, script])
+    shown.type(b"\n")
+    pid = int(shown.shows(b"ready "))
+    try:
+        if interrupted:
+            shown.type(CTRL_C + b"\n")
+            shown.shows(b"waiting for the rest")
+            assert state(pid) not in "Z"
+            shown.type(CTRL_C)
+            shown.shows(b"terminated the rest")
+        else:
+            shown.type(b"\n")
+        assert shown.shows(b"returned: ") == b"0"
+        assert (state(pid) in "Z") == interrupted
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
 
 
 @pytest.mark.parametrize("read", READ.values(), ids=READ.keys())

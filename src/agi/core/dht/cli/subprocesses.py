@@ -18,7 +18,7 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from agi.core.dht import system
@@ -27,14 +27,16 @@ from agi.core.dht.cli import output
 POLL_S = 0.05
 """How often to check whether the child command has been suspended, or must be terminated because its lock was lost."""
 KILLED_S = 1.0
-"""How long to wait for the child command's process group to disappear after SIGKILL. Unreaped zombies would otherwise
-make the wait endless."""
+"""How long to wait for the child command's process group to disappear after SIGKILL."""
 NOTE_S = 2.0
+WITNESS_S = 5.0
 LINGER_S = 10.0
-"""How long the rest of a group may outlive its leader if it may have missed the signal that ended the leader."""
+"""How long the rest of a group may outlive a leader that failed by itself. Its workers could wait for it forever."""
 FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGTSTP, *system.WARNINGS)
 _KEYBOARD = frozenset((signal.SIGINT, signal.SIGQUIT))
 _WANT_TERMINAL = (signal.SIGTTIN, signal.SIGTTOU)
+_WITNESS = ("/bin/sh", "-c", "trap 'exit 1' INT QUIT; read line; exit 0")
+"""Joins a group that has the terminal, whose signals then bypass us. It fails if it gets one before its stdin ends."""
 
 
 class CommandResult(NamedTuple):
@@ -50,8 +52,8 @@ def run(
 ) -> CommandResult:
     """Runs a command, forwarding this process's signals to the command's process group.
 
-    If a signal ends the command, the call returns only once its whole group has exited: a script dies at once, while
-    the program that it started may still be saving its state. `_linger_s` says when such processes are terminated.
+    The call returns only once the whole group has exited, unless the command succeeds without having been signalled:
+    what it leaves running then is a daemon. See `_drain` for when the rest of a group is terminated.
 
     If `allowed` returns False or an exception occurs, the group gets SIGTERM, then SIGKILL after `grace_s`, and the
     call returns once the group is empty. Processes that have left the group are out of reach. Raises OSError.
@@ -64,7 +66,9 @@ def run(
         exited = False
         try:
             group.begin(child.pid)
-            exited = _wait_while_allowed(child, terminal, allowed) and _drain(group, child, allowed, grace_s)
+            if _wait_while_allowed(child, terminal, allowed):
+                terminal.close()  # So that Ctrl-C reaches us again.
+                exited = (child.returncode == 0 and not group.signalled) or _drain(group, child, allowed, grace_s)
         finally:
             try:
                 if not exited:
@@ -88,45 +92,33 @@ def _wait_while_allowed(child: subprocess.Popen[bytes], terminal: _Terminal, all
         terminal.follow(child.pid, allowed)
 
 
-def _linger_s(code: int, forwarded: Collection[int], grace_s: float) -> float | None:
-    """Returns how long the rest of a group may outlive its leader, or None if no signal is involved, in which case it
-    is left alone. `code` is the leader's return code, and `forwarded` the signals sent to the group."""
-    if code < 0 and -code not in FORWARDED_SIGNALS:
-        return 0.0  # The leader crashed, and its workers would wait for it forever.
-    if code < 0:
-        cause = -code
-    elif code - 128 in FORWARDED_SIGNALS:  # A script with a trap, or a wrapper.
-        cause = code - 128
-    elif forwarded:
-        cause = 0
-    else:
-        return None
-    if signal.SIGTERM in forwarded or (cause in forwarded and cause in system.WARNINGS):
-        return math.inf  # Every process was told to stop, and may take as long as the leader could have.
-    # The background jobs of a script ignore SIGINT and SIGQUIT, and another sender may have signalled only the leader.
-    return max(LINGER_S, grace_s)
-
-
 def _drain(group: _ProcessGroup, child: subprocess.Popen[bytes], allowed: Callable[[], bool], grace_s: float) -> bool:
-    """Like `_wait_while_allowed`, for the processes that outlive their group's leader. Terminates them when their time
-    is up, or on Ctrl-C."""
-    linger_s = _linger_s(child.returncode, group.forwarded, grace_s)
-    if linger_s is None:
-        return True
-    group.forwarded.clear()
-    note_at, end_at = time.monotonic() + NOTE_S, time.monotonic() + linger_s
+    """Like `_wait_while_allowed`, for the processes that outlive their group's leader.
+
+    A group that has been signalled may be saving its state, so it has no time limit. Any other is terminated after
+    LINGER_S, and both are on Ctrl-C. The leader's exit code plays no part, because scripts can turn it into anything.
+    """
+    group.interrupted = False
+    note_at, end_at = time.monotonic() + NOTE_S, time.monotonic() + max(LINGER_S, grace_s)
+    ended = False
     while group.is_running():
         if not allowed():
             return False
-        if group.forwarded & _KEYBOARD or time.monotonic() >= end_at:
+        if not ended and (group.interrupted or (not group.signalled and time.monotonic() >= end_at)):
             group.end(child, grace_s)
-            break
+            ended = True
+            _note(f"terminated the rest of the command's process group, {group.number}")
+            continue
         if time.monotonic() > note_at:
             note_at = math.inf
-            with contextlib.suppress(OSError):  # stderr may be closed.
-                output.note(f"waiting for the rest of the command's process group, {group.number}")
+            _note(f"waiting for the rest of the command's process group, {group.number}; Ctrl-C terminates it")
         threading.Event().wait(4 * POLL_S)
     return True
+
+
+def _note(text: str) -> None:
+    with contextlib.suppress(OSError):  # stderr may be closed.
+        output.note(text)
 
 
 class _ProcessGroup:
@@ -134,8 +126,10 @@ class _ProcessGroup:
 
     def __init__(self) -> None:
         self.number = 0
-        self.forwarded: set[int] = set()
-        """The signals that have been forwarded, other than SIGTSTP."""
+        self.signalled = False
+        """Whether the group has had a signal from us or from the terminal, other than for job control."""
+        self.interrupted = False
+        """Whether SIGINT or SIGQUIT has been forwarded."""
         self._early: list[int] = []
 
     def begin(self, number: int) -> None:
@@ -149,8 +143,7 @@ class _ProcessGroup:
         except ProcessLookupError:
             return  # Every process in the group has exited.
         except PermissionError as error:
-            with contextlib.suppress(OSError):  # stderr may be closed.
-                output.note(f"error: {signal.Signals(number).name} cannot be sent to the command: {error.strerror}")
+            _note(f"error: {signal.Signals(number).name} cannot be sent to the command: {error.strerror}")
 
     def is_running(self) -> bool:
         """Whether the group has a process that can be signalled, other than a zombie."""
@@ -162,31 +155,20 @@ class _ProcessGroup:
 
     def end(self, child: subprocess.Popen[bytes], grace_s: float) -> None:
         """Terminates the group that `child` leads, and waits until it is empty."""
-        gone = False
         try:
             deadline = time.monotonic() + grace_s
             self.send(signal.SIGTERM)
             with contextlib.suppress(subprocess.TimeoutExpired):
                 child.wait(grace_s)
-                gone = self.wait_until_empty(deadline)
+                self.wait_until_empty(deadline)
         finally:
-            if not gone:
-                self.send(signal.SIGKILL)
-                child.wait()
-                self.wait_until_empty(time.monotonic() + KILLED_S)
+            self.send(signal.SIGKILL)  # Even if only zombies are left, because one may still have running threads.
+            child.wait()
+            self.wait_until_empty(time.monotonic() + KILLED_S)
 
-    def wait_until_empty(self, deadline: float) -> bool:
-        """Waits for the group to become empty. Returns whether it did so before the deadline."""
+    def wait_until_empty(self, deadline: float) -> None:
         pause = threading.Event()
-        while True:
-            try:
-                system.signal_group(self.number, 0)
-            except ProcessLookupError:
-                return True
-            except PermissionError:
-                return False  # The group now belongs to another user, so we cannot signal it.
-            if time.monotonic() >= deadline:
-                return False
+        while self.is_running() and time.monotonic() < deadline:
             pause.wait(POLL_S)
 
     @contextlib.contextmanager
@@ -198,7 +180,9 @@ class _ProcessGroup:
 
         def forward(number: int, _frame: Any) -> None:
             if number != signal.SIGTSTP:
-                self.forwarded.add(number)
+                self.signalled = True
+            if number in _KEYBOARD:
+                self.interrupted = True
             if self.number:
                 self.send(number)
             else:
@@ -222,6 +206,7 @@ class _Terminal:
         self._group = group
         self._file: int | None = None
         self._given = False
+        self._witness: subprocess.Popen[bytes] | None = None
 
     def follow(self, leader: int, allowed: Callable[[], bool]) -> None:
         """Handles job control for the child command. If it was stopped because it needs the terminal, moves it to the
@@ -252,15 +237,36 @@ class _Terminal:
                 self._file = os.open("/dev/tty", os.O_RDWR)
         with contextlib.suppress(OSError):  # The terminal was hung up.
             if self._file is not None and os.tcgetpgrp(self._file) == os.getpgrp():
+                self._add_witness()
                 os.tcsetpgrp(self._file, self._group.number)
                 self._given = True
                 return True
         return False
 
+    def _add_witness(self) -> None:
+        if self._witness is None:
+            try:
+                self._witness = subprocess.Popen(
+                    _WITNESS, stdin=subprocess.PIPE, env={}, process_group=self._group.number
+                )
+            except OSError:
+                self._group.signalled = True  # We cannot tell, and waiting is the safe choice.
+
     def close(self) -> None:
+        """Takes the terminal back for good, and records whether it has signalled the group."""
+        witness, self._witness = self._witness, None
+        if witness is not None:
+            witness.send_signal(signal.SIGCONT)
+            try:
+                witness.communicate(timeout=WITNESS_S)
+            except subprocess.TimeoutExpired:
+                witness.kill()
+            if witness.wait():
+                self._group.signalled = True
         self._take_back()
         if self._file is not None:
             os.close(self._file)
+            self._file = None
 
     def _take_back(self) -> None:
         if self._given and self._file is not None:

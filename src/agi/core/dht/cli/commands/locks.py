@@ -74,10 +74,10 @@ def lock(name: str, command: tuple[str, ...], ttl: float, timeout: float | None,
     suspends both the command and agi-dht, and the lease is not renewed until they resume. If the lock has been lost by
     then, the command is terminated.
 
-    If the command is killed, or exits after a signal, the lock is held until its whole group has exited. After a
-    forwarded SIGTERM, or a forwarded SIGUSR1, SIGUSR2 or SIGXCPU that ended the command, the remaining processes may
-    take any time. Otherwise they are terminated: at once after a crash or another Ctrl-C, and else after 10 s, or
-    --grace if that is longer.
+    The lock is held until the command's whole process group has exited. Once the group has had a signal from agi-dht or
+    the keyboard (other than Ctrl-Z), it may take any time. If the command fails without one, the remaining processes
+    are terminated after 10 s, or --grace if that is longer. Ctrl-C during either wait terminates them at once. Only a
+    command that exits with 0 without such a signal may leave processes running, such as a daemon.
 
     The exit code is the command's, or 128 + N if signal N killed it. It is 30 if the wait for the lock timed out, and
     29 if the lock was lost.

@@ -23,7 +23,12 @@ SHOWN_BYTES = 60
 
 @click.command()
 @click.argument("name", default="")
-@click.option("--add", type=click.File("rb"), metavar="FILE", help="Add a job for each line of a file; - reads stdin.")
+@click.option(
+    "--add",
+    type=click.File("rb"),
+    metavar="FILE",
+    help="Add a job for each line (ended by LF, CRLF or CR) of a file; - reads stdin.",
+)
 @click.option("--encoding", metavar="NAME", help="Encoding of a file that is not Unicode, such as cp1252 or shift_jis.")
 @click.option("--wait", is_flag=True, help="Wait until no job is waiting, running or awaiting a retry.")
 @click.option("--dead", "what", flag_value="dead", help="List the dead-lettered jobs with their errors.")
