@@ -191,3 +191,13 @@ async def test_gateways_share_responses_only_if_they_lead_to_the_same_servers(ki
         async with Context(gateway := GATEWAYS[kind](which)):
             found.append((await places("tools/call", "key"), gateway))
     assert found[0][0] == found[1][0] != found[2][0]
+
+
+async def test_destroying_a_collection_of_responses_clears_the_cache(client):
+    store, server, calls = DHTKeyValue(client), FastMCP("cleared"), iter(range(9))
+    server.add_middleware(ResponseCachingMiddleware(cache_storage=store))
+    server.tool(lambda: str(next(calls)), name="count")
+    async with Client(server) as caller:
+        found = [(await caller.call_tool("count")).content[0].text for _ in range(2)]
+        assert await store.destroy_collection("tools/call")
+        assert [*found, (await caller.call_tool("count")).content[0].text] == ["0", "0", "1"]

@@ -290,3 +290,15 @@ def test_a_script_finishes_its_renewals(nodes, client, prefix) -> None:
     subprocess.run([sys.executable, "-c", SCRIPT, nodes, prefix], check=True, timeout=110)
     steps = [entry for entry in client.iterate_entries(prefix) if ":s:" in entry.key]
     assert len(steps) == 6 and all(entry.expires_at for entry in steps)
+
+
+@pytest.mark.parametrize("age", [1.36, 1.45])
+async def test_an_older_thread_is_copied_onto_an_expired_one(chat: Chat, age: float) -> None:
+    lasting = chat.graph.builder.compile(checkpointer=DHTSaver(chat.client))
+    template = await lasting.ainvoke({"said": ["template"]}, {"configurable": {"thread_id": "template"}})
+    await chat.say("old")
+    await chat.wait(age)
+    await chat.saver.acopy_thread("template", "ada")
+    assert (await chat.seen())[0] == template
+    await chat.wait(0.4)
+    assert (await chat.say("new"))["said"] == [*template["said"], "new", "answer"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import pickle
 import subprocess
 import sys
@@ -136,3 +137,78 @@ def test_parameter_names_count_for_an_app_with_keyword_arguments(client, prefix,
         task["func"] = app
         assert memoizer.check_memo(task) is None
         memoizer.update_memo_result(task, app(**task["kwargs"]))
+
+
+@pytest.mark.parametrize("nested", [False, True])
+def test_functions_of_one_name_stay_with_their_keys(client, prefix, task, nested):
+    memoizer, functions = DHTMemoizer(client, prefix=prefix), (lambda: 1, lambda: 2)
+
+    def hashed(keys):
+        named = dict(zip(keys, functions, strict=True))
+        memoizer.check_memo(each := task | {"kwargs": {"steps": named} if nested else named})
+        return each["hashsum"]
+
+    assert hashed("ab") == hashed("ab") != hashed("ba")
+
+
+SCHEMA = """
+import dataclasses, enum, typing, typing_extensions, msgspec, pydantic
+from pydantic import AfterValidator, AliasPath, BaseModel, Field
+T = typing.TypeVar("T")
+class Kind(enum.Flag):
+    A, B = 1, 2
+@dataclasses.dataclass
+class Plain:
+    n: int = 0
+class Row(typing_extensions.TypedDict):
+    n: "int"
+class Box(BaseModel, typing.Generic[T]):
+    item: T
+class Order(BaseModel, str_to_lower=False):
+    "An order."
+    price: float = Field(1, description="in dollars", serialization_alias="cost", exclude=False, gt=0)
+    tags: set[str] = Field({"a", "b", "c"}, validation_alias=AliasPath("all", 0))
+    code: typing.Annotated[str, AfterValidator(lambda text: text[:3]), Field(pattern="x")] = "x"
+    parts: list["Order"] = []
+    more: tuple[Box[int], Row, Plain, Kind] | None = None
+    @pydantic.field_validator("price", mode="after")
+    @classmethod
+    def check(cls, value): return value
+def process():
+    order = Order()
+    order.price = 2
+    return Order.model_json_schema(), pickle.dumps(order), msgspec.convert({"n": 1}, Plain)
+"""
+EDITS = {
+    "lower=False": "lower=True",
+    "An order": "A bill",
+    "dollars": "cents",
+    "cost": "fee",
+    "exclude=False": "exclude=True",
+    "gt=0": "gt=-1",
+    '"all", 0': '"all", 1',
+    "[:3]": "[:4]",
+    'pattern="x"': 'pattern="y"',
+    "Box[int]": "Box[str]",
+    'n: "int"': 'n: "str"',
+    '"after"': '"before"',
+}
+HASHES = f"""
+import pickle
+from agi.core.dht.integrations.fingerprint import fingerprint, fingerprint_of_helpers
+def show(): print(fingerprint(process), fingerprint_of_helpers(process))
+exec({SCHEMA!r}); show(); process(); show()
+for old, new in [("", ""), *{EDITS!r}.items()]:
+    exec({SCHEMA!r}.replace(old, new)); show()
+"""
+
+
+def test_the_fingerprint_of_a_schema_changes_with_every_edit_and_nothing_else():
+    first, second = [
+        subprocess.check_output([sys.executable, "-c", HASHES], env=os.environ | {"PYTHONHASHSEED": seed}, timeout=100)
+        for seed in "12"
+    ]
+    assert first == second
+    for unused, used, again, *edited in first.split()[::2], first.split()[1::2]:
+        assert unused == used == again and len(edited) == len(EDITS)
+        assert [edit for edit, each in zip(EDITS, edited, strict=True) if each == used] == []

@@ -11,6 +11,7 @@ import pytest
 
 from agi.core.dht import DHTClient, InvalidRequest
 from agi.core.dht.integrations.pydantic_ai import DHTConcurrencyLimiter
+from agi.core.dht.integrations.slots import Slots
 
 PROGRAM = """
 import asyncio, json, sys, time
@@ -91,3 +92,22 @@ def test_invalid_limit_is_refused(client):
     for wrong in (0, -1, 1.5, "3", True):
         with pytest.raises(InvalidRequest, match="max_running must be a positive integer"):
             DHTConcurrencyLimiter(client, max_running=wrong)
+
+
+async def test_a_lost_slot_does_not_outlast_its_call(client, prefix, monkeypatch):
+    limiter, locks, acquire = DHTConcurrencyLimiter(client, prefix=prefix, max_running=1), [], Slots.acquire
+
+    async def recorded(slots):
+        locks.append(await acquire(slots))
+        return locks[-1]
+
+    monkeypatch.setattr(Slots, "acquire", recorded)
+    await limiter.acquire("slow")
+    await limiter._run(locks[0].release())  # The same as an expired lease.
+    await limiter.acquire("next")
+    limiter.release()
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(limiter.acquire("one too many"), 0.5)
+    limiter.release()
+    await asyncio.wait_for(limiter.acquire("last"), 30)
+    limiter.release()

@@ -36,7 +36,7 @@ sys.exit(5)
 ANOTHER_CLUSTER = {"DHT_PEERS": "127.0.0.1:1", "DHT_NODE_ADVERTISE": "127.0.0.1:2", "DHT_NODE_ID": "n1"}
 
 
-def start(helpers: Any, folder: Path, *arguments: str) -> subprocess.Popen[str]:
+def start(helpers: Any, folder: Path, *arguments: str, **variables: str) -> subprocess.Popen[str]:
     """Runs the command in an environment with settings for a node of another cluster."""
     environment = {
         name: value for name, value in helpers.unmeasured("").items() if not name.startswith(("DHT_", "SLURM_"))
@@ -47,7 +47,7 @@ def start(helpers: Any, folder: Path, *arguments: str) -> subprocess.Popen[str]:
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         cwd=folder,
-        env={**environment, **ANOTHER_CLUSTER, "TMPDIR": str(folder)},
+        env={**environment, **ANOTHER_CLUSTER, **variables, "TMPDIR": str(folder)},
         text=True,
     )
 
@@ -82,7 +82,7 @@ def test_only_processes_of_the_job_are_admitted(
     dht = shlex.join(helpers.command())
     stranger = f"env -u AGI_DHT_IDENTITY {dht} get k --connect localhost:${{AGI_DHT_CONNECT##*:}}"
     script = f"{dht} put k v && env -u AGI_DHT_IDENTITY {dht} get k && {stranger}"
-    launched = start(helpers, tmp_path, *options, "--", "sh", "-c", script)
+    launched = start(helpers, tmp_path, *options, "--", "sh", "-c", script, DHT_SECURITY_CERTS="of-another-cluster")
     said, notes = launched.communicate(timeout=WAIT_S)
     assert launched.returncode == code and said.endswith("v" if code else "vv"), notes
     assert "Handshake failed" not in notes, "gRPC is silent about strangers, whom every scan of a site's network brings"

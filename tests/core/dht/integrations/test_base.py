@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import copy
 import gc
 import os
 import pickle
 import threading
 from collections.abc import Callable
+from pathlib import Path
 from unittest import mock
 
 import pytest
 from cluster import Cluster, until
 
-from agi.core.dht import ClientClosed, ConnectFailed, InvalidRequest, SyncDHTClient, Unavailable
+from agi.core.dht import ClientClosed, ConnectFailed, FolderUnusable, InvalidRequest, SyncDHTClient, Unavailable
 from agi.core.dht.integrations import base, keyspace
 from agi.core.dht.integrations.base import Integration
 from agi.core.dht.integrations.cache_base import CachesValues
+from agi.core.dht.integrations.fingerprint import fingerprint
 
 
 class Notes(Integration):
@@ -247,3 +250,23 @@ async def test_values_of_any_size(monkeypatch: pytest.MonkeyPatch) -> None:
         assert await notes.get_many("ab") == {"a": b"small", "b": b"more than ten bytes"}
         assert [(entry.key, entry.value) async for entry in notes.iterate_entries()][1] == ("b", await notes.get("b"))
         assert all(entry and entry.expires_at for entry in (await notes.get_entries("ab")).values())
+
+
+def test_a_copy_opens_only_the_original_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(base, "_unpickled_clients", {})
+    monkeypatch.chdir(tmp_path)
+    with Notes.connect("./state") as notes, Notes.connect("./state") as other:
+        assert fingerprint(notes) == fingerprint(other)
+        notes.put("a", b"1")
+        pickled = pickle.dumps(notes)
+        (tmp_path / "trial").mkdir()
+        monkeypatch.chdir("trial")
+        monkeypatch.setattr(base, "_shared_clients", {})  # As in another process.
+        with contextlib.closing((copied := pickle.loads(pickled))._shared_client):
+            assert asyncio.run(copied.aget("a")) == b"1"
+    base._shared_clients.clear()
+    base._unpickled_clients.clear()
+    (tmp_path / "state").rename(tmp_path / "moved")
+    with pytest.raises(FolderUnusable, match="moved"):
+        pickle.loads(pickled).put("b", b"2")
+    assert not [*tmp_path.glob("**/state")]

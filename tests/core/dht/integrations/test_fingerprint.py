@@ -219,6 +219,24 @@ EDITS = {
     "enum": ("class held(enum.Enum):\n A = {}", "1", "2"),
     "struct": ("class held(msgspec.Struct):\n n: int = {}", "1", "2"),
     "struct's factory": ("class held(msgspec.Struct):\n n: int = msgspec.field(default_factory=lambda: {})", "1", "2"),
+    "stacked decorators": ("@functools.cache\n@functools.lru_cache\ndef held(): return {}", *"12"),
+    "own decorator": ("held = functools.wraps(statistics.mean)(lambda n: {})", *"12"),
+    "ordered table": ("import collections\nheld = collections.OrderedDict(f=lambda: {})", *"12"),
+    "table of pairs": ("held = [('step', lambda: {})]", *"12"),
+    "docstring": ("class held:\n '{}'", *"ab"),
+    "annotation": ("class held(msgspec.Struct):\n n: list[{}] | None", "int", "str"),
+    "quoted annotation": ("class held(msgspec.Struct):\n n: list['A']\nclass A:\n n = {}", *"12"),
+    "constraint": ("class held(msgspec.Struct):\n n: typing.Annotated[int, msgspec.Meta(gt={})]", *"12"),
+    "renamed fields": ("class held(msgspec.Struct, rename='{}'):\n a_b: int", "camel", "kebab"),
+    "struct's option": ("class held(msgspec.Struct, omit_defaults={}):\n n: int", "True", "False"),
+    "generic": ("T = typing.TypeVar('T')\nclass held(typing.Generic[T]):\n n: dict[T, {}]", "int", "str"),
+    "typed dict": ("class held(typing.TypedDict):\n {}: int", *"ab"),
+    "optional keys": ("class held(typing.TypedDict, total={}):\n n: int", "True", "False"),
+    "special attribute": ("class held:\n __tablename__ = '{}'", *"ab"),
+    "field's metadata": (
+        "import dataclasses as d\n@d.dataclass\nclass held:\n n: int = d.field(default=object(), metadata={{0: {}}})",
+        *"12",
+    ),
     "parameter names": ("def held({0[0]}, {0[1]}): return {0[0]} - {0[1]}", "ab", "ba"),
     "partial method": ("class held:\n m = functools.partialmethod(lambda self, n: n, n={})", "1", "2"),
     "overloaded method": (
@@ -235,8 +253,22 @@ def test_both_fingerprints_see_an_edit(edit: str, hashed: Callable[..., str], mo
 
     def name_with(value: str) -> str:
         monkeypatch.setitem(sys.modules, "__main__", module := types.ModuleType("__main__"))
-        imports = "import enum, fractions, functools, math, msgspec, operator, statistics"
+        imports = "import enum, fractions, functools, math, msgspec, operator, statistics, typing"
         exec(f"{imports}\n{source.format(value)}\ndef process(): return held", vars(module))
         return hashed(vars(module)["process"])
 
     assert name_with(old) == name_with(old) != name_with(new)
+
+
+@pytest.mark.parametrize(
+    "argument",
+    ["cached", "A().method", "functools.partial(plain)", "{'steps': [plain]}", "types.SimpleNamespace(a=A())"],
+)
+def test_code_anywhere_in_an_argument_counts(argument: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def name_with(value: int) -> str:
+        monkeypatch.setitem(sys.modules, "__main__", module := types.ModuleType("__main__"))
+        source = f"import functools, types\ndef plain(): return {value}\ncached = functools.cache(plain)\n"
+        exec(f"{source}class A:\n def method(self): return {value}\ndef process(f): return f()", vars(module))
+        return fingerprint_of_helpers(vars(module)["process"], [eval(argument, vars(module))])
+
+    assert name_with(1) == name_with(1) != name_with(2)

@@ -26,19 +26,24 @@ import secrets
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterator, Sequence
+from pathlib import Path
 from typing import Any, ClassVar, Self, TypeVar, cast
 from weakref import WeakValueDictionary
 
 from agi.core.dht import system
 from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.client.api.base import core_of
+from agi.core.dht.client.arguments import addresses_of
+from agi.core.dht.client.cluster.local_mode import store_identity
 from agi.core.dht.client.sync.bridge import CHUNK, next_of, runner_of, unwrap
 from agi.core.dht.client.sync.client import run_in_client_thread
-from agi.core.dht.errors import ClientClosed, DHTError, InvalidRequest
+from agi.core.dht.errors import ClientClosed, DHTError, FolderUnusable, InvalidRequest
 from agi.core.dht.integrations.journal import SMALL_BYTES, Journal
 from agi.core.dht.integrations.keyspace import RETRY_FOR_S, OwnKeys, owner
+from agi.core.dht.local_mode.address import directory_of
 from agi.core.dht.runtime.loop_affinity import FORKED
 from agi.core.dht.runtime.native_threads import NativeExecutor
+from agi.core.dht.security.dns_and_env_names import IDENTITY_VARIABLE
 
 T = TypeVar("T")
 
@@ -55,6 +60,7 @@ class SharedClient:
     Args:
         client: a client that the application has connected, or None to connect to `addresses`.
         addresses, identity: see `Integration.connect`.
+        store: the `store_identity` that a directory must have, or empty if any store will do.
     """
 
     def __init__(
@@ -62,9 +68,10 @@ class SharedClient:
         client: DHTClient | SyncDHTClient | None = None,
         addresses: Sequence[str] | str | None = None,
         identity: str | os.PathLike[str] | None = None,
+        store: str = "",
     ) -> None:
         self.supplied = client is not None
-        self.place = addresses, identity
+        self.place, self.store = (addresses, identity), store
         self.id = secrets.token_hex(8)
         self._client = client
         self._closed = ""
@@ -98,6 +105,8 @@ class SharedClient:
                 if self._failed and time.monotonic() < self._failed[0] + RECONNECT_S:
                     raise self._failed[1].with_traceback(None)  # Each raise would otherwise lengthen it.
                 addresses, identity = self.place
+                if self.store and self.store != store_identity(first := addresses_of(addresses)[0]):
+                    raise FolderUnusable(f"{directory_of(first)} was deleted, moved or replaced since it was opened")
                 client = SyncDHTClient(identity=identity)
                 try:
                     client.connect(addresses, timeout=RECONNECT_TIMEOUT_S if self._failed else CONNECT_S)
@@ -106,8 +115,23 @@ class SharedClient:
                     if isinstance(error, DHTError):
                         self._failed = time.monotonic(), error
                     raise
+                self._pin(client)
                 self._client = client
             return self._client
+
+    def _pin(self, client: SyncDHTClient) -> None:
+        """Makes the paths in `place` absolute, because a copy may connect from another working directory."""
+        session = core_of(unwrap(client)).session
+        assert session is not None
+        (addresses, identity), first = self.place, session.cluster.given[0]
+        certificate = identity
+        if directory_of(first) is not None:
+            addresses, self.store = first, store_identity(first)
+        elif not identity:
+            certificate = os.environ.get(IDENTITY_VARIABLE)
+        if certificate and not (path := Path(certificate).expanduser()).is_absolute():
+            identity = str(path.absolute())
+        self.place = addresses, identity
 
     @property
     def closed(self) -> bool:
@@ -116,7 +140,7 @@ class SharedClient:
     def open(self) -> None:
         """Allows reconnecting after `close`, unless the application supplied the client."""
         self._closed = "" if not self.supplied else self._closed
-        self._failed = None
+        self._failed, self.store = None, self.store if self.connected else ""
 
     def close(self) -> None:
         with self._lock:
@@ -223,7 +247,8 @@ class Integration:
             raise InvalidRequest(
                 f"an integration that was given a client cannot be pickled: create the {name} with {name}.connect(...)"
             )
-        return _again, (type(self), *self._shared_client.place, self._arguments, self._shared_client.id)
+        shared = self._shared_client
+        return _again, (type(self), *shared.place, self._arguments, shared.id, shared.store)
 
     def close(self) -> None:
         """Closes the client if this object owns it. Idempotent."""
@@ -355,10 +380,12 @@ def _again(
     identity: str | os.PathLike[str] | None,
     arguments: tuple[tuple[Any, ...], dict[str, Any]],
     id: str,
+    store: str = "",
 ) -> Integration:
     shared = _shared_clients.get(id)
     if shared is None or shared.closed:
-        place = repr((addresses, identity))
-        shared = _unpickled_clients[place] = _unpickled_clients.get(place) or SharedClient(None, addresses, identity)
+        place = repr((addresses, identity, store))
+        shared = _unpickled_clients.get(place) or SharedClient(None, addresses, identity, store)
+        _unpickled_clients[place] = shared
     positional, named = arguments
     return kind(shared, *positional, **named)  # type: ignore[arg-type]  # `__init__` also accepts a SharedClient

@@ -7,6 +7,7 @@ define `process` in `__main__`, and would get each other's results. docs/integra
 from __future__ import annotations
 
 import argparse
+import contextlib
 import datetime
 import dis
 import enum
@@ -15,9 +16,11 @@ import hashlib
 import itertools
 import operator
 import pickle
+import re
 import struct
 import sys
 import types
+import typing
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
@@ -29,11 +32,18 @@ from agi.core.dht.integrations.application_modules import (
     is_application_module,
     nested_code,
 )
+from agi.core.dht.integrations.base import Integration
 
 PLAIN = (type(None), bool, int, float, complex, str, bytes, type(...))
 _ADDING = frozenset(("append", "extend", "add"))
-_FIELD_SETTINGS = "default", "default_factory", "annotation", "metadata", "alias", "validation_alias"
-"""The attributes of a Pydantic field that affect an instance's values."""
+_CONTAINERS = list, tuple, set, frozenset, dict, deque
+_SCHEMA_LIBRARIES = "annotated_types", "attr", "dataclasses", "msgspec", "pydantic", "typing", "typing_extensions"
+"""The packages whose objects declare fields. In a class's declarations, all of their public attributes count."""
+_BOOKKEEPING = re.compile(
+    r"__(module|qualname|firstlineno|slotnames|signature|static_attributes|\w*cache|pydantic_"
+    r"(core_schema|validator|serializer|parent_namespace|setattr_handlers|complete))__"
+)
+"""The special attributes of a class that differ between runs, or change when the class is used. All others count."""
 _VECTORIZE_SETTINGS = "pyfunc", "otypes", "excluded", "signature"
 _IMMUTABLE = operator.itemgetter, operator.attrgetter, operator.methodcaller, slice, struct.Struct, datetime.tzinfo
 """Immutable classes that may lack a hash of their own."""
@@ -57,10 +67,11 @@ def fingerprint(*values: object, with_state: bool = True, by_position: bool = Fa
 
 def fingerprint_of_helpers(function: object, arguments: Iterable[object] = ()) -> str:
     """Like `fingerprint` without state, but returns "" for a function whose source says everything, because it uses
-    no other code or constant of the application. Of the `arguments`, only functions and classes count."""
+    no other code or constant of the application. Of the `arguments`, only the code counts that their pickle names."""
     describer = _Describer((function,), with_state=False)
-    code = (each if isinstance(each, type | types.FunctionType) else type(each) for each in arguments)
-    passed = [*filter(_is_helper, dict.fromkeys(code))]
+    finder = _CodeFinder()
+    finder.dump([*arguments])
+    passed = sorted(filter(_is_helper, finder.code.values()), key=_qualified_name)
     description = describer.describe((function, *passed))
     # A method or a partial is more than its source, and a lambda may share its line with another.
     is_more = function.__name__ == "<lambda>" if isinstance(function, types.FunctionType) else _is_helper(function)
@@ -147,7 +158,8 @@ class _Describer:
         if (type(value).__module__, type(value).__name__) == ("numpy", "vectorize"):
             return kind, self.describe([attributes.get(name) for name in _VECTORIZE_SETTINGS])
         inner = attributes.get("__wrapped__") or attributes.get("func")
-        if isinstance(inner, types.FunctionType):  # Decorators such as `functools.cache` store the function there.
+        if callable(inner) and (callable(value) or isinstance(inner, types.FunctionType) or _layers(inner)[1:]):
+            # Decorators such as `functools.cache` store the function there.
             is_wrapper = "__wrapped__" in attributes and not is_own  # Its other attributes are a library's bookkeeping.
             return kind, self.describe(inner), *([] if is_wrapper else [self._attributes(attributes)])
         if not self._with_state and not _is_constant(value):
@@ -170,9 +182,12 @@ class _Describer:
         """Returns what matters about a variable that is used in these ways: its value, or only its type."""
         if type(value) in (list, set, deque) and uses <= _ADDING:  # A log, which the function never reads.
             return type(value)
-        if not self._with_state and type(value) in (list, set, dict):
-            items = [*(value.values() if isinstance(value, dict) else value)]
-            return value if items and all(map(callable, items)) else type(value)  # A table of functions is code.
+        if self._with_state or not isinstance(value, list | set | dict | deque) or callable(value):
+            return value
+        if type(value) in (list, set, dict):
+            return value if _is_code(value) else type(value)
+        if _is_code(value):
+            return type(value), dict(value) if isinstance(value, dict) else [*value]
         return value
 
     def _function(self, function: types.FunctionType) -> object:
@@ -183,8 +198,8 @@ class _Describer:
             if _is_filled(cell)
         }
         if id(function) not in self._roots and not _is_application_function(function):
-            wrapped = [self.describe(each) for each in cells.values() if isinstance(each, types.FunctionType)]
-            return function.__module__, function.__qualname__, *wrapped
+            wrapped = [each for each in cells.values() if isinstance(each, types.FunctionType) or _runs_own_code(each)]
+            return function.__module__, function.__qualname__, *map(self.describe, wrapped)
         references = _references(code)
         variables = {name: function.__globals__[name] for name in references.names if name in function.__globals__}
         imported = [
@@ -196,7 +211,7 @@ class _Describer:
         helpers = [*filter(_is_helper, (*closed.values(), *used.values(), *attributes))]
         of_modules = [(name.rpartition(".")[2], each) for name, each in (closed | used).items() if "." in name]
         helpers += [each for name, each in (*cells.items(), *variables.items(), *of_modules) if _is_alias(name, each)]
-        self.has_helpers |= bool(more) or any(id(_unwrap(each)) not in self._roots for each in helpers)
+        self.has_helpers |= bool(more) or any({*map(id, _layers(each))}.isdisjoint(self._roots) for each in helpers)
         parts = [*map(self.describe, (code, function.__defaults__, function.__kwdefaults__))]
         parts += [self.describe(each, self.describe) for each in ([*closed.values()], used)]
         if attributes:
@@ -234,7 +249,22 @@ class _Describer:
 
     def _members(self, kind: type) -> object:
         wanted = {name: self._input(each) for name, each in [*vars(kind).items()] if _is_member(name, each)}
-        return self.describe(wanted | _declared(kind)), self.describe(kind.__bases__)
+        return self.describe(wanted), self._declaration(_declared(kind)), self.describe(kind.__bases__)
+
+    def _declaration(self, value: object) -> object:
+        """Describes a part of a class's declarations. Its containers and field objects are never state."""
+        if isinstance(value, typing.ForwardRef):
+            return value.__forward_arg__
+        if isinstance(value, types.ModuleType):
+            return self._inner(value)
+        if (origin := typing.get_origin(value)) is not None and origin is not value:
+            return self.describe((origin, *typing.get_args(value)), self._declaration)
+        if not _is_of_schema_library(value):
+            return self.describe(value, self._declaration)
+        if id(value) in self._seen:
+            return self.describe(value)
+        self._seen[id(value)] = len(self._seen), value
+        return self.describe((type(value), _public_attributes(value)), self._declaration)
 
 
 class _Pickler(pickle.Pickler):
@@ -252,6 +282,27 @@ class _Pickler(pickle.Pickler):
                 self.code.append(value)
             if is_local:  # A lambda or local class would fail the whole pickle.
                 return str, (value.__qualname__,)
+        if isinstance(value, Integration) and not value._shared_client.supplied:  # Its pickle has a random id.
+            return tuple, ([type(value), value._shared_client.place[0], value._arguments],)
+        return NotImplemented
+
+
+class _CodeFinder(pickle.Pickler):
+    """Collects the functions and classes anywhere in an object, which its pickle only names."""
+
+    def __init__(self) -> None:
+        self.code: dict[int, object] = {}
+        super().__init__(types.SimpleNamespace(write=id), protocol=4)
+
+    def reducer_override(self, value: Any) -> Any:
+        if value is not str and (isinstance(value, type | types.FunctionType) or _layers(value)[1:]):
+            self.code[id(value)] = value
+            return str, ()
+        self.code[id(type(value))] = type(value)  # A `__reduce__` method may not name it.
+        if isinstance(value, types.MethodType):
+            return tuple, ([value.__func__, value.__self__],)
+        if type(value).__module__ == "numpy" and not getattr(getattr(value, "dtype", None), "hasobject", True):
+            return str, ()  # Pickling an array would copy it.
         return NotImplemented
 
 
@@ -291,19 +342,52 @@ def _references(code: types.CodeType) -> _References:
     return _References(tuple(dict.fromkeys(names)), frozen, frozenset(assigned), tuple(imports))
 
 
-def _unwrap(value: object) -> object:
-    return getattr(value, "__dict__", {}).get("__wrapped__", value)
+def _layers(value: object) -> list[object]:
+    """Returns a value, followed by what it wraps, through any number of decorators."""
+    found = [value]
+    while (inner := getattr(found[-1], "__dict__", {}).get("__wrapped__")) is not None:
+        if any(inner is each for each in found):
+            break
+        found.append(inner)
+    return found
+
+
+def _runs_own_code(value: object) -> bool:
+    """Whether calling a value runs the application's code, through any decorators, partials and bound methods."""
+    return any(map(_is_own_callable, _layers(value)))
+
+
+def _is_own_callable(value: object) -> bool:
+    match value:
+        case types.FunctionType():
+            return _is_application_function(value)
+        case functools.partial():
+            return any(map(_runs_own_code, (value.func, *value.args, *value.keywords.values())))
+        case types.MethodType():
+            return _runs_own_code(value.__func__)
+    return callable(value) and is_application_module((value if isinstance(value, type) else type(value)).__module__)
+
+
+def _is_code(value: object, outer: tuple[int, ...] = ()) -> bool:
+    """Whether a value is a callable or a table of them. A tuple may also hold their names and settings."""
+    if callable(value) or not isinstance(value, _CONTAINERS) or id(value) in outer:
+        return callable(value)
+    items = [*(value.values() if isinstance(value, dict) else value)]
+    found = (_is_code(each, (*outer, id(value))) for each in items)
+    return any(found) if isinstance(value, tuple) else bool(items) and all(found)
 
 
 def _is_helper(value: object) -> bool:
     """Whether a value is code or a constant of the application, as opposed to a module or a library's code."""
-    value = _unwrap(value)
+    if _runs_own_code(value):
+        return True
+    value = _layers(value)[-1]
     if isinstance(value, types.FunctionType):
-        return _is_application_function(value) or value.__closure__ is not None
+        return value.__closure__ is not None
     if isinstance(value, types.BuiltinFunctionType) and _is_bound(value):
         return _is_constant(value.__self__)
-    if callable(value) and not isinstance(value, functools.partial | types.MethodType):
-        return is_application_module((value if isinstance(value, type) else type(value)).__module__)
+    if callable(value):
+        return isinstance(value, functools.partial | types.MethodType)
     return not isinstance(value, types.ModuleType)
 
 
@@ -324,15 +408,53 @@ def _name_of(value: object) -> str:
     return name if isinstance(name, str) else ""
 
 
+def _qualified_name(value: object) -> str:
+    return f"{getattr(value, '__module__', '')}.{getattr(value, '__qualname__', '')}"
+
+
 def _declared(kind: type) -> dict[str, object]:
-    """Returns what the body of an Enum, a Pydantic model or a msgspec struct declares, which their metaclasses move out
-    of the class's ordinary attributes."""
+    """Returns what a class declares besides its ordinary attributes: its docstring and annotations, and the fields and
+    options that a metaclass or decorator has stored in special attributes."""
+    of_struct = {name: getattr(kind, name) for name in dir(type(kind)) if name.startswith("__struct_")}
+    found = {
+        name: each
+        for name, each in (vars(kind) | of_struct).items()
+        if (name == "model_config" or (name[:2] == name[-2:] == "__" and not _BOOKKEEPING.fullmatch(name)))
+        and ((isinstance(each, PLAIN + _CONTAINERS) and each) or _is_of_schema_library(each))
+    }
+    if "__dataclass_fields__" in found and str(kind.__doc__).startswith(f"{kind.__name__}("):
+        found.pop("__doc__", None)  # It was generated, and may contain memory addresses.
     if issubclass(kind, enum.Enum):
-        return {"__members__": {name: each._value_ for name, each in kind.__members__.items()}}
-    fields = {**vars(kind).get("__pydantic_fields__", {}), **vars(kind).get("__private_attributes__", {})}
-    found = {name: [getattr(each, key, None) for key in _FIELD_SETTINGS] for name, each in fields.items()}
-    defaults = [getattr(each, "factory", each) for each in getattr(kind, "__struct_defaults__", ())]
-    return {"__fields__": (found, defaults)} if found or defaults else {}
+        found["__members__"] = {name: each._value_ for name, each in kind.__members__.items()}
+    scope = getattr(sys.modules.get(kind.__module__), "__dict__", {})
+    quoted = _quoted_names([*vars(kind).get("__annotations__", {}).values()])
+    return found | {"": {name: scope[name] for name in quoted if name in scope}}
+
+
+def _quoted_names(annotations: Iterable[object]) -> Iterator[str]:
+    """Yields the names in annotations that are strings, or contain some."""
+    for each in annotations:
+        if isinstance(text := getattr(each, "__forward_arg__", each), str):
+            yield from re.findall(r"(?<![\w.])[^\W\d]\w*", re.sub(r"""(?<==)(['"]).*?\1""", "", text))
+        elif (origin := typing.get_origin(each)) is not typing.Literal:
+            yield from _quoted_names(typing.get_args(each)[: 1 if origin is typing.Annotated else None])
+
+
+def _is_of_schema_library(value: object) -> bool:
+    return not isinstance(value, type) and str(type(value).__module__).partition(".")[0] in _SCHEMA_LIBRARIES
+
+
+def _public_attributes(value: object) -> dict[str, object]:
+    """Returns an object's public data, whether it is in a `__dict__`, in slots or in a C struct. For a type alias, that
+    includes its target. Pydantic's `cls_ref` is left out, because it contains a memory address."""
+    stored = types.MemberDescriptorType, types.GetSetDescriptorType
+    slots = [name for kind in type(value).__mro__ for name, each in vars(kind).items() if isinstance(each, stored)]
+    names = [name for name in (*getattr(value, "__dict__", ()), *slots) if name[:1] != "_" and name != "cls_ref"]
+    found = {}
+    for name in (*sorted(names), "_name", "__value__", "__supertype__"):
+        with contextlib.suppress(AttributeError, NameError):  # An alias may use names that only a type checker imports.
+            found[name] = getattr(value, name)
+    return found
 
 
 def _is_filled(cell: types.CellType) -> bool:
@@ -341,7 +463,9 @@ def _is_filled(cell: types.CellType) -> bool:
 
 def _is_application_function(function: types.FunctionType) -> bool:
     if function.__module__ in sys.modules:
-        return is_application_module(function.__module__)
+        home = function.__globals__.get("__name__")  # `functools.wraps` overwrites `__module__`.
+        is_own_wrapper = "__wrapped__" in vars(function) and home in sys.modules and is_application_module(str(home))
+        return is_own_wrapper or is_application_module(function.__module__)
     return is_application_file(function.__code__.co_filename)  # It came from `exec`, `runpy` or a pickle.
 
 

@@ -13,7 +13,7 @@ from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.errors import DHTError, InvalidKey
 from agi.core.dht.integrations.base import Integration
 from agi.core.dht.integrations.frameworks import needs
-from agi.core.dht.integrations.mcp_servers import places
+from agi.core.dht.integrations.mcp_servers import ANSWERS, places
 from agi.core.dht.parts.escaping import part
 from agi.core.dht.types import TTL_MS_MAX
 
@@ -106,7 +106,11 @@ class DHTKeyValue(
         return await self._call_cluster(self._distinct_components("", 0, limit))
 
     async def _delete_collection(self, *, collection: str) -> bool:
-        return bool(await self._call_cluster(self._keys.delete_prefix(self._name(collection, ""))))
+        starts = [self._name(collection, "")]
+        if collection in ANSWERS and self.prefix == self.default_prefix:  # Each server has its own part of these.
+            starts.append(f"{collection}@")
+        deleted = [await self._call_cluster(self._keys.delete_prefix(start)) for start in starts]
+        return any(deleted)
 
     async def _delete_store(self) -> bool:
         return bool(await self._call_cluster(self._keys.delete_prefix("", self._is_own)))

@@ -86,9 +86,10 @@ def _unwrapped(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _functions(task: TaskRecord) -> Iterator[Callable[..., Any]]:
-    """Yields a task's function, and any functions that are passed to it as arguments."""
+    """Yields a task's function, and any functions that are passed to it as arguments. Like Parsl's hash, it goes
+    through dicts in the order of their keys, so that each function stays paired with its key."""
     left: list[Any] = [task["func"], task["args"]]
-    left += [value for name, value in task["kwargs"].items() if name not in task["ignore_for_cache"]]
+    left += [value for name, value in sorted(task["kwargs"].items()) if name not in task["ignore_for_cache"]]
     while left:
         value = left.pop(0)
         if isinstance(value, FunctionType):
@@ -96,4 +97,4 @@ def _functions(task: TaskRecord) -> Iterator[Callable[..., Any]]:
         elif type(value) in (list, tuple):
             left += value
         elif type(value) is dict:
-            left += value.values()
+            left += [value[key] for key in sorted(value)]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -65,21 +67,23 @@ class DHTConcurrencyLimiter(Integration, AbstractConcurrencyLimiter):
         self.max_running = max_running
         self._lease = lease
         self._slots: Slots | None = None
-        self._held: list[Callable[[], None]] = []
-        """For each held slot, the function that releases it."""
+        self._held: dict[int, deque[Callable[[], None]]] = {}
+        """For each held slot, oldest first, the function that releases it. The key is the process ID, because a fork
+        must not release its parent's slots."""
 
     async def acquire(self, source: str) -> None:
         """Waits for a free slot. Raises DHTError if the cluster fails."""
         waiter = _Waiter()
         try:
-            self._held.append(await self._run(self._take(waiter)))
+            self._held.setdefault(os.getpid(), deque()).append(await self._run(self._take(waiter)))
         except BaseException:  # The caller may be cancelled just as its slot is granted.
             self._call_soon(partial(self._abandon, waiter))
             raise
 
     def release(self) -> None:
         """Releases a slot. May be called from any task or thread."""
-        self._call_soon(self._held.pop())
+        if (held := self._held.get(os.getpid())) is not None:
+            self._call_soon(held.popleft())  # The oldest, because a slot that was lost must not outlast its call.
 
     def _call_soon(self, call: Callable[[], object]) -> None:
         if self._shared_client.connected:  # Otherwise this process holds no slot.

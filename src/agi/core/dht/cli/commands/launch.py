@@ -191,7 +191,7 @@ def launch(
         logs=logs,
         certs=str(job_certificates.new_path()) if private else certs,
         private=private,
-        is_open=not (private or config.security.certs),
+        is_open=is_open or not (private or config.security.certs),
         settings=list(settings),
         environment={
             name: value for name, value in os.environ.items() if name.startswith("DHT_") or name in JOB_VARIABLES
@@ -216,6 +216,8 @@ def launch(
             identity = claim.found.identity
             if not identity and (identity := claim.found.job_identity()):
                 os.environ.update(job_certificates.environment(Path(identity).parent, os.environ))
+            transport = (claim.found.options or {}).get("--set network.transport", config.network.transport)
+            os.environ.setdefault(TRANSPORT_VARIABLE, transport)
             _use_cluster(Notice(claim.found.connect, identity, ""), program, [])
             return
         places = on_hosts(hosts_named(hosts), order, per_host, rsh) if hosts else find_places(order, per_host)

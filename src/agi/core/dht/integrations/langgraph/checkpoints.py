@@ -173,15 +173,16 @@ class Steps:
     ) -> None:
         """Stores checkpoints with their new channel values and pending writes, without moving any head."""
         items: dict[str, bytes] = {}
-        leases = {thread: await self._lease_id(thread) for thread in {place.thread for place, *_ in copies}}
+        leases = {thread: await self._copy_lease(thread) for thread in {place.thread for place, *_ in copies}}
         for place, step, values, _ in copies:
-            items |= self._items(place, msgspec.structs.replace(step, lease=leases[place.thread]), values)
+            items |= self._items(place, msgspec.structs.replace(step, lease=leases[place.thread].id), values)
         await self._keys.put_many(items)
         await all_of(self.put_writes(place, writes) for place, _, _, writes in copies if writes)
 
     async def publish(self, place: StepPlace) -> None:
         """Makes a stored checkpoint the head of its thread and namespace, unless the head is newer."""
-        await self._advance(self._head(place.thread, place.namespace), place.id.encode())
+        floor = (await self._copy_lease(place.thread)).floor
+        await self._advance(self._head(place.thread, place.namespace), place.id.encode(), floor.encode())
 
     def _items(self, place: StepPlace, step: CheckpointStep, values: Mapping[str, Typed]) -> dict[str, bytes]:
         items = {
@@ -190,7 +191,9 @@ class Steps:
         }
         return {**items, self._step(place): _encode(step)}
 
-    async def _advance(self, head: str, checkpoint: bytes, floor: bytes = b"") -> None:
+    async def _advance(self, head: str, checkpoint: bytes, floor: bytes) -> None:
+        """A head up to the lease's `floor` was left by an expired thread, and is replaced even if it is newer."""
+
         def moved(old: bytes | None) -> bytes:
             return max(old, checkpoint) if old and old > floor else checkpoint
 
@@ -224,9 +227,11 @@ class Steps:
             floor, adopts = "", True
         return await self._leases.start(thread, floor, adopts=adopts), False
 
-    async def _lease_id(self, thread: str) -> str:
-        """Returns the id of the lease under which to copy checkpoints to a thread, or "" without a TTL."""
-        return (await self._lease_for(StepPlace(thread, "", ""), None, False))[0].id if self._keys.ttl_seconds else ""
+    async def _copy_lease(self, thread: str) -> Lease:
+        """Returns the lease under which to copy checkpoints to a thread. Its id is empty without a TTL."""
+        if not self._keys.ttl_seconds:
+            return Lease("")
+        return (await self._lease_for(StepPlace(thread, "", ""), None, False))[0]
 
     async def _visibility(self, thread: str) -> Callable[[str, str], bool]:
         """Returns a function that takes a checkpoint's id and that of its lease, and returns whether it is unexpired.
@@ -437,7 +442,7 @@ class Steps:
         written last, so that they never reference missing data."""
         old, new, heads = self._thread(source), self._thread(target), {}
         shows = await self._visibility(source)
-        lease: str | None = None
+        lease: Lease | None = None
         copied: dict[str, str] = {}
         async for page in self._keys.iterate_stored(old):
             stored = {entry.key: entry.value for entry in page if self._kind(entry.key) not in MARKERS}
@@ -450,8 +455,8 @@ class Steps:
                     if not shows(_id(name), (step := _step(value)).lease):
                         del stored[name]
                         continue
-                    lease = await self._lease_id(target) if lease is None else lease
-                    stored[name] = _encode(msgspec.structs.replace(step, thread=target, lease=lease))
+                    lease = lease or await self._copy_lease(target)
+                    stored[name] = _encode(msgspec.structs.replace(step, thread=target, lease=lease.id))
                     copied[name] = step.lease
             if copied:  # Steps come before their values.
                 await self._keys.put_many({new + name[len(old) :]: value for name, value in stored.items() if value})
@@ -461,8 +466,8 @@ class Steps:
             await self.drop(target, lambda steps: steps.keys() & ids)
             raise InvalidRequest(f"thread {source!r} expired or was deleted while it was being copied")
         for name, newest in heads.items():
-            if f"{old}s{name[len(old) + 1 :]}:{newest.decode()}" in copied:
-                await self._advance(new + name[len(old) :], newest)
+            if lease and f"{old}s{name[len(old) + 1 :]}:{newest.decode()}" in copied:
+                await self._advance(new + name[len(old) :], newest, lease.floor.encode())
 
     async def drop(self, thread: str | None, chosen: Callable[[Mapping[str, CheckpointStep]], Iterable[str]]) -> None:
         """Deletes selected checkpoints of one thread, or of all threads if `thread` is None. `chosen` receives the
