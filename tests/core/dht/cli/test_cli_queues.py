@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bz2
 import sys
 from pathlib import Path
 from typing import Any
@@ -99,3 +100,16 @@ def test_a_queue_can_be_deleted(dht: Any) -> None:
     assert dht("queue", "--delete").code == 2 and "old" in dht("queue").text.split("\n")
     assert msgspec.json.decode(dht("queue", "old", "--delete", "--json").text) == {"deleted": "old"}
     assert "old" not in dht("queue").text.split("\n")
+
+
+def test_a_repair_does_not_create_the_queue(dht: Any) -> None:
+    assert dht("queue", "mistyped", "--repair").code == 0
+    assert "mistyped" not in dht("queue").text
+
+
+def test_text_is_not_mistaken_for_a_binary_format(dht: Any) -> None:
+    for text in (b"PAR1\nPAR2\n", b"BZh1\nBZh2\n"):
+        assert dht("queue", "genes", "--add", "-", stdin=text).text == "2 jobs added\n"
+    for binary, what in ((b"PAR1\x15\x04\x15", "Parquet"), (bz2.compress(b"job"), "bzip2")):
+        code, _, error = dht("queue", "genes", "--add", "-", stdin=binary)
+        assert code and what in error

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from unittest import mock
 
+import grpc
 import pytest
 from cluster import WAIT_S, Cluster
 from served import failure, serving
 
-from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.errors import InvalidRequest, Unavailable
 from agi.core.dht.node.grpc.queues import POLL_INTERVAL_S
 from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.proto import dht_pb2 as pb
+from agi.core.dht.protocol.registers.queues import ADDED
+from agi.core.dht.queues import additions
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.operations import QueueSteps
 
@@ -110,3 +114,56 @@ async def test_an_interrupted_wait_does_not_hold_up_the_queue(ends: str) -> None
             waiting.cancel()
             while (await steps.head()).waiting:  # noqa: ASYNC110  # polled
                 await asyncio.sleep(0.01)
+
+
+async def test_a_job_above_the_receive_limit_is_dead_lettered() -> None:
+    async with (
+        Cluster(1) as cluster,
+        serving(cluster.node(0)) as served,
+        asyncio.timeout(WAIT_S),
+    ):
+        queue = (await cluster.client()).queue("q")
+        await queue.add_many([bytes(4 << 20), b"small"])
+        bodies = []
+        for number in range(1, 6):
+            try:
+                job = await served.stub.NextJob(pb.NextJobRequest(queue="q", worker="w", number=number, tries=2))
+                bodies.append((job.body[:5], job.tries))
+            except grpc.RpcError as error:
+                assert error.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
+        assert bodies[-3:] == [(b"small", 0)] * 3, "a small job is handed back without using up an attempt"
+        assert ["receive limit" in job.error async for job in queue.dead()] == [True]
+
+
+@pytest.mark.parametrize("delay_ms", [60_000, 2**63 - 1])
+async def test_a_repeated_failure_schedules_one_retry(delay_ms: int) -> None:
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        queue = (await cluster.client()).queue("q")
+        await queue.add(b"x")
+        job = await served.stub.NextJob(pb.NextJobRequest(queue="q", worker="w", number=1))
+        failed = pb.NextJobRequest.Failure(id=job.id, delay_ms=delay_ms)
+        request = pb.NextJobRequest(queue="q", worker="w", number=2, failed=failed)
+        with mock.patch.object(QueueSteps, "_remove_job", side_effect=Unavailable("cut off")):
+            await failure(served.stub.NextJob(request))
+        assert (await queue.status()).delayed == 1
+        await served.stub.NextJob(request)
+        status = await queue.status()
+        assert (status.delayed, status.running) == (1, ())
+
+
+async def test_a_repeated_addition_resumes_after_its_last_part(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(additions, "ADD_JOBS", 1)
+    async with Cluster(1) as cluster:
+        steps = QueueSteps(NodeQueueStore(cluster.node(0), WAIT_S), QueueKeys("q"), 5)
+        append, bodies = steps.append, [b"x"] * (ADDED + 5)
+
+        async def interrupted(jobs: list[bytes], name: bytes) -> bool:
+            if (await steps.head()).ready == ADDED + 2:
+                raise Unavailable("cut off")
+            return await append(jobs, name)
+
+        with mock.patch.object(steps, "append", interrupted), pytest.raises(Unavailable):
+            await steps.add(bodies, 0, b"once")
+        for _ in range(2):
+            await steps.add(bodies, 0, b"once")
+            assert (await steps.head()).ready == len(bodies)

@@ -48,9 +48,15 @@ class AdditionSteps(CommandSteps):
         new_id: Callable[[], bytes] = (lambda: xxhash.xxh3_64_digest(name, next(seeds))) if name else store.new_id
         jobs = [StoredJob(new_id(), checked_body(body), added_ms=now_ms) for body in bodies]
         self.keys.check_length()
-        place = 0
-        for part in in_batches(jobs, ADD_JOBS, ADD_BYTES):
-            await self._add(part, delay_s, new_id(), since_ms, place)
+        parts = [(new_id(), part) for part in in_batches(jobs, ADD_JOBS, ADD_BYTES)]
+        resumes, place, resume_at = bool(name) and delay_s <= 0 and len(parts) > 1, 0, 0
+        for number, (part_name, part) in enumerate(parts):
+            if resumes and number >= resume_at:
+                # The head record may have forgotten the first parts, but each part implies all those before it.
+                added = set((await self.head()).added)
+                resume_at = max((at + 1 for at, (each, _) in enumerate(parts) if each in added), default=0)
+            if number >= resume_at:
+                await self._add(part, delay_s, part_name, since_ms, place)
             place += len(part)
 
     async def add_once(

@@ -275,6 +275,8 @@ async def repair(steps: QueueSteps, older_than_s: float = OLD_S) -> tuple[int, i
 
     Returns the number of dead workers and of deleted chunks.
     """
+    if await steps.store.first_key(steps.keys.prefix, steps.keys.prefix[:-1] + ";") is None:  # ";" follows ":".
+        return 0, 0  # A command would create the queue.
     dead = await steps.free_dead(await steps.head())
     left, until = set(await steps.store.list_keys(steps.keys.outbox)), steps.store.boottime() + 2 * RELAY_S
     while left and steps.store.boottime() < until:
@@ -359,7 +361,7 @@ async def delete(steps: QueueSteps) -> None:
         await store.delete([keys.head])
     if (named := await _named(steps)) is not None:  # A producer may have started the queue again.
         await _delete_keys(steps, sorted(set(chunks) - named))
-    for prefix in (keys.relay, f"{keys.prefix}job-done:", keys.excuses):
+    for prefix in (keys.relay, keys.failed, f"{keys.prefix}job-done:", keys.excuses):
         await _delete_keys(steps, await store.list_keys(prefix))
     if waiting:  # They must register again, or no producer would wake them.
         await steps.wake(waiting)

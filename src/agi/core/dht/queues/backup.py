@@ -85,6 +85,7 @@ class QueueDump:
             keys.dead,
             keys.outbox,
             keys.relay,
+            keys.failed,
             keys.chunk_key(b""),
             keys.worker(""),
             keys.wake_key(""),

@@ -3,6 +3,7 @@
     queue:NAME:head                  the head record, which is the source of truth (protocol/registers/queues.py)
     queue:NAME:job-dead:JOB:TIME     a dead-lettered job, with its last error
     queue:NAME:job-done:JOB          shows that a transaction has completed a job (Q19)
+    queue:NAME:job-failed:ID         when a gRPC worker first reported that an attempt had failed
     queue:NAME:job-key:KEY           the state of the addition with this idempotency key
     queue:NAME:job-later:TIME:JOB:ID a delayed job; JOB starts with its place among those that were added together
     queue:NAME:job-outbox:TIME:ID    jobs that a transaction has committed, on their way into the queue
@@ -52,6 +53,7 @@ class QueueKeys:
         self.name = name
         self.head = f"{self.prefix}head"
         self.dead = f"{self.prefix}job-dead:"
+        self.failed = f"{self.prefix}job-failed:"
         self.later = f"{self.prefix}job-later:"
         self.outbox = f"{self.prefix}job-outbox:"
         self.relay = f"{self.prefix}job-relay:"

@@ -13,6 +13,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 
 import msgspec
+import xxhash
 
 from agi.core.dht.protocol.formats.chunked_list import (
     MEMBERS,
@@ -30,7 +31,7 @@ from agi.core.dht.protocol.registers.queues import (
     job_of,
     pack,
 )
-from agi.core.dht.queues.additions import ADDED, DONE, KEY_S, NEW
+from agi.core.dht.queues.additions import ADDED, DONE, KEY_S, NEW, RETRY_MARK_S
 from agi.core.dht.queues.keys import ID_SIZE, MISSING, QueueKeys
 from agi.core.dht.queues.leases import SPARED_CRASHES, LeaseSteps
 from agi.core.dht.queues.outbox import OutboxSteps
@@ -141,9 +142,13 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
         await self.store.replace(self.keys.done(job.stored), DONE, b"", KEY_S)  # It is no longer needed for as long.
         return True
 
-    async def fail(self, job: LoadedJob, error: str, delay_s: float) -> bool:
+    async def fail(self, job: LoadedJob, error: str, delay_s: float, *, taken_ms: int = 0) -> bool:
         """Schedules a failed job's retry, or dead-letters it after its last attempt. Returns whether it was still
-        assigned to the worker. The next attempt is stored before this one is removed (Q3)."""
+        assigned to the worker. The next attempt is stored before this one is removed (Q3).
+
+        Args:
+            taken_ms: when the job was taken. With it, a repeat of an interrupted call schedules the same retry.
+        """
         if await self.is_committed(job.stored):
             return await self.end_committed(job)
         requeued = msgspec.structs.replace(job.stored, tries=job.tries + 1)
@@ -154,6 +159,9 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
         if requeued.tries >= self._attempts:
             written = [self.keys.dead_job(requeued)]
             await self._dead_letter(written[0], requeued, error)
+        elif taken_ms:
+            name = xxhash.xxh3_64_digest(msgspec.msgpack.encode([job.worker, job.claim, taken_ms]))
+            written = await self._add([requeued], delay_s, name, await self._failed_ms(name))
         else:
             written = await self._add([requeued], delay_s, self.store.new_id())
         if await self._remove_job(job.worker, job.claim):
@@ -162,6 +170,11 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
         if (await self.head()).was_deleted_since(before) or await self.is_committed(job.stored):
             await self.store.delete(written)
         return False
+
+    async def _failed_ms(self, attempt: bytes) -> int:
+        """Returns when an attempt was first reported as failed. The key of its retry depends on that time."""
+        now = b"%d" % await self.now_ms()
+        return int(await self.store.replace(self.keys.failed + attempt.hex(), None, now, RETRY_MARK_S) or now)
 
     async def _dead_letter(self, key: str, job: StoredJob, error: str) -> None:
         error = error.encode(errors="replace")[:ERROR_BYTES].decode(errors="ignore")

@@ -24,8 +24,8 @@ _UNSUPPORTED_FORMATS = {
     b"PK\x03\x04": "is a zip archive or Excel workbook: save the sheet as CSV UTF-8, or unpack it",
     b"\x28\xb5\x2f\xfd": "is compressed: zstd -dc FILE | agi-dht load -",
     b"\xfd7zXZ\x00": "is compressed: xz -dc FILE | agi-dht load -",
-    b"BZh": "is compressed: bzip2 -dc FILE | agi-dht load -",
-    b"PAR1": "is a Parquet file: write it as JSON lines or CSV",
+    **{b"BZh%d1AY&SY" % level: "is compressed: bzip2 -dc FILE | agi-dht load -" for level in range(1, 10)},
+    b"PAR1\x15": "is a Parquet file: write it as JSON lines or CSV",
     b"SQLite format 3\x00": "is an SQLite database: write the table as CSV",
 }
 

@@ -72,6 +72,8 @@ Conditional: TypeAlias = (
 )
 """The gRPC write requests that may run through consensus. Put and Delete do so only with a condition or a fencing
 token; the others always do."""
+CLIENT_BYTES_MAX = 4 * 1024 * 1024
+"""The largest response that gRPC clients accept by default."""
 REPLY_BYTES_MAX = 3 * 1024 * 1024
 """Limits the record bytes in a response, unless a single record is larger. gRPC clients accept 4 MiB by default, and
 the response has other fields too."""
