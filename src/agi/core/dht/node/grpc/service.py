@@ -61,6 +61,7 @@ from agi.core.dht.node.auth.guard import Guard
 from agi.core.dht.node.grpc import cluster_info, locks, queues, requests, search, streams
 from agi.core.dht.node.grpc.health import Health
 from agi.core.dht.node.grpc.messages import (
+    CLIENT_BYTES_MAX,
     REPLY_BYTES_MAX,
     Context,
     ServiceCall,
@@ -110,8 +111,6 @@ _log = structlog.get_logger("agi.core.dht.node.grpc.service")
 
 CALLS_MAX = 1024
 """The maximum number of in-flight calls, excluding Exchange. Further ones fail with Overloaded."""
-CLIENT_BYTES_MAX = 4 * 1024 * 1024
-"""The largest response that gRPC clients accept by default."""
 WATCHED_BYTES_MAX = CLIENT_BYTES_MAX - 2048
 """The default size limit for a value in a watch event. A larger value is omitted, because it would exceed gRPC's
 default message limit of 4 MiB and break the stream each time it is reopened. The 2 KiB to spare are for the key."""
