@@ -369,6 +369,7 @@ async def test_store_stays_unavailable_without_permission_to_kill_old_connection
                     await call
             await client.acl_setuser("guest", enabled=True, commands=["+client|kill"])
             await until(lambda: store.stuck() == "")
+            await store.apply(RecordBatch())  # The write that timed out follows in the next group commit.
             await link.deliver()
             assert await client.hget("node:records", "a") == rec(b"a", hlc=3)  # type: ignore[misc]
 

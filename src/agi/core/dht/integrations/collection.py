@@ -15,6 +15,7 @@ from agi.core.dht.client.api.search import (
     check_vacant,
     confirm,
     drop,
+    expected_definition,
     hidden_by_older_nodes,
     open_collection,
     open_undefined,
@@ -194,7 +195,7 @@ class OwnCollection:
     ) -> Collection:
         if self._opened is not None and self._opened[0] is client:
             collection = self._opened[1]
-            known = collection._expected
+            known = expected_definition(collection)
             if wanted is None or (known.fits(wanted) and (known.model or not wanted.model)):
                 with suppress(NotFound, InvalidRequest):  # It was dropped, so it is opened again.
                     await verify(collection, timeout)
