@@ -242,19 +242,17 @@ def test_random_commands_get_the_same_replies(ours: int, real: int, protocol: in
         queued = False
         for _ in range(COMMANDS // len(seeds)):
             words = form_of(rng, rng.choice(forms))
-            if queued and words[0] in (
-                *DIFFERENT,
-                b"xinfo",
-                b"xpending",  # These two report idle times.
-                *(b"scan", b"keys", b"dbsize", b"hello"),  # These are refused between two writes.
-            ):
-                continue
+            if queued and words[0] in (*DIFFERENT, b"xinfo", b"xpending", b"ttl", b"scan", b"hello"):
+                continue  # Times and cursors are normalized only outside a transaction.
             queued = words[0] == b"multi" or (queued and words[0] not in (b"exec", b"discard"))
             script = not queued and rng.random() < 0.2 and words[0].decode().upper() in ONE_KEY and len(words) > 1
             one, other = (answer(client, words, script=script) for client in clients)
             if one != other and words[0] in DIFFERENT:
                 for client in clients:  # They may hold different values now.
                     answer(client, [b"del", words[1]])
+                continue
+            if words[0] == b"ttl" and isinstance(one, int) and isinstance(other, int) and min(one, other) > 0:
+                assert abs(one - other) <= 5, f"seed {seed}: {words}"  # The servers got the commands in turn.
                 continue
             before = [*before[-5:], (words, script, other)]
             assert one == other, f"seed {seed}: {words}\nours: {one!r}\nRedis: {other!r}\nbefore: {before}"
