@@ -799,9 +799,53 @@ def test_a_top_level_name_is_kept_in_a_target_directory(call, source, expected, 
     assert target_fs.find(target) == [target + name for name in expected]
 
 
-def test_a_move_to_the_url_of_the_root(fs):
+@pytest.mark.parametrize("before", [{}, {"local": b"old"}])
+def test_a_failed_download_leaves_the_local_path_unchanged(before, fs, tmp_path):
+    class Replacing(fsspec.Callback):
+        def relative_update(self, count=1):
+            raise OSError(errno.ESTALE, "replaced after the first block")
+
+    fs.pipe("large", LARGE)
+    for name, content in before.items():
+        (tmp_path / name).write_bytes(content)
+    with pytest.raises(OSError, match="after the first block"):
+        fs.get_file("large", str(tmp_path / "local"), callback=Replacing())
+    assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == before
+
+
+def test_a_download_reaches_a_file_that_the_caller_has_open(fs, tmp_path):
+    fs.pipe("a", b"new")
+    (tmp_path / "local").write_bytes(b"longer than the new content")
+    with (tmp_path / "local").open("rb") as file:
+        fs.get("a", file.name)
+        assert file.read() == b"new"
+    assert [path.name for path in tmp_path.iterdir()] == ["local"]
+
+
+def test_two_files_are_not_downloaded_to_one_path(fs, tmp_path):
+    fs.pipe({"p/x": b"A", "q/x": b"BB"})
+    with pytest.raises(OSError, match="to the same path"):
+        fs.get(["p/x", "q/x"], f"{tmp_path}/")
+
+
+def test_async_code_can_write_in_a_thread(fs):
+    async def upload(content, *, fails):
+        with fs.open("f", "wb") as file:
+            await asyncio.to_thread(file.write, content)
+            if fails:
+                raise ConnectionError
+            await asyncio.to_thread(file.commit)
+
+    asyncio.run(upload(b"good", fails=False))
+    with pytest.raises(ConnectionError):
+        asyncio.run(upload(b"part", fails=True))
+    assert fs.cat("f") == b"good"
+
+
+@pytest.mark.parametrize("url", ["dht://", "dht:///"])
+def test_a_move_to_the_url_of_the_root(url, fs):
     fs.pipe("d/e/x", b"")
-    fs.mv("dht://d/e", "dht://", recursive=True)
+    fs.mv("dht://d/e", url, recursive=True)
     assert fs.find("") == ["e/x"]
 
 

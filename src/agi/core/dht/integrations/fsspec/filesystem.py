@@ -19,6 +19,7 @@ from agi.core.dht.client.api.large_values import STEP_BYTES, steps_of, write_all
 from agi.core.dht.client.arguments import CONNECT_VARIABLE, addresses_of
 from agi.core.dht.integrations.base import SharedClient, in_thread, refuse_arguments
 from agi.core.dht.integrations.frameworks import needs
+from agi.core.dht.integrations.fsspec.downloads import Download
 from agi.core.dht.integrations.fsspec.files import DeferredFile, ReadingFile, TextFile, WritingFile
 from agi.core.dht.integrations.fsspec.store import (
     Expiry,
@@ -59,6 +60,8 @@ _clients: dict[str, SharedClient] = {}
 _putting: ContextVar[tuple[asyncio.Semaphore | None, _Ttl]] = ContextVar("putting", default=(None, None))
 """A bound on the directories that the current `put` creates concurrently, and their TTL. fsspec starts them all at
 once, and without the call's options."""
+_getting: ContextVar[dict[str, str] | None] = ContextVar("getting", default=None)
+"""The source of each local file that the current `get` writes."""
 
 
 class _Environment:
@@ -384,7 +387,7 @@ class DHTFileSystem(AsyncFileSystem):
         await self._store.run(path, self._store.write(path, value, self._ttl(ttl_seconds), _required_version(mode)))
 
     async def _copy(self, path1: Any, path2: Any, *arguments: Any, **options: Any) -> None:
-        if path2 == "dht://":  # fsspec would strip the slashes, and create the directory "dht:".
+        if isinstance(path2, str) and not self._strip_protocol(path2):  # fsspec would create the directory "dht:".
             path2 = "/"
         await AsyncFileSystem._copy(_Rooted(self), path1, path2, *arguments, **options)
 
@@ -444,7 +447,11 @@ class DHTFileSystem(AsyncFileSystem):
             await self._upload(self._strip_protocol(rpath), blocks(), self._ttl(ttl_seconds), _required_version(mode))
 
     async def _get(self, *arguments: Any, **options: Any) -> Any:
-        return await AsyncFileSystem._get(_Rooted(self), *arguments, **options)
+        token = _getting.set({})
+        try:
+            return await AsyncFileSystem._get(_Rooted(self), *arguments, **options)
+        finally:
+            _getting.reset(token)
 
     async def _get_file(self, rpath: str, lpath: Any, *, callback: Any = DEFAULT_CALLBACK, **hints: Any) -> None:
         _check_hints("get", hints)
@@ -455,13 +462,20 @@ class DHTFileSystem(AsyncFileSystem):
             await in_thread(lambda: Path(lpath).mkdir(parents=True, exist_ok=True))
             return
         callback.set_size(size_of(entry.value))
-        with contextlib.ExitStack() as opened:
-            file = lpath
-            if not hasattr(lpath, "write"):
-                file = opened.enter_context(await in_thread(Path(lpath).open, "wb"))
+
+        async def write_to(file: Any) -> None:
             async for data in self._blocks(path, entry):
                 await in_thread(write_all, file, data)
                 callback.relative_update(len(data))
+
+        if hasattr(lpath, "write"):
+            await write_to(lpath)
+            return
+        if (sources := _getting.get()) is not None and (other := sources.setdefault(os.fspath(lpath), path)) != path:
+            raise failure(errno.EINVAL, path, f"{other!r} and {path!r} cannot be downloaded to the same path {lpath!r}")
+        with contextlib.closing(await in_thread(Download, lpath)) as download:
+            await write_to(download.file)
+            await in_thread(download.finish)
 
     async def _blocks(self, path: str, entry: Entry) -> AsyncIterator[bytes]:
         for start, size in steps_of(size_of(entry.value), 0, None):
