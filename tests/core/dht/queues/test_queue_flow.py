@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import threading
 from typing import Any
 from unittest import mock
@@ -12,6 +13,8 @@ from cluster import Cluster, ThreadedCluster
 from queue_crashes import cut_off, in_virtual_time
 from queue_scenarios import run_all
 
+from agi.core.dht import Transaction
+from agi.core.dht.client.queues import worker as workers
 from agi.core.dht.errors import InvalidRequest, Overloaded, Unavailable
 from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.protocol.registers import slot_table
@@ -66,6 +69,60 @@ async def test_additions_wait_for_a_slot_in_order_and_within_their_timeout(clust
         with pytest.raises(Overloaded, match="at most 2 additions"):
             await queue.add(b"3", timeout=1)
         await stuck
+
+
+@pytest.mark.parametrize("overloaded", ["client", "node"])
+def test_overload_does_not_stop_a_relay_halfway(overloaded: str) -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        client, other = await cluster.client(), (await cluster.client()).queue("jobs")
+        queue = client.queue("jobs")
+        remove = queue._adding.store.remove
+        admission = (
+            client._core.admission
+            if overloaded == "client"
+            else cluster.node(0).coordinator.proposer.requests._admission
+        )
+
+        async def refused(*arguments: Any) -> None:
+            asyncio.get_running_loop().call_later(30 if overloaded == "client" else 2, overload.stop)
+            overload.start()
+            await remove(*arguments)
+
+        overload = mock.patch.object(admission, "admits", return_value=False)
+        with mock.patch.object(queue._adding.store, "remove", refused):
+            await client.transact(lambda _: queue.add(b"job"))
+        await asyncio.sleep(3)
+        assert await other._adding.store.list_keys(queue._keys.outbox) == []
+        assert await run_all(other) == [b"job"]
+        if overloaded == "client":
+            with pytest.raises(Overloaded):
+                await queue.add(b"not essential")
+
+    run()
+
+
+@in_virtual_time()
+async def test_transactions_wait_for_their_turn_to_relay(cluster: Cluster) -> None:
+    with mock.patch.object(workers, "RELAYS_AT_ONCE", 2):
+        client, running, most = await cluster.client(), set[str](), 0
+        queue = client.queue("jobs")
+        relay = queue._adding.relay
+
+        async def slow(key: str, *arguments: Any) -> None:
+            nonlocal most
+            running.add(key)
+            most = max(most, len(running))
+            await asyncio.sleep(0.8)
+            await relay(key, *arguments)
+            running.remove(key)
+
+        async def order(number: int, _: Transaction) -> None:
+            await queue.add(b"%d" % number)
+
+        with mock.patch.object(queue._adding, "relay", slow):
+            await asyncio.gather(*(client.transact(functools.partial(order, each), timeout=20) for each in range(10)))
+    assert (most, (await queue.status()).waiting) == (2, 10)
 
 
 async def test_a_forked_process_does_not_use_its_parents_slots() -> None:

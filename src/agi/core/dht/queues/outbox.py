@@ -24,6 +24,7 @@ from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.store import QueueStore
 from agi.core.dht.queues.sweeps import RENEW_S, SWEEP_JOBS
 from agi.core.dht.runtime.decoders import msgpack_decoder
+from agi.core.dht.runtime.retry import essential
 from agi.core.dht.runtime.tasks import all_of, first_of, stopping_gracefully
 from agi.core.dht.types import encode_key
 
@@ -143,7 +144,8 @@ class OutboxSteps(AdditionSteps):
         stale: bytes | None = None,
     ) -> None:
         """Runs a relay unless another process has the lease, and for as long as it keeps it. The head record remembers
-        too few additions to deduplicate two relays on a busy queue.
+        too few additions to deduplicate two relays on a busy queue. For the same reason, overload must not stop a relay
+        between an addition and the delete of its entry.
 
         Args:
             relay: gets an event that is set if this call is cancelled, after which it must start no other entry.
@@ -170,15 +172,16 @@ class OutboxSteps(AdditionSteps):
         async def run() -> None:
             await first_of(relay(stop), keep())
 
-        if free_s <= 0 and not await renew():
-            return
-        guard, stop = self.guard(key), asyncio.Event()
-        try:
-            await stopping_gracefully(run(), stop.set, RELAY_END_S)
-        finally:
-            guard.release()
-        if held is not None:
-            await self.store.remove(key, held)
+        with essential():
+            if free_s <= 0 and not await renew():
+                return
+            guard, stop = self.guard(key), asyncio.Event()
+            try:
+                await stopping_gracefully(run(), stop.set, RELAY_END_S)
+            finally:
+                guard.release()
+            if held is not None:
+                await self.store.remove(key, held)
 
     async def relay_abandoned(self) -> None:
         """Relays the outbox entries whose clients have crashed after the commit."""

@@ -493,7 +493,7 @@ class QueueCalls(CallGroup):
 def _effects_of(tx: Transaction) -> QueueEffects:
     """Returns a transaction's queue operations, which are applied if it commits."""
     if (effects := pending_action(tx, QueueEffects)) is None:
-        after_commit(tx, effects := QueueEffects(lambda: min(RELAY_WAIT_S, seconds_left(tx))))
+        after_commit(tx, effects := QueueEffects(RELAY_WAIT_S, lambda: seconds_left(tx)))
     return effects
 
 

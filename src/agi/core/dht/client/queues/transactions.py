@@ -22,20 +22,26 @@ class _Outbox:
     entries: dict[str, OutboxEntry] = field(default_factory=dict)
     added_at: float = 0.0
 
+    async def relay(self) -> None:
+        async with self.manager.relay_turns:
+            await self.steps.relay_committed(self.entries, self.added_at)
+
 
 class QueueEffects:
     """What one run of a transaction's function leaves to do after its commit.
 
     Args:
-        wait_s: returns how long the transaction may wait for that.
+        wait_s: how long the transaction normally waits for that.
+        left_s: returns the time until the transaction's deadline.
 
     Attributes:
         marks: the keys of the completion marks that it has written.
         completed: the jobs to acknowledge.
     """
 
-    def __init__(self, wait_s: Callable[[], float]) -> None:
+    def __init__(self, wait_s: float, left_s: Callable[[], float]) -> None:
         self._wait_s = wait_s
+        self._left_s = left_s
         self.marks: set[str] = set()
         self.completed: dict[Delivery, Consumer] = {}
         self._outboxes: dict[str, _Outbox] = {}
@@ -61,17 +67,18 @@ class QueueEffects:
         entries[name] = entry
 
     async def __call__(self) -> None:
-        """Starts all relays and acknowledgements, and waits briefly for them. They go on in the background."""
-        tasks = [
-            outbox.manager.relay(outbox.steps.relay_committed(outbox.entries, outbox.added_at))
-            for outbox in self._outboxes.values()
-            if outbox.entries
-        ]
+        """Starts all relays and acknowledgements, and waits briefly for them. They go on in the background.
+
+        If relays are queued, it waits until the deadline instead. This backpressure slows the producers down.
+        """
+        outboxes = [outbox for outbox in self._outboxes.values() if outbox.entries]
+        tasks = [outbox.manager.relay(outbox.relay()) for outbox in outboxes]
         for delivery, consumer in self.completed.items():
             delivery.finishing = delivery.worker.finish(consumer.end_committed(delivery))
             tasks.append(delivery.finishing)
         if tasks:
-            await asyncio.wait(tasks, timeout=self._wait_s())
+            is_queued = any(outbox.manager.has_relay_backlog() for outbox in outboxes)
+            await asyncio.wait(tasks, timeout=self._left_s() if is_queued else min(self._wait_s, self._left_s()))
         for delivery in self.completed:
             if delivery.finishing is not None and delivery.finishing.done():
                 delivery.finishing = None

@@ -38,6 +38,8 @@ LISTEN_S = 1.0
 WATCH_RETRY_S = 1.0
 CLOSE_WAIT_S = 1.0
 """How long `close` waits to requeue this client's jobs. Any that remain are redelivered when the lease expires."""
+RELAYS_AT_ONCE = 256
+"""How many of its transactions a client relays at a time. The others wait, because relays bypass admission control."""
 
 
 class QueueManager:
@@ -51,6 +53,7 @@ class QueueManager:
         closed: whether the client is closing, so that no new worker may start.
         simulated: whether the client runs on a simulated clock, and therefore leaves signals and processes alone.
         relays: the background operations that move outbox entries into their queues.
+        relay_turns: limits the relays of this client's own transactions to RELAYS_AT_ONCE.
         isolation: the suspects of this process. A simulated client counts as a process of its own.
     """
 
@@ -64,6 +67,7 @@ class QueueManager:
         self.isolation = Isolation() if self.simulated else PROCESS
         self.keeper = LeaseKeeper(self.core, None if self.simulated else settings)
         self.relays: dict[asyncio.Task[None], None] = {}
+        self.relay_turns = asyncio.Semaphore(RELAYS_AT_ONCE)
         self._tasks: dict[asyncio.Task[None], None] = {}
 
     def later(self, steps: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -78,6 +82,9 @@ class QueueManager:
         self.relays[task := self.later(steps)] = None
         task.add_done_callback(self.relays.pop)
         return task
+
+    def has_relay_backlog(self) -> bool:
+        return len(self.relays) > RELAYS_AT_ONCE
 
     async def end_relays(self) -> None:
         """Lets each relay finish its current outbox entry, and leaves the others to other processes (Q12)."""
