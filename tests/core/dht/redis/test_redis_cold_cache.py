@@ -7,9 +7,13 @@ from collections import Counter
 from typing import Any
 
 import pytest
-from redis_callers import empty_cache
+from cluster import Cluster
+from redis_callers import Caller, empty_cache, quiet
 
 from agi.core.dht.protocol.formats.chunked_list import MEMBERS
+from agi.core.dht.redis.engine.chunks import chunks_of
+from agi.core.dht.redis.lua import worker
+from agi.core.dht.redis.model import chunked_list
 from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, ChunksMissing, NewChunks, Sequence
 from agi.core.dht.redis.model.item import Item
 from agi.core.dht.redis.model.keyset import LoadedKeys, perform
@@ -92,3 +96,40 @@ def test_chunked_values_with_a_cold_cache_behave_like_inline_ones(text: str) -> 
             assert run(contents, item.value) == contents(inline.items[name].value), request
             chunked.items[name] = Item(item.value and spilled(item.value, chunks))
     assert len(+reruns) >= 12, reruns
+
+
+async def test_a_command_may_need_more_chunks_than_the_cache_holds(monkeypatch: pytest.MonkeyPatch) -> None:
+    def add_briefly(*args: Any) -> None:
+        loads.append(args)
+        assert len(loads) < 500, "a command keeps evicting its own chunks"
+        add(CHUNK_CACHE, *args)
+
+    loads: list[Any] = []
+    add, ids = type(CHUNK_CACHE).add, [f"{number}-0" for number in range(1, 13)]
+    monkeypatch.setattr(type(CHUNK_CACHE), "add", staticmethod(add_briefly))
+    monkeypatch.setattr(chunked_list, "CHUNK_BYTES", 1)
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        for each in ids:
+            await ask(f"XADD s {each} f {'v' * 100_000}")
+        await ask("XGROUP CREATE s g 0")
+        await ask("XREADGROUP GROUP g c STREAMS s >")
+        await quiet(ask)
+        stored = await ask.client.get("s")
+        chunks = CHUNK_CACHE.packed(chunks_of(load(stored)))
+        monkeypatch.setattr(chunked_list, "CHUNKS_BYTES_MAX", 1)
+
+        empty_cache()
+        assert (await ask("XAUTOCLAIM s g d 0 0 JUSTID"))[1] == [each.encode() for each in ids]
+        empty_cache()
+        assert len((await ask("XREADGROUP GROUP g d STREAMS s 0"))[0][1]) == len(ids)
+        empty_cache()
+        text, copies = b"return redis.call('xdel', 's', unpack(ARGV))", {"s": worker.KeyCopy(stored)}
+        work = worker.ScriptRequest(text, [], [each.encode() for each in ids], copies, "", 0, 2, False)
+        assert worker.run(work, lambda names: {name: chunks[name] for name in names}).reply == b":12\r\n"
+
+        empty_cache()
+        monkeypatch.setattr(chunked_list, "PINNED_BYTES_MAX", 300_000)
+        with pytest.raises(RedisError, match="may search at most"):
+            await ask(f"XDEL s {' '.join(ids)}")
+        assert await ask("XLEN s") == len(ids) and not CHUNK_CACHE.pins

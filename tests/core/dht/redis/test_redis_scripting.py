@@ -150,6 +150,40 @@ async def test_script_discovers_its_keys_in_one_trial_run_and_remembers_them(mon
         await ask.session.port.scripts.close()
 
 
+@pytest.mark.parametrize("size", [100, 3000], ids=["small", "tree"])
+async def test_reruns_of_a_script_draw_the_same_members(monkeypatch: pytest.MonkeyPatch, size: int) -> None:
+    text = "local ids = redis.call(ARGV[1], KEYS[1], 9) for i = 1, 9 do redis.call('incr', ids[i]) end return ids"
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        await ask("SADD ready " + " ".join(f"job{number:08}" for number in range(size)))
+        runs = count_runs(monkeypatch, ask)
+        replies = {await scripted(ask, "EVAL", text, "1", "ready", name) for name in ("srandmember",) * 2 + ("spop",)}
+        await ask.session.port.scripts.close()
+        assert len(replies) == 3 and len(runs) == 6
+
+
+async def test_time_ascends_in_the_order_in_which_scripts_commit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(atomic, "STEP_S", 60.0)
+    text = "local t = redis.call('time') for i = 1, 2 do redis.call('rpush', KEYS[i], t[1] * 1e6 + t[2]) end"
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        await asyncio.gather(*(scripted(ask, "EVAL", text, "2", "a", "b") for _ in range(12)))
+        await ask.session.port.scripts.close()
+        times = [int(each) for each in await ask("LRANGE a 0 -1")]
+        assert len(times) == 12 and times == sorted(set(times)) and any(each % 1000 for each in times)
+
+
+async def test_a_script_with_an_invalid_message_writes_nothing() -> None:
+    text = "redis.call('incr', KEYS[1]) redis.call('publish', ('c'):rep(ARGV[1]), ('m'):rep(ARGV[2]))"
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        for channel, message in ((1, 9 << 20), (2000, 1)):
+            with pytest.raises(RedisError, match=r"at most 8 MiB|too long"):
+                await scripted(ask, "EVAL", text, "1", "n", str(channel), str(message))
+        await ask.session.port.scripts.close()
+        assert await ask("GET n") is None
+
+
 async def test_a_script_that_fails_on_absent_keys_is_not_rerun_for_each(monkeypatch: pytest.MonkeyPatch) -> None:
     async def guarded(tx: Transaction, keys: list[str]) -> Any:
         if "k301" in keys:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Hashable
 from typing import Any
 
 from agi.core.dht.redis.engine.atomic import Run, names_in, run_atomically
 from agi.core.dht.redis.engine.command_table import call
 from agi.core.dht.redis.engine.listings import Listing
+from agi.core.dht.redis.engine.pubsub import packed
 from agi.core.dht.redis.engine.session import Session, need
 from agi.core.dht.redis.lua.runner import SCRIPT_S, has_lua
 from agi.core.dht.redis.lua.worker import KeyCopy, ScriptRequest
@@ -70,12 +72,14 @@ def script_of(session: Session, title: str, request: list[bytes]) -> Run:
     body, must_not_write = _parsed(text)
     keys, only_reads = words[:number], must_not_write or title.endswith("_RO")
     discovered: set[str] = set()  # After a conflict, the script probably needs the same keys again.
+    seed = secrets.randbits(64)
 
     async def run(loaded: LoadedKeys) -> EncodedReply:
         loaded.has_script = True
         declared, caller = set(session.names_of(keys)), _caller(session, request)
         names = {*declared, *known.usual_keys.predict(caller), *discovered}
         await loaded.need(declared, names - declared)
+        time_us = (await session.store()).now_us()  # Reruns keep it and the seed, because key names may depend on them.
         lists: dict[bytes, list[bytes]] = {}
         key_waits = 0
 
@@ -98,6 +102,8 @@ def script_of(session: Session, title: str, request: list[bytes]) -> Run:
                 only_reads,
                 lists,
                 key_waits,
+                time_us,
+                seed,
             )
             result = await known.run(work, loaded.need_chunks, load_keys)
             if not (result.missing or result.missing_lists):
@@ -113,6 +119,8 @@ def script_of(session: Session, title: str, request: list[bytes]) -> Run:
             key_waits = KEY_WAITS if len(loaded.items) > KEYS_MAX and len(result.missing) <= FEW_KEYS else 0
         loaded.used |= result.used
         known.usual_keys.record(caller, result.used - declared)
+        for command, channel, message in result.publishes:  # After the commit, it would be too late to fail.
+            packed("s" if command == b"SPUBLISH" else "", channel, message)
         for name, copy in result.changed.items():
             new = copy.item()
             loaded.items[name].put(new.value, new.expires)

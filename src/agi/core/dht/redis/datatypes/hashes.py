@@ -18,10 +18,9 @@ from agi.core.dht.redis.model.item import (
     options,
     register_query,
 )
-from agi.core.dht.redis.model.large_collections import LargeCollection, preload
+from agi.core.dht.redis.model.large_collections import SAMPLER, LargeCollection, preload
 from agi.core.dht.redis.resp.replies import OK, OVERFLOW, Pairs, RedisError, number_text, wrong_arity
 
-RANDOM = random.SystemRandom()
 POOLED_MIN = 2048
 """Random members of a smaller collection, such as any that is stored as one value, are drawn from a copy."""
 PICKED_MAX = 1_000_000
@@ -132,4 +131,4 @@ def picked(item: Item, kind: type, count: int) -> list[bytes]:
     if item.pool is None and len(value) > POOLED_MIN:
         item.pool = MemberPool(value)
     members = list(value) if item.pool is None else item.pool.members
-    return [members[rank] for rank in draw(RANDOM)]
+    return [members[rank] for rank in draw(SAMPLER)]

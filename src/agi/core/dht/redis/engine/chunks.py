@@ -21,7 +21,14 @@ from agi.core.dht.parts.redis_trees import NODE_ID_BYTES, nodes_under
 from agi.core.dht.protocol.formats.chunked_list import INLINE_BYTES, INLINE_MEMBERS, PIECE, Segment
 from agi.core.dht.protocol.formats.record import HEADER
 from agi.core.dht.redis.engine.endpoints import all_ports_support_chunks
-from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, ChunksMissing, NewChunks, Sequence, too_large
+from agi.core.dht.redis.model.chunked_list import (
+    CHUNK_CACHE,
+    ChunksMissing,
+    NewChunks,
+    PinnedChunks,
+    Sequence,
+    too_large,
+)
 from agi.core.dht.redis.model.item import Item
 from agi.core.dht.redis.model.values import Stream, dump, load, sequences_in
 from agi.core.dht.redis.resp.replies import error_of
@@ -151,11 +158,13 @@ class ChunkStore:
     async def run(self, name: str, call: Callable[[], T], *, in_thread: bool = False) -> T:
         """Runs a command on a collection, and re-runs it whenever it needs chunks that first have to be loaded.
         Raises ChunkGone, DHTError and the command's own errors."""
-        while True:
-            try:
-                return await asyncio.to_thread(call) if in_thread else call()
-            except ChunksMissing as missing:
-                await self.read(missing.home or name, missing.ids)
+        with PinnedChunks() as pinned:
+            while True:
+                try:
+                    return await asyncio.to_thread(call) if in_thread else call()
+                except ChunksMissing as missing:
+                    pinned.add(missing.ids)
+                    await self.read(missing.home or name, missing.ids)
 
     def changed(self, name: str, before: frozenset[bytes], value: Any) -> None:
         """Schedules background cleanup after a write to a list or stream. Chunks that it no longer references are

@@ -26,10 +26,11 @@ from agi.core.dht import system
 from agi.core.dht.redis.datatypes.multi_key_table import MULTI_KEY
 from agi.core.dht.redis.datatypes.single_key_table import ONE_KEY
 from agi.core.dht.redis.lua.cjson_cmsgpack import NULL, Cjson, Unpacker, is_table, pack
-from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, ChunksMissing
+from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, ChunksMissing, PinnedChunks
 from agi.core.dht.redis.model.glob import glob
 from agi.core.dht.redis.model.item import Item, Until, options
 from agi.core.dht.redis.model.keyset import KeysMissing, LoadedKeys, perform
+from agi.core.dht.redis.model.large_collections import SAMPLER
 from agi.core.dht.redis.model.values import dump, is_in_database, key_of, load
 from agi.core.dht.redis.resp.replies import (
     NO_LIST,
@@ -203,6 +204,8 @@ class ScriptRequest(msgspec.Struct, array_like=True):
         version: the RESP version for the reply.
         listed: the matching keys for each KEYS pattern that the script has requested.
         key_waits: how many commands may wait for their keys to be loaded, before the run becomes a trial.
+        time_us: the result of TIME, in microseconds.
+        seed: determines the members that commands such as SPOP draw.
     """
 
     text: bytes
@@ -215,6 +218,8 @@ class ScriptRequest(msgspec.Struct, array_like=True):
     only_reads: bool
     listed: dict[bytes, list[bytes]] = {}
     key_waits: int = 0
+    time_us: int = 0
+    seed: int | None = None
 
 
 class ScriptResult(msgspec.Struct, array_like=True):
@@ -359,17 +364,19 @@ class _Script:
 
     def _perform(self, title: str, request: list[bytes]) -> Any:
         self._trial_calls += bool(self.missing)
-        while self._trial_calls <= TRIAL_CALLS:
-            try:
-                return perform(self.held, title, request)
-            except KeysMissing as missing:
-                if not (copies := self._copies_of(missing.names)):
-                    break
-                self.held.items.update((name, copy.item()) for name, copy in copies.items())
-            except ChunksMissing as missing:
-                if not (found := self._fetch(CHUNK_CACHE.lacking(missing.ids))):
-                    break
-                CHUNK_CACHE.add(found, missing.ids)
+        with PinnedChunks() as pinned:
+            while self._trial_calls <= TRIAL_CALLS:
+                try:
+                    return perform(self.held, title, request)
+                except KeysMissing as missing:
+                    if not (copies := self._copies_of(missing.names)):
+                        break
+                    self.held.items.update((name, copy.item()) for name, copy in copies.items())
+                except ChunksMissing as missing:
+                    pinned.add(missing.ids)
+                    if not (found := self._fetch(CHUNK_CACHE.lacking(missing.ids))):
+                        break
+                    CHUNK_CACHE.add(found)
         self.wrong = RedisError(_RERUN)
         raise self.wrong
 
@@ -485,7 +492,7 @@ def _packed(*values: Any) -> bytes:
 
 
 def _time(script: _Script, _: Sequence[bytes]) -> list[bytes]:
-    return [b"%d" % (script.work.now // 1000), b"%d" % (script.work.now % 1000 * 1000)]
+    return [b"%d" % part for part in divmod(script.work.time_us, 1_000_000)]
 
 
 _OTHERS: dict[str, Callable[[_Script, Sequence[bytes]], Any]] = {
@@ -545,6 +552,7 @@ def _signed(number: int) -> int:
 
 
 def run(work: ScriptRequest, fetch: FetchChunks = lambda _: {}, fetch_keys: FetchKeys = lambda _: {}) -> ScriptResult:
+    SAMPLER.seed(work.seed)
     script, result = _Script(work, fetch, fetch_keys), ScriptResult(b"")
     try:
         reply = script.run()

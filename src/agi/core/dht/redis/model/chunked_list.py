@@ -25,8 +25,11 @@ from agi.core.dht.protocol.formats.chunked_list import (
     put_in_place,
 )
 from agi.core.dht.redis.model.budget import LIST_MEMBER, spend
+from agi.core.dht.redis.resp.replies import RedisError
 
 CHUNKS_BYTES_MAX = 64 * 1024 * 1024
+PINNED_BYTES_MAX = 512 * 1024 * 1024
+"""A command that has pinned more than this may request no further chunks."""
 CHUNK_BYTES = 2 * 1024 * 1024
 RUNS = 64
 """How many small chunks a long list or stream may consist of before adjacent ones are merged."""
@@ -64,9 +67,13 @@ class _ChunkCache:
     def __init__(self) -> None:
         self._chunks: OrderedDict[bytes, tuple[int, list[bytes]]] = OrderedDict()
         self._bytes = 0
+        self.pins: set[PinnedChunks] = set()
 
     def add(self, found: dict[bytes, bytes], needed: Collection[bytes] = ()) -> None:
-        """Caches encoded chunks. It evicts neither these nor the `needed` ones, even if they exceed its capacity."""
+        """Caches encoded chunks. It evicts neither these nor the `needed` or pinned ones, even if they exceed its
+        capacity."""
+        if self._bytes > CHUNKS_BYTES_MAX:
+            needed = set(needed).union(*(pinned.ids for pinned in self.pins))
         kept = sum(self.get(name) is not None for name in needed)
         while len(self._chunks) > kept and self._bytes > CHUNKS_BYTES_MAX:
             self._bytes -= self._chunks.popitem(last=False)[1][0]
@@ -87,6 +94,9 @@ class _ChunkCache:
     def lacking(self, ids: Iterable[bytes]) -> list[bytes]:
         return [each for each in ids if each not in self._chunks]
 
+    def size_of(self, ids: Iterable[bytes]) -> int:
+        return sum(self._chunks[each][0] for each in ids if each in self._chunks)
+
     def packed(self, ids: Iterable[bytes]) -> dict[bytes, bytes]:
         return {each: encode_chunk(self._chunks[each][1]) for each in ids if each in self._chunks}
 
@@ -104,6 +114,32 @@ class _ChunkCache:
 
 
 CHUNK_CACHE = _ChunkCache()
+
+
+class PinnedChunks:
+    """A context manager that keeps the chunks which a command has requested in the cache. Otherwise a command that
+    needs more than the cache holds would evict its own chunks, and be re-run forever."""
+
+    __slots__ = ("ids",)
+
+    def __init__(self) -> None:
+        self.ids: set[bytes] = set()
+
+    def __enter__(self) -> PinnedChunks:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        CHUNK_CACHE.pins.discard(self)
+
+    def add(self, ids: list[bytes]) -> None:
+        """Pins chunks that are about to be loaded. Raises RedisError."""
+        if (size := CHUNK_CACHE.size_of(self.ids)) > PINNED_BYTES_MAX:
+            raise RedisError(
+                f"ERR a command may search at most {PINNED_BYTES_MAX >> 20} MiB of stored data (got {size} bytes); "
+                "use fewer keys or ids, or a lower COUNT"
+            )
+        self.ids.update(ids)
+        CHUNK_CACHE.pins.add(self)
 
 
 class Sequence:

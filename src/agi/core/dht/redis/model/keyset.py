@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 from agi.core.dht.errors import AccessDenied, StorageCorrupt
 from agi.core.dht.parts.redis_trees import TREE_ID_BYTES
 from agi.core.dht.redis.model.budget import Budget
-from agi.core.dht.redis.model.chunked_list import ChunksMissing
+from agi.core.dht.redis.model.chunked_list import ChunksMissing, PinnedChunks
 from agi.core.dht.redis.model.item import ONE_KEY, Item, Run
 from agi.core.dht.redis.model.large_collections import LargeCollection
 from agi.core.dht.redis.model.values import name_of, sequences_in
@@ -187,12 +187,14 @@ def perform(loaded: LoadedKeys, title: str, request: list[bytes]) -> Any:
 async def perform_with(loaded: LoadedKeys, title: str, request: list[bytes]) -> Any:
     """Runs a multi-key command, loading any missing keys and chunks on demand. Raises RedisError, OverBudget, and
     the errors of `load`."""
-    while True:
-        try:
-            if loaded.in_thread:
-                return await asyncio.to_thread(perform, loaded, title, request)
-            return loaded.budget.run(partial(perform, loaded, title, request), len(request))
-        except KeysMissing as missing:
-            await loaded.need(missing.names)
-        except ChunksMissing as pieces:
-            await loaded.need_chunks(pieces.ids)
+    with PinnedChunks() as pinned:
+        while True:
+            try:
+                if loaded.in_thread:
+                    return await asyncio.to_thread(perform, loaded, title, request)
+                return loaded.budget.run(partial(perform, loaded, title, request), len(request))
+            except KeysMissing as missing:
+                await loaded.need(missing.names)
+            except ChunksMissing as pieces:
+                pinned.add(pieces.ids)
+                await loaded.need_chunks(pieces.ids)
