@@ -21,9 +21,11 @@ class Download:
         self._target = Path(os.path.realpath(path))
         self._draft: Path | None = None
         self._is_stream = Path(path).exists() and not Path(path).is_file()
-        self.file: IO[bytes] = Path(path).open("wb") if self._is_stream else self._open_draft()  # noqa: SIM115
+        self.file = self._open(Path(path))
 
-    def _open_draft(self) -> IO[bytes]:
+    def _open(self, path: Path) -> IO[bytes]:
+        if self._is_stream:
+            return path.open("wb")
         draft = self._target.with_name(f".agi-dht-{secrets.token_hex(8)}")
         try:
             file = draft.open("x+b")
