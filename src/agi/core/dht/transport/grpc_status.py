@@ -6,7 +6,9 @@ specifics in its trailing metadata.
 
 from __future__ import annotations
 
+import asyncio
 from bisect import bisect_right
+from functools import partial
 from itertools import accumulate
 from typing import Any, NoReturn
 
@@ -80,12 +82,26 @@ def to_status(error: DHTError, *, retryable: bool = False) -> tuple[grpc.StatusC
 async def abort(context: aio.ServicerContext[Any, Any], error: DHTError, *, retryable: bool = False) -> NoReturn:
     """Aborts the call with this error."""
     status, metadata = to_status(error, retryable=retryable)
-    await context.abort(status, _cut_for_status(str(error)), metadata)
+    try:
+        await context.abort(status, _cut_for_status(str(error)), metadata)
+    except BaseException as raised:
+        if (task := asyncio.current_task()) is not None:
+            task.add_done_callback(partial(_drop_tracebacks, raised))
+        raise
+
+
+def _drop_tracebacks(error: BaseException | None, _task: object) -> None:
+    """Frees the request of a call that has ended with this exception.
+
+    gRPC keeps the exception in the call's context, which the traceback's frames refer to. The garbage collector counts
+    objects, not bytes, so it would let gigabytes of requests pile up in such cycles.
+    """
+    while error is not None:
+        error.__traceback__, error = None, error.__context__
 
 
 def set_status(context: aio.ServicerContext[Any, Any], error: DHTError) -> None:
-    """Sets the error with which the call fails once its servicer returns. Unlike `abort`, this leaves no reference
-    cycles for the garbage collector, which unauthenticated callers could otherwise pile up."""
+    """Sets the error with which the call fails once its servicer returns."""
     status, metadata = to_status(error)
     context.set_code(status)
     context.set_details(_cut_for_status(str(error)))

@@ -11,12 +11,11 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from typing import Any
 
-import grpc
 from grpc import aio
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthServicer
 
-from agi.core.dht.errors import Overloaded
+from agi.core.dht.errors import NotFound, Overloaded
 from agi.core.dht.transport.grpc_status import abort
 
 WATCHERS_MAX = 256
@@ -86,7 +85,7 @@ class Health(HealthServicer):
         self.refresh()
         status = self._status(request.service)
         if status == HealthCheckResponse.SERVICE_UNKNOWN:
-            await context.abort(grpc.StatusCode.NOT_FOUND, f"unknown service {request.service!r}")
+            await abort(context, NotFound(f"unknown service {request.service[:200]!r}"))
         return HealthCheckResponse(status=status)
 
     async def Watch(self, request: HealthCheckRequest, context: aio.ServicerContext[Any, Any]) -> None:
