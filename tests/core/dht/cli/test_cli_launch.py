@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 from agi.core.dht import ConnectFailed, IdentityRefused
+from agi.core.dht.cli import subprocesses
 from agi.core.dht.errors import FolderMismatch
 
 pytestmark = pytest.mark.linux
@@ -182,6 +183,37 @@ def test_warnings_reach_the_program_and_stop_nothing(helpers: Any, tmp_path: Pat
                 os.kill(process, number)
         said, notes = launched.communicate(timeout=WAIT_S)
     assert (launched.returncode, said, len(notes.splitlines())) == (0, "b'v'\n", 1), notes
+
+
+WITH_A_WORKER = """
+import signal, subprocess, sys
+worker = subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
+numbers = signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU, signal.SIGTERM
+signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+for number in numbers:
+    print(int(number), flush=True)
+    assert signal.sigtimedwait([number], 50)
+    worker.stdin.write(b"x")
+    assert worker.stdout.read(1) == b"x"
+"""
+
+
+def test_a_warning_spares_the_workers_of_the_program(helpers: Any, tmp_path: Path) -> None:
+    with start(helpers, tmp_path, "--open", "--", sys.executable, "-c", WITH_A_WORKER) as launched:
+        assert launched.stdout is not None
+        for number in launched.stdout:
+            launched.send_signal(int(number))
+        notes = launched.communicate(timeout=WAIT_S)[1]
+    assert launched.returncode == 0, notes
+
+
+@pytest.mark.parametrize("trap", ["", "trap 'exit 0' USR1;"], ids=["killed", "trapped"])
+def test_a_warning_reaches_what_the_program_leaves_behind(tmp_path: Path, trap: str) -> None:
+    saved, deadline = tmp_path / "saved", time.monotonic() + 10
+    inner = f"trap 'touch {saved}; exit' USR1; kill -USR1 {os.getpid()}; while :; do sleep 0.05; done"
+    command = ["sh", "-c", f"{trap} ({inner}) & wait"]
+    result = subprocesses.run(command, os.environ, lambda: time.monotonic() < deadline, 0.0, [signal.SIGUSR1])
+    assert result.allowed and saved.exists()
 
 
 @pytest.mark.long

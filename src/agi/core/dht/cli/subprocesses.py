@@ -18,7 +18,7 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from agi.core.dht import system
@@ -48,9 +48,14 @@ class CommandResult(NamedTuple):
 
 
 def run(
-    command: Sequence[str], environment: Mapping[str, str], allowed: Callable[[], bool], grace_s: float
+    command: Sequence[str],
+    environment: Mapping[str, str],
+    allowed: Callable[[], bool],
+    grace_s: float,
+    leader_first: Collection[int] = (),
 ) -> CommandResult:
-    """Runs a command, forwarding this process's signals to the command's process group.
+    """Runs a command, forwarding this process's signals to the command's process group. The signals in
+    `leader_first` go to the command alone, and reach the rest of its group only when it has exited.
 
     The call returns only once the whole group has exited, unless the command succeeds without having been signalled:
     what it leaves running then is a daemon. See `_drain` for when the rest of a group is terminated.
@@ -58,7 +63,7 @@ def run(
     If `allowed` returns False or an exception occurs, the group gets SIGTERM, then SIGKILL after `grace_s`, and the
     call returns once the group is empty. Processes that have left the group are out of reach. Raises OSError.
     """
-    group = _ProcessGroup()
+    group = _ProcessGroup(leader_first)
     with group.forwarding_signals():
         # The command gets the descriptors that we inherited, such as that of `<(...)`. Our own are close-on-exec.
         child = subprocess.Popen(command, env=environment, process_group=0, close_fds=False)
@@ -68,6 +73,7 @@ def run(
             group.begin(child.pid)
             if _wait_while_allowed(child, terminal, allowed):
                 terminal.close()  # So that Ctrl-C reaches us again.
+                group.outlive_leader()
                 exited = (child.returncode == 0 and not group.signalled) or _drain(group, child, allowed, grace_s)
         finally:
             try:
@@ -124,22 +130,35 @@ def _note(text: str) -> None:
 class _ProcessGroup:
     """The process group in which a child command runs, so that signals reach the command and all its descendants."""
 
-    def __init__(self) -> None:
+    def __init__(self, leader_first: Collection[int]) -> None:
         self.number = 0
         self.signalled = False
         """Whether the group has had a signal from us or from the terminal, other than for job control."""
         self.interrupted = False
         """Whether SIGINT or SIGQUIT has been forwarded."""
         self._early: list[int] = []
+        self._leader_first = leader_first
+        self._withheld: set[int] = set()
 
     def begin(self, number: int) -> None:
         self.number = number
         while self._early:
-            self.send(self._early.pop(0))
+            self._forward(self._early.pop(0))
 
-    def send(self, number: int) -> None:
+    def _forward(self, number: int) -> None:
+        if number in self._leader_first:
+            self._withheld.add(number)
+        self.send(number, only_leader=number in self._leader_first)
+
+    def outlive_leader(self) -> None:
+        """Sends the group the signals that only its leader has had, which may have been a script around the program."""
+        self._leader_first = ()
+        for number in sorted(self._withheld):
+            self.send(number)
+
+    def send(self, number: int, *, only_leader: bool = False) -> None:
         try:
-            system.signal_group(self.number, number)
+            (os.kill if only_leader else system.signal_group)(self.number, number)
         except ProcessLookupError:
             return  # Every process in the group has exited.
         except PermissionError as error:
@@ -184,7 +203,7 @@ class _ProcessGroup:
             if number in _KEYBOARD:
                 self.interrupted = True
             if self.number:
-                self.send(number)
+                self._forward(number)
             else:
                 self._early.append(number)
 

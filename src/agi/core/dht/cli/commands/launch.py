@@ -37,6 +37,8 @@ from agi.core.dht.storage.directory_kinds import check_launch_directory
 WAIT_S = 120.0
 PER_HOST_MAX = 64
 GRACE_S = 10.0
+WARNINGS = (signal.SIGTERM, *system.WARNINGS)
+"""The signals that ask the program to save its state. It may need its workers for that, which have no handlers."""
 NOT_FOUND = 127
 PER_NODE = {"network.port": "use --port", "node.per_host": "use --per-host", "node.id": "a launch names its nodes"}
 """The settings that a launch must choose for each node, and what to do instead."""
@@ -128,6 +130,7 @@ def launch(
     `agi-dht` read. The exit code is the program's. Without PROGRAM, the cluster runs until SIGTERM or Ctrl-C.
 
     SIGUSR1, SIGUSR2 and SIGXCPU, which batch systems send as warnings, are passed on to PROGRAM and never stop a node.
+    These signals and SIGTERM reach the program's child processes only once it has exited.
 
     Other users of the hosts are refused. Your own programs get the right certificate automatically; its path is in
     AGI_DHT_IDENTITY.
@@ -276,7 +279,7 @@ def _use_cluster(cluster: Notice, program: Sequence[str], members: Sequence[Memb
     if cluster.identity:
         variables[IDENTITY_VARIABLE] = cluster.identity
     if program:
-        code = subprocesses.run(program, {**os.environ, **variables}, lambda: True, GRACE_S).code
+        code = subprocesses.run(program, {**os.environ, **variables}, lambda: True, GRACE_S, WARNINGS).code
         raise click.exceptions.Exit(code if code >= 0 else 128 - code)
     if not output.as_json():
         for variable, value in variables.items():
