@@ -163,7 +163,7 @@ fill its memory, with `Overloaded`.
 
 | resource | limit | when exceeded |
 |---|---|---|
-| Records of the memory store and of the Redis store | `storage.memory_max_mb`, half of the memory of the machine or container; an eighth more for urgent repairs, of which values under consensus may use three quarters | `StorageFull` for writes that need more room. Reads, deletes and smaller values still work. |
+| Records of the memory store and of the Redis store | `storage.memory_max_mb`, half of the memory of the machine or container; an eighth more for urgent repairs, of which values under consensus may use three quarters, and queue workers seven eighths | `StorageFull` for writes that need more room. Reads, deletes and smaller values still work. |
 | Disk space, disk quota and open files of the data directory | those of the system | `StorageFull` for values, and a node that is not ready. Reads and [deletes](#a-full-disk) still work. The node resumes writes automatically within 15 s of space becoming available. |
 | Memory of RocksDB | `storage.cache_size_mb` ({DEFAULTS.storage.cache_size_mb} MiB), and 24 MiB of write buffers | a flush to disk |
 | Filters and indexes of RocksDB's tables outside that cache | 64 MiB, at 1 to 2 bytes a key | Those of further tables compete for the cache. |
@@ -179,8 +179,8 @@ fill its memory, with `Overloaded`.
 ### A full disk
 
 You can free space on a full disk by deleting keys. To allow this, each node reserves a third of the size of its data, at most {size(reserve.BYTES_MAX)}, in the
-file `reserve` of its data directory. When the disk or a quota is full, the node releases this space and accepts only deletes. It
-reclaims the deleted data, and resumes writes once there is room for the whole reserve and {size(reserve.SPARE_BYTES)} more.
+file `reserve` of its data directory. When the disk or a quota is full, the node releases this space and accepts only deletes and the small
+writes that [drain a queue](queue.md#a-full-store). It reclaims the deleted data, and resumes writes once there is room for the whole reserve and {size(reserve.SPARE_BYTES)} more.
 
 A node with less than {size(reserve.SHARE * reserve.STEP_BYTES)} of data has no reserve, nor has one that reached this size with less than {size(2 * reserve.STEP_BYTES)} free.
 It refuses deletions, too, until there is room for its log and {size(reserve.RESUME_SPARE_BYTES)} more.

@@ -17,6 +17,7 @@ import msgspec
 
 from agi.core.dht.errors import UNREADABLE, InvalidRequest
 from agi.core.dht.protocol.formats.chunked_list import (
+    INLINE_BYTES,
     INLINE_MEMBERS,
     MEMBERS,
     PIECE,
@@ -346,6 +347,14 @@ def apply_encoded(value: bytes | None, command: bytes, now_ms: int) -> tuple[byt
         raise InvalidRequest(f"queue command is malformed or not supported by this version: {error}") from None
     after, answer = changed(value, asked, now_ms)
     return after, _encode(answer)
+
+
+def needs_spill(value: bytes | None, command: bytes) -> bool:
+    """Returns whether a valid command adds inline jobs to a head record that is already large. A full store must refuse
+    it, because it refuses the spill too, and the head record would use up the reserve that workers need."""
+    if len(value or b"") < 2 * INLINE_BYTES:
+        return False
+    return isinstance(asked := _command(command), AddJobs) and bool(asked.jobs)
 
 
 def changed(value: bytes | None, command: QueueCommand, now_ms: int) -> tuple[bytes, QueueAnswer]:

@@ -1,0 +1,104 @@
+"""Workers drain a queue in a full store, since that is what frees the space."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+
+import pytest
+from cluster import Cluster
+from still_time import StillLoop
+
+from agi.core.dht import DHTClient
+from agi.core.dht.errors import OutcomeUnknown, StorageFull
+from agi.core.dht.protocol.formats.chunked_list import INLINE_BYTES
+from agi.core.dht.ring import token_bytes
+from agi.core.dht.storage.memory import MemoryStore
+
+
+class SmallDisk(MemoryStore):
+    """Once it is `short`, it behaves like a disk that has released its reserve."""
+
+    def check_room(self, growth: int) -> None:
+        if self.short is not None:
+            raise StorageFull("no room")
+
+
+@pytest.fixture
+def runner() -> Iterator[asyncio.Runner]:
+    with asyncio.Runner(loop_factory=StillLoop) as runner:
+        yield runner
+
+
+@contextlib.asynccontextmanager
+async def small(kind: type[MemoryStore], nodes: int = 1) -> AsyncIterator[tuple[Cluster, DHTClient]]:
+    cluster = Cluster(nodes, factor=nodes, store=lambda _: kind(token_bytes("xxh3"), max_mb=1))
+    async with cluster, asyncio.timeout(120):
+        yield cluster, await cluster.client()
+
+
+async def fill(write: Callable[[int], Awaitable[object]]) -> int:
+    """Writes until the store refuses the value or its consensus round, and returns the number of successful writes."""
+    for count in itertools.count():
+        try:
+            await write(count)
+        except (StorageFull, OutcomeUnknown):
+            break
+    return count
+
+
+async def fill_with_values(client: DHTClient, *, if_absent: bool = False) -> None:
+    for size in (65536, 3000, 0):
+        await fill(lambda n, size=size: client.put(f"{if_absent}:{size}:{n}", bytes(size), if_absent=if_absent))
+
+
+@pytest.mark.parametrize(("nodes", "keyed"), [(1, True), (3, False)])
+def test_draining_a_full_store_frees_its_space(runner: asyncio.Runner, nodes: int, keyed: bool) -> None:
+    async def run() -> None:
+        async with small(MemoryStore, nodes) as (_, client):
+            queue = client.queue("jobs")
+            added = await fill(lambda n: queue.add(bytes(50_000), key=f"job {n}" if keyed else ""))
+            await fill_with_values(client)
+            await fill_with_values(client, if_absent=True)  # These use the reserve.
+            assert await queue.work(lambda _: asyncio.sleep(40), concurrency=16, idle=0) == added
+            await client.put("result", bytes(500_000))
+
+    runner.run(run())
+
+
+@pytest.mark.parametrize("kind", [MemoryStore, SmallDisk])
+def test_failed_jobs_do_not_block_a_full_store(runner: asyncio.Runner, kind: type[MemoryStore]) -> None:
+    async def do(body: bytes) -> None:
+        if body == b"bad":
+            raise ValueError(body)
+
+    async def run() -> None:
+        async with small(kind) as (cluster, client):
+            queue = client.queue("jobs", tries=2)
+            await queue.add_many([b"bad", b"good"])
+            if kind is SmallDisk:
+                cluster.stores[0].short = StorageFull("no room")
+            await fill_with_values(client)
+            with pytest.raises(StorageFull):
+                await queue.add(b"a new delayed job", delay=1)
+            assert await queue.work(do, idle=0) == 1
+            assert (await queue.status()).dead == 1
+
+    runner.run(run())
+
+
+@pytest.mark.parametrize("kind", [MemoryStore, SmallDisk])
+def test_small_jobs_do_not_use_up_the_reserve(runner: asyncio.Runner, kind: type[MemoryStore]) -> None:
+    async def run() -> None:
+        async with small(kind) as (cluster, client):
+            if kind is SmallDisk:
+                cluster.stores[0].short = StorageFull("no room")
+            await fill_with_values(client)
+            queue = client.queue("jobs")
+            added = await fill(lambda _: queue.add_many([bytes(400)] * 5))
+            assert 0 < added * 2000 < 3 * INLINE_BYTES
+            assert await queue.work(lambda _: asyncio.sleep(0), idle=0) == 5 * added
+
+    runner.run(run())
