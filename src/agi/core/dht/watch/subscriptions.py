@@ -248,8 +248,10 @@ class Subscription:
             self._stopped = False
             now = self._owner.clock.monotonic()
             for name, feed in self.feeds.items():
-                if feed.link is not None:
+                if feed.link is not None and feed.synced:
                     self._probe(name, feed, now)
+                elif feed.link is not None:  # The answer to a plain probe would not cover the feed's gap (W9).
+                    self._request_listing(name, feed, now)
             self._owner.wake(self)
 
     @property
@@ -350,6 +352,10 @@ class Subscription:
                     return
                 if now < feed.renewed_at + CONFIRM_WAIT_S:
                     return
+        self._request_listing(name, feed, now)
+
+    def _request_listing(self, name: str, feed: Feed, now: float) -> None:
+        """Sends or resends a probe that the node answers once it has listed all watched keys."""
         if not feed.listing:
             feed.listing, feed.probe = True, 0
             self._owner.listings += 1
