@@ -10,7 +10,7 @@ own feeds again, so that it does not delay the others. Rules such as (W9) are in
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from math import inf
 from typing import NamedTuple, Protocol
@@ -36,7 +36,8 @@ from agi.core.dht.protocol.wire.messages import (
     Unfollow,
     WireError,
 )
-from agi.core.dht.ring.transition import majority
+from agi.core.dht.ring import Ring
+from agi.core.dht.ring.transition import JointRing, has_all_quorums, has_quorum, majority
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.transport.base import Link
 from agi.core.dht.types import Consistency
@@ -105,6 +106,10 @@ class View(Protocol):
     @property
     def replica_count(self) -> int:
         """How many replicas every key is known to have, which may be just one. Joining nodes do not count."""
+
+    @property
+    def ring(self) -> Ring | JointRing | None:
+        """The placement of keys. It is None while nodes are lost, and may be None if every node has every key."""
 
     def need(self, name: str) -> None:
         """Requests a connection to a node that has no links."""
@@ -211,6 +216,7 @@ class Subscription:
     def __init__(self, owner: WatchManager, number: int, start: bytes, end: bytes, timeout_s: float) -> None:
         self.id = number
         self.start, self.end = start, end
+        self._is_of_key = end == of_key(start)[1]
         self.listeners: dict[RangeListener, None] = {}
         self.reconciler = Reconciler(owner.view.replicas, self._deliver, owner.view.now_ms)
         self.feeds: dict[str, Feed] = {}
@@ -269,7 +275,7 @@ class Subscription:
     def _nodes(self) -> Mapping[str, FollowedNode]:
         """Returns the nodes to subscribe to: the replicas of a single key, or all nodes for a prefix."""
         nodes = self._owner.view.nodes
-        if self.end != of_key(self.start)[1] or (sets := self._owner.view.replicas(self.start)) is None:
+        if not self._is_of_key or (sets := self._owner.view.replicas(self.start)) is None:
             return nodes
         return {name: nodes[name] for names in sets for name in names if name in nodes}
 
@@ -294,9 +300,9 @@ class Subscription:
         # A joining node counts here, because it may refuse only until it has received the roles.
         if len(refused) >= majority(min(self._owner.view.factor, len(nodes))):
             raise refused[0]
-        self._advance(now)
+        self._advance(now, by_ring=True)
         if not self.begun:
-            self._check_progress(self._owner.spare(len(nodes)), now)
+            self._check_progress(now)
         self.settle(now)
 
     def _check_feed(
@@ -328,6 +334,26 @@ class Subscription:
         """Whether a node counts toward the replicas that a watch must hear from to see every write (W2). It does not if
         it last replied under another topology: it may have been joining and empty. Nodes before 0.6 send no epoch."""
         return feed.synced and (not feed.proven_epoch or self._owner.view.is_at(feed.proven_epoch))
+
+    def _are_enough(self, names: Collection[str]) -> bool:
+        """Whether every write in the watched range reaches one of these nodes (W2). Any number of other nodes may be
+        missing, such as a whole zone, if each key has a majority without them."""
+        if len(self.feeds) - len(names) <= self._owner.spare(len(self.feeds)):
+            return True
+        if (ring := self._owner.view.ring) is None:
+            return False
+        up = frozenset(names)
+        return has_quorum(ring.replicas(self.start), up) if self._is_of_key else has_all_quorums(ring, up)
+
+    def _reached_by_enough(self, times: Mapping[str, float], names: Collection[str]) -> float:
+        """Takes a time for each node, and returns one that enough nodes have reached (W2): either all but the spare
+        ones, or all in `names`."""
+        by_count = sorted(times.values())[min(self._owner.spare(len(times)), len(times) - 1)]
+        by_name = min((times[name] for name in names), default=-inf)
+        return by_name if by_name > by_count and self._are_enough(names) else by_count
+
+    def _linked(self) -> list[str]:
+        return [name for name, feed in self.feeds.items() if feed.link is not None]
 
     def _probe(self, name: str, feed: Feed, now: float) -> None:
         """Sends or resends a probe, which the node answers once it has sent all earlier changes."""
@@ -380,15 +406,21 @@ class Subscription:
             if feed.link is not None and feed.synced and not feed.probe and feed.proven < self.wanted:
                 self._probe(name, feed, now)
 
-    def _advance(self, now: float) -> None:
+    def _advance(self, now: float, *, by_ring: bool = False) -> None:
         """Advances `delivered_until`, the time before which every acknowledged write has been delivered to the watch.
-        That requires enough nodes to have sent all earlier changes (W2), and each to be confirmed or ruled out."""
+        That requires enough nodes to have sent all earlier changes (W2), and each to be confirmed or ruled out.
+
+        Args:
+            by_ring: also check whether the nodes that have answered so far are enough. That visits the whole ring, so
+                it is too slow to do for each message.
+        """
         if self.begun and self.delivered_until >= self.wanted:
             return
         if self._until is None and self.feeds:
-            proven = sorted(feed.proven if self._counts(feed) else -inf for feed in self.feeds.values())
-            until = proven[min(self._owner.spare(len(proven)), len(proven) - 1)]
-            if until > self.delivered_until and (until >= self.wanted or not self.begun):
+            proven = {name: feed.proven if self._counts(feed) else -inf for name, feed in self.feeds.items()}
+            answered = [name for name, at in proven.items() if self._is_awaited(at)] if by_ring else []
+            until = self._reached_by_enough(proven, answered)
+            if self._is_awaited(until):
                 self.reconciler.recheck(now)
                 self.reconciler.await_reports(until)
                 self._until = until
@@ -403,14 +435,18 @@ class Subscription:
                 listener.complete()
             listener.caught_up(self.delivered_until)
 
-    def _check_progress(self, spare: int, now: float) -> None:
+    def _is_awaited(self, until: float) -> bool:
+        """Whether delivery up to this time would complete the initial snapshot or a catch-up."""
+        return until > self.delivered_until and (until >= self.wanted or not self.begun)
+
+    def _check_progress(self, now: float) -> None:
         """Raises Unavailable if the initial snapshot has made no progress within the timeout."""
         if self._unreadable is not None:
             raise self._unreadable
         if self._all_listeners_full():
             self.failing.clear()  # No reads are retried meanwhile.
         missing = [name for name, feed in self.feeds.items() if not self._counts(feed)]
-        if self._stopped or len(missing) <= spare:
+        if self._stopped or self._are_enough(self.feeds.keys() - missing):
             self._progress_at = now
         elif now > self._progress_at + self.timeout_s:
             raise Unavailable(f"too few nodes responded to the watch; missing: {', '.join(missing)}")
@@ -512,9 +548,9 @@ class Subscription:
             undecided = (key for key in self.overdue if key in reconciler.due or key in reconciler.overruled)
             self.overdue = {key: self.overdue[key] for key in undecided}
         if reconciler.gone:
-            fresh = sorted(max(feed.proven, feed.fresh_since) for feed in self.feeds.values())
+            fresh = {name: max(feed.proven, feed.fresh_since) for name, feed in self.feeds.items()}
             # A minority of replicas cannot cause an older state to be delivered.
-            reconciler.forget(fresh[min(owner.spare(len(fresh)), len(fresh) - 1)], self.reading, self.overdue)
+            reconciler.forget(self._reached_by_enough(fresh, self._linked()), self.reading, self.overdue)
 
     def read_failed(self, keys: list[bytes], error: WireError, now: float) -> None:
         """Ends a watch that is still starting if the reads of a key that it needs have failed for the whole timeout."""

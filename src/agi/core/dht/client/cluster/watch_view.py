@@ -9,8 +9,9 @@ from agi.core.dht.client.cluster.view import ClusterView
 from agi.core.dht.errors import Overloaded, TransportError
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.wire.messages import Get
+from agi.core.dht.ring import Ring
 from agi.core.dht.ring.topology import Topology
-from agi.core.dht.ring.transition import JointSet
+from agi.core.dht.ring.transition import JointRing, JointSet
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.watch.reconcile import Sets
 
@@ -49,17 +50,24 @@ class ViewForWatches:
         now += self._clock.boottime() - self._clock.monotonic() - self._suspended_s
         return physical_ms(max((node.version_at(now) for node in self._cluster.up), default=0))
 
-    def replicas(self, key: bytes) -> Sets | None:
-        """Returns a key's replica sets. During a membership change they come from the last topology reply."""
+    @property
+    def ring(self) -> Ring | JointRing | None:
+        """During a membership change, the ring comes from the last topology reply."""
         cluster = self._cluster
         if cluster.steady:
-            return (tuple(cluster.nodes) if cluster.ring is None else cluster.ring.replicas(key),)
+            return cluster.ring
         answer = cluster.topology
         if answer["lost"]:
             return None
         if self._joint is None or self._joint.epoch != answer["epoch"]:
             self._joint = Topology.from_reply(answer)
-        names = self._joint.ring().replicas(key)
+        return self._joint.ring()
+
+    def replicas(self, key: bytes) -> Sets | None:
+        ring = self.ring
+        if ring is None:
+            return (tuple(self._cluster.nodes),) if self._cluster.steady else None
+        names = ring.replicas(key)
         return (names.old, names.new) if isinstance(names, JointSet) else (names,)
 
     def read(self, request: Get) -> bool:

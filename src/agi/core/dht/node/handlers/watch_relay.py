@@ -14,7 +14,8 @@ from agi.core.dht.errors import DHTError, NotReady, TimedOut
 from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.protocol.timers import TICK_S
 from agi.core.dht.protocol.wire.messages import Changes, Follow, Followed, Get, GetReply, Message, Took, Unfollow
-from agi.core.dht.ring.transition import JointSet
+from agi.core.dht.ring import Ring
+from agi.core.dht.ring.transition import JointRing, JointSet
 from agi.core.dht.transport.peers import Peer
 from agi.core.dht.watch.inbox import Events
 from agi.core.dht.watch.ranges import of_key, of_prefix
@@ -189,6 +190,10 @@ class RelayedWatches:
     def replica_count(self) -> int:
         topology = self._node.known_topology
         return 1 if topology.lost else topology.replica_count
+
+    @property
+    def ring(self) -> Ring | JointRing | None:
+        return None if self._node.known_topology.lost else self._node.ring
 
     def need(self, name: str) -> None:
         """Would connect to the named node for a watch, but does nothing, because a node is already connected to all its
