@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 
 import pytest
 from cluster import LOST, Cluster, until
 
-from agi.core.dht import TimedOut, Unavailable
+from agi.core.dht import DHTClient, TimedOut, Unavailable
+from agi.core.dht.parts.large import CHUNK_PREFIX
+from agi.core.dht.parts.reassembly import UNCHUNKED_BYTES_MAX
+from agi.core.dht.protocol.wire.messages import Changes, Get, Message, ReplicaRead
 from agi.core.dht.protocol.wire.node_messages import ArcList, ArcSums
-from agi.core.dht.watch.feeds import FeedPace
+from agi.core.dht.runtime.tasks import cancel_all
+from agi.core.dht.watch.feeds import INLINE_BYTES, FeedPace
 from agi.core.dht.watch.ranges import of_prefix
 from agi.core.dht.watch.reader import CopiedValues
 from agi.core.dht.watch.subscriptions import WatchIntervals
@@ -111,3 +115,76 @@ async def test_a_copy_waits_for_a_majority_of_every_key() -> None:
                 await running.catch_up(2)
             with pytest.raises(Unavailable, match=r"missing: n0, n1$"):
                 await client.copy("k").__aenter__()
+
+
+# --- the timeout of a watch that is starting
+
+
+async def _assert_copy_fails(client: DHTClient, prefix: str, reason: str, within_s: float) -> None:
+    with pytest.raises(Unavailable, match=reason):
+        async with asyncio.timeout(within_s), client.copy(prefix):
+            pass
+
+
+@pytest.mark.parametrize("is_down", [True, False])
+async def test_changes_at_a_minority_do_not_extend_the_timeout(is_down: bool) -> None:
+    async with Cluster(3) as cluster:
+        client = await cluster.client(timeout=1)
+        cluster.rule(lambda src, dst, message: LOST if isinstance(message, Changes) and src != "n0" else None)
+        for i in (1, 2) if is_down else ():
+            await cluster.down(i)
+
+        async def report() -> None:
+            while True:
+                cluster.node(0).feeds.changed([b"k"])
+                await asyncio.sleep(0.2)
+
+        reporting = asyncio.create_task(report())
+        try:
+            await _assert_copy_fails(client, "k", "missing: n1, n2", 1.5)
+        finally:
+            await cancel_all([reporting])
+
+
+async def test_a_long_listing_extends_the_timeout_only_while_enough_nodes_respond() -> None:
+    async with Cluster(3) as cluster:
+        client = await cluster.client(timeout=1)
+        await client.put_many(DATA, consistency="ALL")
+        client._core.live().watch_manager.intervals = WatchIntervals(took_s=0.0)
+        for node in cluster.living():
+            node.feeds.pace = FeedPace(batch_keys=5, window=1)
+        cluster.rule(lambda src, dst, message: (0.3,) if isinstance(message, Changes) else None)
+        async with client.copy("k") as copy:
+            assert dict(copy) == DATA
+        for i in (1, 2):
+            await cluster.down(i)
+        await _assert_copy_fails(client, "k", "missing: n0, n1, n2", 1.5)
+
+
+async def test_a_copy_fails_in_time_if_the_nodes_stop_after_their_listings() -> None:
+    async with Cluster(3) as cluster:
+        client = await cluster.client(timeout=1)
+        await client.put("k", bytes(INLINE_BYTES + 1), consistency="ALL")
+        cluster.rule(lambda src, dst, message: LOST if isinstance(message, Get) else None)
+        opening = asyncio.create_task(_assert_copy_fails(client, "k", "missing: n0, n1, n2", 3))
+        await asyncio.sleep(0.5)
+        for i in range(3):
+            await cluster.down(i)
+        await opening
+
+
+async def test_unreadable_chunks_end_a_copy_only_while_it_opens() -> None:
+    def lose_chunks(src: str, dst: str, message: Message) -> Sequence[float] | None:
+        is_read = isinstance(message, Get | ReplicaRead)
+        return LOST if is_read and message.keys[0].startswith(CHUNK_PREFIX.encode()) else None
+
+    async with Cluster(3) as cluster:
+        client, value = await cluster.client(timeout=1), bytes(UNCHUNKED_BYTES_MAX + 1)
+        async with client.copy("k") as running:
+            heal = cluster.rule(lose_chunks)
+            await client.put_large("k", value)
+            await _assert_copy_fails(client, "k", "could not read its initial state", 3)
+            await asyncio.sleep(1)
+            heal()
+            await running.catch_up(10)
+            assert running["k"] == value

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from math import inf
 
-from agi.core.dht.errors import DHTError, StorageCorrupt
+from agi.core.dht.errors import DHTError, StorageCorrupt, Unavailable
 from agi.core.dht.parts import large
 from agi.core.dht.parts.reassembly import MANIFESTS, Oversized, ReadRecords, reassemble
 from agi.core.dht.protocol.formats.record import hlc_of
@@ -25,11 +26,15 @@ class Reassembler:
 
     Args:
         read: reads the parts. Without it, manifests pass through too.
+        timeout_s: how long the reads of a value in the initial snapshot may keep failing.
         limited: whether values over 8 MiB are delivered as an `OmittedValue`.
     """
 
-    def __init__(self, manager: WatchManager, inbox: Inbox, read: ReadRecords | None, *, limited: bool = False) -> None:
+    def __init__(
+        self, manager: WatchManager, inbox: Inbox, read: ReadRecords | None, timeout_s: float, *, limited: bool = False
+    ) -> None:
         self._manager, self._inbox, self._read, self._limited = manager, inbox, read, limited
+        self._retry_for_s = timeout_s
         self._queue = Events()
         self._queue.most = inbox.most = manager.intervals.ready_max
         self._task: asyncio.Task[None] | None = None
@@ -56,7 +61,7 @@ class Reassembler:
             self._queue.complete()
             self._start()
         else:
-            self._inbox.complete()
+            self._pass_complete()
 
     def caught_up(self, since: float) -> None:
         if self._task is None and not self._queue:
@@ -103,6 +108,10 @@ class Reassembler:
         finally:
             self._task, self._is_queueing = None, bool(self._queue or self._ahead)
 
+    def _pass_complete(self) -> None:
+        self._retry_for_s = inf  # A running watch survives node failures.
+        self._inbox.complete()
+
     def _pass_caught_up(self, since: float) -> None:
         """A version that was read before `since` and is still unreported has been deleted in the meantime."""
         for key in [key for key, (_, read_at) in self._ahead.items() if read_at <= since]:
@@ -112,7 +121,7 @@ class Reassembler:
     async def _deliver(self, event: WatchEvent) -> None:
         key, value, version, is_complete = event
         if is_complete:
-            self._inbox.complete()
+            self._pass_complete()
             return
         ahead, _ = self._ahead.get(key, (0, 0.0))
         if version < ahead:
@@ -132,8 +141,9 @@ class Reassembler:
         self._inbox.on_change(key.encode(), version, value)
 
     async def _reassemble(self, key: str, manifest: bytes) -> tuple[bytes, bytes | None]:
-        """Retries until the watch is closed, because a watch survives node failures."""
+        """Retries failed reads. Raises Unavailable if they outlast the timeout of a watch that is starting."""
         assert self._read is not None
+        until = inf
         while True:
             try:
                 return await reassemble(self._read, key, manifest, limited=self._limited)
@@ -146,4 +156,8 @@ class Reassembler:
             except DHTError as error:
                 if not error.retryable:
                     raise
+                now = self._manager.clock.monotonic()
+                until = min(until, now + self._retry_for_s)
+                if now >= until:
+                    raise Unavailable(f"the watch could not read its initial state: {error}") from None
             await asyncio.sleep(RETRY_S)

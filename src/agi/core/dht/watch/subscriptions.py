@@ -227,7 +227,8 @@ class Subscription:
         self.failing: dict[bytes, float] = {}
         self.timeout_s, self.read_timeout_s = timeout_s, READ_TIMEOUT_S
         self._owner = owner
-        self._progress_at = owner.clock.monotonic()
+        self._progress_at = self._linked_at = owner.clock.monotonic()
+        """When the initial snapshot last made progress, and when enough nodes were last connected to complete it."""
         self._until: float | None = None
         """The next value of `delivered_until`, while the reconciler still awaits keys."""
         self._stopped = False
@@ -440,15 +441,19 @@ class Subscription:
         return until > self.delivered_until and (until >= self.wanted or not self.begun)
 
     def _check_progress(self, now: float) -> None:
-        """Raises Unavailable if the initial snapshot has made no progress within the timeout."""
+        """Raises Unavailable if the initial snapshot has made no progress, or has lacked nodes, for the whole
+        timeout."""
         if self._unreadable is not None:
             raise self._unreadable
         if self._all_listeners_full():
             self.failing.clear()  # No reads are retried meanwhile.
-        missing = [name for name, feed in self.feeds.items() if not self._counts(feed)]
-        if self._stopped or self._are_enough(self.feeds.keys() - missing):
+        counted, linked = [name for name, feed in self.feeds.items() if self._counts(feed)], self._linked()
+        if self._stopped or self._are_enough(counted):
             self._progress_at = now
-        elif now > self._progress_at + self.timeout_s:
+        if self._all_listeners_full() or self._are_enough(linked):
+            self._linked_at = now
+        if now > min(self._progress_at, self._linked_at) + self.timeout_s:
+            missing = [name for name in self.feeds if name not in counted or name not in linked]
             raise Unavailable(f"too few nodes responded to the watch; missing: {', '.join(missing)}")
         self.next_at = min(self.next_at, now)
 
@@ -465,6 +470,8 @@ class Subscription:
             return
         now = self._owner.clock.monotonic()
         feed.refused = None
+        if not feed.name:  # Connecting to all nodes of a large cluster may take longer than the timeout.
+            self._linked_at = now
         if message.feed != feed.name:
             feed.renew(message.feed, now)
         if feed.link is not link:
@@ -503,7 +510,8 @@ class Subscription:
             self._owner.send(node.node_id, Took(self.id, feed.name, feed.taken, True))
             return
         now = self._owner.clock.monotonic()
-        self._progress_at = now
+        if not self.begun and not self._counts(feed):  # The snapshot is not waiting for any other node.
+            self._progress_at = now
         if message.first - 1 > feed.taken:
             feed.taken, feed.answer = message.first - 1, None
         feed.early[message.batch] = message

@@ -673,7 +673,9 @@ class Service:
         """Streams changes until the caller cancels. Watches have their own limit and do not count towards CALLS_MAX."""
         self._node.ready_coordinator()
         events, watches = Events(), self._node.relayed_watches
-        listener = Reassembler(watches.watch_manager, events, parts_reader(self._node, call), limited=True)
+        listener = Reassembler(
+            watches.watch_manager, events, parts_reader(self._node, call), call.budget_s, limited=True
+        )
         value_bytes_max = call.request.value_bytes_max or WATCHED_BYTES_MAX
         self._in_flight -= 1
         try:
