@@ -288,6 +288,20 @@ async def test_slow_reader_costs_bounded_memory_and_gets_the_newest_states(clust
             newest[event.key] = event.value
 
 
+async def test_a_reader_that_recovers_does_not_wait_for_one_that_is_still_behind(cluster: Cluster) -> None:
+    client = await cluster.client()
+    manager = client._core.live().watch_manager
+    manager.intervals = WatchIntervals(ready_max=10)
+    async with client.watch(prefix="") as idle, client.watch(prefix="") as watch:
+        await _beginning(idle)
+        await _beginning(watch)
+        await until(lambda: len(manager) == 1)
+        for keys in ([f"k{number}" for number in range(20)], ["last"]):
+            await client.put_many(dict.fromkeys(keys, b"v"))
+            await asyncio.sleep(1)
+        assert "last" in [(await watch.next(10)).key for _ in range(21)]
+
+
 @asynccontextmanager
 async def _writing(client: DHTClient, keys: Callable[[int], Iterable[str]], lifetime: int = 0) -> AsyncIterator[None]:
     """Writes each round's number to its keys, twice a second, and deletes the keys `lifetime` rounds later."""

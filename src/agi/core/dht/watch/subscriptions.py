@@ -251,6 +251,8 @@ class Subscription:
 
     def resume(self) -> None:
         """Asks the nodes to resume sending changes, if a full buffer paused the watch and now has room."""
+        if self._stopped:
+            self._owner.part(self)  # Some listeners may still be full.
         if self._stopped and not self.full:
             self._stopped = False
             now = self._owner.clock.monotonic()
