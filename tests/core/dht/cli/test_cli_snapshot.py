@@ -841,3 +841,23 @@ async def test_a_bad_block_in_the_index_of_value_files_does_not_prevent_reading(
     table.write_bytes(bytes(16) + table.read_bytes()[16:])
     async with DHTClient.open(tmp_path / "node0", read_only=True) as client:
         assert await client.get_many(DATA) == DATA
+
+
+@pytest.mark.parametrize("number", [errno.EACCES, errno.EIO, errno.ENOENT])
+def test_a_failed_listing_of_the_manifests_deletes_no_file(backup, monkeypatch, number):
+    def failing(real):
+        def listing(path):
+            if Path(path) == backup / "snapshots":
+                raise OSError(number, os.strerror(number))
+            return real(path)
+
+        return listing
+
+    before = contents(backup)
+    with contextlib.closing(BackupDirectory(backup).open(write=True)) as directory, monkeypatch.context() as patch:
+        latest = directory.choose(None)
+        patch.setattr(os, "scandir", failing(os.scandir))
+        patch.setattr(os, "listdir", failing(os.listdir))
+        with pytest.raises(errors.FolderUnusable, match="cleaning up failed: cannot read the backup"):
+            directory.prune(latest, None)
+    assert contents(backup) == before

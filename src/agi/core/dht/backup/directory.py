@@ -153,8 +153,16 @@ class BackupDirectory:
     # --- reading
 
     def names(self) -> list[str]:
-        """Hidden files are skipped, because some tools add one beside each file that they copy."""
-        return sorted(path.stem for path in self._manifests.glob("[!.]*.json"))
+        with self._reading():
+            try:
+                return sorted(path.stem for path in self._manifest_paths())
+            except (FileNotFoundError, NotADirectoryError):  # Some tools copy no empty directory.
+                return []
+
+    def _manifest_paths(self) -> list[Path]:
+        """Raises OSError, which `glob` would hide. Hidden files are skipped, because some tools add one beside each
+        file that they copy."""
+        return [path for path in self._manifests.iterdir() if path.suffix == ".json" and not path.name.startswith(".")]
 
     def manifest(self, name: str) -> BackupManifest:
         """Raises InvalidRequest if there is no such snapshot, and StorageCorrupt."""
@@ -268,8 +276,8 @@ class BackupDirectory:
         """Returns the sizes of the files that no snapshot needs, such as those of an interrupted backup, by name."""
         with self._reading():
             needed = set[str]()
-            for name in self.names():  # Even a damaged manifest keeps its files, in case someone repairs it.
-                needed.update(_CHECKSUM.findall((self._manifests / f"{name}.json").read_text("latin-1")))
+            for path in self._manifest_paths():  # Even a damaged manifest keeps its files, in case someone repairs it.
+                needed.update(_CHECKSUM.findall(path.read_text("latin-1")))
             return {
                 path.name: path.stat().st_size
                 for path in self._files.iterdir()
