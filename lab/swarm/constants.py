@@ -98,6 +98,8 @@ SIZES: dict[str, tuple[float, ...]] = {
     "replica.live_scan.STEP_MAX": FEW,
     "search.dense.BLOCK_BYTES": (64, 256),
     "search.columns.COLUMNS_MAX": (1,),
+    "search.columns.SHARED_BYTES": BYTES,
+    "search.columns.SLICE_BYTES": BYTES,
     "search.columns.SLICE_ROWS": FEW,
     "search.index.ROWS_LEAST": (1, 8),
     "search.key_order.SORT_KEYS": FEW,

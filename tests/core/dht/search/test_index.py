@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import runpy
+import tracemalloc
 from typing import Any
 from unittest import mock
 
@@ -14,6 +15,7 @@ from filter_model import holds, random_fields, random_filter
 
 from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.protocol.access import Permissions, prefix_end, reading, scanning, writing
+from agi.core.dht.protocol.formats.metadata import pack_fields
 from agi.core.dht.protocol.formats.record import HEADER, TOMBSTONE, pack
 from agi.core.dht.protocol.formats.vectors import METRICS, Definition, Packed, item_of, pack_item, vectors_of
 from agi.core.dht.protocol.wire.messages import Get, Put
@@ -43,6 +45,8 @@ async def test_candidates_match_a_brute_force_search(metric: str, monkeypatch: p
     monkeypatch.setattr(dense, "BLOCK_BYTES", 0)  # Tiny blocks, so that items span many of them.
     monkeypatch.setattr(columns, "COLUMNS_MAX", 3)
     monkeypatch.setattr(columns, "SLICE_ROWS", 16)
+    monkeypatch.setattr(columns, "SLICE_BYTES", 100)
+    monkeypatch.setattr(columns, "SHARED_BYTES", 20)
     monkeypatch.setattr(key_order, "SORT_KEYS", 16)
     monkeypatch.setattr(key_order, "STALE_SHARE", 4)
     rng, numbers = random.Random(metric), np.random.default_rng(7)
@@ -147,6 +151,67 @@ async def test_a_repeated_filter_evaluates_only_new_rows_and_compares_no_more_ve
     for kept in (4, 100, 200, 500, 1000):
         assert await work({"n": {"$lt": kept}}, b"c;") == (3, kept if kept <= 100 else 1000)
     assert await work({}, b"c:0100") == (0, 100)
+
+
+async def test_a_filter_decodes_large_metadata_once_per_item(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(columns, "SLICE_ROWS", 16)
+    metadata = columns.Metadata()
+    for n in range(3):  # Reused rows are scattered.
+        metadata.put(range(n, 300, 3), [pack_fields({"n": n, "text": "x" * 100_000})] * 100)
+    with mock.patch.object(columns, "unpack_fields", wraps=columns.unpack_fields) as decoded:
+        found = await metadata.matching(Filter({"n": 1}), np.ones(300, bool))
+    assert found.tolist() == [False, True, False] * 100 and decoded.call_count == 3
+
+    metadata.put(range(300, 310), [pack_fields({"text": f"{n}"}) for n in range(10)])
+    await metadata.matching(Filter({"text": ""}), np.ones(310, bool))
+    with mock.patch.object(columns, "_slices", wraps=columns._slices) as searched:
+        found = await metadata.matching(Filter({"text": {"$icontains": "X"}}), np.arange(310) < 9)
+    assert found.sum() == 9 and len(searched.call_args.args[0]) == 1
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        lambda n: {f"k{i}": 1000 * n + i for i in range(200)},
+        lambda n: {"in": [[n, i] for i in range(200)]},
+        lambda n: [{"a": n, "b": {"c": i}} for i in range(200)],
+        lambda n: [f"{n} {i} 😀" + "x" * 100 for i in range(200)],
+        lambda n: [1000 * n + i for i in range(200)],
+    ],
+)
+async def test_a_cached_field_counts_its_memory(value: Any) -> None:
+    metadata = columns.Metadata()
+    metadata.put(range(50), [pack_fields({"f": value(n)}) for n in range(50)])
+    before = metadata.size_bytes
+    tracemalloc.start()
+    try:
+        await metadata.matching(Filter({"f": 1}), np.ones(50, bool))
+        used, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert 0.7 * used < metadata.size_bytes - before < 3 * used
+
+
+@pytest.mark.parametrize(
+    ("rows", "where"),
+    [
+        (16, {"n": 0}),
+        (16, {"text": {"$icontains": "X"}}),
+        (16, {"text": {"$contains": "x"}}),
+        (1, {f"text.{n}": None for n in range(16)}),
+    ],
+)
+async def test_a_filter_on_a_few_large_rows_yields_to_the_event_loop(rows: int, where: dict[str, Any]) -> None:
+    metadata, among = columns.Metadata(), np.ones(rows, bool)
+    metadata.put(range(rows), [pack_fields({"n": 0, "text": f"{n}" + "x" * 600_000, "in": []}) for n in range(rows)])
+    await metadata.matching(Filter({"text": ""}), among)  # Its conditions now need no decoding.
+    task, turns = asyncio.create_task(metadata.matching(Filter(where), among)), 0
+    while not task.done():  # Other searches add values to the same columns meanwhile.
+        turns += 1
+        metadata.put([rows + turns], [pack_fields({"n": turns, "text": ["x", turns]})])
+        await metadata.matching(Filter({"n": turns, "text": "x"}), np.arange(rows + turns + 1) == rows + turns)
+        await asyncio.sleep(0)
+    assert task.result().all() and turns >= 8
 
 
 def test_numpy_1_gives_the_same_scores(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections import defaultdict
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from hashlib import blake2b
 from typing import Any
 
@@ -40,12 +40,27 @@ SELECTIONS_MAX = 16
 """Maximum number of filters whose results an index caches."""
 SLICE_ROWS = 2048
 """A filter yields to the event loop after decoding this many rows, and after each condition on more rows than this."""
+SLICE_BYTES = 1 << 20
+"""A filter also yields after decoding or searching this much metadata."""
+SHARED_BYTES = 256
+"""Metadata of this size or more is decoded once for all rows of its item. For less, tracking that does not pay."""
 ROW_BYTES, VALUE_BYTES = 48, 120
 """Approximate Python overhead per row, and per distinct value of a column."""
 UNREAD, ABSENT = 0, 1
 """The reserved codes of a column: the row has not been decoded yet, or lacks the field."""
 
 _NESTED = NESTED.encode()
+
+
+class Pace:
+    """Counts the bytes that one filter has processed since it last yielded to the event loop."""
+
+    def __init__(self) -> None:
+        self.spent = 0
+
+    async def pause(self) -> None:
+        self.spent = 0
+        await asyncio.sleep(0)
 
 
 class Metadata:
@@ -96,29 +111,39 @@ class Metadata:
             return among
         selection = self._selection(where)
         if (unknown := selection.unknown(among)).any():
-            selection.learn(unknown, await self._evaluate(where.root, unknown))
+            selection.learn(unknown, await self._evaluate(where.root, unknown, Pace()))
         return selection.selected(among)
 
-    async def _evaluate(self, part: Condition | Clause, among: Array) -> Array:
+    async def _evaluate(self, part: Condition | Clause, among: Array, pace: Pace) -> Array:
         if isinstance(part, Condition):
-            return await self._satisfying(part, among)
+            return await self._satisfying(part, among, pace)
         left = among
         for inner in part.parts:  # Each part looks only at the rows that are still undecided.
-            found = await self._evaluate(inner, left)
+            found = await self._evaluate(inner, left, pace)
             left = found if part.operator == filters.AND else left & ~found
         return among & ~left if part.operator == filters.OR else left
 
-    async def _satisfying(self, condition: Condition, among: Array) -> Array:
+    async def _satisfying(self, condition: Condition, among: Array, pace: Pace) -> Array:
         if len(among) > SLICE_ROWS:
-            await asyncio.sleep(0)
+            await pace.pause()
         column = self._column(condition.path)
         unread = column.unread(among)
+        shared: dict[int, int] = {}  # Codes by the identity of the metadata, which these rows keep alive.
         for at in range(0, len(unread), SLICE_ROWS):
             if at:
-                await asyncio.sleep(0)
-            rows = unread[at : at + SLICE_ROWS]
-            column.fill(rows, self._values(rows, condition.path))
-        return column.satisfying(condition, among)
+                await pace.pause()
+            rows, codes = unread[at : at + SLICE_ROWS], []
+            for packed in map(self._packed.__getitem__, rows.tolist()):
+                if (code := shared.get(id(packed))) is None:
+                    if pace.spent >= SLICE_BYTES:
+                        await pace.pause()
+                    pace.spent += len(packed)
+                    code = column.code_of(_value_in(packed, condition.path))
+                    if len(packed) >= SHARED_BYTES:
+                        shared[id(packed)] = code
+                codes.append(code)
+            column.fill(rows, codes)
+        return await column.satisfying(condition, among, pace)
 
     def _column(self, path: Path) -> Column:
         column = self._columns.pop(path, None)
@@ -129,14 +154,14 @@ class Metadata:
         self._columns[path] = column
         return column
 
-    def _values(self, rows: Array, path: Path) -> list[Any]:
-        name, values = path[0].encode(), []
-        for packed in map(self._packed.__getitem__, rows.tolist()):
-            try:  # Looking for the name is much cheaper than decoding.
-                values.append(value_at(unpack_fields(packed), path) if name in packed or _NESTED in packed else MISSING)
-            except UNREADABLE:  # The coordinator rejects the item if it becomes a candidate.
-                values.append(MISSING)
-        return values
+
+def _value_in(packed: bytes, path: Path) -> Any:
+    if path[0].encode() not in packed and _NESTED not in packed:  # Looking for the name is much cheaper than decoding.
+        return MISSING
+    try:
+        return value_at(unpack_fields(packed), path)
+    except UNREADABLE:  # The coordinator rejects the item if it becomes a candidate.
+        return MISSING
 
 
 class Selection:
@@ -199,40 +224,44 @@ class Column:
             self._codes = grown(self._codes, len(among) + len(among) // 8)
         return np.flatnonzero(among & (self._codes[: len(among)] == UNREAD))
 
-    def fill(self, rows: Array, values: Sequence[Any]) -> None:
-        known = self._code_of.get
-        self._codes[rows] = [known(token := token_of(value)) or self._add(token, value) for value in values]
+    def fill(self, rows: Array, codes: Sequence[int]) -> None:
+        self._codes[rows] = codes
 
-    def _add(self, token: Hashable, value: Any) -> int:
+    def code_of(self, value: Any) -> int:
+        """Returns a value's code, and adds the value if it is new."""
+        return self._code_of.get(token := token_of(value)) or self._add(token, value)
+
+    def _add(self, token: Any, value: Any) -> int:
         code = self._code_of[token] = self.distinct
         self.distinct += 1
         if code == len(self._kinds):
             arrays = self._values, self._kinds, self._numbers
             self._values, self._kinds, self._numbers = (grown(each, 2 * code) for each in arrays)
-        self._bytes += VALUE_BYTES + (len(repr(value)) if isinstance(value, list | dict) else sys.getsizeof(value))
+        self._bytes += VALUE_BYTES + _size_of(token)
         if kind := kind_of(value):
             self._values[code], self._kinds[code] = value, kind
             if kind == ValueKind.NUMBER:
                 self._numbers[code] = value
         elif isinstance(value, list):
-            self._bytes += VALUE_BYTES * len(value)
-            for element in {*map(token_of, value)}:
+            elements = {*token[1]}
+            self._bytes += VALUE_BYTES * len(elements)
+            for element in elements:
                 self._lists_with[element].append(code)
         return code
 
-    def satisfying(self, condition: Condition, among: Array) -> Array:
+    async def satisfying(self, condition: Condition, among: Array, pace: Pace) -> Array:
         codes = self._codes[: len(among)]
         if 2 * np.count_nonzero(among) >= len(among):
-            found: Array = self._verdicts(condition, np.arange(self.distinct)).take(codes) & among
+            verdicts = await self._verdicts(condition, np.arange(self.distinct), pace)
+            found: Array = verdicts.take(codes, mode="clip") & among  # Other rows may have got new codes meanwhile.
             return found
         found, rows = np.zeros(len(among), bool), np.flatnonzero(among)
         codes = codes[rows]
-        found[rows] = self._verdicts(condition, codes if len(codes) < self.distinct else np.arange(self.distinct))[
-            codes
-        ]
+        wanted = np.flatnonzero(np.bincount(codes))  # Each value once, however many rows have it.
+        found[rows] = (await self._verdicts(condition, wanted, pace))[codes]
         return found
 
-    def _verdicts(self, condition: Condition, wanted: Array) -> Array:
+    async def _verdicts(self, condition: Condition, wanted: Array, pace: Pace) -> Array:
         """Returns by code whether a value satisfies a condition. Only the entries of the `wanted` codes are valid."""
         _, operator, operand, tokens = condition
         verdicts = np.zeros(self.distinct, bool)
@@ -248,13 +277,18 @@ class Column:
                 codes = codes[numbers == float(operand)]
             verdicts[codes] = ORDER[operator](self._values[codes], np.array([operand], object))
         elif operator in (filters.CONTAINS, filters.CONTAINS_ANY_CASE):
-            if isinstance(operand, str):
-                texts = self._values[codes := self._of_kind(wanted, ValueKind.TEXT)].tolist()
-                if operator == filters.CONTAINS_ANY_CASE:
-                    texts, operand = map(str.casefold, texts), operand.casefold()
-                verdicts[codes] = [operand in text for text in texts]
             if operator == filters.CONTAINS:
                 verdicts[self._lists_with.get(token_of(operand), [])] = True
+            if isinstance(operand, str):
+                texts = self._values[codes := self._of_kind(wanted, ValueKind.TEXT)].tolist()
+                any_case = operator == filters.CONTAINS_ANY_CASE
+                operand = operand.casefold() if any_case else operand
+                for part, size in _slices(texts):
+                    if pace.spent >= SLICE_BYTES:
+                        await pace.pause()
+                    pace.spent += size
+                    some = map(str.casefold, texts[part]) if any_case else texts[part]
+                    verdicts[codes[part]] = [operand in text for text in some]
         else:
             verdicts[[self._code_of.get(token, UNREAD) for token in tokens]] = True
             verdicts[ABSENT] = None in tokens
@@ -268,6 +302,28 @@ class Column:
     def _of_kind(self, codes: Array, kind: ValueKind) -> Array:
         found: Array = codes[self._kinds.take(codes) == int(kind)]
         return found
+
+
+def _slices(texts: Sequence[str]) -> Iterator[tuple[slice, int]]:
+    """Splits texts into slices of about SLICE_BYTES characters, and yields each with its size."""
+    ends, start, done = np.fromiter(map(len, texts), np.int64, len(texts)).cumsum(), 0, 0
+    while start < len(texts):
+        last = min(int(ends.searchsorted(done + SLICE_BYTES)), len(texts) - 1)
+        yield slice(start, last + 1), int(ends[last]) - done
+        start, done = last + 1, int(ends[last])
+
+
+def _size_of(token: Hashable) -> int:
+    """Returns the memory of a token and all that it contains, which for a dict is many times its encoded size."""
+    if not isinstance(token, tuple):
+        return sys.getsizeof(token)
+    size, left = 0, list[Any]([token])
+    while left:
+        if not isinstance(each := left.pop(), type):
+            size += sys.getsizeof(each)
+            if isinstance(each, (tuple, frozenset)):
+                left += each
+    return size
 
 
 def grown(old: Array, rows: int) -> Array:
