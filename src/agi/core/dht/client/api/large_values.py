@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import errno
 import io
+import logging
 import secrets
 import sys
 import weakref
@@ -57,6 +58,8 @@ from agi.core.dht.types import Consistency, Entry, Fencing, check_value, encode_
 if TYPE_CHECKING:
     from _typeshed import SupportsRead, SupportsWrite
     from typing_extensions import Buffer
+
+_log = logging.getLogger("agi.core.dht.client")
 
 T = TypeVar("T")
 
@@ -414,7 +417,14 @@ class ValueWriter(Unsendable):
         await self._upload()
         await self._stop_renewing()
         self._lease.deadline_ms = await self._store.keep_work_record(self.key, self._head.id, ABANDONED_MS // 2)
-        return packed(LargeHead(self._size, self._head.chunk_bytes, self._head.id, indexed_part(bytes(self._start))))
+        indexed = indexed_part(bytes(self._start))
+        if not indexed and len(self._start) == INDEXED_BYTES_MAX:
+            _log.warning(
+                "no search or filter will find %r, because its encoded metadata and vectors exceed 8 MiB: "
+                "move large fields into its value",
+                self.key,
+            )
+        return packed(LargeHead(self._size, self._head.chunk_bytes, self._head.id, indexed))
 
     async def _upload(self) -> None:
         chunks, self._chunks, head = self._chunks, [], self._head
