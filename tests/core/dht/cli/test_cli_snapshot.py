@@ -861,3 +861,16 @@ def test_a_failed_listing_of_the_manifests_deletes_no_file(backup, monkeypatch, 
         with pytest.raises(errors.FolderUnusable, match="cleaning up failed: cannot read the backup"):
             directory.prune(latest, None)
     assert contents(backup) == before
+
+
+async def test_dump_and_load_keep_ttls_although_versions_are_ahead(tmp_path, nodes_on_disk, command):
+    dump, rows = tmp_path / "dump.jsonl", tmp_path / "rows.json"
+    async with nodes_on_disk(1) as cluster:
+        await (await cluster.client()).put("before", b"1", 600)
+        cluster.see_ahead(0, 7_200_000)
+        row = {"key": "loaded", "value": "1", "expires_at": cluster.clocks[0].wall_ms() + 600_000}
+        rows.write_bytes(msgspec.json.encode([row]))
+        assert (await command("load", rows, on=cluster)).code == 0
+        assert (await command("dump", "--to", dump, on=cluster)).code == 0
+    ttls = {row["key"]: row["ttl_seconds"] for row in msgspec.json.Decoder().decode_lines(dump.read_bytes())}
+    assert ttls == pytest.approx({"before": 550, "loaded": 550}, abs=60)

@@ -327,3 +327,21 @@ async def test_retried_delete_reports_the_value_that_only_its_first_attempt_foun
         cluster.rule(lambda src, dst, m: LOST if isinstance(m, ReplicaDelete) and dst != "n0" else None)
         assert await client.delete("k") is True
         assert await client.get("k") is None
+
+
+@pytest.mark.parametrize("connects_first", [False, True])
+async def test_a_ttl_counts_from_the_wall_clock_although_versions_are_ahead(connects_first: bool) -> None:
+    async with Cluster(3) as cluster:
+        early = await cluster.client()
+        for i in range(3):
+            cluster.see_ahead(i, 7_200_000)
+        client = early if connects_first else await cluster.client()
+        await client.put("k", b"0")
+        await until(lambda: not client._core.live().dispatcher.puts.pending)
+        await client.put("k", b"1", ttl_seconds=600)
+        await client.put("large", b"1", ttl_seconds=600)
+        await client.put("large", bytes(VALUE_BYTES_MAX + 1), keep_ttl=True)
+        for key in ("k", "large"):
+            entry = await client.get_entry(key)
+            assert entry is not None and entry.expires_at is not None
+            assert 500_000 < entry.expires_at - cluster.clocks[0].wall_ms() < 610_000

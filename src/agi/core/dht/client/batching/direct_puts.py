@@ -57,8 +57,8 @@ LATE_S = 1.0
 PAUSE_S = 1.0
 """After a put fails at a replica, all puts go through coordinators for this long."""
 APART = from_ms(2500)
-"""The maximum clock skew between replicas at which the client computes a value's expiry time itself. With more skew,
-the put goes through a coordinator."""
+"""The maximum skew between replicas, and between their versions and wall clocks, at which the client computes a value's
+expiry time itself. With more skew, the put goes through a coordinator."""
 REPAIR_TIMEOUT_S = 5.0
 """The timeout for a coordinator to update a replica that missed a put."""
 
@@ -75,9 +75,10 @@ def stamp(nodes: Sequence[Remote], now: float, last: int, ttl_ms: int) -> tuple[
     first = max(shown[(len(shown) - 1) // 2], last + 1)  # A quorum has reached it.
     if not ttl_ms:
         return first, 0
-    if shown[-1] - shown[0] > APART:
-        return 0, 0
     latest = max(first, shown[-1])  # The value may outlive its TTL, but never expires early.
+    wall = from_ms(max([node.wall_ms_at(now) for node in nodes]))  # Versions stay ahead after a clock was ahead.
+    if latest - min(shown[0], wall) > APART:
+        return 0, 0
     return first, physical_ms(latest) + ttl_ms
 
 

@@ -59,7 +59,7 @@ class Remote:
         self.silent = self.searches = self.filters = self.list_filters = False
         self.hlc = self._boottime_us = 0
         self._boottime_read_at = 0.0
-        self._version = (0, 0.0)
+        self._version = self._wall = (0, 0.0)
 
     @property
     def is_near(self) -> bool:
@@ -119,3 +119,12 @@ class Remote:
         """Returns a close lower bound on the node's hybrid logical clock; 0 if unknown."""
         known, read_at = self._version
         return known and known + int((now - read_at) * HLC_PER_S)
+
+    def set_wall_ms(self, wall_ms: int, now: float) -> None:
+        """Stores a recent reading of the time by which the node expires records."""
+        self._wall = (wall_ms, now)
+
+    def wall_ms_at(self, now: float) -> int:
+        """Returns the time by which the node expires records; 0 if unknown. Its versions may be far ahead of it."""
+        known, read_at = self._wall
+        return known and known + int((now - read_at) * 1000)

@@ -241,6 +241,7 @@ class Queries:
             "generation": topology.generation,
             "epoch": topology.epoch,
             "hlc": node.replica.hlc(),
+            "kept_ms": node.clock.wall_ms(),
             "digest": topology.digest,
             "voters": list(topology.voters),
             "note": topology.note,
