@@ -15,6 +15,7 @@ from agi.core.dht.errors import (
     ChangeRefused,
     ClusterError,
     DHTError,
+    FolderMismatch,
     InvalidRequest,
     NotReady,
     OutcomeUnknown,
@@ -30,6 +31,7 @@ from agi.core.dht.protocol.wire.node_messages import (
     TopologyDigest,
     TopologyUpdate,
 )
+from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.ring.topology import GENERATION_EPOCHS
 from agi.core.dht.ring.transition import JointSet
@@ -334,3 +336,17 @@ async def test_removal_with_too_few_replicas_requires_lose_data_despite_a_voter_
             key for key in KEYS if all(cluster.held(key)[i] is None for i in range(5))
         }
         assert placed(cluster) or None in found.values()
+
+
+async def test_the_sole_survivor_restarts_with_peers_that_joined_after_it() -> None:
+    async with Cluster(1, settings=HASTY) as cluster:
+        for _ in range(2):
+            await cluster.add()
+        client = await maimed(cluster, 1, 2)
+        await client.recover(["n1", "n2"], confirm="dht")
+        await cluster.down(0)
+        cluster._per_node[0] = {"dht.cluster.bootstrap_nodes": "stranger:7000"}
+        with pytest.raises(FolderMismatch, match="does not know stranger:7000"):
+            await Ledger(cluster.stores[0]).check("n0", cluster.config(0), cluster.addresses[0])
+        cluster._per_node[0] = {"dht.cluster.bootstrap_nodes": ",".join(cluster.addresses[1:])}
+        assert list((await cluster.up(0)).known_topology.by_id) == ["n0"]
