@@ -1,4 +1,4 @@
-"""`load` restores a large Redis collection even if clients delete the live value's parts meanwhile."""
+"""`load` restores a multi-key value even if clients delete the live value's parts meanwhile."""
 
 from __future__ import annotations
 
@@ -13,11 +13,15 @@ import pytest
 from cluster import Cluster
 from redis_callers import Caller, empty_cache, pairs, quiet
 
+from agi.core.dht import DHTClient
 from agi.core.dht.cli.transfer.rows import LoadItem
 from agi.core.dht.cli.transfer.shared_parts import with_own_parts
+from agi.core.dht.cognitive.sessions import Sessions
 from agi.core.dht.errors import Unavailable
+from agi.core.dht.integrations import journal
 from agi.core.dht.parts.redis_lists import LONG_LIST, MARK, SequenceHead
 from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment, encode_chunk
+from agi.core.dht.protocol.registers.queues import QueueHead, RequeuedJob, head_of, place_of
 
 STREAM = [f"XADD k {number}-1 f {'v' * 200}" for number in range(1, 200)]
 
@@ -79,3 +83,59 @@ def test_load_renames_the_chunks_only_of_a_list_that_exists(dht: Any, tmp_path: 
         assert dht("dump", "--to", str(after), "reloaded").code == 0
         keys = [json.loads(line).get("key") for line in after.read_text().splitlines()]
         assert "reloaded" in keys and (chunk in keys) == (copies == 1)
+
+
+async def load_while_the_parts_are_deleted(client: DHTClient, key: str) -> list[str]:
+    """Loads a dump of a value over it, and then deletes the previous parts as a writer would. Returns their keys."""
+    [whole] = [whole async for whole in client.iterate_whole(key)]
+    live = [entry.key for entry in whole.parts]
+    dumped = [LoadItem("-", entry.key, entry.value) for entry in (*whole.parts, whole.entry)]
+    assert live and list(with_own_parts(client_with([]), dumped)) == dumped
+    assert list(with_own_parts(client_with(live), dumped[1:]))[-1] == dumped[-1]
+    await client.put_many({item.key: item.value for item in with_own_parts(client_with(live), dumped)})
+    await client.delete_many(live)
+    return live
+
+
+@pytest.mark.parametrize("id_kind", ["r", "0"], ids=["current", "hexadecimal"])
+async def test_a_loaded_journal_shares_no_parts_with_the_live_one(
+    monkeypatch: pytest.MonkeyPatch, id_kind: str
+) -> None:
+    for name, value in {"CHUNK_BYTES": 100, "LARGE_BYTES": 200, "INDEX_SEGMENTS": 3, "RECORDS": id_kind}.items():
+        monkeypatch.setattr(journal, name, value)
+    records = [bytes([number]) * (5, 80, 250)[number % 3] for number in range(40)]
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client()
+        log = journal.Journal(client, "chat:1", small_bytes=10)
+        for record in records:
+            await log.append([record])
+        live = await load_while_the_parts_are_deleted(client, "chat:1")
+        assert any(key.endswith("x") for key in live) == (id_kind == "r")
+        assert await log.newest() == records
+
+
+async def test_a_loaded_session_shares_no_parts_with_the_live_one() -> None:
+    turns = [{"turn_id": f"t{number}", "text": "hello"} for number in range(200)]
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client()
+        sessions = Sessions(client)
+        await sessions.create("a:1")
+        for first in range(0, len(turns), 20):
+            await sessions.append("a:1", turns[first : first + 20])
+        live = await load_while_the_parts_are_deleted(client, "session:a:1")
+        assert any(key.endswith(":i") for key in live)
+        await sessions.append("a:1", [turns[0], {"turn_id": "t200", "text": "later"}])
+        assert [turn.turn_id for turn in await sessions.turns("a:1", 300)] == [f"t{number}" for number in range(201)]
+
+
+def test_a_requeued_job_keeps_its_attempts_in_a_renamed_chunk() -> None:
+    run = Segment(1, PIECE, b"\3" * 8)
+    head = QueueHead(again=[RequeuedJob(run, 2)], reported={place_of(run): 1})
+    dumped = [
+        LoadItem("-", f"queue:q:piece:{run.id.hex()}", encode_chunk([b"job"])),
+        LoadItem("-", "queue:q:head", msgspec.msgpack.encode(head)),
+    ]
+    assert list(with_own_parts(client_with([]), dumped)) == dumped
+    copy, _, loaded = with_own_parts(client_with([dumped[0].key]), dumped)
+    run.id = bytes.fromhex(copy.key.removeprefix("queue:q:piece:"))
+    assert head_of(loaded.value) == QueueHead(again=[RequeuedJob(run, 2)], reported={place_of(run): 1})

@@ -11,6 +11,9 @@ import msgspec
 import pytest
 
 from agi.core.dht import SyncDHTClient
+from agi.core.dht.cli.commands import load
+from agi.core.dht.protocol.formats import chunked_list
+from agi.core.dht.protocol.registers.queues import head_of
 
 
 def test_an_empty_list_prints_a_notice_on_a_terminal(dht: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -115,3 +118,29 @@ def test_text_is_not_mistaken_for_a_binary_format(dht: Any) -> None:
     for binary, what in ((b"PAR1\x15\x04\x15", "Parquet"), (bz2.compress(b"job"), "bzip2")):
         code, _, error = dht("queue", "genes", "--add", "-", stdin=binary)
         assert code and what in error
+
+
+def test_jobs_that_finish_during_a_load_leave_no_dead_letters(
+    dht: Any, cluster: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    jobs = [b"%03d" % number + bytes(chunked_list.INLINE_BYTES) for number in range(60)]
+    restore_queue, ran = load._restore_queue, list[bytes]()
+
+    def finish_jobs() -> None:
+        with SyncDHTClient.open(cluster.connect) as worker:  # Closing it waits until its chunks are deleted.
+            worker.queue("busy").work(ran.append, idle=0)
+
+    def after_the_workers(*arguments: Any) -> None:
+        finish_jobs()
+        restore_queue(*arguments)
+
+    monkeypatch.setattr(load, "_restore_queue", after_the_workers)
+    with SyncDHTClient.open(cluster.connect) as producer:
+        for job in jobs:
+            producer.queue("busy").add(job)
+    with SyncDHTClient.open(cluster.connect) as client:
+        assert any(run.level > chunked_list.PIECE for run in head_of(client.get("queue:busy:head")).runs)
+        assert dht("load", "-", stdin=dht("dump", "queue:busy:").out).code == 0
+        finish_jobs()
+        assert client.queue("busy").status().dead == 0 and ran == 2 * jobs
+        client.delete_prefix("queue:busy:")

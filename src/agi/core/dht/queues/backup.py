@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import deque
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Callable, Collection
 from dataclasses import replace
 from itertools import groupby
 from typing import Protocol
@@ -267,6 +267,19 @@ def _remove_workers(head: QueueHead) -> None:
     head.swept = None
     head.due_ms = 1 if head.sweeping_until_ms else head.due_ms
     head.taken, head.waiting, head.sweeping_until_ms, head.moves, head.moves_until_ms = [], [], 0, b"", 0
+
+
+def renamed_head(dumped: bytes, rename: Callable[[bytes], bytes]) -> bytes:
+    """Returns a dumped head record that references each chunk by a new id."""
+    head = head_of(dumped)
+    _remove_workers(head)
+    for run in head.segments:
+        if run.level != MEMBERS:
+            reported = head.reported.pop(place_of(run), 0)
+            run.id = rename(run.id)
+            if reported:
+                head.reported[place_of(run)] = reported
+    return _encode(head)
 
 
 def merged(value: bytes | None, dumped: bytes, name: bytes) -> bytes:
