@@ -105,6 +105,17 @@ async def test_a_machine_with_a_wrong_clock_deletes_nothing_early() -> None:
         assert await ask("HLEN h") == 3
 
 
+async def test_versions_that_are_ahead_delete_nothing_early() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        before = Caller(await cluster.client())
+        await before("HSET h f v")
+        await before("EXPIRE h 600")
+        cluster.see_ahead(0, 7_200_000)
+        ask = Caller(await cluster.client())
+        await ask("HSET h g w")
+        assert await ask("HLEN h") == 2 and 500 < await ask("TTL h") <= 600
+
+
 async def test_no_change_is_lost_between_several_ports() -> None:
     async with Cluster(3) as cluster:
         ports = [Caller(await cluster.client(host=f"host{i}")) for i in range(3)]
