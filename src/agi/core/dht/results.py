@@ -78,6 +78,8 @@ class ClusterTopology(TypedDict):
     """Increases with each step of a membership change."""
     hlc: int
     """The reporting node's hybrid logical clock."""
+    kept_ms: NotRequired[int]
+    """The Unix time in ms by which the reporting node expires records. Older nodes omit it."""
     digest: str
     """A hash that identifies this topology."""
     voters: list[str]
