@@ -272,3 +272,94 @@ def test_code_anywhere_in_an_argument_counts(argument: str, monkeypatch: pytest.
         return fingerprint_of_helpers(vars(module)["process"], [eval(argument, vars(module))])
 
     assert name_with(1) == name_with(1) != name_with(2)
+
+
+LIBRARY = """
+import functools
+
+class Curried:  # Like `toolz.curry`, it is hashable and is pickled by name.
+    def __init__(self, function): self._partial, self.__module__ = functools.partial(function), function.__module__
+    def __call__(self): return self._partial()
+    def __hash__(self): return hash(self._partial.func)
+    def __reduce__(self): return "helper"
+
+class Delayed:
+    __slots__ = ("_functions",)
+    def __init__(self, *functions): self._functions = functions
+    def __call__(self): return self._functions[0]()
+"""
+DECORATED = """
+import click, functools, library, numpy, types
+
+class Counted:
+    def __init__(self, function): self.function, self.calls, self.again = function, 0, self
+    def __call__(self): self.calls += 1
+
+class Memoized(dict):
+    def __init__(self, function): self.function = function
+    def __call__(self): return self.setdefault((), self.function())
+
+class Lazy:
+    def __init__(self, function): self.function = function
+    def __get__(self, instance, owner): return self.function()
+
+{}
+def helper(): return {}
+holder = types.SimpleNamespace(helper=helper)
+def process(): return helper
+def indirect(): return holder
+def apply(function): return function()
+"""
+
+
+@pytest.fixture
+def run(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], types.ModuleType]:
+    """Runs a program that can import LIBRARY as an installed package."""
+
+    def load(source: str, name: str = "__main__") -> types.ModuleType:
+        monkeypatch.setitem(sys.modules, name, module := types.ModuleType(name))
+        exec(source, vars(module))
+        return module
+
+    load(LIBRARY, "library").__file__ = "site-packages/library.py"
+    return load
+
+
+@pytest.mark.parametrize(
+    "decorators",
+    [
+        "@library.Curried",
+        "@library.Delayed",
+        "@click.command()",
+        "@numpy.vectorize",
+        "@Counted",
+        "@Memoized",
+        "@Lazy",
+        "@functools.cache\n@library.Delayed\n@library.Delayed",
+    ],
+)
+def test_a_helper_is_followed_through_a_decorator_that_is_an_object(
+    decorators: str, run: Callable[[str], types.ModuleType]
+) -> None:
+    def names_with(value: int) -> tuple[str, ...]:
+        program = run(DECORATED.format(decorators, value))
+        passed = fingerprint_of_helpers(program.apply, [program.helper])
+        return fingerprint(program.process), fingerprint_of_helpers(program.process), passed
+
+    for first, again, edited in zip(*map(names_with, (1, 1, 2)), strict=True):
+        assert first == again != edited
+
+
+@pytest.mark.parametrize("decorator", ["@library.Curried", "@functools.cache"])
+def test_a_helper_counts_although_a_pickle_only_names_it(
+    decorator: str, run: Callable[[str], types.ModuleType]
+) -> None:
+    first, again, edited = (fingerprint(run(DECORATED.format(decorator, value)).indirect) for value in (1, 1, 2))
+    assert first == again != edited
+
+
+def test_the_state_of_a_decorator_is_not_a_helper(run: Callable[[str], types.ModuleType]) -> None:
+    program = run(DECORATED.format("@Counted", 1))
+    before = fingerprint_of_helpers(program.process)
+    program.helper()
+    assert fingerprint_of_helpers(program.process) == before

@@ -12,6 +12,7 @@ import datetime
 import dis
 import enum
 import functools
+import gc
 import hashlib
 import itertools
 import operator
@@ -47,6 +48,8 @@ _BOOKKEEPING = re.compile(
 _VECTORIZE_SETTINGS = "pyfunc", "otypes", "excluded", "signature"
 _IMMUTABLE = operator.itemgetter, operator.attrgetter, operator.methodcaller, slice, struct.Struct, datetime.tzinfo
 """Immutable classes that may lack a hash of their own."""
+_UNDERSTOOD = type, types.FunctionType, types.MethodType, types.BuiltinFunctionType, functools.partial
+"""The callables whose parts are known, so that their attributes need not be searched."""
 _AS_VALUE = ""
 """Stands for any use of a variable other than reading one of its attributes."""
 
@@ -163,16 +166,20 @@ class _Describer:
             is_wrapper = "__wrapped__" in attributes and not is_own  # Its other attributes are a library's bookkeeping.
             return kind, self.describe(inner), *([] if is_wrapper else [self._attributes(attributes)])
         if not self._with_state and not _is_constant(value):
-            return (kind, name) if (name := _name_of(value)) else kind
+            parts = [*filter(None, [_name_of(value)]), *map(self.describe, _held_code(value))]
+            return (kind, *parts) if parts else kind
         pickler = _Pickler()
         try:
             pickler.dump(value)
         except Exception:  # noqa: BLE001  # For example a lock or a connection, or an object that holds one.
+            held = map(self.describe, _held_code(value))
             if isinstance(value, dict | list | tuple):
-                return kind, self.describe(dict(value) if isinstance(value, dict) else [*value])
+                return kind, self.describe(dict(value) if isinstance(value, dict) else [*value]), *held
             is_open = is_own or isinstance(value, types.SimpleNamespace | argparse.Namespace)
-            return kind, self._attributes(attributes) if is_open else ""
-        code = [self.describe(each) for each in pickler.code if each is not type(value)]
+            return kind, self._attributes(attributes) if is_open else "", *held
+        named = {*map(id, pickler.code)}
+        hidden = [each for each in pickler.held if id(each) not in named]
+        code = [self.describe(each) for each in (*pickler.code, *hidden) if each is not type(value)]
         return kind, pickler.digest.hexdigest(), *code
 
     def _attributes(self, attributes: dict[str, object]) -> object:
@@ -273,9 +280,12 @@ class _Pickler(pickle.Pickler):
     def __init__(self) -> None:
         self.digest = hashlib.sha256()
         self.code: list[object] = []
+        self.held: list[object] = []
+        """The code inside decorators, which may be pickled by name too."""
         super().__init__(types.SimpleNamespace(write=self.digest.update), protocol=4)
 
     def reducer_override(self, value: Any) -> Any:
+        self.held += _held_code(value)
         if isinstance(value, type | types.FunctionType):
             is_local = "<" in value.__qualname__
             if is_local or is_application_module(value.__module__):
@@ -299,6 +309,7 @@ class _CodeFinder(pickle.Pickler):
             self.code[id(value)] = value
             return str, ()
         self.code[id(type(value))] = type(value)  # A `__reduce__` method may not name it.
+        self.code |= {id(each): each for each in _held_code(value)}
         if isinstance(value, types.MethodType):
             return tuple, ([value.__func__, value.__self__],)
         if type(value).__module__ == "numpy" and not getattr(getattr(value, "dtype", None), "hasobject", True):
@@ -343,7 +354,7 @@ def _references(code: types.CodeType) -> _References:
 
 
 def _layers(value: object) -> list[object]:
-    """Returns a value, followed by what it wraps, through any number of decorators."""
+    """Returns a value, followed by what it wraps, through any number of decorators that set `__wrapped__`."""
     found = [value]
     while (inner := getattr(found[-1], "__dict__", {}).get("__wrapped__")) is not None:
         if any(inner is each for each in found):
@@ -352,19 +363,42 @@ def _layers(value: object) -> list[object]:
     return found
 
 
+def _held_callables(value: object) -> list[object]:
+    """Returns the callables in the attributes of a callable object or a descriptor, and in tuples there. A decorator
+    that is written as a class may keep its function under any name."""
+    is_decorator = callable(value) or hasattr(type(value), "__get__")
+    if not is_decorator or isinstance(value, _UNDERSTOOD):
+        return []
+    # The garbage collector also sees slots and the fields of extension types, and runs no properties.
+    stored = *getattr(value, "__dict__", {}).values(), *gc.get_referents(value)
+    items = (item for each in stored for item in (each if type(each) is tuple else (each,)))
+    return [*{id(each): each for each in items if callable(each) and each is not type(value)}.values()]
+
+
+def _held_code(value: object) -> list[object]:
+    return [*filter(_runs_own_code, _held_callables(value))]
+
+
 def _runs_own_code(value: object) -> bool:
     """Whether calling a value runs the application's code, through any decorators, partials and bound methods."""
-    return any(map(_is_own_callable, _layers(value)))
+    left, seen = [value], {}
+    while left:
+        if id(each := left.pop()) in seen:
+            continue
+        seen[id(each)] = each
+        if _is_own_callable(each):
+            return True
+        left += *_layers(each)[1:], *_held_callables(each)
+        if isinstance(each, functools.partial):
+            left += each.func, *each.args, *each.keywords.values()
+        elif isinstance(each, types.MethodType):
+            left.append(each.__func__)
+    return False
 
 
 def _is_own_callable(value: object) -> bool:
-    match value:
-        case types.FunctionType():
-            return _is_application_function(value)
-        case functools.partial():
-            return any(map(_runs_own_code, (value.func, *value.args, *value.keywords.values())))
-        case types.MethodType():
-            return _runs_own_code(value.__func__)
+    if isinstance(value, types.FunctionType):
+        return _is_application_function(value)
     return callable(value) and is_application_module((value if isinstance(value, type) else type(value)).__module__)
 
 
