@@ -287,6 +287,15 @@ class Delayed:
     __slots__ = ("_functions",)
     def __init__(self, *functions): self._functions = functions
     def __call__(self): return self._functions[0]()
+
+class dtype:  # Like that of PyTorch, it has the default hash.
+    def __reduce__(self): return "float32" if self is float32 else "float64"
+
+class layout:
+    def __reduce__(self): raise TypeError("cannot be pickled")
+
+float32, float64, strided, sparse = dtype(), dtype(), layout(), layout()
+layout.ROWS, layout.COLUMNS = layout(), layout()
 """
 DECORATED = """
 import click, functools, library, numpy, types
@@ -363,3 +372,14 @@ def test_the_state_of_a_decorator_is_not_a_helper(run: Callable[[str], types.Mod
     before = fingerprint_of_helpers(program.process)
     program.helper()
     assert fingerprint_of_helpers(program.process) == before
+
+
+@pytest.mark.parametrize("hashed", [fingerprint, fingerprint_of_helpers])
+@pytest.mark.parametrize("held", ["{}", "(1, {})", "functools.partial(print, {})"])
+def test_a_library_s_named_constants_differ_despite_the_default_hash(
+    held: str, hashed: Callable[..., str], run: Callable[[str], types.ModuleType]
+) -> None:
+    source = f"import functools\nfrom library import *\nheld = {held}\ndef process(): return held"
+    constants = "float32", "float64", "strided", "sparse", "layout.ROWS", "layout.COLUMNS"
+    first, again = ([hashed(run(source.format(each)).process) for each in constants] for _ in range(2))
+    assert first == again and len({*first}) == len(constants)

@@ -60,7 +60,8 @@ def fingerprint(*values: object, with_state: bool = True, by_position: bool = Fa
     same Python version.
 
     The traversal stops at installed packages. Their objects contribute only their type if they cannot be pickled.
-    Without `with_state`, so do all mutable objects, and variables that the code assigns to are left out.
+    Without `with_state`, so do all mutable objects, and variables that the code assigns to are left out. An object that
+    its class or library names, such as `torch.float32`, also contributes that name.
     `by_position` says that the given functions get no keyword arguments, so the names of their parameters do not count.
     """
     describer = _Describer(values, with_state=with_state)
@@ -166,7 +167,7 @@ class _Describer:
             is_wrapper = "__wrapped__" in attributes and not is_own  # Its other attributes are a library's bookkeeping.
             return kind, self.describe(inner), *([] if is_wrapper else [self._attributes(attributes)])
         if not self._with_state and not _is_constant(value):
-            parts = [*filter(None, [_name_of(value)]), *map(self.describe, _held_code(value))]
+            parts = [*filter(None, [_name_of(value) or _public_name(value)]), *map(self.describe, _held_code(value))]
             return (kind, *parts) if parts else kind
         pickler = _Pickler()
         try:
@@ -176,7 +177,7 @@ class _Describer:
             if isinstance(value, dict | list | tuple):
                 return kind, self.describe(dict(value) if isinstance(value, dict) else [*value]), *held
             is_open = is_own or isinstance(value, types.SimpleNamespace | argparse.Namespace)
-            return kind, self._attributes(attributes) if is_open else "", *held
+            return kind, self._attributes(attributes) if is_open else _public_name(value), *held
         named = {*map(id, pickler.code)}
         hidden = [each for each in pickler.held if id(each) not in named]
         code = [self.describe(each) for each in (*pickler.code, *hidden) if each is not type(value)]
@@ -440,6 +441,20 @@ def _name_of(value: object) -> str:
     """Returns a callable's own name, or an empty string."""
     name = getattr(value, "__name__", "") if callable(value) else ""
     return name if isinstance(name, str) else ""
+
+
+def _public_name(value: object) -> str:
+    """Returns the name under which an object's class or library offers it, as in `torch.float32`, or an empty string.
+    Such constants often have the default hash, like mutable objects. The application's variables are not searched,
+    because they change while it runs."""
+    kind = type(value)
+    modules = itertools.accumulate(str(kind.__module__).split("."), "{}.{}".format)
+    libraries = [sys.modules.get(name) for name in modules if not is_application_module(name)]
+    for owner in (kind, *libraries):
+        attributes = [*getattr(owner, "__dict__", {}).items()]
+        if names := [name for name, each in attributes if each is value and name[:1] != "_"]:
+            return str(min(names))
+    return ""
 
 
 def _qualified_name(value: object) -> str:
