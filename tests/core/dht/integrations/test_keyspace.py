@@ -11,6 +11,7 @@ import pytest
 from cluster import Cluster
 
 from agi.core.dht import AccessDenied, BatchError, DHTClient, InvalidRequest
+from agi.core.dht.client.api.transactions import read_versions
 from agi.core.dht.integrations.base import Integration
 from agi.core.dht.integrations.keyspace import FREE, NOTES, OwnKeys, _marker_key, is_word, owner, tagged
 from agi.core.dht.parts.journals import chunk_key
@@ -187,3 +188,16 @@ async def test_untagged_data_under_a_reserved_word_is_distinguished_from_interna
             own = OwnKeys(lambda: client, prefix)
             assert await own.get("z") == b"old" and await own.delete_prefix() == 1
         assert set(internal) <= {key async for key in client.iterate_keys("")}
+
+
+async def test_expiry_is_judged_by_the_wall_clock_although_versions_are_ahead() -> None:
+    async with Cluster(1) as cluster:
+        cluster.see_ahead(0, 7_200_000)
+        client = await cluster.client()
+
+        async def expiry(tx: Any) -> int:
+            tx.put("k", b"v", ttl_seconds=1)
+            return (await read_versions(tx, ["k"]))[0].expires_ms
+
+        estimates = [*OwnKeys(lambda: client, "prod").now_ms(), await client.transact(expiry)]
+        assert estimates == pytest.approx([cluster.clocks[0].wall_ms()] * 3, abs=60_000)
