@@ -52,7 +52,7 @@ def _holds_for_a_prefix(masked: int, data: bytes) -> bool:
 
 def wal_files(directory: Path) -> list[Path]:
     """The write-ahead logs of a store, oldest first."""
-    return sorted(path for path in directory.glob("*.log") if path.stem.isdigit())
+    return sorted((path for path in directory.glob("*.log") if path.stem.isdecimal()), key=lambda path: int(path.stem))
 
 
 def wal_bytes(directory: Path) -> int:
