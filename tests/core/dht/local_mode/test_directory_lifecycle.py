@@ -29,7 +29,7 @@ from agi.core.dht.local_mode.lock_files import listener, other_file
 from agi.core.dht.local_mode.sharing import node_umask
 from agi.core.dht.node.lifecycle import local_mode
 from agi.core.dht.storage.dir_lock import in_use
-from agi.core.dht.storage.rocksdb import engine
+from agi.core.dht.storage.rocksdb import engine, mirror
 
 LARGE = bytes(range(256)) * 100
 
@@ -459,6 +459,28 @@ def test_a_reader_never_returns_values_of_a_replacement(tmp_path: Path, linked: 
         else:
             with pytest.raises(StorageCorrupt, match="was replaced"):
                 reader.get("sample")
+
+
+@pytest.mark.posix
+@pytest.mark.parametrize("after", ["manifest_of", "Rdict"])
+def test_a_reader_opens_one_version_while_its_link_is_switched(
+    store: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, after: str
+) -> None:
+    engine.Engine(tmp_path / "other", engine.MIB).close()
+    place = tmp_path / "current"
+    place.symlink_to(store)
+    module = engine if after == "Rdict" else mirror
+    original = getattr(module, after)
+
+    def switch(*arguments: object, **options: object) -> object:
+        result = original(*arguments, **options)
+        place.unlink()
+        place.symlink_to("other")
+        return result
+
+    monkeypatch.setattr(module, after, mock.Mock(wraps=original, side_effect=switch))
+    with SyncDHTClient.open(place, read_only=True) as reader:
+        assert reader.get_many(list(EXPECTED)) == EXPECTED
 
 
 def test_a_takeover_that_was_killed_does_not_disable_local_mode(closed: Path, tmp_path: Path) -> None:

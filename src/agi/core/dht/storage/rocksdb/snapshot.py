@@ -30,6 +30,7 @@ class SnapshotStore(RocksStore):
     """A read-only view of a data directory. It takes no lock, so any number of processes and hosts can have one."""
 
     def __init__(self, path: Path, token_of: Callable[[bytes], bytes], cache_size_mb: int) -> None:
+        path = path.resolve()  # All files must be of one version, even if a symbolic link is switched meanwhile.
         super().__init__(path, token_of, wal_sync=WalSync.NONE, cache_size_mb=cache_size_mb)
         self.checkpoints = self._checkpoints = CheckpointDirectory(path, self._hold, writable=False)
         self.tables = None
