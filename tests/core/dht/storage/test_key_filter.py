@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 from hypothesis import given
@@ -19,6 +20,7 @@ from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.base import Count, RecordBatch
 from agi.core.dht.storage.rocksdb import key_filter
 from agi.core.dht.storage.rocksdb.count import RecordCount
+from agi.core.dht.storage.rocksdb.scan import CHUNK_ITEMS_MAX
 from agi.core.dht.storage.rocksdb.store import RocksStore
 
 token_of = token_bytes("xxh3")
@@ -103,12 +105,18 @@ def test_filter_never_reports_a_stored_key_as_absent(
             case "look" if count._reached is not None:
                 count._step()
             case "stop" | "older version":
+                reached = count._reached
                 count.save(disk.engine)
                 if action == "older version" and (stored := disk.facts.get(b"count")) is not None:
                     disk.delete(b"count")
                     disk.names |= keys
                     disk.put(b"count", (int.from_bytes(stored) + len(inserts)).to_bytes(8, "big"))
+                elif action == "older version":
+                    disk.names |= keys
+                    disk.writes += 1
                 count = start(disk, folder)
+                if action == "stop" and reached:
+                    assert count._reached is None or count._reached > reached
             case "kill":
                 count = start(disk, folder)
         assert not new(count, disk.names)
@@ -139,6 +147,27 @@ async def test_filter_is_correct_after_a_shutdown_and_a_kill(tmp_path: Path) -> 
         assert store._count.known is not None and None not in store.headers([*KEYS, b"new"])
     finally:
         await store.close()
+
+
+@pytest.mark.parametrize("value", [b"v", bytes(20_000)], ids=["small", "large"])
+async def test_short_runs_finish_a_recount_and_start_no_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, value: bytes
+) -> None:
+    monkeypatch.setattr(RecordCount, "_recount", mock.AsyncMock())  # A run has time for only one step.
+    keys = [b"key:%04d" % n for n in range(3 * CHUNK_ITEMS_MAX + 10)]
+    store = RocksStore(tmp_path, token_of)
+    await store.open()
+    store.write(RecordBatch({key: pack(key, b"v", 1 << 40, 1) for key in keys}, keys))
+    store._count.restart()
+    for run in range(5):
+        for key in (b"first:%d" % run, b"last:%d" % run):
+            store.write(RecordBatch({key: pack(key, value, 1 << 40, 1)}, [key]))
+            keys.append(key)
+        await store.close()
+        await store.open()
+        assert None not in store.headers(keys)
+        assert run < 2 or await store.count() == Count(len(keys), True)
+    await store.close()
 
 
 async def test_a_write_that_fails_may_still_have_taken_place(tmp_path: Path) -> None:

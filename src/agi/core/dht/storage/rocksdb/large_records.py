@@ -88,7 +88,8 @@ class LargeRecords:
             _log.warning("unsynced_values_lost", records=lost)
         if self.files.live:
             self.files.sync_from(synced)
-            engine.meta.put(_SYNCED, max(synced, self.files.end))  # From now on, a bad record here is corruption.
+            if self.files.end > synced:  # Any write invalidates the saved key filter (storage/rocksdb/count.py).
+                engine.meta.put(_SYNCED, self.files.end)  # From now on, a bad record here is corruption.
         named, start = set[int](), START
         try:
             while (first := next(walk(engine.values, start), None)) is not None:
