@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 import pickle
+import random
 import re
 import shutil
 import signal
@@ -30,6 +32,10 @@ from agi.core.dht.local_mode.sharing import node_umask
 from agi.core.dht.node.lifecycle import local_mode
 from agi.core.dht.storage.dir_lock import in_use
 from agi.core.dht.storage.rocksdb import engine, mirror
+from agi.core.dht.testing.clock import SimClock
+from agi.core.dht.testing.trace import Trace
+from agi.core.dht.transport.memory import MemoryNetwork, MemoryTransport
+from agi.core.dht.types import NOWHERE
 
 LARGE = bytes(range(256)) * 100
 
@@ -346,6 +352,44 @@ async def test_a_short_run_stores_its_time_if_the_system_clock_is_behind(system_
     node.ledger.stored_ms = 4_997_000
     await local_mode.LocalNode.tidy(node)
     assert node.ledger.advance_time.called == is_stored
+
+
+@pytest.mark.parametrize("rebooted", [False, True])
+async def test_time_passes_between_short_runs_while_the_system_clock_is_behind(tmp_path: Path, rebooted: bool) -> None:
+    trace, config = Trace(), local_mode._config(str(tmp_path))
+    clock = SimClock(trace)
+
+    async def run_briefly() -> int:
+        node = local_mode.LocalNode(
+            config,
+            node_id=config.node.id,
+            address=NOWHERE,
+            store=await local_mode._store(config, str(tmp_path)),
+            wire=MemoryTransport(MemoryNetwork(), "localhost"),
+            listen=["unix:node"],
+            clock=clock,
+            rng=random.Random(1),
+            on_fatal=mock.Mock(),
+        )
+        node.chores.finish = mock.AsyncMock()  # type: ignore[method-assign]  # The simulated clock stands still.
+        await node.start()
+        try:
+            await asyncio.wait_for(node.formed.wait(), 30)
+            await node.tidy()
+            return node.clock.wall_ms()
+        finally:
+            await node.stop()
+
+    began = await run_briefly()
+    clock.jump(-3_600_000)
+    await run_briefly()
+    for minutes in (1, 2):
+        trace.now += 60
+        if rebooted:  # Nothing tells how long the machine was down.
+            clock.offset_s += 1000
+        assert abs(await run_briefly() - began - (0 if rebooted else minutes * 59_400)) < 20
+    clock.jump(3_600_000)  # The correction is not elapsed time.
+    assert abs(await run_briefly() - clock.wall_ms()) < 20
 
 
 def test_open_gives_up_on_a_node_that_does_not_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,7 +15,7 @@ import xxhash
 from agi.core.dht.protocol.registers.consensus import State
 from agi.core.dht.protocol.registers.locks import Sighting, holder_of
 from agi.core.dht.replica.identity import NodeIdentity
-from agi.core.dht.runtime.clock import Clock
+from agi.core.dht.runtime.clock import Clock, origin_of
 
 SIGHTINGS_MAX = 4
 """A register keeps the sightings of this many clocks, so that coordinators which take turns do not reset each other."""
@@ -23,7 +23,7 @@ SIGHTINGS_MAX = 4
 
 def clock_id(clock: Clock, identity: NodeIdentity) -> int:
     """Identifies a node's `boottime`. A clock that does not name its origin is trusted only within one process."""
-    origin = getattr(clock, "origin", str)() or identity.run_id
+    origin = origin_of(clock) or identity.run_id
     return xxhash.xxh3_64_intdigest(f"{identity.node_id} {identity.disk_id} {origin}".encode(errors="replace"))
 
 

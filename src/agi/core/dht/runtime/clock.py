@@ -31,6 +31,11 @@ class SystemClock:
     origin = staticmethod(system.boottime_origin)
 
 
+def origin_of(clock: Clock) -> str:
+    """Returns a name under which processes may compare their readings of `boottime`, or "" if the clock has none."""
+    return getattr(clock, "origin", str)()
+
+
 CHECKED_S = 0.01
 """How long BoundedClock caches its comparison of the system clock with the peers' clocks. Comparing on every call is
 too slow for the write path."""
