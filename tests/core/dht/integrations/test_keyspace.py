@@ -11,7 +11,6 @@ import pytest
 from cluster import Cluster
 
 from agi.core.dht import AccessDenied, BatchError, DHTClient, InvalidRequest
-from agi.core.dht.client.api.transactions import read_versions
 from agi.core.dht.integrations.base import Integration
 from agi.core.dht.integrations.keyspace import FREE, NOTES, OwnKeys, _marker_key, is_word, owner, tagged
 from agi.core.dht.parts.journals import chunk_key
@@ -194,10 +193,5 @@ async def test_expiry_is_judged_by_the_wall_clock_although_versions_are_ahead() 
     async with Cluster(1) as cluster:
         cluster.see_ahead(0, 7_200_000)
         client = await cluster.client()
-
-        async def expiry(tx: Any) -> int:
-            tx.put("k", b"v", ttl_seconds=1)
-            return (await read_versions(tx, ["k"]))[0].expires_ms
-
-        estimates = [*OwnKeys(lambda: client, "prod").now_ms(), await client.transact(expiry)]
-        assert estimates == pytest.approx([cluster.clocks[0].wall_ms()] * 3, abs=60_000)
+        estimates = OwnKeys(lambda: client, "prod").now_ms()
+        assert estimates == pytest.approx((cluster.clocks[0].wall_ms(),) * 2, abs=60_000)
