@@ -113,7 +113,7 @@ async def test_log_file_stays_within_its_size_limit(tmp_path: Path) -> None:
 
 @pytest.mark.long
 async def test_a_log_file_is_limited_by_default_and_keeps_other_output(tmp_path: Path) -> None:
-    line = b'{"event": "%b", "level": "info", "timestamp": "2025-01-01T00:00:00.000000Z"}\n' % (b"x" * 8000)
+    line = b'{"event": "%b", "level": "info", "logged_by": "agi-dht"}\n' % (b"x" * 8000)
     with (log := tmp_path / "n.log").open("wb") as file:
         file.writelines([b"the job has started\n", *[line] * (1 + (256 << 20) // len(line))])
     async with node(tmp_path), asyncio.timeout(100):

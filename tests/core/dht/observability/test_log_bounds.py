@@ -51,6 +51,24 @@ def test_the_file_of_another_program_is_left_alone(tmp_path: Path) -> None:
     assert (tmp_path / "log").read_bytes() == b"".join(lines)
 
 
+STRUCTLOG_LINE = b'{"event": "epoch", "level": "info", "timestamp": "2025-01-01T00:00:00.000000Z"}\n'
+"""What an application's structlog writes, as did the nodes of earlier versions."""
+
+
+def test_the_structlog_lines_of_an_application_are_kept(tmp_path: Path) -> None:
+    own = Renderer(render_json)(None, "info", {"event": "said"})
+    assert write_and_trim(tmp_path / "log", [*[own] * 100, STRUCTLOG_LINE] * 4) <= LIMIT
+    assert (tmp_path / "log").read_bytes().count(STRUCTLOG_LINE) == 4
+
+
+def test_a_log_stays_bounded_after_much_earlier_output(tmp_path: Path) -> None:
+    earlier = STRUCTLOG_LINE * 90
+    lines = [Renderer(render_json)(None, "info", {"event": "said", "number": number}) for number in range(500)]
+    assert write_and_trim(tmp_path / "log", [earlier, *lines]) <= len(earlier) + LIMIT
+    kept = (tmp_path / "log").read_bytes().splitlines(keepends=True)
+    assert len(kept) > 110 and kept == [STRUCTLOG_LINE] * 90 + lines[90 - len(kept) :]
+
+
 def test_every_deleted_audit_file_is_reported(tmp_path: Path) -> None:
     log, seen = AuditLog(tmp_path, 40_000), set[str]()
     log.open("n1")

@@ -70,6 +70,7 @@ def test_json_format_contains_the_value() -> None:
     said = json.loads(_line(render_json, value=FORGED, count=3, names=["a"]))
     assert {**said, "timestamp": ""} == {
         "event": "said", "value": FORGED, "count": 3, "names": ["a"], "level": "info", "timestamp": "",
+        "logged_by": "agi-dht",
     }  # fmt: skip
 
 

@@ -587,7 +587,7 @@ class ObservabilityConfig:
         integer(0, 65_536),
         "The size limit of the file to which stderr is redirected. Above it, the node drops the older half of the "
         "file. At the default size, it drops only log lines, and leaves a file alone if other programs have written "
-        "over 16 MiB to it. 0: leave the file to a tool such as logrotate.",
+        "over 16 MiB among them. 0: leave the file to a tool such as logrotate.",
         unit="MiB",
         more="older lines are kept",
         less="the log takes less space",

@@ -24,7 +24,7 @@ LOG_BYTES_MAX = 1 << 20
 FOREIGN_SHARE = 1 / 16
 """A file counts as another program's if more than this share of its limit is old output that is not a node's log."""
 _COPY_BYTES = 1 << 20
-_LOG_LINE = re.compile(rb'\{.*"level": "\w+", "timestamp": "[-\dT:.]+Z"|(\x1b\[\d+m)*[-\d]{10}T[:\d]{8}Z\S* \[')
+_LOG_LINE = re.compile(rb'\{.*"logged_by": "agi-dht"|(\x1b\[\d+m)*[-\d]{10}T[:\d]{8}Z\S* \[')
 
 
 class MovedFile:
@@ -44,6 +44,8 @@ class MovedFile:
         self.bytes_max = bytes_max
         self._path: Path | None = None
         self._check_at = 0.0
+        self._head = 0
+        """The size of the output at the start of the file that does not count towards the limit."""
         self._missing = self.check_now = self.spares_others = False
         with contextlib.suppress(OSError):  # It is not a file, or the file is deleted.
             path = system.path_of(descriptor)
@@ -54,24 +56,34 @@ class MovedFile:
 
     def trim(self) -> None:
         """Cuts a file that exceeds its limit to the newest lines that fill half of it. This is done in place, which
-        needs no free space, keeps the file's owner, and works on Windows while the file is open."""
+        needs no free space, keeps the file's owner, and works on Windows while the file is open. A line that another
+        process appends between the last read and the truncation is lost, because appending takes no lock."""
         if self._path is None or not self.bytes_max:
             return
         with contextlib.suppress(OSError):  # The next write retries.
             written = os.fstat(self._descriptor)
-            if written.st_size <= self.bytes_max:
+            if written.st_size <= self._head + self.bytes_max:
                 return
             with self._path.open("r+b") as file:
                 if _is_being_trimmed(file):
                     return
                 opened = os.fstat(file.fileno())
-                if os.path.samestat(opened, written) and opened.st_size > self.bytes_max:
+                self._head = self._measure_head(file)
+                if os.path.samestat(opened, written) and opened.st_size > self._head + self.bytes_max:
                     self._drop_lines(file, opened.st_size - self.bytes_max // 2)
+
+    def _measure_head(self, file: BinaryIO) -> int:
+        """Returns the size of the output before the first log line, if it is enough to stop the trimming, or else 0.
+        It may be the log of an earlier version, whose lines look like an application's."""
+        size = 0
+        while self.spares_others and (line := file.readline(_COPY_BYTES)) and not _LOG_LINE.match(line):
+            size += len(line)
+        return size if size > FOREIGN_SHARE * self.bytes_max else 0
 
     def _drop_lines(self, file: BinaryIO, end: int) -> None:
         """Drops the lines that start up to the offset `end`. Stops trimming if the file is another program's."""
         spared = bytearray()
-        file.seek(start := 0 if self.spares_others else end)
+        file.seek(start := self._head if self.spares_others else end)
         while start <= end and (line := file.readline(_COPY_BYTES)):
             start += len(line)
             if self.spares_others and not _LOG_LINE.match(line):
@@ -79,8 +91,7 @@ class MovedFile:
                 if len(spared) > FOREIGN_SHARE * self.bytes_max:
                     self.bytes_max = 0
                     return
-        file.seek(0)
-        kept = file.write(spared)
+        kept = file.seek(self._head) + file.write(spared)
         while True:  # Up to the current end, because other processes may be appending.
             file.seek(start)
             if not (block := file.read(_COPY_BYTES)):
@@ -108,7 +119,7 @@ class MovedFile:
                     return
             flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | system.O_PLAIN
             present = os.open(self._path, flags, stat.S_IMODE(before.st_mode))
-            self._missing = False
+            self._missing, self._head = False, 0
             for number in (self._descriptor, 1, 2):
                 with contextlib.suppress(OSError):  # It is closed.
                     if os.path.samestat(os.fstat(number), before):

@@ -41,8 +41,8 @@ class Renderer:
 
 
 def render_json(event: Event) -> str:
-    """Returns one JSON object in ASCII."""
-    return _JSON.encode(event)
+    """Returns one JSON object in ASCII. `logged_by` lets the trimming of a log tell it from an application's lines."""
+    return _JSON.encode({**event, "logged_by": "agi-dht"})
 
 
 def render_console(event: Event) -> str:
