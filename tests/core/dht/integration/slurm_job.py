@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
 import sys
 import threading
 from pathlib import Path
@@ -22,6 +23,13 @@ def process_of(node_id: str) -> Path:
     raise AssertionError(f"{node_id} does not run")
 
 
+def memory_mb_of(node: Path) -> int:
+    """The memory limit that a process with this node's environment derives."""
+    environment = dict(each.split("=", 1) for each in (node / "environ").read_text().split("\0") if each)
+    program = "from agi.core.dht.runtime.memory_limit import private_bytes; print(private_bytes() >> 20)"
+    return int(subprocess.check_output([sys.executable, "-c", program], env=environment))
+
+
 def main() -> None:
     with SyncDHTClient(timeout=10, retry_unknown=True) as client:
         client.connect()
@@ -30,10 +38,7 @@ def main() -> None:
         replicas = [[host[node_id] for node_id in client.locate(key)["replicas"]] for key in KEYS]
         assert all(sorted(hosts) == ["n1", "n2", "n3"] for hosts in replicas), replicas
         node = process_of("dht-3")
-        limit = f"DHT_STORAGE_MEMORY_MAX_MB={sys.argv[1]}"
-        assert limit in (node / "environ").read_text().split("\0"), (
-            "a node takes no more than its part of the job's memory"
-        )
+        assert memory_mb_of(node) == int(sys.argv[1]), "a node takes no more than its part of the job's memory"
         os.kill(int(node.name), signal.SIGKILL)
         client.put_many(dict.fromkeys(KEYS, b"2"))
         assert set(client.get_many(KEYS).values()) == {b"2"}

@@ -192,7 +192,7 @@ def test_certificates_and_passwords_grant_users_their_permissions(tmp_path: Path
         hearer.subscribe("c", "__keyspace@0__:k")
         assert [hearer.get_message(timeout=WAIT_S)["type"] for _ in range(2)] == ["subscribe"] * 2
         assert anns.publish("c", "m") == 1 and anns.expire("k", 100)
-        assert [hearer.get_message(timeout=WAIT_S)["data"] for _ in range(2)] == [b"m", b"set"]
+        assert [hearer.get_message(timeout=WAIT_S)["data"] for _ in range(3)] == [b"m", b"set", b"expire"]
         for stranger in (
             client(),
             client(username="ann", password=password),

@@ -96,7 +96,7 @@ def test_job_survives_a_killed_node_and_cleans_up_when_cancelled(tmp_path: Path)
     """The user has set `srun` options that would cut the nodes off."""
     wishes = "SLURM_LABELIO=1 SLURM_STDOUTMODE=none SLURM_STDINMODE=none SLURM_DEBUG=1"
     launch = f"env {wishes} agi-dht launch --per-host 2 --network 10.77.2.0/24"
-    program = f"{sys.executable} {HERE}/slurm_job.py 250; echo over; sleep 60"
+    program = f"{sys.executable} {HERE}/slurm_job.py 500; echo over; sleep 60"
     said = in_lab(
         tmp_path,
         f"""

@@ -24,9 +24,11 @@ OFFERED: dict[str, dict[str, Any]] = {
 MEANT = {
     "dht.network.host: default: was '127.0.0.1', is 'auto'",
     "agi.core.dht.testing: SimStore: votes_later is gone",
+    "subscriber_not_judged is gone",
 }
 """No user of the released version notices these differences. `auto` is 127.0.0.1 wherever such a node could start at
-all. `votes_later` was always False in a simulation."""
+all. `votes_later` was always False in a simulation. `subscriber_not_judged` was a debug message about a check that can
+no longer fail."""
 
 
 @pytest.mark.parametrize("part", describe.STILL)
