@@ -47,6 +47,7 @@ def start(helpers: Any, folder: Path, *arguments: str, **variables: str) -> subp
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
+        start_new_session=True,  # A terminal would add a process to the program's group.
         cwd=folder,
         env={**environment, **ANOTHER_CLUSTER, **variables, "TMPDIR": str(folder)},
         text=True,

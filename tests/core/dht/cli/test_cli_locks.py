@@ -496,6 +496,38 @@ def test_after_a_prompt_the_group_is_awaited_only_if_it_was_interrupted(terminal
             os.kill(pid, signal.SIGKILL)
 
 
+def test_a_prompt_works_behind_a_wrapper_that_never_stops(terminal: Any) -> None:
+    """`timeout` is such a wrapper."""
+    program = "import signal; signal.signal(signal.SIGTTIN, signal.SIG_DFL); print('got', input())"
+    shown = terminal([sys.executable, "-c", RUN, f"trap '' TTIN; {shlex.join(python(program)[1:])}; exit 3"])
+    shown.type(b"one\n")
+    assert shown.shows(b"got ") == b"one"
+    assert shown.shows(b"returned: ") == b"3"
+
+
+IN_BACKGROUND = """
+import os, signal, subprocess, sys
+job = subprocess.Popen(sys.argv[1:], process_group=0)
+signal.signal(signal.SIGTTOU, signal.SIG_IGN)
+os.tcsetpgrp(0, job.pid) if input() == "fg" else job.terminate()
+job.wait()
+"""
+
+
+@pytest.mark.parametrize(
+    ("trap", "action", "code"),
+    [("-", b"fg", 0), ("-", b"kill", -signal.SIGTERM), ("'exit 7'", b"kill", 7), ("''", b"kill", -signal.SIGKILL)],
+)
+def test_a_prompt_in_the_background_is_reported_and_can_be_ended(
+    terminal: Any, trap: str, action: bytes, code: int
+) -> None:
+    script = f"trap {trap} TERM; read x; exit 0"
+    shown = terminal([sys.executable, "-c", IN_BACKGROUND, sys.executable, "-c", RUN, script])
+    shown.shows(b"is waiting for the terminal")
+    shown.type(action + b"\n\n")
+    assert shown.shows(b"returned: ") == b"%d" % code
+
+
 @pytest.mark.parametrize("read", READ.values(), ids=READ.keys())
 def test_ctrl_z_suspends_the_command_and_the_cli_until_resumed(terminal: Any, helpers: Any, read: str) -> None:
     program = f"""import os, sys, time; {read}

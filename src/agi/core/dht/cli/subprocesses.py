@@ -5,8 +5,8 @@ receive the keyboard's signals and forward them, so neither an enclosing script 
 terminal unnecessarily.
 
 When the command reads from the terminal or changes its modes, the kernel stops it (SIGTTIN, SIGTTOU). We then hand the
-terminal over, and reclaim it at the end. If Ctrl-Z suspends the command, we suspend too so that the shell notices, and
-both resume together.
+terminal over once we have it, and reclaim it at the end. If Ctrl-Z suspends the command, we suspend too so that the
+shell notices, and both resume together.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTER
 _KEYBOARD = frozenset((signal.SIGINT, signal.SIGQUIT))
 _WANT_TERMINAL = (signal.SIGTTIN, signal.SIGTTOU)
 _WITNESS = ("/bin/sh", "-c", "trap 'exit 1' INT QUIT; read line; exit 0")
-"""Joins a group that has the terminal, whose signals then bypass us. It fails if it gets one before its stdin ends."""
+"""Joins the command's group to observe the terminal's signals, which bypass us. It fails if it gets the keyboard's
+before its stdin ends. It stops when any member needs the terminal, unlike a leader such as `timeout`."""
 
 
 class CommandResult(NamedTuple):
@@ -71,6 +72,7 @@ def run(
         exited = False
         try:
             group.begin(child.pid)
+            terminal.open()
             if _wait_while_allowed(child, terminal, allowed):
                 terminal.close()  # So that Ctrl-C reaches us again.
                 group.outlive_leader()
@@ -136,6 +138,8 @@ class _ProcessGroup:
         """Whether the group has had a signal from us or from the terminal, other than for job control."""
         self.interrupted = False
         """Whether SIGINT or SIGQUIT has been forwarded."""
+        self.told_to_exit = False
+        """Whether one of those, SIGTERM or SIGHUP has been forwarded."""
         self._early: list[int] = []
         self._leader_first = leader_first
         self._withheld: set[int] = set()
@@ -146,6 +150,7 @@ class _ProcessGroup:
             self._forward(self._early.pop(0))
 
     def _forward(self, number: int) -> None:
+        self.told_to_exit |= number in (*_KEYBOARD, signal.SIGTERM, signal.SIGHUP)
         if number in self._leader_first:
             self._withheld.add(number)
         self.send(number, only_leader=number in self._leader_first)
@@ -226,50 +231,79 @@ class _Terminal:
         self._file: int | None = None
         self._given = False
         self._witness: subprocess.Popen[bytes] | None = None
+        self._awaited = self._noted = self._last_chance = False
 
-    def follow(self, leader: int, allowed: Callable[[], bool]) -> None:
-        """Handles job control for the child command. If it was stopped because it needs the terminal, moves it to the
-        foreground. If Ctrl-Z suspended it, suspends this process too."""
+    def open(self) -> None:
+        """Opens the terminal, if there is one, and adds the witness to the group."""
         if not _in_main_thread():
             return
-        with contextlib.suppress(ChildProcessError):  # The command has exited.
-            number = system.stop_signal(leader)
-            if number is not None and number != signal.SIGSTOP:  # The sender of SIGSTOP also sends SIGCONT.
-                self._stopped(number, allowed)
-
-    def _stopped(self, number: int, allowed: Callable[[], bool]) -> None:
-        wanted = number in _WANT_TERMINAL
-        if not (wanted and self._hand_over()):
-            wanted = wanted or self._given
-            self._take_back()
-            _suspend_self(number)
-            if not allowed():
-                return  # The lock was lost in the meantime. Leave the command suspended until it is killed.
-            if wanted:
-                self._hand_over()
-        self._group.send(signal.SIGCONT)
-
-    def _hand_over(self) -> bool:
-        """Moves the command to the foreground if we hold the terminal. Returns whether it did."""
-        if self._file is None:
-            with contextlib.suppress(OSError):  # There is no terminal.
-                self._file = os.open("/dev/tty", os.O_RDWR)
-        with contextlib.suppress(OSError):  # The terminal was hung up.
-            if self._file is not None and os.tcgetpgrp(self._file) == os.getpgrp():
-                self._add_witness()
-                os.tcsetpgrp(self._file, self._group.number)
-                self._given = True
-                return True
-        return False
-
-    def _add_witness(self) -> None:
-        if self._witness is None:
+        with contextlib.suppress(OSError):  # There is no terminal, or no shell.
+            self._file = os.open("/dev/tty", os.O_RDWR)
+            # A prompt could otherwise stop the witness before its exec, which Popen waits for.
+            system.signal_group(self._group.number, signal.SIGSTOP)
             try:
                 self._witness = subprocess.Popen(
                     _WITNESS, stdin=subprocess.PIPE, env={}, process_group=self._group.number
                 )
-            except OSError:
-                self._group.signalled = True  # We cannot tell, and waiting is the safe choice.
+            finally:
+                self._group.send(signal.SIGCONT)
+
+    def follow(self, leader: int, allowed: Callable[[], bool]) -> None:
+        """Handles job control for the child command. If it was stopped because it needs the terminal, moves it to the
+        foreground as soon as we are there. If Ctrl-Z suspended it, suspends this process too."""
+        if not _in_main_thread():
+            return
+        number = _stop_signal(leader)
+        witnessed = _stop_signal(self._witness.pid) if self._witness else None
+        if number == signal.SIGTSTP:  # SIGSTOP is left alone, because its sender also sends SIGCONT.
+            self._suspend(allowed)
+        elif self._awaited or number in _WANT_TERMINAL or witnessed in _WANT_TERMINAL:
+            self._answer_prompt()
+        elif self._witness and witnessed == signal.SIGTSTP:
+            self._witness.send_signal(signal.SIGCONT)
+
+    def _suspend(self, allowed: Callable[[], bool]) -> None:
+        given = self._given
+        self._take_back()
+        _suspend_self(signal.SIGTSTP)
+        if not allowed():
+            return  # The lock was lost in the meantime. Leave the command suspended until it is killed.
+        if given:
+            self._hand_over()
+        self._resume()
+
+    def _answer_prompt(self) -> None:
+        """Resumes a group that has stopped for the terminal, unless another job has the terminal. We keep running
+        meanwhile, because a parent such as `timeout` would neither report that we are suspended nor resume us."""
+        self._awaited = True
+        if self._hand_over():
+            self._resume()
+        elif self._last_chance:
+            self._group.send(signal.SIGKILL)
+            self._awaited = False
+            _note("killed the command, because it still waited for the terminal after a signal to exit")
+        elif self._group.told_to_exit:  # A stopped process does not act on signals.
+            self._last_chance = True
+            self._resume()
+        elif not self._noted:
+            self._noted = True
+            _note("the command is waiting for the terminal: use `fg`, or `timeout --foreground` instead of `timeout`")
+
+    def _resume(self) -> None:
+        self._awaited = False
+        self._group.send(signal.SIGCONT)
+
+    def _hand_over(self) -> bool:
+        """Moves the command to the foreground if we are there. Returns False if another job has the terminal."""
+        with contextlib.suppress(OSError):  # The terminal was hung up.
+            if self._file is not None:
+                if (foreground := os.tcgetpgrp(self._file)) != os.getpgrp():
+                    return foreground == self._group.number
+                if self._witness is None:
+                    self._group.signalled = True  # We cannot tell, and waiting is the safe choice.
+                os.tcsetpgrp(self._file, self._group.number)
+                self._given = True
+        return True
 
     def close(self) -> None:
         """Takes the terminal back for good, and records whether it has signalled the group."""
@@ -297,6 +331,13 @@ class _Terminal:
             finally:
                 signal.pthread_sigmask(signal.SIG_SETMASK, before)
             self._given = False
+
+
+def _stop_signal(child: int) -> int | None:
+    try:
+        return system.stop_signal(child)
+    except ChildProcessError:  # It has exited.
+        return None
 
 
 def _suspend_self(number: int) -> None:

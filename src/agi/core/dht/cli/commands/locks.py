@@ -72,7 +72,8 @@ def lock(name: str, command: tuple[str, ...], ttl: float, timeout: float | None,
     SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGXCPU and SIGTSTP are forwarded to the command's process
     group, unless they were ignored at startup (as under nohup). On a terminal, Ctrl-C reaches the command. Ctrl-Z
     suspends both the command and agi-dht, and the lease is not renewed until they resume. If the lock has been lost by
-    then, the command is terminated.
+    then, the command is terminated. A command that prompts while agi-dht is in the background, as under `timeout`
+    without --foreground, keeps the lock and waits for `fg`. It is killed if it still prompts after a signal to exit.
 
     The lock is held until the command's whole process group has exited. Once the group has had a signal from agi-dht or
     the keyboard (other than Ctrl-Z), it may take any time. If the command fails without one, the remaining processes
