@@ -425,7 +425,7 @@ dht:
 
     # The size limit of the file to which stderr is redirected. Above it, the node drops the older half of the file.
     # At the default size, it drops only log lines, and leaves a file alone if other programs have written over 16 MiB
-    # to it. 0: leave the file to a tool such as logrotate. (integer, 0 to 65536) [MiB]
+    # among them. 0: leave the file to a tool such as logrotate. (integer, 0 to 65536) [MiB]
     log_file_mb: 256
 
     # A plain get, put or delete that took this node at least this long is logged with its correlation id. The node

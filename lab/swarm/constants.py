@@ -249,6 +249,7 @@ EXEMPT = {
     "protocol.swim.detector.RELAYS_MAX",
     "protocol.swim.detector.PICKS_MAX",
     "protocol.swim.dissemination.LEAVE_NODES_MAX",
+    "replica.identity.ADDRESSES_MAX",
     "replica.identity.RUNS_MAX",
     "search.columns.SELECTIONS_MAX",
     "search.index.BULK_KEYS",

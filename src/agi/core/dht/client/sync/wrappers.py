@@ -535,7 +535,8 @@ class SyncCollection(SyncWrapper[Collection]):
         ttl_seconds: float | timedelta | None = None,
         timeout: float | None = None,
     ) -> int:
-        """Stores an item and returns its version. The item is searchable as soon as the call returns.
+        """Stores an item and returns its version. The item is searchable as soon as the call returns, unless its
+        encoded metadata and vectors exceed 8 MiB, which logs a warning.
 
         `vector` is one embedding or a list of them; with several, a search scores the closest. `fields` is the metadata
         that searches can filter on.
