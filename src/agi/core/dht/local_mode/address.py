@@ -46,7 +46,7 @@ def _absolute(path: str) -> str:
     """Like the operating system, takes `link/..` for the parent of the link's target. Other links are not resolved."""
     plain = os.path.abspath(path)  # noqa: PTH100  # Path.absolute keeps "..".
     differs = os.pardir in path and os.path.realpath(path) != os.path.realpath(plain)
-    if differs and not os.access(f"{plain}{os.sep}CURRENT", os.F_OK):  # Versions before 0.8.7 created the store there.
+    if differs and not os.access(f"{plain}{os.sep}CURRENT", os.F_OK):  # Versions before 0.9.0 created the store there.
         return os.path.realpath(path)
     return plain[1:] if plain.startswith("//") else plain  # It would look like a URI's host.
 
