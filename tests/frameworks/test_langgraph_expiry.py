@@ -10,7 +10,7 @@ import sys
 from typing import Annotated, TypedDict
 
 import pytest
-from cluster import Cluster
+from cluster import Cluster, until
 from langgraph.channels import DeltaChannel
 from langgraph.graph import START, StateGraph
 
@@ -65,7 +65,9 @@ class Chat:
     async def wait(self, ttls: float) -> None:
         await self.renewed()
         self.cluster.pass_time(int(ttls * TTL_S * 1000))
-        await self.client.put("tick", b"")  # The reply tells the client the nodes' time.
+        core, now_ms = core_of(self.client), self.cluster.clocks[0].wall_ms()
+        core.live().cluster.outdated.set()  # The topology's reply tells the client the nodes' time.
+        await until(lambda: core.nodes_wall_ms() > now_ms - 1000)
 
     async def seen(self) -> tuple[dict, list]:
         """Returns the state, and all checkpoints with their pending writes."""
