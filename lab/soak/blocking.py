@@ -56,8 +56,9 @@ class Awaited:
             return functools.partial(self._call, attribute)
         return lambda *args, **kwargs: self._result(attribute(*args, **kwargs))
 
-    def __getitem__(self, key: str) -> Any:
-        return self._target[key]
+    # A `PairedMapping` recognises `dict(mapping)` by its caller's frame, so these two must not add one.
+    keys = property(lambda self: self._target.keys)
+    __getitem__ = property(lambda self: self._target.__getitem__)
 
     async def __aenter__(self) -> Any:
         return await self._call(self._target.__enter__)

@@ -268,8 +268,9 @@ async def copy(caller: Caller) -> None:
     world, prefix, began = caller.world, caller.prefix(), caller.world.now()
     async with caller.patience(), caller.client.copy(prefix) as live:
         for number in range(3):
-            world.check_read(f"copy {number}", dict(live.items()), world.under(prefix), began)
-            assert None not in live.values() and dict(live) == dict(live.items())
+            for copied in (dict(live.items()), dict(live)):  # A blocking client's copy may change in between.
+                world.check_read(f"copy {number}", copied, world.under(prefix), began)
+            assert None not in live.values()
             with contextlib.suppress(errors.TimedOut):
                 await live.changed(caller.rng.choice((0.01, 0.3)))
             began = world.now()
