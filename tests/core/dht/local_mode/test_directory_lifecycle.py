@@ -371,7 +371,8 @@ async def test_time_passes_between_short_runs_while_the_system_clock_is_behind(t
             rng=random.Random(1),
             on_fatal=mock.Mock(),
         )
-        node.chores.finish = mock.AsyncMock()  # type: ignore[method-assign]  # The simulated clock stands still.
+        # Finishing the chores would wait for the simulated clock, which this test never advances.
+        node.chores.finish = mock.AsyncMock()  # type: ignore[method-assign]
         await node.start()
         try:
             await asyncio.wait_for(node.formed.wait(), 30)
