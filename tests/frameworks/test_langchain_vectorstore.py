@@ -149,7 +149,7 @@ def test_large_documents_are_searched_and_filtered(client: Any, prefix: str, cap
     assert not store.get_by_ids(["large"]) and not [*client.iterate_keys(chunks)]
     assert not caplog.records
     store.add_texts(["t"], [{str(n): "x" * 60_000 for n in range(150)}], ids=["wide"])
-    assert "no search will find it" in caplog.text and store.get_by_ids(["wide"])
+    assert caplog.text.count("no search") == 1 and store.get_by_ids(["wide"])
     store.delete(["wide"])
     escaped, repeated = Document("茶" * 1_500_000, id="1"), Document("", id="2", metadata={"l": ["x" * (5 << 20), "y"]})
     store.add_documents([escaped, repeated])

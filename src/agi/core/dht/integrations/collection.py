@@ -24,10 +24,8 @@ from agi.core.dht.client.api.search import (
 )
 from agi.core.dht.errors import AccessDenied, InvalidRequest, NotFound, ProtocolMismatch
 from agi.core.dht.integrations.keyspace import OwnKeys
-from agi.core.dht.parts.large import indexed_part
 from agi.core.dht.protocol.formats.vectors import HITS_MAX, TOO_LARGE, Definition, Vector, item_of
 from agi.core.dht.search.filters import Filter
-from agi.core.dht.types import VALUE_BYTES_MAX
 
 log = logging.getLogger("agi.core.dht.integrations")
 
@@ -42,11 +40,6 @@ def model_of(embedding: object) -> str:
     embedding = getattr(embedding, "underlying_embeddings", embedding)  # CacheBackedEmbeddings
     names = (getattr(embedding, attribute, None) for attribute in ("model", "model_name", "model_id"))
     return next((name for name in names if isinstance(name, str) and name), "")
-
-
-def warn_if_unsearchable(name: str, item: bytes) -> None:
-    if len(item) > VALUE_BYTES_MAX and not indexed_part(item):
-        log.warning("%r is stored, but no search will find it: its metadata and vectors alone exceed 8 MiB", name)
 
 
 def _for_nodes(where: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -11,7 +11,7 @@ from agi.core.dht.client import CollectionItem, DHTClient, Hit, SyncDHTClient
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.integrations.base import Integration, refuse_arguments
-from agi.core.dht.integrations.collection import OwnCollection, model_of, warn_if_unsearchable
+from agi.core.dht.integrations.collection import OwnCollection, model_of
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.integrations.langchain import mem0
 from agi.core.dht.integrations.langchain.documents import document_of, pack_document, where_of
@@ -146,7 +146,6 @@ class DHTVectorStore(Integration, VectorStore):
         dims, items = dims_of(vectors[0]), {}
         for name, text, metadata, vector in zip(names, texts, metadatas or [{}] * len(texts), vectors, strict=True):
             items[name] = pack_document(text, metadata, vector, dims)
-            warn_if_unsearchable(name, items[name])
         await self._items.put_many(Definition(dims, model=self._model), items)
         return names
 
