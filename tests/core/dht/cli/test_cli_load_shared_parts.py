@@ -69,20 +69,22 @@ async def test_a_loaded_collection_shares_no_parts_with_the_live_one(writes: lis
         assert [await ask(command) for command in reads] == before
 
 
-def test_load_renames_the_chunks_only_of_a_list_that_exists(dht: Any, tmp_path: Path) -> None:
-    chunk = "resp:piece:reloaded:" + "03" * 9
+@pytest.mark.parametrize("options", [(), ("--atomic",)], ids=["batches", "atomic"])
+def test_load_renames_the_chunks_only_of_a_list_that_exists(dht: Any, tmp_path: Path, options: tuple[str, ...]) -> None:
+    name = f"reloaded{len(options)}"
+    chunk = f"resp:piece:{name}:" + "03" * 9
     manifest = MARK + LONG_LIST + msgspec.msgpack.encode(SequenceHead([Segment(1, PIECE, b"\3" * 9)]))
-    rows = {chunk: encode_chunk([b"a"]), "reloaded": manifest}
+    rows = {chunk: encode_chunk([b"a"]), name: manifest}
     file = tmp_path / "keys.jsonl"
     file.write_text(
         json.dumps([{"key": key, "value_base64": b64encode(value).decode()} for key, value in rows.items()])
     )
     for copies in (1, 2):
-        assert dht("load", str(file)).code == 0
+        assert dht("load", *options, str(file)).code == 0
         after = tmp_path / f"{copies}.jsonl"
-        assert dht("dump", "--to", str(after), "reloaded").code == 0
+        assert dht("dump", "--to", str(after), name).code == 0
         keys = [json.loads(line).get("key") for line in after.read_text().splitlines()]
-        assert "reloaded" in keys and (chunk in keys) == (copies == 1)
+        assert name in keys and (chunk in keys) == (copies == 1)
 
 
 async def load_while_the_parts_are_deleted(client: DHTClient, key: str) -> list[str]:

@@ -120,27 +120,28 @@ def test_text_is_not_mistaken_for_a_binary_format(dht: Any) -> None:
         assert code and what in error
 
 
+@pytest.mark.parametrize("options", [(), ("--atomic",)], ids=["batches", "atomic"])
 def test_jobs_that_finish_during_a_load_leave_no_dead_letters(
-    dht: Any, cluster: Any, monkeypatch: pytest.MonkeyPatch
+    dht: Any, cluster: Any, monkeypatch: pytest.MonkeyPatch, options: tuple[str, ...]
 ) -> None:
     jobs = [b"%03d" % number + bytes(chunked_list.INLINE_BYTES) for number in range(60)]
-    restore_queue, ran = load._restore_queue, list[bytes]()
+    new_jobs, ran = load._new_jobs, list[bytes]()
 
     def finish_jobs() -> None:
         with SyncDHTClient.open(cluster.connect) as worker:  # Closing it waits until its chunks are deleted.
             worker.queue("busy").work(ran.append, idle=0)
 
-    def after_the_workers(*arguments: Any) -> None:
+    def after_the_workers(*arguments: Any) -> bytes:
         finish_jobs()
-        restore_queue(*arguments)
+        return new_jobs(*arguments)
 
-    monkeypatch.setattr(load, "_restore_queue", after_the_workers)
+    monkeypatch.setattr(load, "_new_jobs", after_the_workers)
     with SyncDHTClient.open(cluster.connect) as producer:
         for job in jobs:
             producer.queue("busy").add(job)
     with SyncDHTClient.open(cluster.connect) as client:
         assert any(run.level > chunked_list.PIECE for run in head_of(client.get("queue:busy:head")).runs)
-        assert dht("load", "-", stdin=dht("dump", "queue:busy:").out).code == 0
+        assert dht("load", *options, "-", stdin=dht("dump", "queue:busy:").out).code == 0
         finish_jobs()
         assert client.queue("busy").status().dead == 0 and ran == 2 * jobs
         client.delete_prefix("queue:busy:")

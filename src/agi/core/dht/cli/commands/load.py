@@ -237,6 +237,12 @@ def _store_atomically(client: SyncDHTClient, items: Iterator[LoadItem]) -> LoadR
     for item in missing.held(get_many):
         refuse_invalid(item)
 
+    # Nothing references the copies until the transaction commits, so they need not count towards its limits.
+    copies = {item.key: item for item in with_own_parts(client, found.values())}
+    found = {key: copies.pop(key) for key in found}
+    for error in _put(client, copies).values() if copies else ():
+        raise error
+
     queues = {key: queue for key, item in found.items() if (queue := _queue_headed_by(item)) is not None}
     heads = {key: _new_jobs(client, queue, found[key].value) for key, queue in queues.items()}
 
