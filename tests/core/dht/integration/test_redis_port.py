@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import socket
@@ -156,7 +157,10 @@ def test_clients_with_several_addresses_survive_the_loss_of_their_node(monkeypat
 def test_certificates_and_passwords_grant_users_their_permissions(tmp_path: Path) -> None:
     certs = tmp_path / "certs"
     settings = {"redis.port": "0", "security.certs": str(certs), "replication.factor": "1"}
-    with LocalCluster(1, storage="memory", settings=settings, identity=certs / "admin.pem") as cluster:
+    with (
+        LocalCluster(1, storage="memory", settings=settings, identity=certs / "admin.pem") as cluster,
+        contextlib.ExitStack() as clients,
+    ):
         port = port_of(cluster, 0)
         ann = Certificates(certs).make("ann", "writer")
         authority = authority_for_users(certs, "dht")
@@ -164,7 +168,8 @@ def test_certificates_and_passwords_grant_users_their_permissions(tmp_path: Path
 
         def client(**who: str) -> redis.Redis:
             tls = {"ssl": True, "ssl_ca_certs": str(certs / "ca.crt"), "ssl_check_hostname": False}
-            return redis.Redis(port=port, retry=ONCE, socket_timeout=WAIT_S, **tls, **who)  # The sidecar is starting.
+            # The sidecar is still starting.
+            return clients.enter_context(redis.Redis(port=port, retry=ONCE, socket_timeout=WAIT_S, **tls, **who))
 
         anns = client(ssl_certfile=str(ann), ssl_keyfile=str(ann))
         assert anns.set("k", "v") and anns.rpush("old", *range(1000)) == 1000 and anns.rename("old", "l")
