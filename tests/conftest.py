@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import os
 import signal
-from collections.abc import Generator
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -48,20 +47,8 @@ def first_property(_nothing: None) -> None:
     `gc.freeze`."""
 
 
-def freeze_heap() -> None:
-    """Excludes all live objects from garbage collection, which would otherwise pause tests for seconds at a time."""
+def pytest_collection_finish() -> None:
+    """Excludes all existing objects from garbage collection, which would otherwise pause tests for 0.4 s at a time."""
+    first_property()
     gc.collect()
     gc.freeze()
-
-
-def pytest_collection_finish() -> None:
-    first_property()
-    freeze_heap()
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None]:
-    """Freezes the heap again after each file, because it grows with every report, and a simulation unfreezes it."""
-    yield
-    if nextitem is not None and nextitem.path != item.path:
-        freeze_heap()
