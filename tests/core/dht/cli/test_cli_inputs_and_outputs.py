@@ -40,8 +40,6 @@ def tree():
         ("queue io --retry-dead --delete", "--retry-dead cannot be combined with --delete"),
         ("topology recover --lost a --lost b", "--lost may be given only once"),
         ("serve --peers 127.0.0.1:1 --peers 127.0.0.1:2 --port none", "--peers may be given only once"),
-        ("--connect ./new bench --storage memory", "--storage describes a temporary cluster"),
-        ("bench --workload batch --callers 4", "--callers does not apply"),
         ("load ''", "is a shell variable unset?"),
         ("dump io: --to ''", "is a shell variable unset?"),
         ("certs user ann --role reader --certs ''", "is a shell variable unset?"),
@@ -51,6 +49,23 @@ def tree():
 def test_refused_command_reports_the_cause_and_creates_no_files(command, said, dht):
     done = dht(*shlex.split(command))
     assert done.code and said in done.err and not tree()
+
+
+@pytest.mark.parametrize(
+    ("command", "option"),
+    [
+        ("dump io:none --overwrite", "--overwrite"),
+        ("load map.json --prefix io:map: --key-field id", "--key-field"),
+        ("certs show --certs certs certs/admin.pem", "--certs"),
+        ("bench --connect {connect} --storage memory --workload c --callers 1 --seconds 0.01 --keys 10", "--storage"),
+        ("bench --workload batch_get --callers 4 --seconds 0.01 --keys 10", "--callers"),
+    ],
+)
+def test_an_option_without_effect_causes_one_warning(command, option, dht, cluster):
+    Path("map.json").write_text('{"name": 1}')
+    assert dht("certs", "node", "n0").code == 0
+    done = dht(*command.format(connect=cluster.connect).split())
+    assert done.code == 0 and done.err.count("has no effect") == 1 and f"warning: {option} has no effect" in done.err
 
 
 def test_a_later_setting_overrides_an_earlier_one(dht, cluster):
@@ -86,9 +101,11 @@ def test_bench_starts_the_nodes_that_it_was_asked_for(run_cli, monkeypatch):
 @pytest.mark.parametrize(
     ("arguments", "environment", "outcome"),
     [
-        ("--storage memory --path data", {}, "refused"),
-        ("--storage memory --set storage.path=data", {}, "refused"),
-        ("--path data", {"DHT_STORAGE_BACKEND": "memory"}, "refused"),
+        ("--storage memory --path data", {}, "warned"),
+        ("--storage memory --set storage.path=data", {}, "warned"),
+        ("--path data", {"DHT_STORAGE_BACKEND": "memory"}, "warned"),
+        ("--leave-timeout 5", {}, "warned"),
+        ("--config disk.yaml --storage memory", {}, "started"),
         ("--storage memory", {"DHT_STORAGE_PATH": "data"}, "started"),
         ("--config both.yaml", {}, "started"),
         ("--storage memory --path data --set audit.level=all", {}, "started"),
@@ -98,14 +115,14 @@ def test_bench_starts_the_nodes_that_it_was_asked_for(run_cli, monkeypatch):
 )
 def test_serve_never_ignores_an_option_silently(arguments, environment, outcome, run_cli):
     Path("both.yaml").write_text("dht:\n  storage:\n    backend: memory\n    path: data\n")
+    Path("disk.yaml").write_text("dht:\n  storage:\n    backend: rocksdb\n    path: data\n")
     process = ("configure", "log_level", "faulthandler", "keep_freed_memory", "return_freed_memory_if_short", "_log")
     with (
         mock.patch.dict(os.environ, environment),
         mock.patch.multiple("agi.core.dht.server", run_node=mock.DEFAULT, **dict.fromkeys(process, mock.DEFAULT)) as of,
     ):
         done = run_cli("serve", *arguments.split())
-    assert outcome == ("warned" if of["_log"].warning.called else "started" if of["run_node"].called else "refused")
-    assert (done.code == 11 and "keeps no data in a directory" in done.err) == (outcome == "refused")
+    assert (done.code, of["run_node"].call_count, of["_log"].warning.call_count) == (0, 1, outcome == "warned")
 
 
 @pytest.fixture(scope="module")
@@ -170,6 +187,15 @@ def test_the_wrong_kind_of_input_is_refused_with_the_right_command(command, kind
 def test_files_that_only_resemble_a_store_or_are_selected_are_loaded(stored, dht):
     assert dht("load", str(stored / "dumped"), "--prefix", "io:like:", "--json").json["loaded"] == 2
     assert dht("load", str(stored), "--prefix", "io:glob:", "--glob", "*.jsonl", "--json").json["loaded"] == 1
+
+
+@pytest.mark.heavy
+def test_a_directory_with_a_backup_among_its_files_is_loaded_with_a_warning(stored, dht):
+    shutil.copytree(stored / "backups", "project")
+    Path("project/notes.txt").write_text("mine")
+    done = dht("load", "project", "--prefix", "io:project:")
+    assert done.code == 0 and "project/one is a backup" in done.err
+    assert dht("get", "io:project:notes.txt").text == "mine"
 
 
 WRITERS = {
@@ -287,20 +313,20 @@ def test_stdout_gets_only_the_content(command, expected, name, dht):
     assert dht(*command.split(), name)[:2] == (0, expected)
 
 
+@pytest.mark.parametrize("command", ["user admin --role reader", "node n_3", "node n_3 --host a --cluster other"])
+def test_reissuing_an_identity_with_other_contents_warns(command, run_cli):
+    for _ in range(2):
+        done = run_cli("certs", "node", "n_3", "--host", "a")
+        assert done.code == 0 and "warning" not in done.err
+    before = tree()
+    done = run_cli("certs", *command.split())
+    assert done.code == 0 and "warning: replacing" in done.err and tree() != before
+
+
 @pytest.mark.parametrize(
-    "command",
-    [
-        "user admin --role reader",
-        "node admin",
-        "user n_3 --role reader",
-        "node n/3 --host a",
-        "node n_3",
-        "node n_3 --host a --cluster other",
-        "user foreign --role reader",
-    ],
+    "command", ["node admin", "user n_3 --role reader", "node n/3 --host a", "user foreign --role reader"]
 )
-def test_only_a_renewal_replaces_an_identity_without_overwrite(command, run_cli):
-    assert run_cli("certs", "node", "n_3", "--host", "a").code == 0
+def test_the_file_of_another_identity_is_replaced_only_with_overwrite(command, run_cli):
     assert run_cli("certs", "node", "n_3", "--host", "a").code == 0
     Path("certs/foreign.pem").write_text("the key of another system")
     before = tree()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -13,6 +14,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -137,7 +139,7 @@ def test_a_second_job_finds_the_cluster_by_its_name(
             other = start(helpers, tmp_path, "--name", "lab", "--path", "new", "--per-host", "2", "--", "true")
             assert "new cannot be honoured" in other.communicate(timeout=WAIT_S)[1] and other.returncode == 11
             other = start(helpers, tmp_path, "--name", "lab", "--open", "--set", "node.weight=2", "--", "true")
-            assert "--open, --set node.weight cannot be honoured" in other.communicate(timeout=WAIT_S)[1]
+            assert "--set node.weight has no effect" in other.communicate(timeout=WAIT_S)[1] and other.returncode == 0
             said, notes = start(helpers, tmp_path, "--path", "data").communicate(timeout=WAIT_S)
             assert "data is in use on this host" in notes and "AGI_DHT_CONNECT=" in notes
         first.communicate(timeout=WAIT_S)
@@ -250,6 +252,29 @@ def test_data_and_certificates_are_found_by_their_contents(helpers: Any, tmp_pat
     assert not (tmp_path / "new/dht-1").exists()
 
 
+@pytest.mark.parametrize(
+    ("arguments", "ignored"),
+    [
+        ("--rsh ssh", "--rsh"),
+        ("--set dht.storage.path=data", "--set storage.path"),
+        ("--path data --set storage.backend=memory", "--path"),
+        ("--path data --set storage.path=other", "--path"),
+        ("--open --set security.certs=certs", "--open"),
+        ("--port 7000 --set network.port=7000 --set node.per_host=1", None),
+        ("--network lo --set network.host=0.0.0.0", None),
+    ],
+)
+def test_an_option_without_effect_does_not_stop_a_launch(
+    arguments: str, ignored: str | None, run_cli: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(os, "environ", {name: v for name, v in os.environ.items() if not name.startswith("SLURM_")})
+    with mock.patch("agi.core.dht.cli.commands.launch._run") as run:
+        done = run_cli("launch", *arguments.split())
+    assert done.code == 0 and run.called, done.err
+    assert re.findall("warning: (.*) has no effect", done.err) == ([ignored] if ignored else [])
+
+
 def test_invalid_arguments_are_refused_before_a_node_starts(run_cli: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "environ", {name: v for name, v in os.environ.items() if not name.startswith("SLURM_")})
     for arguments, code, error in (
@@ -257,14 +282,10 @@ def test_invalid_arguments_are_refused_before_a_node_starts(run_cli: Any, monkey
         (["--hosts", ""], 11, "--hosts must not be empty; is a shell variable unset?"),
         (["--network", "10.0/99"], 11, "--network must be an interface such as ib0"),
         (["--open", "--certs", "c"], 11, "--open cannot be combined with --certs"),
-        (["--rsh", "rsh"], 11, "--rsh requires --hosts"),
         (["--hosts", "n1", "--rsh", "no-such-shell", "--open"], 11, "cannot run no-such-shell to start the nodes"),
         (["--hosts", "n1", "--rsh", "'"], 11, "--rsh must be a command"),
         (["--wait", "nan"], 11, "--wait must be at least 0; got nan"),
         (["--set", "network.port=7000"], 11, "--set network.port cannot apply to all nodes: use --port"),
-        (["--set", "dht.storage.path=data"], 11, "--set storage.path does not choose where"),
-        (["--path", "data", "--set", "storage.backend=memory"], 11, "--path requires storage.backend=rocksdb"),
-        (["--open", "--set", "security.certs=c"], 11, "--set security.certs cannot be combined"),
         (["--set", "node.weight"], 11, "--set must be KEY=VALUE; got 'node.weight'"),
         (["--set", "node.weight=-1"], 11, "command line: dht.node.weight must be"),
     ):

@@ -169,7 +169,7 @@ def test_a_scan_survives_a_closed_connection_but_not_a_restart(server: RedisServ
     assert "remaining keys were not imported" in list(items)[-1].error
 
 
-def test_a_replica_that_is_out_of_sync_is_reported(server: RedisServer, source: Any) -> None:
+def test_a_replica_that_is_out_of_sync_is_reported(server: RedisServer, source: Any, capsys: Any) -> None:
     with socket.socket() as primary:
         primary.bind(("127.0.0.1", 0))
         source.set("k", 1)
@@ -179,7 +179,7 @@ def test_a_replica_that_is_out_of_sync_is_reported(server: RedisServer, source: 
         assert "not in sync" in next(items).error
         assert ["not in sync" in item.error for item in items_of(server.url)] == [True, False]
         source.execute_command("ACL", "SETUSER", "default", "-info")
-        assert "requires INFO" in read(server.url)[1][server.url]
+        assert read(server.url) == ({"k": b"1"}, {}) and "requires INFO" in capsys.readouterr().out
 
 
 def test_a_collection_with_an_oversized_member_is_left_out(server: RedisServer, source: Any) -> None:

@@ -101,7 +101,8 @@ def test_queue_command_adds_jobs_and_shows_their_states(dht: Any, cluster: Any, 
 def test_a_queue_can_be_deleted(dht: Any) -> None:
     dht("queue", "old", "--add", "-", stdin=b"1\n2\n")
     for action in ("--delete", "--dead", "--drop-dead"):
-        assert dht("queue", "old", "--wait", action).code == 2
+        done = dht("queue", "drained", "--wait", action)
+        assert done.code == 0 and f"warning: {action} acts before --wait" in done.err
     assert dht("queue", "--delete").code == 2 and "old" in dht("queue").text.split("\n")
     assert msgspec.json.decode(dht("queue", "old", "--delete", "--json").text) == {"deleted": "old"}
     assert "old" not in dht("queue").text.split("\n")

@@ -6,10 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from agi.core.dht.errors import FolderUnusable
-from agi.core.dht.server import main
 from agi.core.dht.storage.directory_kinds import BACKUP_MARKER
 
 PROGRAM = """
@@ -25,8 +22,3 @@ def test_node_that_refuses_its_directory_stops_grpc_before_exiting(tmp_path: Pat
     (tmp_path / BACKUP_MARKER).touch()
     done = subprocess.run([sys.executable, "-c", PROGRAM, tmp_path], capture_output=True, text=True, timeout=60)
     assert done.stdout.strip() == f"{FolderUnusable.exit_code} ['MainThread']", done.stderr
-
-
-def test_a_leave_timeout_without_leave_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["--leave-timeout", "5"]) == 11
-    assert capsys.readouterr().err == "error: --leave-timeout requires --leave\n"

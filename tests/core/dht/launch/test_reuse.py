@@ -29,14 +29,14 @@ def answering(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]
     topology = {"cluster": "first"}
     monkeypatch.setattr(discovery, "SyncDHTClient", mock.Mock(**{"return_value.topology.return_value": topology}))
     Path("data").mkdir()
-    notice = Notice("n1:1", "", "in job 1", "first", str(tmp_path / "data"), {"--port": "1", "--open": "yes"})
+    notice = Notice("n1:1", "", "in job 1", "first", str(tmp_path / "data"), {"--port": "1", "--open": "yes"}, True)
     LaunchClaim("lab", "data", 1).publish(notice)
     return topology
 
 
-def reuse(data: str, options: dict[str, str]) -> None:
+def reuse(data: str, options: dict[str, str]) -> list[str]:
     with LaunchClaim("lab", data, 1) as claim:
-        claim.check_reuse(options)
+        return claim.check_reuse(options)
 
 
 def test_a_cluster_is_reused_only_for_its_own_directory(answering: dict[str, str]) -> None:
@@ -56,10 +56,11 @@ def test_a_cluster_is_reused_only_for_its_own_directory(answering: dict[str, str
         LaunchClaim(None, "moved", 1)
 
 
-def test_a_cluster_is_reused_only_if_it_has_the_options(answering: dict[str, str]) -> None:
-    reuse("", {"--port": "1"})
-    with pytest.raises(ConfigError, match=r"^--port, --logs cannot be honoured"):
-        reuse("", {"--port": "2", "--open": "yes", "--logs": "logs"})
+def test_a_cluster_is_reused_unless_it_would_protect_the_data_less(answering: dict[str, str]) -> None:
+    assert reuse("", {"--port": "1"}) == []
+    assert reuse("", {"--port": "2", "--open": "yes", "--logs": "logs"}) == ["--port", "--logs"]
+    with pytest.raises(ConfigError, match=r"^--certs, --set storage.key_file cannot be honoured"):
+        reuse("", {"--port": "2", "--certs": "certs", "--set storage.key_file": "node.key"})
 
 
 def test_another_cluster_at_the_same_address_is_not_reused(answering: dict[str, str]) -> None:

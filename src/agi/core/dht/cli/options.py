@@ -1,4 +1,8 @@
-"""What a command does with an option that has no effect in the mode that was chosen. It never ignores one silently."""
+"""What a command does with an option that has no effect in the mode that was chosen.
+
+It prints one warning and goes on, because scripts pass the same options to every step. A command refuses an option only
+if ignoring it would lose data, give a wrong result or weaken security.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,8 @@ from agi.core.dht.cli import output
 
 def given(*options: str) -> list[str]:
     """Returns those of the running command's options that are on the command line, before or after its name."""
-    context = click.get_current_context()
+    if (context := click.get_current_context(silent=True)) is None:
+        return []
     typed = {
         option
         for param in context.command.params
@@ -21,14 +26,12 @@ def given(*options: str) -> list[str]:
     return [option for option in options if option in typed]
 
 
-def refuse(*options: str, why: str) -> None:
-    """Raises UsageError if one of the options was given. `why` continues a sentence that begins with the option."""
-    for option in given(*options):
-        raise click.UsageError(f"{option} {why}")
-
-
 def warn_unused(*options: str, when: str) -> None:
-    """Prints a warning for each option that was given. It suits options that cannot change the outcome, and that a
-    script passes to every step, such as the deadline of a dry run."""
+    """Prints a warning for each of these options that was given. `when` continues "OPTION has no effect"."""
     for option in given(*options):
-        output.note(f"warning: {option} has no effect {when}")
+        warn_ignored(option, when=when)
+
+
+def warn_ignored(what: str, *, when: str) -> None:
+    """Prints the warning for something that the caller knows was given, such as one setting of --set."""
+    output.note(f"warning: {what} has no effect {when}")

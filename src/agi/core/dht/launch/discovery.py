@@ -39,6 +39,9 @@ PROBE_TIMEOUT_S = 3.0
 BESIDE_DATA = "launch.json"
 DATA_LOCK = ".launch.lock"
 """Locked in the data directory until the launch has written its notice there."""
+STORAGE_OPTIONS = {f"--set storage.{name}" for name in ("backend", "path", "redis_url", "key_file", "wal_sync")}
+"""The options that decide where the data is kept, and how safely."""
+SECURITY_OPTIONS = {"--certs", "--set security.certs"}
 
 
 class Notice(msgspec.Struct):
@@ -106,19 +109,25 @@ class LaunchClaim:
                 )
             self._lock = self._lock.pop_all()
 
-    def check_reuse(self, options: Mapping[str, str]) -> None:
-        """Raises ConfigError unless the cluster that was found has this launch's data directory and `options`."""
+    def check_reuse(self, options: Mapping[str, str]) -> list[str]:
+        """Returns those of this launch's `options` that the cluster that was found is not known to have.
+
+        Raises ConfigError if that cluster would keep the data elsewhere, or protect it less, than this launch asks.
+        """
         found = self.found
         assert found is not None
+        differing = [name for name, value in options.items() if (found.options or {}).get(name) != value]
+        essential = [
+            name for name in differing if name in STORAGE_OPTIONS or (found.is_open and name in SECURITY_OPTIONS)
+        ]
         # A directory on the hosts' own disks has its notice only on the first job's host.
         if self._data and self._data != found.path and _beside(self._data) != found:
             unmet = f"--path {self._data}"
             actual = f"with --path {found.path}" if found.path else "without that --path"
-        elif differing := [name for name, value in options.items() if (found.options or {}).get(name) != value]:
-            unmet = ", ".join(differing)  # Values are left out, because a setting may hold a password.
-            actual = "by a version that does not record them" if found.options is None else "with other options"
+        elif essential and found.options is not None:
+            unmet, actual = ", ".join(essential), "with other options"  # A value may hold a password.
         else:
-            return
+            return differing
         raise ConfigError(
             f"{unmet} cannot be honoured, because the cluster {self._name} is already running {found.where}, and was "
             f"started {actual}. Give all jobs the same options, or use another --name"

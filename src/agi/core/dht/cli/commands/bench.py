@@ -107,10 +107,10 @@ def bench(
         agi-dht bench --connect localhost:7000 --value-bytes 1024 --json
     """
     if options.given("--connect"):
-        options.refuse(*OWN_NODES, why="describes a temporary cluster, so it cannot be combined with --connect")
+        options.warn_unused(*OWN_NODES, when="with --connect, which measures a running cluster")
     elif connect is None or options.given(*OWN_NODES):
         if not any(key.removeprefix("dht.") == "security.certs" for key in pairs_of(settings)):
-            options.refuse("--identity", why="applies only to a running cluster, or with --set security.certs")
+            options.warn_unused("--identity", when="on a temporary cluster without --set security.certs")
             os.environ.pop(IDENTITY_VARIABLE, None)  # The temporary nodes have no certificates.
         connect = None
     batch = batch if options.given("--batch") else min(batch, keys)
@@ -118,7 +118,7 @@ def bench(
     load.check()
     plan = _plan(workload, callers)
     if all(name in BATCHES for name, _ in plan) and callers != "1":
-        options.refuse("--callers", why="does not apply to the batch workloads, which have one caller")
+        options.warn_unused("--callers", when="on the batch workloads, which have one caller")
     if not 1 <= rounds <= ROUNDS_MAX:
         raise ConfigError(f"--rounds must be 1 to {ROUNDS_MAX}; got {rounds}")
     if not SECONDS_MIN <= seconds <= SECONDS_MAX:

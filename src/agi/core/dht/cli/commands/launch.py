@@ -19,7 +19,7 @@ from agi.core.dht import system
 from agi.core.dht.cli import output, subprocesses
 from agi.core.dht.cli.argument import argument
 from agi.core.dht.cli.connection import identity_option, json_option
-from agi.core.dht.cli.options import warn_unused
+from agi.core.dht.cli.options import warn_ignored, warn_unused
 from agi.core.dht.client.arguments import TRANSPORT_VARIABLE
 from agi.core.dht.config import Config, load_config, pairs_of
 from agi.core.dht.errors import ConfigError, DHTError
@@ -167,8 +167,8 @@ def launch(
         check_network(network)
     if certs and is_open:
         raise ConfigError("--open cannot be combined with --certs")
-    if rsh != REMOTE_SHELL and not hosts:
-        raise ConfigError("--rsh requires --hosts")
+    if not hosts:
+        warn_unused("--rsh", when="without --hosts")
     if not wait >= 0:
         raise ConfigError(f"--wait must be at least 0; got {wait:g}")
     path, logs, certs = _absolute(path), _absolute(logs), _absolute(certs)
@@ -178,11 +178,9 @@ def launch(
     chosen = {
         key: str(config.value(f"dht.{key}")) for key in (each.removeprefix("dht.") for each in pairs_of(settings))
     }
-    _check_settings(chosen, path, bool(certs or is_open))
-    if network and "network.host" in chosen:
-        raise ConfigError("--set network.host cannot be combined with --network")
-    if "security.certs" not in chosen:
-        warn_unused("--identity", when="without --set security.certs")
+    _check_per_node(chosen, port, per_host)
+    _warn_of_overrides(chosen, path)
+    is_open = is_open and not chosen.get("security.certs")
     private = not (certs or is_open or "security.certs" in chosen)
     if private and config.network.transport == "ucx":
         output.note("other users of the hosts can reach the nodes: network.transport=ucx does not support certificates")
@@ -213,8 +211,8 @@ def launch(
     options |= {f"--set {key}": value for key, value in chosen.items()}
     with LaunchClaim(name, order.path, wait) as claim:
         if claim.found is not None:
-            claim.check_reuse(options)
-            warn_unused("--hosts", "--rsh", when="on a cluster that is already running")
+            for option in (*claim.check_reuse(options), *["--hosts"] * bool(hosts)):
+                warn_ignored(option, when="on a cluster that is already running")
             output.note(f"reusing the cluster {name}, which is running {claim.found.where}")
             identity = claim.found.identity
             if not identity and (identity := claim.found.job_identity()):
@@ -296,18 +294,29 @@ def _absolute(directory: str | None) -> str:
     return str(Path(expanded).absolute())
 
 
-def _check_settings(chosen: Mapping[str, str], path: str, chose_security: bool) -> None:
-    """Raises ConfigError for a --set that the nodes could not honour, or that would silently override an option."""
+def _check_per_node(chosen: Mapping[str, str], port: int, per_host: int) -> None:
+    """Raises ConfigError for a --set that would keep the launch from finding its nodes."""
+    same = {"node.per_host": "1", "network.port": str(port) if port and per_host == 1 else None}
     for key, advice in PER_NODE.items():
-        if key in chosen:
+        if key in chosen and chosen[key] != same.get(key):
             raise ConfigError(f"--set {key} cannot apply to all nodes: {advice}")
+
+
+def _warn_of_overrides(chosen: Mapping[str, str], path: str) -> None:
+    """Warns of options that have no effect because of a --set, which overrides the option for the same setting."""
     backend = chosen.get("storage.backend", "rocksdb" if path else "memory")
-    if path and backend != "rocksdb":
-        raise ConfigError(f"--path requires storage.backend=rocksdb; got {backend}")
-    if "storage.path" in chosen and (path or backend == "memory"):
-        raise ConfigError("--set storage.path does not choose where a launch keeps its data: use --path alone")
-    if "security.certs" in chosen and chose_security:
-        raise ConfigError("--set security.certs cannot be combined with --certs or --open")
+    if backend != "rocksdb":
+        warn_unused("--path", when=f"with --set storage.backend={backend}, which keeps no data in a directory")
+        if "storage.path" in chosen:
+            warn_ignored("--set storage.path", when=f"on the {backend} backend: use --path alone")
+    elif "storage.path" in chosen:
+        warn_unused("--path", when="on where the data is kept, because --set storage.path overrides it")
+    if "security.certs" not in chosen:
+        warn_unused("--identity", when="without --set security.certs")
+    else:
+        warn_unused("--certs", when="on the nodes, because --set security.certs overrides it")
+        if chosen["security.certs"]:
+            warn_unused("--open", when="with --set security.certs")
 
 
 def _load_settings(settings: Sequence[str], certs: str | None) -> Config:

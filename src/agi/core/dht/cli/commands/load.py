@@ -138,8 +138,8 @@ def load(
         raise click.BadParameter("the source is empty; is a shell variable unset?")
     path = Path(source)
     from_redis = bool(_URL.match(source)) and not os.path.exists(source)  # noqa: PTH110  # Path raises for long names.
-    if source != "-" and not from_redis:
-        _refuse_stored_data(path)
+    if source != "-" and not from_redis and (advice := input_kinds.stored_data(path)):
+        raise InvalidRequest(f"nothing was loaded, because {advice}")
     if atomic:
         options.warn_unused("--consistency", when="with --atomic, which uses consensus")
     with contextlib.ExitStack() as opened:
@@ -197,18 +197,21 @@ def _without_process_keys(items: Iterator[LoadItem]) -> Iterator[LoadItem]:
             yield item
 
 
-def _refuse_stored_data(path: Path) -> None:
-    if advice := input_kinds.stored_data(path):
-        raise InvalidRequest(f"nothing was loaded, because {advice}")
-
-
 def _count_files(directory: Path, pattern: str | None) -> int:
-    """Raises InvalidRequest if there is no pattern, and the directory contains a backup or a data directory."""
-    count = 0
+    """Counts the files to load. Without a pattern, warns of backups and data directories among them, and raises
+    InvalidRequest if there is nothing else."""
+    count, stores = 0, dict[Path, str]()
     for found in files.walk(directory, pattern):
         count += 1
         if pattern is None and found.path.name in input_kinds.MARKERS:
-            _refuse_stored_data((directory / found.name).parent)
+            inner = (directory / found.name).parent
+            if advice := input_kinds.stored_data(inner):
+                stores[inner] = advice
+    if stores:
+        advice = next(iter(stores.values()))
+        if all(not stores.keys().isdisjoint((directory / each.name).parents) for each in files.walk(directory, None)):
+            raise InvalidRequest(f"nothing was loaded, because {advice}")
+        output.note(f"warning: the files of a store become ordinary keys too; {advice}")
     return count
 
 

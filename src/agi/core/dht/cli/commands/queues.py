@@ -65,8 +65,8 @@ def queue(name: str, add: BinaryIO | None, encoding: str | None, wait: bool, wha
     """
     if add is not None and what is not None:
         raise click.UsageError(f"--add cannot be combined with --{what}")
-    if wait and what in ("dead", "drop-dead", "delete"):  # They would act before the wait, not after it.
-        raise click.UsageError(f"--wait cannot be combined with --{what}; run the command once for each")
+    if wait and what in ("dead", "drop-dead", "delete"):
+        output.note(f"warning: --{what} acts before --wait; to act after it, run the command once for each")
     if encoding is not None and add is None:
         raise click.UsageError("--encoding applies only to --add")
     if not name and (add is not None or what is not None or wait):

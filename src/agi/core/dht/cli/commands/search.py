@@ -142,10 +142,10 @@ def _action(requested: dict[str, bool]) -> str:
 
 
 def _check_options(action: str) -> None:
-    """Refuses options that the action would ignore."""
+    """Refuses options that the action would ignore. With --where, for example, --drop would still delete every item."""
     for name, actions in NEEDS.items():
-        if action not in actions:
-            options.refuse(f"--{name}", why=f"requires {' or '.join(actions)}")
+        if action not in actions and options.given(f"--{name}"):
+            raise click.UsageError(f"--{name} requires {' or '.join(actions)}")
 
 
 def _check_arguments(

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, Protocol, TextIO
 
 import msgspec
 
+from agi.core.dht.cli import options
 from agi.core.dht.cli.transfer.decoding import BROKEN, NOT_UTF8
 from agi.core.dht.cli.transfer.json_stream import WHITESPACE, Broken, JsonCursor
 from agi.core.dht.errors import InvalidRequest
@@ -161,8 +162,7 @@ def _objects(values: JsonCursor, columns: FieldNames) -> Iterator[FieldRow | Pai
         no_row = len(fields) > 0 and "key" not in fields and len(columns.lacking(list(fields))) == 2
         if no_row and not (whole and (not single or values.next())):
             _check_flat(fields, columns)
-            if not columns.usual:  # A map has no fields to select.
-                raise InvalidRequest(columns.explain(list(fields)))
+            options.warn_unused("--key-field", "--value-field", when="on a single object that lacks these fields")
             columns.notify("the input is a single object, so each of its names becomes a key")
             yield from (Pair(line, name, value) for name, value in fields.items())
             yield from (Pair(values.line, name, value) for name, value in rest)

@@ -139,13 +139,13 @@ class Server:
         return {} if is_error(hello) else fields_of(hello)
 
     def staleness(self) -> str:
-        """Returns why this server's keys may be out of date, or "" if it is a primary or a replica that is in sync."""
-        info = self.info()
-        if info.get("master_link_status", "up") != "up":
+        """Returns why this server's keys may be out of date, or "" unless it is a replica that reports so."""
+        if self.info().get("master_link_status", "up") != "up":
             return "this replica is not in sync with its primary, so keys may be missing or out of date"
-        if not info and self._hello().get(b"role") == b"replica":
-            return "this replica may be out of sync with its primary: checking that requires INFO (+info)"
         return ""
+
+    def is_replica(self) -> bool:
+        return self._hello().get(b"role") == b"replica"
 
     def select(self, database: int) -> None:
         if database != self._connection.db:

@@ -116,6 +116,8 @@ class RedisSource:
 
     def _databases(self, server: Server, database: int | None) -> dict[int, int]:
         info = server.info()
+        if not info and server.is_replica():
+            self._notify(f"warning: {server.name} is a replica, and checking that it is in sync requires INFO (+info)")
         if why := server.staleness():
             self._stale.add(server)
             self._problems.append(LoadItem(server.name, error=why))
