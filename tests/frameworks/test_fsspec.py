@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import errno
 import gc
+import gzip
 import io
 import multiprocessing
 import pickle
@@ -13,6 +14,7 @@ import random
 import re
 import subprocess
 import sys
+import tempfile
 import threading
 import tracemalloc
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
@@ -168,13 +170,13 @@ def test_compressed_files(compression, fs):
 
     data = LARGE[: 5 * MIB] if compression == "gzip" else b"data"
     with fs.open("f", "wb", compression=compression) as file:
-        assert file.write(data) == file.tell() == len(data) and not file.seekable()
+        assert file.write(data) == file.tell() == len(data)
     assert content() == data != fs.cat("f")
     with fs.open("f", "w", compression=compression) as file:
         file.write("text")
-    fs.open("f", "wb", compression=compression).write(b"never closed")
-    gc.collect()
     assert content() == b"text"
+    fs.open("f", "wb", compression=compression).write(b"never closed")
+    assert content() == b"never closed"
     with fs.transaction:
         fs.open("f", "wb", compression=compression).write(b"1")
     assert content() == b"1"
@@ -201,7 +203,6 @@ def test_raising_the_handled_exception_again_discards_a_file(root):
         lambda fs, url: fsspec.open(url, "wb"),
         lambda fs, url: fsspec.open(url, "w", compression="gzip"),
         lambda fs, url: fs.open(url, "w"),
-        lambda fs, url: io.TextIOWrapper(fs.open(url, "wb")),
         lambda fs, url: contextlib.closing(fs.open(url, "wb")),
     ],
 )
@@ -241,11 +242,76 @@ def test_an_exception_handler_can_save_a_file(fs):
     assert fs.cat(["earlier", "last"]) == {"earlier": b"", "last": b"state"}
 
 
-@pytest.mark.parametrize("mode", ["wb", "w"])
-def test_a_file_that_is_never_closed_is_not_stored(mode, fs, caplog):
-    fs.open("f", mode).write(b"half" if "b" in mode else "half")
-    gc.collect()
-    assert not fs.exists("f") and "dht://f is unchanged, because it was never closed" in caplog.text
+def test_a_failed_block_discards_a_file_that_its_text_wrapper_has_closed(fs):
+    with pytest.raises(KeyError), fs.open("f", "wb") as file, io.TextIOWrapper(file) as text:
+        text.write("half")
+        raise KeyError
+    assert not fs.exists("f")
+    with fs.open("f", "wb") as file, contextlib.suppress(KeyError), io.TextIOWrapper(file) as text:
+        text.write("whole")
+        raise KeyError
+    assert fs.cat("f") == b"whole"
+
+
+@pytest.mark.parametrize("in_client_thread", [False, True])
+@pytest.mark.parametrize("mode", ["wb", "w", "w+b"])
+def test_a_file_in_a_reference_cycle_is_stored_when_it_is_collected(mode, in_client_thread, fs):
+    async def collect():
+        gc.collect()
+
+    fs.exists("f")
+    gc.disable()
+    try:
+        cycle = [fs.open("f", mode)]
+        cycle[0].write(b"all" if "b" in mode else "all")
+        cycle.append(cycle)
+        del cycle
+        fs._store.wait("", collect()) if in_client_thread else gc.collect()
+    finally:
+        gc.enable()
+    for thread in threading.enumerate():
+        if thread.name == "dht-close":
+            thread.join(60)
+    assert fs.cat("f") == b"all"
+
+
+def test_a_collected_file_that_cannot_be_stored_is_logged(fs, caplog):
+    file = fs.open("f", "xb")
+    fs.pipe("f", b"first")
+    del file
+    assert fs.cat("f") == b"first" and "dht://f was never closed, and storing it failed" in caplog.text
+
+
+def test_files_that_are_open_at_exit_are_stored_unless_their_thread_is_running(fs, options):
+    program = f"""
+import fsspec, gzip, threading
+fs = fsspec.filesystem("dht", **{options!r})
+files = [fs.open("text", "w"), gzip.open(fs.open("packed", "wb"), "wt")]
+files.append(fsspec.open("dht://url", "w", compression="gzip", **{options!r}).open())
+for file in files:
+    file.write("all")
+
+def write_forever():
+    with fsspec.open("dht://half", "wb", **{options!r}):
+        has_begun.set()
+        threading.Event().wait()
+
+has_begun = threading.Event()
+threading.Thread(target=write_forever, daemon=True).start()
+has_begun.wait()
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
+    assert not done.stderr and fs.find("") == ["packed", "text", "url"]
+    assert fs.cat("text") == gzip.decompress(fs.cat("packed")) == gzip.decompress(fs.cat("url")) == b"all"
+
+
+@pytest.mark.parametrize("size", [5 * MIB, len(LARGE)])
+def test_a_file_can_seek_after_its_upload_has_begun(size, fs, client, prefix):
+    with fs.open("f", "wb") as file:
+        file.write(LARGE[:size]), file.write(b"end")
+        file.seek(0), file.write(b"head")
+    assert fs.cat("f") == b"head" + LARGE[4:size] + b"end"
+    assert len(leftovers(client, f"{prefix}f")) == size // MIB + 1
 
 
 def test_a_failed_write_is_not_committed(fs):
@@ -266,7 +332,7 @@ def test_a_transaction_defers_its_files(fs):
         fs.write_text("a", "1")
         raise KeyError
     with fs.transaction:
-        fs.write_text("b", "2")
+        fs.open("b", "w").write("2")
         assert not fs.find("")
     assert fs.find("") == ["b"]
     for mode, data in (("r+b", b"3"), ("r+", "4")):
@@ -340,12 +406,13 @@ def test_a_text_file_can_be_committed_or_discarded(fs):
 
 
 @pytest.mark.parametrize("mode", ["w", "a", "r+"])
-def test_a_transaction_refuses_a_text_file_that_is_still_open(mode, fs):
-    fs.pipe("f", b"old")
-    with pytest.raises(OSError, match="close it before"), fs.transaction:
-        file = fs.open("f", mode)
-        file.write("new")
-    assert file.closed and fs.cat("f") == b"old"
+def test_a_transaction_stores_all_of_a_text_file_that_is_still_open(mode, fs, options):
+    fs.pipe({"f": b"", "g": b""})
+    with fs.transaction:
+        files = fs.open("f", mode), fsspec.open("dht://g", mode, **options).open()
+        for file in files:
+            file.write("new")
+    assert all(file.closed for file in files) and fs.cat("f") == fs.cat("g") == b"new"
 
 
 @pytest.mark.parametrize("size", [10, 2 * MIB])
@@ -669,12 +736,10 @@ def test_roles_restrict_file_access(tmp_path):
         admin.disconnect(), ada.disconnect(), ann.disconnect()
 
 
-@pytest.mark.parametrize("how", ["fs.open", "fsspec.open", "binary", "callback", "async"])
+@pytest.mark.parametrize("how", ["fs.open", "fsspec.open", "binary", "async"])
 def test_an_exit_stack_discards_a_file_if_an_inner_context_raises(how, fs, options):
     def enter(stack):
-        if how == "callback":
-            stack.callback((file := fs.open("f", "w")).close)
-        elif how == "fs.open":
+        if how == "fs.open":
             file = stack.enter_context(fs.open("f", "w"))
         else:
             file = stack.enter_context(fsspec.open("dht://f", "wb" if how == "binary" else "w", **options))
@@ -718,12 +783,6 @@ def test_a_text_file_has_one_byte_order_mark(encoding, fs, options):
         ):
             one.write("row"), two.write("row")
     assert fs.cat("a") == fs.cat("b") == "rowrow".encode(encoding)
-
-
-def test_a_transaction_refuses_an_open_text_file_of_fsspec_open(fs, options):
-    with pytest.raises(OSError, match="close it before"), contextlib.ExitStack() as stack, fs.transaction:
-        stack.enter_context(fsspec.open("dht://f", "w", **options)).write("buffered")
-    assert not fs.exists("f")
 
 
 @pytest.mark.parametrize("how", ["rm", "mv", "pipe"])
@@ -777,7 +836,7 @@ def test_relative_options_survive_a_change_of_directory(tmp_path, monkeypatch):
     systems = [kind("./state", identity="me.pem"), kind(connect="./state"), kind()]
     monkeypatch.chdir("trial")
     for each in systems:
-        assert pickle.loads(pickle.dumps(each))._shared is each._shared
+        assert pickle.loads(pickle.dumps(each))._shared is kind.from_json(each.to_json())._shared is each._shared
     assert kind(connect="./state")._shared is not systems[1]._shared
 
 
@@ -813,13 +872,27 @@ def test_a_failed_download_leaves_the_local_path_unchanged(before, fs, tmp_path)
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == before
 
 
-def test_a_download_reaches_a_file_that_the_caller_has_open(fs, tmp_path):
+def test_a_download_reaches_a_temporary_file_that_the_caller_has_open(fs, tmp_path):
+    with tempfile.NamedTemporaryFile(dir=tmp_path, buffering=0) as file:
+        for content in (b"longer than the next", b"new"):
+            fs.pipe("a", content)
+            fs.get("a", file.name)
+            assert file.seek(0) == 0 and file.read() == content
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_download_replaces_a_file_without_disturbing_its_readers(fs, tmp_path):
     fs.pipe("a", b"new")
-    (tmp_path / "local").write_bytes(b"longer than the new content")
-    with (tmp_path / "local").open("rb") as file:
-        fs.get("a", file.name)
-        assert file.read() == b"new"
-    assert [path.name for path in tmp_path.iterdir()] == ["local"]
+    (local := tmp_path / "local").write_bytes(b"old content")
+    local.chmod(0o640)
+    with local.open("rb") as reader:
+        fs.get("a", str(local))
+        assert reader.read() == b"old content"
+    assert local.read_bytes() == b"new" and local.stat().st_mode & 0o777 == 0o640
+    (link := tmp_path / "link").hardlink_to(local)
+    fs.pipe("a", b"n")
+    fs.get("a", str(local))
+    assert link.read_bytes() == b"n" and len(list(tmp_path.iterdir())) == 2
 
 
 def test_two_files_are_not_downloaded_to_one_path(fs, tmp_path):

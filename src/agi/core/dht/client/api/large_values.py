@@ -486,6 +486,18 @@ async def fail(writer: ValueWriter) -> None:
         await writer._discard()
 
 
+async def read_back(writer: ValueWriter, offset: int, size: int) -> bytes:
+    """Returns a range of what has been written to an open writer. Raises the errors of a read."""
+    writer._check_open()
+    head, end = writer._head, offset + size
+    read = partial(writer._core.read_quorum_many, timeout=writer._core.seconds(writer._terms.timeout))
+    uploaded = await large.read_range(read, writer.key, head, offset, max(0, min(end, head.size) - offset))
+    if uploaded is None:
+        raise large.missing_chunks(writer.key)
+    held = b"".join([*writer._chunks, writer._rest]) if end > head.size else b""
+    return uploaded + held[max(0, offset - head.size) : end - head.size]
+
+
 class LargeValues:
     """Reads, changes and deletes whole values of any size, for the client's other calls."""
 

@@ -6,6 +6,7 @@ import contextlib
 import os
 import secrets
 import shutil
+import stat
 import tempfile
 from pathlib import Path
 from typing import IO
@@ -38,17 +39,41 @@ class Download:
         return file
 
     def finish(self) -> None:
-        """Puts the content in place. An existing file is overwritten, not replaced, because the caller may have it
-        open, as with NamedTemporaryFile."""
+        """Puts the content in place, by an atomic rename if that is possible and loses nothing."""
         if self._is_stream:
             self.file.close()
-        elif self._draft is None or self._target.exists():
-            self.file.seek(0)
-            with self._target.open("wb") as target:
-                shutil.copyfileobj(self.file, target)
+        elif self._draft is None:
+            self._overwrite(self.file)
         else:
             self.file.close()
-            self._draft.replace(self._target)
+            if not self._rename(self._draft):
+                with self._draft.open("rb") as content:
+                    self._overwrite(content)
+
+    def _rename(self, draft: Path) -> bool:
+        """Returns False if an existing file has to be overwritten instead."""
+        try:
+            old = self._target.stat()
+        except FileNotFoundError:
+            old = None
+        try:
+            if old is not None:
+                if _must_stay(old, draft.stat()) or not os.access(self._target, os.W_OK):
+                    return False
+                draft.chmod(stat.S_IMODE(old.st_mode))
+            draft.replace(self._target)
+        except OSError:
+            if not self._target.is_file():  # A mount point cannot be replaced, nor can an open file on Windows.
+                raise
+            return False
+        return True
+
+    def _overwrite(self, content: IO[bytes]) -> None:
+        """Truncates the target last, so that its readers notice nothing if the content is the same."""
+        content.seek(0)
+        with self._target.open("r+b") as target:
+            shutil.copyfileobj(content, target)
+            target.truncate()
 
     def close(self) -> None:
         """Deletes the temporary file."""
@@ -56,3 +81,16 @@ class Download:
             self.file.close()
         if self._draft is not None:
             self._draft.unlink(missing_ok=True)
+
+
+def _must_stay(old: os.stat_result, new: os.stat_result) -> bool:
+    """Returns whether a file would lose its owner or links if it were replaced, or is a temporary file whose creator
+    will read the download through an open descriptor."""
+    if not old.st_size or old.st_nlink > 1 or (old.st_uid, old.st_gid) != (new.st_uid, new.st_gid):
+        return True
+    for entry in Path("/dev/fd").glob("*"):
+        with contextlib.suppress(OSError):
+            if os.path.samestat(os.fstat(int(entry.name)), old):
+                os.write(int(entry.name), b"")  # This fails if the file is open only for reading.
+                return True
+    return False

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
-import dis
 import errno
+import gc
 import inspect
 import io
 import logging
 import os
 import sys
 import tempfile
+import threading
+import weakref
 from collections.abc import Awaitable, Callable, Coroutine
-from types import FrameType
-from typing import IO, Any, NoReturn, TypeVar, cast
+from typing import IO, Any, BinaryIO, NoReturn, Self, TypeVar, cast
 
-from agi.core.dht.client.api.large_values import CHUNK_BYTES, STEP_BYTES, ValueWriter
+from agi.core.dht.client.api.large_values import CHUNK_BYTES, STEP_BYTES, ValueWriter, read_back, steps_of
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.integrations.fsspec.store import Expiry, FileStore, changed, checked, failure
 from agi.core.dht.types import Entry
@@ -32,8 +34,11 @@ BUFFER_BYTES = 4 << 20
 SPOOL_BYTES = 32 << 20
 """A file with random access moves from memory to a local temporary file at this size."""
 LINE_BYTES = 4096
-_EXIT_AFTER_ERROR = dis.opmap["WITH_EXCEPT_START"]
-"""The instruction with which a `with` statement calls `__exit__` if its block has raised."""
+
+_unfinished: weakref.WeakSet[WritingFile] = weakref.WeakSet()
+"""The files that have been neither stored nor discarded."""
+_pinned: set[object] = set()
+"""Objects that only their owner may finalize. In a reference cycle, the garbage collector could close them first."""
 
 
 class ReadingFile(AbstractBufferedFile):
@@ -113,26 +118,53 @@ class _Output:
         return b"".join(parts)
 
 
-def _failed_blocks() -> dict[tuple[int, int], BaseException]:
-    """Identifies this thread's `with` statements whose block has raised and whose `__exit__` is running, with their
-    exceptions. An ExitStack handles the exception of an inner context, and passes it on only as an argument."""
-    frame: FrameType | None = sys._getframe()
-    handled, blocks = sys.exception(), {}
-    while frame is not None:
-        code = frame.f_code
-        if handled is not None and code.co_code[frame.f_lasti] == _EXIT_AFTER_ERROR:
-            blocks[id(frame), frame.f_lasti] = handled
-        elif code.co_name in ("__exit__", "__aexit__"):
-            given = inspect.getargvalues(frame)
-            for argument in (*map(given.locals.get, given.args[1:]), *given.locals.get(given.varargs or "", ())):
-                if isinstance(argument, BaseException):
-                    blocks[id(frame), id(argument)] = argument
+def _exit_error() -> BaseException | None:
+    """Returns the exception that this thread's innermost running `__exit__` method has received, if any.
+
+    The context managers of `fsspec.open` and pandas close a file without telling it that their block has failed.
+    """
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_code.co_name not in ("__exit__", "__aexit__"):
         frame = frame.f_back
-    return blocks
+    if frame is None:
+        return None
+    given = inspect.getargvalues(frame)
+    arguments = *map(given.locals.get, given.args[1:]), *given.locals.get(given.varargs or "", ())
+    return next((each for each in arguments if isinstance(each, BaseException) and _is_failure(type(each))), None)
+
+
+def _is_failure(kind: type[BaseException] | None) -> bool:
+    """Returns whether a block that ends with this exception has failed. GeneratorExit only asks it to finish."""
+    return kind is not None and not issubclass(kind, GeneratorExit)
+
+
+def _close_wrappers(file: io.IOBase) -> None:
+    """Closes the text and compression wrappers around a file, because they buffer the end of its content."""
+    for wrapper in _holders(file, io.IOBase):
+        for text in _holders(wrapper, io.TextIOWrapper):
+            text.close()
+        wrapper.close()
+
+
+def _holders(file: io.IOBase, kind: type[io.IOBase]) -> list[io.IOBase]:
+    """Searches the heap for the objects of a class that have a file as an attribute."""
+    found = gc.get_referrers(file)
+    found += gc.get_referrers(*[each for each in found if type(each) is dict])
+    return [each for each in found if issubclass(type(each), kind)]
+
+
+@atexit.register
+def _store_unfinished() -> None:
+    """Stores the files that were never closed, because the client no longer works when the interpreter collects them.
+    A daemon thread that is still running counts as a killed writer."""
+    for file in list(_unfinished):
+        if file._pid == os.getpid() and (file._thread is threading.current_thread() or not file._thread.is_alive()):
+            file._store_abandoned(_close_wrappers)
 
 
 class WritingFile(io.BufferedIOBase):
-    """A file that replaces its path atomically when it is closed, unless an exception has interrupted its writer.
+    """A file that replaces its path atomically when it is closed or garbage-collected. It is dropped only by `discard`,
+    or because a `with` block around it has failed.
 
     It is uploaded while it is written. A file that needs random access, as HDF5 does, is kept locally until the end.
 
@@ -144,8 +176,14 @@ class WritingFile(io.BufferedIOBase):
     _is_ended = True
     """Whether the file has been committed or discarded."""
     _is_stored = False
-    is_text = False
-    """Whether it was opened in text mode, and so is written through a buffering wrapper."""
+    _is_collected = False
+    """Whether the garbage collector is closing it, which can happen in any thread."""
+    _may_be_wrapped = False
+    _is_in_block = False
+    _earlier_error: BaseException | None
+    _handled_error: BaseException | None
+    """The exceptions that an `__exit__` and an `except` were handling when the file was opened, as for a crash report.
+    They are no failure of its block."""
 
     def __init__(
         self, store: FileStore, path: str, mode: str, expiry: Expiry, version: int | None, autocommit: bool
@@ -157,9 +195,11 @@ class WritingFile(io.BufferedIOBase):
         self._spool: tempfile.SpooledTemporaryFile[bytes] | None = None
         self._compressor: Any = None
         self._compressed, self._uncompressed_bytes = _Output(), 0
-        self._pid, self._handled_at_open = os.getpid(), sys.exc_info()[1:]
-        self._failed_at_open = set(_failed_blocks())
-        self._has_failed = self._is_dropped = self._is_ended = False
+        self._pid, self._thread = os.getpid(), threading.current_thread()
+        self._earlier_error = _exit_error()
+        self._handled_error = sys.exception()
+        self._has_failed = self._is_ended = False
+        _unfinished.add(self)
         if "+" in mode:
             self._local()
 
@@ -180,13 +220,9 @@ class WritingFile(io.BufferedIOBase):
         return "+" in self.mode
 
     def seekable(self) -> bool:
-        """A text wrapper asks this when it is created, and gets byte order marks right only if it may call `tell`.
-        Other callers would go on to seek."""
-        caller = sys._getframe().f_back
-        if caller and caller.f_code.co_name == "__init__" and isinstance(caller.f_locals.get("self"), io.TextIOWrapper):
-            self.is_text = True
-            return True
-        return self._spool is not None
+        """A text wrapper asks this when it is created, and misplaces byte order marks if the answer is False."""
+        self._may_be_wrapped = True
+        return True
 
     def write(self, data: Any) -> int:
         self._check_open()
@@ -211,7 +247,7 @@ class WritingFile(io.BufferedIOBase):
             self._spool.write(data)
         elif size <= BUFFER_BYTES:
             self._buffer += memoryview(data)
-            if len(self._buffer) > BUFFER_BYTES and not self._is_dropped:
+            if len(self._buffer) > BUFFER_BYTES and not self._is_collected:
                 self._send_buffer()
         else:
             self._send_buffer()
@@ -244,29 +280,26 @@ class WritingFile(io.BufferedIOBase):
         return size
 
     def close(self) -> None:
-        """Commits the file, or discards it if an exception has been raised since it was opened and is being handled.
-        Text and compression wrappers, and `fsspec.open`, close a file without saying that their block has raised."""
+        """Stores the file, unless a `with` block is closing it because it has failed. Raises OSError."""
         if self.closed:
             return
-        if self._is_dropped:
-            self.__del__()
-        elif (error := self._interruption()) is not None:
-            _log.warning("dht://%s is unchanged, because it was closed during %r", self.path, error)
+        if self._is_collected:
+            self.__del__() if self.autocommit else self._finish()
+        elif self._is_in_block and sys.exception() not in (None, self._handled_error):
+            super().close()  # Perhaps by a text wrapper whose block has failed. Only `__exit__` will know.
+        elif (error := _exit_error()) not in (None, self._earlier_error):
+            _log.warning("dht://%s is unchanged, because its `with` block raised %r", self.path, error)
             self.discard()
         else:
             self._finish()
 
-    def _interruption(self) -> BaseException | None:
-        """Returns the exception that is being handled, if it was raised after the file was opened. Raising the same one
-        again extends its traceback. A bare `raise` does not, so only the `with` statement that it interrupts reveals
-        it."""
-        error, (at_open, traceback) = sys.exception(), self._handled_at_open
-        if error is not None and (error is not at_open or error.__traceback__ is not traceback):
-            return error
-        return next((each for block, each in _failed_blocks().items() if block not in self._failed_at_open), None)
+    def __enter__(self) -> Self:
+        self._check_open()
+        self._is_in_block = True
+        return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        self._finish() if kind is None else self.discard()
+        self.discard() if _is_failure(kind) else self._finish()
 
     def commit(self) -> None:
         """Stores the file and closes it. Raises OSError, and FileExistsError if the mode is "x" and another writer was
@@ -304,19 +337,38 @@ class WritingFile(io.BufferedIOBase):
                 self._store.wait(self.path, writer.abort())
 
     def __del__(self) -> None:
-        """Stores nothing, and does not wait for the cluster, because this can run in the client's own thread."""
-        if not self._is_ended:
-            if self._pid == os.getpid():
-                _log.warning("dht://%s is unchanged, because it was never closed", self.path)
+        if self._is_ended:
+            return
+        if self._pid != os.getpid():
             self._end()
+        elif self._store.is_client_thread():  # It cannot wait for itself.
+            super().close()
+            threading.Thread(target=self._store_abandoned, name="dht-close", daemon=False).start()
+        else:
+            self._store_abandoned()
 
     def _dealloc_warn(self, _: object) -> None:
         """A TextIOWrapper that is garbage-collected calls this before it closes the file."""
-        self._is_dropped = True
+        self._is_collected = True
+
+    def _store_abandoned(self, prepare: Callable[[io.IOBase], None] = lambda file: None) -> None:
+        """Stores a file that was never closed. No caller could receive an error, so it is logged."""
+        try:
+            if self.autocommit:
+                prepare(self)
+                self._finish()
+            else:
+                _log.warning("dht://%s is unchanged, because it was never committed", self.path)
+        except (OSError, ValueError) as error:
+            _log.error("dht://%s was never closed, and storing it failed: %s", self.path, error)
+        finally:
+            self.discard()
 
     def _end(self) -> ValueWriter | None:
         writer, self._writer, self._buffer = self._writer, None, bytearray()
-        self._is_ended, self._handled_at_open = True, (None, None)
+        self._is_ended, self._earlier_error, self._handled_error = True, None, None
+        _unfinished.discard(self)
+        _pinned.difference_update((self, self._spool))
         for local in (self._spool, self._compressor):
             if local is not None:
                 with contextlib.suppress(OSError, ValueError):  # Its content is no longer needed.
@@ -343,16 +395,24 @@ class WritingFile(io.BufferedIOBase):
             raise failure(errno.EBADF, self.path, "a file can be written only by the process that opened it")
 
     def _local(self) -> tempfile.SpooledTemporaryFile[bytes]:
-        """Switches to random access, which is possible until the upload has begun."""
+        """Switches to random access, by moving what has been written to a local file."""
         self._check_open()
-        if self._compressor is not None:
-            raise io.UnsupportedOperation("a compressed file has no random access while it is written")
+        if self._compressor is not None or "a" in self.mode:
+            raise io.UnsupportedOperation("a file has no random access while it is compressed or appended to")
         if self._spool is None:
-            if self._sent or "a" in self.mode:
-                raise io.UnsupportedOperation(f"random access requires mode 'w+b' or 'r+b'; got {self.mode!r}")
             self._spool = tempfile.SpooledTemporaryFile(SPOOL_BYTES)  # noqa: SIM115  # `_end` closes it
-            self._spool.write(self._buffer)
-            self._buffer = bytearray()
+            _pinned.add(self._spool)
+            try:
+                if (writer := self._writer) is not None:
+                    self._check_process()
+                    for start, size in steps_of(writer.size, 0, None):
+                        self._spool.write(self._wait(read_back(writer, start, size)))
+                    self._wait(writer.abort())
+                self._spool.write(self._buffer)
+            except BaseException:
+                self._has_failed = True
+                raise
+            self._writer, self._buffer = None, bytearray()
         return self._spool
 
     def _send_buffer(self) -> None:
@@ -386,9 +446,14 @@ class TextFile(io.TextIOWrapper):
     def __init__(self, file: WritingFile, **options: Any) -> None:
         super().__init__(cast("IO[bytes]", file), **options)
         self._file = file
+        _pinned.add(file)
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        self.close() if kind is None else self.discard()
+        self.discard() if _is_failure(kind) else self.close()
+
+    def detach(self) -> BinaryIO:
+        _pinned.discard(self._file)
+        return super().detach()
 
     def commit(self) -> None:
         """Stores the file and closes it. Raises OSError."""
@@ -408,9 +473,8 @@ class DeferredFile:
         self._file, self.discard = file, file.discard
 
     def commit(self) -> None:
-        """Raises OSError if a text file is still open, because its wrapper may hold the end of its content."""
-        if self._file.is_text and not self._file.closed:
-            self.discard()
-            raise failure(errno.EBUSY, self._file.path, "the file was not stored: close it before its transaction ends")
+        """Stores the file, even if it is still open."""
+        if self._file._may_be_wrapped and not self._file.closed:
+            _close_wrappers(self._file)
         if not self._file._is_ended:
             self._file.commit()

@@ -144,6 +144,15 @@ class DHTFileSystem(AsyncFileSystem):
         arguments = () if "connect" in self._resolved else self.storage_args
         return make_instance, (type(self), arguments, self.storage_options | self._resolved)
 
+    def to_dict(self, *, include_password: bool = True) -> dict[str, Any]:
+        """Returns the form that `to_json` encodes. Like a pickle, it is valid in any working directory."""
+        described: dict[str, Any] = super().to_dict(include_password=include_password) | self._resolved
+        if "connect" in self._resolved:
+            described["args"] = []
+        if isinstance(described.get("ttl_seconds"), timedelta):
+            described["ttl_seconds"] = seconds_of(described["ttl_seconds"])
+        return described
+
     def disconnect(self) -> None:
         """Closes this process's connection to the cluster. The next call reconnects."""
         self._shared.close()

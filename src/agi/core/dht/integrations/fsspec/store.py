@@ -12,6 +12,7 @@ import contextlib
 import errno
 import os
 import posixpath
+import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -113,6 +114,10 @@ class FileStore(KeepsValues):
         """The blocking form of `run`."""
         with _as_os_errors(path):
             return self._wait(coroutine)
+
+    def is_client_thread(self) -> bool:
+        """Returns whether the caller runs in the client's own thread, where `wait` cannot be used."""
+        return self._shared_client.connected and core_of(self._dht).thread == threading.get_ident()
 
     # --- reading
 
