@@ -227,7 +227,7 @@ class Batch(BatchProgress):
         part.state, part.tries, part.asked, part.late = self.state, self.tries, self.asked, self.late
         part.moved, part.unsure, part.prolonged = self.moved, self.unsure, self.prolonged
         part.places, part.writer, part.expires_ms, part.at = [], self.writer, self.expires_ms, self.at
-        part.trace, part.decided = self.trace, self.decided
+        part.trace, part.decided, part.transferred_at = self.trace, self.decided, self.transferred_at
         part.wants_tombstones = self.wants_tombstones
         for index in indexes:
             part.keys.append(self.keys[index])

@@ -254,6 +254,10 @@ class DirectPuts:
                 error = Unavailable(f"{node.node_id} disconnected or stopped responding during the write")
                 self._add_failure(number, put, node, error, maybe_stored=True)
 
+    def waiting_for(self, node: Remote) -> list[Batch]:
+        """Returns the batches of the puts to which a node has not replied."""
+        return [put.batch for put in self._puts.values() if node in put.waiting]
+
     def owing(self, since: float) -> list[Remote]:
         """Returns the nodes that have not replied to a put sent by `since`, once per put, oldest first."""
         early = takewhile(lambda put: put.sent <= since, self._puts.values())
@@ -267,7 +271,8 @@ class DirectPuts:
         if self._skipped:
             return
         for number, put in list(self._puts.items()):
-            if now - put.sent > min(LATE_S, (put.batch.deadline - put.sent) / 2):
+            since = max(put.sent, put.batch.transferred_at)
+            if now - since > min(LATE_S, (put.batch.deadline - since) / 2):
                 for node in put.waiting.copy():
                     error = Unavailable(f"{node.node_id} did not acknowledge the write in time")
                     self._add_failure(number, put, node, error, maybe_stored=True)

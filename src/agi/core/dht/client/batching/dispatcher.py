@@ -458,6 +458,14 @@ class Dispatcher:
         for batch in self.batches():
             batch.prolong(now, stall_s)
 
+    def extend(self, node: Remote, since: float, now: float) -> None:
+        """Extends the deadlines of the batches that wait for a node by an interval in which its links were busy with a
+        slow message."""
+        coordinated = [batch for batch in self.coordinated.values() if batch.asked.node_id == node.node_id]
+        direct = *self.reads.postpone(node, now), *self.puts.waiting_for(node)
+        for batch in (*coordinated, *direct, *self.pacing.batches()):
+            batch.extend(since, now)
+
     def fail_late(self, now: float) -> None:
         """Fails the batches whose deadline has passed."""
         late = self.pacing.withdraw_late(now)

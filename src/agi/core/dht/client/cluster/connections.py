@@ -94,7 +94,7 @@ class Connections:
         unix: whether to use a node's Unix socket if it is on this host.
         receive: called with each message and its node, which is None for an address whose node is not known yet.
         on_up: called when a node is connected; `on_lost` when its links break, with the reason; `on_failed` when a
-            connection attempt fails.
+            connection attempt fails; `on_progress` while a slow message is crossing its links (`Link.on_progress`).
     """
 
     def __init__(
@@ -113,6 +113,7 @@ class Connections:
         on_up: Callable[[Remote], None],
         on_lost: Callable[[Remote, DHTError], None],
         on_failed: Callable[[Remote], None],
+        on_progress: Callable[[Remote, float], None],
     ) -> None:
         self._cluster = cluster
         self._ticks = ticks
@@ -128,6 +129,7 @@ class Connections:
         self._on_up = on_up
         self._on_lost = on_lost
         self._on_failed = on_failed
+        self._on_progress = on_progress
         self._enough = KEPT if pool_size > 1 else 1
         """The minimum number of nodes to connect to. It starts at 1 for a pool size of 1, which short-lived commands
         use, and rises to KEPT at the first periodic check."""
@@ -323,6 +325,8 @@ class Connections:
             for link in links:
                 link.close()
             raise LinkClosed(f"{node.node_id} closed the connection right after accepting it")
+        for link in links:
+            link.on_progress = partial(self._on_progress, node)
         return links, hello
 
     def _handler(self, node: Remote) -> _Handler:

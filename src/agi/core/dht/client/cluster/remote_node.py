@@ -29,6 +29,19 @@ _NEAR = ("unix:", "127.", "[::1]:", "localhost:")
 """Prefixes of addresses on this host."""
 
 
+class TransferTime:
+    """The total time in which slow messages were crossing some links. Concurrent transfers count once."""
+
+    def __init__(self) -> None:
+        self.total_s = self._until = 0.0
+
+    def add(self, since: float, now: float) -> float:
+        """Adds an interval that ends now, and returns by how much the total has grown."""
+        added_s = now - max(since, self._until)
+        self.total_s, self._until = self.total_s + added_s, now
+        return added_s
+
+
 class Remote:
     """A node as seen by a client.
 
@@ -44,7 +57,8 @@ class Remote:
         searches: whether the node supports vector search.
         filters: whether it supports the whole filter language, listing and paging.
         list_filters: whether its equality and membership filters look at the elements of a list.
-        heard: the approximate time at which the node's last message arrived.
+        heard: the approximate time at which the node last sent or received part of a message.
+        transfers: how long its links have been busy with slow messages.
         silent: whether the node has outstanding requests and has stopped responding (client/batching/dispatcher.py).
         hlc: the node's hybrid logical clock in its last consensus reply; 0 if unknown.
     """
@@ -56,6 +70,7 @@ class Remote:
         self.draining: list[Link] = []
         self.disk_id = self.run_id = self.host_table = ""
         self.heard = self._asked = 0.0
+        self.transfers = TransferTime()
         self.silent = self.searches = self.filters = self.list_filters = False
         self.hlc = self._boottime_us = 0
         self._boottime_read_at = 0.0

@@ -25,17 +25,17 @@ class NodeRequests:
 
     def __init__(self, number: Callable[[], int]) -> None:
         self._number = number
-        self._pending: dict[int, tuple[str, asyncio.Future[Answer]]] = {}
+        self._pending: dict[int, tuple[str, asyncio.Future[Answer], asyncio.Timeout]] = {}
 
     async def call(self, link: Link, name: str, message: Query | Scan | Nearest | LockWait, timeout_s: float) -> Answer:
         """Sends a request and returns the reply. `name` is the node id, or empty if not known yet. Raises
         Unavailable."""
         message.id = number = self._number()
         future: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-        self._pending[number] = (name, future)
         try:
-            link.send(message)
-            async with asyncio.timeout(timeout_s):
+            async with asyncio.timeout(timeout_s) as timeout:
+                self._pending[number] = (name, future, timeout)
+                link.send(message)
                 return await future
         except TimeoutError:
             raise TimedOut(f"{name or link.peer} did not answer within {timeout_s:g} s") from None
@@ -48,17 +48,23 @@ class NodeRequests:
         return decode_reply(await self.call(link, name, Query(0, what, int(timeout_s * 1000), key), timeout_s))
 
     def take_reply(self, answer: Answer) -> None:
-        _, future = self._pending.get(answer.id, ("", None))
+        _, future, _ = self._pending.get(answer.id, ("", None, None))
         if future is not None and not future.done():
             future.set_result(answer)
 
+    def extend(self, name: str, seconds: float) -> None:
+        """Postpones the deadlines of the pending requests to a node."""
+        for node, _, timeout in self._pending.values():
+            if node == name and not timeout.expired() and (when := timeout.when()) is not None:
+                timeout.reschedule(when + seconds)
+
     def has_pending(self, name: str) -> bool:
         """Returns whether a request to this node is pending."""
-        return any(node == name for node, _ in self._pending.values())
+        return any(node == name for node, *_ in self._pending.values())
 
     def fail(self, error: DHTError, name: str | None = None) -> None:
         """Fails the pending requests to one node, or to all nodes, because no reply can arrive."""
-        for node, future in list(self._pending.values()):
+        for node, future, _ in list(self._pending.values()):
             if name in (None, node) and not future.done():
                 future.set_exception(error)
 

@@ -138,7 +138,10 @@ class Ping(Message):
 
 
 class Pong(Message):
-    pass
+    """The reply to a Ping. With `receiving_s`, it instead reports that a message is still arriving, and has been for
+    that long since the last report."""
+
+    receiving_s: float = 0.0
 
 
 class Aside(Message):
