@@ -222,6 +222,10 @@ dht:
     # regardless of network.host. (off or integer, 0 to 65535)
     port: off
 
+    # A Unix socket for the Redis protocol, with or without redis.port. Only the node's own user can connect. In a
+    # cluster with certificates, clients also need a password. Empty: none. (a path of at most 100 bytes, or empty)
+    unix_socket: ""
+
     # Whether FLUSHDB may empty database 0, and whether FLUSHALL works. Database 0 also holds the keys of native
     # clients, and both commands delete them. (true or false)
     flush: false

@@ -110,6 +110,7 @@ TABLE: list[tuple[str, object, tuple[str, object], tuple[str, object], tuple[obj
     ("dht.security.certs", "", ("/certs", "/certs"), ("", ""), ("~/c", "~/c")),
     ("dht.security.mode", "required", ("optional", "optional"), ("required", "required"), ("optional", "optional")),
     ("dht.redis.port", "off", ("6379", "6379"), ("0", "0"), ("false", "off")),
+    ("dht.redis.unix_socket", "", ("/run/a.sock", "/run/a.sock"), ("b.sock", "b.sock"), ("c.sock", "c.sock")),
     ("dht.redis.flush", False, ("true", True), ("FALSE", False), (True, True)),
     ("dht.versions.max_clock_skew_ms", 5000, ("1", 1), ("250", 250), (3600000, 3600000)),
     ("dht.requests.hedge_percentile", 0.95, ("0.5", 0.5), ("0.9", 0.9), (0.99, 0.99)),

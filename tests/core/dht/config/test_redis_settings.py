@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import socket
+import stat
+import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import redis
 from effects import effect_of
 from integration.process_harness import node
+
+from agi.core.dht.protocol.access import USER, Principal
+from agi.core.dht.security.authority import authority_for_users
 
 
 def _client(port: int) -> redis.Redis:
@@ -36,6 +42,38 @@ async def test_with_certificates_the_port_has_a_socket_to_its_node(tmp_path: Pat
             ssl_keyfile=identity, ssl_ca_certs=str(tmp_path / "certs/ca.crt"), ssl_check_hostname=False,
         )  # fmt: skip
         assert client.set("k", "v") and client.get("k") == b"v"
+
+
+@pytest.fixture
+def path() -> Iterator[Path]:
+    """A path that is short enough for a Unix socket."""
+    with tempfile.TemporaryDirectory() as folder:
+        yield Path(folder, "r", "redis.sock")
+
+
+@effect_of("redis.unix_socket")
+async def test_the_unix_socket_is_private_and_needs_no_port(tmp_path: Path, path: Path) -> None:
+    async with node(tmp_path, "--redis-socket", path) as running:
+        assert running.announced["redis_port"] is None and stat.S_IMODE(path.stat().st_mode) == 0o600
+        with redis.Redis.from_url(f"unix://{path}?db=1", socket_timeout=20) as client:
+            assert client.set("k", "v") and client.get("k") == b"v" and client.client_info()["addr"] == f"{path}:0"
+    assert not path.exists()
+
+
+async def test_with_certificates_the_unix_socket_needs_a_password(tmp_path: Path, path: Path) -> None:
+    settings = ("--set", "redis.port=0", "--set", f"redis.unix_socket={path}", "--certs", tmp_path / "certs")
+    async with node(tmp_path, *settings) as running:
+        password = authority_for_users(tmp_path / "certs", "dht").password(Principal("dht", USER, "ann", ("reader",)))
+        for wrong in (None, "wrong"):
+            with pytest.raises(redis.AuthenticationError):
+                redis.Redis(unix_socket_path=str(path), password=wrong, socket_timeout=20, retry=None).get("k")
+        with redis.Redis(unix_socket_path=str(path), password=password, socket_timeout=20) as client:
+            assert client.get("k") is None
+            with pytest.raises(redis.exceptions.NoPermissionError):
+                client.set("k", "v")
+        with socket.create_connection(("127.0.0.1", running.announced["redis_port"]), 20) as plain:
+            plain.sendall(b"PING\r\n")
+            assert b"requires TLS" in plain.recv(100)
 
 
 @effect_of("redis.flush")

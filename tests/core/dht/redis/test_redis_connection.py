@@ -53,6 +53,8 @@ async def replies_to(caller: Caller, requests: bytes) -> bytes:
 @pytest.fixture(autouse=True)
 def small_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "WAITING_BYTES_MAX", 500_000)
+    monkeypatch.setattr(connection, "SHARED_WAITING_BYTES_MAX", 1_000_000)
+    monkeypatch.setattr(connection, "PARSE_BYTES", 100_000)
 
 
 async def test_replies_are_buffered_until_the_whole_pipeline_is_sent() -> None:
@@ -60,6 +62,37 @@ async def test_replies_are_buffered_until_the_whole_pipeline_is_sent() -> None:
         ask = Caller(await cluster.client())
         assert await replies_to(ask, PAIR * COUNT + b"QUIT\r\n") == REPLY * COUNT + b"+OK\r\n"
         assert not Connection.unread
+
+
+async def test_reading_pauses_only_while_there_is_no_room() -> None:
+    """A client whose write stays blocked would time out, and send its pipeline again."""
+    async with Cluster(1, factor=1) as cluster:
+        ask, transport, before = Caller(await cluster.client()), Mock(get_extra_info=lambda _: None), Connection.waiting
+        port, served = ask.session.port, Connection(ask.session.port)
+        served.connection_made(transport)
+        sent = 0
+        while not transport.pause_reading.called:
+            served.data_received(PAIR if sent != 30 else b"BLPOP l 0\r\n")
+            sent += 1
+        assert Connection.waiting > connection.SHARED_WAITING_BYTES_MAX
+        await until(lambda: len(port.waiters) == 1)
+        assert transport.resume_reading.call_count == 1 and port.counts["SET"] == 30
+        await Caller.beside(ask)("RPUSH l a")
+        served.eof_received()
+        await until(lambda: transport.close.called)
+        assert port.counts["SET"] == sent - 1 and Connection.waiting == before
+        served.connection_lost(None)
+
+
+async def test_a_client_that_has_not_logged_in_gets_no_shared_room() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        transport, before = Mock(get_extra_info=lambda _: None), Connection.waiting
+        served = Connection(Caller(await cluster.client(), secured=True).session.port)
+        served.connection_made(transport)
+        served.data_received(b"PING\r\n" * 100_000)
+        assert transport.pause_reading.called
+        served.connection_lost(None)
+        assert Connection.waiting == before
 
 
 async def test_replies_above_the_limit_close_the_connection_with_a_reason(monkeypatch: pytest.MonkeyPatch) -> None:

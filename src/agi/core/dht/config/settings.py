@@ -189,7 +189,7 @@ class Config:
     def needs_unix_socket(self) -> bool:
         """Whether the node must open its Unix socket even if it is disabled. On a secured cluster, the process that
         serves Redis clients uses it to act on behalf of individual users."""
-        return self.redis.number is not None and bool(self.security.certs)
+        return self.redis.is_enabled and bool(self.security.certs)
 
     def unix_socket_path(self, bound_port: int | None = None) -> Path | None:
         """The path of the native protocol's Unix socket, or None if it is disabled. The caller may need to create its

@@ -175,6 +175,12 @@ class RedisConfig:
         "The port for the Redis protocol. `off`: none. 0: any free port. Without certificates it listens only on "
         "loopback, regardless of `network.host`.",
     )
+    unix_socket: str = knob(
+        "",
+        text("a path of at most 100 bytes, or empty", r"[^\0]{0,100}"),
+        "A Unix socket for the Redis protocol, with or without `redis.port`. Only the node's own user can connect. In "
+        "a cluster with certificates, clients also need a password. Empty: none.",
+    )
     flush: bool = knob(
         False,
         BOOLEAN,
@@ -186,3 +192,7 @@ class RedisConfig:
     def number(self) -> int | None:
         """The port to bind: 0 for any free port, or None if it is disabled."""
         return None if self.port == "off" else int(self.port)
+
+    @property
+    def is_enabled(self) -> bool:
+        return self.number is not None or bool(self.unix_socket)

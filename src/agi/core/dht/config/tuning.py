@@ -56,6 +56,7 @@ CASES = {
     "network.drain_timeout_ms": "The supervisor kills nodes before they have finished their requests.",
     "security.mode": "You are enabling or disabling TLS on a running cluster.",
     "redis.port": "Redis clients need to use the cluster.",
+    "redis.unix_socket": "Redis clients on the node's machine use a `unix://` address.",
     "redis.flush": "A Redis client owns database 0 and needs to flush it.",
     "versions.max_clock_skew_ms": "Writes fail with `ClockSkew`, and the clocks cannot be synchronized.",
     "requests.hedge_percentile": "A slow replica delays reads.",

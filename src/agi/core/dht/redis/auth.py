@@ -147,12 +147,16 @@ class Users:
 
 
 class ConnectionAcceptor:
-    """Accepts the port's incoming connections, with or without TLS (transport/listener.py)."""
+    """Accepts the port's incoming connections, with or without TLS (transport/listener.py).
+
+    Args:
+        is_local: whether they come from a Unix socket, where clients authenticate as usual but need no TLS.
+    """
 
     linger_s = LINGER_S
 
-    def __init__(self, port: Port, admissions: Admissions | None) -> None:
-        self._port = port
+    def __init__(self, port: Port, admissions: Admissions | None, *, is_local: bool = False) -> None:
+        self._port, self._is_local = port, is_local
         self._admissions = admissions
         self._identity = None if admissions is None else admissions.identity
 
@@ -163,7 +167,7 @@ class ConnectionAcceptor:
         return Connection(self._port, self._admissions, is_plain=not is_tls(start))
 
     def plain(self, start: bytes) -> bytes | None:
-        if self._identity is None or self._identity.plain:
+        if self._identity is None or self._identity.plain or self._is_local:
             return None
         if start[:4] in (b"GET ", b"POST", b"HEAD", b"PUT ", b"OPTI"):
             return HTTP_ANSWER

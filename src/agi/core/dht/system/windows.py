@@ -38,6 +38,7 @@ UNSUPPORTED = {
             "agi-dht lock",
             "dht.node.per_host",
             "dht.redis.port",
+            "dht.redis.unix_socket",
             "dumping into a directory",
             "faiss",
             "the full-screen view",

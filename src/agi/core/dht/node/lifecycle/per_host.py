@@ -102,7 +102,11 @@ async def config_of(config: Config, index: int) -> Config:
         ),
         storage=storage if NODE_ID in storage.path else replace(storage, path=own(str(config.storage_path()))),
         audit=replace(config.audit, path=own(config.audit.path)),
-        redis=replace(config.redis, port=str(port(config.redis.number))) if config.redis.number else config.redis,
+        redis=replace(
+            config.redis,
+            port=str(port(config.redis.number)) if config.redis.number else config.redis.port,
+            unix_socket=own(config.redis.unix_socket),
+        ),
     )
 
 
