@@ -338,7 +338,7 @@ async def test_oversized_input_is_rejected_with_a_redis_error() -> None:
             await run(ask.session, "HSET", [b"HSET", b"h", b"g", 2 * half])
         assert await ask("HLEN h") == 1
         with pytest.raises(RedisError, match="string exceeds maximum allowed size"):
-            await run(ask.session, "SET", [b"SET", b"s", 2 * half + b"x", b"GET"])
+            await run(ask.session, "APPEND", [b"APPEND", b"s", 2 * half + b"x"])
 
 
 async def test_strings_above_the_value_limit_are_read_in_full() -> None:
@@ -358,7 +358,7 @@ async def test_strings_above_the_value_limit_are_read_in_full() -> None:
         assert await ask("DEL k") == 1 and await ask("GET k") is None
 
 
-@pytest.mark.parametrize("command", ["SWAPDB 0 1", "SORT l", "FCALL x 0", "MONITOR", "GEOADD k 1 1 x"])
+@pytest.mark.parametrize("command", ["SWAPDB 0 1", "LCS a b", "FCALL x 0", "MONITOR", "GEOADD k 1 1 x"])
 async def test_unsupported_command_gives_the_reason(command: str) -> None:
     async with Cluster(1, factor=1) as cluster:
         with pytest.raises(RedisError, match=r"unknown command '[A-Z]+': .*agi-dht docs redis"):

@@ -13,7 +13,7 @@ from redis_callers import Caller, empty_cache, pairs, quiet, words_of
 
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.batching.state_machine import BatchKind
-from agi.core.dht.errors import AccessDenied, OutcomeUnknown, VersionConflict
+from agi.core.dht.errors import AccessDenied, OutcomeUnknown, TimedOut, VersionConflict
 from agi.core.dht.redis import pipelines
 from agi.core.dht.redis.commands import transactions
 from agi.core.dht.redis.engine import atomic, trees
@@ -119,14 +119,14 @@ async def test_a_transaction_across_databases_is_atomic() -> None:
         assert await writer("GET n") == b"5"
 
 
-async def test_keyless_commands_run_before_or_after_the_commit_or_are_refused() -> None:
+async def test_keyless_commands_run_before_or_after_the_commit_or_split_it() -> None:
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
         commands = ("GET a", "DBSIZE", "SET a 1", "CLIENT GETNAME", "SELECT 99", "SET b 1", "DBSIZE", "GET a")
         replies = await transact(ask, *commands)
         assert isinstance(replies.pop(4), RedisError) and replies == [None, 0, OK, None, OK, 2, b"1"]
-        with pytest.raises(RedisError, match="EXECABORT nothing was written: HELLO must come"):
-            await transact(ask, "INCR a", "SELECT 1", "HELLO 3", "INCR b")
+        first, _, hello, last, _ = await transact(ask, "INCR b", "SELECT 1", "HELLO 3", "INCR c", "SELECT 0")
+        assert (first, hello[b"proto"], last) == (2, 3, 1)
         await ask("WATCH a")
         assert await ask("INCR a") == 2
         assert await transact(ask, "SELECT 1", "INCR b") is NO_LIST and ask.session.database == 0
@@ -228,6 +228,35 @@ async def test_a_transaction_misses_no_key_that_is_created_before_its_commit(
 
         monkeypatch.setattr(store, "store_parts", interfere)
         assert await transact(ask, *commands) == replies and await other("GET new") == left
+
+
+@pytest.mark.parametrize(
+    ("commands", "commits"),
+    [
+        (("FLUSHDB", "SET fresh 1"), True),
+        (("KEYS *", "DBSIZE"), True),
+        (("DBSIZE", "SET old 1"), True),
+        (("DBSIZE", "SET fresh 1"), False),
+    ],
+)
+async def test_constant_new_keys_stop_only_a_transaction_that_lists_and_creates_keys(
+    monkeypatch: pytest.MonkeyPatch, commands: tuple[str, ...], commits: bool
+) -> None:
+    async with Cluster(3) as cluster:
+        ask, other = Caller(await cluster.client(), flush=True), Caller(await cluster.client())
+        await ask("SET old 0")
+        store = await ask.session.store()
+
+        async def interfere(changed: Any, usual: Any = store.store_parts) -> None:
+            await other(f"SET new{await other('DBSIZE')} 1")
+            await usual(changed)
+
+        monkeypatch.setattr(store, "store_parts", interfere)
+        if commits:
+            assert not any(isinstance(reply, RedisError) for reply in await transact(ask, *commands))
+        else:
+            with pytest.raises(TimedOut):
+                await transact(ask, *commands)
 
 
 @pytest.mark.parametrize(

@@ -478,6 +478,18 @@ class ValueWriter(Unsendable):
             await renewal  # Otherwise it could restore the record after its deletion.
 
 
+async def upload(client: KeyValueClient, key: str, value: bytes) -> tuple[bytes, str]:
+    """Stores the chunks of a value without a TTL, and returns its manifest and work record. The caller must write the
+    manifest within LEASE_MS, and then delete the work record."""
+    writer = ValueWriter(client, key, WriteTerms(0.0, None))
+    await writer.write(value)
+    try:
+        return await writer._finish(), writer._work
+    except BaseException:
+        await writer._discard()
+        raise
+
+
 async def fail(writer: ValueWriter) -> None:
     """Aborts a writer whose source has failed. Unlike after `abort`, the end of its block raises an error."""
     if writer._is_busy:  # The running call notices, and cleans up.

@@ -153,8 +153,9 @@ class Batch(BatchProgress):
         decided: whether this reads keys under consensus that the replicas alone could not answer for. The read then
             goes to the node that coordinates those keys.
         wants_tombstones: whether this read returns the tombstones of absent keys. Only a coordinator does that.
+        wants_snapshot: whether this read asks all replicas, if they all have every key. Its parts do not.
         witnesses: the ids of the replicas that gave the same reply, whose invalidations a client-side cache relies on
-            (watch/cache_entries.py). Empty if a coordinator replied, and None if no cache needs them.
+            (watch/cache_entries.py). Empty if a coordinator replied, and None if they are not recorded.
         writer, expires_ms: the writer id and expiry time of a put whose versions the client assigned.
     """
 
@@ -171,6 +172,7 @@ class Batch(BatchProgress):
         "trace",
         "ttl_ms",
         "values",
+        "wants_snapshot",
         "wants_tombstones",
         "witnesses",
         "writer",
@@ -187,7 +189,7 @@ class Batch(BatchProgress):
         self.ops: list[Op] = []
         self.places: list[int] | None = None
         self.at: Remote | None = None
-        self.decided = self.wants_tombstones = False
+        self.decided = self.wants_snapshot = self.wants_tombstones = False
         self.bytes = 0
         self.trace = ""
         self.witnesses: Sequence[str] | None = None

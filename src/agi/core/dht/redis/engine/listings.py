@@ -62,9 +62,11 @@ class Listing:
         prefix: the prefix of the selected database.
         names: their names in the cluster, once they have been read.
         has_changed: whether a recheck has found other keys.
+        is_flush: whether the keys are only listed to delete them, so that no reply or write depends on their names.
     """
 
-    def __init__(self, session: Session, pattern: bytes | None) -> None:
+    def __init__(self, session: Session, pattern: bytes | None, *, is_flush: bool = False) -> None:
+        self.is_flush = is_flush
         self._session, self._pattern, self.prefix = session, pattern, session.prefix
         self._test = None if pattern in (None, b"*") else glob(pattern or b"")
         self._seconds = 0.0

@@ -45,6 +45,13 @@ class MemberPool:
                 members.append(member)
 
 
+class Chunked(NamedTuple):
+    """A large string, and the manifest of the chunks in which it is stored (redis/engine/large_strings.py)."""
+
+    value: bytes
+    manifest: bytes
+
+
 class Item:
     """A key's value and expiry. `expires` is in milliseconds since the Unix epoch, or 0 for no expiry.
 
@@ -53,12 +60,13 @@ class Item:
     not a tree, and `pool` the members of such a collection.
     """
 
-    __slots__ = ("changed", "expires", "pool", "ranked", "value")
+    __slots__ = ("changed", "chunked", "expires", "pool", "ranked", "value")
 
     def __init__(self, value: Value = None, expires: int = 0) -> None:
         self.value, self.expires, self.changed = value, expires, False
         self.ranked: list[tuple[float, bytes]] | None = None
         self.pool: MemberPool | None = None
+        self.chunked: Chunked | None = None
 
     def put(self, value: Any, expires: int | None = None, members: Iterable[bytes] | None = None) -> None:
         """Sets the value. `expires=None` keeps the expiry. An empty collection deletes the key. `members` are those

@@ -46,6 +46,7 @@ class KeyRange(Protocol):
     prefix: str
     names: list[str]
     has_changed: bool
+    is_flush: bool
 
     async def is_current(self, written: Mapping[str, bool], may_grow: bool) -> bool: ...
 
