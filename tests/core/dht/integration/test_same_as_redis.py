@@ -96,7 +96,6 @@ FORMS = """
 """
 ANY_ORDER = {
     b"smembers", b"sinter", b"sunion", b"sdiff", b"hgetall", b"hkeys", b"hvals", b"keys", b"scan", b"hscan", b"sscan",
-    b"zscan",
 }  # fmt: skip
 DIFFERENT = {
     b"object": "Redis counts the keys that share a small number",
@@ -155,7 +154,7 @@ def real(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
     command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder), "--save", ""]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=os.environ | {"LC_ALL": "C"}) as server:
         assert server.stdout is not None
         assert any("Ready to accept" in line for line in server.stdout)
         yield port
@@ -273,6 +272,103 @@ def test_extreme_arguments_get_the_same_replies(ours: int, real: int) -> None:
     for command in re.split(r"[|\n]", EXTREMES.strip()):
         one, other = (answer(client, command.encode().split()) for client in clients)
         assert one == other, command
+    for client in clients:
+        client.disconnect()
+
+
+SORT_OPTIONS = """
+    asc | desc | alpha | alpha | limit n n | limit n n | by w:* | by h:*->f | by h:*->none | by h:*-> | by * | by nosort
+    get # | get w:* | get h:*->f | get h:* | get w:*->f | get w:1 | store out | limit w n | nonsense
+"""
+NUMBERS = [b"1", b"2", b"10", b"-3", b"2.5", b"2.50", b"1e1", b" 7", b"0x1f", b"", b"inf", b"-0"]
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_sort_gets_the_same_replies(ours: int, real: int, protocol: int) -> None:
+    forms = [form.strip() for form in re.split(r"[|\n]", SORT_OPTIONS.strip())]
+    clients = [redis.Connection(port=port, db=5, protocol=protocol, socket_timeout=30) for port in (ours, real)]
+    rng = random.Random(seeds_for(protocol)[0])
+
+    def both(*words: bytes) -> None:
+        one, other = (answer(client, list(words)) for client in clients)
+        assert one == other, b" ".join(words).decode("latin-1")
+
+    for _ in range(12):
+        both(b"flushdb")
+        members = rng.sample(NUMBERS, 7) + rng.choices([b"a", b"B", b"7 ", b"nan", b"1x"], k=rng.random() < 0.3)
+        both(b"rpush", b"list", *members, members[0])
+        both(b"sadd", b"set", *members)
+        both(b"zadd", b"zset", *(word for member in members for word in (rng.choice(SCORES), member)))
+        for member, weight in zip(members[1:], rng.sample(NUMBERS, len(members)), strict=False):
+            both(b"set", b"w:" + member, weight)
+            both(b"hset", b"h:" + member, b"f", weight[::-1] if rng.random() < 0.1 else weight)
+        for _ in range(60):
+            key = rng.choice(("list", "zset", "set") * 3 + ("none", "w:1"))
+            options = rng.sample(forms, rng.randrange(5))
+            by = [option for option in options if option.startswith("by")]
+            if ("alpha" in options and by and key != "list") or (key == "set" and "by nosort" in by):
+                continue  # The order of equal weights would depend on Redis's hash tables.
+            if "alpha" in options and by and any(option.startswith("limit") for option in options):
+                continue  # Its partial sort is not stable.
+            words = [rng.choice((b"sort", b"sort", b"sort_ro")), key.encode(), *form_of(rng, " ".join(options))]
+            if (how := rng.randrange(4)) == 0:
+                for each in ([b"multi"], words, [b"exec"]):
+                    both(*each)
+            else:
+                both(*(as_script(words) if how == 1 else words))
+            if "store" in " ".join(options):
+                both(b"command", b"getkeys", b"sort", *words[1:])
+                both(b"lrange", b"out", b"0", b"-1")
+        for command in ("sort list by", "sort list limit 1", "sort list alpha store list", "lrange list 0 -1"):
+            both(*command.encode().split())
+    for client in clients:
+        client.disconnect()
+
+
+def test_sort_of_large_collections_gets_the_same_replies(cold: int, real: int) -> None:
+    members = [b"%d" % number for number in random.Random(1).sample(range(10**9), 3000)]
+    commands = [
+        [b"flushdb"], [b"rpush", b"list", *members], [b"sadd", b"set", *members],
+        [b"zadd", b"zset", *(word for member in members for word in (member[::-1], member))],
+        [b"mset", *(word for member in members[:900] for word in (b"w:" + member, member[1:]))],
+        [b"hset", b"h:" + members[0], *(word for member in members for word in (member, member))],
+    ]  # fmt: skip
+    for key in (b"list", b"set", b"zset"):
+        for options in (
+            b"desc",
+            b"by w:* get h:*->" + members[1],
+            b"by w:* store out",
+            b"by no desc limit 9 99 store out",
+        ):
+            commands += [[b"sort", key, *options.split()], [b"lrange", b"out", b"0", b"-1"]]
+    clients = [redis.Connection(port=port, db=5, socket_timeout=90) for port in (cold, real)]
+    for words in commands:
+        one, other = (answer(client, words) for client in clients)
+        assert one == other, words[:9]
+    for client in clients:
+        client.disconnect()
+
+
+LARGE_STRINGS = """
+    set k A xx | set k A get | set k B xx get exat 4000000000 | expiretime k | set k A keepttl get | expiretime k
+    set k B nx get | set k B pxat 4000000000001 | pexpiretime k | persist k | ttl k | pexpire k 900000 | expire k 9 gt
+    expire k 5000 xx | expireat k 4000000001 | pexpireat k 4000000002000 | getex k exat 4000000003 | rename k l
+    expiretime l | exists k | getex l persist | copy l k | renamenx k l | getset k A | move k 3 | setnx k A | getdel k
+    psetex k 900000 A | msetnx m A n B | mget k m n | multi | set k B ex 900 | get k | rename l m | persist k | exec
+    watch m | multi | set m A | expire m 900 nx | strlen n | exec | mget k l m | pexpire m -1 | get m
+    eval return(redis.call('set',KEYS[1],ARGV[1])) 1 s A | eval return(redis.call('rename','s','t')) 0 | get t
+"""
+
+
+def test_large_strings_get_the_same_replies(ours: int, real: int) -> None:
+    values = {name: random.Random(name).randbytes((8 << 20) + 1) for name in (b"A", b"B")}
+    clients = [redis.Connection(port=port, db=4, socket_timeout=90) for port in (ours, real)]
+    for command in re.split(r"[|\n]", LARGE_STRINGS.strip()):
+        one, other = (
+            answer(client, [values.get(word, word) for word in command.encode().split()]) for client in clients
+        )
+        is_same = one == other  # pytest would take minutes to describe the difference.
+        assert is_same, f"{command}: {one!r:.200}"
     for client in clients:
         client.disconnect()
 

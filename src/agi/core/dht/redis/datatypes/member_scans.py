@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from agi.core.dht.redis.datatypes.sorted_sets import ranked
 from agi.core.dht.redis.model.glob import glob
 from agi.core.dht.redis.model.item import Item, command, integer, options
 from agi.core.dht.redis.model.large_collections import LargeCollection
@@ -31,6 +32,8 @@ def _register_scan(name: str, kind: type) -> None:
         value = item.get(kind)
         if isinstance(value, LargeCollection):
             following, value = value.page(begin, max(count, PAGE))
+        elif kind is Scores:  # Programs rely on Redis's order for a small sorted set.
+            value = {member: score for score, member in ranked(value)}
         members = [member for member in value if test.match(member)]
         if kind is dict and "NOVALUES" not in found:
             members = [word for member in members for word in (member, value[member])]

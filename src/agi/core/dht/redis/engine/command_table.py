@@ -49,7 +49,7 @@ _LEFT_OUT = {
     _OTHER_DATA.format("geospatial indexes"): "GEOADD GEODIST GEOHASH GEOPOS GEORADIUS GEORADIUSBYMEMBER "
     "GEORADIUSBYMEMBER_RO GEORADIUS_RO GEOSEARCH GEOSEARCHSTORE",
     _OTHER_DATA.format("HyperLogLog"): "PFADD PFCOUNT PFMERGE",
-    _OTHER_DATA.format("SORT, LCS, DUMP or RESTORE"): "SORT SORT_RO LCS DUMP RESTORE",
+    _OTHER_DATA.format("LCS, DUMP or RESTORE"): "LCS DUMP RESTORE",
     _OTHER_DATA.format("functions"): "FCALL FCALL_RO FUNCTION",
     "databases are key prefixes in one cluster and cannot be swapped": "SWAPDB",
     NODE_TOOLS: "ACL BGREWRITEAOF BGSAVE DEBUG FAILOVER LASTSAVE LATENCY LOLWUT MIGRATE MODULE MONITOR PSYNC REPLCONF "
@@ -84,7 +84,18 @@ def keys_in(title: str, request: list[bytes]) -> list[bytes]:
         if not 0 <= count < len(request) - at:
             raise _WRONG
         keys += request[at + 1 : at + 1 + count]
-    return keys
+    return keys + _destination(request) if title == "SORT" else keys
+
+
+def _destination(request: list[bytes]) -> list[bytes]:
+    """Returns the key of the last STORE option of a SORT request, if it has one."""
+    at, found = 2, []
+    while at < len(request) - 1:
+        option = request[at].upper()
+        if option == b"STORE":
+            found = [request[at + 1]]
+        at += {b"LIMIT": 3, b"BY": 2, b"GET": 2, b"STORE": 2}.get(option, 1)
+    return found
 
 
 def check(title: str, request: list[bytes]) -> None:
