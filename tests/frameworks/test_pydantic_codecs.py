@@ -1,6 +1,8 @@
 """The codecs with real pydantic models."""
 
 import datetime
+import warnings
+from typing import Any
 
 import pytest
 from pydantic import AliasChoices, BaseModel, Field, computed_field
@@ -47,6 +49,33 @@ def test_an_alias_may_be_the_name_of_another_field(kind) -> None:
     assert kind(Row).decode(kind().encode(given)) == row
 
 
+class Note(BaseModel):
+    tags: set[str] = set()
+    data: bytes = b""
+    best: float | None = None
+    extra: Any = None
+    replies: list["Note"] = []
+
+
+def test_a_model_is_stored_if_it_comes_back_equal(kind) -> None:
+    note = Note(tags={"tea", "milk"}, replies=[Note(tags={"no"})])
+    with warnings.catch_warnings(action="ignore"):  # MessagePack warns that the model comes back as a dict.
+        assert Note.model_validate(kind().decode(kind().encode(note))) == note
+        assert Note.model_validate(kind().decode(kind().encode({"a": [note]}))["a"][0]) == note
+    assert kind(Note).decode(kind(Note).encode(note)) == note
+    assert kind(Note).decode(kind(Note).encode(Note(extra=(1, 2)))).extra == [1, 2]
+
+
+def test_json_refuses_a_model_that_it_would_alter(kind) -> None:
+    for note in (Note(data=b"hello"), Note(best=float("inf")), Note(replies=[Note(extra=b"hello")])):
+        if kind is MessagePack:
+            assert kind(Note).decode(kind(Note).encode(note)) == note
+            continue
+        for codec in (kind(), kind(Note)):
+            with pytest.raises(InvalidValue, match="JSON cannot represent"):
+                codec.encode(note)
+
+
 def test_a_model_that_rejects_its_own_dump_is_not_stored(kind) -> None:
     for value in (Strict(at=datetime.datetime(2020, 1, 1)), Computed()):
         with pytest.raises(InvalidValue, match="cannot be read back"):
@@ -69,7 +98,8 @@ class OutAlias(BaseModel, serialize_by_alias=True):
 
 
 class Outer(BaseModel):
-    inner: list[OutAlias]
+    inner: list[OutAlias] = []
+    extra: Extra | None = None
 
 
 class Secret(BaseModel):
@@ -81,8 +111,9 @@ class ByName(OwnInit, populate_by_name=True):
 
 
 def test_a_model_that_ignores_a_field_of_its_dump_is_not_stored(kind) -> None:
-    for value in (OwnInit(retryCount=5), Extra(retryCount=5), Outer(inner=[OutAlias(retry_count=5)])):
-        with pytest.raises(InvalidValue, match="ignores the field retry_count"):
+    nested = Outer(inner=[OutAlias(retry_count=5)]), Outer(extra=Extra(retryCount=5))
+    for value in (OwnInit(retryCount=5), Extra(retryCount=5), *nested):
+        with pytest.raises(InvalidValue, match=r"must be read back .* as it was.*retry"):
             kind(type(value)).encode(value)
     for value, back in ((OwnInit(), OwnInit()), (ByName(retryCount=5),) * 2, (Secret(Token="t"), Secret())):
         codec = kind(type(value))
