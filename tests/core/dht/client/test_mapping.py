@@ -17,6 +17,7 @@ import pytest
 from cluster import ThreadedCluster
 
 from agi.core.dht import RAW, TEXT, Codec, InvalidKey, InvalidValue, Json, MessagePack, SyncDHTClient
+from agi.core.dht.client.codecs import Text
 from agi.core.dht.protocol.wire.messages import Scan
 
 
@@ -98,10 +99,31 @@ def test_invalid_keys(client: SyncDHTClient) -> None:
     assert "" not in client.map()
     with pytest.raises(InvalidKey):
         client.map("\ud800")
-    for call in (client.map, client.scan, lambda prefix: list(client.iterate_keys(prefix))):
-        for missing in (None, 0):
-            with pytest.raises(InvalidKey):
-                call(missing)
+    for call, prefix in ((client.map, None), (client.map, 0), (client.scan, 0)):  # 0 may be a user's id.
+        with pytest.raises(InvalidKey):
+            call(prefix)
+
+
+def test_a_scan_without_a_prefix_lists_every_key(client: SyncDHTClient) -> None:
+    client.put_many({"a": b"1", "b": b"2"})
+    assert client.scan(None) == list(client.iterate(None)) == client.scan() != []
+    assert list(client.iterate_keys(None)) == list(client.iterate_keys())
+
+
+def test_pop_decodes_in_the_callers_thread_and_returns_the_value_that_it_deleted(client: SyncDHTClient) -> None:
+    threads = []
+
+    class Meddling(Text):
+        def decode(self, data: bytes) -> str:
+            threads.append(threading.current_thread())
+            if data == b"old":
+                client.put("pop:k", b"new")
+            return super().decode(data)
+
+    view = client.map("pop:", codec=Meddling())
+    view["k"] = "old"
+    assert view.pop("k") == "new" and "k" not in view
+    assert threads == [threading.current_thread()] * 2
 
 
 @pytest.mark.parametrize(
