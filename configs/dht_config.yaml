@@ -383,6 +383,11 @@ dht:
     # data, but some writes then need a retry. (integer, 0 to 86400000) [ms]
     lag_ms: 60000
 
+    # Whether a fencing token that is over 12 hours old may start to fence a key although this store has no record of
+    # its lock, as with the lock of another store. A process that lost its lock over a day ago may then bring back a
+    # key that a later holder has deleted. (true or false)
+    trust_unknown_locks: false
+
   # A periodic sweep turns expired records into tombstones. Reads never return an expired record, swept or not.
   expiry:
     # The interval between a node's expiry sweeps. (integer, 10 to 3600000) [ms]

@@ -143,6 +143,7 @@ TABLE: list[tuple[str, object, tuple[str, object], tuple[str, object], tuple[obj
     ("dht.migration.eviction_timeout_ms", 3_600_000, ("0", 0), ("1", 1), (2_592_000_000, 2_592_000_000)),
     ("dht.reclaim.interval_ms", 600_000, ("0", 0), ("500", 500), (86_400_000, 86_400_000)),
     ("dht.reclaim.lag_ms", 60_000, ("0", 0), ("500", 500), (86_400_000, 86_400_000)),
+    ("dht.reclaim.trust_unknown_locks", False, ("true", True), ("FALSE", False), (True, True)),
     ("dht.expiry.sweep_interval_ms", 1000, ("10", 10), ("11", 11), (3600000, 3600000)),
     ("dht.expiry.sweep_step", 1000, ("1", 1), ("2", 2), (100000, 100000)),
     ("dht.expiry.parts_interval_ms", 21600000, ("1000", 1000), ("1001", 1001), (604800000, 604800000)),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from itertools import pairwise
 from typing import Any
 
@@ -10,7 +11,7 @@ import pytest
 from cluster import CLOCK, WAIT_S, Cluster, until
 from effects import KEYS, ONE, effect_of, failure, put
 
-from agi.core.dht import DHTClient
+from agi.core.dht import DHTClient, Fence, FenceRejected
 from agi.core.dht.agi_hpc.embedded import DHTServer, DHTServerConfig
 from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS, SHRUNK, TOMBSTONE
 from agi.core.dht.protocol.wire.messages import Message, ReplicaWrite
@@ -175,6 +176,17 @@ async def test_only_tombstones_older_than_the_lag_are_reclaimed() -> None:
     settings: dict[str, object] = {"dht.reclaim.interval_ms": 20, "dht.reclaim.lag_ms": 60_000}
     assert await reclaims(settings, 61_000)
     assert not await reclaims(settings, 30_000)
+
+
+@effect_of("reclaim.trust_unknown_locks")
+async def test_an_old_token_of_another_store_fences_a_new_key_only_if_it_is_trusted() -> None:
+    for trusted in (False, True):
+        async with Cluster(1, settings={"dht.reclaim.trust_unknown_locks": trusted}) as cluster:
+            client = await cluster.client()
+            fence = Fence("elsewhere", await client.put("version", b""))
+            cluster.pass_time(13 * 3_600_000)
+            with nullcontext() if trusted else pytest.raises(FenceRejected, match=r"reclaim\.trust_unknown_locks"):
+                await client.put("k", b"v", fence=fence)
 
 
 # --- expiry

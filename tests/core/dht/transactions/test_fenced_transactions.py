@@ -33,7 +33,7 @@ async def read(tx: Transaction) -> None:
     await tx.get("a")
 
 
-@pytest.mark.parametrize("successor", ["holds it", "released it", "left no record"])
+@pytest.mark.parametrize("successor", ["holds it", "released it"])
 async def test_a_former_holders_transaction_is_refused(nodes: int, successor: str) -> None:
     async with Cluster(nodes) as cluster:
         client = await cluster.client()
@@ -42,12 +42,22 @@ async def test_a_former_holders_transaction_is_refused(nodes: int, successor: st
         lock = await client.try_lock("l")
         if successor != "holds it":
             await lock.release()
-        if successor == "left no record":
-            await client.delete("lock:l")
         for change in (add, copy, blind, read):
             with pytest.raises(FenceRejected):
                 await client.transact(change, fence=former)
         assert await client.get_many(["a", "b"]) == {"a": b"1", "b": b"1"}
+
+
+async def test_the_lock_of_another_store_fences_a_transaction_as_it_does_a_put(nodes: int) -> None:
+    async with Cluster(1) as coordination, Cluster(nodes) as cluster:
+        locks, client = await coordination.client(), await cluster.client()
+        former = await fence_of_a_turn(locks)
+        await client.transact(add, fence=former)
+        await client.transact(add, fence=await fence_of_a_turn(locks))
+        for change in (add, copy, blind, read):
+            with pytest.raises(FenceRejected):
+                await client.transact(change, fence=former)
+        assert await client.get_many(["a", "b"]) == {"a": b"2", "b": b"2"}
 
 
 async def test_transaction_is_refused_if_its_lock_is_taken_over_during_the_commit(nodes: int) -> None:

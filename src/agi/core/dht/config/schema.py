@@ -532,6 +532,13 @@ class ReclaimConfig:
         more="deleted keys take space for longer",
         less="more writes need a retry, because their token range was sealed before they arrived",
     )
+    trust_unknown_locks: bool = knob(
+        False,
+        BOOLEAN,
+        "Whether a fencing token that is over 12 hours old may start to fence a key although this store has no record "
+        "of its lock, as with the lock of another store. A process that lost its lock over a day ago may then bring "
+        "back a key that a later holder has deleted.",
+    )
 
 
 @dataclass(frozen=True, slots=True)

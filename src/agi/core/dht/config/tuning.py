@@ -89,6 +89,7 @@ CASES = {
     "migration.eviction_timeout_ms": "Nodes often return after more than an hour, or must be replaced sooner.",
     "reclaim.interval_ms": "Deleted keys take space for too long.",
     "reclaim.lag_ms": "Deleted keys take space for too long, or many writes need a retry.",
+    "reclaim.trust_unknown_locks": "Writes are fenced by a lock of another store that is held for over 12 hours.",
     "expiry.sweep_interval_ms": "Expired values take space for too long.",
     "expiry.sweep_step": "More records expire per second than the sweep can process.",
     "expiry.parts_interval_ms": "Parts of deleted values take space for too long.",

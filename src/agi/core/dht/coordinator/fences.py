@@ -17,7 +17,7 @@ from agi.core.dht.errors import DHTError, from_wire
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.registers.consensus import LOOK, LOOK_NAME, State
 from agi.core.dht.protocol.registers.fences import KEPT_MS, ReadFence, may_be_forgotten
-from agi.core.dht.protocol.registers.locks import fence_refusal
+from agi.core.dht.protocol.registers.locks import fence_refusal, successor_refusal
 from agi.core.dht.protocol.wire.messages import Op, OpResult
 from agi.core.dht.replica.node_state import NodeBase
 
@@ -56,6 +56,7 @@ class TokenChecks:
     ) -> None:
         self._clock, self._ledger = node.clock, node.ledger
         self._metrics = node.metrics
+        self._refusal = successor_refusal if node.config.reclaim.trust_unknown_locks else fence_refusal
         self._run, self._again, self._fail = run, again, fail
         self._verdicts: OrderedDict[tuple[bytes, int], _Verdict] = OrderedDict()
         self._waiting: dict[tuple[bytes, int], list[PendingOp]] = {}
@@ -89,7 +90,7 @@ class TokenChecks:
 
     def _read(self, fence: tuple[bytes, int], at_ms: int, at: float, result: OpResult) -> None:
         if result.error is None:
-            error = fence_refusal(fence, result.record)
+            error = self._refusal(fence, result.record)
             self._verdicts.pop(fence, None)
             self._verdicts[fence] = _Verdict(None if error is None else OpResult(error=error.to_wire()), at_ms, at)
             if len(self._verdicts) > VERDICTS_MAX:

@@ -82,20 +82,34 @@ def holder_of(value: bytes | None) -> str:
     return "" if (lock := lock_in(value)) is None else lock.holder
 
 
-def fence_refusal(fence: tuple[bytes, int], record: bytes | None) -> FenceRejected | None:
-    """Returns an error unless a lock's plain record shows that the token's holder has had no successor."""
+def successor_refusal(fence: tuple[bytes, int], record: bytes | None) -> FenceRejected | None:
+    """Returns an error if a lock's plain record shows that the token's holder has had a successor (X16). Without a
+    record, the lock may belong to another store."""
     lock_key, token = fence
-    name = lock_key.decode(errors="replace")
-    lock = None if record is None else lock_in(record[HEADER:])
-    # A withdrawn attempt on an absent lock leaves a record that knows of no holder at all.
-    if record is None or lock is None or not (lock.holder or lock.token):
-        if is_issued(token):
-            return FenceRejected(f"{name} was deleted, or released over a day ago, so token {token} is no longer valid")
-        return None  # The application made the token up, so no lock record is expected.
-    latest = lock.token or hlc_of(record)  # A newly acquired lock's token is the version of its record.
-    if latest > token:
+    if (latest := _latest_token(record)) > token:
+        name = lock_key.decode(errors="replace")
         return FenceRejected(f"a later holder acquired {name} with token {latest}; got {token}")
     return None
+
+
+def fence_refusal(fence: tuple[bytes, int], record: bytes | None) -> FenceRejected | None:
+    """Returns an error unless a lock's plain record shows that the token's holder has had no successor (L5)."""
+    lock_key, token = fence
+    if not _latest_token(record) and is_issued(token):  # A token that the application made up has no record.
+        name = lock_key.decode(errors="replace")
+        return FenceRejected(
+            f"{name} was deleted, or released over a day ago, so token {token} is no longer valid. If the lock belongs "
+            "to another store, set reclaim.trust_unknown_locks"
+        )
+    return successor_refusal(fence, record)
+
+
+def _latest_token(record: bytes | None) -> int:
+    """Returns the token of the last holder in a lock's plain record, or 0 if it knows of none, as after a withdrawn
+    attempt on an absent lock."""
+    if record is None or (lock := lock_in(record[HEADER:])) is None or not (lock.holder or lock.token):
+        return 0
+    return lock.token or hlc_of(record)  # A newly acquired lock's token is the version of its record.
 
 
 def lease_ms_of(ttl: object) -> int:
