@@ -156,18 +156,26 @@ def _wait_until_reconnected(client: SyncDHTClient) -> None:
 
 
 _SHARED: dict[pytest.Config, _SharedCluster] = {}
+"""The cluster of each session that has started one and resets it."""
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    text = "whether each test finds dht_cluster healthy and empty, and its clients are closed afterwards"
+    parser.addini("dht_reset", text, type="bool", default=True)
 
 
 @pytest.fixture(scope="session")
 def dht_cluster(pytestconfig: pytest.Config) -> Iterator[ClusterOfThreads]:
-    """A real three-node cluster, shared by the whole test session. Each test finds it healthy and empty."""
+    """A real three-node cluster, shared by the whole test session. Each test finds it healthy and empty, unless the
+    option `dht_reset` is false."""
     from agi.core.dht.local import LocalCluster
 
     local = LocalCluster(NODES, settings={"storage.wal_sync": "none"})
     with local as cluster:
-        _SHARED[pytestconfig] = _SharedCluster(local, cluster)
+        if pytestconfig.getini("dht_reset"):
+            _SHARED[pytestconfig] = _SharedCluster(local, cluster)
         yield cluster
-        del _SHARED[pytestconfig]
+        _SHARED.pop(pytestconfig, None)
 
 
 @pytest.fixture

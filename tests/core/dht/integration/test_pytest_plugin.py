@@ -20,6 +20,14 @@ AGAIN = """
 def test_each_test_begins_without_keys(dht_client):
     assert dht_client.scan() == []
 """
+STORY = """
+clients = []
+def test_create(dht_cluster):
+    clients.append(dht_cluster.client())
+    clients[0].put("user:1", b"ada")
+def test_read(dht_cluster):
+    assert clients[0].get("user:1") == b"ada"
+"""
 FIRST_USER = """
 import pytest
 @pytest.fixture(scope="module")
@@ -46,6 +54,11 @@ def test_fixtures_work_as_documented(tmp_path: Path) -> None:
     example = PAGE.read_text(encoding="utf-8").split("```python\n")[1].split("```")[0]
     (tmp_path / "test_first.py").write_text(FIRST_USER, encoding="utf-8")
     assert "5 passed" in run_tests(tmp_path, example + AGAIN)
+
+
+def test_without_the_reset_tests_share_their_data_and_clients(tmp_path: Path) -> None:
+    (tmp_path / "pytest.ini").write_text("[pytest]\ndht_reset = false\n", encoding="utf-8")
+    assert "2 passed" in run_tests(tmp_path, STORY)
 
 
 @pytest.mark.long
