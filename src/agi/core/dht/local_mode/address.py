@@ -36,17 +36,24 @@ def _path_of_uri(rest: str) -> str:
 
     host, slash, path = rest[2:].partition("/")
     if host.lower() in ("", "localhost"):
-        return unquote(slash + path, errors="surrogateescape")
+        is_literal = _has_store(slash + path)  # Versions before 0.8.6 did not decode escapes.
+        return slash + path if is_literal else unquote(slash + path, errors="surrogateescape")
     if os.path.splitdrive(rest)[0]:  # A share on Windows.
         return rest
+    if _has_store(rest[1:]) or (host.strip(".") and os.access(f"/{host}/", os.F_OK)):
+        return rest[1:]  # A slash is missing, as in file://tmp/state.
     raise InvalidAddress(f"the host of a file URI must be empty or localhost, as in file:///srv/state; got {host!r}")
+
+
+def _has_store(path: str) -> bool:
+    return os.access(f"{path}{os.sep}CURRENT", os.F_OK)
 
 
 def _absolute(path: str) -> str:
     """Like the operating system, takes `link/..` for the parent of the link's target. Other links are not resolved."""
     plain = os.path.abspath(path)  # noqa: PTH100  # Path.absolute keeps "..".
     differs = os.pardir in path and os.path.realpath(path) != os.path.realpath(plain)
-    if differs and not os.access(f"{plain}{os.sep}CURRENT", os.F_OK):  # Versions before 0.9.0 created the store there.
+    if differs and not _has_store(plain):  # Versions before 0.9.0 created the store there.
         return os.path.realpath(path)
     return plain[1:] if plain.startswith("//") else plain  # It would look like a URI's host.
 
