@@ -200,15 +200,14 @@ def test_deletes_need_no_definition_and_spare_nested_prefixes(client: Any, prefi
     assert outer.get_by_filter() == [] and len(inner.get_by_filter()) == 2
 
 
-def test_a_store_does_not_overlap_an_applications_collection(client: Any, prefix: str) -> None:
+def test_a_store_does_not_contain_an_applications_collection(client: Any, prefix: str) -> None:
     images = client.collection(f"{prefix}images:", dims=8)
     images.put("cat", [1] * 8, b"\xff")
-    for overlapping in (prefix, f"{prefix}images:docs:"):
-        store = DHTVectorStore(client, embedding=MODEL, prefix=overlapping)
-        add, search = partial(store.add_texts, ["a"]), partial(store.similarity_search, "a")
-        for call in (add, search, store.delete, store.delete_collection):
-            with pytest.raises(InvalidRequest, match="overlaps"):
-                call()
+    store = DHTVectorStore(client, embedding=MODEL, prefix=prefix)
+    add, search = partial(store.add_texts, ["a"]), partial(store.similarity_search, "a")
+    for call in (add, search, store.delete, store.delete_collection):
+        with pytest.raises(InvalidRequest, match="overlaps"):
+            call()
     assert images.count() == 1
 
 

@@ -153,10 +153,11 @@ async def test_a_prefix_never_takes_over_the_stores_own_keys() -> None:
         client = await cluster.client()
         await client.collection("notes:", dims=1)
         for prefix in ("vectors:", "queue:", "lock:team:"):
-            with pytest.raises(InvalidRequest, match="which is reserved for"):
-                await OwnKeys(lambda: client, prefix).put_many({"a": b""})
-        assert [key for key, _ in await client.scan()] == ["vectors:notes:"]
+            own = OwnKeys(lambda: client, prefix)
+            await own.put_many({"a": b"1"})
+            assert await own.get("a") == b"1" and await own.delete_prefix() == 1
         assert await OwnKeys(lambda: client, "vectors").delete_prefix() == 0
+        assert await client.exists("vectors:notes:")
 
 
 async def test_data_under_a_reserved_prefix_stays_reachable() -> None:
@@ -180,8 +181,7 @@ async def test_untagged_data_under_a_reserved_word_is_distinguished_from_interna
         internal = [key async for key in client.iterate_keys("")]
         for prefix in (*RESERVED_PREFIXES, "queue:mail:"):
             assert any(key.startswith(prefix) for key in internal)
-            with pytest.raises(InvalidRequest, match="which is reserved for"):
-                await OwnKeys(lambda: client, prefix).get("z")
+            assert await OwnKeys(lambda: client, prefix).delete_prefix() == 0
         for prefix in RESERVED_PREFIXES:
             await client.put(f"{prefix}z", b"old")
             own = OwnKeys(lambda: client, prefix)

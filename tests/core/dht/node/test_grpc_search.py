@@ -118,16 +118,16 @@ async def test_a_later_model_is_recorded() -> None:
         assert detail.code == InvalidRequest.code
 
 
-async def test_an_overlapping_prefix_is_refused() -> None:
+async def test_a_prefix_that_overlaps_another_within_a_word_is_refused() -> None:
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
         client = await cluster.client()
-        await client.collection("c:d:", dims=1)
-        for prefix in ("c:", "c:d:e:", "vectors:"):
+        await client.collection("c1", dims=1)
+        for prefix in ("c", "c10"):
             _, detail = await failure(served.stub.Collection(pb.CollectionRequest(collection=prefix, dims=1)))
             assert detail.code == InvalidRequest.code
-        with mock.patch.object(DefinitionStore, "_overlapping", side_effect=[None, "one that was created meanwhile"]):
-            await failure(served.stub.Collection(pb.CollectionRequest(collection="c:", dims=1)))
-        assert [key for key, _ in await client.scan()] == ["vectors:c:d:"]
+        with mock.patch.object(DefinitionStore, "_overlapping", side_effect=[[], ["d1"]]):
+            await failure(served.stub.Collection(pb.CollectionRequest(collection="d", dims=1)))
+        assert [key for key, _ in await client.scan()] == ["vectors:c1"]
 
 
 @large_grpc_messages

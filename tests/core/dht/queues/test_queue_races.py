@@ -12,7 +12,7 @@ from cluster import Cluster
 from queue_crashes import cut_off, in_virtual_time
 from queue_scenarios import run_all
 
-from agi.core.dht import InvalidRequest, Transaction
+from agi.core.dht import Transaction
 from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.protocol.registers.queues import (
     ADDED,
@@ -34,14 +34,20 @@ def now() -> float:
 
 
 @in_virtual_time()
-async def test_another_clients_transaction_cannot_complete_a_job(cluster: Cluster) -> None:
+async def test_another_clients_transaction_completes_a_job_only_if_it_commits(cluster: Cluster) -> None:
     queue, other = (await cluster.client()).queue("jobs"), await cluster.client()
     await queue.add(b"job")
     job = await queue.take()
-    with pytest.raises(InvalidRequest, match="the client that took it"):
-        await other.transact(lambda _: job.done())
+
+    async def abort(_: object) -> None:
+        await job.done()
+        raise ZeroDivisionError
+
+    with pytest.raises(ZeroDivisionError):
+        await other.transact(abort)
     assert len((await queue.status()).running) == 1
-    await job.done()
+    await other.transact(lambda _: job.done())
+    assert (await queue.status()).done == 1
 
 
 @in_virtual_time()

@@ -48,7 +48,7 @@ from agi.core.dht.errors import (
 from agi.core.dht.parts import is_inner, parts_below, parts_of
 from agi.core.dht.parts.escaping import part
 from agi.core.dht.parts.large import MARK, is_collectable
-from agi.core.dht.parts.reserved import RESERVED_PREFIXES, is_internal, reserved_overlap
+from agi.core.dht.parts.reserved import RESERVED_PREFIXES, is_internal
 from agi.core.dht.protocol.registers.consensus import IF_VERSION, TOUCH
 from agi.core.dht.runtime.retry import is_retryable, retry_until_known
 from agi.core.dht.runtime.tasks import all_of
@@ -325,7 +325,7 @@ class OwnKeys:
         mixed = start == self._prefix and not is_word(start)
 
         def chosen(entry: Entry) -> bool:
-            if start in RESERVED_PREFIXES and is_internal(entry.key, entry.value):
+            if is_internal(entry.key, entry.value):
                 return False
             if mixed and not entry.value.startswith(MARK) and not is_own(entry.key[len(start) :], entry.value):
                 return False
@@ -387,9 +387,6 @@ class OwnKeys:
         prefix, client = self._prefix, self._client()
         starts = _starts.setdefault(client, {})
         if prefix not in starts:
-            other = reserved_overlap(prefix if is_word(prefix) else tagged(prefix))
-            if other is not None and not await self.call_with_retries(lambda client, _: self._is_in_use(client)):
-                raise InvalidRequest(f"a prefix must not overlap the store's own keys; {prefix!r:.80} overlaps {other}")
             stored = False
             try:
                 stored = await (
@@ -405,18 +402,6 @@ class OwnKeys:
                 starts.clear()
             starts[prefix] = prefix if stored or is_word(prefix) else tagged(prefix)
         return starts[prefix]
-
-    async def _is_in_use(self, client: DHTClient) -> bool:
-        """Returns whether an integration may have data under the prefix, which must then stay reachable."""
-        with contextlib.suppress(AccessDenied):
-            if await client.get(_marker_key(self._prefix)) is None:
-                async for key in client.iterate_keys(self._prefix):
-                    if is_internal(key) or (value := await client.get(key)) is None:
-                        continue
-                    if not is_internal(key, value):
-                        return True
-                return False
-        return True
 
     async def _is_legacy_prefix(self, client: DHTClient) -> bool:
         """Returns whether the prefix holds keys written by versions before 0.7.0, and so must be used without a hash

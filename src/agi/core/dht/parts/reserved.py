@@ -1,5 +1,5 @@
-"""The key prefixes under which the store keeps its own records. A feature that owns a prefix lists and deletes all keys
-under it, so its prefix must not overlap one of these."""
+"""The key prefixes under which the store keeps its own records. Applications may use them too, so a feature that
+deletes all keys under its prefix must spare these records."""
 
 from __future__ import annotations
 
@@ -9,14 +9,7 @@ from agi.core.dht.errors import DHTError
 from agi.core.dht.protocol.formats.vectors import definition_of
 from agi.core.dht.protocol.registers.locks import unpack_lock
 
-RESERVED_PREFIXES = {
-    "journal:": "the chunks of integrations",
-    "large:": "the chunks of large values",
-    "lock:": "locks",
-    "queue:": "job queues",
-    "resp:": "the Redis port",
-    "vectors:": "the definitions of collections",
-}
+RESERVED_PREFIXES = ("journal:", "large:", "lock:", "queue:", "resp:", "vectors:")
 PROCESS_PREFIXES = ("resp:port:", "resp:port-knows-pieces:", "resp:scan:")
 """The keys with which Redis ports announce themselves and keep their cursors. A copy of the data must not have them,
 or its ports would redirect clients to the original's."""
@@ -30,21 +23,9 @@ _DECODERS = {"lock:": unpack_lock, "vectors:": definition_of}
 """Locks and collections can have any name, so only their values identify them."""
 
 
-def reserved_overlap(prefix: str) -> str | None:
-    """Describes the reserved prefix that shares keys with this one, or returns None if there is none.
-
-    >>> reserved_overlap("q"), reserved_overlap("queue:docs:"), reserved_overlap("queues:")
-    ("'queue:', which is reserved for job queues", "'queue:', which is reserved for job queues", None)
-    """
-    for reserved, use in RESERVED_PREFIXES.items():
-        if reserved.startswith(prefix) or prefix.startswith(reserved):
-            return f"{reserved!r}, which is reserved for {use}"
-    return None
-
-
 def is_internal(key: str, value: bytes | None = None) -> bool:
-    """Returns whether a record is one of the store's own. Earlier versions let applications use the reserved prefixes
-    too. Without the value, locks and the definitions of collections are not recognized.
+    """Returns whether a record is one of the store's own. Without the value, locks and the definitions of collections
+    are not recognized.
 
     >>> is_internal("queue:mail:head"), is_internal("queue:mail:1"), is_internal("vectors:a", b"text")
     (True, False, False)

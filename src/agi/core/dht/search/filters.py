@@ -13,7 +13,7 @@ from enum import IntEnum
 from functools import reduce
 from typing import Any, NamedTuple, TypeAlias
 
-from agi.core.dht.errors import UNREADABLE, InvalidRequest, InvalidValue
+from agi.core.dht.errors import UNREADABLE, InvalidRequest
 from agi.core.dht.protocol.formats.metadata import (
     DEPTH_MAX,
     NESTED,
@@ -242,16 +242,17 @@ def value_at(value: Any, path: Path) -> Any:
     return value
 
 
-def update_at(fields: dict[str, Any], name: str, new: Any) -> None:
-    """Sets the field that a filter would find under this name, or removes it if `new` is MISSING. Raises InvalidValue
-    if that would replace a value with a dict."""
-    *outer, last = [name] if name in fields else name.split(".")
+def update_at(fields: dict[str, Any], name: str, new: Any, *, nested: bool = True) -> None:
+    """Sets the field that a filter would find under this name, or removes it if `new` is MISSING. A name with dots is a
+    path if `nested`, unless a field has exactly that name or the path leads through a value that is no dict."""
+    *outer, last = name.split(".")
+    above = (value_at(fields, tuple(outer[: depth + 1])) for depth in range(len(outer)))
+    if not nested or name in fields or any(each is not MISSING and not isinstance(each, dict) for each in above):
+        outer, last = [], name
     for step in outer:
-        if new is MISSING and not isinstance(fields.get(step), dict):
+        if new is MISSING and step not in fields:
             return
         fields = fields.setdefault(step, {})
-        if not isinstance(fields, dict):
-            raise InvalidValue(f"to set {name!r:.80}, the field {step!r:.40} must be a dict; got {fields!r:.40}")
     if new is MISSING:
         fields.pop(last, None)
     else:

@@ -25,6 +25,7 @@ from agi.core.dht.client.api.transactions import (
     belongs_to,
     client_of,
     enclosing_transaction,
+    is_inside,
     pending_action,
     seconds_left,
 )
@@ -88,7 +89,8 @@ class Job(Unsendable):
         """Acknowledges the job as complete.
 
         Inside a transaction's function, or with its `tx`, the job is complete if and only if the transaction commits.
-        Only one such transaction commits, however often the job is delivered.
+        Only one such transaction commits, however often the job is delivered. In the transaction of another client,
+        the job is completed after the commit, so a crash between the two makes it run again.
 
         Raises JobLost if this worker's lease expired, in which case the job may have been redelivered, or if another
         transaction has completed the job.
@@ -97,11 +99,30 @@ class Job(Unsendable):
         if tx is not None and not (isinstance(tx, Transaction) and belongs_to(tx, core)):
             raise InvalidRequest(f"tx must be a transaction of the client that took the job; got {tx!r:.40}")
         if (tx := tx or await enclosing_transaction()) is None:
-            await self._finish(lambda: self._queue._consumer.end(self._delivery))
+            await self._end()
         elif belongs_to(tx, core):
             await self._end_on_commit(tx)
         else:
-            raise InvalidRequest("a job can be completed only in a transaction of the client that took it")
+            self._end_after_commit(tx)
+
+    async def _end(self) -> None:
+        await self._finish(lambda: self._queue._consumer.end(self._delivery))
+
+    def _end_after_commit(self, tx: Transaction) -> None:
+        """Acknowledges the job once another client's transaction has committed. That client may use another cluster and
+        another event loop, so the two steps cannot be atomic."""
+        if not is_inside():
+            raise InvalidRequest("done() was called by a task of a transaction's run that has not committed")
+        self._check_held()
+        loop = asyncio.get_running_loop()
+
+        async def end() -> None:
+            try:
+                await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._end(), loop))
+            except DHTError as error:
+                _log.warning("the job %s may run again, although its transaction committed: %s", self.id, error)
+
+        after_commit(tx, end)
 
     async def _end_on_commit(self, tx: Transaction) -> None:
         """Writes the job's completion mark, and acknowledges the job after the commit (Q19)."""

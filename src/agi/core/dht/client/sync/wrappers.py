@@ -135,7 +135,8 @@ class SyncJob(SyncWrapper[Job]):
         """Acknowledges the job as complete.
 
         Inside a transaction's function, or with its `tx`, the job is complete if and only if the transaction commits.
-        Only one such transaction commits, however often the job is delivered.
+        Only one such transaction commits, however often the job is delivered. In the transaction of another client, the
+        job is completed after the commit, so a crash between the two makes it run again.
 
         Raises JobLost if this worker's lease expired, in which case the job may have been redelivered, or if another
         transaction has completed the job.
@@ -569,15 +570,23 @@ class SyncCollection(SyncWrapper[Collection]):
         return self._call(self._inner.delete(key, timeout=timeout))
 
     def update_fields(
-        self, key: str, fields: Mapping[str, Field], *, remove: Iterable[str] = (), timeout: float | None = None
+        self,
+        key: str,
+        fields: Mapping[str, Field],
+        *,
+        remove: Iterable[str] = (),
+        timeout: float | None = None,
+        nested: bool = True,
     ) -> bool:
         """Atomically sets some of an item's metadata fields and removes others, and returns whether the item exists.
-        Its other fields, vectors, payload and expiry time stay. As in filters, `author.name` is a nested field.
+        Its other fields, vectors, payload and expiry time stay. As in filters, `author.name` is a nested field, unless
+        `author` has a value that is no dict. With `nested=False`, it is always one field with a dot in its name.
 
-        Raises InvalidRequest for invalid metadata, InvalidValue if a dotted name leads through a field that is no dict,
-        and the errors of `SyncDHTClient.update`.
+        Raises InvalidRequest for invalid metadata, and the errors of `SyncDHTClient.update`.
         """
-        return self._call(self._inner.update_fields(key, fields, remove=keys_of(remove), timeout=timeout))
+        return self._call(
+            self._inner.update_fields(key, fields, remove=keys_of(remove), timeout=timeout, nested=nested)
+        )
 
     def search(
         self,
