@@ -176,3 +176,15 @@ def test_node_with_a_full_backlog_is_not_mistaken_for_one_on_another_host(tmp_pa
         (timer := threading.Timer(0.2, os.kill, [node, signal.SIGCONT])).start()
         waiting.callback(timer.join)  # The node exits when the client closes.
         assert asyncio.run(local_mode._served_at(str(tmp_path))) == f"unix:{tmp_path / SOCKET}"
+
+
+@pytest.mark.posix
+async def test_socket_with_a_long_path_is_served_after_its_short_path_has_expired(tmp_path: Path) -> None:
+    (folder := tmp_path / ("d" * 120)).mkdir()
+    with system.short_path(str(folder / SOCKET)) as short:
+        sock = system.bind_local(Path(short))
+    loop = asyncio.get_running_loop()
+    with sock, socket.socket():  # The second socket takes the descriptor that the short path named.
+        stop = await system.serve_local(loop, asyncio.Protocol, sock)
+        stop()
+    assert (folder / SOCKET).is_socket()

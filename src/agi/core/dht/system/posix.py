@@ -499,6 +499,8 @@ async def serve_local(
     loop: asyncio.AbstractEventLoop, protocol: Callable[[], asyncio.Protocol], sock: socket.socket
 ) -> Callable[[], object]:
     """Accepts connections on a socket from `bind_local`. Returns the function that stops this."""
+    if sys.version_info >= (3, 13):  # Its cleanup would use the name from `short_path`, which is no longer valid.
+        return (await loop.create_unix_server(protocol, sock=sock, cleanup_socket=False)).close
     return (await loop.create_unix_server(protocol, sock=sock)).close
 
 
