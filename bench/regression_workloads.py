@@ -1,0 +1,237 @@
+"""The workloads of `bench.regressions`. They use only the public interface, so that they run on every release.
+
+As a program, it starts three syncing nodes and a local store. For each workload named on stdin, it prints the CPU time
+per operation of this process and all its descendants, in microseconds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import os
+import random
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+import redis
+from redis.backoff import ConstantBackoff
+from redis.retry import Retry
+
+from agi.core.dht import DHTClient, SyncDHTClient, SyncTransaction
+from agi.core.dht.local import LocalCluster
+
+VALUE = bytes(range(100))
+KEYS = [f"stored:{number}" for number in range(2000)]
+WORKLOAD_TIMEOUT_S = 300
+_numbers = itertools.count()
+
+
+@dataclass(frozen=True)
+class Clients:
+    blocking: SyncDHTClient
+    local: SyncDHTClient
+    asyncio: DHTClient
+    runner: asyncio.Runner
+    redis: redis.Redis
+
+
+WORKLOADS: dict[str, tuple[Callable[[Clients, int], object], int]] = {}
+"""Each workload's function, and how many operations it is asked to do in one round."""
+
+
+def workload(count: int) -> Callable[[Callable[[Clients, int], object]], None]:
+    def register(function: Callable[[Clients, int], object]) -> None:
+        WORKLOADS[function.__name__] = function, count
+
+    return register
+
+
+def fresh(count: int) -> list[str]:
+    return [f"fresh:{next(_numbers)}" for _ in range(count)]
+
+
+def with_32_callers(clients: Clients, call: Callable[[str], Awaitable[object]], keys: list[str]) -> None:
+    async def caller(share: list[str]) -> None:
+        for key in share:
+            await call(key)
+
+    async def run() -> None:
+        await asyncio.gather(*(caller(keys[first::32]) for first in range(32)))
+
+    clients.runner.run(run())
+
+
+@workload(2000)
+def get(clients: Clients, count: int) -> None:
+    assert all(clients.blocking.get(key) == VALUE for key in KEYS[:count])
+
+
+@workload(500)
+def put(clients: Clients, count: int) -> None:
+    for key in fresh(count):
+        clients.blocking.put(key, VALUE)
+
+
+@workload(20_000)
+def concurrent_get(clients: Clients, count: int) -> None:
+    with_32_callers(clients, clients.asyncio.get, KEYS * (count // len(KEYS)))
+
+
+@workload(4000)
+def concurrent_put_with_ttl(clients: Clients, count: int) -> None:
+    with_32_callers(clients, lambda key: clients.asyncio.put(key, VALUE, ttl_seconds=3600), fresh(count))
+
+
+@workload(10_000)
+def put_many(clients: Clients, count: int) -> None:
+    clients.blocking.put_many(dict.fromkeys(fresh(count), VALUE))
+
+
+@workload(20_000)
+def scan(clients: Clients, count: int) -> None:
+    assert sum(1 for _ in range(count // len(KEYS)) for _ in clients.blocking.iterate("stored:")) == count
+
+
+@workload(300)
+def counter(clients: Clients, count: int) -> None:
+    for _ in range(count):
+        clients.blocking.incr("counter")
+
+
+@workload(100)
+def lock(clients: Clients, count: int) -> None:
+    for _ in range(count):
+        with clients.blocking.lock("lock", ttl=10) as held:
+            assert held.token
+
+
+@workload(60)
+def transaction(clients: Clients, count: int) -> None:
+    def swap(tx: SyncTransaction) -> None:
+        left, right = tx.get("left"), tx.get("right")
+        tx.put("left", right or VALUE)
+        tx.put("right", left or VALUE)
+
+    for _ in range(count):
+        clients.blocking.transact(swap)
+
+
+@workload(100)
+def job(clients: Clients, count: int) -> None:
+    queue, done = clients.blocking.queue("jobs"), list[object]()
+    for _ in range(count):
+        queue.add(VALUE)
+    queue.work(done.append, idle=0)
+    assert len(done) == count
+
+
+@workload(16)
+def large_value_mib(clients: Clients, count: int) -> None:
+    value, (key,) = random.Random(0).randbytes(count << 20), fresh(1)
+    clients.blocking.put_large(key, value)
+    assert clients.blocking.get_large(key) == value
+
+
+@workload(200)
+def vector_search(clients: Clients, count: int) -> None:
+    rng, collection = random.Random(0), clients.blocking.collection("vectors:", dims=64)
+    for number in range(count // 2):
+        collection.put(str(number), VALUE, vector=[rng.random() for _ in range(64)])
+        assert collection.search([rng.random() for _ in range(64)], k=5)
+
+
+@workload(2000)
+def local_put_and_get(clients: Clients, count: int) -> None:
+    for key in fresh(count // 2):
+        clients.local.put(key, VALUE)
+        assert clients.local.get(key) == VALUE
+
+
+@workload(400)
+def redis_set_and_get(clients: Clients, count: int) -> None:
+    for key in fresh(count // 2):
+        clients.redis.set(key, VALUE)
+        assert clients.redis.get(key) == VALUE
+
+
+@workload(20_000)
+def redis_pipelined_get(clients: Clients, count: int) -> None:
+    for _ in range(count // 1000):
+        pipeline = clients.redis.pipeline(transaction=False)
+        for key in KEYS[:1000]:
+            pipeline.get(key)
+        assert pipeline.execute() == [VALUE] * 1000
+
+
+@workload(2000)
+def redis_pipelined_set(clients: Clients, count: int) -> None:
+    pipeline = clients.redis.pipeline(transaction=False)
+    for key in fresh(count):
+        pipeline.set(key, VALUE)
+    assert all(pipeline.execute())
+
+
+@workload(50)
+def redis_multi(clients: Clients, count: int) -> None:
+    for key in fresh(count):
+        clients.redis.pipeline().hset(key, "status", "queued").rpush("list", key).lpop("list").execute()
+
+
+@workload(2)
+def command_line(clients: Clients, count: int) -> None:
+    for key in KEYS[:count]:
+        subprocess.run([sys.executable, "-m", "agi.core.dht.cli", "get", key], check=True, stdout=subprocess.DEVNULL)
+
+
+def cpu_s(pid: int) -> float:
+    """Returns the CPU time of a process and its living descendants."""
+    # The id of a process's CPU-time clock, as in clock_getcpuclockid(3).
+    used_s = time.clock_gettime((~pid << 3) | 2)
+    for children in Path(f"/proc/{pid}/task").glob("*/children"):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # The thread has ended.
+            used_s += sum(cpu_s(int(child)) for child in children.read_text().split())
+    return used_s
+
+
+def cost_us(clients: Clients, name: str) -> float:
+    def total_s() -> float:
+        times = os.times()
+        return cpu_s(os.getpid()) + times.children_user + times.children_system
+
+    function, count = WORKLOADS[name]
+    began = total_s()
+    function(clients, count)
+    return (total_s() - began) / count * 1e6
+
+
+def main() -> None:
+    with contextlib.ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        nodes = LocalCluster(3, folder / "nodes", per_node={0: {"redis.port": "0"}})
+        cluster = stack.enter_context(nodes)
+        os.environ["AGI_DHT_CONNECT"] = addresses = ",".join(cluster.addresses)
+        runner = stack.enter_context(asyncio.Runner())
+        clients = Clients(
+            cluster.client(),
+            stack.enter_context(SyncDHTClient.open(str(folder / "local"))),
+            runner.run(DHTClient.open(addresses)),
+            runner,
+            redis.Redis(port=nodes.node(0).announced["redis_port"], retry=Retry(ConstantBackoff(0.1), 100)),
+        )
+        stack.callback(lambda: runner.run(clients.asyncio.close()))
+        clients.blocking.put_many(dict.fromkeys(KEYS, VALUE))
+        for line in sys.stdin:
+            signal.alarm(WORKLOAD_TIMEOUT_S)
+            print(cost_us(clients, line.strip()), flush=True)
+            signal.alarm(0)
+
+
+if __name__ == "__main__":
+    main()

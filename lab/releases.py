@@ -1,0 +1,26 @@
+"""Takes the files of earlier releases from git, for the tests and benchmarks that compare them with today's code."""
+
+from __future__ import annotations
+
+import io
+import subprocess
+import tarfile
+from pathlib import Path
+
+RELEASES = {"0.8.0": "c7702137", "0.9.1": "10345225"}
+"""The commit of each release, oldest first."""
+ROOT = Path(__file__).parents[1]
+GIT_TIMEOUT_S = 120.0
+
+
+def export(release: str, folder: Path) -> None:
+    """Writes all files of a release into a directory. Exits if the clone lacks its commit."""
+    commit = RELEASES[release]
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, timeout=GIT_TIMEOUT_S)
+    if archive.returncode:
+        raise SystemExit(
+            f"the clone must have commit {commit} (try `git fetch --unshallow`): {archive.stderr.decode()}"
+        )
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
+        files.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.3 and older do not have it.
+        files.extractall(folder)
