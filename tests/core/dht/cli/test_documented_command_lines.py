@@ -1,0 +1,34 @@
+"""Every command line in the documentation names a command and options that exist. This also covers those that
+`test_documented_blocks.py` cannot run, such as the ones for other hosts."""
+
+from __future__ import annotations
+
+import itertools
+import re
+import shlex
+from pathlib import Path
+
+import click
+import pytest
+
+from agi.core.dht.cli.app import app
+
+ROOT = Path(__file__).parents[4]
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+COMMAND = re.compile(r"^    +(?:\$ )?agi-dht ([a-z][^\[\n]*)$", re.MULTILINE)
+"""A line with brackets is a synopsis."""
+
+
+def test_documented_command_lines_parse() -> None:
+    lines = [line for page in PAGES for line in COMMAND.findall(page.read_text("utf-8").replace("\\\n", " "))]
+    assert len(lines) > 50
+    for line in lines:
+        words = itertools.takewhile(lambda word: word not in ("|", "||", "&&", ">", "<", "&"), shlex.split(line, True))
+        context = click.Context(app)
+        try:
+            _, command, arguments = app.resolve_command(context, list(words))
+            while isinstance(command, click.Group):
+                _, command, arguments = command.resolve_command(context, arguments)
+            command.make_parser(click.Context(command, **command.context_settings)).parse_args(arguments)
+        except click.UsageError as error:
+            pytest.fail(f"agi-dht {line}: {error}")

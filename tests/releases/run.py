@@ -1,0 +1,95 @@
+"""Runs the programs of earlier releases on today's code: their examples, the code and commands in their documentation,
+and their tests that use only the public interface.
+
+    PYTHONPATH=. python tests/releases/run.py [--release 0.8.0] [--frameworks PYTHON] [--redis PYTHON] [PYTEST OPTIONS]
+
+The programs come from git. A test that today's suite still has, unchanged, is left to that suite. `corrected.toml`
+lists the tests that must fail.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from public_tests import Suite, public_modules
+
+from lab.releases import RELEASES, export
+
+HERE = Path(__file__).parent
+ROOT = HERE.parents[1]
+COMMAND_LINES = Path("tests/core/dht/cli/test_documented_command_lines.py")
+"""Today's test of the commands in the documentation, which the releases lack."""
+
+DOCUMENTED = {
+    *("test_documented_blocks.py", "test_examples.py", "test_laptop.py"),
+    *("test_documented_integrations.py", "test_framework_examples.py"),
+}
+"""These run the release's documentation and examples, so they run even if their own code is unchanged."""
+
+ABOUT_THE_REPOSITORY = {
+    *("benchmarks", "containers", "fuzz", "lab", "monitoring", "nodejs", "released", "simulation", "site"),
+    *("test_adding_messages.py", "test_metadata.py", "test_prose.py", "test_tidy.py"),
+}
+"""Directories and files that test the project's tools and conventions rather than the product."""
+
+
+def copy_harness(folder: Path) -> None:
+    """Replaces a release's test harness with today's, because it starts nodes through internal names."""
+    for path in (ROOT / "tests").rglob("*.py"):
+        copy = folder / path.relative_to(ROOT)
+        if copy.parent.is_dir() and not path.name.startswith("test_"):
+            shutil.copy(path, copy)
+
+
+def select(folder: Path, public: set[str], current: set[str]) -> list[Path]:
+    """Removes the tests that need not run from a release's files, and returns the files that have any left."""
+    files = []
+    for path, module in Suite(folder, public).modules.items():
+        wanted = []
+        if ABOUT_THE_REPOSITORY.isdisjoint(path.relative_to(folder).parts):
+            wanted = [test for test in module.tests if test not in module.internal[0]]
+        if path.name not in DOCUMENTED:
+            wanted = [test for test in wanted if module.fingerprint(test) not in current]
+        path.write_text(module.source_with_only(wanted), "utf-8")
+        if wanted:
+            files.append(path.relative_to(folder))
+    return files
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--release", choices=RELEASES, action="append")
+    parser.add_argument("--frameworks", metavar="PYTHON", help="the interpreter of `make test-frameworks`")
+    parser.add_argument("--redis", metavar="PYTHON", help="the interpreter of `make test-redis`")
+    given, options = parser.parse_known_args()
+    interpreters = {"core": sys.executable, "frameworks": given.frameworks, "redis_programs": given.redis}
+    gc.disable()  # It would spend most of the time on the syntax trees.
+    public = public_modules(ROOT)
+    current = {module.fingerprint(test) for module in Suite(ROOT, public).modules.values() for test in module.tests}
+    failed = []
+    for release in given.release or RELEASES:
+        with tempfile.TemporaryDirectory() as name:
+            export(release, folder := Path(name))
+            copy_harness(folder)
+            files = [*select(folder, public, current), COMMAND_LINES]
+            shutil.copy(ROOT / COMMAND_LINES, folder / COMMAND_LINES)
+            for suite, python in interpreters.items():
+                if python and (selected := [path for path in files if path.parts[1] == suite]):
+                    print(f"{release}: {len(selected)} files of tests/{suite}", flush=True)
+                    command = [Path(python).absolute(), "-m", "pytest", "-p", "corrected", *options, *selected]
+                    environment = {**os.environ, "PYTHONPATH": str(HERE), "RELEASE": release}
+                    if subprocess.run(command, cwd=folder, env=environment).returncode:
+                        failed.append(f"{release} tests/{suite}")
+    print(f"failed: {', '.join(failed)}" if failed else "the programs of every release work")
+    return bool(failed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
