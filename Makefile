@@ -16,7 +16,7 @@ WORKERS ?= 4
 # bytecode cache, which would cost every test process 15 s or more of compilation.
 PYTEST := env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX=$(abspath $(VENV))/bytecode \
   $(BIN)/python -m pytest -n $(WORKERS) --dist load --maxschedchunk 1
-SELECTED = $(if $(ALL),$(if $(filter 0,$(MUTANTS)),not (long and mutation)),not long)
+SELECTION = -p tests.selection $(if $(ALL),$(if $(filter few 0,$(MUTANTS)),--few-mutants) $(if $(RECORD),--record-durations),--fast)
 QUICK_TESTS ?= @tests/quick.txt
 # The modules of commands that Windows refuses.
 NOT_ON_WINDOWS := dht/launch/|dht/cli/(screen|subprocesses)\.py
@@ -33,7 +33,7 @@ STORAGE ?= memory,rocksdb
 , := ,
 list = $(subst $() ,$(,),$(strip $(subst $(,), ,$1)))
 
-.PHONY: figures figures-setup bench-backup bench-variations run clean docs generate screenshot test-docs test test-quick test-oldest test-pythons test-macos test-frameworks test-nodejs test-redis test-redis-backlog bench-redis test-containers test-rdma test-wheels test-windows check format sim sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-tls bench-growth bench-load \
+.PHONY: figures figures-setup bench-backup bench-regressions bench-variations run clean docs generate screenshot test-docs test test-quick test-oldest test-pythons test-macos test-frameworks test-releases test-nodejs test-redis test-redis-backlog bench-redis test-containers test-rdma test-wheels test-windows check format sim sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-tls bench-growth bench-load \
   bench-large bench-local bench-overload bench-peers bench-search bench-services bench-watch profile proto lock system-packages help
 
 help:  ## show this list
@@ -65,9 +65,8 @@ clean:  ## remove the environment and every cache
 
 ##@ Test
 
-test: $(STAMP) system-packages  ## the test suite; ALL=1 adds the long-running tests (MUTANTS=0: except for mutation tests), COVERAGE=1 fails below 90 % line coverage
-	@$(PYTEST) $(if $(COVERAGE),-m "not heavy" --cov --cov-report=term:skip-covered,-m "$(SELECTED)")
-	$(if $(COVERAGE),@$(PYTEST) -m "heavy$(if $(SELECTED), and $(SELECTED))")
+test: $(STAMP) system-packages  ## the fast tests, in three minutes; ALL=1 runs every test (MUTANTS=few: fewer mutation tests; RECORD=1: note which are slow); COVERAGE=1 needs Python 3.14 to be fast
+	@$(PYTEST) $(SELECTION) $(if $(COVERAGE),--cov --cov-report=term:skip-covered --cov-fail-under=$(if $(ALL),90,85))
 
 test-quick: $(STAMP)  ## two minutes on 2 cores: node and client unit tests, without processes, stores or sockets
 	@$(PYTEST) -m "not heavy" $(QUICK_TESTS)
@@ -95,6 +94,10 @@ endif
 test-frameworks:  ## the integrations, with their frameworks' public test suites, in a separate environment: ONLY=langgraph
 	@scripts/system_packages frameworks
 	@scripts/test_frameworks "$(PYTHON)" dist/frameworks $(if $(ONLY),-k $(ONLY))
+
+test-releases: $(STAMP) system-packages  ## the examples, documentation and public tests of earlier releases on today's code; with the frameworks and Redis applications, if those are installed
+	@env -u PYTHONDONTWRITEBYTECODE PYTHONPATH=. $(BIN)/python tests/releases/run.py \
+	  $(addprefix --frameworks ,$(wildcard dist/frameworks/bin/python)) $(addprefix --redis ,$(wildcard dist/redis/bin/python))
 
 test-docs: $(STAMP) docs system-packages  ## build the site, and check its API reference, and its diagrams in a browser
 	@$(BIN)/python -m pytest -n 0 tests/site
@@ -167,7 +170,7 @@ ifeq ($(SHORT),)
 	@WINE_PYTHONPATH=Z:$(abspath dist/windows/frameworks) scripts/test_windows $(UV) dist/windows $(LAPTOP_INTEGRATIONS)
 endif
 
-test-pythons:  ## the quick tests on other Python versions, each in its own environment: PYTHONS="3.12 3.13 3.14"
+test-pythons:  ## `make test`, with its options, on other Python versions, each in its own environment: PYTHONS="3.12 3.13 3.14"
 	@scripts/test_pythons $(or $(PYTHONS),3.12 3.13 3.14)
 
 ##@ Benchmark
@@ -194,6 +197,10 @@ bench-consensus: $(STAMP) system-packages  ## compare-and-set, counters, locks a
 
 bench-variations: $(STAMP)  ## CPU time of gets and puts with a TTL, TLS, a node down and other variations: ROUNDS
 	@$(BIN)/python -m bench.variations $(if $(ROUNDS),--rounds $(ROUNDS))
+
+bench-regressions: $(STAMP)  ## CPU time of ordinary workloads against the last release; run it before each release: RELEASE, ROUNDS, ONLY
+	@env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m bench.regressions $(addprefix --release ,$(RELEASE)) \
+	  $(addprefix --rounds ,$(ROUNDS)) $(addprefix --only ,$(call list,$(ONLY)))
 
 bench-overload: $(STAMP)  ## load at three times capacity, then at half: SECONDS, JSON
 	@$(BIN)/python -m bench.overload --seconds $(or $(SECONDS),15) $(if $(JSON),--json $(JSON))

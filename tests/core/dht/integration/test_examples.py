@@ -37,6 +37,7 @@ async def run(*arguments: str, path: str = "") -> str:
     return said.decode()
 
 
+@pytest.mark.smoke
 async def test_simulation_example_loses_no_step() -> None:
     assert await run("examples/simulate.py") == "no step was lost\n"
 

@@ -58,6 +58,7 @@ def client(state: Path) -> Iterator[SyncDHTClient]:
         yield client
 
 
+@pytest.mark.smoke
 def test_readme_programs_run(tmp_path: Path) -> None:
     programs = re.findall(r"^```python\n(.*?)^```", README, re.MULTILINE | re.DOTALL)
     assert python("-c", "\n".join(programs), cwd=tmp_path).split() == [b"b'hello'", b"b'resize", b"7.png'"]
@@ -119,6 +120,7 @@ def test_vector_search_finds_the_nearest_item(client: SyncDHTClient) -> None:
     assert notes.search([0.1, 0.9], 1)[0].value == b"n"
 
 
+@pytest.mark.smoke
 def test_cli_commands_work_in_local_mode(client: SyncDHTClient, state: Path) -> None:
     agi_dht("put", "*", "~ %PATH% ü→", "--connect", state)  # No shell is involved, so nothing may be expanded.
     assert client.get("*") == "~ %PATH% ü→".encode()
@@ -129,6 +131,7 @@ def test_cli_commands_work_in_local_mode(client: SyncDHTClient, state: Path) -> 
         assert b"needs Linux" in refusal
 
 
+@pytest.mark.smoke
 def test_a_snapshot_is_restored(client: SyncDHTClient, tmp_path: Path) -> None:
     for _ in range(2):
         client.snapshot(tmp_path / "backup", keep=1)
@@ -137,6 +140,7 @@ def test_a_snapshot_is_restored(client: SyncDHTClient, tmp_path: Path) -> None:
         assert restored.get_many(VALUES) == VALUES
 
 
+@pytest.mark.smoke
 def test_a_killed_node_loses_nothing(client: SyncDHTClient, state: Path) -> None:
     client.put_many(kept := {f"kept:{key}": value for key, value in VALUES.items()})
     node = listener(str(state))

@@ -53,6 +53,7 @@ async def serves_everything(running: NodeProcess, address: str) -> None:
     assert b"dht_" in await page(address, "/metrics")
 
 
+@pytest.mark.smoke
 async def test_one_port_detects_and_serves_every_protocol(tmp_path: Path) -> None:
     async with node(tmp_path, "--set", "audit.level=writes") as running:
         announced = running.announced

@@ -71,6 +71,7 @@ def test_without_certificates_only_local_clients_are_admitted() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.smoke
 def test_a_client_survives_the_kill_of_another_node_and_of_its_sidecar(cluster: ClusterOfThreads) -> None:
     """A dead node does not affect the application. The sidecar restarts, and the Redis client retries."""
     client = redis.Redis(port=port_of(cluster, 0), retry=PATIENT, socket_timeout=WAIT_S)

@@ -53,6 +53,7 @@ async def _start(port: int, peers: list[int], folder: Path) -> asyncio.subproces
     return process
 
 
+@pytest.mark.smoke
 async def test_acknowledged_writes_survive_the_kill_of_a_node_and_its_return(tmp_path: Path, ports: list[int]) -> None:
     nodes: list[asyncio.subprocess.Process] = []
     client = DHTClient(retry_unknown=True, timeout=10)

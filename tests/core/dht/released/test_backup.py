@@ -8,6 +8,7 @@ import hashlib
 import json
 import time
 
+import pytest
 from cluster import Cluster
 from released.unpacked import backup
 from released.write_backup import contents
@@ -23,6 +24,7 @@ async def command(*words):
     assert await asyncio.to_thread(main, [str(word) for word in words]) == 0
 
 
+@pytest.mark.smoke
 async def test_released_backup_restores_into_a_directory_and_into_a_cluster(tmp_path):
     folder = backup("0.8.0", tmp_path) / "backup"
     expected = json.loads((tmp_path / "expected.json").read_text())

@@ -26,7 +26,9 @@ TIME = re.compile(r"(^|_)M?S(_|$)")
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize("seed", [*range(1, 7), *(pytest.param(n, marks=pytest.mark.long) for n in range(7, 61))])
+@pytest.mark.parametrize(
+    "seed", [pytest.param(n, marks=pytest.mark.smoke if n <= 3 else pytest.mark.long) for n in range(1, 61)]
+)
 def test_swarm_seeds_pass(seed):
     report = run_swarm(seed)
     assert not report.findings, str(report)
