@@ -220,6 +220,15 @@ def test_a_warning_reaches_what_the_program_leaves_behind(tmp_path: Path, trap: 
 
 
 @pytest.mark.long
+def test_with_signal_group_a_script_need_not_pass_sigterm_on(helpers: Any, tmp_path: Path) -> None:
+    script = "trap : TERM; sh -c 'touch ready; exec sleep 600'; echo ended"
+    launch = start(helpers, tmp_path, "--signal-group", "--", "sh", "-c", script)
+    until(lambda: (tmp_path / "ready").exists())
+    launch.send_signal(signal.SIGTERM)
+    assert launch.communicate(timeout=WAIT_S)[0] == "ended\n"
+
+
+@pytest.mark.long
 def test_a_launch_without_a_program_reports_a_warning(helpers: Any, tmp_path: Path) -> None:
     with start(helpers, tmp_path, "--open") as launched:
         assert launched.stdout is not None and launched.stderr is not None

@@ -104,6 +104,7 @@ PER_NODE = {"network.port": "use --port", "node.per_host": "use --per-host", "no
 )
 @click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="Any other setting of the nodes.")
 @click.option("--wait", type=float, default=WAIT_S, metavar="SECONDS", help="The startup timeout.")
+@click.option("--signal-group", is_flag=True, help="Send SIGTERM and warnings to the program's children at once too.")
 @identity_option
 @json_option
 def launch(
@@ -120,6 +121,7 @@ def launch(
     is_open: bool,
     settings: tuple[str, ...],
     wait: float,
+    signal_group: bool = False,
 ) -> None:
     """Start a cluster on the hosts of a Slurm job, and run a program against it.
 
@@ -130,7 +132,7 @@ def launch(
     `agi-dht` read. The exit code is the program's. Without PROGRAM, the cluster runs until SIGTERM or Ctrl-C.
 
     SIGUSR1, SIGUSR2 and SIGXCPU, which batch systems send as warnings, are passed on to PROGRAM and never stop a node.
-    These signals and SIGTERM reach the program's child processes only once it has exited.
+    These signals and SIGTERM reach the program's child processes only once it has exited, or with --signal-group.
 
     Other users of the hosts are refused. Your own programs get the right certificate automatically; its path is in
     AGI_DHT_IDENTITY.
@@ -209,6 +211,7 @@ def launch(
     }
     options = {option: value for option, value in options.items() if value}
     options |= {f"--set {key}": value for key, value in chosen.items()}
+    leader_first = () if signal_group else WARNINGS
     with LaunchClaim(name, order.path, wait) as claim:
         if claim.found is not None:
             for option in (*claim.check_reuse(options), *["--hosts"] * bool(hosts)):
@@ -219,7 +222,7 @@ def launch(
                 os.environ.update(job_certificates.environment(Path(identity).parent, os.environ))
             transport = (claim.found.options or {}).get("--set network.transport", config.network.transport)
             os.environ.setdefault(TRANSPORT_VARIABLE, transport)
-            _use_cluster(Notice(claim.found.connect, identity, ""), program, [])
+            _use_cluster(Notice(claim.found.connect, identity, ""), program, [], leader_first)
             return
         places = on_hosts(hosts_named(hosts), order, per_host, rsh) if hosts else find_places(order, per_host)
         if private:  # The program's clients read their identity from the environment.
@@ -227,7 +230,7 @@ def launch(
         elif order.certs:
             os.environ[IDENTITY_VARIABLE] = f"{order.certs}/{job_certificates.IDENTITY}"
         os.environ.setdefault(TRANSPORT_VARIABLE, config.network.transport)
-        _run(places, order, options, wait, claim, program)
+        _run(places, order, options, wait, claim, program, leader_first)
 
 
 def _run(
@@ -237,6 +240,7 @@ def _run(
     wait: float,
     claim: LaunchClaim,
     program: Sequence[str],
+    leader_first: Sequence[int],
 ) -> None:
     """Starts the nodes and keeps them running until the program exits or a signal arrives."""
     began = time.monotonic()
@@ -254,7 +258,7 @@ def _run(
             claim.publish(Notice(nodes.connect, shared, where, nodes.cluster, order.path, options, order.is_open))
             count = "1 node serves" if places.count == 1 else f"{places.count} nodes serve"
             output.note(f"{count} {places.where} after {time.monotonic() - began:.1f} s")
-            use = partial(_use_cluster, Notice(nodes.connect, identity, ""), program, nodes.members)
+            use = partial(_use_cluster, Notice(nodes.connect, identity, ""), program, nodes.members, leader_first)
             if program:
                 use()
             else:
@@ -263,9 +267,11 @@ def _run(
             signal.signal(signal.SIGTERM, ignoring)
 
 
-def _use_cluster(cluster: Notice, program: Sequence[str], members: Sequence[MemberPlace]) -> None:
+def _use_cluster(
+    cluster: Notice, program: Sequence[str], members: Sequence[MemberPlace], leader_first: Sequence[int] = WARNINGS
+) -> None:
     """Runs the user's program with the cluster's address in its environment, and exits with the program's exit code.
-    Without a program, prints how to connect."""
+    Without a program, prints how to connect. `leader_first` is as in `subprocesses.run`."""
     if output.as_json():
         document = {
             "connect": cluster.connect,
@@ -277,7 +283,7 @@ def _use_cluster(cluster: Notice, program: Sequence[str], members: Sequence[Memb
     if cluster.identity:
         variables[IDENTITY_VARIABLE] = cluster.identity
     if program:
-        code = subprocesses.run(program, {**os.environ, **variables}, lambda: True, GRACE_S, WARNINGS).code
+        code = subprocesses.run(program, {**os.environ, **variables}, lambda: True, GRACE_S, leader_first).code
         raise click.exceptions.Exit(code if code >= 0 else 128 - code)
     if not output.as_json():
         for variable, value in variables.items():
