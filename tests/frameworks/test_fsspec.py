@@ -8,6 +8,7 @@ import errno
 import gc
 import gzip
 import io
+import json
 import multiprocessing
 import pickle
 import random
@@ -549,14 +550,23 @@ def test_listings_agree_with_a_local_directory(fs, tmp_path):
 
 def test_a_listing_skips_the_subtrees(fs, client, prefix, monkeypatch):
     client.put_many({f"{prefix}{top}/{n}": b"" for top in "abc" for n in range(1000)})
-    listed, next_keys = [], store.next_keys
+    listed, next_summaries = [], store.next_summaries
 
     async def counted(*arguments):
-        listed.extend(keys := await next_keys(*arguments))
+        listed.extend(keys := await next_summaries(*arguments))
         return keys
 
-    monkeypatch.setattr(store, "next_keys", counted)
+    monkeypatch.setattr(store, "next_summaries", counted)
     assert [each["name"] for each in fs.ls("")] == ["a", "b", "c"] and len(listed) < 100
+
+
+def test_listings_transfer_no_contents(fs):
+    fs.pipe({f"d/{n % 2}/{n}": LARGE[: 100_000 + n] for n in range(8)})
+    traffic = fs._store._dht._core.session.connections._wire.traffic
+    before = traffic.bytes_received
+    assert fs.du("d") == 800_028 and fs.info("d/1/7")["size"] == 100_007 and fs.isfile("d/0/0") and fs.modified("d/0/0")
+    assert len(fs.ls("d/0")) == len(fs.glob("d/1/*", detail=True)) == 4 and len(list(fs.walk("d"))) == 3
+    assert traffic.bytes_received - before < 100_000
 
 
 @pytest.mark.parametrize(
@@ -697,6 +707,20 @@ def test_local_mode(tmp_path):
         fs.pipe("f", LARGE[: 2 * MIB])
         fs.disconnect()
         assert fs.cat("f") == LARGE[: 2 * MIB]
+    finally:
+        fs.disconnect()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="counts with /proc")
+def test_listings_read_no_contents_from_the_disk(tmp_path):
+    fs = fsspec.filesystem("dht", connect=str(tmp_path))
+    try:
+        fs.pipe({f"d/{n}": LARGE[:MIB] for n in range(20)})
+        counters = Path(f"/proc/{json.loads((tmp_path / 'dht.open').read_text())['pid']}/io")
+        fs.ls("d")  # The node imports what it needs.
+        before = int(counters.read_text().split()[1])
+        assert fs.du("d") == 20 * MIB and fs.sizes(fs.find("d")) == [MIB] * 20
+        assert int(counters.read_text().split()[1]) - before < 10 * MIB
     finally:
         fs.disconnect()
 

@@ -24,6 +24,7 @@ from storage_harness import (
 )
 
 from agi.core.dht.errors import StorageClosed, StorageCorrupt
+from agi.core.dht.parts.large import LargeHead, packed, size_of, summary_of
 from agi.core.dht.protocol.formats.record import HEADER, TOMBSTONE, shrink
 from agi.core.dht.runtime.tasks import resolve
 from agi.core.dht.storage.base import Count, RecordBatch, RecordStore
@@ -254,6 +255,23 @@ async def test_listings_are_scans_without_values(store: RecordStore) -> None:
             found += page.items
             page = await store.list_tokens(first, last, limit, found[-1][0])
         assert [*found, *page.items] == [(key, record[:HEADER], len(record)) for key, record in expected]
+
+
+async def test_summaries_have_the_header_and_size_and_never_replace_the_record(store: RecordStore) -> None:
+    values = {
+        b"a": b"v",
+        b"b": bytes(1000),
+        b"c": bytes(MIB),
+        b"d": packed(LargeHead(7 * MIB, MIB, "id", bytes(20_000))),
+    }
+    content = {key: rec(key, value) for key, value in values.items()}
+    await store.apply(inserts(content))
+    page = await store.scan_summaries(b"", None, 10, 8 * MIB)
+    for found in ([record for _, record in page.items], store.summaries(list(content), 8 * MIB)):
+        assert list(map(summary_of, found)) == list(map(summary_of, content.values()))
+        assert [size_of(record[HEADER:]) for record in found] == [1, 1000, MIB, 7 * MIB]
+    assert store.read(list(content)) == list(content.values())
+    assert dict((await store.scan(b"", None, 10, 8 * MIB)).items) == content
 
 
 async def test_token_scans_include_the_first_and_last_token(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -154,6 +154,7 @@ class Batch(BatchProgress):
             goes to the node that coordinates those keys.
         wants_tombstones: whether this read returns the tombstones of absent keys. Only a coordinator does that.
         wants_snapshot: whether this read asks all replicas, if they all have every key. Its parts do not.
+        wants_summaries: whether summaries of the records suffice (parts/large.py). Only the replicas send those.
         witnesses: the ids of the replicas that gave the same reply, whose invalidations a client-side cache relies on
             (watch/cache_entries.py). Empty if a coordinator replied, and None if they are not recorded.
         writer, expires_ms: the writer id and expiry time of a put whose versions the client assigned.
@@ -173,6 +174,7 @@ class Batch(BatchProgress):
         "ttl_ms",
         "values",
         "wants_snapshot",
+        "wants_summaries",
         "wants_tombstones",
         "witnesses",
         "writer",
@@ -189,7 +191,7 @@ class Batch(BatchProgress):
         self.ops: list[Op] = []
         self.places: list[int] | None = None
         self.at: Remote | None = None
-        self.decided = self.wants_snapshot = self.wants_tombstones = False
+        self.decided = self.wants_snapshot = self.wants_summaries = self.wants_tombstones = False
         self.bytes = 0
         self.trace = ""
         self.witnesses: Sequence[str] | None = None
@@ -230,7 +232,7 @@ class Batch(BatchProgress):
         part.moved, part.unsure, part.prolonged = self.moved, self.unsure, self.prolonged
         part.places, part.writer, part.expires_ms, part.at = [], self.writer, self.expires_ms, self.at
         part.trace, part.decided, part.transferred_at = self.trace, self.decided, self.transferred_at
-        part.wants_tombstones = self.wants_tombstones
+        part.wants_tombstones, part.wants_summaries = self.wants_tombstones, self.wants_summaries
         for index in indexes:
             part.keys.append(self.keys[index])
             part.places.append(index if self.places is None else self.places[index])
@@ -296,6 +298,7 @@ class LoneRead:
     __slots__ = ("consistency", "deadline", "keys", "sink")
     trace = ""
     witnesses = None
+    wants_summaries = False
 
     def __init__(self, key: bytes, consistency: Consistency, deadline: float, sink: Futures) -> None:
         self.keys = [key]

@@ -75,7 +75,7 @@ class Pacing:
         """Splits a read whose expected reply is large into smaller batches and queues them. Returns whether it did. A
         retry of such a batch reuses the batch's share of the in-flight byte limit."""
         keys, record_bytes = len(batch.keys), self.sizes.mean_bytes
-        if keys * record_bytes < PACED_BYTES or isinstance(batch.sink, _CountingSink):
+        if keys * record_bytes < PACED_BYTES or batch.wants_summaries or isinstance(batch.sink, _CountingSink):
             return False
         most = max(1, int(PART_BYTES / record_bytes))
         if keys <= most:

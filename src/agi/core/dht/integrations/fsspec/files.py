@@ -15,7 +15,7 @@ import tempfile
 import threading
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import IO, Any, BinaryIO, NoReturn, Self, TypeVar, cast
+from typing import IO, Any, NoReturn, Self, TypeVar, cast
 
 from agi.core.dht.client.api.large_values import CHUNK_BYTES, STEP_BYTES, ValueWriter, read_back, steps_of
 from agi.core.dht.integrations.frameworks import needs
@@ -451,7 +451,7 @@ class TextFile(io.TextIOWrapper):
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self.discard() if _is_failure(kind) else self.close()
 
-    def detach(self) -> BinaryIO:
+    def detach(self) -> Any:
         _pinned.discard(self._file)
         return super().detach()
 

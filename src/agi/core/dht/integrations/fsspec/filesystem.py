@@ -214,7 +214,7 @@ class DHTFileSystem(AsyncFileSystem):
     async def _isfile(self, path: str) -> bool:
         """The inherited methods of this kind take an unreachable cluster for a missing file."""
         path = self._strip_protocol(path)
-        return await self._store.run(path, self._store.entry(path)) is not None
+        return await self._store.run(path, self._store.summary(path)) is not None
 
     async def _isdir(self, path: str) -> bool:
         path = self._strip_protocol(path)
@@ -223,7 +223,7 @@ class DHTFileSystem(AsyncFileSystem):
     async def _ls(self, path: str, detail: bool = True, **hints: Any) -> list[Any]:
         _check_hints("ls", hints)
         path = self._strip_protocol(path)
-        found = await self._store.run(path, self._store.listing(path, 1, sizes=detail))
+        found = await self._store.run(path, self._store.listing(path, 1))
         if not found and (info := await self._info(path))["type"] == "file":
             found = [info]
         return found if detail else [info["name"] for info in found]
@@ -234,9 +234,8 @@ class DHTFileSystem(AsyncFileSystem):
         _check_hints("find", hints, "prefix", "on_error", "topdown")
         if maxdepth is not None and maxdepth < 1:
             raise ValueError(f"maxdepth must be at least 1; got {maxdepth}")
-        path, sizes = self._strip_protocol(path), detail and hints.get("sizes", True)
-        below = self._store.listing(path, maxdepth, sizes=sizes, stem=hints.get("prefix", ""))
-        found = await self._store.run(path, below)
+        path = self._strip_protocol(path)
+        found = await self._store.run(path, self._store.listing(path, maxdepth, hints.get("prefix", "")))
         if not found:
             with contextlib.suppress(FileNotFoundError):
                 found = [await self._info(path)] if path else []
@@ -245,8 +244,11 @@ class DHTFileSystem(AsyncFileSystem):
         named = {info["name"]: info for info in found if withdirs or info["type"] == "file"}
         return named if detail else list(named)
 
-    async def _glob(self, path: str, maxdepth: int | None = None, **options: Any) -> Any:
-        return await super()._glob(path, maxdepth, sizes=options.get("detail", False), **options)
+    async def _du(self, path: str, total: bool = True, maxdepth: int | None = None, **options: Any) -> Any:
+        """The inherited method would look up each file that it has listed."""
+        found = await self._find(path, maxdepth, **options | {"detail": True})
+        sizes = {name: info["size"] for name, info in found.items()}
+        return sum(sizes.values()) if total else sizes
 
     async def _walk(self, path: str, *arguments: Any, **options: Any) -> AsyncIterator[Any]:
         def raise_unless_missing(error: OSError) -> None:
@@ -259,14 +261,14 @@ class DHTFileSystem(AsyncFileSystem):
             yield level
 
     def created(self, path: str) -> datetime:
-        return datetime.fromtimestamp(self._entry(path).created_at / 1000, UTC)
+        return datetime.fromtimestamp(self._entry(path, summary=True).created_at / 1000, UTC)
 
     def modified(self, path: str) -> datetime:
-        return datetime.fromtimestamp(self._entry(path).updated_at / 1000, UTC)
+        return datetime.fromtimestamp(self._entry(path, summary=True).updated_at / 1000, UTC)
 
-    def _entry(self, path: str) -> Entry:
+    def _entry(self, path: str, *, summary: bool = False) -> Entry:
         path = self._strip_protocol(path)
-        return self._store.wait(path, self._store.file(path))
+        return self._store.wait(path, self._store.file(path, summary=summary))
 
     # --- directories and deletion
 

@@ -16,13 +16,15 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from dataclasses import replace
 from datetime import UTC, datetime
+from operator import itemgetter
 from typing import Any, TypeAlias, TypeVar
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.api.chunk_store import ChunkStore, WriteTerms
 from agi.core.dht.client.api.large_values import LargeValues, ValueReader, ValueWriter
-from agi.core.dht.client.api.scan import next_keys, start_scan
+from agi.core.dht.client.api.scan import next_summaries, start_scan
+from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.errors import (
     AccessDenied,
     BatchError,
@@ -45,8 +47,6 @@ Expiry: TypeAlias = float | datetime | None
 
 PAGE_KEYS_MIN = 8
 """The smallest page of a listing, which is all that it reads of a large subdirectory."""
-STAT_KEYS = 32
-"""The number of files whose sizes are looked up together. That transfers those that have no chunks."""
 DELETE_KEYS = 1000
 _CODES = (
     (AccessDenied, errno.EACCES),
@@ -122,21 +122,30 @@ class FileStore(KeepsValues):
     # --- reading
 
     async def entry(self, path: str) -> Entry | None:
+        return await self._look_up(path, lambda core, key, limit: core.read_entry(key, None, limit))
+
+    async def summary(self, path: str) -> Entry | None:
+        """Like `entry`, but the value is good only for `size_of`, and the content is not read."""
+        return await self._look_up(path, ClientCore.read_summary)
+
+    async def _look_up(
+        self, path: str, read: Callable[[ClientCore, str, float | None], Awaitable[Entry | None]]
+    ) -> Entry | None:
         if not path:
             return None
         key, call = await self._keys.start() + path, self._keys.call_with_retries
         try:
-            return await call(lambda client, limit: core_of(client).read_entry(key, None, limit))
+            return await call(lambda client, limit: read(core_of(client), key, limit))
         except AccessDenied:
             if await self._is_longest(path):
                 raise
             # A role for a directory does not cover a file of the same name. Any other role is denied here too.
-            await call(lambda client, limit: core_of(client).read_entry(f"{key}/", None, limit))
+            await call(lambda client, limit: read(core_of(client), f"{key}/", limit))
             return None
 
-    async def file(self, path: str) -> Entry:
-        """Like `entry`, but raises FileNotFoundError or IsADirectoryError."""
-        if (entry := await self.entry(path)) is None:
+    async def file(self, path: str, *, summary: bool = False) -> Entry:
+        """Like `entry` or `summary`, but raises FileNotFoundError or IsADirectoryError."""
+        if (entry := await (self.summary(path) if summary else self.entry(path))) is None:
             raise failure(errno.EISDIR if await self.is_directory(path) else errno.ENOENT, path)
         return entry
 
@@ -220,7 +229,7 @@ class FileStore(KeepsValues):
     # --- directories
 
     async def info(self, path: str) -> dict[str, Any]:
-        if (entry := await self.entry(path)) is not None:
+        if (entry := await self.summary(path)) is not None:
             return file_info(path, entry)
         if await self.is_directory(path):
             return directory_info(path)
@@ -236,7 +245,7 @@ class FileStore(KeepsValues):
         return not path or await anext(self._keys.iterate_keys(f"{path}/", page_size=1), None) is not None
 
     async def make_directory(self, path: str, ttl_seconds: float | None) -> None:
-        entry, marker = await all_of([self.entry(path), self.entry(f"{path}/")])
+        entry, marker = await all_of([self.summary(path), self.summary(f"{path}/")])
         if entry is not None:
             raise failure(errno.EEXIST, path)
         if path and marker is None:
@@ -249,41 +258,34 @@ class FileStore(KeepsValues):
                     raise failure(errno.ENOTEMPTY, path)
             if await self.delete([f"{path}/"]):
                 return
-        raise failure(errno.ENOENT if await self.entry(path) is None else errno.ENOTDIR, path)
+        raise failure(errno.ENOENT if await self.summary(path) is None else errno.ENOTDIR, path)
 
-    async def listing(self, path: str, depth: int | None, *, sizes: bool, stem: str = "") -> list[dict[str, Any]]:
+    async def listing(self, path: str, depth: int | None, stem: str = "") -> list[dict[str, Any]]:
         """Returns the files and directories below a directory, at most `depth` levels down, whose names start with
-        `stem`. Without `sizes`, files have only a name and a type."""
+        `stem`."""
         if await self._is_longest(path):
             return []
-        directories, files = await self._names(f"{path}/" if path else "", stem, depth)
-        found = [directory_info(name) for name in directories]
-        if not sizes:
-            found += [{"name": name, "type": "file"} for name in files]
-        for first in range(0, len(files) if sizes else 0, STAT_KEYS):
-            some = files[first : first + STAT_KEYS]
-            entries = await all_of([self.entry(name) for name in some])
-            found += [file_info(name, entry) for name, entry in zip(some, entries, strict=True) if entry is not None]
-        return sorted(found, key=lambda info: info["name"])
+        directories, files = await self._scan(f"{path}/" if path else "", stem, depth)
+        return sorted([*map(directory_info, directories), *files], key=itemgetter("name"))
 
-    async def _names(self, under: str, stem: str, depth: int | None) -> tuple[set[str], list[str]]:
+    async def _scan(self, under: str, stem: str, depth: int | None) -> tuple[set[str], list[dict[str, Any]]]:
         """A skip scan: it jumps past each directory that is at the maximum depth."""
         start = await self._keys.start()
         cursor = start_scan(core_of(self._dht), start + under + stem, page_size=8 * PAGE_KEYS_MIN)
         directories: set[str] = set()
-        files: list[str] = []
+        files: list[dict[str, Any]] = []
         while not cursor.over:
             before, skipped = len(directories) + len(files), ""
-            for key in await self._keys.call_with_retries(lambda client, _: next_keys(core_of(client), cursor)):
-                name, skipped = key[len(start) :], ""
-                if not self._keys.owns_key(key) or normalized(name) != name.removesuffix("/"):
+            for entry in await self._keys.call_with_retries(lambda client, _: next_summaries(core_of(client), cursor)):
+                name, skipped = entry.key[len(start) :], ""
+                if not self._keys.owns_key(entry.key) or normalized(name) != name.removesuffix("/"):
                     continue  # No path leads to this key.
                 *parents, last = name[len(under) :].split("/")
                 directories.update(under + "/".join(parents[: end + 1]) for end in range(len(parents[:depth])))
                 if depth is not None and len(parents) >= depth:
                     skipped = f"{start}{under}{'/'.join(parents[:depth])}/"
                 elif last:
-                    files.append(name)
+                    files.append(file_info(name, entry))
             if skipped:
                 cursor.low = max(cursor.low, prefix_end(skipped.encode()))
                 cursor.over = cursor.over or cursor.low >= cursor.high

@@ -240,6 +240,8 @@ class Scan(Request):
     keys_only: bool = False
     reverse: bool = False
     trace: str = ""
+    summaries: bool = False
+    """Whether summaries of the records suffice (parts/large.py). Nodes up to 0.9 send whole records."""
 
 
 class ScanReply(Message):
@@ -500,6 +502,8 @@ class ReplicaRead(Request):
     trace: str
     keys: list[bytes]
     headers: bool = False
+    summaries: bool = False
+    """As in Scan."""
 
 
 END_OF_TIME_MS = 2**63 - 1
@@ -631,6 +635,8 @@ class ReplicaScan(Request):
     living_at: int = 0
     """If not 0, omit records that are deleted or expired at this time in ms. Deleted keys under consensus are omitted
     only when `digest` is set, and still count in the hash."""
+    summaries: bool = False
+    """As in Scan."""
 
 
 class ReplicaScanReply(Reply):

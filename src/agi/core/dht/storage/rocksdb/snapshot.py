@@ -130,7 +130,17 @@ class SnapshotStore(RocksStore):
         return self._overlaid(keys, super().read_within(keys, bytes_max))
 
     async def scan(self, start: bytes, end: bytes | None, limit: int, bytes_max: int, *, reverse: bool = False) -> Page:
-        page = await super().scan(start, end, limit, bytes_max, reverse=reverse)
+        return self._overlaid_page(await super().scan(start, end, limit, bytes_max, reverse=reverse))
+
+    def summaries(self, keys: Sequence[bytes], bytes_max: int) -> list[bytes | None]:
+        return self._overlaid(keys, super().summaries(keys, bytes_max))
+
+    async def scan_summaries(
+        self, start: bytes, end: bytes | None, limit: int, bytes_max: int, *, reverse: bool = False
+    ) -> Page:
+        return self._overlaid_page(await super().scan_summaries(start, end, limit, bytes_max, reverse=reverse))
+
+    def _overlaid_page(self, page: Page) -> Page:
         if not self._records:
             return page
         return dataclasses.replace(page, items=[(key, self._records.get(key, record)) for key, record in page.items])
