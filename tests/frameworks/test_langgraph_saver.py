@@ -24,7 +24,7 @@ from langgraph.graph import END, START, StateGraph
 from langgraph.types import Command, interrupt
 
 from agi.core.dht import InvalidValue, StorageCorrupt
-from agi.core.dht.integrations.langgraph import DHTSaver, checkpoints, writes
+from agi.core.dht.integrations.langgraph import DHTSaver, DHTStore, checkpoints, writes
 
 
 class Threads(DHTSaver):
@@ -367,3 +367,22 @@ def test_a_partly_saved_checkpoint_never_becomes_the_head(client, prefix, delete
     delete(saver)
     assert [each.checkpoint["channel_values"]["a"] for each in saver.list(thread)] == left
     assert saver.get_tuple(thread).checkpoint["channel_values"] == {"a": left[0]}
+
+
+def test_a_program_for_the_postgres_saver_needs_only_other_classes(nodes, prefix: str) -> None:
+    uri, config = nodes, {"configurable": {"thread_id": "1"}}
+    builder = StateGraph(Annotated[list, operator.add]).add_node("step", lambda _: ["step"]).add_edge(START, "step")
+
+    with DHTSaver.from_conn_string(uri, prefix=prefix) as saver, DHTStore.from_conn_string(uri) as store:
+        saver.setup()
+        store.setup()
+        asyncio.run(saver.setup())
+        assert builder.compile(checkpointer=saver, store=store).invoke(["a"], config) == ["a", "step"]
+
+    async def resume() -> list[str]:
+        async with DHTSaver.from_conn_string(uri, prefix=prefix) as saver, DHTStore.from_conn_string(uri) as store:
+            await saver.setup()
+            await store.setup()
+            return await builder.compile(checkpointer=saver, store=store).ainvoke(["b"], config)
+
+    assert asyncio.run(resume()) == ["a", "step", "b", "step"]

@@ -13,6 +13,7 @@ from agi.core.dht.integrations.cache_base import KeepsValues
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.integrations.langgraph.checkpoints import CheckpointStep, Found, History, StepPlace, Steps
 from agi.core.dht.integrations.langgraph.leases import STORED
+from agi.core.dht.integrations.langgraph.postgres_calls import PostgresCalls
 from agi.core.dht.integrations.langgraph.writes import Typed, Write
 from agi.core.dht.types import seconds_of
 
@@ -33,7 +34,7 @@ with needs("langgraph"):
     from langgraph.checkpoint.serde.base import SerializerProtocol
 
 
-class DHTSaver(KeepsValues, BaseCheckpointSaver[str]):
+class DHTSaver(KeepsValues, PostgresCalls, BaseCheckpointSaver[str]):
     """Stores graph checkpoints, so that any machine can resume a thread.
 
         graph = builder.compile(checkpointer=DHTSaver.connect("localhost:7000"))
