@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 from agi.core.dht import system
 from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.errors import ConfigError, DHTError, NotReady
+from agi.core.dht.runtime.signal_handlers import result_of
 from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.runtime.working_directory import module_command
 
@@ -290,7 +291,7 @@ class ClusterOfThreads:
             self._end_loop()
 
     def _wait(self, work: Coroutine[Any, Any, T]) -> T:
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result()
+        return result_of(asyncio.run_coroutine_threadsafe(work, self._loop))
 
     def _end_loop(self) -> None:
         self._loop.call_soon_threadsafe(self._loop.stop)

@@ -43,6 +43,7 @@ from agi.core.dht.integrations.keyspace import RETRY_FOR_S, OwnKeys, owner
 from agi.core.dht.local_mode.address import directory_of
 from agi.core.dht.runtime.loop_affinity import FORKED
 from agi.core.dht.runtime.native_threads import NativeExecutor
+from agi.core.dht.runtime.signal_handlers import result_of
 from agi.core.dht.security.dns_and_env_names import IDENTITY_VARIABLE
 
 T = TypeVar("T")
@@ -323,7 +324,7 @@ class Integration:
                 "this call would block its DHTClient's event loop: use the async method, or give the "
                 f"{type(self).__name__} a SyncDHTClient"
             )
-        return system.result_of(asyncio.run_coroutine_threadsafe(coroutine, loop))
+        return result_of(asyncio.run_coroutine_threadsafe(coroutine, loop))
 
     async def _run_each(self, found: AsyncIterator[T], batch_size: int = CHUNK) -> AsyncIterator[T]:
         """Yields the items of an async iterator that runs on the client's event loop."""

@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 if TYPE_CHECKING:
     import asyncio
-    import concurrent.futures
 
 _T = TypeVar("_T")
 ROCKSDB_HINT = ""
@@ -50,11 +49,6 @@ def run(work: Coroutine[Any, Any, _T]) -> _T:
     import uvloop
 
     return uvloop.run(work)
-
-
-def result_of(future: concurrent.futures.Future[_T]) -> _T:
-    """Waits for a future in such a way that Ctrl-C interrupts the wait."""
-    return future.result()
 
 
 def on_signal(loop: asyncio.AbstractEventLoop, number: int, handler: Callable[[], object]) -> None:

@@ -27,7 +27,6 @@ from agi.core.dht.system.windows_sockets import *
 
 if TYPE_CHECKING:
     import asyncio
-    import concurrent.futures
 
 _R = TypeVar("_R")
 NAME = "Windows"
@@ -90,14 +89,6 @@ def run(work: Coroutine[Any, Any, _R]) -> _R:
 
     with asyncio.Runner(loop_factory=_new_proactor_loop) as runner:
         return runner.run(work)
-
-
-def result_of(future: concurrent.futures.Future[_R]) -> _R:
-    """Ctrl-C does not interrupt a wait for a lock here, so the thread wakes up regularly."""
-    while not future.done():
-        with contextlib.suppress(TimeoutError):
-            future.exception(_WAKE_S)
-    return future.result()
 
 
 def on_signal(loop: asyncio.AbstractEventLoop, number: int, handler: Callable[[], object]) -> None:

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.runtime.signal_handlers import WAKE_S
 
 
 def are_threads() -> bool:
@@ -37,4 +38,5 @@ def wait(future: Future[Any], timeout_s: float | None = None) -> None:
     with gevent.get_hub().loop.async_() as signal:
         signal.start(ended.set)  # A signal sent before this would be lost.
         future.add_done_callback(lambda _: signal.active and signal.send())  # With libuv, a closed one would raise.
-        ended.wait(timeout_s)
+        while not ended.wait(WAKE_S if timeout_s is None else timeout_s) and timeout_s is None:
+            pass  # The hub has woken up, which lets Python run the handlers of pending signals.

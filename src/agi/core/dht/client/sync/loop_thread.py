@@ -29,6 +29,7 @@ from agi.core.dht.client.sync.fast_path import BlockingCalls
 from agi.core.dht.errors import ClientClosed, DHTError, InvalidRequest
 from agi.core.dht.runtime.loop_affinity import FORKED
 from agi.core.dht.runtime.native_threads import NativeExecutor, start_native_thread
+from agi.core.dht.runtime.signal_handlers import result_of
 from agi.core.dht.runtime.stdio import occupy_streams
 
 T = TypeVar("T")
@@ -99,7 +100,7 @@ class LoopThread:
         try:
             if greenlets.are_threads():
                 greenlets.wait(call.result)
-            result: T = system.result_of(call.result)
+            result: T = result_of(call.result)
         except BaseException:
             self._abandon(call)
             raise

@@ -1,0 +1,87 @@
+"""Keeps an application's signal handlers working while its main thread is inside the client.
+
+Python runs a handler only in the main thread, between two bytecodes, and in the context of whatever code it interrupts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextvars import ContextVar
+from types import BuiltinFunctionType, FrameType
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+WAKE_S = 0.1
+"""How often a waiting main thread wakes up to run the handlers of pending signals."""
+_SIGNALS = sorted(signal.valid_signals())
+_hidden: list[ContextVar[Any]] = []
+_blocks = 0
+"""The number of `separate_handlers` blocks that the main thread is in."""
+
+
+def result_of(future: Future[T]) -> T:
+    """Waits for a future without delaying signal handlers.
+
+    A plain wait would sleep through a signal that the kernel has delivered to another thread, and on Windows through
+    any signal.
+    """
+    if threading.current_thread() is threading.main_thread():
+        while not future.done():
+            with contextlib.suppress(TimeoutError):
+                future.exception(WAKE_S)
+    return future.result()
+
+
+def hide_from_handlers(variable: ContextVar[T | None]) -> None:
+    """Makes a context variable read as None in the signal handlers of a `separate_handlers` block."""
+    _hidden.append(variable)
+
+
+class _Separate:
+    """Wraps a signal handler, and is equal to it."""
+
+    def __init__(self, handler: Callable[[int, FrameType | None], object]) -> None:
+        self.handler = handler
+
+    def __eq__(self, other: object) -> bool:
+        return other is self or other == self.handler
+
+    def __hash__(self) -> int:
+        return hash(self.handler)
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        with contextlib.ExitStack() as stack:
+            for variable in _hidden:
+                stack.callback(variable.reset, variable.set(None))
+            self.handler(number, frame)
+
+
+@contextlib.contextmanager
+def separate_handlers() -> Iterator[None]:
+    """Keeps the signal handlers that are installed now out of the transaction or job that they interrupt."""
+    global _blocks
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    for number in _SIGNALS:
+        handler = signal.getsignal(number)
+        if callable(handler) and not isinstance(handler, BuiltinFunctionType | _Separate):
+            _install(number, _Separate(handler))
+    _blocks += 1
+    try:
+        yield
+    finally:
+        _blocks -= 1
+        for number in () if _blocks else _SIGNALS:
+            if isinstance(handler := signal.getsignal(number), _Separate):
+                _install(number, handler.handler)
+
+
+def _install(number: int, handler: Callable[[int, FrameType | None], object]) -> None:
+    with contextlib.suppress(ValueError):  # A subinterpreter, or a greenlet that poses as the main thread.
+        signal.signal(number, handler)

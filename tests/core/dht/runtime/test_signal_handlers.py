@@ -1,0 +1,25 @@
+"""An application's signal handlers run while its main thread waits for the client."""
+
+from __future__ import annotations
+
+import signal
+import threading
+from concurrent.futures import Future
+
+import pytest
+
+from agi.core.dht.runtime.signal_handlers import result_of
+
+
+@pytest.mark.posix
+@pytest.mark.timeout(20)
+def test_a_signal_that_another_thread_receives_is_handled_during_a_wait() -> None:
+    future: Future[str] = Future()
+    before = signal.signal(signal.SIGUSR1, lambda *_: future.done() or future.set_result("handled"))
+    receiver = threading.Timer(0.05, lambda: signal.pthread_kill(threading.get_ident(), signal.SIGUSR1))
+    receiver.start()
+    try:
+        assert result_of(future) == "handled"
+    finally:
+        receiver.join()
+        signal.signal(signal.SIGUSR1, before)
