@@ -14,7 +14,7 @@ from cluster import WAIT_S, Cluster, ThreadedCluster
 from still_time import StillLoop
 
 from agi.core.dht import DHTClient, Queue, TimedOut, Transaction
-from agi.core.dht.client.queues import work_loop
+from agi.core.dht.client.queues import failures
 from agi.core.dht.client.queues.queue import restore_head
 from agi.core.dht.queues.leases import new_lease
 
@@ -190,7 +190,7 @@ async def jobs_come_back_after_the_idle_timeout(client: DHTClient) -> None:
         attempts.append(body)
         assert len(attempts) > 1
 
-    with mock.patch.object(work_loop, "RETRY_S", 0.1):
+    with mock.patch.object(failures, "RETRY_S", 0.1):
         waiting = [asyncio.create_task(queue.work(function, idle=0)), asyncio.create_task(queue.join())]
         assert not (await asyncio.wait(waiting, timeout=0.2))[0]
         await client.delete(queue._keys.worker("crashes"))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import signal
 import threading
 from collections.abc import Iterator
@@ -18,6 +19,7 @@ from test_queue_races import slowly
 
 from agi.core.dht import InvalidRequest, JobLost, Transaction
 from agi.core.dht.protocol.registers.queues import head_of
+from agi.core.dht.queues.operations import EXCUSES_MAX
 
 
 @pytest.mark.parametrize("call", ["add", "add with a key", "add_many", "done"])
@@ -107,6 +109,46 @@ def test_a_shutdown_does_not_excuse_the_job_that_began_it(caller: str) -> None:
     run()
 
 
+def test_a_job_that_stops_its_workers_from_elsewhere_is_dead_lettered_in_the_end() -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        client, runs = await cluster.client(), list[bytes]()
+        await client.queue("jobs").add_many([b"bad", b"good"])
+
+        async def function(body: bytes) -> None:
+            runs.append(body)
+            if body == b"bad":
+                contextvars.Context().run(queue.stop)  # As a thread would that the job has alerted.
+                raise LookupError
+
+        for _ in range(EXCUSES_MAX + 2):
+            await (queue := client.queue("jobs", tries=1)).work(function, idle=0)
+        assert runs == [b"bad"] * (EXCUSES_MAX + 1) + [b"good"]
+        assert (await queue.status()).dead == 1
+        await queue.delete()
+        assert await client.scan("queue:jobs:job-") == []
+
+    run()
+
+
+def test_failing_jobs_do_not_pause_their_worker() -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        queue, starts = (await cluster.client()).queue("jobs", tries=1), list[float]()
+        await queue.add_many([b"job"] * 20)
+
+        async def function(_: bytes) -> None:
+            starts.append(asyncio.get_running_loop().time())
+            await asyncio.sleep(0.2)
+            raise LookupError
+
+        await queue.work(function, idle=0)
+        assert starts[-1] - starts[0] < 19 * 0.22
+        assert (await queue.status()).dead == len(starts) == 20
+
+    run()
+
+
 @pytest.mark.parametrize("has_successor", [False, True])
 def test_a_job_that_fails_early_in_a_shutdown_keeps_its_place(has_successor: bool) -> None:
     @in_virtual_time()
@@ -147,6 +189,24 @@ def test_blocking_clients() -> None:
 
             queue.work(stop_and_fail, idle=0)
             assert queue.status().dead == 1
+
+            def interrupted(tx: Any) -> None:
+                queue.add(b"by the function")
+                signal.raise_signal(signal.SIGINT)
+
+            def handler(*_: object) -> None:
+                queue.add(b"by the handler")
+                raise SystemExit
+
+            before = signal.signal(signal.SIGINT, handler)
+            try:
+                with pytest.raises(SystemExit):
+                    other.transact(interrupted)
+            finally:
+                assert signal.signal(signal.SIGINT, before) is handler
+            job = other.queue("jobs").take(timeout=0)
+            assert job.body == b"by the handler" and not queue.status().waiting
+            job.done()
 
             queue, release, shared = other.queue("strays", tries=1), threading.Event(), list[bool]()
             queue.add_many([b"hangs", b"next"])

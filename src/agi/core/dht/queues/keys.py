@@ -4,6 +4,7 @@
     queue:NAME:job-dead:JOB:TIME     a dead-lettered job, with its last error
     queue:NAME:job-done:JOB          shows that a transaction has completed a job (Q19)
     queue:NAME:job-failed:ID         when a gRPC worker first reported that an attempt had failed
+    queue:NAME:job-failed:JOB:stop   how often a job has failed during a shutdown (Q15)
     queue:NAME:job-key:KEY           the state of the addition with this idempotency key
     queue:NAME:job-later:TIME:JOB:ID a delayed job; JOB starts with its place among those that were added together
     queue:NAME:job-outbox:TIME:ID    jobs that a transaction has committed, on their way into the queue

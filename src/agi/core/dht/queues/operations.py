@@ -40,6 +40,10 @@ from agi.core.dht.queues.sweeps import SweepSteps
 
 _log = logging.getLogger("agi.core.dht.queues")
 
+EXCUSES_MAX = 10
+"""How many of a job's failures during a shutdown use up no attempt. The job itself may be what stops its workers."""
+EXCUSES_KEPT_S = 7 * 24 * 3600.0
+"""How long the count of those failures is kept after the last one."""
 ERROR_BYTES = 1000
 """A dead-lettered job's error is truncated to this size."""
 INDEX_STAYS_S = 3600.0
@@ -170,6 +174,13 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
         if (await self.head()).was_deleted_since(before) or await self.is_committed(job.stored):
             await self.store.delete(written)
         return False
+
+    async def excuse(self, job: LoadedJob) -> bool:
+        """Counts a job's failure during a shutdown. Returns whether the job may keep its attempt (Q15)."""
+        key = f"{self.keys.failed}{job.id}:stop"
+        before = (await self.store.get([key]))[key]
+        await self.store.put({key: b"%d" % (count := int(before or 0) + 1)}, EXCUSES_KEPT_S)
+        return count <= EXCUSES_MAX
 
     async def _failed_ms(self, attempt: bytes) -> int:
         """Returns when an attempt was first reported as failed. The key of its retry depends on that time."""

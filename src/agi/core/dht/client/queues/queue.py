@@ -30,7 +30,7 @@ from agi.core.dht.client.api.transactions import (
     seconds_left,
 )
 from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
-from agi.core.dht.client.queues.signals import is_in_signal_handler, is_terminating, stopped_by_sigterm
+from agi.core.dht.client.queues.signals import is_terminating, stopped_by_sigterm
 from agi.core.dht.client.queues.transactions import QueueEffects
 from agi.core.dht.client.queues.work_loop import CHECK_FIRST_S, CHECK_MAX_S, WorkLoop, check_job_function
 from agi.core.dht.client.queues.worker import QueueManager
@@ -45,6 +45,7 @@ from agi.core.dht.queues.leases import REDELIVERY_S
 from agi.core.dht.queues.operations import QueueSteps
 from agi.core.dht.runtime.loop_affinity import Unsendable
 from agi.core.dht.runtime.retry import TIMEOUT_S
+from agi.core.dht.runtime.signal_handlers import hide_from_handlers, separate_handlers
 from agi.core.dht.types import check_timeout, real_number, whole_number
 
 _log = logging.getLogger("agi.core.dht.client")
@@ -60,6 +61,7 @@ OVERTIME_S, SILENT_OVERTIME_S = 0.25, 2.0
 """How long after its timeout a call ends if the cluster is unreachable, and if it is merely silent."""
 
 _current_job: ContextVar[tuple[Queue, Delivery] | None] = ContextVar("the running job", default=None)
+hide_from_handlers(_current_job)
 
 
 class Job(Unsendable):
@@ -425,13 +427,14 @@ class Queue(Unsendable):
             _current_job.set((self, delivery))  # Each job has a task, and so a context, of its own.
             return function(delivery.job.stored.body)
 
-        loop = WorkLoop(self._consumer, run, idle_s, limit_s, _seconds("grace", grace, DELAY_S_MAX))
+        loop = WorkLoop(self._consumer, run, count, idle_s, limit_s, _seconds("grace", grace, DELAY_S_MAX))
         self._loops.append(loop)
         try:
             if self._stopped:
                 return 0
             async with contextlib.nullcontext() if self._manager.simulated else stopped_by_sigterm(loop.stop):
-                succeeded = await loop.run(count)
+                with separate_handlers():
+                    succeeded = await loop.run()
                 if is_terminating():
                     await self._manager.end_relays()
                 return succeeded
@@ -482,7 +485,7 @@ class Queue(Unsendable):
 
 def note_stop(job: Job) -> None:
     """Records that a job has called `stop`. If it then fails, the shutdown is not the cause (Q15)."""
-    job._delivery.stopped_worker |= not is_in_signal_handler()
+    job._delivery.stopped_worker = True
 
 
 async def restore_head(queue: Queue, dumped: bytes) -> None:

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
-import inspect
 import os
 import signal
 import sys
@@ -60,19 +58,8 @@ def _on_sigterm(*_: object) -> None:
     raise SystemExit(128 + signal.SIGTERM)  # A container's first process is immune to the default action.
 
 
-def is_in_signal_handler() -> bool:
-    """Returns whether a signal handler is the caller. It runs in the context of whichever task it has interrupted."""
-    handlers = [signal.getsignal(number) for number in signal.valid_signals()]
-    functions = [each.func if isinstance(each, functools.partial) else each for each in handlers]
-    codes = {getattr(each, "__code__", None) for each in functions}
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_code not in codes:
-        frame = frame.f_back
-    return frame is not None
-
-
 def _uninstall() -> None:
-    if signal.getsignal(signal.SIGTERM) is _on_sigterm:
+    if signal.getsignal(signal.SIGTERM) == _on_sigterm:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 

@@ -7,18 +7,16 @@ import asyncio
 import contextlib
 import inspect
 import logging
-import math
 from collections.abc import Awaitable, Callable
 
 from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
+from agi.core.dht.client.queues.failures import Failures, describe
 from agi.core.dht.client.queues.isolation import Suspect, WorkCall
 from agi.core.dht.errors import InvalidRequest, JobLost
 from agi.core.dht.runtime.tasks import CANCEL_INTERVAL_S, cancel_all, resolve
 
 _log = logging.getLogger("agi.core.dht.client")
 
-RETRY_S, RETRY_S_MAX = 1.0, 3600.0
-"""The backoff before a failed job is retried, which doubles with each attempt, and its maximum."""
 CHECK_FIRST_S, CHECK_MAX_S = 0.02, 1.0
 """The backoff between checks of whether a queue is drained."""
 WIND_DOWN_S = 1.0
@@ -26,10 +24,6 @@ WIND_DOWN_S = 1.0
 ISOLATION_POLL_S = 0.02
 REFUSED_S = 1.0
 """The pause after a suspect that the process cannot run now. An older node delivers it again."""
-SIGNAL_S, SIGNAL_GAP_S = 0.25, 2.5
-"""A signal to all processes may end a job's child first, so a failure waits this long for a shutdown to begin. Within
-the gap after another failure it waits at most as long as the job ran, or jobs that fail fast would slow the worker."""
-INTERRUPTED = "it failed during a shutdown, which does not count as an attempt (Q15)"
 
 
 class WrongFunctionKind(InvalidRequest):
@@ -58,6 +52,7 @@ class WorkLoop:
         self,
         consumer: Consumer,
         function: Callable[[Delivery], Awaitable[object]],
+        concurrency: int,
         idle_s: float | None,
         time_limit_s: float | None,
         grace_s: float,
@@ -71,14 +66,13 @@ class WorkLoop:
         self._loop = asyncio.get_running_loop()
         self._stopped: asyncio.Future[None] = self._loop.create_future()
         self._succeeded = 0
-        self._active = 0
+        self._active = concurrency
         """The number of tasks that have a job, or had one within the idle timeout."""
         self._isolation = consumer.manager.isolation
         self._now = consumer.manager.core.clock.monotonic
         self._work_call = WorkCall(consumer, consumer.interrupt, consumer.share)
         self._polling = asyncio.Lock()
-        self._failed_at = -math.inf
-        self._tasks_left = 0
+        self._failures = Failures(consumer, concurrency, self._excused, self._break)
         self._unfinished: list[Delivery] = []
         """The jobs to hand back when the last task has ended, all at once so that they keep their order."""
         self._interrupted = asyncio.Event()
@@ -94,23 +88,29 @@ class WorkLoop:
     def _stop(self, grace_s: float) -> None:
         self._loop.call_later(grace_s, resolve, self._stopped, None)
         self._consumer.interrupt()
+        self._failures.shut_down()
         self._notify()
 
-    async def run(self, concurrency: int) -> int:
+    def _break(self, error: BaseException) -> None:
+        if not self._stopped.done():
+            self._stopped.set_exception(error)
+
+    def _excused(self, delivery: Delivery) -> None:
+        self._unfinished.append(delivery)
+        self._interrupted.set()
+
+    async def run(self) -> int:
         """Returns the number of jobs that succeeded."""
         try:
             await self._isolation.join(self._work_call)
-            await self._run(concurrency)
+            await self._run()
         finally:
             self._isolation.leave(self._work_call)
         await self._consumer.manager.flush()  # Unfinished jobs are handed back in the background.
         return self._succeeded
 
-    async def _run(self, concurrency: int) -> None:
-        self._active = self._tasks_left = concurrency
-        tasks = [asyncio.create_task(self._work()) for _ in range(concurrency)]
-        for each in tasks:
-            each.add_done_callback(self._task_ended)
+    async def _run(self) -> None:
+        tasks = [asyncio.create_task(self._work()) for _ in range(self._active)]
         watchers = [asyncio.create_task(self._stop_when_drained()), asyncio.create_task(self._serve_idle_workers())]
         try:
             pending: set[asyncio.Future[None]] = {*tasks, *watchers, self._stopped}
@@ -120,12 +120,13 @@ class WorkLoop:
                     task.result()
         finally:
             self.stopping = True
+            self._failures.shut_down()
+            resolve(self._stopped, None)
+            # Another cancellation may end the wait below, so the last step does not depend on it.
+            ended = asyncio.gather(*tasks, *self._failures.pending, return_exceptions=True)
+            ended.add_done_callback(lambda _: self._hand_back(len(self._unfinished)))
             await cancel_all([*tasks, *watchers])
-
-    def _task_ended(self, _: object) -> None:
-        self._tasks_left -= 1
-        if not self._tasks_left:
-            self._hand_back(len(self._unfinished))
+            await asyncio.wait((ended,))
 
     def _hand_back(self, count: int) -> None:
         self._unfinished.sort(key=lambda delivery: delivery.number)
@@ -219,6 +220,7 @@ class WorkLoop:
     async def _isolate(self, delivery: Delivery, suspect: Suspect) -> None:
         """Waits up to ISOLATE_S for the process's other jobs to end, so that a crash is blamed on this one (Q13)."""
         try:
+            await self._failures.settled()
             while self._isolation.must_wait(suspect, self._now()) and not self.stopping:  # noqa: ASYNC110  # Threads.
                 await asyncio.sleep(ISOLATION_POLL_S)
         except asyncio.CancelledError:
@@ -241,7 +243,7 @@ class WorkLoop:
             if delivery.finishing is not None:  # The function has finished the job itself.
                 raise
             if isinstance(error, SystemExit):  # It is ending this process, and would end the next worker too.
-                worker.finish(self._fail(delivery, _describe(error)))
+                self._failures.charge(delivery, describe(error))
             else:
                 self._unfinished.append(delivery)
             raise
@@ -252,28 +254,17 @@ class WorkLoop:
             return False
         if failure is None:
             self._succeeded += 1
-        elif failure is INTERRUPTED:
-            self._unfinished.append(delivery)
-            self._interrupted.set()
+        elif isinstance(failure, BaseException):
+            await self._failures.add(delivery, describe(failure))
         elif worker.check_lease():
-            await outcome_of(worker.finish(self._fail(delivery, failure)))
+            await outcome_of(self._failures.charge(delivery, failure))
         return failure is None
 
-    async def _fail(self, delivery: Delivery, failure: str) -> None:
-        backoff_s = min(RETRY_S_MAX, RETRY_S * 2.0 ** min(delivery.job.tries, 20))
-        try:
-            await self._consumer.fail(delivery, failure, backoff_s)
-        except JobLost:
-            return
-        except Exception:
-            self._consumer.drop(delivery.worker, delivery.number)
-            raise
-
-    async def _call(self, delivery: Delivery) -> str | None:
-        """Calls the function. Returns a description of the failure, or None on success."""
+    async def _call(self, delivery: Delivery) -> BaseException | str | None:
+        """Calls the function. Returns what it raised, a description of another failure, or None on success."""
         worker, job, name = delivery.worker, delivery.job, self._consumer.steps.keys.name
         task = worker.held[delivery.number] = asyncio.ensure_future(_result(self._function, delivery))
-        began = self._work_call.started[delivery] = self._now()
+        self._work_call.started[delivery] = self._now()
         if self._time_limit_s is not None:
             worker.set_time_limit(delivery.number, self._time_limit_s)
         try:
@@ -296,19 +287,8 @@ class WorkLoop:
             return None
         if isinstance(error, WrongFunctionKind):
             raise error
-        _log.warning("the job %s of %r failed: %s", job.id, name, _describe(error), exc_info=error)
-        if not self.stopping:
-            pause_s = SIGNAL_S if self._now() - self._failed_at > SIGNAL_GAP_S else min(SIGNAL_S, self._now() - began)
-            await asyncio.sleep(pause_s)
-            self._failed_at = self._now()
-        return INTERRUPTED if self.stopping and not delivery.stopped_worker else _describe(error)
-
-
-def _describe(error: BaseException) -> str:
-    try:
-        return repr(error)
-    except Exception:  # noqa: BLE001  # A broken `__repr__` in the job's exception must not stop the worker.
-        return type(error).__name__
+        _log.warning("the job %s of %r failed: %s", job.id, name, describe(error), exc_info=error)
+        return error
 
 
 async def _result(function: Callable[[Delivery], Awaitable[object]], delivery: Delivery) -> object:

@@ -1,0 +1,113 @@
+"""Decides whether a job that has raised an exception uses up an attempt (Q15).
+
+It does, unless its worker is shutting down. A shutdown excuses neither a job that has called `stop` itself, nor one
+that shutdowns have already excused EXCUSES_MAX times.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import Callable
+
+from agi.core.dht.client.queues.consumer import Consumer, Delivery
+from agi.core.dht.errors import DHTError, JobLost
+from agi.core.dht.runtime.tasks import resolve
+
+RETRY_S, RETRY_S_MAX = 1.0, 3600.0
+"""The backoff before a failed job is retried, which doubles with each attempt, and its maximum."""
+SIGNAL_S = 0.25
+"""How long a failure waits for a shutdown to begin, because a signal to all processes may end a job's child first."""
+WAITING_PER_TASK = 4
+"""How many failures wait at a time for each job that may run. A further one ends the wait of the oldest."""
+COUNT_TIMEOUT_S = 1.0
+"""How long a shutdown waits to learn how often a job has been excused."""
+
+
+class Failures:
+    """The failed jobs of one `work` call. Each waits for its verdict in the background, while the worker goes on.
+
+    Args:
+        excused: called with a job that must be handed back without using up an attempt.
+        broken: called with the error if a failure cannot be recorded.
+
+    Attributes:
+        pending: the tasks that are reaching a verdict, each within SIGNAL_S and COUNT_TIMEOUT_S.
+    """
+
+    def __init__(
+        self,
+        consumer: Consumer,
+        concurrency: int,
+        excused: Callable[[Delivery], None],
+        broken: Callable[[BaseException], None],
+    ) -> None:
+        self.pending: set[asyncio.Task[None]] = set()
+        self._consumer = consumer
+        self._concurrency = concurrency
+        self._excused = excused
+        self._broken = broken
+        self._shutdown: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._recording: set[asyncio.Task[None]] = set()
+        self._waits: deque[asyncio.Future[None]] = deque()
+        """The futures that end the waits of the latest failures."""
+
+    def shut_down(self) -> None:
+        resolve(self._shutdown, None)
+
+    async def add(self, delivery: Delivery, error: str) -> None:
+        """Starts the verdict on a job. Waits if the worker's jobs fail faster than their failures are recorded."""
+        self._waits.append(is_due := asyncio.get_running_loop().create_future())
+        if len(self._waits) > WAITING_PER_TASK * self._concurrency:
+            resolve(self._waits.popleft(), None)
+        self.pending.add(task := asyncio.create_task(self._judge(delivery, error, is_due)))
+        task.add_done_callback(self.pending.discard)
+        if len(self._recording) >= self._concurrency:
+            await asyncio.wait(self._recording, return_when=asyncio.FIRST_COMPLETED)
+
+    async def settled(self) -> None:
+        """Waits until the failures so far are recorded, so that a crash can no longer be blamed on their jobs."""
+        for tasks in (self.pending, self._recording):
+            if tasks:
+                await asyncio.wait(tasks)
+
+    def charge(self, delivery: Delivery, error: str) -> asyncio.Task[None]:
+        """Records a failed attempt in the background."""
+        return delivery.worker.finish(self._fail(delivery, error))
+
+    async def _judge(self, delivery: Delivery, error: str, is_due: asyncio.Future[None]) -> None:
+        await asyncio.wait((self._shutdown, is_due), timeout=SIGNAL_S, return_when=asyncio.FIRST_COMPLETED)
+        if self._shutdown.done() and not delivery.stopped_worker and await self._may_excuse(delivery):
+            self._excused(delivery)
+        elif delivery.worker.check_lease():
+            self._recording.add(task := self.charge(delivery, error))
+            task.add_done_callback(self._recorded)
+
+    async def _may_excuse(self, delivery: Delivery) -> bool:
+        with contextlib.suppress(DHTError, TimeoutError):
+            async with asyncio.timeout(COUNT_TIMEOUT_S):
+                return await self._consumer.steps.excuse(delivery.job)
+        return True
+
+    def _recorded(self, task: asyncio.Task[None]) -> None:
+        self._recording.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._broken(error)
+
+    async def _fail(self, delivery: Delivery, error: str) -> None:
+        backoff_s = min(RETRY_S_MAX, RETRY_S * 2.0 ** min(delivery.job.tries, 20))
+        try:
+            await self._consumer.fail(delivery, error, backoff_s)
+        except JobLost:
+            return
+        except Exception:
+            self._consumer.drop(delivery.worker, delivery.number)
+            raise
+
+
+def describe(error: BaseException) -> str:
+    try:
+        return repr(error)
+    except Exception:  # noqa: BLE001  # A broken `__repr__` in the job's exception must not stop the worker.
+        return type(error).__name__
