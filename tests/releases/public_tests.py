@@ -1,6 +1,6 @@
 """Finds the tests of a release that use only the public interface, and removes the others from their files.
 
-A top-level statement is internal if it imports an internal name, reads a private attribute, patches the package, or
+A top-level statement is internal if it imports an internal name, reads a private attribute, patches an object, or
 uses a name that an internal statement defines. A test's fixtures count as names that it uses.
 """
 
@@ -15,7 +15,8 @@ from pathlib import Path
 import agi.core.dht
 
 PACKAGE = "agi.core.dht"
-NODE_INTERNALS = {"node", "nodes", "living", "stores", "network", "rule", "wire", "plant", "held", "holders"}
+PRIVATE_OR_PATCH = r"_[a-zA-Z]\w*|patch|setattr"
+NODE_INTERNALS = {"node", "nodes", "living", "stores", "network", "rule", "wire", "plant", "held", "upgrade"}
 """The attributes through which the in-process cluster of `cluster.py` shows the inside of its nodes."""
 
 Import = ast.Import | ast.ImportFrom
@@ -106,7 +107,7 @@ class Module:
         in_process = "Cluster" in self._source.replace("LocalCluster", "").replace("SimCluster", "")
         for part in statement.parts:
             if isinstance(part, ast.Attribute) and getattr(part.value, "id", None) != "self":
-                if re.match(r"_[a-zA-Z]", part.attr) or (in_process and part.attr in NODE_INTERNALS):
+                if re.fullmatch(PRIVATE_OR_PATCH, part.attr) or (in_process and part.attr in NODE_INTERNALS):
                     return True
             elif isinstance(part, ast.Constant) and isinstance(part.value, str):
                 if any(map(self._suite.is_internal_path, re.findall(rf"{PACKAGE}[\w.]+", part.value))):

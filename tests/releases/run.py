@@ -35,7 +35,7 @@ DOCUMENTED = {
 
 ABOUT_THE_REPOSITORY = {
     *("benchmarks", "containers", "fuzz", "lab", "monitoring", "nodejs", "released", "simulation", "site"),
-    *("test_adding_messages.py", "test_metadata.py", "test_prose.py", "test_tidy.py"),
+    *("test_adding_messages.py", "test_editor_support.py", "test_metadata.py", "test_prose.py", "test_tidy.py"),
 }
 """Directories and files that test the project's tools and conventions rather than the product."""
 
