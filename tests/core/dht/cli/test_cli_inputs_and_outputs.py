@@ -39,7 +39,7 @@ def tree():
         ("delete --prefix io:a --prefix io:b", "--prefix may be given only once"),
         ("queue io --retry-dead --delete", "--retry-dead cannot be combined with --delete"),
         ("topology recover --lost a --lost b", "--lost may be given only once"),
-        ("serve --peers 127.0.0.1:1 --peers 127.0.0.1:2 --port none", "--peers may be given only once"),
+        ("search io: --delete --where {} --where {}", "--where may be given only once"),
         ("load ''", "is a shell variable unset?"),
         ("dump io: --to ''", "is a shell variable unset?"),
         ("certs user ann --role reader --certs ''", "is a shell variable unset?"),
@@ -55,6 +55,7 @@ def test_refused_command_reports_the_cause_and_creates_no_files(command, said, d
     ("command", "option"),
     [
         ("dump io:none --overwrite", "--overwrite"),
+        ("load map.json --prefix io:first: --prefix io:last:", "--prefix"),
         ("load map.json --prefix io:map: --key-field id", "--key-field"),
         ("certs show --certs certs certs/admin.pem", "--certs"),
         ("bench --connect {connect} --storage memory --workload c --callers 1 --seconds 0.01 --keys 10", "--storage"),

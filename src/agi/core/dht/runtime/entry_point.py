@@ -40,6 +40,10 @@ _OVERRIDABLE = frozenset(
 )
 """Text options that hold one setting, so that a later value overrides an earlier one, such as that of an alias. Numbers
 do so too."""
+_SELECTORS = frozenset(
+    {"delete --prefix", "search --where", "search --under", "queue --add", "snapshot --delete", "recover --lost"}
+)
+"""Options that select what a command acts on. If the last one won, the command would skip or change the wrong data."""
 
 
 def run(command: click.Command, arguments: Sequence[str] | None = None, *, name: str) -> int:
@@ -52,7 +56,7 @@ def run(command: click.Command, arguments: Sequence[str] | None = None, *, name:
     open_streams()
     environment = dict(os.environ)
     try:
-        refuse_repeats(command, sys.argv[1:] if arguments is None else arguments, name)
+        check_repeats(command, sys.argv[1:] if arguments is None else arguments, name)
         # On Windows, click would expand `*`, `~` and `%NAME%` even in quoted keys and values.
         ended = command.main(arguments, prog_name=name, standalone_mode=False, windows_expand_args=False, **_HELP)
     except SystemExit as end:
@@ -77,8 +81,9 @@ def run(command: click.Command, arguments: Sequence[str] | None = None, *, name:
     return ended if isinstance(ended, int) else 0
 
 
-def refuse_repeats(command: click.Command, arguments: Sequence[str], name: str) -> None:
-    """Raises UsageError if a later option would silently cancel an earlier one, as in `--prefix a --prefix b`."""
+def check_repeats(command: click.Command, arguments: Sequence[str], name: str) -> None:
+    """Warns if a later option cancels an earlier one. Raises UsageError if the command would then do only a part of
+    its job, as with `delete --prefix a --prefix b`."""
     context = click.Context(command, info_name=name, resilient_parsing=True, **_HELP, **command.context_settings)
     _, rest, order = command.make_parser(context).parse_args(list(arguments))
     seen: dict[str | None, click.Option] = {}
@@ -90,10 +95,12 @@ def refuse_repeats(command: click.Command, arguments: Sequence[str], name: str) 
         if earlier is not option:
             context.fail(f"{earlier.opts[0]} cannot be combined with {first}")
         is_number = isinstance(option.type, click.types.IntParamType | click.types.FloatParamType)
-        if not (option.is_flag or is_number or first in _OVERRIDABLE):
+        if f"{name.split()[-1]} {first}" in _SELECTORS:
             context.fail(f"{first} may be given only once")
+        if not (option.is_flag or is_number or first in _OVERRIDABLE):
+            click.echo(f"warning: {first} has no effect if it is given again later", err=True)
     if isinstance(command, click.Group) and rest and rest[0] in command.commands:
-        refuse_repeats(command.commands[rest[0]], rest[1:], f"{name} {rest[0]}")
+        check_repeats(command.commands[rest[0]], rest[1:], f"{name} {rest[0]}")
 
 
 def open_streams() -> None:
