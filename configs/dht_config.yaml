@@ -433,8 +433,9 @@ dht:
     log_format: auto
 
     # The size limit of the file to which stderr is redirected. Above it, the node drops the older half of the file.
-    # At the default size, it drops only log lines, and leaves a file alone if other programs have written over 16 MiB
-    # among them. 0: leave the file to a tool such as logrotate. (integer, 0 to 65536) [MiB]
+    # At the default size, it trims only what it has written itself with no other output in between, and warns if the
+    # rest is too large. Any other size declares that the whole file is the node's. 0: leave the file to a tool such
+    # as logrotate. (integer, 0 to 65536) [MiB]
     log_file_mb: 256
 
     # A plain get, put or delete that took this node at least this long is logged with its correlation id. The node

@@ -9,7 +9,6 @@ import pty
 import sys
 from pathlib import Path
 
-import pytest
 from cluster import Cluster
 from effects import effect_of, failure, get, put
 from integration.process_harness import ANY_PORTS, NodeProcess, asking, node
@@ -111,16 +110,15 @@ async def test_log_file_stays_within_its_size_limit(tmp_path: Path) -> None:
         assert b"topology_adopted" in kept and (len(kept) < 1 << 20 if limit else kept.startswith(earlier))
 
 
-@pytest.mark.long
-async def test_a_log_file_is_limited_by_default_and_keeps_other_output(tmp_path: Path) -> None:
-    line = b'{"event": "%b", "level": "info", "logged_by": "agi-dht"}\n' % (b"x" * 8000)
+async def test_by_default_a_node_keeps_the_output_that_its_log_file_had(tmp_path: Path) -> None:
     with (log := tmp_path / "n.log").open("wb") as file:
-        file.writelines([b"the job has started\n", *[line] * (1 + (256 << 20) // len(line))])
+        file.write(b"the job has started\n")
+        file.truncate(size := 257 << 20)
     async with node(tmp_path), asyncio.timeout(100):
-        while log.stat().st_size > 129 << 20:  # noqa: ASYNC110  # there is no event to wait for
-            await asyncio.sleep(0.05)
-    with log.open("rb") as file:
-        assert [file.readline(), file.readline()] == [b"the job has started\n", line]
+        with log.open("rb") as file:
+            assert file.readline() == b"the job has started\n"
+            while file.seek(size) and b"log_file_not_trimmed" not in file.read():  # noqa: ASYNC110  # There is no event.
+                await asyncio.sleep(0.05)
     log.unlink()
 
 

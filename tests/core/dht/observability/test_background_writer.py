@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 
 from agi.core.dht.observability import background_writer as module
 from agi.core.dht.observability import log_rotation, logs
@@ -95,30 +96,26 @@ def _say(writer: Writer, text: bytes) -> None:
     assert writer.flush(WAIT_S)
 
 
-@pytest.mark.parametrize("way", ["made by logrotate", "made after a while", "made after a signal"])
+@pytest.mark.parametrize("way", ["made by logrotate", "left missing", "compressed"])
 def test_writer_switches_to_the_new_file_after_rotation(
     way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(log_rotation, "POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr(log_rotation, "CREATE_AFTER_S", 0.0)
     log, moved = tmp_path / "node.log", tmp_path / "node.log.1"
     writer = _logs_to(log)
     _say(writer, b"1")
     log.rename(moved)
     if way == "made by logrotate":
         log.touch()
-    elif way == "made after a while":
-        _say(writer, b"2")  # The new file does not exist yet, so the old one is still used.
-        assert not log.exists()
-    else:
-        writer.file.check_now = True
-    _say(writer, b"3")
-    assert log.read_bytes() == b"3" and moved.read_bytes() == (b"12" if way == "made after a while" else b"1")
+    elif way == "compressed":
+        moved.unlink()
+    _say(writer, b"2")
+    assert log.read_bytes() == b"2" and (way == "compressed" or moved.read_bytes() == b"1")
 
 
 @pytest.mark.posix
 def test_a_log_that_filled_the_disk_is_reopened_once_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "RETRY_S", 0.01)
-    monkeypatch.setattr(log_rotation, "POLL_INTERVAL_S", 0)
     path, write = tmp_path / "log", os.write
     writer = _logs_to(path)
     full = path.stat()
@@ -144,13 +141,15 @@ def test_copytruncate_leaves_no_hole(tmp_path: Path) -> None:
 
 
 def test_the_old_file_is_used_if_its_directory_is_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_rotation, "POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr(log_rotation, "CREATE_AFTER_S", 0.0)
     folder, moved = tmp_path / "logs", tmp_path / "moved"
     folder.mkdir()
     writer = _logs_to(folder / "node.log")
     folder.rename(moved)
-    for _ in range(3):
-        _say(writer, b"1")
+    with capture_logs() as events:
+        for _ in range(3):
+            _say(writer, b"1")
+    assert [event["event"] for event in events] == ["log_file_not_reopened"]
     assert (moved / "node.log").read_bytes() == b"111" and not folder.exists()
 
 

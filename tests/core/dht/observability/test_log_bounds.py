@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import random
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from structlog.testing import capture_logs
@@ -12,61 +13,58 @@ from agi.core.dht import system
 from agi.core.dht.observability import log_rotation
 from agi.core.dht.observability.audit import AuditLog
 from agi.core.dht.observability.log_rotation import MovedFile
-from agi.core.dht.observability.rendering import Event, Renderer, render_console, render_json
+from agi.core.dht.observability.rendering import Renderer, render_json
 
 LIMIT = 8000
 
 
-def write_and_trim(log: Path, lines: list[bytes]) -> int:
-    """Returns the largest size that the file had after a trim."""
+def write_and_trim(log: Path, lines: list[bytes], *, spares_others: bool = True) -> int:
+    """Returns the largest size that the file had after a trim. Lines that start with `other` are another program's."""
     sizes = []
     with log.open("ab", buffering=0) as file:
         trimmed = MovedFile(file.fileno(), LIMIT)
-        trimmed.spares_others = True
+        trimmed.spares_others = spares_others
         for line in lines:
             file.write(line)
-            trimmed.trim()
-            sizes.append(log.stat().st_size)
+            if not line.startswith(b"other"):
+                trimmed.trim(len(line))
+                sizes.append(log.stat().st_size)
     return max(sizes)
 
 
-@pytest.mark.parametrize("form", [render_json, render_console])
-def test_a_shared_file_loses_only_its_oldest_log_lines(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, form: Callable[[Event], str]
+@pytest.mark.parametrize("share", [0, 0.001, 0.01, 0.5])
+def test_trimming_never_drops_another_programs_line(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, share: float
 ) -> None:
     monkeypatch.setattr(log_rotation, "_COPY_BYTES", 300)
-    lines = [Renderer(form)(None, "info", {"event": "said", "number": number}) for number in range(500)]
-    foreign = [b"epoch %d: loss 0.5\n" % number for number in range(5)]
-    for number, line in enumerate(foreign):
-        lines.insert(50 * number, line)
-    assert write_and_trim(tmp_path / "log", lines) <= LIMIT
+    rng = random.Random(1)
+    lines = [b"%b %60d\n" % (b"other" if rng.random() < share else b"own", number) for number in range(3000)]
+    with capture_logs() as events:
+        largest = write_and_trim(tmp_path / "log", lines)
     kept = (tmp_path / "log").read_bytes().splitlines(keepends=True)
-    assert len(kept) > 30 and kept == foreign + lines[len(foreign) - len(kept) :]
-
-
-def test_the_file_of_another_program_is_left_alone(tmp_path: Path) -> None:
-    own = Renderer(render_json)(None, "info", {"event": "said"})
-    lines = [own, b'{"epoch": 1, "loss": 0.5}\n'] * 300
-    write_and_trim(tmp_path / "log", lines)
-    assert (tmp_path / "log").read_bytes() == b"".join(lines)
-
-
-STRUCTLOG_LINE = b'{"event": "epoch", "level": "info", "timestamp": "2025-01-01T00:00:00.000000Z"}\n'
-"""What an application's structlog writes, as did the nodes of earlier versions."""
-
-
-def test_the_structlog_lines_of_an_application_are_kept(tmp_path: Path) -> None:
-    own = Renderer(render_json)(None, "info", {"event": "said"})
-    assert write_and_trim(tmp_path / "log", [*[own] * 100, STRUCTLOG_LINE] * 4) <= LIMIT
-    assert (tmp_path / "log").read_bytes().count(STRUCTLOG_LINE) == 4
+    assert kept == sorted(kept, key=lambda line: int(line[5:])) and kept[-50:] == lines[-50:]
+    assert {line for line in lines if line.startswith(b"other")} <= set(kept)
+    assert [event["event"] for event in events] == ["log_file_not_trimmed"] * bool(share)
+    assert share or largest <= LIMIT
 
 
 def test_a_log_stays_bounded_after_much_earlier_output(tmp_path: Path) -> None:
-    earlier = STRUCTLOG_LINE * 90
+    earlier = [Renderer(render_json)(None, "info", {"event": "earlier"})] * 90
+    (tmp_path / "log").write_bytes(b"".join(earlier))
     lines = [Renderer(render_json)(None, "info", {"event": "said", "number": number}) for number in range(500)]
-    assert write_and_trim(tmp_path / "log", [earlier, *lines]) <= len(earlier) + LIMIT
+    assert write_and_trim(tmp_path / "log", lines) <= len(b"".join(earlier)) + LIMIT
     kept = (tmp_path / "log").read_bytes().splitlines(keepends=True)
-    assert len(kept) > 110 and kept == [STRUCTLOG_LINE] * 90 + lines[90 - len(kept) :]
+    assert len(kept) > 110 and kept == earlier + lines[90 - len(kept) :]
+
+
+def test_a_file_that_cannot_be_trimmed_causes_one_warning(tmp_path: Path) -> None:
+    denied = PermissionError(13, "Permission denied")
+    with (tmp_path / "log").open("ab", buffering=0) as file, capture_logs() as events:
+        trimmed = MovedFile(file.fileno(), LIMIT)
+        with mock.patch.object(Path, "open", side_effect=denied):
+            for _ in range(3):
+                trimmed.trim(file.write(bytes(LIMIT)))
+    assert [(event["event"], event["reason"]) for event in events] == [("log_file_not_trimmed", "Permission denied")]
 
 
 def test_every_deleted_audit_file_is_reported(tmp_path: Path) -> None:
@@ -89,4 +87,4 @@ def test_a_file_is_trimmed_by_one_node_at_a_time(tmp_path: Path) -> None:
     with (tmp_path / "log").open("ab") as trimming:
         system.lock_descriptor(trimming.fileno())
         assert write_and_trim(tmp_path / "log", [line] * 200) == 200 * len(line) > LIMIT
-    assert write_and_trim(tmp_path / "log", [line]) <= LIMIT
+    assert write_and_trim(tmp_path / "log", [line], spares_others=False) <= LIMIT

@@ -593,8 +593,9 @@ class ObservabilityConfig:
         256,
         integer(0, 65_536),
         "The size limit of the file to which stderr is redirected. Above it, the node drops the older half of the "
-        "file. At the default size, it drops only log lines, and leaves a file alone if other programs have written "
-        "over 16 MiB among them. 0: leave the file to a tool such as logrotate.",
+        "file. At the default size, it trims only what it has written itself with no other output in between, and "
+        "warns if the rest is too large. Any other size declares that the whole file is the node's. 0: leave the file "
+        "to a tool such as logrotate.",
         unit="MiB",
         more="older lines are kept",
         less="the log takes less space",

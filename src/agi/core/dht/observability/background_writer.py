@@ -110,12 +110,13 @@ class Writer:
         left = memoryview(text)
         while left:
             try:
-                left = left[os.write(self._descriptor, left) :]
+                count = os.write(self._descriptor, left)
             except OSError:  # The disk is full, or the reader is gone or slow. This may be temporary.
+                count = 0
                 _sleep(RETRY_S)
                 self.file.follow()  # A deleted log takes up space until it is closed.
-                self.file.trim()
-        self.file.trim()
+            left = left[count:]
+            self.file.trim(count)
 
 
 def _sleep(seconds: float) -> None:

@@ -93,22 +93,15 @@ def library_logging() -> Iterator[None]:
             structlog.reset_defaults()
 
 
-def follow_moved_file() -> None:
-    """Makes the next line reopen the log file by path, creating it if necessary."""
-    if _writer is not None:
-        _writer.file.check_now = True
-
-
 def reopen_file() -> None:
-    """Like `follow_moved_file`, but at once, for a process whose children inherit its stderr."""
+    """Reopens a rotated log file now instead of at the next line, for a process whose children inherit its stderr."""
     if _writer is not None:
-        _writer.file.check_now = True
         _writer.file.follow()
 
 
 def limit_file(bytes_max: int, *, spares_others: bool = False) -> None:
     """Makes the file to which stderr is redirected lose its oldest lines beyond this size, unless that is 0. With
-    `spares_others`, it loses only log lines."""
+    `spares_others`, it loses only lines that this process has written."""
     if _writer is not None and bytes_max:
         _writer.file.spares_others = spares_others
         _writer.file.bytes_max = bytes_max

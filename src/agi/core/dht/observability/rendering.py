@@ -41,7 +41,7 @@ class Renderer:
 
 
 def render_json(event: Event) -> str:
-    """Returns one JSON object in ASCII. `logged_by` lets the trimming of a log tell it from an application's lines."""
+    """Returns one JSON object in ASCII. `logged_by` lets a log collector tell it from an application's lines."""
     return _JSON.encode({**event, "logged_by": "agi-dht"})
 
 
