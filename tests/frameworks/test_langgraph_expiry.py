@@ -67,7 +67,7 @@ class Chat:
         self.cluster.pass_time(int(ttls * TTL_S * 1000))
         core, now_ms = core_of(self.client), self.cluster.clocks[0].wall_ms()
         core.live().cluster.outdated.set()  # The topology's reply tells the client the nodes' time.
-        await until(lambda: core.nodes_wall_ms() > now_ms - 1000)
+        await until(lambda: core.time.expiry_ms() > now_ms - 1000)
 
     async def seen(self) -> tuple[dict, list]:
         """Returns the state, and all checkpoints with their pending writes."""

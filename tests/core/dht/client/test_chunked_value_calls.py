@@ -218,7 +218,8 @@ async def test_chunks_outlive_their_value_whatever_touch_does(key: str) -> None:
             assert len(chunks) == (5 if large.is_collectable(key) else 6), "a long key has an owner record"
             assert min(chunks) >= value and await client.get(key) == SHORT
             assert any(
-                value - core_of(client).nodes_ms() == pytest.approx((ttl or value) * 1000, abs=9000) for ttl in ttls
+                value - core_of(client).time.version_ms() == pytest.approx((ttl or value) * 1000, abs=9000)
+                for ttl in ttls
             )
             ids.add((await client.scan("large:", 1))[0].key)
             if not large.is_collectable(key) and ttls[0] in (1000, 5000):

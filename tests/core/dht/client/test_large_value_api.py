@@ -240,7 +240,9 @@ async def test_paused_writers_commit_a_whole_value_or_fail(cleaner: str, monkeyp
             await writer.write(some(5000))
         await client.put_many({f"{WORK_PREFIX}!": b"\xff", f"{WORK_PREFIX}!!": b"", f"{WORK_PREFIX}!!!": b"foreign"})
         cluster.clocks[0].ahead_ms += 2 * large_values.ABANDONED_MS
-        await until(lambda: core_of(client).nodes_ms() > cluster.clocks[0].wall_ms() - large_values.ABANDONED_MS // 4)
+        await until(
+            lambda: core_of(client).time.version_ms() > cluster.clocks[0].wall_ms() - large_values.ABANDONED_MS // 4
+        )
         if cleaner == "put_large during the commit":
             commit = writers[0]._store.commit
 

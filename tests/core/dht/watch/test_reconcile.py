@@ -28,7 +28,7 @@ class Told:
         self.reconciler = Reconciler(
             lambda key: self.sets,
             lambda key, version, value: self.events.append((version, value)),
-            lambda _: self.now_ms,
+            lambda: self.now_ms,
         )
 
     def report(self, nodes: str, record: bytes | None, now: float = 0.0, **more: bool) -> None:

@@ -586,17 +586,21 @@ async def test_every_task_is_woken_by_a_change_to_a_copy(cluster: Cluster) -> No
             await copy.changed(1)
 
 
-@pytest.mark.parametrize("in_wait_for", [False, True])
-async def test_a_busy_task_gets_the_change_that_woke_another(cluster: Cluster, in_wait_for: bool) -> None:
+@pytest.mark.parametrize("way", ["directly", "in wait_for", "in a helper task"])
+async def test_a_busy_task_gets_the_change_that_woke_another(cluster: Cluster, way: str) -> None:
     client = await cluster.client()
     async with client.copy("k") as copy:
         applied = {}
+
+        async def helper() -> None:
+            await copy.changed()
 
         async def follow(work_s: float) -> None:
             while True:
                 applied[work_s] = copy.get("k")
                 await asyncio.sleep(work_s)
-                await (asyncio.wait_for(copy.changed(), 60) if in_wait_for else copy.changed())
+                waiting = asyncio.create_task(helper()) if way == "in a helper task" else copy.changed()
+                await (asyncio.wait_for(waiting, 60) if way == "in wait_for" else waiting)
 
         tasks = [asyncio.create_task(follow(work_s)) for work_s in (0, 1)]
         for values in ([b"1"], [b"2", b"3"]):
@@ -644,6 +648,24 @@ async def test_a_cache_serves_no_expired_value_that_it_read_after_a_suspend(
         assert await cache.get("k") == b"1"
         await asyncio.sleep(1.5)
         assert await cache.get("k") is None
+
+
+async def test_watches_do_not_judge_expiry_by_versions_that_are_ahead(cluster: Cluster) -> None:
+    for i in range(3):
+        cluster.see_ahead(i, 60_000)
+    client = await cluster.client()
+    await client.put("k", b"1", ttl_seconds=30)
+    expires_at = (await client.get_entry("k")).expires_at
+    assert client._core.time.version_ms() > expires_at > client._core.subscriptions().view.now_ms() + 25_000
+
+
+async def test_a_watch_does_not_blame_the_nodes_for_a_stall_of_its_own(cluster: Cluster) -> None:
+    client = await cluster.client()
+    await client.put("k", b"1")
+    async with client.watch("k") as watch:
+        manager = client._core.subscriptions()
+        manager.tick(manager.clock.monotonic() + 60)  # The first tick after the loop was blocked.
+        assert (await watch.next(5)).value == b"1"
 
 
 # --- permissions

@@ -119,8 +119,7 @@ class DHTSessionStore(KeepsValues, SessionStore):
         """Returns whether a session's subagents must be renewed, because they could expire before a new entry does."""
         if marker is None or marker.expires_at is None:
             return bool(self.ttl_seconds)
-        core = core_of(self._dht)
-        left_s = (marker.expires_at - max(core.nodes_wall_ms(), core.clock.wall_ms())) / 1000
+        left_s = (marker.expires_at - core_of(self._dht).time.latest_expiry_ms()) / 1000
         return not self.ttl_seconds or left_s < (MARKER_TTLS - RENEWED_AFTER) * self.ttl_seconds
 
     def _ttl(self, factor: float) -> float | None:

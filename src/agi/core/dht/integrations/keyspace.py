@@ -129,9 +129,9 @@ class OwnKeys:
 
     def now_ms(self) -> tuple[int, int]:
         """Returns a low and a high estimate of the time by the nodes' clocks, which decide when keys expire. The low
-        one is behind after a suspend, and the high one is ahead if this machine's clock is."""
-        core = core_of(self._client())
-        return core.nodes_wall_ms(), max(core.nodes_wall_ms(), core.clock.wall_ms())
+        one lags after the nodes' clocks have jumped, and the high one is ahead if this machine's clock is."""
+        time = core_of(self._client()).time
+        return time.expiry_ms(), time.latest_expiry_ms()
 
     def elapsed_s(self) -> float:
         """Reads a clock for durations, which also runs while the machine is suspended."""

@@ -53,6 +53,8 @@ TOOK_EACH = 1024
 READ_TIMEOUT_S = 1.0
 """The timeout of a watch's reads. It grows while they are slow, up to the client's timeout."""
 READ_TIMEOUT_S_MAX = 60.0
+STALL_S = 0.5
+"""A longer gap between two ticks is a stall of the watcher itself, and does not count towards its timeout."""
 LATE_REPLY_S = 600.0
 """How long the reply to a read that has timed out is still accepted. It may be large, and the link slow."""
 DOUBTS_MAX = 4096
@@ -117,8 +119,8 @@ class View(Protocol):
     def is_at(self, epoch: int) -> bool:
         """Whether a node at this topology epoch assigns keys to the same replicas as this watcher does."""
 
-    def now_ms(self, now: float) -> int:
-        """Returns the time by the nodes' clocks."""
+    def now_ms(self) -> int:
+        """Returns the time by which the nodes expire records."""
 
     def replicas(self, key: bytes) -> Sets | None:
         """Returns a key's replica sets (two while its ownership is moving), or None if they are unknown."""
@@ -227,7 +229,7 @@ class Subscription:
         self.failing: dict[bytes, float] = {}
         self.timeout_s, self.read_timeout_s = timeout_s, READ_TIMEOUT_S
         self._owner = owner
-        self._progress_at = self._linked_at = owner.clock.monotonic()
+        self._progress_at = self._linked_at = self._checked_at = owner.clock.monotonic()
         """When the initial snapshot last made progress, and when enough nodes were last connected to complete it."""
         self._until: float | None = None
         """The next value of `delivered_until`, while the reconciler still awaits keys."""
@@ -445,6 +447,12 @@ class Subscription:
     def _check_progress(self, now: float) -> None:
         """Raises Unavailable if the initial snapshot has made no progress, or has lacked nodes, for the whole
         timeout."""
+        if (stalled_s := now - self._checked_at - STALL_S) > 0:  # This process could not have seen any progress.
+            self._progress_at = min(now, self._progress_at + stalled_s)
+            self._linked_at = min(now, self._linked_at + stalled_s)
+            self.failing.clear()
+            self._unreadable = None
+        self._checked_at = now
         if self._unreadable is not None:
             raise self._unreadable
         if self._all_listeners_full():
@@ -544,7 +552,7 @@ class Subscription:
         """Starts the quorum reads that are due for unconfirmed or expired keys, and forgets old deletions."""
         reconciler, owner = self.reconciler, self._owner
         if reconciler.next_expiry_ms < inf:
-            now_ms = owner.view.now_ms(now)
+            now_ms = owner.view.now_ms()
             reconciler.expired(now_ms, now)
             self.next_at = min(self.next_at, now + max(0.0, reconciler.next_expiry_ms - now_ms) / 1000)
         if (reconciler.due or reconciler.overruled) and not self._all_listeners_full():

@@ -64,4 +64,4 @@ def watch(prefix: str, new: bool, limit: int | None) -> None:
 
 
 async def _now_ms(core: ClientCore) -> int:
-    return core.nodes_ms()
+    return core.time.version_ms()

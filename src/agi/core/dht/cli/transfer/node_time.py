@@ -18,7 +18,7 @@ def nodes_clock(client: SyncDHTClient) -> Callable[[], float]:
     from agi.core.dht.client.sync.bridge import runner_of, unwrap
 
     async def offset_s() -> float:
-        if not (now_ms := core_of(unwrap(client)).nodes_wall_ms()):
+        if not (now_ms := core_of(unwrap(client)).time.expiry_ms()):
             raise Unavailable("cannot read the nodes' time, because no node is connected")
         return now_ms / 1000 - time.monotonic()
 

@@ -133,7 +133,7 @@ class ChunkStore:
         collected = "the call took so long that its chunks were garbage-collected: retry it"
         if record is None:
             raise Unavailable(collected)
-        if age_ms is not None and self._core.nodes_ms() - record.updated_at < age_ms:
+        if age_ms is not None and self._core.time.version_ms() - record.updated_at < age_ms:
             return record.updated_at + LEASE_MS
         try:
             return (await self.write_work_record(key, name, record.version))[1] + LEASE_MS
@@ -278,7 +278,7 @@ class ChunkStore:
         try:
             return await self.write_work_record(key, new_id(key, secrets.token_hex(8)))
         except StorageFull:
-            return "", self._core.nodes_ms()
+            return "", self._core.time.version_ms()
 
     async def write_work_record(self, key: str, name: str, version: int = 0) -> tuple[str, int]:
         """Writes a work record, which notes that a call is writing or deleting this key's chunks. Returns the record's

@@ -596,9 +596,9 @@ class LargeValues:
                 return True
             if first is not None and first.expires_at and entry.expires_at:
                 # The value must not expire during the copy, so first use up most of the chunks' longer life.
-                left_s = (first.expires_at - self._core.nodes_wall_ms()) / 1000 - OUTLIVE_S / 6
+                left_s = (first.expires_at - self._core.time.expiry_ms()) / 1000 - OUTLIVE_S / 6
                 left_s = min(left_s, ChunkStore(self._client).left_s(terms) or left_s)
-                if self._core.nodes_wall_ms() + 1000 * (left_s - 1) > entry.expires_at:
+                if self._core.time.expiry_ms() + 1000 * (left_s - 1) > entry.expires_at:
                     version = (await self._core.write(key, entry.value, left_s, entry.version, timeout)).version
                     entry, terms = replace(entry, version=version), replace(terms, version=version)
                     has_written = True
@@ -656,7 +656,7 @@ class LargeValues:
     def _keeping_ttl(self, terms: WriteTerms, entry: Entry | None) -> WriteTerms:
         if entry is None or not entry.expires_at:
             return terms
-        left_s = (entry.expires_at - self._core.nodes_wall_ms()) / 1000
+        left_s = (entry.expires_at - self._core.time.expiry_ms()) / 1000
         return replace(terms, until=self._core.clock.monotonic() + left_s, expires_ms=entry.expires_at)
 
     async def get_entry(self, key: str, timeout: float | None) -> Entry | None:

@@ -319,7 +319,7 @@ class Connections:
         heard = self._clock.monotonic()
         node.set_clocks(hello.boottime_us, hello.hlc, heard)
         node.set_version(from_ms(hello.now_ms), heard)
-        node.set_wall_ms(hello.kept_ms or hello.now_ms, heard)
+        node.set_wall_ms(hello.kept_ms or hello.now_ms, self._clock.boottime())
         links = await more_links(first, hello, lambda at: self._greet(at, handler), self._pool_size, unix=self._unix)
         if any(link.closed for link in links):
             for link in links:

@@ -136,7 +136,8 @@ class Remote:
         return known and known + int((now - read_at) * HLC_PER_S)
 
     def set_wall_ms(self, wall_ms: int, now: float) -> None:
-        """Stores a recent reading of the time by which the node expires records."""
+        """Stores a recent reading of the time by which the node expires records. `now` is by the boot clock, which
+        goes on during a suspend."""
         self._wall = (wall_ms, now)
 
     def wall_ms_at(self, now: float) -> int:

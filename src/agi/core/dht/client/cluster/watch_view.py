@@ -4,27 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from agi.core.dht.client.cluster.cluster_time import ClusterTime
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.client.cluster.view import ClusterView
 from agi.core.dht.errors import Overloaded, TransportError
-from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.wire.messages import Get
 from agi.core.dht.ring import Ring
 from agi.core.dht.ring.topology import Topology
 from agi.core.dht.ring.transition import JointRing, JointSet
-from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.watch.reconcile import Sets
 
 
 class ViewForWatches:
-    def __init__(self, cluster: ClusterView, clock: Clock) -> None:
-        self._cluster, self._clock = cluster, clock
+    def __init__(self, cluster: ClusterView, time: ClusterTime) -> None:
+        self._cluster, self._time = cluster, time
         self._joint: Topology | None = None
-        self.clock_was_read()
-
-    def clock_was_read(self) -> None:
-        """Notes that a node has just reported its clock, so `now_ms` need not allow for earlier suspends."""
-        self._suspended_s = self._clock.boottime() - self._clock.monotonic()
 
     @property
     def nodes(self) -> Mapping[str, Remote]:
@@ -46,9 +40,8 @@ class ViewForWatches:
             self._cluster.outdated.set()
         return epoch == self._cluster.epoch
 
-    def now_ms(self, now: float) -> int:
-        now += self._clock.boottime() - self._clock.monotonic() - self._suspended_s
-        return physical_ms(max((node.version_at(now) for node in self._cluster.up), default=0))
+    def now_ms(self) -> int:
+        return self._time.expiry_ms()
 
     @property
     def ring(self) -> Ring | JointRing | None:

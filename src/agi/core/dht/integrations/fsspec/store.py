@@ -190,7 +190,7 @@ class FileStore(KeepsValues):
         if not isinstance(expiry, datetime):
             return self._dht.open_writer(key, ttl_seconds=expiry, if_absent=version == 0, if_version=version or None)
         expires_ms = round(expiry.timestamp() * 1000)
-        left_s = max(1, expires_ms - core_of(self._dht).nodes_wall_ms()) / 1000
+        left_s = max(1, expires_ms - core_of(self._dht).time.expiry_ms()) / 1000
         terms = LargeValues(self._dht).terms(key, left_s, None, version)
         return ValueWriter(self._dht, key, replace(terms, expires_ms=expires_ms, may_put=True))
 

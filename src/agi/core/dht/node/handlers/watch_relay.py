@@ -202,7 +202,7 @@ class RelayedWatches:
     def is_at(self, epoch: int) -> bool:
         return epoch == self._node.epoch
 
-    def now_ms(self, now: float) -> int:
+    def now_ms(self) -> int:
         return self._node.clock.wall_ms()
 
     def replicas(self, key: bytes) -> Sets | None:

@@ -1,0 +1,33 @@
+"""The nodes' time, as a client estimates it from their replies. The client's own clock may be wrong.
+
+A node has two times. Its versions never go back, so they stay ahead after its clock was ahead. The time by which it
+expires records follows the corrected clock (V4).
+"""
+
+from __future__ import annotations
+
+from agi.core.dht.client.cluster.view import ClusterView
+from agi.core.dht.protocol.hlc import physical_ms
+from agi.core.dht.runtime.clock import Clock
+
+
+class ClusterTime:
+    """Each time is in milliseconds since the Unix epoch, and is 0 if no node is connected."""
+
+    def __init__(self, cluster: ClusterView, clock: Clock) -> None:
+        self._cluster = cluster
+        self._clock = clock
+
+    def expiry_ms(self) -> int:
+        """Returns the time to compare with an entry's `expires_at`."""
+        now = self._clock.boottime()
+        return max((node.wall_ms_at(now) for node in self._cluster.up), default=0)
+
+    def latest_expiry_ms(self) -> int:
+        """Like `expiry_ms`, but never behind this machine's clock. For renewals, where being early is harmless."""
+        return max(self.expiry_ms(), self._clock.wall_ms())
+
+    def version_ms(self) -> int:
+        """Returns the time to compare with a version, or with an entry's `updated_at`."""
+        now = self._clock.monotonic()
+        return physical_ms(max((node.version_at(now) for node in self._cluster.up), default=0))
