@@ -58,6 +58,7 @@ BENCHMARKS = {
     "large": Benchmark(
         "bench.large", "--sizes 64,1024,131072 --stream 512", "--sizes 9000 --rounds 1 --stream 2", ("large",), 120
     ),
+    "files": Benchmark("bench.files --minio dist/servers/bin/minio", "", "--rounds 1 --scale 0.01", ("files",), 900),
     "search": Benchmark(
         "bench.search --servers dist/servers/bin", "--items 5000", "--items 500", ("search", "search-large"), 180
     ),

@@ -126,7 +126,7 @@ def test_documented_examples_run(root):
     program = "".join(re.findall(r"^```python\n(.*?)^```", page, re.MULTILINE | re.DOTALL))
     for _ in range(2):  # A reader may run it again, with the data of the first run.
         exec(program.replace("dht://run-1", root).replace('"run-1"', repr(root)), {})
-    assert len(fsspec.filesystem("dht").ls(root)) == 5
+    assert len(fsspec.filesystem("dht").ls(root)) == 6
 
 
 def _copy_in_worker(fs, file, number):
