@@ -47,7 +47,7 @@ class _Reports(Reconciler):
     for a majority to confirm the change."""
 
     def __init__(self, kept: CacheEntries) -> None:
-        super().__init__(lambda key: None, lambda key, version, value: None, lambda now: 0)
+        super().__init__(lambda key: None, lambda key, version, value: None, lambda: 0)
         self._kept = kept
 
     def report(self, node: str, key: bytes, record: bytes | None, now: float, *, sure: bool = True) -> None:
