@@ -39,6 +39,7 @@ from agi.core.dht.errors import (
     VersionConflict,
 )
 from agi.core.dht.proto.dht_cognitive_pb2 import PlanGraph
+from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.runtime.retry import retry_until_known
 from agi.core.dht.runtime.tasks import cancel_all
 from agi.core.dht.types import TTL_MS_MAX, real_number, ttl_to_ms
@@ -234,7 +235,7 @@ class PlanCache(Generic[V]):
     ) -> V | None:
         """Waits until a request's plan exists, and returns it. If this process first wins the right to compute the
         plan, appends that `PlanClaim` to `turns` and returns None."""
-        pause, clock = POLL_FIRST_S, asyncio.get_running_loop().time
+        backoff, clock = Backoff(POLL_FIRST_S, POLL_MAX_S), asyncio.get_running_loop().time
         mine = secrets.token_bytes(16)
         making: PlanClaim[V] | None = None
         try:
@@ -249,13 +250,12 @@ class PlanCache(Generic[V]):
                 version = await retry_until_known(lambda timeout: self._claim(name, mine, lease, timeout))
                 if version:  # Check again: the previous holder may have just stored its plan.
                     making = PlanClaim(self, name, version, mine, lease)
-                elif clock() + pause > until:
+                elif clock() + (pause := backoff.next_s()) > until:
                     raise late
                 elif not await wait_for_key(
                     self._client, _claim(name), min(until, clock() + FALLBACK_POLL_S), held=False
                 ):
                     await asyncio.sleep(pause)
-                    pause = min(POLL_MAX_S, 2 * pause)
         finally:
             if making is not None:
                 await making.release()

@@ -32,6 +32,7 @@ from agi.core.dht.errors import (
 from agi.core.dht.local_mode.address import SCHEME
 from agi.core.dht.protocol.hlc import from_ms
 from agi.core.dht.protocol.wire.messages import Hello
+from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.security.identity import Identity
 from agi.core.dht.transport.base import CONNECT_TIMEOUT_S, Link, Transport, seconds_until_expiry
@@ -245,7 +246,7 @@ class Connections:
 
     async def _keep_connected(self, connection: _Connection) -> None:
         node = connection.node
-        backoff_s = BACKOFF_FIRST_S
+        backoff, retries = Backoff(BACKOFF_FIRST_S, BACKOFF_MAX_S, self._rng), 0
         while True:
             try:
                 await self._connect(connection)
@@ -258,13 +259,13 @@ class Connections:
                 self._cluster.broken = error if isinstance(error, StorageError) else None
                 self._on_failed(node)
                 try:
-                    async with asyncio.timeout(backoff_s * (0.5 + self._rng.random())):
+                    async with asyncio.timeout(backoff.after(retries)):
                         await connection.retry_now.wait()
                 except TimeoutError:
-                    backoff_s = min(BACKOFF_MAX_S, backoff_s * 2)
+                    retries += 1
                 connection.retry_now.clear()
                 continue
-            backoff_s = BACKOFF_FIRST_S
+            retries = 0
             connection.failure = None
             connection.tried.set()
             self._cluster.refused, self._cluster.broken = "", None

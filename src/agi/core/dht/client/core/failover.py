@@ -12,6 +12,7 @@ from agi.core.dht.client.tracing import await_in_span
 from agi.core.dht.errors import ClientClosed, DHTError, NotReady, TimedOut, from_wire
 from agi.core.dht.protocol.wire.messages import Scan
 from agi.core.dht.protocol.wire.search_messages import Nearest
+from agi.core.dht.runtime.backoff import Backoff
 
 
 async def request_with_failover(
@@ -70,4 +71,4 @@ async def _try_nodes(
         if not error.retryable or exhausted or left_s <= 0:
             raise error
         if not skip_backoff:
-            await asyncio.sleep(min(0.5, 0.02 * 2 ** min(attempts, 10), max(0.0, left_s)))
+            await asyncio.sleep(min(Backoff(0.02, 0.5).after(attempts), max(0.0, left_s)))

@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 from agi.core.dht.client.queues.consumer import Consumer, Delivery
 from agi.core.dht.errors import DHTError, JobLost
+from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.runtime.tasks import resolve
 
 RETRY_S, RETRY_S_MAX = 1.0, 3600.0
@@ -96,7 +97,7 @@ class Failures:
             self._broken(error)
 
     async def _fail(self, delivery: Delivery, error: str) -> None:
-        backoff_s = min(RETRY_S_MAX, RETRY_S * 2.0 ** min(delivery.job.tries, 20))
+        backoff_s = Backoff(RETRY_S, RETRY_S_MAX).after(delivery.job.tries)
         try:
             await self._consumer.fail(delivery, error, backoff_s)
         except JobLost:

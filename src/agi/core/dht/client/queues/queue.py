@@ -43,6 +43,7 @@ from agi.core.dht.queues.admin import DeadJob, QueueStatus
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.leases import REDELIVERY_S
 from agi.core.dht.queues.operations import QueueSteps
+from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.runtime.loop_affinity import Unsendable
 from agi.core.dht.runtime.retry import TIMEOUT_S
 from agi.core.dht.runtime.signal_handlers import hide_from_handlers, separate_handlers
@@ -303,7 +304,7 @@ class Queue(Unsendable):
             raise InvalidRequest(f"progress must be a function; got {progress!r:.40}")
         seconds = math.inf if timeout is None else _seconds("timeout", timeout, DELAY_S_MAX)
         clock = self._manager.core.clock
-        until, report_at, pause_s = clock.monotonic() + seconds, 0.0, CHECK_FIRST_S
+        until, report_at, backoff = clock.monotonic() + seconds, 0.0, Backoff(CHECK_FIRST_S, CHECK_MAX_S)
         async with self._ends_in_outage(seconds):
             while True:
                 if await admin.is_drained(self._working, clock.wall_ms()):
@@ -313,8 +314,7 @@ class Queue(Unsendable):
                     progress(await admin.status(self._working))
                 if (left_s := until - clock.monotonic()) <= 0:
                     raise TimedOut(f"queue {self.name!r} was not drained within {seconds:g} s")
-                await asyncio.sleep(min(pause_s, left_s))
-                pause_s = min(2 * pause_s, CHECK_MAX_S)
+                await asyncio.sleep(min(backoff.next_s(), left_s))
         raise TimedOut(f"queue {self.name!r} was not drained within {seconds:g} s: the cluster is unavailable")
 
     @contextlib.asynccontextmanager

@@ -13,6 +13,7 @@ from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
 from agi.core.dht.client.queues.failures import Failures, describe
 from agi.core.dht.client.queues.isolation import Suspect, WorkCall
 from agi.core.dht.errors import InvalidRequest, JobLost
+from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.runtime.tasks import CANCEL_INTERVAL_S, cancel_all, resolve
 
 _log = logging.getLogger("agi.core.dht.client")
@@ -144,16 +145,15 @@ class WorkLoop:
                 self._hand_back(len((await self._consumer.steps.head()).waiting))
 
     async def _stop_when_drained(self) -> None:
-        pause_s = CHECK_FIRST_S
+        backoff = Backoff(CHECK_FIRST_S, CHECK_MAX_S)
         while True:
             while self._active:
-                pause_s = CHECK_FIRST_S
+                backoff.reset()
                 await self._changed.wait()
             if await self._consumer.is_drained() and not self._active:
                 self.stop(WIND_DOWN_S)
                 return
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, CHECK_MAX_S)
+            await asyncio.sleep(backoff.next_s())
 
     def _notify(self) -> None:
         self._changed.set()

@@ -20,6 +20,7 @@ from agi.core.dht.node.handlers.pubsub import PortFeed
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.protocol.roles import pack
 from agi.core.dht.runtime import working_directory
+from agi.core.dht.runtime.backoff import Backoff
 
 _log = structlog.get_logger("agi.core.dht.node.lifecycle.redis_sidecar")
 
@@ -79,7 +80,7 @@ class RedisSidecar:
     async def supervise(self) -> None:
         """Runs the sidecar until it is drained or this is cancelled, restarting it whenever it exits."""
         loop = asyncio.get_running_loop()
-        pause_s = PAUSE_S
+        backoff = Backoff(PAUSE_S, PAUSE_S_MAX)
         while not self._is_draining:
             began = loop.time()
             code: int | None = None
@@ -92,10 +93,10 @@ class RedisSidecar:
             if self._is_draining:
                 return
             if loop.time() - began > STEADY_S:
-                pause_s = PAUSE_S
+                backoff.reset()
+            pause_s = backoff.next_s()
             _log.error("redis_port_ended", exit_code=code, starts_again_s=pause_s)
             await asyncio.sleep(pause_s)
-            pause_s = min(PAUSE_S_MAX, 2 * pause_s)
 
     async def drain(self, seconds: float) -> None:
         """Has the sidecar refuse new clients, answer the commands that it has received, and exit. Waits for at most
