@@ -66,7 +66,8 @@ class Prometheus:
             try:
                 with urllib.request.urlopen(f"{self._url}/-/ready", timeout=10):
                     return True
-            except urllib.error.HTTPError:
+            except urllib.error.HTTPError as error:
+                error.close()
                 return False
 
         async with asyncio.timeout(60):

@@ -32,8 +32,9 @@ def test_console_is_served_behind_a_secret_url(cluster: Any, helpers: Any) -> No
             assert len(_get(f"{page}console/key?key=a")["replicas"]) == 3
             root = page.rsplit("/", 2)[0]
             for wrong in (f"{root}/", f"{root}/console/state", f"{root}/guess/console/state"):
-                with pytest.raises(urllib.error.HTTPError, match="404"):
+                with pytest.raises(urllib.error.HTTPError, match="404") as refusal:
                     _get(wrong)
+                refusal.value.close()
         finally:
             process.send_signal(signal.SIGTERM)
         assert process.wait(30) == 0

@@ -92,7 +92,8 @@ def test_unknown_names_and_paths_outside_the_repository_are_refused(name, capfdb
 )
 def test_the_api_page_shows_docstrings(name, expected, capfdbinary):
     assert main(["docs", name]) == 0
-    assert expected in capfdbinary.readouterr().out.decode()
+    shown = capfdbinary.readouterr().out.decode()
+    assert expected in re.sub(r"(?<=,)\n +", " ", re.sub(r"\(\n +", "(", shown))  # Python 3.13 wraps long signatures.
 
 
 def test_the_api_page_lists_each_client_call_under_one_task():

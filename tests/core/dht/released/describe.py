@@ -388,7 +388,8 @@ def _page(url: str) -> tuple[int, str]:
         with urllib.request.urlopen(url, timeout=10) as answer:
             return answer.status, answer.read().decode()
     except urllib.error.HTTPError as error:
-        return error.code, ""
+        with error:
+            return error.code, ""
 
 
 async def _answer(address: str, command: str) -> dict[str, Any]:
