@@ -23,7 +23,7 @@ from agi.core.dht.node.handlers import queries, replica_requests
 from agi.core.dht.node.http import server
 from agi.core.dht.node.lifecycle import limits
 from agi.core.dht.observability import background_writer, rendering
-from agi.core.dht.protocol import admission, roles
+from agi.core.dht.protocol import admission, roles, space
 from agi.core.dht.protocol.formats import vectors
 from agi.core.dht.protocol.registers import locks, queues
 from agi.core.dht.protocol.replication import group_commit, merkle
@@ -163,8 +163,8 @@ fill its memory, with `Overloaded`.
 
 | resource | limit | when exceeded |
 |---|---|---|
-| Records of the memory store and of the Redis store | `storage.memory_max_mb`, half of the memory of the machine or container; an eighth more for urgent repairs, of which values under consensus may use three quarters, and queue workers seven eighths | `StorageFull` for writes that need more room. Reads, deletes and smaller values still work. |
-| Disk space, disk quota and open files of the data directory | those of the system | `StorageFull` for values, and a node that is not ready. Reads and [deletes](#a-full-disk) still work. The node resumes writes automatically within 15 s of space becoming available. |
+| Records of the memory store and of the Redis store | `storage.memory_max_mb`, half of the memory of the machine or container; an eighth more as a reserve | `StorageFull` for [writes that add data](#a-full-store). Reads, deletes and smaller values still work. |
+| Disk space, disk quota and open files of the data directory | those of the system | `StorageFull` for [writes that add data](#a-full-store), and a node that is not ready. Reads and deletes still work. The node resumes writes automatically within 15 s of space becoming available. |
 | Memory of RocksDB | `storage.cache_size_mb` ({DEFAULTS.storage.cache_size_mb} MiB), and 24 MiB of write buffers | a flush to disk |
 | Filters and indexes of RocksDB's tables outside that cache | 64 MiB, at 1 to 2 bytes a key | Those of further tables compete for the cache. |
 | Merkle trees | 2 MiB, and 1 to 3 bytes a key past 6,000,000 keys | |
@@ -176,14 +176,36 @@ fill its memory, with `Overloaded`.
 | Log lines for a slow or full stderr | {background_writer.TEXTS_MAX:,} lines of about {size(rendering.LINE_CHARACTERS_MAX)} | lost lines. `dht_log_lines_dropped_total` counts them, and so does the log once it is written again. |
 | Freed memory that the process keeps (glibc) | {size(2 * malloc.KEPT_BYTES)} at the end of the heap; no limit between objects in use | it is returned to the system |
 
+### A full store
+
+A full store admits a write by what it does to the data, whichever call makes it. A transaction counts as one write.
+
+| the write | examples | in a full store |
+|---|---|---|
+| frees space | deletes, garbage collection, taking and finishing jobs, a transaction that deletes more than it writes and writes at most {size(space.SMALL_BYTES)} | always works |
+| replaces or moves data | a value that grows by at most {space.SLACK_BYTES} bytes, an existing counter, locks, repairs, large retries and dead letters | works while the reserve has room to spare |
+| adds data | a new key or job, a larger value | raises `StorageFull` at once, and writes nothing |
+
+A write needs space on a quorum of its replicas. If only some are full, a plain put that misses its quorum raises
+`OutcomeUnknown`, because the others have stored it. Tombstones, and the records that finish jobs, may take a memory store
+past its reserve. A job that is completed in a transaction leaves about 450 bytes for a day.
+
+A full node does not keep the others from collecting tombstones. It keeps its own until it has had room to catch up with
+them, and so do all replicas for keys that were written conditionally or in transactions.
+
 ### A full disk
 
-You can free space on a full disk by deleting keys. To allow this, each node reserves a third of the size of its data, at most {size(reserve.BYTES_MAX)}, in the
-file `reserve` of its data directory. When the disk or a quota is full, the node releases this space and accepts only deletes and the small
-writes that [drain a queue](queue.md#a-full-store). It reclaims the deleted data, and resumes writes once there is room for the whole reserve and {size(reserve.SPARE_BYTES)} more.
+A delete is itself a write, so each node reserves a third of the size of its data, at most {size(reserve.BYTES_MAX)}, in the file
+`reserve` of its data directory. On a disk with less than {size(reserve.LOW_BYTES)} free, it reserves at least {size(reserve.STEP_BYTES)}. When the disk or a quota is full,
+the node releases this space, and keeps half of it for writes that free space. It reclaims the deleted data, also after a
+restart, and accepts new data once there is room for the whole reserve and {size(reserve.SPARE_BYTES)} more.
 
-A node with less than {size(reserve.SHARE * reserve.STEP_BYTES)} of data has no reserve, nor has one that reached this size with less than {size(2 * reserve.STEP_BYTES)} free.
-It refuses deletions, too, until there is room for its log and {size(reserve.RESUME_SPARE_BYTES)} more.
+Values of up to 8 KiB are stored in tables, whose space returns only when a compaction has room to copy the remaining records. A store of
+under 200 MiB may therefore have to lose most of its data first, and one that consists mainly of keys may run out of room for tombstones.
+
+A node has no reserve if its disk never had {size(2 * reserve.STEP_BYTES)} free, or if it has less than {size(reserve.SHARE * reserve.STEP_BYTES)} of data and the disk filled up without
+warning. Other programs may also take the released space. The node then refuses deletes, too, until there is room for its
+log and {size(reserve.RESUME_SPARE_BYTES)} more.
 
 Network file systems and some quotas report a full disk late, and may drop writes that they had accepted. The node therefore keeps
 its writes since the last sync, and replays them as soon as there is space. It may lose them if it is killed before that, and always

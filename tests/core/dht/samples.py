@@ -138,4 +138,6 @@ SAMPLES: list[Message] = [
     node_messages.ReclaimStep(id=16, epoch=2, step=1, version=1 << 40, absent=["n2"]),
     node_messages.ReclaimStep(16, 2, 4, 1 << 40, [], keys=[b"k"], ballots=[b"\x80" + bytes(15)]),
     node_messages.ReclaimReply(id=16, kept=[0]),
+    node_messages.SpaceCheck(id=17, demands=[(300, 300), (-1, 5000)]),
+    node_messages.SpaceCheckReply(id=17, refusals=["the store is full", ""]),
 ]

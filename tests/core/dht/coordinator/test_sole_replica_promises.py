@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 from cluster import Cluster, KeptStore, until
 
-from agi.core.dht.errors import StorageFull, Unavailable
+from agi.core.dht.errors import StorageFull
 from agi.core.dht.protocol.formats.record import pack
 from agi.core.dht.protocol.registers.consensus import ADD, name_of, state_of
 from agi.core.dht.protocol.wire.messages import FRESH, Op, OpResult
@@ -111,4 +111,4 @@ async def test_a_full_sole_replica_reports_that_nothing_was_written() -> None:
         (store,) = cluster.stores
         with mock.patch.multiple(store, is_full=True, short=StorageFull("no space")):
             error = (await increment(cluster, 0)).error
-        assert error is not None and error[0] == Unavailable.code
+        assert error is not None and error[0] == StorageFull.code

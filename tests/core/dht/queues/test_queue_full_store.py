@@ -12,8 +12,7 @@ from cluster import Cluster
 from still_time import StillLoop
 
 from agi.core.dht import DHTClient
-from agi.core.dht.errors import OutcomeUnknown, StorageFull
-from agi.core.dht.protocol.formats.chunked_list import INLINE_BYTES
+from agi.core.dht.errors import StorageFull
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.memory import MemoryStore
 
@@ -40,11 +39,11 @@ async def small(kind: type[MemoryStore], nodes: int = 1) -> AsyncIterator[tuple[
 
 
 async def fill(write: Callable[[int], Awaitable[object]]) -> int:
-    """Writes until the store refuses the value or its consensus round, and returns the number of successful writes."""
+    """Writes until the store refuses the value, and returns the number of successful writes."""
     for count in itertools.count():
         try:
             await write(count)
-        except (StorageFull, OutcomeUnknown):
+        except StorageFull:
             break
     return count
 
@@ -61,7 +60,7 @@ def test_draining_a_full_store_frees_its_space(runner: asyncio.Runner, nodes: in
             queue = client.queue("jobs")
             added = await fill(lambda n: queue.add(bytes(50_000), key=f"job {n}" if keyed else ""))
             await fill_with_values(client)
-            await fill_with_values(client, if_absent=True)  # These use the reserve.
+            await fill_with_values(client, if_absent=True)
             assert await queue.work(lambda _: asyncio.sleep(40), concurrency=16, idle=0) == added
             await client.put("result", bytes(500_000))
 
@@ -90,15 +89,16 @@ def test_failed_jobs_do_not_block_a_full_store(runner: asyncio.Runner, kind: typ
 
 
 @pytest.mark.parametrize("kind", [MemoryStore, SmallDisk])
-def test_small_jobs_do_not_use_up_the_reserve(runner: asyncio.Runner, kind: type[MemoryStore]) -> None:
+def test_a_full_store_refuses_even_a_small_job(runner: asyncio.Runner, kind: type[MemoryStore]) -> None:
     async def run() -> None:
         async with small(kind) as (cluster, client):
+            queue = client.queue("jobs")
+            await queue.add_many([bytes(400)] * 5)
             if kind is SmallDisk:
                 cluster.stores[0].short = StorageFull("no room")
             await fill_with_values(client)
-            queue = client.queue("jobs")
-            added = await fill(lambda _: queue.add_many([bytes(400)] * 5))
-            assert 0 < added * 2000 < 3 * INLINE_BYTES
-            assert await queue.work(lambda _: asyncio.sleep(0), idle=0) == 5 * added
+            with pytest.raises(StorageFull):
+                await queue.add(b"small")
+            assert await queue.work(lambda _: asyncio.sleep(0), idle=0) == 5
 
     runner.run(run())

@@ -84,12 +84,10 @@ async def test_a_refused_write_leaves_no_parts(write: str, refused: str, monkeyp
             stored.append(await put_many(items, **options))
 
         def refuse(growth: int) -> None:
-            raise StorageFull("full")
+            raise StorageFull("full")  # Plain puts do not ask, so the parts are stored.
 
         monkeypatch.setattr(ask.client, "put_many", fill_up)
         monkeypatch.setattr(cluster.node(0).store, "check_room", refuse)
-        monkeypatch.setattr("agi.core.dht.coordinator.consensus.GROWTH_ALWAYS", 0)
-        monkeypatch.setattr("agi.core.dht.coordinator.one_phase.GROWTH_ALWAYS", 0)
         with pytest.raises(StorageFull):
             for command in ["MULTI", write, "SET s 1", "EXEC"] if refused == "transaction" else [write]:
                 await ask(command)

@@ -97,18 +97,17 @@ async def test_full_store_rejects_growth_but_accepts_essential_writes() -> None:
     store.write(RecordBatch({b"1": rec(b"1", b"", hlc=2, flags=SHRUNK)}))
     store.write(RecordBatch(promises={b"0": promise(1)}))
     await store.put_meta("vote", bytes(1000))
-    # Urgent writes may use the reserve.
-    register = rec(b"register", bytes(50_000), hlc=REGISTERED + 1)
-    store.write(inserts({b"register": register}))
-    repair = inserts({b"repaired": rec(b"repaired", bytes(50_000))})
-    with pytest.raises(StorageFull):
-        store.write(repair)
-    repair.urgent = True
-    store.write(repair)
-    for batch in (inserts({b"more": register}), RecordBatch({b"0": rec(b"0", bytes(90_000))}, urgent=True)):
+    # Any other write needs the replica's admission, for which it may use the reserve.
+    repair = inserts({b"repaired": rec(b"repaired", bytes(100_000))})
+    for batch in (repair, inserts({b"register": rec(b"register", hlc=REGISTERED + 1)})):
         with pytest.raises(StorageFull):
             store.write(batch)
-    assert store.read([b"more"]) == [None] and len(store.read([b"0"])[0] or b"") < 1000
+    store.check_reserve(100_000, 100_000)
+    repair.urgent = True
+    store.write(repair)
+    with pytest.raises(StorageFull):
+        store.check_reserve(50_000, 50_000)
+    store.check_reserve(-1, 50_000)
     store.write(RecordBatch(purges=list(held)))
     store.write(inserts({b"more": rec(b"more", bytes(1000))}))
 

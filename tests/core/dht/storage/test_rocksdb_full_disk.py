@@ -25,7 +25,9 @@ from agi.core.dht.storage.rocksdb.store import RocksStore
 
 
 @pytest.fixture
-def small_disk(tmp_path: Path) -> Iterator[Path]:
+def small_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """A disk on which a small store has no reserve, as if it had filled up without warning."""
+    monkeypatch.setattr(reserve, "LOW_BYTES", 0)
     disk = tmp_path / "disk"
     disk.mkdir()
     mounted = run("mount", "-t", "tmpfs", "-o", "size=24m", "tmpfs", disk)

@@ -127,6 +127,8 @@ def test_wire_constants() -> None:
         "ChangeStateReply": 76,
         "ReclaimStep": 77,
         "ReclaimReply": 78,
+        "SpaceCheck": 94,
+        "SpaceCheckReply": 95,
     }
     assert types.KEY_BYTES_MAX == 1024
 

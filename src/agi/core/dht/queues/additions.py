@@ -12,8 +12,15 @@ from typing import Any
 import msgspec
 import xxhash
 
-from agi.core.dht.errors import InvalidRequest, InvalidValue, OutcomeUnknown, Unavailable
-from agi.core.dht.protocol.formats.chunked_list import INLINE_BYTES, INLINE_MEMBERS, PIECE, Segment, encode_chunk
+from agi.core.dht.errors import InvalidRequest, InvalidValue, OutcomeUnknown, StorageFull, Unavailable
+from agi.core.dht.protocol.formats.chunked_list import (
+    INLINE_BYTES,
+    INLINE_MEMBERS,
+    PIECE,
+    Segment,
+    as_moved,
+    encode_chunk,
+)
 from agi.core.dht.protocol.registers.queues import AddJobs, JobsDue, StoredJob, SweptKeys, pack
 from agi.core.dht.queues.commands import CommandSteps
 from agi.core.dht.queues.keys import ID_SIZE
@@ -87,7 +94,7 @@ class AdditionSteps(CommandSteps):
                 known = await store.replace(record, known, NEW + name, KEY_S + delay_s)
         try:
             await self._add([StoredJob(name, body, key, added_ms=store.wall_ms())], delay_s, name, since_ms, place)
-        except InvalidRequest:  # The head key does not contain a queue.
+        except (InvalidRequest, StorageFull):  # The head key does not contain a queue, or the job does not fit.
             await store.remove(record, NEW + name)
             raise
         with _after_storing():
@@ -139,16 +146,21 @@ class AdditionSteps(CommandSteps):
         await self.store.put(dict.fromkeys(keys, b""), delay_s + RETRY_MARK_S)
         return keys
 
-    async def append(self, jobs: list[bytes], name: bytes, sweep: int = 0, swept: SweptKeys | None = None) -> bool:
+    async def append(
+        self, jobs: list[bytes], name: bytes, sweep: int = 0, swept: SweptKeys | None = None, *, moved: bool = False
+    ) -> bool:
         """Appends encoded jobs, deduplicated by the id `name`. `sweep` is the id of the sweep that found them under the
-        keys `swept`, if any. Returns False, and adds nothing, if that sweep is over."""
-        size, command = sum(map(len, jobs)), partial(AddJobs, name, sweep=sweep, fenced=bool(sweep), swept=swept)
+        keys `swept`, if any. Returns False, and adds nothing, if that sweep is over. `moved` jobs come from keys that
+        the caller deletes next, so a full store admits them."""
+        size = sum(map(len, jobs))
+        command = partial(AddJobs, name, sweep=sweep, fenced=bool(sweep), swept=swept, moved=moved)
         if 2 * len(jobs) <= INLINE_MEMBERS and 2 * size <= INLINE_BYTES and max(map(len, jobs)) <= INLINE_JOB_BYTES:
             return not (await self.change(command(jobs))).refused
         if not self._has_commanded:
             await self.head()  # A command needs read permission and a valid queue, and its refusal would orphan chunks.
         chunks = {self.store.new_id(): part for part in in_batches(jobs, CHUNK_JOBS, JOB_CHUNK_BYTES)}
-        await self.store.put({self.keys.chunk_key(chunk): encode_chunk(part) for chunk, part in chunks.items()})
+        values = {self.keys.chunk_key(chunk): encode_chunk(part) for chunk, part in chunks.items()}
+        await self.store.put({key: as_moved(value) for key, value in values.items()} if moved else values)
         runs = [Segment(len(part), PIECE, chunk) for chunk, part in chunks.items()]
         return not (await self.change(command(runs=runs))).refused
 

@@ -66,7 +66,7 @@ class SweepSteps(AdditionSteps):
         # The id is the same in another sweep, because an older node does not record the keys.
         addition = xxhash.xxh3_64_digest(" ".join(jobs).encode() + head.loaded)
         swept = SweptKeys(min(jobs), max(jobs), list(map(_hash_of, jobs))) if sweep else None
-        if not await self.append(list(jobs.values()), addition, sweep, swept):
+        if not await self.append(list(jobs.values()), addition, sweep, swept, moved=True):
             return False
         await self.store.delete(list(jobs))
         return True

@@ -21,6 +21,8 @@ SHARE, BYTES_MAX = 3, 256 * MIB
 needs that much to compact its newest tables."""
 STEP_BYTES = 8 * MIB
 """The file that reserves disk space is sized in multiples of this, rounded down, so a small store reserves nothing."""
+LOW_BYTES = 128 * MIB
+"""A disk with less free space than this may soon be full, so even a small store reserves STEP_BYTES on it."""
 SPARE_BYTES = 8 * MIB
 """After the disk was full, the store accepts new values again once it can recreate its space-reserving file and still
 have this many bytes free."""
@@ -32,7 +34,7 @@ class Reserve:
     """A placeholder file that reserves disk space in a data directory, so that deletions still work on a full disk."""
 
     def __init__(self, directory: Path) -> None:
-        self._directory = directory
+        self.directory = directory
         self._path = directory / "reserve"
 
     @property
@@ -47,6 +49,14 @@ class Reserve:
     def exists(self) -> bool:
         return self._path.exists()
 
+    def free_bytes(self) -> int:
+        """Returns the free space of the directory's file system. Raises OSError."""
+        return system.disk_space(self.directory)[0]
+
+    def is_low(self) -> bool:
+        """Whether the disk may soon be full. Raises OSError."""
+        return self.free_bytes() < LOW_BYTES
+
     def release(self) -> bool:
         """Empties the placeholder file, so that deletions can use its disk space. Returns whether that freed any.
         Raises OSError."""
@@ -57,7 +67,7 @@ class Reserve:
 
     def delete_old_logs(self) -> bool:
         """Frees more space at startup by deleting RocksDB's old info logs. Returns whether there were any."""
-        logs = list(self._directory.glob("LOG.old.*"))
+        logs = list(self.directory.glob("LOG.old.*"))
         for log in logs:
             log.unlink()
         return bool(logs)
@@ -69,14 +79,16 @@ class Reserve:
         Returns whether it reached the target size. May run in any thread. Raises OSError, leaving the size unchanged.
         """
         size = self._path.stat().st_size if self._path.exists() else 0
-        wanted = min(wanted_bytes(data_bytes), size + _free(self._directory) // 2) // STEP_BYTES * STEP_BYTES
+        free = self.free_bytes()
+        target = wanted_bytes(data_bytes, is_low=size + free < LOW_BYTES)
+        wanted = min(target, size + free // 2) // STEP_BYTES * STEP_BYTES
         if wanted > size:
             self._grow(size, wanted)
         elif wanted == 0:
             self._path.unlink(missing_ok=True)
         elif wanted <= size // 2:
             os.truncate(self._path, wanted)
-        return wanted == wanted_bytes(data_bytes)
+        return wanted == target
 
     def restore(self, data_bytes: int, *, compacts: bool = False) -> bool:
         """Reserves disk space again after a full disk, by regrowing the emptied placeholder file. Returns False if
@@ -84,13 +96,10 @@ class Reserve:
 
         May run in any thread. Raises OSError, leaving the file empty.
         """
-        wanted = wanted_bytes(data_bytes)
-        if _free(self._directory) < wanted * (2 if compacts else 1) + SPARE_BYTES:
+        wanted = wanted_bytes(data_bytes, is_low=True)
+        if self.free_bytes() < wanted * (2 if compacts else 1) + SPARE_BYTES:
             return False
-        if wanted == 0:
-            self._path.unlink(missing_ok=True)
-        else:
-            self._grow(0, wanted)
+        self._grow(0, wanted)
         return True
 
     def _grow(self, size: int, wanted: int) -> None:
@@ -111,12 +120,9 @@ class Reserve:
             os.close(handle)
 
 
-def wanted_bytes(data_bytes: int) -> int:
-    return min(data_bytes // SHARE, BYTES_MAX) // STEP_BYTES * STEP_BYTES
-
-
-def _free(directory: Path) -> int:
-    return system.disk_space(directory)[0]
+def wanted_bytes(data_bytes: int, *, is_low: bool = False) -> int:
+    """Returns the size of the reserve for this much data. `is_low` says whether the disk has less than LOW_BYTES."""
+    return max(min(data_bytes // SHARE, BYTES_MAX) // STEP_BYTES, is_low) * STEP_BYTES
 
 
 def has_room(directory: Path, log_bytes: int) -> bool:

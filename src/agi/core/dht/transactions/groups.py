@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable, Collection
 from typing import TypeAlias
 
-from agi.core.dht.errors import ClockSkew, DHTError, OutcomeUnknown
+from agi.core.dht.errors import ClockSkew, DHTError, OutcomeUnknown, StorageFull
 from agi.core.dht.transactions.attempt import KEYS_MAX, Attempt, Conflict, NewValue, StepRunner
 
 Writes: TypeAlias = dict[bytes, NewValue]
@@ -33,6 +33,10 @@ SCRIPTS_S = 0.5
 
 class RunAlone(Exception):
     """None of the member's writes were committed, and it must run again outside any group."""
+
+
+class RunAloneWithoutLocks(RunAlone):
+    """The store had no space for the group. Locks would take space too, although the member may be refused (S3)."""
 
 
 class GroupMember:
@@ -184,6 +188,8 @@ class GroupQueue:
             self.combined += max(0, len(members) - 1)
         except (Conflict, ClockSkew, OutcomeUnknown) as error:
             failure = error
+        except StorageFull:
+            failure = RunAloneWithoutLocks()
         except DHTError:  # A limit or a permission may concern only one member. Each finds out by itself.
             failure = RunAlone()
         finally:

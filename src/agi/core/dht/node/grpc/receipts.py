@@ -25,7 +25,7 @@ from agi.core.dht.coordinator.consensus import decided
 from agi.core.dht.errors import DHTError, InvalidRequest, OutcomeUnknown, TimedOut, Unavailable, VersionConflict
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.proto import dht_pb2 as pb
-from agi.core.dht.protocol.formats.record import DELETE_MARK, HEADER, RECEIPT_PREFIX
+from agi.core.dht.protocol.formats.record import HEADER
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.registers.consensus import (
     IF_ABSENT,
@@ -38,6 +38,7 @@ from agi.core.dht.protocol.registers.consensus import (
     REMOVE,
     name_of,
 )
+from agi.core.dht.protocol.space import DELETE_MARK, RECEIPT_PREFIX
 from agi.core.dht.protocol.wire.messages import Op, OpResult, WireError
 from agi.core.dht.runtime.decoders import msgpack_decoder
 

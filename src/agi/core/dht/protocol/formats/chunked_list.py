@@ -24,6 +24,7 @@ FOLD = 32
 """How many adjacent segments move from a list's head record into one index chunk when the head has too many."""
 ENDS = 8
 """How many segments at each end of a list never move into an index chunk, because they will be needed soon."""
+_ARRAY_16, _ARRAY_32 = b"\xdc", b"\xdd"
 
 
 class Segment(msgspec.Struct, array_like=True):
@@ -54,6 +55,22 @@ decode_index = msgspec.msgpack.Decoder(list[Segment]).decode
 def encode_chunk(members: list[bytes]) -> bytes:
     """Encodes elements as a chunk."""
     return _encode(members)
+
+
+def as_moved(chunk: bytes) -> bytes:
+    """Marks an encoded chunk as one whose elements are already stored elsewhere, so that a full store accepts it.
+
+    The mark is the 32-bit form of the MessagePack array header, which decodes like the shorter forms. The encoder
+    itself uses it only for more elements than a chunk has.
+    """
+    if chunk.startswith(_ARRAY_16):
+        return _ARRAY_32 + b"\0\0" + chunk[1:]
+    return chunk if is_moved(chunk) else _ARRAY_32 + (chunk[0] & 0x0F).to_bytes(4) + chunk[1:]
+
+
+def is_moved(chunk: bytes) -> bool:
+    """Returns whether an encoded chunk has the mark of `as_moved`."""
+    return chunk.startswith(_ARRAY_32)
 
 
 def count_of(runs: Iterable[Segment]) -> int:

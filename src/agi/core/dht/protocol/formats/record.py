@@ -38,10 +38,6 @@ from agi.core.dht.errors import StorageCorrupt
 
 LARGE_MARK = b"\0agi.dht.large\1\0"
 """The start of a stored value that is the manifest of a chunked value (parts/large.py)."""
-RECEIPT_PREFIX = b"\xffreceipt:"
-"""The start of the reserved keys that store the results of gRPC writes (node/grpc/receipts.py)."""
-DELETE_MARK = b"\0deletes\0"
-"""Occurs in the receipt of a delete."""
 HEADER = 40
 FLAGS = 16
 TOMBSTONE = 0x01
@@ -169,11 +165,6 @@ def is_live(record: bytes | None, now_ms: int) -> bool:
         return False
     flags = record[FLAGS]
     return not flags or (flags == EXPIRES and int.from_bytes(record[32:40], "big") > now_ms)
-
-
-def needs_room(key: bytes, record: bytes) -> bool:
-    """Whether a full store refuses the record. It accepts all that a delete has to write."""
-    return not (record[FLAGS] & (TOMBSTONE | SHRUNK) or (key.startswith(RECEIPT_PREFIX) and DELETE_MARK in record))
 
 
 def shrink(key: bytes, record: bytes) -> bytes:

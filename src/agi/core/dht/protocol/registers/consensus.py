@@ -91,8 +91,6 @@ LOOK_NAME = bytes(16)
 deduplicated."""
 CLEANUP_NAME = b"\xff" * 16
 """The operation id of a node's cleanup read. It also waits for the lock on an anchor, to abort an abandoned one."""
-GROWTH_ALWAYS = 4096
-"""Bytes by which a value may grow even if the coordinator's store is full. Enough for locks and counters."""
 LOOK_WITHIN_S, MOVE_AFTER_S = 0.6, 0.75
 """Time limits that keep two coordinators from both applying one operation (see `outcome`). The first coordinator starts
 it only within LOOK_WITHIN_S of when the client sent it, and the client resends it to another coordinator no earlier
@@ -351,16 +349,6 @@ def plain_of(key: bytes, state: State) -> bytes | None:
     if state.value is None:
         return None
     return pack(key, state.value, state.version, 0, state.created_ms, state.expires_ms)
-
-
-def growth_of(before: State, after: State) -> int:
-    """Returns the bytes by which a key's value grows. A transaction's value counts when its intent is written, because
-    the intent of a committed transaction must be resolved even in a full store."""
-
-    def size(state: State) -> int:
-        return max(len(state.value or b""), len(state.intent.value or b"") if state.intent is not None else 0)
-
-    return size(after) - size(before)
 
 
 def is_settled(record: bytes, now_ms: int) -> bool:

@@ -17,7 +17,6 @@ import msgspec
 
 from agi.core.dht.errors import UNREADABLE, InvalidRequest
 from agi.core.dht.protocol.formats.chunked_list import (
-    INLINE_BYTES,
     INLINE_MEMBERS,
     MEMBERS,
     PIECE,
@@ -209,7 +208,8 @@ class AddJobs(msgspec.Struct, array_like=True, tag="add"):
     """Appends jobs: `jobs` inline, and `runs` in chunks that are already stored. For delayed jobs, `sweep` is the id of
     the sweep that found them, whose deadline is then extended. With `fenced`, any sweep but the latest is refused.
     Older clients do not set it, because they would delete the refused jobs. `swept` are the keys that stored the
-    jobs. `slot` is the same in each retransmission, and older clients send none."""
+    jobs. `slot` is the same in each retransmission, and older clients send none. `moved` means that the jobs
+    come from other keys, which the caller deletes next."""
 
     name: bytes
     jobs: list[bytes] = []
@@ -218,6 +218,7 @@ class AddJobs(msgspec.Struct, array_like=True, tag="add"):
     fenced: bool = False
     swept: SweptKeys | None = None
     slot: Slot | None = None
+    moved: bool = False
 
 
 class NextJobs(msgspec.Struct, array_like=True, tag="next"):
@@ -349,12 +350,13 @@ def apply_encoded(value: bytes | None, command: bytes, now_ms: int) -> tuple[byt
     return after, _encode(answer)
 
 
-def needs_spill(value: bytes | None, command: bytes) -> bool:
-    """Returns whether a valid command adds inline jobs to a head record that is already large. A full store must refuse
-    it, because it refuses the spill too, and the head record would use up the reserve that workers need."""
-    if len(value or b"") < 2 * INLINE_BYTES:
+def adds_inline(command: bytes) -> bool:
+    """Returns whether an encoded command brings new jobs into the store. Those in chunks are stored already."""
+    try:
+        asked = _command(command)
+    except UNREADABLE:
         return False
-    return isinstance(asked := _command(command), AddJobs) and bool(asked.jobs)
+    return isinstance(asked, AddJobs) and bool(asked.jobs) and not (asked.moved or asked.sweep)
 
 
 def changed(value: bytes | None, command: QueueCommand, now_ms: int) -> tuple[bytes, QueueAnswer]:

@@ -135,6 +135,11 @@ class GroupCommit(Generic[T]):
         return self._open.records
 
     @property
+    def queued_bytes(self) -> int:
+        """The size of the writes that are queued for the next commit."""
+        return self._open.bytes
+
+    @property
     def unsynced(self) -> Mapping[bytes, bytes]:
         """All records that are not durable yet, whether queued or being synced. Some stores expose them only after the
         sync."""

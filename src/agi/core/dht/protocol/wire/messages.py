@@ -125,6 +125,8 @@ class Hello(Message):
     """The sender's equality and membership filters look at the elements of a list (M11)."""
     checks_tokens: bool = False
     """As a coordinator, the sender checks an old fencing token against its lock (L5)."""
+    checks_space: bool = False
+    """The sender answers SpaceCheck (S2)."""
 
 
 class Refused(Message):
@@ -272,6 +274,7 @@ class TransactionStep(msgspec.Struct, array_like=True, gc=False):
         deletes: delete the key. With `keeps`, let reads pass the lock.
         waits: wait for other transactions' intents on the key, and return its value afterwards.
         beat: a heartbeat counter that the client increments while it waits to lock further keys.
+        demand: for a step that writes a value, the space that the whole transaction needs (protocol/space.py).
     """
 
     name: bytes
@@ -284,6 +287,7 @@ class TransactionStep(msgspec.Struct, array_like=True, gc=False):
     deletes: bool = False
     waits: bool = False
     beat: int = 0
+    demand: tuple[int, int] | None = None
 
 
 class Op(msgspec.Struct, array_like=True, gc=False):
@@ -605,21 +609,24 @@ class RegisterPromises(Message):
 
 
 class RegisterAccept(Request):
-    """A batch of Paxos Accept requests for these register records."""
+    """A batch of Paxos Accept requests for these register records. `freeing` lists the indexes of those that belong to
+    a transaction that frees space, which a replica cannot tell from one record."""
 
     epoch: int
     trace: str
     keys: list[bytes]
     records: list[Record]
+    freeing: list[int] = []
 
 
 class RegisterAccepted(Message):
     """The reply to RegisterAccept. `refusals` lists (index, the promise to exceed); all other records are durably
-    accepted."""
+    accepted. `is_full` means that the replica had no room for the records outside its reserve."""
 
     id: int
     refusals: list[tuple[int, bytes]] | None = None
     error: WireError | None = None
+    is_full: bool = False
 
 
 class ReplicaScan(Request):

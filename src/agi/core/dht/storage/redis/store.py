@@ -77,7 +77,7 @@ TIMEOUT_MAX_S = 60.0
 """The timeout of a group commit doubles with each retry, up to this limit."""
 RETRY_S = 0.2
 SHORT_SHARE = 0.95
-"""After a write has exceeded the node's memory limit, the store accepts only deletions until memory use falls below
+"""After a write has exceeded the node's memory limit, the store counts as low on space until memory use falls below
 this fraction of the limit."""
 CHECK_INTERVAL_S = 1.0
 """The maximum interval between checks of the server, whose settings can change at any time."""
@@ -444,14 +444,14 @@ class RedisStore(MemoryStore):
     def write(self, batch: RecordBatch) -> None:
         self._open_client()
         check_promises(batch.promises.values())
-        try:
-            self._staged.append((batch, self._room(batch)))
-        except StorageFull as error:
-            self.short = error
-            raise
+        self._staged.append((batch, self._room(batch)))
         if batch.purges:
             self._purge(batch.purges)
             self._purged += batch.purges
+
+    def _full(self) -> StorageFull:
+        self.short = super()._full()
+        return super()._full()
 
     def sync(self, done: SyncDone) -> None:
         self._open_client()

@@ -26,6 +26,9 @@ CHECK_S, IDLE_S, FAILED_S = 0.5, 2.0, 15.0
 """How often a store resizes its reserve: normally, while it is idle, and while a quota prevents restoring it."""
 CHECK_BYTES = 1 << 20
 """The reserve is also checked after this many bytes were written, because an upload can fill the disk in less time."""
+LOG_BYTES = 2 << 20
+"""While the disk is low on space, a longer WAL is flushed. The smallest reserve could otherwise not hold its replay,
+and the WAL of the deletions themselves would fill it."""
 
 
 class ReserveKeeper:
@@ -49,16 +52,37 @@ class ReserveKeeper:
         self._fitted = -1
         """The data size for which the reserve was last sized in full."""
         self._unchecked = 0
+        self._is_low = False
         self._grown = asyncio.Event()
+        self._used_when_full: int | None = None
+        """The size of the store's files when it began to use its reserve."""
+
+    def spare_bytes(self, engine: Engine) -> int:
+        """Returns how much of the released reserve is left for writes that free nothing. They may use half of it.
+
+        The free space shows what earlier runs and other programs have taken, and the growth of the store's files covers
+        the quotas that it ignores.
+        """
+        try:
+            data_bytes = self._data_bytes(engine)
+            used, half = self._file_bytes(engine), sizes.wanted_bytes(data_bytes, is_low=True) // 2
+            free = self._reserve.free_bytes()
+        except OSError:
+            return 0
+        if self._used_when_full is None:
+            self._used_when_full = used
+        return min(free - half, self._used_when_full + half - used)
 
     def wrote(self, engine: Engine, size: int) -> None:
         """Notes a write. The reserve's first step is allocated at once, since a store that fills its disk without one
         cannot even delete. Further steps are left to the background task."""
         self._unchecked += size
-        if self._unchecked < CHECK_BYTES or self._lock.locked() or self._store.short is not None:
+        if self._unchecked < CHECK_BYTES:
             return
         self._unchecked, first = 0, sizes.SHARE * sizes.STEP_BYTES
-        if sizes.wanted_bytes(self._fitted) == sizes.BYTES_MAX:
+        if self._is_low or self._store.short is not None:
+            self._grown.set()
+        if self._lock.locked() or self._store.short is not None or sizes.wanted_bytes(self._fitted) == sizes.BYTES_MAX:
             return
         try:
             if self._reserve.exists:
@@ -105,14 +129,25 @@ class ReserveKeeper:
             return True
 
     async def _adjust(self, engine: Engine) -> None:
-        store, short, size = self._store, self._store.short, self._data_bytes(engine)
+        store, short = self._store, self._store.short
+        self._is_low = await in_thread(self._reserve.is_low)
+        if (self._is_low or short is not None) and wal_check.wal_bytes(self._reserve.directory) > LOG_BYTES:
+            await self._compactor.flush()
+        if self._writable() is not engine or store.short is not short:
+            return  # The disk has filled up meanwhile.
+        size = self._data_bytes(engine)
         if short is None:
-            if size != self._fitted:
+            if size != self._fitted or (self._is_low and not self._reserve.exists):
                 self._fitted = size if await in_thread(partial(self._reserve.fit, size)) else -1
             return
         compacts = not self._compactor.settled(engine) or engine.compacting
         if await in_thread(partial(self._reserve.restore, size, compacts=compacts)) and store.short is short:
-            store.short = None
+            store.short = self._used_when_full = None
+            engine.pause_compactions(engine.compactions_paused)  # A full store runs no automatic ones.
+
+    def _file_bytes(self, engine: Engine) -> int:
+        logged = wal_check.wal_bytes(self._reserve.directory)
+        return engine.numbers()["sst_bytes"] + logged + self._collector.large.files.size
 
     def _data_bytes(self, engine: Engine) -> int:
         numbers = engine.numbers()

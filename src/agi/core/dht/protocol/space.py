@@ -1,0 +1,197 @@
+"""Decides which writes a full store admits (S1).
+
+Every write is reduced to a `Demand`, whatever path it takes, and `admit` alone judges it:
+
+    the write                                     needs
+    frees space, and stores little or nothing     nothing
+    replaces or moves data                        room in the part of the reserve that deletes can spare
+    adds data                                     room below the store's limit
+
+A write is judged by the work that it belongs to. A worker's lease, for example, is a new key, but no job can be
+completed without it. The writes of a transaction are judged by their sum.
+
+Rule numbers such as S1 refer to docs/protocol.md.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import NamedTuple, Protocol
+
+from agi.core.dht.errors import UNREADABLE
+from agi.core.dht.protocol.formats.chunked_list import is_moved
+from agi.core.dht.protocol.formats.record import FLAGS, HELD, SHRUNK, TOMBSTONE
+from agi.core.dht.protocol.registers.consensus import (
+    FORGET,
+    LOOK,
+    QUEUE,
+    REMOVE,
+    RESOLVE,
+    TRY_ABORT,
+    State,
+    is_register,
+    state_of,
+)
+from agi.core.dht.protocol.registers.operations import apply
+from agi.core.dht.protocol.registers.queues import adds_inline, job_of
+from agi.core.dht.protocol.wire.messages import Op
+from agi.core.dht.types import LOCK_PREFIX
+
+RECEIPT_PREFIX = b"\xffreceipt:"
+"""The start of the reserved keys that store the results of gRPC writes (node/grpc/receipts.py)."""
+DELETE_MARK = b"\0deletes\0"
+"""Occurs in the receipt of a delete."""
+KEY_OVERHEAD = 240
+"""The bytes that a key takes besides its name and its value."""
+SMALL_BYTES = 4096
+"""A write that frees space may store this much. A disk regains the old space only later, so more counts as a move."""
+SLACK_BYTES = 16
+"""A value that grows by no more than this, as a counter does, counts as replaced."""
+
+_QUEUE_KEY = re.compile(rb"queue:[^:]+:(head\Z|[a-z-]+(?=:))")
+_WORKER_KEYS = frozenset(b"worker worker-bell job-done job-failed job-relay job-retry job-spared".split())
+"""The kinds of key that workers write to take and finish jobs (queues/keys.py)."""
+
+
+class Demand(NamedTuple):
+    """What a write asks of a store.
+
+    Attributes:
+        growth: the bytes by which the data grows, once the work that the write belongs to is done.
+        size: the bytes that the write stores now. On a disk they take new space even if the data shrinks.
+    """
+
+    growth: int
+    size: int
+
+    @property
+    def frees(self) -> bool:
+        return self.growth < 0 and self.size <= SMALL_BYTES
+
+    @property
+    def adds(self) -> bool:
+        return self.growth > SLACK_BYTES
+
+    def without(self, stored: Demand) -> Demand:
+        """Returns what is left of a transaction's demand once a part is stored. It is judged by the same rule."""
+        growth = max(self.growth - max(stored.growth, 0), SLACK_BYTES + 1) if self.adds else self.growth
+        return Demand(growth, self.size - stored.size)
+
+
+FREES = Demand(-1, 0)
+
+
+class Space(Protocol):
+    """The two questions that admission asks a store (storage/base.py). Each raises StorageFull."""
+
+    def check_room(self, growth: int) -> None: ...
+
+    def check_reserve(self, growth: int, size: int) -> None: ...
+
+
+def admit(store: Space, demands: Iterable[Demand], *, are_copies: bool = False, queued: int = 0) -> None:
+    """Raises StorageFull unless the store admits all of these writes.
+
+    Args:
+        are_copies: the cluster has already admitted the writes, and this replica must store them to agree with the
+            others. They may use the reserve even if they add data.
+        queued: the bytes that were admitted earlier, and have not reached the store yet.
+    """
+    limited = [demand for demand in demands if not demand.frees]
+    if not limited:
+        return
+    growth, size = _sum(limited)
+    if not are_copies and any(demand.adds for demand in limited):
+        store.check_room(max(growth, 1) + queued)
+    else:
+        store.check_reserve(growth, size + queued)
+
+
+def _sum(demands: list[Demand]) -> Demand:
+    return Demand(sum(demand.growth for demand in demands), sum(demand.size for demand in demands))
+
+
+def demand_of_change(key: bytes, old: bytes | None, new: bytes | None) -> Demand:
+    """Returns the demand of changing a key's value. None stands for an absent key."""
+    if new is None:
+        return FREES if old is None else Demand(-_footprint(key, old), 0)
+    size = _footprint(key, new)
+    if (queue_key := _QUEUE_KEY.match(key)) is not None:
+        kind = queue_key[1]
+        # Only producers create a head record or an idempotency key, and workers then record their progress there.
+        if kind in _WORKER_KEYS or (kind in (b"head", b"job-key") and old is not None):
+            return FREES
+        if _moves_jobs(kind, new):
+            return Demand(-1, size)
+    elif key.startswith(RECEIPT_PREFIX) and (old is not None or DELETE_MARK in new):
+        return FREES  # It belongs to a delete, or records the result of a write that was admitted.
+    elif key.startswith(LOCK_PREFIX):
+        return Demand(0, size)  # A lock is temporary, and its holder may be about to delete.
+    return Demand(size if old is None else len(new) - len(old), size)
+
+
+def _footprint(key: bytes, value: bytes) -> int:
+    return KEY_OVERHEAD + len(key) + len(value)
+
+
+def _moves_jobs(kind: bytes, value: bytes) -> bool:
+    """Whether a queue's key of this kind stores jobs that are about to be deleted elsewhere (Q3)."""
+    if kind == b"job-later":
+        try:
+            return job_of(value).tries > 0  # A retry, as opposed to a new job with a delay.
+        except UNREADABLE:
+            return False
+    return kind == b"job-dead" or (kind == b"piece" and is_moved(value))
+
+
+def demand_of_transaction(changes: Iterable[tuple[bytes, bytes | None, bytes | None]]) -> Demand:
+    """Returns the demand of changes that are committed together, each given as (key, old value, new value)."""
+    demands = [demand_of_change(*change) for change in changes]
+    growth, size = _sum(demands)
+    # Several counters may each gain a digit.
+    return Demand(growth if any(demand.adds for demand in demands) else min(growth, SLACK_BYTES), size)
+
+
+def demand_of_record(key: bytes, stored: bytes | None, record: bytes) -> Demand:
+    """Returns the demand of replacing a stored record with another. Raises StorageCorrupt."""
+    if is_deletion(record):
+        return FREES
+    before, after = state_of(stored), state_of(record)
+    new = _values(after)
+    if is_register(record):  # Reads and the later steps of a transaction write the same values again.
+        new = [value for value in new if value not in _values(before)]
+    return demand_of_change(key, before.value, max(new, key=len)) if new else FREES
+
+
+def is_deletion(record: bytes) -> bool:
+    """Whether a record contains no value, not even in a write intent."""
+    return bool(record[FLAGS] & (TOMBSTONE | SHRUNK)) and not record[FLAGS] & HELD
+
+
+def _values(state: State) -> list[bytes]:
+    intended = None if state.intent is None else state.intent.value
+    return [value for value in (state.value, intended) if value is not None]
+
+
+def growth_bound(op: Op) -> int:
+    """Returns, without reading the key, the most that an operation can add. It is 0 if it stores no value."""
+    if op.kind in (LOOK, REMOVE, RESOLVE, TRY_ABORT, FORGET):
+        return 0
+    if op.tx is not None and op.tx.demand is not None:
+        return max(op.tx.demand)
+    return _footprint(op.key, op.value)
+
+
+def demand_of_op(op: Op, stored: bytes | None, now_ms: int) -> Demand:
+    """Returns the demand of a consensus operation, were it applied to this record. Raises StorageCorrupt."""
+    if op.kind == QUEUE:
+        size = _footprint(op.key, op.value)
+        return Demand(size, size) if adds_inline(op.value) else FREES
+    before = state_of(stored)._replace(intent=None)
+    if op.tx is None:
+        after, _ = apply(op, op.key, before, now_ms, lambda above: above + 1)
+        return demand_of_change(op.key, before.value, after.value)
+    if op.tx.demand is not None:
+        return Demand(*op.tx.demand)
+    return FREES if op.tx.keeps or op.tx.deletes else demand_of_change(op.key, before.value, op.value)

@@ -1,0 +1,226 @@
+"""A store that any kind of write has filled can be drained, emptied and written again (S1 to S3).
+
+The model is the set of acknowledged keys and jobs. A write either succeeds or raises StorageFull, a refused one changes
+nothing, and the store contains exactly what the model does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+import subprocess
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+from cluster import Cluster, KeptStore, until
+from still_time import StillLoop
+
+from agi.core.dht import DHTClient, Transaction, system
+from agi.core.dht.errors import StorageFull
+from agi.core.dht.ring import token_bytes
+from agi.core.dht.storage.rocksdb import compaction, reserve_keeper
+from agi.core.dht.storage.rocksdb.store import RocksStore
+
+AT_ONCE = 16
+SETTINGS = {"dht.reclaim.interval_ms": 0, "dht.reclaim.lag_ms": 0}
+"""The test runs garbage collection itself, so that it cannot hide what refused writes leave behind."""
+
+
+class Shop:
+    """Writes through a client, and keeps the model. A job's body starts with its number."""
+
+    def __init__(self, client: DHTClient, size: int) -> None:
+        self.client, self.size = client, size
+        self.queue = client.queue("orders")
+        self.keys: set[str] = set()
+        self.jobs: set[int] = set()
+        self.numbers = itertools.count()
+
+    def value(self, number: int, size: int = 0) -> bytes:
+        return number.to_bytes(4) + random.Random(number).randbytes(size or self.size)
+
+    async def put(self, number: int) -> None:
+        await self.client.put(f"order:{number}", self.value(number))
+        self.keys.add(f"order:{number}")
+
+    async def put_if_absent(self, number: int) -> None:
+        await self.client.put(f"order:{number}", self.value(number), if_absent=True)
+        self.keys.add(f"order:{number}")
+
+    async def incr(self, number: int) -> None:
+        await self.client.incr(key := f"order:{self.value(number, 450).hex()}")
+        self.keys.add(key)
+
+    async def transact(self, number: int) -> None:
+        async def place(tx: Transaction) -> None:
+            tx.put("order:last", b"%d" % number)  # The transactions share this key, so they form groups.
+            tx.put(f"order:{number}", self.value(number))
+
+        await self.client.transact(place, timeout=30)
+        self.keys |= {"order:last", f"order:{number}"}
+
+    async def add_job(self, number: int) -> None:
+        await self.queue.add(self.value(number))
+        self.jobs.add(number)
+
+    async def add_job_once(self, number: int) -> None:
+        await self.queue.add(self.value(number), key=str(number))
+        self.jobs.add(number)
+
+    async def add_delayed_job(self, number: int) -> None:
+        await self.queue.add(self.value(number), delay=0.1)
+        self.jobs.add(number)
+
+    async def add_job_in_transaction(self, number: int) -> None:
+        async def place(tx: Transaction) -> None:
+            tx.put(f"order:{number}", self.value(number))
+            await self.queue.add(self.value(number, 10), tx=tx)
+
+        await self.client.transact(place, timeout=30)
+        self.keys.add(f"order:{number}")
+        self.jobs.add(number)
+
+    async def try_some(self, write: Write) -> int:
+        """Runs concurrent writes, and returns how many the store admitted."""
+        numbers = itertools.islice(self.numbers, AT_ONCE)
+        results = await asyncio.gather(*(write(self, number) for number in numbers), return_exceptions=True)
+        assert [each for each in results if not isinstance(each, StorageFull | None)] == []
+        return results.count(None)
+
+    async def stored_keys(self) -> set[str]:
+        return {key async for key in self.client.iterate_keys("order:")}
+
+    async def drain(self) -> None:
+        """Completes every job, alternately in a transaction that deletes its order and without one."""
+
+        async def ship(body: bytes) -> None:
+            async def book(tx: Transaction) -> None:
+                tx.delete(f"order:{number}")
+                await self.queue.current_job().done(tx=tx)
+
+            if (number := int.from_bytes(body[:4])) % 2:
+                await self.client.transact(book, timeout=30)
+                self.keys.discard(f"order:{number}")
+            self.jobs.remove(number)
+
+        count = len(self.jobs)
+        assert await self.queue.work(ship, concurrency=AT_ONCE, idle=0) == count
+        assert not self.jobs
+
+    async def delete_all(self) -> None:
+        keys = sorted(await self.stored_keys())
+        assert keys == sorted(self.keys)
+        for key in keys[:8]:
+            await self.client.transact(partial(delete, key=key))
+        await self.client.delete_many(keys[8:])
+        await self.queue.delete()
+        self.keys.clear()
+        assert not await self.stored_keys()
+
+
+async def delete(tx: Transaction, key: str) -> None:
+    tx.delete(key)
+
+
+Write = Callable[[Shop, int], Awaitable[None]]
+WRITES: list[Write] = [
+    Shop.put,
+    Shop.put_if_absent,
+    Shop.incr,
+    Shop.transact,
+    Shop.add_job,
+    Shop.add_job_once,
+    Shop.add_delayed_job,
+    Shop.add_job_in_transaction,
+]
+each_write = pytest.mark.parametrize("write", WRITES, ids=lambda write: write.__name__)
+
+
+async def footprint(cluster: Cluster) -> list[tuple[int, int]]:
+    """Returns each node's numbers of records and promises."""
+    return [((await node.store.count()).records, node.acceptor.promises) for node in cluster.living()]
+
+
+async def fill_and_empty(
+    cluster: Cluster, size: int, write: Write, settle_s: float, restart: Callable[[], Awaitable[None]]
+) -> None:
+    shop = Shop(await cluster.client(timeout=30), size)
+    for kind in (Shop.add_job, Shop.add_job_in_transaction):
+        assert await shop.try_some(kind) == AT_ONCE
+    if write is Shop.incr:  # A counter's tombstone is as large as the counter, so a tiny disk needs values to free too.
+        for _ in range(10):
+            await shop.try_some(Shop.put)
+    while await shop.try_some(write):
+        pass
+    # Smaller writes take what room is left.
+    while any([await shop.try_some(kind) for kind in WRITES]):
+        pass
+    await asyncio.sleep(settle_s)  # Relays and the cleanup of transactions end.
+    await until(lambda: not any(node.acceptor.promises for node in cluster.living()))  # So do rounds in flight.
+
+    before, admitted = await footprint(cluster), 0
+    for kind in WRITES * 2:
+        admitted += await shop.try_some(kind)
+    if not admitted:
+        assert await footprint(cluster) == before
+
+    await restart()
+    await shop.drain()
+    await shop.delete_all()
+    while await shop.try_some(write) < AT_ONCE:
+        for node in cluster.living():
+            await node.reclaimer.leader.round()
+            await node.reclaimer.scan.clear()
+        await asyncio.sleep(settle_s)
+    assert await shop.stored_keys() == shop.keys
+    assert not cluster.fatal
+
+
+@each_write
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_full_memory_store_can_be_emptied(write: Write, nodes: int) -> None:
+    async def no_restart() -> None:
+        pass
+
+    async def run() -> None:
+        cluster = Cluster(nodes, settings=SETTINGS, store=lambda _: KeptStore(token_bytes("xxh3"), max_mb=1))
+        async with cluster, asyncio.timeout(600):
+            await fill_and_empty(cluster, 3000, write, 3.0, no_restart)
+
+    with asyncio.Runner(loop_factory=StillLoop) as runner:
+        runner.run(run())
+
+
+@pytest.fixture
+def small_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    monkeypatch.setattr(compaction, "FULL_CHECK_S", 0.1)
+    monkeypatch.setattr(reserve_keeper, "CHECK_S", 0.1)
+    mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=24m", "tmpfs", tmp_path], check=False, timeout=30)
+    if mounted.returncode:
+        pytest.skip("cannot mount a tmpfs")
+    try:
+        yield tmp_path
+    finally:
+        subprocess.run(["umount", "-l", tmp_path], check=False, timeout=30)
+
+
+@pytest.mark.root
+@pytest.mark.skipif(system.effective_user_id() != 0, reason="mounts a tmpfs, which needs root")
+@each_write
+def test_a_full_disk_can_be_emptied_after_a_restart(write: Write, small_disk: Path) -> None:
+    # The smaller values are stored in tables, and the larger ones in value files.
+    size = 7000 if write in (Shop.put, Shop.transact, Shop.add_job) else 60_000
+
+    async def run() -> None:
+        async def restart() -> None:
+            await cluster.down(0)
+            await cluster.up(0)
+
+        cluster = Cluster(1, settings=SETTINGS, store=lambda _: RocksStore(small_disk / "data", token_bytes("xxh3")))
+        async with cluster, asyncio.timeout(200):
+            await fill_and_empty(cluster, size, write, 0.3, restart)
+
+    asyncio.run(run())
