@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 from collections.abc import AsyncIterator, Callable
 
-from agi.core.dht.protocol.formats.chunked_list import packed
+from agi.core.dht.protocol.formats.chunked_list import as_moved, packed
 from agi.core.dht.protocol.registers.queues import (
     ChunkStored,
     IndexRead,
@@ -19,6 +21,8 @@ from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.store import QueueStore
 
 WAKE_UP_S = 60.0
+SPILL_WAIT_S = 0.5
+"""How long a producer waits for the spill that its addition has caused."""
 
 
 class CommandSteps:
@@ -59,8 +63,24 @@ class CommandSteps:
         if answer.gone and not isinstance(command, IndexRead | ChunkStored):
             self.store.later(self.store.delete([self.keys.chunk_key(chunk) for chunk in answer.gone]))
         if answer.move:
-            self.store.later(self._move(answer))
+            await self._spill(answer)
         return answer
+
+    async def _spill(self, answer: QueueAnswer) -> None:
+        """Runs a spill in the background, and waits briefly for it, because the process may exit as soon as its call
+        returns. The command has succeeded whatever happens to the spill."""
+        ended = asyncio.Event()
+
+        async def move() -> None:
+            try:
+                await self._move(answer)
+            finally:
+                ended.set()
+
+        self.store.later(move())
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(SPILL_WAIT_S):
+                await ended.wait()
 
     async def wake(self, workers: list[str]) -> None:
         await self.store.put({self.keys.wake_key(worker): self.store.new_id() for worker in workers}, WAKE_UP_S)
@@ -68,7 +88,7 @@ class CommandSteps:
     async def _move(self, answer: QueueAnswer) -> None:
         """Spills inline jobs or segments from the head record to a chunk."""
         chunks, new = packed(answer.move, self.store.new_id)
-        await self.store.put({self.keys.chunk_key(chunk): value for chunk, value in chunks.items()})
+        await self.store.put({self.keys.chunk_key(chunk): as_moved(value) for chunk, value in chunks.items()})
         done = await self.change(ChunkStored(answer.moves, [run.named() for run in answer.move], new))
         if done.gone:  # Workers have taken all of these jobs in the meantime.
             await self.store.delete([self.keys.chunk_key(chunk) for chunk in chunks])
