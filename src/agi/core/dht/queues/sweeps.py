@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 import xxhash
 
 from agi.core.dht.protocol.registers.queues import AddJobs, JobsDue, QueueHead, SweptKeys
-from agi.core.dht.queues.additions import AdditionSteps
+from agi.core.dht.queues.additions import JOB_CHUNK_BYTES, AdditionSteps, in_batches
 from agi.core.dht.queues.keys import QueueKeys, time_of
 from agi.core.dht.queues.store import QueueStore
 from agi.core.dht.runtime.tasks import first_of
@@ -47,8 +47,11 @@ class SweepSteps(AdditionSteps):
             if first is not None:
                 await first(head)
             while found := await self.store.scan(later, f"{later}{now_ms + 1:013d}", SWEEP_JOBS):
-                if not await self.enqueue_stored(dict(found), head, name):
-                    return
+                keys = (key for key, _ in found)
+                # One chunk moves at a time, because a full store has little room for copies.
+                for jobs in in_batches([job for _, job in found], SWEEP_JOBS, JOB_CHUNK_BYTES):
+                    if not await self.enqueue_stored({next(keys): job for job in jobs}, head, name):
+                        return
                 if self.is_closing():
                     break
             await self.change(JobsDue(await self.next_due_ms(), name))
