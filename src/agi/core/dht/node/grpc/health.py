@@ -19,8 +19,8 @@ from agi.core.dht.errors import NotFound, Overloaded
 from agi.core.dht.transport.grpc_status import abort
 
 WATCHERS_MAX = 256
-"""The maximum number of open Watch calls, apart from the first of each connection. Further ones fail with Overloaded.
-The first is never refused, because gRPC's client-side health check would then take the node for unhealthy."""
+"""The maximum number of open Watch calls. Further ones fail with Overloaded, except for each connection's first,
+because gRPC's client-side health check would treat a refusal as an unhealthy node."""
 POLL_S = 0.2
 
 

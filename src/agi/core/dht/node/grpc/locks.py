@@ -1,7 +1,8 @@
-"""Locks over gRPC. The node runs the client side of the protocol, and keeps nothing between calls: the caller names its
-acquisition (`holder`), and every call starts from the lock's record. Any call can therefore be repeated at any node.
+"""Locks over gRPC. The node runs the client side of the lock protocol and keeps no state between calls: the caller
+identifies its acquisition (`holder`), and every call starts from the lock's record. Any call can therefore be retried
+at any node.
 
-For the same reason a node never withdraws an attempt whose outcome is unknown, as a Python client does. A retry at
+Unlike a Python client, a node therefore never withdraws an attempt whose outcome is unknown. A retry at
 another node may already have told the caller that it has the lock. Only ReleaseLock says that the caller has given up.
 """
 
@@ -65,11 +66,12 @@ LEASE_MS = 10_000
 WAITERS_MAX = 4096
 """How many AcquireLock calls a node serves at a time. Further ones fail with Overloaded."""
 HOLDER_BYTES_MIN = 16
-"""Rules out names such as "worker-1". Two callers with the same holder would both have the lock."""
+"""Rejects ids such as "worker-1", which may not be unique. Two callers with the same `holder` would both get the
+lock."""
 FORWARD_S = 1.0
-"""How long a node waits for the key's coordinator to write a record, before it turns to the next node."""
+"""How long a node waits for the key's coordinator to write a record before it tries the next node."""
 AVOID_S = 5.0
-"""How long a call avoids a coordinator that has failed it."""
+"""How long a call avoids a coordinator that was not serving or did not answer."""
 LAST_STEPS_S = 1.0
 """A wait ends this long before the call's deadline, so that a last attempt can finish."""
 
@@ -77,7 +79,7 @@ LockRequest: TypeAlias = "pb.AcquireLockRequest | pb.RenewLockRequest | pb.Relea
 
 
 def checked(request: LockRequest, call: ServiceCall) -> Update:
-    """Validates a request. Returns a native message that writes the lock's record, on which permissions are checked."""
+    """Validates a lock request, and returns an equivalent write of the lock's record for the permission check."""
     key = lock_key(request.lock)
     if not HOLDER_BYTES_MIN <= len(request.holder.encode()) <= HOLDER_BYTES_MAX:
         raise InvalidRequest(
@@ -93,8 +95,8 @@ def checked(request: LockRequest, call: ServiceCall) -> Update:
 
 
 class _NodeLockStore:
-    """One call's `LockStore`. It forwards writes and waits to the node that Python clients choose for the key, because
-    that node has the wait queue.
+    """The `LockStore` of one gRPC call. Forwards writes and waits to the coordinator that Python clients choose for the
+    key, because that node has the lock's wait queue.
 
     Attributes:
         is_unsure: whether a write had an unknown outcome.
@@ -149,12 +151,13 @@ class _NodeLockStore:
             reply = await answered(partial(self._node.ready_coordinator().proposer.lock_queues.start, request))
         if reply.error is not None:
             raise from_wire(*reply.error)
-        if reply.dismissed:  # Its caller has probably gone, and then nobody would release the lock.
+        if reply.dismissed:  # The caller has probably gone, and would never release the lock.
             raise Unavailable("another call with this holder has ended the wait")
         return reply
 
     def leave_queue(self, key: str, holder: str, *, any_attempt: bool = False) -> None:
-        """Gives up the holder's place if this call has waited, or with `any_attempt`, if any call has."""
+        """Removes the holder from the lock's wait queue if this call has waited there. With `any_attempt`, also if an
+        earlier call has."""
         request = LockWait(0, LEAVE, key.encode(), 0, holder)
         name = self._coordinator(request.key) if any_attempt else self._queued_at
         if name == self._node.node_id and self._node.coordinator is not None:
@@ -171,7 +174,7 @@ class _NodeLockStore:
         return node.node_id
 
     async def _forward(self, name: str, request: Update | LockWait, timeout: float) -> Any:
-        """Returns a peer's reply, or None if it is not serving or does not answer."""
+        """Sends a request to a peer. Returns its reply, or None if the peer is not serving or does not answer."""
         try:
             async with asyncio.timeout(timeout):
                 return await self._node.calls.call(name, request, deduplicated=True)
@@ -183,7 +186,7 @@ class _NodeLockStore:
 
 
 class _RepeatableAcquisition(Acquisition):
-    """An acquisition whose holder may have other attempts at other nodes."""
+    """An acquisition that the caller may retry at other nodes, so the lock may already belong to its holder."""
 
     def _earlier_grant(self, seen: ObservedLock) -> Grant | None:
         if seen.record.holder != self._holder:
@@ -195,12 +198,14 @@ class _RepeatableAcquisition(Acquisition):
         return Grant(seen.token, -math.inf)  # The record may be older than this call, so it needs a renewal.
 
     def _outlasts(self, error: DHTError) -> bool:
-        """If this node is stopping or has no quorum, the caller should wait at another one."""
+        """Whether to keep waiting after this error. If this node is stopping or has no quorum, the caller should wait
+        at another node instead."""
         return isinstance(error, OutcomeUnknown)
 
 
 class LockCall:
-    """Runs one lock RPC. Its methods raise Unavailable if they have written nothing, and OutcomeUnknown otherwise."""
+    """Runs one lock RPC. A method that cannot finish raises Unavailable if it has written nothing, and OutcomeUnknown
+    otherwise."""
 
     def __init__(self, node: ClusterNode, call: ServiceCall) -> None:
         node.ready_coordinator()
@@ -212,7 +217,8 @@ class LockCall:
         self._began = node.clock.boottime()
 
     async def acquire(self) -> pb.LockLease:
-        """Also raises LockHeld, or LockLost if an earlier attempt had the lock until just now."""
+        """Acquires the lock, waiting for up to `wait_ms`. Raises LockHeld, or LockLost if an earlier attempt acquired
+        the lock but has just lost it."""
         request: pb.AcquireLockRequest = self._call.request
         wait_s, within_s = request.wait_ms / 1000, self._call.budget_s
         if (left_s := self._call.context.time_remaining()) is None:
@@ -229,19 +235,20 @@ class LockCall:
         except asyncio.CancelledError:
             self._store.leave_queue(self._key, self._holder)
             raise
-        # After an error, the caller keeps its place for its retry.
+        # After an error, by contrast, the holder stays in the wait queue so that its retry keeps its place.
         self._store.leave_queue(self._key, self._holder)
         if acquisition.attempt is not None:
             raise OutcomeUnknown(f"an attempt to acquire the lock {self._name!r} may still take effect")
         raise LockHeld(f"the lock {self._name!r} was held by another client for {wait_s:.3g} s")
 
     async def renew(self) -> pb.LockLease:
-        """Also raises LockLost."""
+        """Renews the holder's lease. Raises LockLost if the holder no longer has the lock."""
         async with self._bounded(self._call.budget_s):
             return await self._renewed()
 
     async def release(self) -> pb.ReleaseLockResponse:
-        """Also ends the holder's attempts. A write of theirs may be in flight, so a free lock gets a new version."""
+        """Releases the lock and cancels the holder's attempts to acquire it. A lock that is already free gets a new
+        version, so that an attempt's write that is still in flight fails."""
         was_held = False
         self._store.leave_queue(self._key, self._holder, any_attempt=True)
         async with self._bounded(self._call.budget_s):
@@ -255,7 +262,7 @@ class LockCall:
         return pb.ReleaseLockResponse(was_held=was_held)
 
     async def _renewed(self) -> pb.LockLease:
-        """Renews the lease. That is safe even after it has expired, as long as nobody has taken over."""
+        """Renews the lease. This is safe even after it has expired, as long as no other client has taken the lock."""
         while (seen := await self._store.read_record(self._key, self._step_s)).record.holder == self._holder:
             lease_ms, sent = seen.record.lease_ms, self._clock.boottime()
             value = pack_lock(LockRecord(self._holder, lease_ms, seen.token))
@@ -270,13 +277,16 @@ class LockCall:
         return min(STEP_S_MAX, self._call.timeout_ms / 1000)
 
     def _lease(self, grant: Grant, lease_ms: int) -> pb.LockLease:
-        """The caller counts from before this call began, by its own clock. So the margin applies to the wait too."""
+        """Builds the response for a granted lock. The caller measures `held_ms` on its own clock, from before it sent
+        the call. `held_ms` therefore includes the time spent waiting, which is also reduced by the margin for clock
+        drift."""
         held_s = (grant.sent - self._began) * (1 - MARGIN) + holder_s(lease_ms)
         return pb.LockLease(fence=pb.Fence(lock=self._name, token=grant.token), held_ms=int(held_s * 1000))
 
     @contextlib.asynccontextmanager
     async def _bounded(self, seconds: float) -> AsyncIterator[None]:
-        """Ends the call before its deadline, with an error that says whether it may have written."""
+        """Limits the block to `seconds`. If it times out or raises Unavailable, raises OutcomeUnknown if a write may
+        have taken effect, and Unavailable otherwise."""
         try:
             async with asyncio.timeout(seconds):
                 yield
@@ -291,7 +301,8 @@ class LockCall:
 
 @contextlib.asynccontextmanager
 async def _or_read_again(seen: ObservedLock) -> AsyncIterator[None]:
-    """Suppresses the errors of a write after which the lock's record shows how to go on."""
+    """Suppresses a write's VersionConflict or, after a backoff, its OutcomeUnknown, so that the surrounding loop
+    rereads the lock's record."""
     try:
         yield
     except VersionConflict:

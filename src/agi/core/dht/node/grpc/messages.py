@@ -112,8 +112,8 @@ class CheckedKeys:
             self.details[self.places[index]] = self.detail(wire)
 
     def refuse(self, indexes: Sequence[int], wire: WireError) -> None:
-        """Gives these valid keys an error instead of executing them. It changes `keys` and `values` in place, because
-        the request's message shares them."""
+        """Fails the keys at these indexes with an error, and removes them from the batch. Modifies `keys` and `values`
+        in place, because the native message shares these lists."""
         self.failed([(index, wire) for index in indexes])
         for column in (self.keys, self.values, self.places):
             for index in sorted(indexes, reverse=True):
@@ -146,7 +146,7 @@ class ServiceCall:
         peer: returns the caller's address, as gRPC reports it.
         who: the authenticated caller, or None without TLS.
         permissions: what the caller may do, or None if it is unrestricted.
-        claim: the call's hold on its idempotency key, if it has one.
+        claim: the call's claim on its idempotency key, if it has one.
         wrote: whether a step of the call, or an earlier attempt, may have changed something. Any error after that is
             reported as OutcomeUnknown.
         writes: whether the call may have a write in flight, so that its outcome is unknown if it is interrupted.
@@ -195,15 +195,15 @@ class ServiceCall:
 
 
 def may_be_resent(request: Any) -> bool:
-    """Whether an earlier call may have carried the same write."""
+    """Whether the request may be a retry of an earlier call."""
     return bool(getattr(request, "idempotency_key", "") or getattr(request, "retry", False))
 
 
 def reported(error: DHTError, *, wrote: bool, resent: bool, repeatable: bool) -> tuple[DHTError, bool]:
-    """Returns the error to report for a failed write, and whether to call it retryable.
+    """Returns the error to report for a failed write, and whether it is retryable.
 
-    All errors but OutcomeUnknown tell the caller that nothing was written. That is false after an earlier step `wrote`,
-    and a node that cannot serve a `resent` write does not know what became of its earlier attempts.
+    Every error except OutcomeUnknown promises that nothing was written. An error therefore becomes OutcomeUnknown if
+    an earlier step `wrote`, or if the node cannot serve a `resent` write, whose earlier attempts may have succeeded.
     """
     if isinstance(error, OutcomeUnknown):
         return error, repeatable and not is_hidden(error)
@@ -397,7 +397,7 @@ def rest_of(request: pb.ScanRequest) -> tuple[bytes, bytes]:
     check, following = cursor[:_CURSOR_CHECK_BYTES], cursor[_CURSOR_CHECK_BYTES:]
     if len(following) > KEY_BYTES_MAX + 1 or check != _cursor_check(following, low, high, reverse):
         raise InvalidRequest("the cursor belongs to another scan: all other fields must match those of the first page")
-    if not reverse:  # The checksum has no secret, so a cursor must never widen the range.
+    if not reverse:  # A caller can forge the checksum, so a cursor must never widen the range.
         return max(low, following), high
     return low, min(filter(None, (following, high)), default=b"")
 

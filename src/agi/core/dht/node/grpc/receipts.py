@@ -43,10 +43,11 @@ from agi.core.dht.protocol.wire.messages import Op, OpResult, WireError
 from agi.core.dht.runtime.decoders import msgpack_decoder
 
 KEPT_MS = 600_000
-"""For how long after an attempt a retry is recognized."""
+"""How long after an attempt its retries are still recognized."""
 IDEMPOTENCY_KEY_BYTES_MAX = 128
 PROBE_S = 0.01
-"""The pause between a resumed write's probes. Fewer than WINDOW other operations on a key must fit into it."""
+"""The interval between a resumed write's probes. Fewer than WINDOW other operations may run on a key in this time, or
+they hide the write's outcome."""
 _NO_VERSION = 1
 """A version that no key has."""
 
@@ -56,9 +57,9 @@ class Receipt(msgspec.Struct, array_like=True):
 
     Attributes:
         digest: a hash of the request, to detect a key that is reused for another.
-        since: the version that all writes of the request exceed.
+        since: a lower bound on the versions of all the request's writes.
         response: the type name and the bytes of the response, once the write has succeeded.
-        refusal: the error and the key's version, once the write has been refused for good.
+        refusal: the error and the key's version, once the write has been definitively refused.
         mark: DELETE_MARK if the request only deletes, so that a full store accepts the receipt.
     """
 
@@ -85,7 +86,7 @@ _decode = msgpack_decoder(Receipt)
 
 
 class Claim:
-    """One attempt's hold on a receipt.
+    """One attempt's claim on the receipt of an idempotency key.
 
     Attributes:
         version: the receipt's version when this attempt claimed it.
@@ -119,11 +120,13 @@ class Claim:
         return max(1, int(1000 * (self._until - self._node.clock.monotonic())))
 
     def name(self, place: int) -> bytes:
-        """Returns an operation id that is the same in every attempt. It differs once the receipt has expired."""
+        """Returns the id of the request's operation at index `place`. All attempts get the same id until the receipt
+        expires."""
         return name_of(self._id, self.receipt.since, place)
 
     async def take(self) -> None:
-        """Claims the receipt, unless it is final. Raises InvalidRequest if it belongs to another request."""
+        """Claims the receipt, unless it already has a result. Raises InvalidRequest if it belongs to another
+        request."""
         new = self.receipt
         while self._node.clock.monotonic() < self._until:
             try:
@@ -155,12 +158,13 @@ class Claim:
                 await self._store(final, KEPT_MS)
             except DHTError:
                 return False
-        if (coordinator := self._node.coordinator) is not None:  # Receipts must not outpace garbage collection.
+        # Throttle, so that garbage collection keeps up with receipts.
+        if (coordinator := self._node.coordinator) is not None:
             await asyncio.sleep(coordinator.proposer.delay_s([Op(b"", self.key, PUT)], self.left_ms / 2000))
         return True
 
     async def apply(self, ops: list[Op], run: Callable[[list[Op]], Awaitable[list[OpResult]]]) -> list[OpResult]:
-        """Runs operations so that each takes effect at most once in all attempts, and returns their results."""
+        """Runs operations and returns their results. Each takes effect at most once across all attempts."""
         for place, op in enumerate(ops):
             op.name, op.since, op.retry = self.name(place), self.receipt.since, self.resumed
         results = await self._outwait_first_attempt(ops, run) if self.resumed else {}
@@ -172,7 +176,7 @@ class Claim:
         """Deletes keys that this attempt has listed with these versions, and returns how many existed. Raises DHTError.
 
         A retry may list other keys, so operation ids would not help. Instead, each delete is conditional on a version
-        that the key had while this attempt still had the claim. It therefore cannot hit what is stored after a retry.
+        that the key had while this attempt still had the claim. So it cannot delete a value written after a retry.
         """
         proposer, removed = self._node.ready_coordinator().proposer, 0
         self._until = self._node.clock.monotonic() + timeout_ms / 1000
@@ -195,8 +199,8 @@ class Claim:
     async def _outwait_first_attempt(
         self, ops: list[Op], run: Callable[[list[Op]], Awaitable[list[OpResult]]]
     ) -> dict[bytes, OpResult]:
-        """Waits until the first attempt can no longer start its operations unchecked (MOVE_AFTER_S). Returns the
-        results of those that it has executed, by id.
+        """Waits until the first attempt can no longer start its operations without checking for a retry (MOVE_AFTER_S).
+        Returns the results of the operations that it has executed, by id.
 
         A probe has an operation's id and a false condition, so it returns either the recorded result or the key's
         version. In the second case the operation can only take effect above that version, so raising `since` keeps
@@ -228,6 +232,6 @@ class Claim:
 
 
 def is_hidden(error: DHTError) -> bool:
-    """Whether later operations have displaced the operation from its key's history, so that no retry can tell its
-    outcome (R4)."""
+    """Whether the error says that later operations have displaced this one from its key's history, so that no retry can
+    determine its outcome (R4)."""
     return isinstance(error, OutcomeUnknown) and "hidden its result" in error.message

@@ -118,7 +118,7 @@ async def search(message: Nearest, call: ServiceCall, definitions: Definitions, 
 
 
 async def _find_loaded(message: Nearest, call: ServiceCall, find: Find) -> NearestReply:
-    """Runs a search. If the call has no deadline, it waits for nodes that are loading the collection."""
+    """Runs a search. If the call has no deadline, waits for nodes that are still loading the collection."""
     message.waits, now = call.context.time_remaining() is None, asyncio.get_running_loop().time
     until, loading = now() + LOADING_S, False
     while now() < until:
@@ -136,7 +136,8 @@ async def _find_loaded(message: Nearest, call: ServiceCall, find: Find) -> Neare
 
 async def list_items(message: Nearest, call: ServiceCall, definitions: Definitions, find: Find) -> pb.ListItemsResponse:
     await _set_definition(message, call, definitions)
-    while (answer := await find(message, call)).more and not answer.keys:  # Callers resume after a page's last item.
+    # Skip empty pages, because a caller resumes after a page's last item.
+    while (answer := await find(message, call)).more and not answer.keys:
         answer.advance(message)
     items = _hits(answer, message.collection)
     return pb.ListItemsResponse(items=items, more=answer.more or len(items) < len(answer.keys))
@@ -145,7 +146,8 @@ async def list_items(message: Nearest, call: ServiceCall, definitions: Definitio
 async def matching_pages(
     message: Nearest, call: ServiceCall, definitions: Definitions, find: Find
 ) -> AsyncIterator[NearestReply]:
-    """Yields all matching items. Only a call with a claim gets their records. Raises NotFound, Unavailable."""
+    """Yields all matching items in pages, with their records only if the call has an idempotency key. Raises NotFound,
+    Unavailable."""
     await _set_definition(message, call, definitions)
     message.keys_only = call.claim is None
     while True:

@@ -241,7 +241,7 @@ class Service:
                     return await self._execute(row, message, call)
                 return await self._execute_while_allowed(self._node.guard, row, message, call)
             finally:
-                self._in_flight -= 1  # Before the abort, which waits for a caller that has stopped reading.
+                self._in_flight -= 1  # Before the abort, which can block if the caller has stopped reading.
         except DHTError as error:
             failure = "" if isinstance(error, ANSWERS) else type(error).__name__
             if operation:
@@ -303,7 +303,8 @@ class Service:
 
     @contextlib.contextmanager
     def _long_call(self, what: str, most: int) -> Iterator[None]:
-        """Counts a call towards its own limit instead of CALLS_MAX, so that it cannot crowd out short calls."""
+        """Counts a long-running call towards the limit `most` instead of CALLS_MAX, so that it cannot crowd out short
+        calls. Raises Overloaded."""
         if self._lasting[what] >= most:
             raise Overloaded(f"{most} calls are already {what} at {self._node.node_id}")
         self._lasting[what] += 1
@@ -330,7 +331,8 @@ class Service:
         return call
 
     def _identify(self, context: Context) -> None:
-        """Records the user of a connection that may make only health checks, so that it closes when access ends."""
+        """Records a connection's user on a health check, which may be its only kind of call, so that the connection is
+        closed when the user loses access."""
         if self._node.guard is not None and (admission := connection_of(context.peer()).admission) is not None:
             admission.who = caller_of(context)
 
@@ -357,15 +359,15 @@ class Service:
             node.auditor.greeted(author_of(who, "gRPC"), connection.address)
 
     def _audit(self, call: ServiceCall, level: int, event: str, keys: Callable[[], Iterable[str]]) -> None:
-        """Logs a call if the audit level requires it. Raises StorageError, after which the call must not go on."""
+        """Audits a call if the audit level requires it. Raises StorageError, in which case the call must not run."""
         auditor = self._node.auditor
         if auditor is not None and level <= auditor.level:
             who = author_of(call.who, getattr(call.request, "client_id", "") or "gRPC")
             auditor.write(event, who, caller_address(call.peer()), list(keys()), call.trace)
 
     def _authorize(self, message: messages.Message, call: ServiceCall) -> None:
-        """Raises AccessDenied, unless the caller may send the message or some keys of a batch. The batch's other keys
-        then get that error."""
+        """Checks the caller's permissions for a message. Raises AccessDenied, unless only some keys of a batch are
+        denied: those keys then fail individually."""
         if call.permissions is not None and (denials := refused(call.permissions, message)):
             self._node.deny(caller_address(call.peer()), call.who, message)
             assert self._node.guard is not None
@@ -377,7 +379,8 @@ class Service:
     # --- idempotency keys
 
     def _changes_keys(self, message: messages.Message, call: ServiceCall) -> bool:
-        """Whether a call needs a receipt. Only a caller who may write some key can make the cluster store one."""
+        """Whether a call writes any key, and so needs a receipt. A caller without write permission must not be able to
+        make the cluster store receipts."""
         if isinstance(message, messages.Put | messages.Delete):
             return bool(message.keys)
         if isinstance(message, messages.Update):
@@ -405,14 +408,16 @@ class Service:
             response = await write()
         except DHTError as error:
             is_invalid = isinstance(error, InvalidRequest | NotFound) and not isinstance(error, Unavailable)
-            # Unless the receipt says so, another attempt may succeed, or take this one for a write.
+            # A refusal is final only once it is in the receipt. Until then, another attempt may succeed, or assume that
+            # this one has written.
             if error.code in _DECIDED or (is_invalid and not call.wrote):
                 if not await claim.finish(claim.refused(error)):
                     raise OutcomeUnknown(f"this attempt was refused, but another may succeed: {error}") from None
                 call.wrote = False
             raise
         if not any(result.error.retryable for result in getattr(response, "results", ())):
-            await claim.finish(claim.succeeded(response))  # If this fails, a retry finds the result at the keys.
+            # If this fails, a retry finds the result in the keys' histories.
+            await claim.finish(claim.succeeded(response))
         return response
 
     async def _run(self, call: ServiceCall, ops: list[messages.Op]) -> list[messages.OpResult]:
@@ -458,7 +463,7 @@ class Service:
 
     async def _get(self, message: messages.Get | messages.Update, call: ServiceCall) -> pb.GetResponse:
         record = await self._stored(message, call)
-        # A fence is raised even if the value cannot be returned.
+        # A fenced read advances the key's fencing token, even if the value cannot be returned.
         call.wrote = call.repeatable = isinstance(message, messages.Update)
         record = await reassemble_record(parts_reader(self._node, call), call.request.key, record, limited=True)
         return pb.GetResponse() if record is None else pb.GetResponse(found=True, record=record_of(record))
@@ -526,7 +531,7 @@ class Service:
             return pb.PutResponse(version=(await self._update(message, call, content)).version)
 
         async def commit(content: bytes) -> int:
-            now, call.writes = self._call(call.request, call.context), True  # Less time is left.
+            now, call.writes = self._call(call.request, call.context), True  # Recompute the timeouts after the upload.
             message.timeout_ms = call.timeout_ms = min(now.timeout_ms, int(streams.STEP_S * 1000))
             call.budget_s = now.budget_s
             if not call.request.idempotency_key:
@@ -664,7 +669,7 @@ class Service:
         return pb.DeleteItemsResponse(deleted=deleted)
 
     def _authorize_delete(self, message: search_messages.Nearest, call: ServiceCall) -> None:
-        """Raises AccessDenied unless the caller may delete the listed items, even if none match."""
+        """Raises AccessDenied unless the caller may delete the collection's items, even if none match."""
         self._authorize(messages.Delete(0, call.levels.write_consistency, call.timeout_ms, [message.start]), call)
 
     # --- watches
@@ -797,7 +802,7 @@ class Service:
             op.expected = await stored_form(parts_reader(self._node, call), op.key, op.expected)
             return decided((await call.claim.apply([op], partial(self._run, call)))[0])
         client, number = self._write_id(call)
-        # A request type need not have these fields. Its callers then cannot retry it under the same id.
+        # Some request types lack these fields, and so cannot be retried under the same id.
         retry = getattr(call.request, "retry", False)
         client_id = getattr(call.request, "client_id", "")
         if retry and not client_id:
@@ -903,7 +908,7 @@ def _omit_repeated_messages(response: pb.BatchGetResponse) -> None:
 
 
 async def _fail(context: Context, error: DHTError, request: Any, call: ServiceCall | None = None) -> NoReturn:
-    """Aborts a call with a status that says truthfully whether anything was written."""
+    """Aborts a call with this error, or with OutcomeUnknown if an earlier step or attempt may have written."""
     resent = may_be_resent(request)
     wrote, repeatable = (False, False) if call is None else (call.wrote, call.repeatable)
     # An attempt that has claimed its idempotency key knows whether it is the first.
@@ -954,7 +959,7 @@ def _entries(request: pb.BatchPutRequest) -> list[str]:
 
 
 def check_calls(rows: Mapping[str, CallRow]) -> None:
-    """Raises ImportError unless the table fits dht.proto. Otherwise a mistake would show only when the call is made."""
+    """Raises ImportError unless the RPC table matches dht.proto, so that a mistake shows before any call is made."""
     methods = pb.DESCRIPTOR.pool.FindServiceByName(SERVICE_NAME).methods_by_name
     if missing := set(methods) - set(rows) - {"Exchange"}:
         raise ImportError(f"calls of dht.proto without a row in CALLS: {', '.join(sorted(missing))}")

@@ -1,8 +1,8 @@
 """Streams values of any size over gRPC, in the layout of parts/large.py and with a few chunks in memory at a time.
 
-An upload takes the steps of a Python client's `ValueWriter`: a work record, the chunks, and last the manifest. Every
-attempt has its own chunks, so a retry cannot damage the value of an earlier attempt. The manifest decides whose chunks
-are kept.
+Like a Python client's `ValueWriter`, an upload writes a work record that marks it as in progress, then the chunks, and
+finally the manifest. Every attempt has its own chunks, so a retry cannot damage the value of an earlier attempt. Only
+the chunks that the manifest references are kept.
 """
 
 from __future__ import annotations
@@ -47,26 +47,26 @@ IDLE_S = 60.0
 STEP_S = 15.0
 """The maximum timeout of one read or write, however distant the call's deadline is."""
 RENEW_S = 900.0
-"""How often an upload renews its work record. Python clients take the record for abandoned after an hour."""
+"""How often an upload renews its work record. Python clients consider the record abandoned after an hour."""
 LEASE_MS = 2_700_000
-"""The age of a work record up to which its manifest may be written, however long this node has paused."""
+"""How long after its work record was last written an upload may still write its manifest, even if this node stalls."""
 OUTLIVE_S = 60.0
 """Chunks expire this much later than their manifest, which a reader may have read just before it expired."""
 DRAIN_S = 1.0
-"""How long a failed upload is read and discarded before the error is sent."""
+"""How long the node discards a failed upload's remaining messages before it sends the error."""
 DELETE_KEYS = 1000
 DELETE_CHUNKS_MAX = 100_000
-"""How many chunks of a value an upload deletes itself, since a manifest may claim any number. Garbage collection finds
-the rest (node/chunk_gc.py)."""
+"""The most chunks of one value that an upload deletes, because a manifest may list any number. Garbage collection
+removes the rest (node/chunk_gc.py)."""
 
 
 async def send(node: ClusterNode, call: ServiceCall, record: bytes | None) -> None:
-    """Sends the requested range of the value that a key's record stands for."""
+    """Streams the requested byte range of a key's value, reading its chunks if `record` is a manifest."""
     request: pb.GetStreamRequest = call.request
     key, call.timeout_ms = request.key, min(call.timeout_ms, int(STEP_S * 1000))
     read = parts_reader(node, call)
     head = None if record is None or key.startswith(large.CHUNK_PREFIX) else large.head_of(record[HEADER:])
-    if head is None:  # A Redis collection can only be reassembled whole, so it keeps the limit of Get.
+    if head is None:  # A Redis collection can only be reassembled whole, so Get's size limit applies.
         record = await reassemble_record(read, key, record, limited=True)
     version = 0 if record is None else hlc_of(record)
     if request.HasField("if_version") and version != request.if_version:
@@ -117,7 +117,7 @@ async def receive(context: Context, *parts: str) -> pb.PutStreamRequest:
         raise Unavailable(f"the caller sent nothing for {IDLE_S:g} s; nothing was written") from None
     if isinstance(message, DecodeError):
         raise InvalidRequest(f"the request cannot be decoded: {message}")
-    # A cancelled call may look like the end of its stream, which is why only `size` commits.
+    # A cancelled call may look like the end of its stream, so only a `size` message completes an upload.
     found = "the end of the stream" if message is aio.EOF else message.WhichOneof("part") or "an empty message"
     if found not in parts:
         raise InvalidRequest(f"the next message must have `{'` or `'.join(parts)}`; got {found}. Nothing was written")
@@ -137,7 +137,7 @@ class UploadContext:
         return getattr(self._context, name)
 
     async def read(self) -> Any:
-        self._is_reading = True  # It stays set if the read times out, because gRPC allows no other one then.
+        self._is_reading = True  # Stays set after a timeout, because gRPC then allows no further read.
         message = await self._context.read()
         self._is_reading = False
         return message
@@ -154,7 +154,7 @@ class Upload:
     """Stores the value of one PutStream call.
 
     Args:
-        op: the write of the key, which has the start of the value.
+        op: the operation that writes the key. Initially it has the value's bytes from the first message.
     """
 
     def __init__(self, node: ClusterNode, call: ServiceCall, op: Op) -> None:
@@ -164,7 +164,7 @@ class Upload:
         self._store = NodeQueueStore(node, self._step_s)
         self._expires = node.clock.monotonic() + op.ttl_ms / 1000 if op.ttl_ms else None
         self._head = LargeHead(0, CHUNK_BYTES)
-        """Describes the chunks that may have been stored. It has an id from the first of them on."""
+        """The manifest of the chunks that may have been stored so far. Its id is empty until the first chunk."""
         self._start = bytearray()
         """The start of the value if it is a collection's item, whose manifest repeats the metadata and vectors."""
         self._renew_at = 0.0
@@ -264,7 +264,8 @@ class Upload:
         raise Unavailable("the upload took so long that its chunks were garbage-collected: retry it")
 
     async def _remove_unused(self, old: LargeHead | None) -> None:
-        """Deletes the old value's chunks, and this attempt's too if an earlier attempt or a later write has the key."""
+        """Deletes the previous value's chunks, and also this attempt's if the key has the value of an earlier attempt
+        or a later write."""
         heads = [head for head in (old, self._head) if head is not None and head.id]
         if heads:
             record = await _record(self._node, self._call, self._key)
