@@ -37,8 +37,8 @@ POLL_INTERVAL_S = 0.2
 
 
 async def check_before_start(config: Config, directory: Path, address: str) -> None:
-    """Raises FolderUnusable or FolderMismatch if the node must not start on this directory. Unlike a start, it changes
-    no file, and leaves the directory's local-mode node running."""
+    """Raises FolderUnusable or FolderMismatch if the node must not start on this directory. Changes no file, and leaves
+    the directory's local-mode node running."""
     check_data_directory(directory)
     if not has_store(directory):
         return

@@ -1,4 +1,4 @@
-"""The process-wide settings of a node that has its process to itself, unlike one that is embedded in an application."""
+"""Process-wide settings for a node that runs in its own process, rather than embedded in an application."""
 
 from __future__ import annotations
 
@@ -26,6 +26,6 @@ class DedicatedProcess:
                 pin(Path(directory))
 
     def leave(self) -> None:
-        """Call it only once the store is closed."""
+        """Restores the umask and the working directory. The store must already be closed."""
         os.umask(self._umask)
         unpin()

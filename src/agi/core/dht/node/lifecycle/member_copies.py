@@ -1,4 +1,4 @@
-"""Tells a cluster member's data directory from its snapshots and copies.
+"""Distinguishes a cluster member's data directory from its snapshots and copies.
 
 Local mode connects a client that opens a member's directory to the other members. Given a copy, the client would read
 and write the live cluster instead of the copy.
@@ -24,7 +24,7 @@ from agi.core.dht.transport.native import NativeTransport
 from agi.core.dht.types import PROTOCOL_VERSION, parse_address
 
 CONNECT_S, CLOSED_S = 1.0, 0.1
-"""How long a node may take to accept a connection, and a proxy without a node behind it to close one."""
+"""How long a node may take to accept a connection, and how long a proxy may take to close it if its node is down."""
 _RETIRED = re.compile(r"(.*\.)?removed-\d+", re.DOTALL)
 _ADVICE = (
     "To use the cluster, connect to a node's address. To read the copy, run `agi-dht restore-folder` on a copy of each "
@@ -33,9 +33,10 @@ _ADVICE = (
 
 
 def refuse_snapshot(directory: str, stored: Topology | None = None) -> None:
-    """Raises FolderUnusable for a member's part of a snapshot.
+    """Raises FolderUnusable if the directory is one member's part of a multi-node snapshot.
 
-    The label stays when a snapshot is restored, so one that has ever been opened is judged by its `stored` topology.
+    Restoring a snapshot leaves its SNAPSHOT file in place. A directory that has been opened therefore counts as a
+    snapshot only if its `stored` topology is still the snapshot's.
     """
     try:
         label = json_decoder(SnapshotInfo)(Path(directory, "SNAPSHOT").read_bytes())
@@ -48,7 +49,8 @@ def refuse_snapshot(directory: str, stored: Topology | None = None) -> None:
 
 
 async def refuse_copy(directory: str, topology: Topology, node_id: str) -> None:
-    """Raises FolderUnusable for a snapshot, and if the directory's member is running without it or has retired it."""
+    """Raises FolderUnusable if the directory is a snapshot, the retired data of a removed member, or a copy whose
+    member is running on another directory."""
     refuse_snapshot(directory, topology)
     if (owner := topology.by_id.get(node_id)) is None:
         return
@@ -61,7 +63,7 @@ async def refuse_copy(directory: str, topology: Topology, node_id: str) -> None:
 
 
 async def _is_listening(address: str) -> bool:
-    with contextlib.suppress(OSError):  # It includes TimeoutError.
+    with contextlib.suppress(OSError):  # OSError includes TimeoutError.
         async with asyncio.timeout(CONNECT_S):
             reader, writer = await asyncio.open_connection(*parse_address(address))
         with contextlib.closing(writer):
@@ -74,7 +76,8 @@ async def _is_listening(address: str) -> bool:
 
 
 async def _is_unrelated(address: str, topology: Topology) -> bool:
-    """Whether a node of another cluster answers at this address. One that requires TLS does not tell."""
+    """Whether a node of another cluster answers at this address. False if the node requires TLS, which hides its
+    identity."""
     hello = Hello(PROTOCOL_VERSION, "client", f"c{secrets.token_hex(6)}")
     try:
         link, theirs = await greet(NativeTransport(), address, hello, NullLinkHandler(), CONNECT_S)

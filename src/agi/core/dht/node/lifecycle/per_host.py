@@ -111,7 +111,8 @@ async def config_of(config: Config, index: int) -> Config:
 
 
 async def check_directories(config: Config) -> None:
-    """Raises the error with which a node would refuse its directory, before its siblings create theirs."""
+    """Checks the data directories of all nodes on this host before any is created. Raises the error with which a node
+    would refuse to start."""
     if config.storage.backend != "rocksdb":
         return
     with contextlib.suppress(TimeoutError):  # The host's address is not known yet. Each node then checks for itself.
@@ -187,7 +188,7 @@ class Supervisor:
                 await asyncio.wait_for(self._stopping.wait(), RESTART_S)
 
     async def _run_once(self, index: int) -> int:
-        reopen_file()  # A node cannot find the path of a log that has been rotated before its start.
+        reopen_file()  # If the log has been rotated, the new node could not find its path otherwise.
         # A session of its own, or Ctrl-C would reach the node twice and cut short its leave.
         process = await asyncio.create_subprocess_exec(
             *self._commands[index], stdin=asyncio.subprocess.PIPE, **system.OWN_SESSION

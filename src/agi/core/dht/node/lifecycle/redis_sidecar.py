@@ -2,7 +2,7 @@
 
 It is a separate process because it uses as much CPU as the node and must not delay the node's replies. It inherits the
 bound sockets, so no connection is refused while it restarts. Its stdin carries new certificates and roles, and pub/sub
-messages from other nodes. It closes when the node exits.
+messages from other nodes. The pipe closes when the node exits.
 """
 
 from __future__ import annotations
@@ -99,8 +99,8 @@ class RedisSidecar:
             await asyncio.sleep(pause_s)
 
     async def drain(self, seconds: float) -> None:
-        """Has the sidecar refuse new clients, answer the commands that it has received, and exit. Waits for at most
-        `seconds`. Call it while the node still serves, because those commands may need the node."""
+        """Tells the sidecar to refuse new clients, answer the commands that it has received, and exit. Waits for at
+        most `seconds`. The node must still be serving, because those commands may need it."""
         self._is_draining = True
         if self._running is None or self._running[1].done():
             return
