@@ -65,7 +65,8 @@ class InFlightRead:
 class CachedValue(NamedTuple):
     """A value in the client's cache. `witnesses` lists the replicas that returned it and must report later changes, or
     is None if they are unknown. Each is paired with the id of its change subscription, so that a lost subscription is
-    detected. `expires` is when its TTL ends, by the client's clock. `suspended_s` is that of its read."""
+    detected. `expires` is when its TTL ends, by the client's clock. `suspended_s` is copied from its
+    `InFlightRead`."""
 
     value: bytes | None
     stamp: Stamp

@@ -62,7 +62,7 @@ class FeedPace:
 
     Attributes:
         keys_max: the maximum number of unsent changed keys that a feed tracks. Beyond that, it rescans its key range.
-        cache_keys_max: how many more the feeds of caches may track, in equal shares among those that need more.
+        cache_keys_max: extra keys beyond `keys_max`, shared equally among the cache feeds that need them.
         batch_keys: the maximum number of keys per message.
         window: the maximum number of keys sent but not yet acknowledged. A small batch counts as BATCH_LEAST keys.
         keep_s: how long a feed is kept after its client disconnects.
@@ -97,7 +97,7 @@ class WatchedReplica(Protocol):
         """Returns the keys with writes that are accepted but not yet synced, so a scan may miss them."""
 
     def shrunk_ms(self) -> int:
-        """Returns the time before which an expiry is final, whatever the reader's clock says (V4)."""
+        """Returns the time up to which values count as expired, regardless of the reader's clock (V4)."""
 
     async def scan(
         self, start: bytes, end: bytes, limit: int, bytes_max: int, done: Callable[[Page, WireError | None], None]
@@ -112,12 +112,13 @@ class LivePage(Protocol):
 
 
 class Backlog:
-    """What a feed must send before it answers a probe: everything that was outstanding when it took the probe up. Later
-    changes and overflows add nothing, so the probe is answered even if the client never catches up with the writers.
+    """The changes that a feed must send before it answers a progress request (probe): those outstanding when it began
+    to process the probe. Later changes and overflows add nothing, so the probe is answered even if the client never
+    catches up with the writers.
 
     Attributes:
         keys, spans: the keys and key ranges that remain. The keys are sent before any others.
-        unacked: the part of the backlog in each unacknowledged batch, which returns to it if the batch is lost.
+        unacked: the keys and ranges in each unacknowledged batch, which return to the backlog if the batch is lost.
         last: the number of the last batch that the client needs.
         epoch: the node's topology epoch at the start.
     """
@@ -167,8 +168,8 @@ class ClientFeed:
         full: the client cannot accept more changes for now.
         probe: the number of the client's last request to be told once all earlier changes are sent.
         asked: the client is waiting for the answer.
-        backlog: what must be sent first, or None until the probe is taken up. It outlives the answer, because the
-            client asks again if it had to drop a batch.
+        backlog: what must be sent before the answer, or None until the probe is processed. It is kept after the
+            answer, because the client repeats the probe if it had to drop a batch.
     """
 
     __slots__ = (
@@ -219,7 +220,7 @@ class Feeds:
     Args:
         epoch: returns the node's current topology epoch.
         is_prompt: returns whether this node reports changes of a key at once, rather than delaying them to batch them.
-        live_page: takes the start, the end, the limits in keys and bytes, and the time.
+        live_page: creates a `LivePage` from a start and end key, limits in keys and bytes, and the current time.
 
     Attributes:
         rounds: how often a watch fell so far behind that its key range had to be rescanned.
@@ -293,7 +294,7 @@ class Feeds:
         its memory (W7)."""
         if len(feed.dirty) <= self.pace.keys_max:
             return
-        if not feed.listing:  # Its client has never asked for the state of its range.
+        if not feed.listing:  # A cache's feed: its client has never requested the state of the range.
             self._behind.add(feed)
             if len(feed.dirty) > self.pace.keys_max + self.pace.cache_keys_max // len(self._behind):
                 self._renew(feed)
@@ -306,7 +307,7 @@ class Feeds:
             feed.rescan()
 
     def _renew(self, feed: ClientFeed) -> None:
-        """Discards all that a feed has to send, and tells its client that it has lost its state."""
+        """Discards a feed's pending changes and gives it a new id, which tells the client that changes were lost."""
         self._behind.discard(feed)
         feed.name = self._rng.getrandbits(48)
         feed.dirty, feed.unacked, feed.unacked_keys = {}, {}, 0
@@ -481,7 +482,7 @@ class Feeds:
             if request.probe != feed.probe:  # A client has one probe at a time, and repeats it until it is answered.
                 feed.probe, feed.backlog = request.probe, None
             feed.asked = True
-        # A page that is being read has no number yet.
+        # Count a page that is being read, although it has no batch number yet.
         link.send(Followed(request.id, feed.name, batch=feed.number + feed.reading, asked_at=request.asked_at))
         self._wake(feed)
 

@@ -17,12 +17,12 @@ RETRY_S = 0.2
 
 
 class OmittedValue(bytes):
-    """Stands for a value that exceeds the limit of a gRPC watch."""
+    """A placeholder for a value that exceeds the size limit of a gRPC watch."""
 
 
 class Reassembler:
-    """Listens to a subscription on behalf of an inbox. Changes pass straight through until one has a manifest. Later
-    ones then queue behind it while its parts are read, so that their order is kept.
+    """Passes a subscription's changes to an inbox, replacing each manifest with its value. While the parts of a value
+    are being read, later changes are queued to preserve their order.
 
     Args:
         read: reads the parts. Without it, manifests pass through too.
@@ -113,7 +113,8 @@ class Reassembler:
         self._inbox.complete()
 
     def _pass_caught_up(self, since: float) -> None:
-        """A version that was read before `since` and is still unreported has been deleted in the meantime."""
+        """Tells the inbox that it has caught up to `since`. First delivers a deletion for each version in `_ahead` that
+        was read by then, because the subscription would have reported it if it still existed."""
         for key in [key for key, (_, read_at) in self._ahead.items() if read_at <= since]:
             self._inbox.on_change(key.encode(), self._ahead.pop(key)[0], None)
         self._inbox.caught_up(since)
@@ -141,7 +142,8 @@ class Reassembler:
         self._inbox.on_change(key.encode(), version, value)
 
     async def _reassemble(self, key: str, manifest: bytes) -> tuple[bytes, bytes | None]:
-        """Retries failed reads. Raises Unavailable if they outlast the timeout of a watch that is starting."""
+        """Reassembles a value, retrying failed reads. Raises Unavailable if the watch is still starting and the reads
+        fail for its whole timeout."""
         assert self._read is not None
         until = inf
         while True:
@@ -150,7 +152,8 @@ class Reassembler:
             except Oversized:
                 return b"", OmittedValue()
             except StorageCorrupt:
-                if manifest.startswith(large.MARK):  # Unlike a collection's manifest, no decoder would refuse it.
+                # Returned as is, a chunk manifest would pass for a value. Decoders reject a collection's manifest.
+                if manifest.startswith(large.MARK):
                     raise
                 return b"", manifest
             except DHTError as error:

@@ -111,7 +111,8 @@ class View(Protocol):
 
     @property
     def ring(self) -> Ring | JointRing | None:
-        """The placement of keys. It is None while nodes are lost, and may be None if every node has every key."""
+        """The ring that maps keys to replicas. It is None while nodes are lost, and may be None if every node has every
+        key."""
 
     def need(self, name: str) -> None:
         """Requests a connection to a node that has no links."""
@@ -351,8 +352,8 @@ class Subscription:
         return has_quorum(ring.replicas(self.start), up) if self._is_of_key else has_all_quorums(ring, up)
 
     def _reached_by_enough(self, times: Mapping[str, float], names: Collection[str]) -> float:
-        """Takes a time for each node, and returns one that enough nodes have reached (W2): either all but the spare
-        ones, or all in `names`."""
+        """Returns a time that enough nodes have reached (W2), given each node's time. Enough means all but the spare
+        nodes, or all nodes in `names` if every write reaches one of them."""
         by_count = sorted(times.values())[min(self._owner.spare(len(times)), len(times) - 1)]
         by_name = min((times[name] for name in names), default=-inf)
         return by_name if by_name > by_count and self._are_enough(names) else by_count
@@ -520,7 +521,7 @@ class Subscription:
             self._owner.send(node.node_id, Took(self.id, feed.name, feed.taken, True))
             return
         now = self._owner.clock.monotonic()
-        if not self.begun and not self._counts(feed):  # The snapshot is not waiting for any other node.
+        if not self.begun and not self._counts(feed):  # The initial snapshot still needs this node's changes.
             self._progress_at = now
         if message.first - 1 > feed.taken:
             feed.taken, feed.answer = message.first - 1, None
@@ -571,14 +572,15 @@ class Subscription:
             reconciler.forget(self._reached_by_enough(fresh, self._linked()), self.reading, self.overdue)
 
     def read_failed(self, keys: list[bytes], error: WireError, now: float) -> None:
-        """Ends a watch that is still starting if the reads of a key that it needs have failed for the whole timeout."""
+        """Records failed reads. Fails a watch that is still starting if a key has been unreadable for the whole
+        timeout."""
         for key in () if self.begun else keys:
             if key in self.reconciler.due and now > self.failing.setdefault(key, now) + self.timeout_s:
                 self._unreadable = Unavailable(f"the watch could not read its initial state: {from_wire(*error)}")
                 return
 
     def read_took(self, took_s: float) -> None:
-        """Adapts the timeout of reads to the duration of one that has ended or timed out."""
+        """Adapts the read timeout to the duration of a read that has finished or timed out."""
         wanted_s = max(2 * took_s, 0.75 * self.read_timeout_s)
         self.read_timeout_s = max(READ_TIMEOUT_S, min(wanted_s, self.timeout_s, READ_TIMEOUT_S_MAX))
 
@@ -665,7 +667,7 @@ class WatchManager:
             self.wake(subscription)
 
     def expiry_of(self, listener: RangeListener, key: bytes) -> int:
-        """Returns when the value of a key that was last delivered to a listener expires, or 0."""
+        """Returns the expiry time of the value last delivered to a listener for this key, or 0."""
         subscription = self._of.get(listener)
         return 0 if subscription is None else subscription.reconciler.expiry_of(key)
 
@@ -846,7 +848,8 @@ class WatchManager:
         return True
 
     def _time_out_reads(self, now: float) -> None:
-        """Lets the keys of unanswered reads be read again if they are still due. Whichever reply comes first counts."""
+        """Times out unanswered reads, so that keys that are still due are read again. A late reply is still used if it
+        arrives before the retry's."""
         for number in [number for number, read in self._reading.items() if now > read.until]:
             subscription, keys, began, until = self._overdue[number] = self._reading.pop(number)
             subscription.read_took(until - began)
