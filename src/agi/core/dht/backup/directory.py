@@ -74,13 +74,14 @@ def file_errors(doing: str) -> Iterator[None]:
 
 
 def other_file(path: Path, *ignored: str) -> str:
-    """Returns a name in a directory that is neither in `ignored` nor the system's, or "". Raises OSError."""
+    """Returns the name of a directory entry that is neither in `ignored` nor a system file, or "" if there is none.
+    Raises OSError."""
     names = (entry.name for entry in path.iterdir())
     return min((name for name in names if name not in ignored and not is_system_file(name)), default="")
 
 
 def is_unused(path: Path, *ignored: str) -> bool:
-    """Whether a directory has no `other_file`. Raises OSError."""
+    """Whether a directory contains only system files and those in `ignored`. Raises OSError."""
     return not other_file(path, *ignored)
 
 
@@ -135,18 +136,19 @@ class BackupDirectory:
         return self
 
     def close(self) -> None:
-        """Unlocks the directory. If `open` has created it and it has no files, removes it again."""
+        """Unlocks the directory, and removes it if `open` created it and it is still empty."""
         lock, self._lock = self._lock, -1
         created, self._created = self._created, []
         try:
-            with contextlib.suppress(OSError):  # It has files, which the next backup reuses.
+            with contextlib.suppress(OSError):  # The directory has files, which the next backup reuses.
                 while created and created[0] != self.path:
                     path = created.pop(0)
                     path.unlink() if path.name == MARKER else path.rmdir()
         finally:
             if lock >= 0:
                 os.close(lock)
-        with contextlib.suppress(OSError):  # An open file would have kept it from being empty on NFS and Windows.
+        # Only now, because on NFS and Windows the open lock file keeps the directory from being empty.
+        with contextlib.suppress(OSError):
             if created == [self.path]:
                 self.path.rmdir()
 
@@ -156,12 +158,12 @@ class BackupDirectory:
         with self._reading():
             try:
                 return sorted(path.stem for path in self._manifest_paths())
-            except (FileNotFoundError, NotADirectoryError):  # Some tools copy no empty directory.
+            except (FileNotFoundError, NotADirectoryError):  # Some copy tools skip empty directories.
                 return []
 
     def _manifest_paths(self) -> list[Path]:
-        """Raises OSError, which `glob` would hide. Hidden files are skipped, because some tools add one beside each
-        file that they copy."""
+        """Lists the manifest files. Skips hidden files, because some tools add one beside each file that they copy.
+        Raises OSError, which `glob` would suppress."""
         return [path for path in self._manifests.iterdir() if path.suffix == ".json" and not path.name.startswith(".")]
 
     def manifest(self, name: str) -> BackupManifest:
@@ -267,7 +269,7 @@ class BackupDirectory:
             partial.write_bytes(msgspec.json.encode(stored) + b"\n")
             for path in (partial, self._files, self.path):
                 system.sync_path(path)
-            with contextlib.suppress(PermissionError):  # This user may only be allowed to enter it.
+            with contextlib.suppress(PermissionError):  # The user may lack read permission on the parent.
                 system.sync_path(self.path.parent)
             system.despite_conflicts(lambda: partial.replace(self._manifests / f"{manifest.info.name}.json"))
             system.sync_path(self._manifests)
