@@ -23,7 +23,7 @@ def directory_of(text: object) -> str | None:
         return None
     elif (path := text.strip()).startswith(SCHEME):
         path = path.removeprefix(SCHEME)
-        if path.startswith("//"):  # Clients' own addresses have a single slash, and are not quoted.
+        if path.startswith("//"):  # A URI. The addresses from `address_of` have a single slash and no escapes.
             path = _path_of_uri(path)
         path = path[1:] if path.startswith("/") and _has_drive(path[1:]) else path
     elif path not in (".", "..") and not path.startswith(_PATH_PREFIXES) and not _has_drive(path):
@@ -32,7 +32,7 @@ def directory_of(text: object) -> str | None:
 
 
 def _path_of_uri(rest: str) -> str:
-    from urllib.parse import unquote  # Every command imports this module.
+    from urllib.parse import unquote  # Imported lazily, because every CLI command loads this module.
 
     host, slash, path = rest[2:].partition("/")
     if host.lower() in ("", "localhost"):
@@ -50,12 +50,13 @@ def _has_store(path: str) -> bool:
 
 
 def _absolute(path: str) -> str:
-    """Like the operating system, takes `link/..` for the parent of the link's target. Other links are not resolved."""
+    """Returns an absolute path. As in the operating system, `link/..` means the parent of the link's target. Other
+    symbolic links are not resolved."""
     plain = os.path.abspath(path)  # noqa: PTH100  # Path.absolute keeps "..".
     differs = os.pardir in path and os.path.realpath(path) != os.path.realpath(plain)
     if differs and not _has_store(plain):  # Versions before 0.9.0 created the store there.
         return os.path.realpath(path)
-    return plain[1:] if plain.startswith("//") else plain  # It would look like a URI's host.
+    return plain[1:] if plain.startswith("//") else plain  # "//" would be parsed as the start of a URI's host.
 
 
 def _has_drive(path: str) -> bool:

@@ -63,7 +63,7 @@ def reach_directory(directory: str, timeout_s: float = START_S, *, again: bool =
                     f"another process is opening {directory}, and did not finish within {timeout_s:g} s"
                 )
             addresses = _start(directory, until)
-            if addresses != _socket(directory):  # No node serves the directory here.
+            if addresses != _socket(directory):  # The directory belongs to a cluster, so no local node was started.
                 _remove_new(directory, (LOG, LOCK), before)
             return addresses
     except OSError as error:
@@ -83,7 +83,8 @@ def _socket(directory: str) -> dict[str, str]:
 
 @contextlib.contextmanager
 def _untouched_if_refused(directory: str) -> Iterator[list[str]]:
-    """Creates the directory and yields its file names. Restores its previous state if it turns out to be unusable."""
+    """Creates the directory if needed, and yields the names of its files. Restores its previous state if it turns out
+    to be unusable."""
     place = Path(directory)
     new = not place.exists()
     check_data_directory(directory)

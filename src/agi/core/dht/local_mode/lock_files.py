@@ -25,7 +25,7 @@ SOCKET = "dht.sock"
 LOCK = "dht.lock"
 """Locked by the process that is starting or replacing the directory's node, and by the node while it closes."""
 HOLDER = "dht.open"
-"""Records the process and host that have the directory open, and a served node's address and disk id."""
+"""Records the process and host that have the directory open and, for `agi-dht serve`, the address and disk id."""
 WANTED = "dht.wanted"
 """Created by `agi-dht serve` to request a takeover. The local-mode node then exits."""
 LOG = "dht.log"
@@ -59,12 +59,12 @@ def record_holder(directory: str, **node: str) -> None:
     """Records that this process has the directory open, with the `address` and `disk_id` of its node, if any."""
     path = Path(directory, HOLDER)
     with contextlib.suppress(OSError):  # Best effort: it only helps diagnostics and clients on other hosts.
-        path.unlink(missing_ok=True)  # It may be another user's.
+        path.unlink(missing_ok=True)  # The file may belong to another user.
         path.write_text(json.dumps({**_this_process(), **node}))
 
 
 def clear_holder(directory: str) -> None:
-    """Removes this process's record, but not that of the directory's next node."""
+    """Removes the holder file, unless another process has rewritten it."""
     if _this_process().items() <= holder_of(directory).items():
         with contextlib.suppress(OSError):
             Path(directory, HOLDER).unlink()

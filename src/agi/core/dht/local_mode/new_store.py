@@ -12,8 +12,8 @@ from agi.core.dht.storage.directory_kinds import has_store
 
 
 class NewStore:
-    """A context manager around the first use of a directory. It never touches a store that was there before, has a
-    value, or is open."""
+    """A context manager that removes a newly created store if its block raises. It never removes a store that already
+    existed, contains a value, or is open."""
 
     def __init__(self, directory: str | Path) -> None:
         self._path = path = Path(directory).absolute()
@@ -24,7 +24,7 @@ class NewStore:
             self._keep = True
 
     def keep(self) -> None:
-        """Keeps the store whatever happens, because others may now rely on it."""
+        """Keeps the store even if the block raises, because other nodes may now rely on it."""
         self._keep = True
 
     def __enter__(self) -> NewStore:

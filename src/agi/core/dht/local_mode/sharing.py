@@ -23,7 +23,7 @@ def share(directory: str, name: str) -> None:
 
 
 def share_all(directory: str) -> None:
-    """Calls `share` for each of the store's files, but not for those that a user keeps beside them."""
+    """Calls `share` for each of the store's files, but not for the user's own files in the directory."""
     with contextlib.suppress(OSError):
         for path in Path(directory).iterdir():
             if retire.is_own(path.name):
