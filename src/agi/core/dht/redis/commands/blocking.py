@@ -43,7 +43,7 @@ def _ignoring_other_types(waiter: Waiter | None) -> Iterator[None]:
 
 
 async def _check_keys(waiters: Waiters, waiter: Waiter, take: Take, keys: list[bytes]) -> Any:
-    """Calls `take`, and passes on the wake-ups that this client has held back."""
+    """Tries to pop with `take`, and passes the wake-ups that this client has deferred to the clients behind it."""
     late, waiter.late = waiter.late, set()
     waiters.call_behind(waiter, late - waiter.slow)
     taken, waiter.checking, waiter.found_nothing = None, True, True
@@ -52,7 +52,8 @@ async def _check_keys(waiters: Waiters, waiter: Waiter, take: Take, keys: list[b
             taken = await take(keys)
     finally:
         waiter.checking = False
-        if taken is not NO_LIST or not waiter.found_nothing:  # Otherwise they could only take the next push from it.
+        # If the keys were empty, waking the clients behind would only let them take the next push ahead of this one.
+        if taken is not NO_LIST or not waiter.found_nothing:
             waiters.call_behind(waiter, late & waiter.slow)
     return NO_LIST if taken is None else taken
 
@@ -89,7 +90,8 @@ async def _wait(session: Session, keys: tuple[bytes, ...], wait: bytes, take: Ta
                 left_s = until - time.monotonic()
                 if left_s <= 0:
                     return NO_LIST
-                if session.is_dismissed:  # No reply, so that the client resends it. It may not expect a timeout.
+                # Close without a reply, so that the client resends the command. It may not expect a timeout reply.
+                if session.is_dismissed:
                     session.ends = True
                     return Replies()
                 turns = set(names) if shared else waiters.turns(waiter)

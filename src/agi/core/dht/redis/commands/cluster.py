@@ -54,8 +54,8 @@ async def readonly(session: Session) -> Any:
 
 @call(-2)
 async def sentinel(session: Session, what: bytes, *words: bytes) -> Any:
-    """Handles SENTINEL. Each node's Redis port reports itself as the master. One that cannot reach the cluster
-    reports the master as down, so that the client asks the next."""
+    """Handles SENTINEL. Each node's Redis port reports itself as the master. A port that cannot reach the cluster
+    reports the master as down, so that the client asks the next sentinel."""
     own, is_down = session.port.places.own, session.port.places.is_down
 
     def master(name: bytes) -> dict[bytes, bytes]:

@@ -18,7 +18,7 @@ through its general implementation."""
 
 
 def _ttl_seconds(keys: Executor, word: bytes, unit_ms: int) -> float:
-    """Parses a TTL. Returns 0 unless it is positive and valid."""
+    """Parses a TTL and converts it to seconds. Returns 0 if it is invalid or not positive."""
     try:
         ms = integer(word) * unit_ms
     except RedisError:

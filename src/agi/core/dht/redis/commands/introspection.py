@@ -52,7 +52,7 @@ async def object_(session: Session, what: bytes, *words: bytes) -> Any:
     _check_object(what, words)
     keys = await session.store()
     version, item = await keys.read(session.name_of(words[0]))
-    # Reads are not tracked, so the idle time is that since the last write.
+    # Reads are not tracked, so the idle time counts from the last write.
     return _describe(what, item, max(0, keys.now_ms() - physical_ms(version)) // 1000)
 
 
@@ -83,6 +83,7 @@ async def inspect_loaded(session: Session, loaded: LoadedKeys, title: str, reque
         size = len(value if type(value) is bytes else dump(value))
         in_nodes = value.tree.head.size if isinstance(value, LargeCollection) else 0
         return len(session.name_of(words[0])) + size + in_nodes + _OVERHEAD_BYTES
-    if what.upper() == b"IDLETIME" and not item.changed:  # The item lacks its version.
+    # The idle time needs the key's version, which a loaded item lacks.
+    if what.upper() == b"IDLETIME" and not item.changed:
         return await object_(session, what, *words) or 0
     return _describe(what, item, 0)

@@ -42,7 +42,7 @@ async def _authorize(session: Session, kind: str, words: tuple[bytes, ...]) -> N
         if session.who is not None:
             try:
                 await (await session.store()).client.get_many(names)
-            except BatchError as error:  # A denial counts even if the other channels could not be checked.
+            except BatchError as error:  # Report AccessDenied in preference to other errors.
                 raise min(error.failed.values(), key=lambda each: not isinstance(each, AccessDenied)) from None
     elif session.who is not None:
         client = (await session.store()).client
@@ -61,7 +61,8 @@ def _register_subscribe(name: str, kind: str) -> None:
 
     async def run(session: Session, *words: bytes) -> Any:
         roles = None
-        while roles is not session.port.roles:  # A table that arrives meanwhile would miss these subscriptions.
+        # Check again if the role table changes meanwhile, because `adopt_roles` cannot see these subscriptions yet.
+        while roles is not session.port.roles:
             roles = session.port.roles
             await _authorize(session, kind, words)
         replies = []

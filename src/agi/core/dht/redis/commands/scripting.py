@@ -79,7 +79,8 @@ def script_of(session: Session, title: str, request: list[bytes]) -> Run:
         declared, caller = set(session.names_of(keys)), _caller(session, request)
         names = {*declared, *known.usual_keys.predict(caller), *discovered}
         await loaded.need(declared, names - declared)
-        time_us = (await session.store()).now_us()  # Reruns keep it and the seed, because key names may depend on them.
+        # Reruns use the same time and seed, because key names may depend on them.
+        time_us = (await session.store()).now_us()
         lists: dict[bytes, list[bytes]] = {}
         key_waits = 0
 
@@ -119,7 +120,8 @@ def script_of(session: Session, title: str, request: list[bytes]) -> Run:
             key_waits = KEY_WAITS if len(loaded.items) > KEYS_MAX and len(result.missing) <= FEW_KEYS else 0
         loaded.used |= result.used
         known.usual_keys.record(caller, result.used - declared)
-        for command, channel, message in result.publishes:  # After the commit, it would be too late to fail.
+        # Validate now, because the script cannot fail after the commit.
+        for command, channel, message in result.publishes:
             packed("s" if command == b"SPUBLISH" else "", channel, message)
         for name, copy in result.changed.items():
             new = copy.item()

@@ -14,7 +14,7 @@ _OFFSET = error_of("ERR bit offset is not an integer or out of range")
 _BIT = error_of("ERR bit is not an integer or out of range")
 _KIND = error_of("ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.")
 _READ_BITS_MAX = 1 << 32
-"""Redis's limit on bit offsets. Writes have a lower one, because they cannot store a chunked string."""
+"""Redis's limit on bit offsets. The limit for writes is lower, because they cannot store a chunked string."""
 
 
 def _checked(place: int, bits: int, *, writes: bool) -> int:

@@ -22,7 +22,8 @@ from agi.core.dht.redis.model.large_collections import SAMPLER, LargeCollection,
 from agi.core.dht.redis.resp.replies import OK, OVERFLOW, Pairs, RedisError, number_text, wrong_arity
 
 POOLED_MIN = 2048
-"""Random members of a smaller collection, such as any that is stored as one value, are drawn from a copy."""
+"""Below this size, random members are drawn from a copy of the collection. That covers every collection that is stored
+as one value."""
 PICKED_MAX = 1_000_000
 """The maximum number of members that HRANDFIELD, SRANDMEMBER or ZRANDMEMBER returns for a negative count, which allows
 repeats."""

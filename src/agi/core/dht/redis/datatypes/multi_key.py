@@ -97,7 +97,7 @@ def _put_copy(loaded: LoadedKeys, item: Item, key: bytes, how: int = RENAMED) ->
     value = old.value
     has_chunks = any(run.level == PIECE for runs in sequences_in(value) for run in runs)
     if how == RENAMED and not has_chunks and not isinstance(value, (LargeCollection, *STRINGS)):
-        item.put(value, Until(old.expires))  # A transaction may rename a large value many times.
+        item.put(value, Until(old.expires))  # No copy, because a transaction may rename a large value many times.
         return
     value = load(dump(value))  # Deep copy: later commands may modify either key.
     if isinstance(value, LargeCollection):  # Its nodes are claimed or copied before the commit (redis/engine/trees.py).
@@ -260,8 +260,8 @@ def _operands(loaded: LoadedKeys, title: str, keys: tuple[bytes, ...], *kinds: t
 
 
 def _small_forms(values: list[Any], members: Collection[bytes] | None = None) -> list[Any]:
-    """Converts several collections with `small_form`. It requests the missing nodes of all at once, because the command
-    runs again after each request."""
+    """Converts several collections with `small_form`. Requests all their missing tree nodes together, because each
+    request re-runs the command."""
     found, missing = [], []
     for value in values:
         try:

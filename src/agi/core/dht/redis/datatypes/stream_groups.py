@@ -66,7 +66,8 @@ def xreadgroup(loaded: LoadedKeys, *words: bytes) -> Any:
 
 
 def _copied(group: StreamGroup) -> StreamGroup:
-    """Copies what a delivery changes. It replaces a consumer's pending list, so those can be shared."""
+    """Copies the parts of a consumer group that a delivery modifies. Pending lists are shared, because a delivery
+    replaces them instead of modifying them."""
     consumers = {who: StreamConsumer(one.seen, one.runs) for who, one in group.consumers.items()}
     return StreamGroup(group.last, group.read, consumers)
 
@@ -88,7 +89,7 @@ def _deliver(item: Item, now: int, reading: StreamReadArgs, word: bytes) -> Any:
     if not entries:
         return NO_LIST
     read = group.read
-    for entry in entries:  # This may need a chunk, so it precedes all changes.
+    for entry in entries:  # This may raise ChunksMissing, so it must precede all changes.
         name = entry[:ID_BYTES]
         read = read + 1 if read >= 0 and not _has_gap(stream, name) else _added_until(stream, name)
     _seen(item, stream, group, reading.consumer, now)

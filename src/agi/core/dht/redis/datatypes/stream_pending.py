@@ -22,7 +22,7 @@ from agi.core.dht.redis.model.values import StreamConsumer, StreamGroup
 MERGED_MIN = 256
 """More entries than this are merged into a pending list in one pass, because each single insertion adds segments."""
 TAIL_MAX = 1024
-"""A delivery copies the last segment of a pending list, so it starts a new one at this many entries."""
+"""A delivery copies the last segment of a pending list, so a new segment is started at this many entries."""
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(tuple[int, int]).decode
 

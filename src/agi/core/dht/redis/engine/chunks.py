@@ -45,8 +45,8 @@ PENDING_MEMBERS, PENDING_LEAST = 512, 16
 """How many unacknowledged entries a stream keeps in its main record before they move to separate chunks: about
 PENDING_MEMBERS across all consumers, but at least PENDING_LEAST for each."""
 LARGE_BYTES, FULL_BYTES = 256 * 1024, VALUE_BYTES_MAX // 2
-"""Members normally move into chunks in the background. A write moves them first if the main record would have more than
-FULL_BYTES, or more than LARGE_BYTES unless that takes extra requests."""
+"""Members normally move into chunks in the background. A write moves them itself if the main record would exceed
+FULL_BYTES, or already at LARGE_BYTES if the move needs no extra requests."""
 _HEADER_BYTES = 3
 PAUSE_S = 0.05
 """The maximum random delay before members of a long list or stream are moved to a separate chunk. The move may become
@@ -112,7 +112,7 @@ async def put_parts(client: DHTClient, parts: dict[str, bytes]) -> None:
 
 
 def _windows(parts: dict[bytes, bytes]) -> Iterator[dict[bytes, bytes]]:
-    """Splits chunks into requests that are small enough for a transaction's heartbeats to queue behind (X14)."""
+    """Splits chunks into small requests, so that a transaction's heartbeats are not delayed behind them (X14)."""
     window: dict[bytes, bytes] = {}
     size = 0
     for key, part in parts.items():

@@ -26,7 +26,7 @@ TREES = b"trees"
 ADVERTISE_S, ADDRESS_TTL_S = 5.0, 20.0
 """How often each node's Redis server rewrites the key that announces its address, and the TTL of that key."""
 DOWN_AFTER = 2
-"""A port is down after this many consecutive announcements have not reached the cluster."""
+"""A port counts as down after this many consecutive announcements have failed to reach the cluster."""
 REACH_S = 0.2
 FRESH_S = 0.5
 LOOPBACK = "127.0.0.1"
@@ -99,7 +99,8 @@ class PortDirectory:
             await asyncio.sleep(ADVERTISE_S)
 
     async def _announce(self) -> bool:
-        """Returns whether the cluster has answered. One that is full or busy is no better through another port."""
+        """Writes this port's address, and returns whether the cluster was reachable. A full or overloaded cluster
+        counts as reachable, because clients would fare no better at another port."""
         items = {f"{KNOWS_PREFIX}{self.name}": TREES, self._key: msgspec.json.encode(self.own)}
         try:
             await (await self._client()).put_many(items, ttl_seconds=ADDRESS_TTL_S, timeout=ADVERTISE_S)

@@ -34,7 +34,7 @@ BACKOFF_S = 5.0
 BATCH = 1000
 """The most permission checks that run at once."""
 SAME_MS = 100
-"""A write that moves a key's expiry by at most this much does not count as setting it."""
+"""A write that changes a key's expiry by at most this much does not count as setting a new expiry."""
 EVENTS = {
     "string": (b"set", "$"), "hash": (b"hset", "h"), "list": (b"rpush", "l"), "set": (b"sadd", "s"),
     "zset": (b"zadd", "z"), "stream": (b"xadd", "t"),
@@ -133,7 +133,7 @@ class KeyspaceNotifier:
 
     def _recipients(self, prefix: str, notice: _Notice) -> Iterator[tuple[Subscriber, list[bytes]]]:
         """Yields the subscribers that have enabled a notification, each with its message. The watch of the empty prefix
-        sees all databases, so every subscription is served only by the watch that it has started."""
+        sees all databases, so to avoid duplicates a subscription is served only by the watch of its own prefix."""
         found = _DATABASE.match(notice.name)
         database, key = (int(found[1]), key_of(notice.name, found[0])) if found else (0, key_of(notice.name))
         for flag, about, named, payload in (("K", b"space", key, notice.event), ("E", b"event", notice.event, key)):

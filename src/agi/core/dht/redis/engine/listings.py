@@ -21,7 +21,7 @@ PAGE = 1000
 """The minimum number of keys that a SCAN page covers, regardless of COUNT, because each page costs several messages."""
 SCANS_AT_ONCE = 16
 RECHECK_S, RECHECK_FACTOR = 0.1, 4
-"""A step of a recheck may take RECHECK_S plus RECHECK_FACTOR times as long as the listing took."""
+"""The timeout of one step of `is_current` is RECHECK_S plus RECHECK_FACTOR times the original listing's duration."""
 
 
 def spans_of(session: Session, cursor: ScanCursor) -> list[ScanCursor]:
@@ -74,7 +74,7 @@ class Listing:
         self.has_changed = False
 
     def covers(self, name: str) -> bool:
-        """Returns whether a key of this name is listed if it exists."""
+        """Returns whether the listing would include a key of this name."""
         if self._pattern is None:
             return not name.startswith(OWN_PREFIXES) or name.startswith("resp:db")
         prefix = self.prefix
@@ -88,16 +88,18 @@ class Listing:
         return self.names
 
     async def read_for(self, loaded: LoadedKeys) -> list[str]:
-        """Lists the stored keys for a transaction, which can then recheck them. Raises KeysMissing outside one."""
+        """Lists the stored keys, and registers the listing so that the transaction can validate it. Raises KeysMissing
+        outside a transaction."""
         if loaded.listings is None:
             raise KeysMissing([])
         loaded.listings.append(self)
         return await self.read()
 
     async def is_current(self, written: Mapping[str, bool], may_grow: bool) -> bool:
-        """Lists the keys again, and returns whether they are the same, or with `may_grow` whether none is gone.
+        """Lists the keys again, and returns whether they are unchanged. With `may_grow`, new keys are allowed.
 
-        It skips the transaction's own intents, which would block it. `written` tells whether each of their keys exists.
+        The scan skips the keys in `written`, because the transaction's own intents would block it. `written` maps each
+        of them to whether it exists.
         """
         core = core_of((await self._session.store()).client)
         found = {name for name, exists in written.items() if exists and self.covers(name)}
@@ -133,7 +135,7 @@ class Listing:
 
 
 def _between(span: ScanCursor, keys: list[bytes]) -> Iterator[ScanCursor]:
-    """Yields the parts of a range that lie around these sorted keys."""
+    """Yields the subranges that remain when these sorted keys are excluded from a range."""
     low = span.low
     for key in keys[bisect_left(keys, low) : bisect_left(keys, span.high) if span.high else None]:
         if low < key:

@@ -23,8 +23,8 @@ needs write permission on a channel's key, and subscribing needs read permission
 MESSAGE_BYTES_MAX = 8 * 1024 * 1024
 SUBSCRIPTIONS_MAX = 100_000
 BEHIND_BYTES, CAUGHT_UP_BYTES, CATCH_UP_S, POLL_S = 8 << 20, 6 << 20, 2.0, 0.01
-"""Publishers wait for a subscriber with BEHIND_BYTES of unread messages until it is down to CAUGHT_UP_BYTES. If that
-takes over CATCH_UP_S, they go on without it until it has read everything."""
+"""Publishers wait for a subscriber that has BEHIND_BYTES of unread messages, until it is down to CAUGHT_UP_BYTES. After
+CATCH_UP_S they stop waiting for that subscriber, until it has read everything."""
 
 
 class Subscriber(Protocol):

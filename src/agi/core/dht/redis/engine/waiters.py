@@ -37,9 +37,9 @@ class Waiter:
     Attributes:
         waits: whether it has found its keys empty and is blocked.
         checking: whether it is currently trying to pop or read from its keys.
-        found_nothing: whether that attempt has met no value of another type, which a client behind it may want.
+        found_nothing: False if that attempt found a value of another type, which a client behind it may want.
         late: the keys for which it has yet to wake the clients behind it.
-        slow: the keys from which it pops in a transaction, which the clients behind it would overtake.
+        slow: the keys from which it pops in a transaction, so slowly that the clients behind it could overtake it.
     """
 
     def __init__(self, names: Iterable[str], slow: Iterable[str]) -> None:
@@ -115,8 +115,8 @@ class Waiters:
         self._call(name, self._queues.get(name, ()))
 
     def _call(self, name: str, waiters: Iterable[Waiter]) -> None:
-        """Wakes the clients blocked on a key, in FIFO order. If one of them is already checking its keys, or is slow,
-        it wakes those behind it later."""
+        """Wakes the clients blocked on a key, in FIFO order. Stops at a client that is already checking its keys or is
+        slow, which later wakes the clients behind it."""
         for waiter in waiters:
             waiter.call(name)
             if waiter.checking or name in waiter.slow:

@@ -20,8 +20,8 @@ changed."""
 
 
 class PolledEvent(NamedTuple):
-    """A `WatchEvent` with only the first bytes of the value, and the key's expiry time or 0. A key that is gone has an
-    expiry time only if it has expired."""
+    """A `WatchEvent` with only the first bytes of the value, plus the key's expiry time or 0. For a key that is gone, a
+    nonzero expiry time means that it expired rather than being deleted."""
 
     key: str
     value: bytes | None

@@ -49,7 +49,7 @@ from agi.core.dht.runtime.decoders import msgpack_decoder
 from agi.core.dht.runtime.signals import ignore_warnings
 
 TRIAL_STEPS = 20_000_000
-"""A trial run ends within this many Lua instructions, because it may loop forever on a key that it sees as absent."""
+"""The Lua instruction limit of a trial run, which treats keys that are not loaded as absent and so may loop forever."""
 LUA_BYTES_MAX = 64 * 1024 * 1024
 PROCESS_BYTES_MAX = 512 * 1024 * 1024
 RUNS_MAX = 100_000
@@ -228,7 +228,7 @@ class ScriptResult(msgspec.Struct, array_like=True):
     Attributes:
         reply: the RESP-encoded reply.
         missing, missing_lists: the keys and KEYS patterns to load before the script is re-run.
-        certain: how many of the first keys in `missing` it certainly needs. The others are guesses.
+        certain: how many leading keys of `missing` the script certainly needs. The rest are guesses.
         missing_chunks: if set, the script is only paused. It waits for these chunks, encoded as a map by id.
         awaited_keys: if set, the script is only paused. It waits for copies of these keys, as a map by name.
         used: the keys that it accessed.
@@ -459,7 +459,8 @@ class _Script:
         return [self._reply(pairs[at], depth + 1) for at in range(1, ends)]
 
     def _aggregate(self, sign: bytes, entries: list[tuple[Any, ...]], depth: int) -> Any:
-        """Converts the entries of a map or set. Their keys may be tables, so a dict or set could not hold them."""
+        """Converts the entries of a Lua map or set to a reply. Their keys may be tables, which a Python dict or set
+        cannot hold."""
         replies = [self._reply(each, depth + 1) for entry in entries for each in entry]
         if self.work.version == 2:
             return replies

@@ -14,14 +14,15 @@ from typing import TypeVar
 
 T = TypeVar("T")
 ENTRIES = 20_000
-"""The budget of a command or transaction, which takes about 0.1 s to spend."""
+"""The budget of a command or transaction, equal to about 0.1 s of work."""
 LIST_MEMBER = 1 / 16
 """The cost of reading a member of a list or stream. An entry of a tree and an argument each cost 1."""
 SLICE = 2048
 
 
 class OverBudget(Exception):  # control flow, not an error
-    """A command may have been interrupted halfway, so any values that it could modify must be decoded again."""
+    """Raised when a command exceeds its budget. It may have stopped halfway, so any values that it could modify must be
+    decoded again."""
 
 
 class Budget:
@@ -31,7 +32,7 @@ class Budget:
         self.left: float = ENTRIES
 
     def run(self, call: Callable[[], T], arguments: int = 0) -> T:
-        """Runs a command with this many arguments. Raises OverBudget."""
+        """Runs a command under this budget, first charging for its number of `arguments`. Raises OverBudget."""
         before = _current.set(self)
         try:
             spend(arguments)

@@ -41,8 +41,9 @@ search skips members that other clients removed while the chunk was being stored
 SPLITS_MAX = 64
 """A removal that would split a chunk into more segments than this copies the chunk's other members instead."""
 FRAGMENTS_MAX, FRAGMENT_BYTES = 5 * RUNS, 64 * 1024
-"""Each edit in the middle of a chunk adds segments, and every command passes over all segments. A transaction cannot
-wait for the background merge, so it joins the fragments, of up to FRAGMENT_BYTES each, once there are too many."""
+"""Limits on fragmentation. Each edit in the middle of a chunk adds segments, and every command iterates over all of
+them. A transaction cannot wait for the background merge, so beyond FRAGMENTS_MAX it joins the segments of up to
+FRAGMENT_BYTES itself."""
 _ID_BYTES = 8
 _OBJECT_BYTES = 40
 """The memory that Python needs for a decoded member, in addition to its bytes."""
@@ -70,7 +71,7 @@ class _ChunkCache:
         self.pins: set[PinnedChunks] = set()
 
     def add(self, found: dict[bytes, bytes], needed: Collection[bytes] = ()) -> None:
-        """Caches encoded chunks. It evicts neither these nor the `needed` or pinned ones, even if they exceed its
+        """Caches encoded chunks. The new, `needed` and pinned chunks are never evicted, even if they exceed the cache's
         capacity."""
         if self._bytes > CHUNKS_BYTES_MAX:
             needed = set(needed).union(*(pinned.ids for pinned in self.pins))
@@ -214,8 +215,8 @@ class Sequence:
         self._join_fragments(had)
 
     def _join_fragments(self, had: int) -> None:
-        """Replaces adjacent small segments with inline ones if there are too many. It counts them only when the number
-        of segments, which was `had`, has passed a multiple of RUNS."""
+        """Joins adjacent small segments into inline ones if there are too many. Checks only when the number of segments
+        has passed a multiple of RUNS since it was `had`."""
         if len(self.runs) <= FRAGMENTS_MAX or len(self.runs) // RUNS <= had // RUNS:
             return
         pairs = [(run, _fragment(run)) for run in self.runs]
@@ -244,7 +245,7 @@ class Sequence:
 
 
 def _fragment(run: Segment) -> list[bytes] | None:
-    """Returns the members of a segment that is inline, or small and cached."""
+    """Returns a segment's members if it is inline, or small and cached. Otherwise returns None."""
     if run.level == MEMBERS:
         return run.members
     members = CHUNK_CACHE.get(run.id) if bytes_of(run) <= FRAGMENT_BYTES else None
@@ -334,7 +335,7 @@ def _put_members(runs: list[Segment], old: Segment, chunk: bytes) -> bool:
     for number, run in enumerate(runs):
         if run.level != MEMBERS or run.id != old.id:
             continue
-        if run.members[: old.count] == old.members:  # Members were at most appended.
+        if run.members[: old.count] == old.members:  # Members were only appended, if anything.
             rest = run.members[old.count :]
             runs[number] = Segment(old.count, PIECE, chunk)
             if rest:
@@ -343,7 +344,8 @@ def _put_members(runs: list[Segment], old: Segment, chunk: bytes) -> bool:
         parts: list[Segment] = []
         at = 0
         for member in run.members:
-            if member not in old.members[at : at + REMOVED]:  # A failing `index` would format the member for its error.
+            # Test first, because a failing `index` formats the whole member for its error message.
+            if member not in old.members[at : at + REMOVED]:
                 if not parts or parts[-1].level == PIECE:
                     parts.append(Segment(0, MEMBERS, run.id, 0, []))
                 parts[-1].members.append(member)

@@ -33,7 +33,8 @@ class MemberPool:
         self._places = {member: place for place, member in enumerate(self.members)}
 
     def update(self, held: Container[bytes], changed: Iterable[bytes]) -> None:
-        """Adds or removes the `changed` members, as the collection has."""
+        """Updates the pool for the `changed` members: adds those that are in the collection `held`, and removes the
+        rest."""
         members, places = self.members, self._places
         for member in changed:
             if member not in held and member in places:
@@ -55,9 +56,9 @@ class Chunked(NamedTuple):
 class Item:
     """A key's value and expiry. `expires` is in milliseconds since the Unix epoch, or 0 for no expiry.
 
-    A script or transaction may run many commands on one item, so none may copy or sort all of a value that it uses only
-    in part. A string is therefore a bytearray while commands edit it, `ranked` caches the order of a sorted set that is
-    not a tree, and `pool` the members of such a collection.
+    A script or transaction may run many commands on one item, so a command must not copy or sort a whole value to use a
+    part of it. A string is therefore a bytearray while commands edit it. For a collection that is not a tree, `ranked`
+    caches a sorted set's order, and `pool` caches the members for random draws.
     """
 
     __slots__ = ("changed", "chunked", "expires", "pool", "ranked", "value")
@@ -69,8 +70,8 @@ class Item:
         self.chunked: Chunked | None = None
 
     def put(self, value: Any, expires: int | None = None, members: Iterable[bytes] | None = None) -> None:
-        """Sets the value. `expires=None` keeps the expiry. An empty collection deletes the key. `members` are those
-        that may have changed, if the collection is otherwise the same."""
+        """Sets the value. `expires=None` keeps the expiry. An empty collection deletes the key. If `members` is given,
+        only those members may have changed."""
         self.value = value if type(value) in STRINGS or value else None
         self.expires = 0 if self.value is None else self.expires if expires is None else expires
         self.changed, self.ranked = True, None

@@ -70,7 +70,7 @@ class LoadedKeys:
         has_script: whether a script has run, which may use keys that it did not declare.
         in_thread: whether commands run in a thread, so that a long one delays neither other clients nor its
             transaction's heartbeats.
-        budget: the work that commands may still do otherwise.
+        budget: the work that commands may still do on the event loop.
     """
 
     __slots__ = (
@@ -118,7 +118,7 @@ class LoadedKeys:
         for each in ids:
             by_tree.setdefault(each[:TREE_ID_BYTES], []).append(each)
         left = set(ids)
-        for name in chain(self._latest, self.items):  # A transaction may have thousands of other keys.
+        for name in chain(self._latest, self.items):  # Try the latest command's keys first, as there may be thousands.
             if isinstance(value := self.items[name].value, LargeCollection):
                 head = value.tree.head
                 home, own = head.home or name, by_tree.pop(head.id, [])
