@@ -1,4 +1,4 @@
-"""Tells an application's modules from installed packages, and reads them without importing them.
+"""Distinguishes an application's modules from installed packages, and reads them without importing them.
 
 A Parsl app imports its helpers in its body, on the worker. Importing them on the submitting host could fail, take
 minutes or start MPI.
@@ -32,7 +32,7 @@ class Import(NamedTuple):
     names: tuple[str, ...] = ()
 
     def modules(self, package: str | None) -> Iterator[str]:
-        """Yields every module that the statement may run, if it is in this package."""
+        """Yields every module that the statement may import. Relative imports are resolved against `package`."""
         with contextlib.suppress(ImportError):  # A relative import outside a package.
             parts = importlib.util.resolve_name("." * self.level + self.module, package).split(".")
             yield from (".".join(parts[: end + 1]) for end in range(len(parts)))
@@ -40,7 +40,7 @@ class Import(NamedTuple):
 
 
 class Source(NamedTuple):
-    """A module's file.
+    """A module's parsed source file.
 
     Attributes:
         digest: a hash that ignores comments and layout.
@@ -66,8 +66,8 @@ def is_application_file(file: str) -> bool:
 
 
 def describe_modules(names: Iterable[str]) -> Iterator[tuple[str, str, dict[str, object]]]:
-    """Yields the application's modules among `names`, and those that they import. With each name come the hash of its
-    file, and the globals in which the imported module differs from the file."""
+    """Yields the application's modules among `names`, and those that they import. Each is a tuple of its name, the hash
+    of its file, and the globals whose current values differ from the file."""
     left, seen = [*names], set()
     while left:
         if (name := left.pop(0)) in seen:
@@ -76,7 +76,7 @@ def describe_modules(names: Iterable[str]) -> Iterator[tuple[str, str, dict[str,
         spec = _find(name)
         if spec is None or not spec.has_location or not spec.origin or not is_application_file(spec.origin):
             continue
-        with contextlib.suppress(OSError):  # It is in an archive, or was deleted.
+        with contextlib.suppress(OSError):  # The file is in an archive, or was deleted.
             source = _parse(Path(spec.origin).read_bytes())
             yield name, source.digest, dict(_differences(name, spec.origin, source))
             left += [module for each in source.imports for module in each.modules(spec.parent)]
@@ -91,7 +91,7 @@ def nested_code(code: types.CodeType) -> Iterator[types.CodeType]:
 
 
 def _find(name: str) -> ModuleSpec | None:
-    """Like `importlib.util.find_spec`, which imports a submodule's package."""
+    """Like `importlib.util.find_spec`, but does not import a submodule's package."""
     package, _, _ = name.rpartition(".")
     if name in sys.modules or not package:
         with contextlib.suppress(ImportError, ValueError):
@@ -121,7 +121,7 @@ def _parse(content: bytes) -> Source:
             case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, ast.expr() as value):
                 with contextlib.suppress(ValueError, TypeError):
                     literals[name] = ast.literal_eval(value)
-    # The module itself changes a global that it assigns twice, or that starts as an empty container.
+    # Skip globals that are assigned twice or start as an empty container, because the module itself changes them.
     stores = Counter(node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and type(node.ctx) is ast.Store)
     literals = {name: each for name, each in literals.items() if stores[name] == 1 and each not in ([], {}, set())}
     functions = tuple(nested_code(code))

@@ -51,8 +51,8 @@ T = TypeVar("T")
 CONNECT_S = 10.0
 """The timeout of the first connection attempt."""
 RECONNECT_S, RECONNECT_TIMEOUT_S = 10.0, 1.0
-"""After a failed attempt, a worker process waits this long before the next one, which has this timeout. A cache without
-a cluster therefore takes a tenth of the worker's time at most."""
+"""After a failed connection attempt, a worker process waits RECONNECT_S, then retries with a timeout of
+RECONNECT_TIMEOUT_S. An unreachable cache therefore costs at most a tenth of the worker's time."""
 
 
 class SharedClient:
@@ -104,7 +104,7 @@ class SharedClient:
                 raise ClientClosed(self._closed)
             if self._client is None:
                 if self._failed and time.monotonic() < self._failed[0] + RECONNECT_S:
-                    raise self._failed[1].with_traceback(None)  # Each raise would otherwise lengthen it.
+                    raise self._failed[1].with_traceback(None)  # Each raise would otherwise extend the traceback.
                 addresses, identity = self.place
                 if self.store and self.store != store_identity(first := addresses_of(addresses)[0]):
                     raise FolderUnusable(f"{directory_of(first)} was deleted, moved or replaced since it was opened")

@@ -42,7 +42,8 @@ SMALL_BYTES = 0
 """Zero stores all transcript entries in separate chunks. This keeps each transcript's main key small, because listing
 sessions reads all of them."""
 RENEWED_AFTER, SUBAGENT_TTLS, MARKER_TTLS = 0.25, 1.5, 3.0
-"""In units of the session's TTL: the marker's age at which the subagents are renewed, their TTL, and the marker's."""
+"""Multiples of the session's TTL: the marker's age at which the subagents are renewed, the subagents' TTL, and the
+marker's TTL."""
 TOUCHES_AT_ONCE = 128
 
 
@@ -112,7 +113,8 @@ class DHTSessionStore(KeepsValues, SessionStore):
         await self._in_journal(
             _name(key), lambda journal: journal.append(records, note), SMALL_BYTES, ttl_seconds if is_subagent else None
         )
-        if is_due and not exists and not is_subagent:  # Any earlier, the marker would turn subagents into leftovers.
+        # Only now, because a marker without a transcript makes the subagents look like leftovers.
+        if is_due and not exists and not is_subagent:
             await self._mark(session, MARKER_TTLS)
 
     def _is_due(self, marker: Entry | None) -> bool:

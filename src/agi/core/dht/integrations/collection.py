@@ -43,7 +43,7 @@ def model_of(embedding: object) -> str:
 
 
 def _for_nodes(where: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Returns a derived filter, or none if the nodes would refuse it, for example because it exceeds a limit."""
+    """Returns the filter, or an empty one if the nodes would refuse it, for example because it exceeds a limit."""
     try:
         Filter(where)
     except InvalidRequest:
@@ -177,7 +177,7 @@ class OwnCollection:
             collection = await self._open(wanted, client, timeout, writes=False)
             if collection.definition.model or not wanted.model:
                 return collection
-        except NotFound:  # A definition with other dimensions would hide the items of a loaded dump.
+        except NotFound:  # Check the items of a loaded dump, which a definition with other dimensions would hide.
             with suppress(AccessDenied):
                 await check_dims(client, await self._keys.start(), wanted, timeout, self._keys.owns_key)
         self._opened = None

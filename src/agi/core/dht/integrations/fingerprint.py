@@ -47,11 +47,11 @@ _BOOKKEEPING = re.compile(
 """The special attributes of a class that differ between runs, or change when the class is used. All others count."""
 _VECTORIZE_SETTINGS = "pyfunc", "otypes", "excluded", "signature"
 _IMMUTABLE = operator.itemgetter, operator.attrgetter, operator.methodcaller, slice, struct.Struct, datetime.tzinfo
-"""Immutable classes that may lack a hash of their own."""
+"""Immutable classes that may not define `__hash__`."""
 _UNDERSTOOD = type, types.FunctionType, types.MethodType, types.BuiltinFunctionType, functools.partial
-"""The callables whose parts are known, so that their attributes need not be searched."""
+"""The callable types that are described explicitly, so their attributes need not be searched for code."""
 _AS_VALUE = ""
-"""Stands for any use of a variable other than reading one of its attributes."""
+"""A marker for any use of a variable other than reading one of its attributes."""
 
 
 def fingerprint(*values: object, with_state: bool = True, by_position: bool = False) -> str:
@@ -60,8 +60,8 @@ def fingerprint(*values: object, with_state: bool = True, by_position: bool = Fa
     same Python version.
 
     The traversal stops at installed packages. Their objects contribute only their type if they cannot be pickled.
-    Without `with_state`, so do all mutable objects, and variables that the code assigns to are left out. An object that
-    its class or library names, such as `torch.float32`, also contributes that name.
+    Without `with_state`, all mutable objects contribute only their type, and variables that the code assigns to are
+    left out. A named constant of a class or library, such as `torch.float32`, also contributes its name.
     `by_position` says that the given functions get no keyword arguments, so the names of their parameters do not count.
     """
     describer = _Describer(values, with_state=with_state)
@@ -70,14 +70,15 @@ def fingerprint(*values: object, with_state: bool = True, by_position: bool = Fa
 
 
 def fingerprint_of_helpers(function: object, arguments: Iterable[object] = ()) -> str:
-    """Like `fingerprint` without state, but returns "" for a function whose source says everything, because it uses
-    no other code or constant of the application. Of the `arguments`, only the code counts that their pickle names."""
+    """Like `fingerprint` without state, but returns "" if the function's source alone identifies it, because it uses no
+    other code or constant of the application. The `arguments` contribute only the functions and classes that their
+    pickle references."""
     describer = _Describer((function,), with_state=False)
     finder = _CodeFinder()
     finder.dump([*arguments])
     passed = sorted(filter(_is_helper, finder.code.values()), key=_qualified_name)
     description = describer.describe((function, *passed))
-    # A method or a partial is more than its source, and a lambda may share its line with another.
+    # The source does not identify a method or a partial, nor a lambda, which may share its line with another.
     is_more = function.__name__ == "<lambda>" if isinstance(function, types.FunctionType) else _is_helper(function)
     return _hash(description) if describer.has_helpers or passed or is_more else ""
 
@@ -104,7 +105,8 @@ class _Describer:
         """The visited values and their sequence numbers. Holding a reference prevents reuse of their ids."""
 
     def describe(self, value: Any, item: Callable[[object], object] | None = None) -> object:
-        """`item` describes the elements of a list or dict, instead of `_inner`."""
+        """Returns a stable description of a value. `item`, if given, replaces `_inner` for the elements of a list or
+        dict."""
         if type(value) in PLAIN:
             return value
         if id(value) in self._seen:
@@ -151,7 +153,8 @@ class _Describer:
         return _hash(describer.describe((value,)))
 
     def _inner(self, value: object) -> object:
-        """Describes a value inside another, where it is unknown which attributes of a module will be used."""
+        """Describes a nested value. An application's module is described whole, because it is unknown which of its
+        attributes will be used."""
         if isinstance(value, types.ModuleType) and is_application_module(value.__name__):
             return value.__name__, self._modules([value.__name__])
         return self.describe(value)
@@ -187,7 +190,7 @@ class _Describer:
         return self.describe({name: self._input(each) for name, each in attributes.items() if name[:2] != "__"})
 
     def _input(self, value: Any, uses: frozenset[str] = frozenset((_AS_VALUE,))) -> object:
-        """Returns what matters about a variable that is used in these ways: its value, or only its type."""
+        """Returns a variable's value, or only its type if the value does not affect the result given these `uses`."""
         if type(value) in (list, set, deque) and uses <= _ADDING:  # A log, which the function never reads.
             return type(value)
         if self._with_state or not isinstance(value, list | set | dict | deque) or callable(value):
@@ -229,8 +232,8 @@ class _Describer:
     def _variables(
         self, variables: dict[str, object], references: _References, imported: list[str]
     ) -> Iterator[tuple[str, object]]:
-        """Yields a function's variables, and the attributes that it uses of the application's modules among them. Adds
-        to `imported` the modules of which it may use any attribute."""
+        """Yields a function's variables and, for those that are application modules, the attributes that it uses. Adds
+        a module to `imported` if the function may use any of its attributes."""
         left, expanded = [*variables.items()], set()
         while left:
             name, value = left.pop(0)
@@ -260,7 +263,8 @@ class _Describer:
         return self.describe(wanted), self._declaration(_declared(kind)), self.describe(kind.__bases__)
 
     def _declaration(self, value: object) -> object:
-        """Describes a part of a class's declarations. Its containers and field objects are never state."""
+        """Describes a part of a class's declarations. Containers and field objects there are never treated as mutable
+        state."""
         if isinstance(value, typing.ForwardRef):
             return value.__forward_arg__
         if isinstance(value, types.ModuleType):
@@ -276,7 +280,8 @@ class _Describer:
 
 
 class _Pickler(pickle.Pickler):
-    """Hashes an object's pickle, and collects the application's functions and classes, which a pickle only names."""
+    """Hashes an object's pickle, and collects the application's functions and classes, because a pickle stores only
+    their names."""
 
     def __init__(self) -> None:
         self.digest = hashlib.sha256()
@@ -299,7 +304,7 @@ class _Pickler(pickle.Pickler):
 
 
 class _CodeFinder(pickle.Pickler):
-    """Collects the functions and classes anywhere in an object, which its pickle only names."""
+    """Collects the functions and classes anywhere in an object, because its pickle stores only their names."""
 
     def __init__(self) -> None:
         self.code: dict[int, object] = {}
@@ -365,8 +370,8 @@ def _layers(value: object) -> list[object]:
 
 
 def _held_callables(value: object) -> list[object]:
-    """Returns the callables in the attributes of a callable object or a descriptor, and in tuples there. A decorator
-    that is written as a class may keep its function under any name."""
+    """Returns the callables that a callable object or a descriptor stores in its attributes, directly or in tuples. A
+    decorator that is written as a class may keep its function under any name."""
     is_decorator = callable(value) or hasattr(type(value), "__get__")
     if not is_decorator or isinstance(value, _UNDERSTOOD):
         return []
@@ -404,7 +409,8 @@ def _is_own_callable(value: object) -> bool:
 
 
 def _is_code(value: object, outer: tuple[int, ...] = ()) -> bool:
-    """Whether a value is a callable or a table of them. A tuple may also hold their names and settings."""
+    """Whether a value is a callable or a container of callables. A tuple may also hold other items, such as names and
+    settings."""
     if callable(value) or not isinstance(value, _CONTAINERS) or id(value) in outer:
         return callable(value)
     items = [*(value.values() if isinstance(value, dict) else value)]
@@ -481,7 +487,7 @@ def _declared(kind: type) -> dict[str, object]:
 
 
 def _quoted_names(annotations: Iterable[object]) -> Iterator[str]:
-    """Yields the names in annotations that are strings, or contain some."""
+    """Yields the names that occur in string annotations, including nested ones."""
     for each in annotations:
         if isinstance(text := getattr(each, "__forward_arg__", each), str):
             yield from re.findall(r"(?<![\w.])[^\W\d]\w*", re.sub(r"""(?<==)(['"]).*?\1""", "", text))
@@ -525,7 +531,7 @@ def _is_member(name: str, value: object) -> bool:
 
 
 def _is_constant(value: object) -> bool:
-    """Whether an object is immutable, as far as its class shows: such classes define their own hash."""
+    """Whether an object appears to be immutable: its class is frozen, known to be immutable, or defines `__hash__`."""
     if isinstance(value, _IMMUTABLE) or getattr(getattr(type(value), "__dataclass_params__", None), "frozen", False):
         return True
     return type(value).__hash__ not in (None, object.__hash__)

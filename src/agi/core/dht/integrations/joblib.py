@@ -160,8 +160,8 @@ class DHTStoreBackend(StoreBackendBase, StoreBackendMixin):
         self._results.write(location, value)
 
     def learn(self, location: str, value: bytes) -> None:
-        """Checks a function's stored source, and raises OSError if it is invalid. Each call hashes its own code, so the
-        backend has nothing to remember."""
+        """Validates a function's stored source, and raises OSError if it is invalid. Nothing is remembered, because
+        each call hashes its own code."""
         if location.endswith(CODE):
             _check_source(location, value)
 
@@ -191,8 +191,8 @@ _hash_arguments = MemorizedFunc._get_args_id
 
 
 def _identify_call(self: Any, /, *args: Any, **kwargs: Any) -> str:
-    """Replaces joblib's hash of a call's arguments, and adds that of its code if the cluster stores the result. joblib
-    never shows the function to a backend."""
+    """Replaces joblib's method that hashes a call's arguments, and appends a hash of the code if the cluster stores the
+    result. A backend cannot do this itself, because joblib never passes it the function."""
     arguments: str = _hash_arguments(self, *args, **kwargs)
     if not isinstance(self.store_backend, DHTStoreBackend):
         return arguments
@@ -211,8 +211,8 @@ _is_cached = MemorizedFunc._is_in_cache_and_valid
 
 
 def _is_cached_and_valid(self: Any, call_id: Sequence[str]) -> bool:
-    """Keeps a failure to delete an outdated result from failing the call. A backend cannot tell that from an explicit
-    `clear()`, which must raise."""
+    """Wraps joblib's cache check, so that a failure to delete an outdated result only warns. A backend cannot do this
+    itself, because it cannot distinguish that deletion from an explicit `clear()`, which must raise."""
     try:
         return bool(_is_cached(self, call_id))
     except DHTError as error:

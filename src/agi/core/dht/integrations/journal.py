@@ -36,7 +36,7 @@ KEPT_SEGMENTS = 8
 to read. It leaves fewer if they would fill half of the manifest."""
 CHUNK_BYTES = 1024 * 1024
 MERGED_CHUNKS = 2
-"""Compaction also starts when the segments that can be merged would fill this many chunks, and then merges no more."""
+"""Compaction also starts when the mergeable segments would fill this many chunks, and merges at most that much."""
 INDEX_SEGMENTS = 128
 """Segments that are never merged move into an index once the manifest lists more than this many."""
 CHUNKS_AT_ONCE = 16
@@ -44,7 +44,7 @@ CHUNKS_AT_ONCE = 16
 LARGE_BYTES = VALUE_BYTES_MAX - 16
 """A journal record larger than this is split across several keys."""
 DONE_MAX = 256
-"""For how many writers the manifest keeps the id of the last update, to deduplicate retries."""
+"""The number of writers whose last update id the manifest keeps, to deduplicate retries."""
 READS_MAX = 8
 """A chunk counts as lost once this many reads have missed it while the manifest still references it."""
 CONTENDED_S = 30.0
@@ -100,7 +100,7 @@ class Journal:
                 await self._compact(head, spans)
             elif span := _span_to_index(head.runs):
                 await self._index(head, span)
-        except DHTError as error:  # The records are stored, so a caller that retried would append them twice.
+        except DHTError as error:  # Do not raise: the records are stored, so a retry would append them twice.
             log.warning("failed to compact the journal %.80r; the next append retries: %s", self._key, error)
         return _count(head.runs)
 
@@ -113,8 +113,8 @@ class Journal:
         return await self._last(lambda length: length if count is None else count)
 
     async def _last(self, wanted: Callable[[int], int]) -> list[bytes] | None:
-        """Returns the newest records, or None if the journal does not exist. `wanted` gets the journal's length, and
-        returns how many."""
+        """Returns the newest records, or None if the journal does not exist. `wanted` maps the journal's length to the
+        number of records to return."""
         retries = _Retries(self._key)
         while (value := await self._dht.get(self._key)) is not None:
             runs = opened(value).runs
@@ -194,7 +194,7 @@ class Journal:
 
     async def _change(self, change: Callable[[JournalHead], None]) -> JournalHead:
         """Applies `change` to the manifest exactly once, even across retries. Returns the new manifest. Raises
-        OutcomeUnknown if a reply was lost, and so many others have written since that the manifest cannot tell."""
+        OutcomeUnknown if a reply was lost, and later writers have pushed the update's id out of the manifest."""
         try:
             writer = _idle_writers.pop()
         except IndexError:
@@ -209,7 +209,7 @@ class Journal:
             if id in head.done:
                 return value
             if len(head.done) >= DONE_MAX and any(head.done[0] not in before for before in in_doubt):
-                raise _Forgotten  # Ids are dropped oldest first, so ours may have been.
+                raise _Forgotten  # Ids are dropped oldest first, so this update's may be gone.
             change(head)
             older = head.done
             head.done = [*(each for each in older if not each.startswith(writer)), id][-DONE_MAX:]

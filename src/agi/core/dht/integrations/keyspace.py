@@ -68,7 +68,7 @@ HELD, FREE = b"held", b"free"
 STARTS_MAX = 10_000
 """How many integration prefixes are cached per client, each with the full key prefix that it resolves to."""
 KEYS_AT_ONCE = 4096
-"""How many keys one call of the client reads or writes. Far more would be refused as overload."""
+"""The maximum number of keys per client call. Nodes would reject much larger calls as overload."""
 TOUCHES_AT_ONCE = 128
 """How many keys are renewed concurrently. Each touch is a consensus round that rewrites the value."""
 
@@ -134,7 +134,7 @@ class OwnKeys:
         return time.expiry_ms(), time.latest_expiry_ms()
 
     def elapsed_s(self) -> float:
-        """Reads a clock for durations, which also runs while the machine is suspended."""
+        """Returns the time on a clock for measuring durations, which keeps running while the machine is suspended."""
         return core_of(self._client()).clock.boottime()
 
     def pinned(self) -> OwnKeys:
@@ -271,10 +271,11 @@ class OwnKeys:
             op = new_op(key, TOUCH, ttl_seconds)
             op.condition, op.version = IF_VERSION, entry.version
             try:
-                with contextlib.suppress(VersionConflict):  # It would be retried otherwise.
+                with contextlib.suppress(VersionConflict):  # Otherwise the conflict would be retried.
                     await core_of(client).execute(op, timeout)
             except InvalidRequest as error:
-                if type(error) is not InvalidRequest:  # As in `DHTClient.touch`, this class means a chunked value.
+                # As in `DHTClient.touch`, a plain InvalidRequest means that the value is chunked.
+                if type(error) is not InvalidRequest:
                     raise
                 await LargeValues(client).touch(key, ttl_seconds, timeout, entry.version)
 

@@ -107,7 +107,8 @@ class DHTKeyValue(
 
     async def _delete_collection(self, *, collection: str) -> bool:
         starts = [self._name(collection, "")]
-        if collection in ANSWERS and self.prefix == self.default_prefix:  # Each server has its own part of these.
+        # Each server has its own section of these collections.
+        if collection in ANSWERS and self.prefix == self.default_prefix:
             starts.append(f"{collection}@")
         deleted = [await self._call_cluster(self._keys.delete_prefix(start)) for start in starts]
         return any(deleted)

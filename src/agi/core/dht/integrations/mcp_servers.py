@@ -21,7 +21,8 @@ _RANDOM = re.compile(r"(?<![0-9a-f])[0-9a-f]{8}-?([0-9a-f]{4}-?){3}[0-9a-f]{12}(
 _NO_NAME = re.compile(r"FastMCP-[0-9a-f]{4}")
 """Matches the random name that FastMCP gives an unnamed server at each start."""
 _CREDENTIALS = "token", "_auth_header", "_username", "_client_id", "_scopes", "_func"
-"""The attributes that identify the caller in the `Auth` classes of FastMCP and httpx. Their others change with use."""
+"""The attributes that identify the caller in the `Auth` classes of FastMCP and httpx. The other attributes change with
+use."""
 
 _answers: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 
@@ -58,7 +59,7 @@ async def _functions(provider: Any) -> list[Any]:
     """
     if hasattr(provider, "providers"):
         return [each for inner in provider.providers for each in await _functions(inner)]
-    if hasattr(provider, "_inner"):  # It is mounted with a namespace or other names.
+    if hasattr(provider, "_inner"):  # A server mounted with a namespace or renamed components.
         return [*provider.transforms, *await _functions(provider._inner)]
     if hasattr(provider, "client_factory"):  # A proxy. Creating a client does not connect it.
         client = provider.client_factory()
@@ -73,13 +74,14 @@ async def _functions(provider: Any) -> list[Any]:
         return []
     lists = provider.list_tools, provider.list_resources, provider.list_resource_templates, provider.list_prompts
     found = [getattr(each, "fn", each.name) for listed in lists for each in await listed()]
-    client = getattr(provider, "_client", None)  # That of an OpenAPI server.
+    client = getattr(provider, "_client", None)  # The HTTP client of an OpenAPI server.
     url = getattr(client, "base_url", None)
     return found if url is None else [str(url), *_caller(client), *found]
 
 
 def _caller(client: Any) -> list[Any]:
-    """Returns the credentials of an HTTP client or transport, because the responses may be meant for them alone."""
+    """Returns the credentials of an HTTP client or transport, because responses may be specific to those
+    credentials."""
     found: list[Any] = [
         sorted(map(repr, (getattr(client, name, None) or {}).items())) for name in ("headers", "params")
     ]

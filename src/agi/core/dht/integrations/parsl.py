@@ -22,9 +22,9 @@ with needs("parsl"):
     from parsl.dataflow.taskrecord import TaskRecord
 
 SUBMITTED = "dht_submitted"
-"""The entry of a task's record that holds its functions, and their fingerprint when the task was submitted."""
+"""The key in a task's record under which its functions are stored, with their fingerprint at submission."""
 HIT = "dht_hit"
-"""The entry that holds the future of a result from the cache. Parsl offers such a result for storing too, which would
+"""The key in a task's record for the future of a cached result. Parsl asks to store such a result again, which would
 renew its TTL."""
 
 

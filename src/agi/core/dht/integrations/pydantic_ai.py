@@ -26,7 +26,8 @@ log = logging.getLogger("agi.core.dht.integrations")
 
 @dataclass
 class _Waiter:
-    """The state of one `acquire` call: the release of its slot once granted, and whether the caller has given up."""
+    """The state of one `acquire` call: the function that releases its slot once granted, and whether the caller has
+    given up."""
 
     release: Callable[[], None] | None = None
     left: bool = False
@@ -83,7 +84,8 @@ class DHTConcurrencyLimiter(Integration, AbstractConcurrencyLimiter):
     def release(self) -> None:
         """Releases a slot. May be called from any task or thread."""
         if (held := self._held.get(os.getpid())) is not None:
-            self._call_soon(held.popleft())  # The oldest, because a slot that was lost must not outlast its call.
+            # Release the oldest, so that a slot that was lost is not kept after its call ends.
+            self._call_soon(held.popleft())
 
     def _call_soon(self, call: Callable[[], object]) -> None:
         if self._shared_client.connected:  # Otherwise this process holds no slot.

@@ -1,9 +1,9 @@
 """A distributed semaphore, made of one lock per slot.
 
-A caller first tries one slot at random. If that is taken, it joins its process's line. While the line has callers, one
-task watches all slots and tries each as soon as it is released, or as its holder's lease runs out. The watch is only a
-hint: the locks alone enforce the limit. The fastest process would win every race for a released slot, so each process
-also waits in the FIFO queue of one lock.
+A caller first tries one slot at random. If that slot is taken, the caller joins its process's wait queue. While callers
+are waiting, one task watches all slots and tries each as soon as it is released or its holder's lease expires. The
+watch is only a hint: the locks alone enforce the limit. The fastest process would win every race for a released slot,
+so each process also waits in the FIFO queue of one lock.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ class Slots:
         return None
 
     async def _serve(self) -> None:
-        """Hands slots to the callers in the line, until it is empty. An error is passed to all of them."""
+        """Hands slots to the waiting callers until none is left. An error is passed to all of them."""
         states = _SlotStates(self.client, self._start, self._count, self._retry_for_s)
         follower: asyncio.Task[list[None]] | None = None
         try:
@@ -191,7 +191,7 @@ class _SlotStates:
 
     def _note(self, key: str, value: bytes | None, version: int) -> None:
         name = key.removeprefix(_LOCKS)
-        if version <= self._versions.get(name, version):  # It is old news, or another lock under the same prefix.
+        if version <= self._versions.get(name, version):  # An outdated event, or another lock under the same prefix.
             return
         record, left_s = lock_in(value), 0.0
         if record is not None and record.holder:  # A wrong wall clock only makes the next try early or late.

@@ -202,8 +202,8 @@ def _safe_prefix(key: str) -> str:
 
 
 class _Pickler(pickle.Pickler):
-    """Stores an application's Pydantic models as dicts, because their classes are not allowlisted. LangChain's parser
-    for structured output validates such a dict again, so a model that would change on the way is refused."""
+    """Pickles an application's Pydantic models as dicts, because their classes are not allowlisted. LangChain's parser
+    for structured output rebuilds the model from the dict, so a model that this round trip would change is refused."""
 
     def reducer_override(self, value: Any) -> Any:
         if not hasattr(type(value), "model_dump") or isinstance(value, Serializable):
@@ -211,7 +211,7 @@ class _Pickler(pickle.Pickler):
         with contextlib.suppress(Exception):  # A validator may raise anything.
             fields = value.model_dump(mode="json", by_alias=True)
             if type(value)(**copy.deepcopy(fields)) == value:
-                # Version 0.8.6 named `dict` here without checking. Lookups refuse that name, so its entries are misses.
+                # Not `dict`: 0.8.6 stored unchecked models under that name, so lookups treat it as a miss.
                 return copy.copy, (fields,)
         raise pickle.PicklingError(f"{type(value).__qualname__} cannot be rebuilt from its model_dump()")
 

@@ -76,7 +76,8 @@ def _convert(refusal: InvalidRequest, value: Any) -> Any:
 
 
 def document_of(name: str, payload: bytes, fields: Mapping[str, Field]) -> Document:
-    """Decodes an item. Its fields take precedence, because only they have dates and the changes of `update_fields`."""
+    """Decodes an item to a Document. The item's fields override the payload's metadata, because only the fields
+    preserve dates and reflect `update_fields`."""
     text, metadata = json.loads(payload)
     if COMPLETE in fields:
         metadata = {key: value for key, value in metadata.items() if key in fields}
@@ -87,12 +88,13 @@ def document_of(name: str, payload: bytes, fields: Mapping[str, Field]) -> Docum
 
 
 def _rounds(field: Field, original: Any) -> bool:
-    """Whether a field is the float that stands for a very large or infinite number."""
+    """Whether a field is the float approximation of a very large or infinite number."""
     return isinstance(field, float) and isinstance(original, int | float) and min(abs(field), abs(original)) >= 1 << 63
 
 
 def where_of(wanted: Filter, *, lists: bool = True) -> dict[str, Any]:
-    """Returns a filter for the nodes that matches the same complete items, and at least the same other ones.
+    """Converts a filter to one that the nodes can evaluate. It is exact for items whose fields hold all their metadata
+    (COMPLETE), and may match too many of the other items.
 
     Args:
         lists: also match items whose fields lack the compared value, such as a long list or one whose name is not a
@@ -103,7 +105,8 @@ def where_of(wanted: Filter, *, lists: bool = True) -> dict[str, Any]:
     incomplete = {COMPLETE: {EXISTS: False}}
     clauses = [{OR: [incomplete, rest]}] if rest else []
     for name, each in [*safe.items()] if lists else ():
-        if not isinstance(each, dict) or each.keys() - {OTHER, NOT_AMONG}:  # These two match a missing field.
+        # These two operators already match a missing field.
+        if not isinstance(each, dict) or each.keys() - {OTHER, NOT_AMONG}:
             clauses.append({OR: [{name: safe.pop(name)}, incomplete | {name: {EXISTS: False}}]})
     return safe | {AND: clauses} if len(clauses) > 1 else safe | dict(*clauses)
 

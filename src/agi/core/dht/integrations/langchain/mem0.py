@@ -24,8 +24,8 @@ MetadataTest: TypeAlias = Callable[[Mapping[str, Any]], bool]
 
 
 def _provider_calls() -> Iterator[FrameType]:
-    """Yields the running methods of mem0's provider. It has no hooks, and makes identical calls for different purposes,
-    so only the stack tells them apart."""
+    """Yields the stack frames of mem0's provider. The provider has no hooks and makes identical calls for different
+    purposes, so only the stack tells them apart."""
     frame = inspect.currentframe()
     while frame is not None:
         if frame.f_globals.get("__name__") == PROVIDER_MODULE:
@@ -36,7 +36,7 @@ def _provider_calls() -> Iterator[FrameType]:
 def refuse_entities() -> None:
     """Raises InvalidRequest if the caller is mem0's entity store. mem0 logs the error and goes on without entities.
 
-    The provider uses one vector store for memories and entities, so mem0 would take one for the other, and delete it.
+    The provider uses one vector store for memories and entities, so mem0 would confuse them and delete the wrong one.
     """
     for call in _provider_calls():
         if (name := str(getattr(call.f_locals.get("self"), "collection_name", ""))).endswith(ENTITIES_SUFFIX):

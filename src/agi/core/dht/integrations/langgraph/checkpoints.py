@@ -42,7 +42,8 @@ PARENTS_MAX = 1000
 """How many ancestors of a checkpoint with missing channel values are checked, to tell a deleted thread from data
 loss."""
 EXPIRING_MAX = 10_000
-"""How many loaded threads with a TTL a saver without one remembers. Beyond that, it checks the TTL at every save."""
+"""How many loaded threads with a TTL are remembered by a saver that has no TTL. Beyond that, the saver checks for a TTL
+at every save."""
 READS_MAX = 4
 """How many times reading a checkpoint is attempted if its keys are missing, as they are during a concurrent delete."""
 
@@ -78,7 +79,8 @@ class Found(NamedTuple):
 
 
 class History(NamedTuple):
-    """What rebuilds delta channels: the last stored value of each, and the later writes by checkpoint, oldest first."""
+    """The data for rebuilding delta channels: each channel's last stored value, and the later writes by checkpoint,
+    oldest first."""
 
     seeds: dict[str, Typed]
     writes: list[tuple[StepPlace, list[tuple[Write, Typed]]]]
@@ -108,8 +110,8 @@ class Steps:
         self._writes = WriteLists(keys)
         self._leases = Leases(keys, _drop_uncovered)
         self._expiring: set[str] | None = set()
-        """The threads with a TTL that this saver, which has none, has loaded, or None if there were too many.
-        Continuing one removes its TTL."""
+        """If this saver has no TTL, the threads with a TTL that it has loaded, or None if there were too many. Saving
+        to such a thread removes its TTL."""
 
     # --- key names
 
@@ -192,7 +194,8 @@ class Steps:
         return {**items, self._step(place): _encode(step)}
 
     async def _advance(self, head: str, checkpoint: bytes, floor: bytes) -> None:
-        """A head up to the lease's `floor` was left by an expired thread, and is replaced even if it is newer."""
+        """Advances a head to this checkpoint, unless the head is newer. A head at or below the lease's `floor` belongs
+        to an expired thread, and is always replaced."""
 
         def moved(old: bytes | None) -> bytes:
             return max(old, checkpoint) if old and old > floor else checkpoint
@@ -234,8 +237,8 @@ class Steps:
         return (await self._lease_for(StepPlace(thread, "", ""), None, False))[0]
 
     async def _visibility(self, thread: str) -> Callable[[str, str], bool]:
-        """Returns a function that takes a checkpoint's id and that of its lease, and returns whether it is unexpired.
-        Call this after reading the checkpoint: if the lease still exists, so did all of the thread's keys."""
+        """Returns a predicate that tells from a checkpoint's id and its lease's id whether it is unexpired. Call this
+        after reading the checkpoint: if the lease still exists now, all of the thread's keys existed then."""
         markers, head = await read_markers(self._keys, self._thread(thread), self._head(thread, ""))
         if markers.lease is not None:
             return markers.lease.covers
@@ -284,7 +287,7 @@ class Steps:
                 return None
         if not steps:
             markers, head = await read_markers(self._keys, self._thread(thread), self._head(thread, namespace))
-            if head is None or (head.expires_at and markers.lease is None):  # It has outlived its step.
+            if head is None or (head.expires_at and markers.lease is None):  # The head has outlived its step.
                 return None
         if await self._was_deleted(place, steps):
             if self._keys.ttl_seconds or any(step.lease for step, _ in steps.values()):
@@ -535,7 +538,7 @@ class Steps:
         for name, step in steps.items():
             (unused if _id(name) in gone else needed).update(self._value_names(step).values())
         unused -= needed
-        # Deleting a large value needs its manifest, so these scan the values, which takes one page of memory.
+        # These deletes scan the values, a page at a time, because deleting a large value needs its manifest.
         under = self._step(StepPlace(some.thread, some.namespace, ""))
         await self._keys.delete_prefix(under, only=lambda name: name in steps and _id(name) in gone)
         await self._keys.delete_prefix(

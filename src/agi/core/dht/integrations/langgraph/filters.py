@@ -109,8 +109,8 @@ def _number(value: Any) -> float | None:
 
 
 def fields_of(value: Mapping[str, Any]) -> dict[str, Field]:
-    """Returns the metadata on which nodes can filter an item. It omits names and strings that metadata cannot hold,
-    which no filter for the nodes can hold either."""
+    """Returns the metadata on which nodes can filter an item. Omits names and strings that are invalid in metadata,
+    because they are invalid in the nodes' filters too."""
     fields = {}
     for name, each in _fields(value, ""):
         with suppress(InvalidRequest):
@@ -120,7 +120,8 @@ def fields_of(value: Mapping[str, Any]) -> dict[str, Field]:
 
 def _fields(value: Mapping[str, Any], path: str) -> Iterator[tuple[str, Field]]:
     for name, each in value.items():
-        if str(name).startswith(NUMBER):  # It could replace another field's number, and no node filters on it.
+        # Such a name could overwrite another field's numeric form, and nodes never filter on it.
+        if str(name).startswith(NUMBER):
             continue
         if isinstance(each, Mapping):
             yield from _fields(each, f"{path}{name}{BETWEEN}")

@@ -39,20 +39,22 @@ DUE, VISIBLE, INTACT, STORED = 0.3, 1.35, 1.43, 1.5
 FRESH = 1.47
 """A renewal skips keys that have this much time left, so it continues where an interrupted one stopped."""
 URGENT, URGENT_S = 0.05, 600.0
-"""A checkpoint waits for the renewal if the lease ends within the shorter of these times."""
+"""Saving a checkpoint waits for the renewal if the lease ends within URGENT TTLs or URGENT_S, whichever is shorter."""
 UNFINISHED_MAX = 2
-"""A checkpoint also waits after this many renewals were left unfinished, as in processes that are always killed."""
+"""Saving also waits once this many renewals were left unfinished, for example because the process is always killed."""
 MARKERS = ("e", "l", "r")
 
 
 class Lease(msgspec.Struct, array_like=True, frozen=True):
-    """One use of a thread id. `floor` is the greatest checkpoint id that earlier uses left behind."""
+    """Identifies one lifetime of a thread, whose id may be reused after it expires. `floor` is the greatest checkpoint
+    id that earlier lifetimes left behind."""
 
     id: str
     floor: str = ""
 
     def covers(self, checkpoint: str, written_under: str) -> bool:
-        """Returns whether a checkpoint belongs to this use. `written_under` is its lease's id, if it has one."""
+        """Returns whether a checkpoint belongs to this lease. `written_under` is the id of the lease under which it was
+        written, if any."""
         return written_under == self.id or checkpoint > self.floor
 
 
@@ -130,7 +132,8 @@ class Leases:
             raise Unavailable("the thread expired during the run and could not be renewed; no checkpoint was written")
 
     async def persist(self, thread: str) -> None:
-        """Removes the TTL of a thread's keys, and last that of its lease. This is for a saver without a TTL."""
+        """Makes a thread permanent, for a saver without a TTL: removes the TTL from its keys, and finally from its
+        lease."""
         markers, _ = await read_markers(self._keys, thread, f"{thread}r")
         lease = markers.lease or markers.intact
         if lease is None or markers.ends_ms is None:
@@ -211,8 +214,8 @@ class _Ended(Exception):
 
 
 def has_lapsed(head: Entry | None, now_ms: int) -> bool:
-    """Returns whether a thread without a lease has expired, given its head. Older versions write such threads, whose
-    first keys can expire one TTL after the last checkpoint."""
+    """Returns whether a thread without a lease has expired, given its head. Older versions write such threads, and
+    their oldest keys may expire as soon as one TTL after the last checkpoint."""
     if head is None or head.expires_at is None:
         return False
     return now_ms - head.updated_at >= (head.expires_at - head.updated_at) / STORED

@@ -32,7 +32,8 @@ FIRST_PAGE_WRITES, PAGE_WRITES = 1000, 64
 """A list is moved to a page when it has more writes than this. The first page is larger because older versions cannot
 read pages."""
 PAGE_LINK = "agi.dht.writes"
-"""The channel of a link to a page, and the page's type name, which makes older versions raise an error."""
+"""The channel name of a link to a page, and also the page's type name. Older versions raise an error when they read
+it."""
 
 
 class Write(msgspec.Struct, array_like=True, frozen=True):
@@ -107,7 +108,7 @@ class WriteLists:
             await self._move_to_page(key, value)
 
     async def _move_to_page(self, key: str, value: bytes) -> None:
-        """Replaces the writes that the list had when it was `value` with a link to a page."""
+        """Stores `value`, an earlier state of the list, as a page, and replaces its writes in the list with a link."""
         page, moved = _encode((PAGE_LINK, value)), opened(value)
         link = Write(PAGE_LINK, 0, PAGE_LINK, "", None, hashlib.sha256(page).hexdigest())
         await self._keys.put_many({f"{key}:{link.hash}": page})
