@@ -125,3 +125,22 @@ def test_no_import_cycles() -> None:
         if (others := {other for other in imported if module in upstream[other]})
     }
     assert cycles == set()
+
+
+def _oversized() -> Iterator[str]:
+    """Yields the functions of the package with over 60 lines, and its classes with 20 or more attributes."""
+    for name, node in _nodes():
+        if not name.startswith("src/"):
+            continue
+        if isinstance(node, ast.ClassDef):
+            stored = (part for part in ast.walk(node) if isinstance(getattr(part, "ctx", None), ast.Store))
+            is_large = len({text for part in stored if re.fullmatch(r"self\.\w+", text := ast.unparse(part))}) >= 20
+        else:
+            is_large = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.end_lineno - node.lineno >= 60
+        if is_large:
+            yield f"{name.removeprefix('src/agi/core/dht/')} {node.name}"
+
+
+def test_long_functions_and_large_classes_only_become_fewer() -> None:
+    listed = Path(__file__).with_name("oversized.txt").read_text("utf-8").splitlines()
+    assert sorted(_oversized()) == listed, "split what is new, and remove from oversized.txt what has shrunk"
