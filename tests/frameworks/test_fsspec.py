@@ -276,6 +276,35 @@ def test_a_file_in_a_reference_cycle_is_stored_when_it_is_collected(mode, in_cli
     assert fs.cat("f") == b"all"
 
 
+def test_an_abandoned_file_erases_neither_a_retry_nor_the_old_content(fs):
+    failed = fs.open("table", "wb")
+    failed.write(b"half")
+    with fs.open("table", "wb") as retry:
+        retry.write(b"whole")
+    del failed
+    assert fs.cat("table") == b"whole"
+    fs.open("table", "wb"), fs.open("new", "wb")
+    assert fs.cat(["table", "new"]) == {"table": b"whole", "new": b""}
+
+
+def test_a_temporary_text_wrapper_leaves_the_commit_to_the_block(fs):
+    with pytest.raises(FileExistsError), fs.open("claim", "xb") as file:
+        fs.pipe("claim", b"rival")
+        io.TextIOWrapper(file).write("mine")
+    assert fs.cat("claim") == b"rival"
+
+
+def test_an_exit_handler_that_was_registered_before_the_import_can_finish_a_file(fs, options):
+    program = f"""
+import atexit, fsspec
+atexit.register(lambda: log.write("end") and log.close())
+log = fsspec.open("dht://log", "w", **{options!r}).open()
+log.write("start, ")
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=100)
+    assert fs.cat("log") == b"start, end"
+
+
 def test_a_collected_file_that_cannot_be_stored_is_logged(fs, caplog):
     file = fs.open("f", "xb")
     fs.pipe("f", b"first")

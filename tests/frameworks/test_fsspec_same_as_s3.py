@@ -218,6 +218,8 @@ def test_writers(ending, sides):
         can_know = opener != "simplecache" and (opener, wrapper) != ("fsspec.open", "text")
         if ending is in_failing_blocks and can_know:  # Difference: a failed block changes nothing.
             theirs = Failure, digest(b"old")
+        if ending is written and opener != "simplecache" and not data and wrapper in (None, "text"):
+            theirs = None, digest(b"old")  # Difference: an empty file that is never closed replaces nothing.
         assert ours == theirs, (opener, wrapper, len(data))
 
 

@@ -153,13 +153,18 @@ def _holders(file: io.IOBase, kind: type[io.IOBase]) -> list[io.IOBase]:
     return [each for each in found if issubclass(type(each), kind)]
 
 
-@atexit.register
-def _store_unfinished() -> None:
+class _AfterExitHandlers:
     """Stores the files that were never closed, because the client no longer works when the interpreter collects them.
     A daemon thread that is still running counts as a killed writer."""
-    for file in list(_unfinished):
-        if file._pid == os.getpid() and (file._thread is threading.current_thread() or not file._thread.is_alive()):
-            file._store_abandoned(_close_wrappers)
+
+    def __del__(self) -> None:
+        for file in list(_unfinished):
+            if file._pid == os.getpid() and (file._thread is threading.current_thread() or not file._thread.is_alive()):
+                file._store_abandoned(_close_wrappers)
+
+
+# The application's exit handlers may still write to its files. Python releases this argument after the last of them.
+atexit.register(id, _AfterExitHandlers())
 
 
 class WritingFile(io.BufferedIOBase):
@@ -178,6 +183,8 @@ class WritingFile(io.BufferedIOBase):
     _is_stored = False
     _is_collected = False
     """Whether the garbage collector is closing it, which can happen in any thread."""
+    _is_overtaken = False
+    """Whether another file has been stored at its path since it was opened."""
     _may_be_wrapped = False
     _is_in_block = False
     _earlier_error: BaseException | None
@@ -283,10 +290,10 @@ class WritingFile(io.BufferedIOBase):
         """Stores the file, unless a `with` block is closing it because it has failed. Raises OSError."""
         if self.closed:
             return
-        if self._is_collected:
+        if self._is_in_block and (self._is_collected or sys.exception() not in (None, self._handled_error)):
+            super().close()  # By a text wrapper, whose block may have failed. Only `__exit__` will know.
+        elif self._is_collected:
             self.__del__() if self.autocommit else self._finish()
-        elif self._is_in_block and sys.exception() not in (None, self._handled_error):
-            super().close()  # Perhaps by a text wrapper whose block has failed. Only `__exit__` will know.
         elif (error := _exit_error()) not in (None, self._earlier_error):
             _log.warning("dht://%s is unchanged, because its `with` block raised %r", self.path, error)
             self.discard()
@@ -326,6 +333,8 @@ class WritingFile(io.BufferedIOBase):
                 self._send_buffer()
                 self._call(ValueWriter.commit)
             self._is_stored = True
+            for other in list(_unfinished):
+                other._is_overtaken |= other._store is self._store and other.path == self.path
         finally:
             self.discard()
 
@@ -352,13 +361,22 @@ class WritingFile(io.BufferedIOBase):
         self._is_collected = True
 
     def _store_abandoned(self, prepare: Callable[[io.IOBase], None] = lambda file: None) -> None:
-        """Stores a file that was never closed. No caller could receive an error, so it is logged."""
+        """Stores a file that was never closed. No caller could receive an error, so it is logged.
+
+        A library that fails while it saves may abandon its file. That must erase neither the old content nor a retry.
+        """
         try:
-            if self.autocommit:
-                prepare(self)
-                self._finish()
-            else:
+            if not self.autocommit:
                 _log.warning("dht://%s is unchanged, because it was never committed", self.path)
+            elif self._is_overtaken:
+                _log.warning(
+                    "dht://%s was never closed, and is dropped because a later file has replaced it", self.path
+                )
+            else:
+                prepare(self)
+                if self.mode == "wb" and not (self._sent or self._buffer or self._uncompressed_bytes or self._spool):
+                    self._version = self._version or 0
+                self._finish()
         except (OSError, ValueError) as error:
             _log.error("dht://%s was never closed, and storing it failed: %s", self.path, error)
         finally:
