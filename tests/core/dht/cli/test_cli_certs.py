@@ -163,3 +163,18 @@ def test_commands_authenticate_with_an_identity_and_admins_define_roles(
         assert rows[1:3] == [["everything", "(all)", "(all)", "(all)"], ["nothing", "-", "-", "-"]]
         status = run_cli("status", *connect, *admin, "--json").json
         assert status["nodes"][0]["security"]["tls"] == "required"
+
+
+@pytest.mark.parametrize("has_admin", [True, False])
+def test_identities_are_for_the_cluster_of_their_directory(run_cli: Any, tmp_path: Path, has_admin: bool) -> None:
+    """A launch names its cluster itself, so its operator has no name to pass."""
+    certs = ("--certs", str(tmp_path), "--json")
+    assert run_cli("certs", "node", "n0", "--cluster", "files-1", *certs).code == 0
+    if not has_admin:
+        (tmp_path / "admin.pem").unlink()
+    for command in ("user ann --role writer", "node n1", "user admin --role admin"):
+        done = run_cli("certs", *command.split(), *certs)
+        assert done.json["cluster"] == "files-1" and not done.err
+    password = run_cli("certs", "password", "bob", "--role", "reader", *certs).json["password"]
+    assert (bob := user_of(password, (tmp_path / "ca.crt").read_bytes())) and bob.cluster == "files-1"
+    assert run_cli("certs", "node", "n2", "--cluster", "dht", *certs).json["cluster"] == "dht"

@@ -16,8 +16,7 @@ from agi.core.dht.launch.messages import LaunchCommand, MemberPlace, node_id
 from agi.core.dht.replica.identity import stored_cluster
 from agi.core.dht.ring.topology import JOINING, Topology
 from agi.core.dht.ring.transition import majority
-from agi.core.dht.security.certificates import certificate_principal, subject_of
-from agi.core.dht.security.job_certificates import IDENTITY
+from agi.core.dht.security.authority import certified_cluster
 from agi.core.dht.storage.directory_kinds import LAUNCHED, launched_nodes
 
 DIRECTORIES_READ = 3
@@ -95,7 +94,7 @@ def cluster_name(command: LaunchCommand, stored: str, job: str) -> str:
     settings = {key.removeprefix("dht."): value for key, value in pairs_of(command.settings).items()}
     names = {
         f"the data in {command.path} belongs to": stored,
-        f"the certificates in {certs} belong to": _certified_cluster(Path(certs, IDENTITY)) if certs else "",
+        f"the certificates in {certs} belong to": certified_cluster(Path(certs)) if certs else "",
         "--set cluster.name names": settings.get("cluster.name", ""),
     }
     given = {source: name for source, name in names.items() if name}
@@ -104,15 +103,6 @@ def cluster_name(command: LaunchCommand, stored: str, job: str) -> str:
     # The launcher may not see the nodes' directories, so the same path must always give the same name.
     kept = command.path or certs
     return next(iter(given.values()), f"files-{xxhash.xxh3_64_hexdigest(kept.encode())}" if kept else job)
-
-
-def _certified_cluster(identity: Path) -> str:
-    """Returns the cluster that an identity file is valid for, or "" if there is no such file."""
-    try:
-        principal = certificate_principal(subject_of(identity.read_bytes(), str(identity)))
-    except OSError:  # Creating or loading the certificates reports it.
-        return ""
-    return "" if principal is None else principal.cluster
 
 
 def _nodes(count: int) -> str:
