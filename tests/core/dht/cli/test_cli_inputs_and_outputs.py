@@ -365,3 +365,12 @@ def test_a_command_that_starts_nodes_with_certificates_uses_the_identity(command
     program = [sys.executable, "-m", "agi.core.dht.cli", "--identity", tmp_path / "certs/me.pem", *words]
     done = subprocess.run(program, env=os.environ | homes, capture_output=True, text=True, timeout=100, check=False)
     assert done.returncode == 0 and "--identity" not in done.stderr, done.stderr
+
+
+@pytest.mark.parametrize("store", ["./state", "./sub/state"])
+def test_load_leaves_out_the_store_that_it_writes_to(store, run_cli):
+    Path("sub").mkdir()
+    Path("sub/a.txt").write_text("text")
+    for _ in ("creates the store", "finds it"):
+        done = run_cli("load", ".", "--connect", store, "--json")
+        assert (done.code, done.json["loaded"], done.json["skipped"]) == (0, 1, []) and "warning" not in done.err

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import bz2
+import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -11,9 +13,10 @@ import msgspec
 import pytest
 
 from agi.core.dht import SyncDHTClient
-from agi.core.dht.cli.commands import load
 from agi.core.dht.protocol.formats import chunked_list
 from agi.core.dht.protocol.registers.queues import head_of
+from agi.core.dht.queues.backup import NewJobs, QueueDump
+from agi.core.dht.queues.keys import QueueKeys
 
 
 def test_an_empty_list_prints_a_notice_on_a_terminal(dht: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -67,6 +70,41 @@ def test_loading_again_adds_no_job_that_has_moved_into_a_chunk(dht: Any, cluster
         for options in ((), ("--atomic",)):
             assert dht("load", "-", *options, stdin=dump).code == 0 and queue.status().waiting == count + 300
         client.delete_prefix("queue:again:")
+
+
+@pytest.mark.parametrize("options", [(), ("--atomic",)], ids=["batches", "atomic"])
+def test_simultaneous_loads_add_each_job_once(
+    dht: Any, cluster: Any, options: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The other load runs after this one has read the queue, and before it merges its jobs."""
+    file, read = tmp_path / "dump.jsonl", QueueDump._head
+    other = [sys.executable, "-m", "agi.core.dht.cli", "load", str(file), *options]
+
+    async def overtaken(self: QueueDump) -> Any:
+        monkeypatch.setattr(QueueDump, "_head", read)
+        found = await read(self)
+        await asyncio.to_thread(subprocess.run, other, check=True, capture_output=True, timeout=60)
+        return found
+
+    with SyncDHTClient.open(cluster.connect) as client:
+        queue = client.queue("twice")
+        queue.add_many([b"%d" % number for number in range(1500)])
+        file.write_bytes(dht("dump", "queue:twice:").out)
+        client.delete_prefix("queue:twice:")
+        queue.add_many([b"live"] * 1500)
+        monkeypatch.setattr(QueueDump, "_head", overtaken)
+        assert dht("load", str(file), *options).code == 0 and queue.status().waiting == 3000
+        client.delete_prefix("queue:twice:")
+
+
+def test_a_failed_atomic_load_leaves_no_chunks(dht: Any, cluster: Any) -> None:
+    with SyncDHTClient.open(cluster.connect) as client:
+        client.queue("failed").add_many([b"%d" % number for number in range(1500)])
+        dump = dht("dump", "queue:failed:").out
+        client.put(QueueKeys("failed").head, b"no head record")
+        before = client.scan("queue:failed:")
+        assert dht("load", "-", "--atomic", stdin=dump).code == 10 and client.scan("queue:failed:") == before
+        client.delete_prefix("queue:failed:")
 
 
 def test_queue_command_adds_jobs_and_shows_their_states(dht: Any, cluster: Any, tmp_path: Path) -> None:
@@ -126,17 +164,17 @@ def test_jobs_that_finish_during_a_load_leave_no_dead_letters(
     dht: Any, cluster: Any, monkeypatch: pytest.MonkeyPatch, options: tuple[str, ...]
 ) -> None:
     jobs = [b"%03d" % number + bytes(chunked_list.INLINE_BYTES) for number in range(60)]
-    new_jobs, ran = load._new_jobs, list[bytes]()
+    new_jobs, ran = QueueDump.new_jobs, list[bytes]()
 
     def finish_jobs() -> None:
         with SyncDHTClient.open(cluster.connect) as worker:  # Closing it waits until its chunks are deleted.
             worker.queue("busy").work(ran.append, idle=0)
 
-    def after_the_workers(*arguments: Any) -> bytes:
-        finish_jobs()
-        return new_jobs(*arguments)
+    async def after_the_workers(*arguments: Any) -> NewJobs:
+        await asyncio.to_thread(finish_jobs)
+        return await new_jobs(*arguments)
 
-    monkeypatch.setattr(load, "_new_jobs", after_the_workers)
+    monkeypatch.setattr(QueueDump, "new_jobs", after_the_workers)
     with SyncDHTClient.open(cluster.connect) as producer:
         for job in jobs:
             producer.queue("busy").add(job)

@@ -13,7 +13,7 @@ from __future__ import annotations
 import contextlib
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import groupby
 from typing import Protocol
 
@@ -58,6 +58,24 @@ def queue_of(key: str, value: bytes, within: str = "") -> QueueKeys | None:
     except InvalidRequest:
         return None
     return keys
+
+
+class LoadedMeanwhile(Exception):
+    """Another load has merged its jobs into the queue, so the new ones must be determined again."""
+
+
+@dataclass(frozen=True, slots=True)
+class NewJobs:
+    """A dumped head record without the jobs that the queue had, and the id of the queue's last load at that time."""
+
+    head: bytes
+    loaded: bytes
+
+    def merged_into(self, value: bytes | None, name: bytes) -> bytes:
+        """Adds the jobs to the queue's head record, as `merged` does. Raises LoadedMeanwhile."""
+        if head_of(value).loaded not in (self.loaded, name):
+            raise LoadedMeanwhile
+        return merged(value, self.head, name)
 
 
 class QueueDump:
@@ -126,17 +144,18 @@ class QueueDump:
             batch.append((entry, missing or lacks))
         yield batch
 
-    async def without_present(self, dumped: bytes) -> bytes:
-        """Returns a dumped head record without the jobs that the queue's own has, inline or in chunks."""
-        async for _, jobs in self._read((await self._head())[1].segments):
+    async def new_jobs(self, dumped: bytes) -> NewJobs:
+        """Returns the jobs of a dumped head record that the queue's own lacks, inline and in chunks."""
+        _, own = await self._head()
+        async for _, jobs in self._read(own.segments):
             self._jobs.update(job_of(job).id for job in jobs)
         if not self._jobs:
-            return dumped
+            return NewJobs(dumped, own.loaded)
         head = head_of(dumped)
         _remove_workers(head)
         head.again = [RequeuedJob(run, each.tries) for each in head.again for run in await self._absent(each.run)]
         head.runs = [run for each in head.runs for run in await self._absent(each)]
-        return _encode(head)
+        return NewJobs(_encode(head), own.loaded)
 
     async def _absent(self, run: Segment) -> list[Segment]:
         """Returns the stretches of a segment whose jobs have not been read."""

@@ -7,7 +7,7 @@ import functools
 import os
 import re
 import secrets
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from itertools import chain
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, BinaryIO
 import click
 
 from agi.core.dht.cli import options, output
-from agi.core.dht.cli.connection import cluster_options, connected
+from agi.core.dht.cli.connection import cluster_options, connected, connection_options
 from agi.core.dht.cli.progress import ProgressBar
 from agi.core.dht.cli.transfer import decoding, files, formats, input_kinds
 from agi.core.dht.cli.transfer.json_stream import Broken
@@ -31,7 +31,8 @@ from agi.core.dht.cli.transfer.node_time import nodes_clock
 from agi.core.dht.cli.transfer.prefixing import prefixed
 from agi.core.dht.cli.transfer.rows import Columns, LoadItem, joined
 from agi.core.dht.cli.transfer.shared_parts import with_own_parts
-from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, InvalidValue, Unavailable
+from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, InvalidValue, OutcomeUnknown, Unavailable
+from agi.core.dht.local_mode.address import directory_of
 from agi.core.dht.parts import is_part
 from agi.core.dht.parts.reserved import PROCESS_PREFIXES
 from agi.core.dht.queues import backup
@@ -92,7 +93,7 @@ def load(
 
     For a directory, each file below it is stored under the prefix plus its relative path, with the file's content as
     the value. Symlinks to files inside the directory are followed. Other symlinks, pipes and devices are skipped and
-    listed.
+    listed. The directory of the store that --connect names is left out.
 
     Any other source (- is stdin) must contain rows with a "key" field and either "value" (text) or "value_base64"
     (bytes), plus an optional "ttl_seconds". Supported formats are JSON lines, a JSON array, concatenated JSON objects,
@@ -161,8 +162,9 @@ def load(
         elif source != "-" and path.is_dir():
             if encoding or (key_field, value_field) != ("key", "value"):
                 raise click.BadParameter("--key-field, --value-field and --encoding apply only to files with rows")
-            total = _count_files(path, glob)
-            items = _from_directory(path, prefix, glob)
+            walk = functools.partial(files.walk, path, glob, without=directory_of(connection_options().connect))
+            total = _count_files(path, walk) if glob is None else sum(1 for _ in walk())
+            items = _from_directory(walk(), prefix)
         elif glob is not None:
             raise click.BadParameter("--glob applies only to directories")
         else:
@@ -197,19 +199,19 @@ def _without_process_keys(items: Iterator[LoadItem]) -> Iterator[LoadItem]:
             yield item
 
 
-def _count_files(directory: Path, pattern: str | None) -> int:
-    """Counts the files to load. Without a pattern, warns of backups and data directories among them, and raises
-    InvalidRequest if there is nothing else."""
+def _count_files(directory: Path, walk: Callable[[], Iterator[files.FoundFile]]) -> int:
+    """Counts the files to load. Warns of backups and data directories among them, and raises InvalidRequest if there is
+    nothing else."""
     count, stores = 0, dict[Path, str]()
-    for found in files.walk(directory, pattern):
+    for found in walk():
         count += 1
-        if pattern is None and found.path.name in input_kinds.MARKERS:
+        if found.path.name in input_kinds.MARKERS:
             inner = (directory / found.name).parent
             if advice := input_kinds.stored_data(inner):
                 stores[inner] = advice
     if stores:
         advice = next(iter(stores.values()))
-        if all(not stores.keys().isdisjoint((directory / each.name).parents) for each in files.walk(directory, None)):
+        if all(not stores.keys().isdisjoint((directory / each.name).parents) for each in walk()):
             raise InvalidRequest(f"nothing was loaded, because {advice}")
         output.note(f"warning: the files of a store become ordinary keys too; {advice}")
     return count
@@ -243,21 +245,36 @@ def _store_atomically(client: SyncDHTClient, items: Iterator[LoadItem]) -> LoadR
     # Nothing references the copies until the transaction commits, so they need not count towards its limits.
     copies = {item.key: item for item in with_own_parts(client, found.values())}
     found = {key: copies.pop(key) for key in found}
-    for error in _put(client, copies).values() if copies else ():
-        raise error
+    may_be_stored = False
+    try:
+        for error in _put(client, copies).values() if copies else ():
+            raise error
+        may_be_stored = True
+        _commit(client, found)
+    except BaseException as error:
+        is_refusal = isinstance(error, DHTError) and not isinstance(error, OutcomeUnknown)
+        if copies and (is_refusal or not may_be_stored):
+            with contextlib.suppress(DHTError):  # The nodes then collect them as orphans.
+                client.delete_many(copies)
+        raise
+    return LoadReport(sum(not item.is_part for item in found.values()), sum(len(item.value) for item in found.values()))
 
+
+def _commit(client: SyncDHTClient, found: dict[str, LoadItem]) -> None:
+    """Stores the keys in one transaction, in which the head records of queues are merged into the cluster's."""
     queues = {key: queue for key, item in found.items() if (queue := _queue_headed_by(item)) is not None}
-    heads = {key: _new_jobs(client, queue, found[key].value) for key, queue in queues.items()}
 
-    def put(tx: SyncTransaction) -> None:
+    def put(new: dict[str, backup.NewJobs], tx: SyncTransaction) -> None:
         for item in found.values():
-            if item.key in heads:
-                tx.put(item.key, backup.merged(tx.get(item.key), heads[item.key], secrets.token_bytes(8)))
+            if item.key in new:
+                tx.put(item.key, new[item.key].merged_into(tx.get(item.key), secrets.token_bytes(8)))
             else:
                 tx.put(item.key, item.value, item.ttl_left())
 
-    client.transact(put)
-    return LoadReport(sum(not item.is_part for item in found.values()), sum(len(item.value) for item in found.values()))
+    while True:  # Each repetition means that another load has finished.
+        new = {key: _new_jobs(client, queue, found[key].value) for key, queue in queues.items()}
+        with contextlib.suppress(backup.LoadedMeanwhile):
+            return client.transact(functools.partial(put, new))
 
 
 def _print_report(report: LoadReport) -> None:
@@ -280,8 +297,8 @@ def _print_report(report: LoadReport) -> None:
         output.note(f"error: the import stopped after {report.loaded + len(report.failed)} items: {report.stopped}")
 
 
-def _from_directory(directory: Path, prefix: str, pattern: str | None) -> Iterator[LoadItem]:
-    for found in files.walk(directory, pattern):
+def _from_directory(walked: Iterator[files.FoundFile], prefix: str) -> Iterator[LoadItem]:
+    for found in walked:
         if found.error or found.skipped:
             yield LoadItem(found.name, error=found.error, skipped=found.skipped)
             continue
@@ -398,13 +415,13 @@ def _queue_headed_by(item: LoadItem) -> QueueKeys | None:
     return queue if queue is not None and item.key == queue.head and item.ttl_seconds is None else None
 
 
-def _new_jobs(client: SyncDHTClient, keys: QueueKeys, dumped: bytes) -> bytes:
-    """Returns a dumped head record without the jobs that the queue already has, such as those of an earlier load."""
+def _new_jobs(client: SyncDHTClient, keys: QueueKeys, dumped: bytes) -> backup.NewJobs:
+    """Returns the jobs of a dumped head record, without those that the queue has, for example from an earlier load."""
     from agi.core.dht.client.api.queue_store import ClientQueueStore  # The client is slow to import.
     from agi.core.dht.client.sync.bridge import runner_of, unwrap
 
     store = ClientQueueStore(unwrap(client), REQUEST_TIMEOUT_S, lambda steps: steps.close())
-    return runner_of(client)(backup.QueueDump(store, keys).without_present(dumped))
+    return runner_of(client)(backup.QueueDump(store, keys).new_jobs(dumped))
 
 
 def _restore_queue(
@@ -421,7 +438,7 @@ def _restore_queue(
         return
     queue = client.queue(keys.name)
     try:
-        runner_of(queue)(restore_head(unwrap(queue), _new_jobs(client, keys, head.value)))
+        runner_of(queue)(restore_head(unwrap(queue), head.value))
     except DHTError as error:
         _record_failure(report, progress, head.source, str(error))
         return

@@ -14,6 +14,7 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextvars import ContextVar
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 from agi.core.dht.client.api.base import CallGroup
@@ -489,10 +490,17 @@ def note_stop(job: Job) -> None:
 
 
 async def restore_head(queue: Queue, dumped: bytes) -> None:
-    """Merges a dumped head record into a queue that may be in use. The dump's other keys must already be stored."""
+    """Adds the jobs of a dumped head record to a queue that may be in use, unless it has them. The dump's other keys
+    must already be stored."""
     steps = queue._adding
     name = steps.store.new_id()
-    await queue._manager.client.update(steps.keys.head, lambda value: backup.merged(value, dumped, name))
+    while True:  # Each repetition means that another load has finished.
+        new = await backup.QueueDump(steps.store, steps.keys).new_jobs(dumped)
+        try:
+            await queue._manager.client.update(steps.keys.head, partial(new.merged_into, name=name))
+        except backup.LoadedMeanwhile:
+            continue
+        break
     await steps.change(NextJobs(""))  # This wakes a worker.
     await queue._manager.flush()
 
