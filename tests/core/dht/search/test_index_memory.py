@@ -46,6 +46,20 @@ async def test_deleted_items_make_room_for_another_collection(cluster: Cluster, 
     assert len(await first.search(VECTOR, 30)) == 22 - deleted
 
 
+@pytest.mark.parametrize("nodes", [1, 4])
+@pytest.mark.parametrize("registers", [False, True])
+async def test_a_collection_that_replaces_a_refused_one_is_searchable_at_once(nodes: int, registers: bool) -> None:
+    async with Cluster(nodes, settings={"dht.search.memory_max_mb": 1}) as cluster:
+        client = await cluster.client()
+        old = await filled(client, "a:", 80)
+        if registers:
+            await asyncio.gather(*(old.update_fields(str(n), {"n": 0}) for n in range(80)))
+        with pytest.raises(ConfigError):
+            await old.search(VECTOR)
+        await client.drop_collection("a:")
+        assert len(await (await filled(client, "a:", 3)).search(VECTOR)) == 3
+
+
 async def test_an_idle_index_makes_room(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     client = await cluster.client()
     first, second = await filled(client, "a:", 22), await filled(client, "b:", 10)
