@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import shutil
 import signal
@@ -12,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
 from contract.storage_harness import redis_server
 from process_harness import ANY_PORTS, ONE_CLOCK, asking, node, options, refused, until
@@ -21,6 +23,8 @@ from test_recovery_processes import QUICK
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import BootstrapConflict, ClonedNode, DHTError, FolderMismatch
 from agi.core.dht.local import LocalCluster
+from agi.core.dht.proto.dht_pb2 import GetRequest, PutRequest
+from agi.core.dht.proto.dht_pb2_grpc import DHTStub
 from agi.core.dht.types import Consistency
 
 KEYS = [f"k{i}" for i in range(300)]
@@ -324,3 +328,26 @@ async def test_a_node_whose_peers_belong_to_two_clusters_changes_neither(tmp_pat
                 assert (await topology(first.address))["epoch"] == 1
                 members = (await topology(second.address))["members"]
                 assert [member["node_id"] for member in members] == ["b", "c"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["n0", "new"])
+async def test_a_wiped_node_without_peers_serves_no_empty_store(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with LocalCluster(3, tmp_path, storage="memory") as cluster:
+        await cluster.kill(0)
+        command = [*cluster.command(0), "--node-id", name, "--set", "redis.port=0"]
+        del command[(at := command.index("--peers")) : at + 2]
+        monkeypatch.setattr(cluster, "command", lambda i: command)
+        wiped = await cluster.start_node(0)
+        async with asking(wiped.announced["data_address"]) as asker:
+            await asker.until_status(lambda status: "--replace n0`" in status["waiting_for"])
+        async with grpc.aio.insecure_channel(cluster.addresses[0]) as channel:
+            for call in (DHTStub(channel).Get(GetRequest(key="k")), DHTStub(channel).Put(PutRequest(key="k"))):
+                with pytest.raises(grpc.aio.AioRpcError, match="whose data this node lacks"):
+                    await call
+        reader, writer = await asyncio.open_connection("127.0.0.1", wiped.announced["redis_port"])
+        with contextlib.closing(writer):
+            writer.write(b"GET k\r\n")
+            assert (await asyncio.wait_for(reader.readline(), 30)).startswith(b"-")

@@ -66,6 +66,8 @@ class NodeComponents(NodeBase):
     table: HostTable | None
     exposed = False
     restoring = ""
+    impostor = ""
+    """Why the node, which stands in for a member of another cluster without its data, serves no requests (I1)."""
     on_pubsub: Callable[[bytes], None] | None = None
     wire: Transport
     _settled = _leaving = False
@@ -78,7 +80,7 @@ class NodeComponents(NodeBase):
         Calls that need no quorum then work, and the others fail individually. It becomes false when the node stops or
         leaves the cluster: clients fail over, and in-flight requests finish before the connections close.
         """
-        return self._settled and not self.stopping and not self._leaving and not self.restoring
+        return self._settled and not self.stopping and not self._leaving and not self.restoring and not self.impostor
 
     @cached_property
     def queue_slots(self) -> SlotPool:
@@ -106,7 +108,13 @@ class NodeComponents(NodeBase):
             return self.bootstrap.reason if self.bootstrap is not None else "starting"
         if self.restoring:
             return f"the restore of snapshot {self.restoring} has not finished; if it was interrupted, run it again"
-        if trouble := self.sweeper.store_away or self.epochs.not_stored or self.stall.reason or self.cut_off:
+        if (
+            trouble := self.impostor
+            or self.sweeper.store_away
+            or self.epochs.not_stored
+            or self.stall.reason
+            or self.cut_off
+        ):
             return trouble
         me = self.topology.by_id.get(self.node_id)
         if me is not None and me.state == JOINING:
