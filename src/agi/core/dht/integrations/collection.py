@@ -13,7 +13,6 @@ from agi.core.dht.client import Collection, CollectionItem, DHTClient, Hit
 from agi.core.dht.client.api.search import (
     check_dims,
     check_vacant,
-    confirm,
     drop,
     expected_definition,
     hidden_by_older_nodes,
@@ -21,6 +20,7 @@ from agi.core.dht.client.api.search import (
     open_undefined,
     slices_of,
     verify,
+    write_items,
 )
 from agi.core.dht.errors import AccessDenied, InvalidRequest, NotFound, ProtocolMismatch
 from agi.core.dht.integrations.keyspace import OwnKeys
@@ -65,10 +65,14 @@ class OwnCollection:
     async def put_many(self, definition: Definition, items: Mapping[str, bytes], ttl_s: float | None = None) -> None:
         """Stores items, and creates the collection if necessary. Raises InvalidRequest if it has another definition,
         and NotFound if it is dropped during a write."""
+
+        async def put(prefix: str, some: dict[str, bytes]) -> dict[str, int]:
+            return {prefix + name: version for name, version in (await self._keys.put_many(some, ttl_s)).items()}
+
         for some in slices_of(items):
             collection = await self._keys.call_with_retries(partial(self._open_to_write, definition))
-            versions = await self._keys.put_many(some, ttl_s)
-            await confirm(collection, {collection.prefix + name: version for name, version in versions.items()})
+            by_key = {collection.prefix + name: value for name, value in some.items()}
+            await write_items(collection, by_key, partial(put, collection.prefix, some))
             for name in hidden_by_older_nodes(collection, some):
                 log.warning("%r exceeds 8 MiB, so searches may miss it until no node runs version 0.7", name)
 

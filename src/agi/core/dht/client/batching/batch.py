@@ -24,6 +24,7 @@ from agi.core.dht.client.batching.state_machine import (
     BatchProgress,
     BatchState,
 )
+from agi.core.dht.client.batching.write_lease import WriteLease
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.errors import AccessDenied, DHTError, IdentityRefused, OutcomeUnknown, TimedOut, from_wire
 from agi.core.dht.observability.client_stats import ClientCalls
@@ -157,6 +158,7 @@ class Batch(BatchProgress):
         wants_summaries: whether summaries of the records suffice (parts/large.py). Only the replicas send those.
         witnesses: the ids of the replicas that gave the same reply, whose invalidations a client-side cache relies on
             (watch/cache_entries.py). Empty if a coordinator replied, and None if they are not recorded.
+        lease: what must be valid for each attempt of these writes, if anything.
         writer, expires_ms: the writer id and expiry time of a put whose versions the client assigned.
     """
 
@@ -167,6 +169,7 @@ class Batch(BatchProgress):
         "decided",
         "expires_ms",
         "keys",
+        "lease",
         "ops",
         "places",
         "sink",
@@ -191,6 +194,7 @@ class Batch(BatchProgress):
         self.ops: list[Op] = []
         self.places: list[int] | None = None
         self.at: Remote | None = None
+        self.lease: WriteLease | None = None
         self.decided = self.wants_snapshot = self.wants_summaries = self.wants_tombstones = False
         self.bytes = 0
         self.trace = ""
@@ -233,6 +237,7 @@ class Batch(BatchProgress):
         part.places, part.writer, part.expires_ms, part.at = [], self.writer, self.expires_ms, self.at
         part.trace, part.decided, part.transferred_at = self.trace, self.decided, self.transferred_at
         part.wants_tombstones, part.wants_summaries = self.wants_tombstones, self.wants_summaries
+        part.lease, part.renewals = self.lease, self.renewals
         for index in indexes:
             part.keys.append(self.keys[index])
             part.places.append(index if self.places is None else self.places[index])
@@ -252,7 +257,7 @@ class Batch(BatchProgress):
         sink = PlainResults(self.sink, deletes=deletes, unsure=self.unsure)
         batch = Batch(BatchKind.UPDATE, Consistency.LINEARIZABLE, self.deadline, 0, sink)
         batch.keys, batch.places, batch.bytes, batch.trace = plain.keys, plain.places, plain.bytes, plain.trace
-        batch.tries, batch.late = plain.tries, plain.late
+        batch.tries, batch.late, batch.lease, batch.renewals = plain.tries, plain.late, plain.lease, plain.renewals
         for index, key in enumerate(plain.keys):
             op = Op(secrets.token_bytes(NAME_BYTES), key, REMOVE if deletes else PUT_VALUE, ttl_ms=self.ttl_ms)
             op.value = b"" if deletes else plain.values[index]

@@ -24,17 +24,19 @@ assigns wait until their deadline: large ones, and those that span several repli
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import random
 from collections.abc import Callable, Collection
 from itertools import takewhile
 from typing import Any
 
 from agi.core.dht.client.batching.batch import Batch, LoneRead
-from agi.core.dht.client.batching.direct_puts import DirectPuts
+from agi.core.dht.client.batching.direct_puts import BYTES_MAX, DirectPuts
 from agi.core.dht.client.batching.direct_reads import DirectReads
 from agi.core.dht.client.batching.flow_control import Pacing
 from agi.core.dht.client.batching.state_machine import (
     GET,
+    MAYBE,
     NO_COORDINATOR,
     PUT,
     AskedNode,
@@ -43,6 +45,7 @@ from agi.core.dht.client.batching.state_machine import (
     BatchKind,
     NextTry,
 )
+from agi.core.dht.client.batching.write_lease import RENEWALS_MAX, WriteLease
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.client.cluster.view import ClusterView
 from agi.core.dht.client.ticker import STALL_S, Ticker
@@ -60,7 +63,7 @@ from agi.core.dht.errors import (
     from_wire,
 )
 from agi.core.dht.protocol.timers import TimerWheel
-from agi.core.dht.protocol.wire.messages import UpdateReply, WireError
+from agi.core.dht.protocol.wire.messages import Put, UpdateReply, WireError
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.transport.codec import encode
 from agi.core.dht.types import Consistency
@@ -116,7 +119,7 @@ class Dispatcher:
         self._deadlines: TimerWheel[int] = TimerWheel(clock.monotonic())
         self._cut_off: dict[str, list[Batch]] = {}
         """The batches whose links broke, by node id."""
-        self._pausing: dict[Batch, asyncio.TimerHandle] = {}
+        self._pausing: dict[Batch, asyncio.TimerHandle | asyncio.Task[None]] = {}
 
     @property
     def retry_count(self) -> int:
@@ -136,6 +139,8 @@ class Dispatcher:
         self._checked_at = now
         if now < self._awake_at:  # The call may have been made before the stall.
             batch.prolong(now, self._stall_s)
+        if batch.lease is not None and self._waits_for_lease(batch, batch.lease):
+            return
         try:
             if not batch.tries:
                 if batch.kind in PLAIN_WRITES:
@@ -175,6 +180,8 @@ class Dispatcher:
     def _coordinate(self, batch: Batch, avoid: Collection[str]) -> None:
         """Sends a batch to a coordinator, or splits it among several. Nodes in `avoid` are used only as a last
         resort."""
+        if batch.lease is not None and self._waits_for_lease(batch, batch.lease):
+            return
         if batch.kind in PLAIN_WRITES and not batch.versions:
             decided = self._cluster.decided(batch.keys, batch.consistency)
             if decided:
@@ -192,6 +199,29 @@ class Dispatcher:
         shares = self._cluster.shares(batch.keys, nodes, decided=batch.decided or batch.kind >= BatchKind.UPDATE)
         for node, places in shares.items():
             self._ask(batch if len(shares) == 1 else batch.part(places), node)
+
+    def _waits_for_lease(self, batch: Batch, lease: WriteLease) -> bool:
+        """Pauses a write whose lease has expired until it is renewed, and returns whether it did. A write that has its
+        versions need not wait, because it cannot overwrite later ones."""
+        now = self._clock.monotonic()
+        if batch.kind is GET or batch.versions or batch.renewals >= RENEWALS_MAX or now < lease.until:
+            return False
+        if now >= batch.deadline:
+            batch.fail(TimedOut("timed out before the request could be sent"))
+            return True
+        batch.renewals += 1
+        renewal = self._renew(batch, lease, batch.deadline - now)
+        self._pausing[batch] = asyncio.create_task(renewal, name="renew a lease", context=contextvars.Context())
+        return True
+
+    async def _renew(self, batch: Batch, lease: WriteLease, timeout: float) -> None:
+        try:
+            await lease.renew(timeout)
+        except DHTError as error:
+            del self._pausing[batch]
+            batch.fail(OutcomeUnknown(f"{MAYBE}: {error.message}") if batch.unsure else error)
+        else:
+            self._end_pause(batch)
 
     def _decide(self, batch: Batch, decided: list[int], avoid: Collection[str]) -> None:
         """Splits a batch of plain writes: keys known to be under consensus are sent as consensus operations, and the
@@ -234,10 +264,20 @@ class Dispatcher:
         message = batch.message(timeout_ms=max(1, int(left_ms - min(150, left_ms / 4))), retry=retry)
         if batch.trace:
             message.trace = batch.trace
+        if batch.lease is not None and isinstance(message, Put):
+            message.deadline_ms = self._lease_end_ms(batch, batch.lease, node)
         node.send(encode(message))
         batch.take(BatchEvent.COORDINATOR_ASKED)
         self.coordinated[batch.asked.number] = batch
         self._deadlines.add(batch.deadline, batch.asked.number)
+
+    def _lease_end_ms(self, batch: Batch, lease: WriteLease, node: Remote) -> int:
+        """Returns when a put's lease ends by its coordinator's clock, or 0 if the coordinator must accept it later too.
+        That holds for retries and large batches, which might never arrive in time."""
+        left_s, wall_ms = lease.until - self._clock.monotonic(), node.wall_ms_at(self._clock.boottime())
+        if batch.tries or batch.versions or left_s <= 0 or not wall_ms or sum(map(len, batch.values)) > BYTES_MAX:
+            return 0
+        return wall_ms + int(left_s * 1000)
 
     def _ask_again(self, batch: Batch) -> None:
         """Resends a write to the same node after reconnecting. The node deduplicates it and replies with its

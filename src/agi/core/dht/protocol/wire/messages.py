@@ -197,6 +197,8 @@ class Put(Request):
     writer: int = 0
     expires_ms: int = 0
     trace: str = ""
+    deadline_ms: int = 0
+    """As in `Op`. Nodes up to 0.9.1 ignore it."""
 
 
 class PutReply(Message):

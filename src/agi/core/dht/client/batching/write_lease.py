@@ -1,0 +1,46 @@
+"""Lets a caller tie its writes to a lease, as a collection ties them to the lease on its definition (M13).
+
+Checking the lease before a call is not enough, because a write gets its version only when it is sent or retried, and
+then overwrites whatever was written meanwhile. The dispatcher therefore checks the lease before each attempt.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from contextvars import ContextVar
+from typing import Protocol
+
+RENEWALS_MAX = 3
+"""After this many renewals a batch is sent regardless, or it would starve if every renewal outlasted the lease."""
+
+
+class WriteLease(Protocol):
+    @property
+    def until(self) -> float:
+        """The monotonic time until which writes may get their versions."""
+
+    async def renew(self, timeout: float) -> None:
+        """Extends the lease, or raises the DHTError with which the writes must fail."""
+
+
+_current: ContextVar[dict[object, WriteLease] | None] = ContextVar(
+    "the lease of the running call, by client", default=None
+)
+
+
+@contextlib.contextmanager
+def writing_under(lease: WriteLease, core: object) -> Iterator[None]:
+    """Ties the block's writes through one client's core to a lease. A `put` must have a timeout, because one without
+    options joins a batch that all callers share."""
+    before = _current.set(held := {core: lease})
+    try:
+        yield
+    finally:
+        held.clear()  # Tasks that the block has started keep a copy of the context.
+        _current.reset(before)
+
+
+def current_lease(core: object) -> WriteLease | None:
+    held = _current.get()
+    return held.get(core) if held else None
