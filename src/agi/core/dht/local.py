@@ -131,7 +131,7 @@ class LocalCluster:
         }
         others = [address for j, address in enumerate(self.addresses) if j != i]
         arguments = ["--port", self.addresses[i].rpartition(":")[2], "--node-id", f"n{i}"]
-        arguments += ["--peers", ",".join(others)] if others else []
+        arguments += ["--peers", ",".join(others)] if others else ["--set", "cluster.expected_nodes=1"]
         arguments += ["--storage", self._storage, "--stop-with-stdin"]
         if settings.get("storage.backend", settings.get("dht.storage.backend", self._storage)) == "rocksdb":
             arguments += ["--path", str(self.folder / f"n{i}")]

@@ -337,15 +337,14 @@ async def test_a_wiped_node_without_peers_serves_no_empty_store(
 ) -> None:
     async with LocalCluster(3, tmp_path, storage="memory") as cluster:
         await cluster.kill(0)
+        await asyncio.sleep(2)  # The others' backoff reaches its maximum.
         command = [*cluster.command(0), "--node-id", name, "--set", "redis.port=0"]
         del command[(at := command.index("--peers")) : at + 2]
         monkeypatch.setattr(cluster, "command", lambda i: command)
         wiped = await cluster.start_node(0)
-        async with asking(wiped.announced["data_address"]) as asker:
-            await asker.until_status(lambda status: "--replace n0`" in status["waiting_for"])
         async with grpc.aio.insecure_channel(cluster.addresses[0]) as channel:
             for call in (DHTStub(channel).Get(GetRequest(key="k")), DHTStub(channel).Put(PutRequest(key="k"))):
-                with pytest.raises(grpc.aio.AioRpcError, match="whose data this node lacks"):
+                with pytest.raises(grpc.aio.AioRpcError, match="whose data this node lacks.* --replace n0`"):
                     await call
         reader, writer = await asyncio.open_connection("127.0.0.1", wiped.announced["redis_port"])
         with contextlib.closing(writer):

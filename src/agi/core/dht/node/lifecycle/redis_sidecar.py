@@ -77,8 +77,9 @@ class RedisSidecar:
         """The stdin of the process, and the task that waits for its exit."""
         self._is_draining = False
 
-    async def supervise(self) -> None:
-        """Runs the sidecar until it is drained or this is cancelled, restarting it whenever it exits."""
+    async def supervise(self, opens_at: float) -> None:
+        """Runs the sidecar until it is drained or this is cancelled, restarting it whenever it exits. Clients wait at
+        least until the event loop's time is `opens_at`."""
         loop = asyncio.get_running_loop()
         backoff = Backoff(PAUSE_S, PAUSE_S_MAX)
         while not self._is_draining:
@@ -87,7 +88,8 @@ class RedisSidecar:
             try:
                 for sock in self._sockets:
                     sock.listen(BACKLOG)  # Connections queue up while the sidecar starts.
-                code = await self._run_once()
+                await asyncio.sleep(opens_at - began)
+                code = None if self._is_draining else await self._run_once()
             except OSError as error:  # The process could not be spawned, or its stdin broke.
                 _log.warning("redis_port_not_started", reason=str(error))
             if self._is_draining:
