@@ -344,7 +344,7 @@ async def test_a_wiped_node_without_peers_serves_no_empty_store(
         wiped = await cluster.start_node(0)
         async with grpc.aio.insecure_channel(cluster.addresses[0]) as channel:
             for call in (DHTStub(channel).Get(GetRequest(key="k")), DHTStub(channel).Put(PutRequest(key="k"))):
-                with pytest.raises(grpc.aio.AioRpcError, match="whose data this node lacks.* --replace n0`"):
+                with pytest.raises(grpc.aio.AioRpcError, match=r"whose data this node lacks.* --replace n0`"):
                     await call
         reader, writer = await asyncio.open_connection("127.0.0.1", wiped.announced["redis_port"])
         with contextlib.closing(writer):
