@@ -494,8 +494,9 @@ async def restore_head(queue: Queue, dumped: bytes) -> None:
     must already be stored."""
     steps = queue._adding
     name = steps.store.new_id()
+    store = ClientQueueStore(queue._manager.client, TIMEOUT_S, queue._manager.later)
     while True:  # Each repetition means that another load has finished.
-        new = await backup.QueueDump(steps.store, steps.keys).new_jobs(dumped)
+        new = await backup.QueueDump(store, steps.keys).new_jobs(dumped)
         try:
             await queue._manager.client.update(steps.keys.head, partial(new.merged_into, name=name))
         except backup.LoadedMeanwhile:
