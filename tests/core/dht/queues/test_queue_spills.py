@@ -12,6 +12,7 @@ from agi.core.dht.protocol.formats.chunked_list import INLINE_BYTES, as_moved, e
 async def test_the_head_stays_small_if_producers_exit_without_closing() -> None:
     async with Cluster(1) as cluster:
         reader = await cluster.client()
+        cluster.rule(lambda src, dst, message: (0.01,))  # A spill takes longer than the exit.
         for _ in range(30):
             producer = await cluster.client()
             await producer.queue("jobs").add_many([bytes(400)] * 15)
