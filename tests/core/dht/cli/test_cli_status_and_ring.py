@@ -87,6 +87,7 @@ class Quiet(BaseHTTPRequestHandler):
 def other_service() -> Iterator[str]:
     """Yields the address of a web server that has no pages."""
     with ThreadingHTTPServer(("127.0.0.1", 0), Quiet) as server:
+        server.handle_error = lambda *_: None  # It would print a client's reset connection to stderr.
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield f"127.0.0.1:{server.server_port}"
         server.shutdown()
