@@ -28,7 +28,7 @@ GOLDEN = {
     "get reply": (messages.GetReply(id=1, records=[b"r", None]), "0b000000d70b940192c40172c0c0c0"),
     "put": (
         messages.Put(id=300, consistency=1, timeout_ms=9, keys=[b"k"], values=[b"v"], ttl_ms=70000),
-        "1a000000d70c9bcd012c010991c4016b91c40176ce00011170c2900000a0",
+        "1b000000d70c9ccd012c010991c4016b91c40176ce00011170c2900000a000",
     ),
     "replica write": (
         messages.ReplicaWrite(id=7, epoch=3, trace="c:1", mode=0, keys=[b"k"], records=[bytes(40)]),
