@@ -212,7 +212,7 @@ def small_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path
 @each_write
 def test_a_full_disk_can_be_emptied_after_a_restart(write: Write, small_disk: Path) -> None:
     # The smaller values are stored in tables, and the larger ones in value files.
-    size = 7000 if write in (Shop.put, Shop.transact, Shop.add_job) else 60_000
+    size = 7000 if write in (Shop.put, Shop.transact, Shop.add_job, Shop.add_delayed_job) else 60_000
 
     async def run() -> None:
         async def restart() -> None:
