@@ -7,6 +7,7 @@ nothing, and the store contains exactly what the model does.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import random
 import subprocess
@@ -192,6 +193,56 @@ def test_a_full_memory_store_can_be_emptied(write: Write, nodes: int) -> None:
 
     with asyncio.Runner(loop_factory=StillLoop) as runner:
         runner.run(run())
+
+
+async def fill(client: DHTClient) -> None:
+    numbers = itertools.count()
+    for size in (20_000, 1000, 10):
+        with contextlib.suppress(StorageFull):
+            while True:
+                await client.put(f"fill:{next(numbers)}", bytes(size))
+
+
+def tiny_cluster() -> Cluster:
+    return Cluster(1, settings=SETTINGS, store=lambda _: KeptStore(token_bytes("xxh3"), max_mb=1))
+
+
+async def test_a_collection_can_be_dropped_from_a_full_store() -> None:
+    async with tiny_cluster() as cluster:
+        client = await cluster.client()
+        await (await client.collection("notes:", dims=2)).put("a", [1, 0], bytes(10_000))
+        await fill(client)
+        assert await client.drop_collection("notes:")
+
+
+async def test_completion_marks_never_keep_a_worker_from_updating_its_orders() -> None:
+    async with tiny_cluster() as cluster:
+        client, keys = await cluster.client(), [f"order:{number}" for number in range(500)]
+        queue = client.queue("orders", tries=1)
+        await client.put_many(dict.fromkeys(keys, b"new"))
+        await queue.add_many([key.encode() for key in keys])
+        await fill(client)
+
+        async def book(tx: Transaction) -> None:
+            tx.put((job := queue.current_job()).body.decode(), b"done")
+            await job.done(tx=tx)
+
+        assert await queue.work(lambda _: client.transact(book), idle=0) == len(keys)
+
+
+async def test_delayed_jobs_of_a_transaction_that_has_filled_the_store_run_once() -> None:
+    async with tiny_cluster() as cluster:
+        client, runs = await cluster.client(), list[bytes]()
+        queue, bodies = client.queue("orders"), [b"%3000d" % number for number in range(20)]
+        await fill(client)
+        await client.delete_many([f"fill:{number}" for number in range(5)])
+        await client.transact(lambda tx: queue.add_many(bodies, delay=0.5, tx=tx))
+
+        async def run(body: bytes) -> None:
+            runs.append(body)
+
+        await asyncio.wait_for(queue.work(run, idle=1), 20)
+        assert runs == bodies
 
 
 @pytest.fixture

@@ -19,9 +19,10 @@ import re
 from collections.abc import Iterable
 from typing import NamedTuple, Protocol
 
-from agi.core.dht.errors import UNREADABLE
+from agi.core.dht.errors import UNREADABLE, StorageCorrupt
 from agi.core.dht.protocol.formats.chunked_list import is_moved
 from agi.core.dht.protocol.formats.record import FLAGS, HELD, SHRUNK, TOMBSTONE
+from agi.core.dht.protocol.formats.vectors import DEFINITIONS, definition_of
 from agi.core.dht.protocol.registers.consensus import (
     FORGET,
     LOOK,
@@ -50,6 +51,7 @@ SLACK_BYTES = 16
 """A value that grows by no more than this, as a counter does, counts as replaced."""
 
 _QUEUE_KEY = re.compile(rb"queue:[^:]+:(head\Z|[a-z-]+(?=:))")
+_COMPLETION_MARK = re.compile(rb"queue:[^:]+:job-done:")
 _WORKER_KEYS = frozenset(b"worker worker-bell job-done job-failed job-relay job-retry job-spared".split())
 """The kinds of key that workers write to take and finish jobs (queues/keys.py)."""
 
@@ -126,6 +128,8 @@ def demand_of_change(key: bytes, old: bytes | None, new: bytes | None) -> Demand
             return Demand(-1, size)
     elif key.startswith(RECEIPT_PREFIX) and (old is not None or DELETE_MARK in new):
         return FREES  # It belongs to a delete, or records the result of a write that was admitted.
+    elif key.startswith(DEFINITIONS) and old is not None and _drops_collection(new):
+        return FREES
     elif key.startswith(LOCK_PREFIX):
         return Demand(0, size)  # A lock is temporary, and its holder may be about to delete.
     return Demand(size if old is None else len(new) - len(old), size)
@@ -135,11 +139,18 @@ def _footprint(key: bytes, value: bytes) -> int:
     return KEY_OVERHEAD + len(key) + len(value)
 
 
+def _drops_collection(definition: bytes) -> bool:
+    try:
+        return definition_of(definition).dropping
+    except StorageCorrupt:
+        return False
+
+
 def _moves_jobs(kind: bytes, value: bytes) -> bool:
     """Whether a queue's key of this kind stores jobs that are about to be deleted elsewhere (Q3)."""
     if kind == b"job-later":
         try:
-            return job_of(value).tries > 0  # A retry, as opposed to a new job with a delay.
+            return is_moved(value) or job_of(value).tries > 0  # A retry, as opposed to a new job with a delay.
         except UNREADABLE:
             return False
     return kind == b"job-dead" or (kind == b"piece" and is_moved(value))
@@ -147,10 +158,12 @@ def _moves_jobs(kind: bytes, value: bytes) -> bool:
 
 def demand_of_transaction(changes: Iterable[tuple[bytes, bytes | None, bytes | None]]) -> Demand:
     """Returns the demand of changes that are committed together, each given as (key, old value, new value)."""
-    demands = [demand_of_change(*change) for change in changes]
-    growth, size = _sum(demands)
-    # Several counters may each gain a digit.
-    return Demand(growth if any(demand.adds for demand in demands) else min(growth, SLACK_BYTES), size)
+    demands = {key: demand_of_change(key, old, new) for key, old, new in changes}
+    growth, size = _sum(list(demands.values()))
+    if any(demand.adds for demand in demands.values()):
+        return Demand(growth, size)
+    # Several counters may each gain a digit. Completing a job frees more than that.
+    return Demand(min(growth, -1 if any(map(_COMPLETION_MARK.match, demands)) else SLACK_BYTES), size)
 
 
 def demand_of_record(key: bytes, stored: bytes | None, record: bytes) -> Demand:

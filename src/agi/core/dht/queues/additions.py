@@ -117,12 +117,20 @@ class AdditionSteps(CommandSteps):
         return known
 
     async def _add(
-        self, jobs: list[StoredJob], delay_s: float, name: bytes, since_ms: int = 0, first_place: int = 0
+        self,
+        jobs: list[StoredJob],
+        delay_s: float,
+        name: bytes,
+        since_ms: int = 0,
+        first_place: int = 0,
+        *,
+        moved: bool = False,
     ) -> list[str]:
         """Adds jobs, and returns the keys that it wrote for a delay, which starts at `since_ms` or else now. Jobs that
-        are due together are ordered by their places, which count from `first_place`."""
+        are due together are ordered by their places, which count from `first_place`. `moved` is as in
+        `append`."""
         if delay_s <= 0:
-            await self.append(list(map(pack, jobs)), name)
+            await self.append(list(map(pack, jobs)), name, moved=moved)
             return []
         # Take the start of the delay from the node that will decide its end, so that clock skew cannot stretch it.
         due_ms = (since_ms or await self.now_ms()) + int(delay_s * 1000)
@@ -133,7 +141,7 @@ class AdditionSteps(CommandSteps):
             for place, job in enumerate(jobs, first_place)
         }
         with _after_storing() if len(items) > 1 else contextlib.nullcontext():  # A put may fail for only some keys.
-            await self.store.put(items)
+            await self.store.put({key: as_moved(value) for key, value in items.items()} if moved else items)
         with _after_storing():
             # Read the head only after storing the jobs, because a sweeper clears the due time before it scans (Q8).
             if not 0 < (await self.head()).due_ms <= due_ms:

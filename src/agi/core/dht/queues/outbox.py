@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from agi.core.dht.protocol.registers.queues import StoredJob, pack
+from agi.core.dht.protocol.registers.queues import StoredJob
 from agi.core.dht.queues.additions import (
     ADD_BYTES,
     ADD_JOBS,
@@ -102,10 +102,8 @@ class OutboxSteps(AdditionSteps):
         for part in in_batches(entry.jobs, ADD_JOBS, ADD_BYTES):
             if part[0].key:
                 await self.add_once(part[0].body, entry.delay_s, part[0].key, since_ms=committed_ms, place=place)
-            elif entry.delay_s <= 0:
-                await self.append(list(map(pack, part)), part[0].id, moved=True)
             else:
-                await self._add(part, entry.delay_s, part[0].id, committed_ms, place)
+                await self._add(part, entry.delay_s, part[0].id, committed_ms, place, moved=True)
             place += len(part)
         await self.store.remove(key, value)  # Unlike a plain delete, this is ordered after the transaction's intent.
 
