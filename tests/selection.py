@@ -72,6 +72,15 @@ def changed_files(root):
     return {line[3:] for line in status.stdout.splitlines()}
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item):
+    """Measures no coverage in the many child processes of heavy tests, where it adds half to each start."""
+    with pytest.MonkeyPatch.context() as patch:
+        if item.get_closest_marker("heavy") and not item.get_closest_marker("smoke"):
+            patch.delenv("COVERAGE_PROCESS_CONFIG", raising=False)
+        return (yield)
+
+
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node):
     node.config.stash[LEFT_OUT] = getattr(node, "workeroutput", {}).get("left out", 0)

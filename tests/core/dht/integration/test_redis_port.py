@@ -8,6 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -147,8 +148,10 @@ def test_clients_with_several_addresses_survive_the_loss_of_their_node(monkeypat
         for turn in range(300):
             if turn == 100:
                 cluster.kill(0)
+                until = time.monotonic() + 10
                 with pytest.raises(redis.ConnectionError):
-                    alone.ping()
+                    while alone.ping() and time.monotonic() < until:
+                        pass  # The sidecar exits once it notices that its node is gone.
             assert named.set("k", turn) and named.get("k") == b"%d" % turn
             assert sharded.set(f"k{turn}", turn) and sharded.get(f"k{turn}") == b"%d" % turn
             assert watched.incr("n") == turn + 1
