@@ -297,7 +297,12 @@ os.set_inheritable(sink, True)
 with SyncDHTClient.open(sys.argv[1]):
     node = listener(sys.argv[1])
     os.close(sink)
-    assert os.read(source, 1) == b"" and os.getsid(node) != os.getsid(0)
+    assert os.read(source, 1) == b"" and os.getpgid(node) != os.getpgid(0)
+    try:
+        os.waitpid(os.posix_spawnp("true", ["true"], {}, setsid=True), 0)
+        assert os.getsid(node) != os.getsid(0)
+    except NotImplementedError:
+        pass  # conda's Python cannot start a session this way.
     if hasattr(resource, "prlimit"):  # Only Linux shows these.
         assert os.readlink(f"/proc/{node}/cwd") == sys.argv[1]  # See storage/pinned.py.
         assert resource.prlimit(node, resource.RLIMIT_NOFILE)[0] > 128
