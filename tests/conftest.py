@@ -22,8 +22,10 @@ if system.NAME == "macOS":  # Its TMPDIR leaves no room for the paths of Unix so
 settings.register_profile("untimed", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("untimed")
 
-# A shell starts background jobs with SIGINT ignored, and their children inherit that. Ctrl-C must work in the tests.
-if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+
+def pytest_runtest_setup() -> None:
+    """Makes Ctrl-C work in each test. A shell starts background jobs with SIGINT ignored, and a test that runs a
+    command in this process may leave the command's handler behind."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 

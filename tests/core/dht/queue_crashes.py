@@ -180,9 +180,9 @@ async def a_move_into_the_queue_is_interrupted(cluster: Cluster, _: int) -> None
         owner, resume = stalling._adding if step == "append" else stalling._adding.store, asyncio.Event()
         call, change = getattr(owner, step), stalling._adding.store.change
 
-        async def late(*arguments: Any, call: Any = call, resume: asyncio.Event = resume) -> Any:
+        async def late(*arguments: Any, call: Any = call, resume: asyncio.Event = resume, **options: Any) -> Any:
             await resume.wait()
-            return await call(*arguments)
+            return await call(*arguments, **options)
 
         move = Queue.repair if source == "delayed" else Queue.retry_dead
         with mock.patch.object(owner, step, late):

@@ -157,10 +157,10 @@ async def test_a_repeated_addition_resumes_after_its_last_part(monkeypatch: pyte
         steps = QueueSteps(NodeQueueStore(cluster.node(0), WAIT_S), QueueKeys("q"), 5)
         append, bodies = steps.append, [b"x"] * (ADDED + 5)
 
-        async def interrupted(jobs: list[bytes], name: bytes) -> bool:
+        async def interrupted(jobs: list[bytes], name: bytes, *, moved: bool) -> bool:
             if (await steps.head()).ready == ADDED + 2:
                 raise Unavailable("cut off")
-            return await append(jobs, name)
+            return await append(jobs, name, moved=moved)
 
         with mock.patch.object(steps, "append", interrupted), pytest.raises(Unavailable):
             await steps.add(bodies, 0, b"once")

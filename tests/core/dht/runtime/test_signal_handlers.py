@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
 import threading
 from concurrent.futures import Future
 
 import pytest
 
-from agi.core.dht.runtime.signal_handlers import result_of
+from agi.core.dht.runtime.signal_handlers import result_of, separate_handlers
 
 
 @pytest.mark.posix
@@ -23,3 +24,17 @@ def test_a_signal_that_another_thread_receives_is_handled_during_a_wait() -> Non
     finally:
         receiver.join()
         signal.signal(signal.SIGUSR1, before)
+
+
+def test_asyncio_run_restores_ctrl_c_although_a_worker_outlives_its_main_task() -> None:
+    async def work() -> None:
+        with separate_handlers():
+            await asyncio.Event().wait()
+
+    async def main() -> asyncio.Task[None]:
+        worker = asyncio.create_task(work())
+        await asyncio.sleep(0)
+        return worker
+
+    assert asyncio.run(main()).cancelled()
+    assert signal.getsignal(signal.SIGINT) is signal.default_int_handler

@@ -5,6 +5,7 @@ Python runs a handler only in the main thread, between two bytecodes, and in the
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import signal
 import threading
@@ -70,7 +71,7 @@ def separate_handlers() -> Iterator[None]:
         return
     for number in _SIGNALS:
         handler = signal.getsignal(number)
-        if callable(handler) and not isinstance(handler, BuiltinFunctionType | _Separate):
+        if callable(handler) and not isinstance(handler, BuiltinFunctionType | _Separate) and not _is_asyncios(handler):
             _install(number, _Separate(handler))
     _blocks += 1
     try:
@@ -80,6 +81,11 @@ def separate_handlers() -> Iterator[None]:
         for number in () if _blocks else _SIGNALS:
             if isinstance(handler := signal.getsignal(number), _Separate):
                 _install(number, handler.handler)
+
+
+def _is_asyncios(handler: object) -> bool:
+    """`asyncio.run` removes its handler of Ctrl-C only if it finds that very object, and it calls no application."""
+    return isinstance(getattr(getattr(handler, "func", None), "__self__", None), asyncio.Runner)
 
 
 def _install(number: int, handler: Callable[[int, FrameType | None], object]) -> None:
