@@ -200,7 +200,7 @@ def test_the_fingerprint_of_helpers_ignores_libraries_and_state() -> None:
 
 
 EDITS = {
-    "library's class": ("held = fractions.{}", "Fraction", "Decimal"),
+    "library's class": ("import datetime\nheld = datetime.{}", "date", "time"),
     "library's function": ("held = statistics.{}", "mean", "median"),
     "built-in function": ("held = math.{}", "sin", "cos"),
     "ufunc": ("import numpy\nheld = numpy.{}", "sin", "cos"),

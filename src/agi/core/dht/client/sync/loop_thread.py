@@ -111,7 +111,8 @@ class LoopThread:
         call = self._submit(coroutine)
         ended = asyncio.wrap_future(call.result)
         try:
-            result: T = await asyncio.shield(ended)
+            await asyncio.wait((ended,))  # `shield` would log the error of an abandoned call on Python 3.14.
+            result: T = ended.result()
         except BaseException:
             self._abandon(call)
             ended.add_done_callback(lambda ended: ended.cancelled() or ended.exception())  # Otherwise asyncio logs it.
