@@ -46,6 +46,7 @@ def test_crash_traceback_follows_the_pending_lines() -> None:
 def test_a_forked_child_logs_too() -> None:
     program = """
 log.info("before")
+warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12 warns of a fork with threads.
 child = os.fork()
 if child:
     os.waitpid(child, 0)

@@ -6,6 +6,7 @@ import asyncio
 import fcntl
 import json
 import os
+import urllib.error
 import urllib.request
 from pathlib import Path
 
@@ -56,6 +57,9 @@ def _is_ready(port: int) -> bool:
     try:
         with urllib.request.urlopen(f"http://127.0.0.1:{port}/readyz", timeout=WAIT_S) as answer:
             return bool(answer.status == 200)
+    except urllib.error.HTTPError as error:
+        error.close()
+        return False
     except OSError:
         return False
 

@@ -180,6 +180,14 @@ def _open_descriptors() -> list[int]:
     return [int(path.name) for path in (listing if listing.exists() else Path("/dev/fd")).iterdir()]
 
 
+def close_inherited() -> None:
+    """Closes all descriptors but the standard streams. Closing a range takes a second with an old C library, which
+    makes one system call per number."""
+    for descriptor in _open_descriptors():
+        if descriptor > 2:
+            os.closerange(descriptor, descriptor + 1)  # This ignores the listing's own, which is already closed.
+
+
 def read_report(source: int, until: float) -> bytes | None:
     """Reads a daemon's report, which is empty if it exited without one. Returns None if `time.monotonic` reaches
     `until` first."""

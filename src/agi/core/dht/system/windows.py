@@ -91,6 +91,10 @@ def run(work: Coroutine[Any, Any, _R]) -> _R:
         return runner.run(work)
 
 
+def close_inherited() -> None:
+    """A child process inherits only the standard streams here."""
+
+
 def on_signal(loop: asyncio.AbstractEventLoop, number: int, handler: Callable[[], object]) -> None:
     """No process can send SIGTERM here. Ctrl-Break takes its place."""
     signal.signal(signal.SIGBREAK if number == signal.SIGTERM else number, lambda *_: _call_in(loop, handler))

@@ -602,7 +602,7 @@ def main() -> None:
     for number in (signal.SIGINT, signal.SIGTERM):  # The port ignores them too.
         signal.signal(number, signal.SIG_IGN)
     ignore_warnings()
-    os.closerange(3, 1 << 20)  # Close the sockets inherited from the port.
+    system.close_inherited()  # The port's sockets.
     decode = msgpack_decoder(ScriptRequest)
     run(
         ScriptRequest(b"return redis.call('get', 'k')", [], [], {"k": KeyCopy()}, "", 0, 2, False)
