@@ -76,7 +76,7 @@ class Site:
         reader, writer = await asyncio.open_connection(
             "127.0.0.1", port, ssl=ann.client, server_hostname=ann.server_name
         )
-        self.stack.callback(writer.transport.abort)
+        self.stack.callback(lambda: writer.transport.abort())  # This keeps the writer, which would close if collected.
         writer.write(request)
         await reader.readuntil(answer)
         return lambda: not writer.is_closing()
