@@ -11,7 +11,7 @@ import json
 import os
 import subprocess
 import time
-from collections import Counter, defaultdict
+from collections import defaultdict
 from pathlib import Path
 
 import pytest
@@ -26,7 +26,7 @@ LEFT_OUT = pytest.StashKey[int]()
 
 def pytest_addoption(parser):
     parser.addoption("--fast", action="store_true", help="leave out the slow tests")
-    parser.addoption("--few-mutants", action="store_true", help="run only one case of each long mutation test")
+    parser.addoption("--few-mutants", action="store_true", help="leave out the long mutation tests")
     parser.addoption("--record-durations", action="store_true", help=f"rewrite {DURATIONS.name}")
 
 
@@ -42,7 +42,7 @@ def pytest_collection_modifyitems(config, items):
     if config.getoption("--fast"):
         left_out.update(slow_tests(items, json.loads(DURATIONS.read_text("utf-8")), changed_files(config.rootpath)))
     if config.getoption("--few-mutants"):
-        left_out.update(further_mutants(items))
+        left_out.update(item for item in items if all(map(item.get_closest_marker, ("long", "mutation"))))
     items[:] = [item for item in items if item not in left_out]
     config.stash[LEFT_OUT] = getattr(config, "workeroutput", {})["left out"] = len(left_out)
 
@@ -54,15 +54,6 @@ def slow_tests(items, durations, changed):
         slow = "long" in marks if file in changed else "heavy" in marks or name in durations.get(file, ())
         if slow and "smoke" not in marks:
             yield item
-
-
-def further_mutants(items):
-    cases = Counter()
-    for item in items:
-        if item.get_closest_marker("long") and item.get_closest_marker("mutation"):
-            cases[test := item.nodeid.partition("[")[0]] += 1
-            if cases[test] > 1:
-                yield item
 
 
 def changed_files(root):

@@ -133,8 +133,10 @@ def _oversized() -> Iterator[str]:
         if not name.startswith("src/"):
             continue
         if isinstance(node, ast.ClassDef):
-            stored = (part for part in ast.walk(node) if isinstance(getattr(part, "ctx", None), ast.Store))
-            is_large = len({text for part in stored if re.fullmatch(r"self\.\w+", text := ast.unparse(part))}) >= 20
+            stored = (
+                part for part in ast.walk(node) if isinstance(part, ast.Attribute) and type(part.ctx) is ast.Store
+            )
+            is_large = len({part.attr for part in stored if getattr(part.value, "id", "") == "self"}) >= 20
         else:
             is_large = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.end_lineno - node.lineno >= 60
         if is_large:
