@@ -101,10 +101,10 @@ def stall_additions(queue: Queue) -> tuple[asyncio.Event, asyncio.Event]:
     """Returns an event for when the queue object is about to enqueue a job, and one that lets it continue."""
     stalled, resume, append = asyncio.Event(), asyncio.Event(), queue._adding.append
 
-    async def slow(*arguments: Any) -> None:
+    async def slow(*arguments: Any, **options: Any) -> None:
         stalled.set()
         await resume.wait()
-        await append(*arguments)
+        await append(*arguments, **options)
 
     queue._adding.append = slow  # type: ignore[method-assign, assignment]
     return stalled, resume
