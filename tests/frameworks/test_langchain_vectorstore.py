@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextvars
 import inspect
 import json
 import math
@@ -225,9 +227,12 @@ def test_a_slow_write_leaves_the_next_collection_alone(client: Any, prefix: str)
     store = DHTVectorStore(client, embedding=MODEL, prefix=prefix, model="old")
     put_many = store._keys.put_many
 
-    async def late(*given: Any) -> dict[str, int]:
+    async def recreate() -> None:
         await store._dht.drop_collection(prefix)
         await store._dht.collection(prefix, dims=8, model="new")
+
+    async def late(*given: Any) -> dict[str, int]:
+        await asyncio.create_task(recreate(), context=contextvars.Context())  # Another caller has no part in the lease.
         return await put_many(*given)
 
     with mock.patch.object(store._keys, "put_many", late), pytest.raises(InvalidRequest, match="created again"):
