@@ -16,6 +16,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from public_tests import Suite, public_modules
@@ -63,6 +64,14 @@ def select(folder: Path, public: set[str], current: set[str]) -> list[Path]:
     return files
 
 
+def run_pytest(python: str, release: str, folder: Path, arguments: list[object]) -> subprocess.CompletedProcess[str]:
+    command = [Path(python).absolute(), "-m", "pytest", "-p", "corrected", *arguments]
+    environment = {**os.environ, "PYTHONPATH": str(HERE), "RELEASE": release}
+    return subprocess.run(
+        command, cwd=folder, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    )
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--release", choices=RELEASES, action="append")
@@ -80,13 +89,16 @@ def main() -> int:
             copy_harness(folder)
             files = [*select(folder, public, current), COMMAND_LINES]
             shutil.copy(ROOT / COMMAND_LINES, folder / COMMAND_LINES)
-            for suite, python in interpreters.items():
-                if python and (selected := [path for path in files if path.parts[1] == suite]):
-                    print(f"{release}: {len(selected)} files of tests/{suite}", flush=True)
-                    command = [Path(python).absolute(), "-m", "pytest", "-p", "corrected", *options, *selected]
-                    environment = {**os.environ, "PYTHONPATH": str(HERE), "RELEASE": release}
-                    if subprocess.run(command, cwd=folder, env=environment).returncode:
-                        failed.append(f"{release} tests/{suite}")
+            with ThreadPoolExecutor() as pool:
+                runs = {
+                    suite: pool.submit(run_pytest, python, release, folder, [*options, *selected])
+                    for suite, python in interpreters.items()
+                    if python and (selected := [path for path in files if path.parts[1] == suite])
+                }
+            for suite, run in runs.items():
+                print(f"{release}, tests/{suite}:", run.result().stdout, sep="\n", flush=True)
+                if run.result().returncode:
+                    failed.append(f"{release} tests/{suite}")
     print(f"failed: {', '.join(failed)}" if failed else "the programs of every release work")
     return bool(failed)
 
