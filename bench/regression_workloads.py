@@ -141,9 +141,9 @@ def large_value_mib(clients: Clients, count: int) -> None:
 
 @workload(200)
 def vector_search(clients: Clients, count: int) -> None:
-    rng, collection = random.Random(0), clients.blocking.collection("vectors:", dims=64)
+    rng, collection = random.Random(0), clients.blocking.collection("notes:", dims=64)
     for number in range(count // 2):
-        collection.put(str(number), VALUE, vector=[rng.random() for _ in range(64)])
+        collection.put(str(number), [rng.random() for _ in range(64)], VALUE)
         assert collection.search([rng.random() for _ in range(64)], k=5)
 
 
@@ -214,7 +214,7 @@ def cost_us(clients: Clients, name: str) -> float:
 def main() -> None:
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        nodes = LocalCluster(3, folder / "nodes", per_node={0: {"redis.port": "0"}})
+        nodes = LocalCluster(3, folder, per_node={0: {"redis.port": "0"}})
         cluster = stack.enter_context(nodes)
         os.environ["AGI_DHT_CONNECT"] = addresses = ",".join(cluster.addresses)
         runner = stack.enter_context(asyncio.Runner())
