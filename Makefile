@@ -65,7 +65,7 @@ clean:  ## remove the environment and every cache
 
 ##@ Test
 
-test: $(STAMP) system-packages  ## the fast tests, in three minutes; ALL=1 runs every test (MUTANTS=few: fewer mutation tests; RECORD=1: note which are slow); COVERAGE=1 needs Python 3.14 to be fast
+test: $(STAMP) system-packages  ## the fast tests; ALL=1 runs every test (MUTANTS=few: fewer mutation tests; RECORD=1: note which are slow); COVERAGE=1 needs Python 3.14 to be fast
 	@$(PYTEST) $(SELECTION) $(if $(COVERAGE),--cov --cov-report=term:skip-covered $(if $(ALL),,--cov-fail-under=0))
 
 test-quick: $(STAMP)  ## two minutes on 2 cores: node and client unit tests, without processes, stores or sockets
