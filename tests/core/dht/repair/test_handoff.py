@@ -418,23 +418,34 @@ async def test_failing_target_keeps_its_hints_and_is_retried_with_backoff(
         await cluster.down(2)
         await client.put("k", b"v")
         core = cluster.node(0).handoff
-        tries: list[tuple[float, bool]] = []
+        tries: list[tuple[int, bool]] = []
 
         def note(src: str, dst: str, message: Message) -> None:
             if is_hint(message):
-                delay_s, due = core._retry.get("n2", (0.0, 0.0))
-                tries.append((delay_s, CLOCK.monotonic() >= due))
+                failures, due = core._schedule._retry.get("n2", (0, 0.0))
+                tries.append((failures, CLOCK.monotonic() >= due))
 
         cluster.rule(note)
         lose = cluster.rule(lambda src, dst, m: LOST if isinstance(m, ReplicaWriteReply) and src == "n2" else None)
         await cluster.up(2)
         await until(lambda: len(tries) >= 5)
         assert pending(cluster) == {"n2": 1}
-        assert tries[:5] == [(delay_s, True) for delay_s in (0.0, 0.01, 0.02, 0.04, 0.08)]
+        assert tries[:5] == [(failures, True) for failures in range(5)]
         assert cluster.held("k")[2] == cluster.held("k")[0]  # n2 has the record, but its acknowledgement was lost.
         lose()
         await until(lambda: not pending(cluster))
-        assert core.hints.replayed == 1 and core._retry == {}
+        assert core.hints.replayed == 1 and core._schedule._retry == {}
+
+
+def test_the_pause_after_a_failed_replay_doubles_up_to_its_limit() -> None:
+    schedule, pauses = handoff.ReplaySchedule(1000), []
+    for _ in range(9):
+        schedule.failed("n2", 0.0)
+        pauses.append(schedule.choose(["n2"], bool, 0.0)[1])
+    assert pauses == [0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 10.0, 10.0]
+    assert schedule.choose(["n1", "n2"], bool, 0.0) == ("n1", None)
+    schedule.recovered("n2")
+    assert schedule.choose(["n1", "n2"], bool, 0.0) == ("n2", None)
 
 
 async def test_slow_target_does_not_delay_hints_for_another(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,6 +12,8 @@ import sys
 import threading
 from collections.abc import Callable, Mapping
 
+from agi.core.dht.runtime.backoff import Backoff
+
 BACKOFF_S, BACKOFF_S_MAX = 0.5, 8.0
 """The initial and maximum delay before restarting a killed node. If `agi-dht launch` exits meanwhile, that is noticed
 only after the delay."""
@@ -58,7 +60,7 @@ def _supervise(
 
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, forward)
-    backoff_s = BACKOFF_S
+    backoff = Backoff(BACKOFF_S, BACKOFF_S_MAX)
     argv = command
     while not stopping.is_set():
         node = subprocess.Popen(argv, env=environ)
@@ -73,6 +75,5 @@ def _supervise(
             return 128 - code
         sys.stderr.write(f"{killed}; restarting it\n")
         argv = [*command, *more]
-        stopping.wait(backoff_s)
-        backoff_s = min(2 * backoff_s, BACKOFF_S_MAX)
+        stopping.wait(backoff.next_s())
     return 0

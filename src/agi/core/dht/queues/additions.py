@@ -24,6 +24,7 @@ from agi.core.dht.protocol.formats.chunked_list import (
 from agi.core.dht.protocol.registers.queues import AddJobs, JobsDue, StoredJob, SweptKeys, pack
 from agi.core.dht.queues.commands import CommandSteps
 from agi.core.dht.queues.keys import ID_SIZE
+from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.types import VALUE_BYTES_MAX, encode_key
 
 BODY_BYTES_MAX = VALUE_BYTES_MAX - 4096
@@ -102,13 +103,12 @@ class AdditionSteps(CommandSteps):
 
     async def _await_change(self, key: str, value: bytes, seconds: float) -> bytes | None:
         """Polls a key until it no longer has this value, for up to `seconds`. Returns its last value."""
-        until, pause_s = self.store.boottime() + seconds, 0.01
+        until, backoff = self.store.boottime() + seconds, Backoff(0.01, 1.0)
         while True:
-            await asyncio.sleep(max(0.0, min(pause_s, until - self.store.boottime())))
+            await asyncio.sleep(max(0.0, min(backoff.next_s(), until - self.store.boottime())))
             found = (await self.store.get([key]))[key]
             if found != value or self.store.boottime() >= until:
                 return found
-            pause_s = min(2 * pause_s, 1.0)
 
     async def _elect(self, record: str, known: bytes | None, job_id: bytes) -> bytes | None:
         """Makes an enqueued copy of a job the one that runs, unless another already is. Returns the key's record."""

@@ -30,6 +30,7 @@ from agi.core.dht.protocol.replication.hints import Hint, Hints
 from agi.core.dht.protocol.wire.messages import HINT, Query, ReplicaWrite
 from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.ring.topology import Topology
+from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.runtime.throttle import Throttle
 from agi.core.dht.transport.peers import Peer
 
@@ -52,6 +53,41 @@ SAVE_BYTES_MAX = 1024 * 1024
 SAVE_RETRY_S = 1.0
 STORE_TIMEOUT_S = 10.0
 LOAD_HINTS = 1000
+
+
+class ReplaySchedule:
+    """Decides whose hints are replayed next. Targets take turns, share one rate limit, and back off after failures."""
+
+    def __init__(self, bytes_per_s: int) -> None:
+        self.bytes_per_s = bytes_per_s
+        self._free_at = 0.0
+        self._last = ""
+        self._retry: dict[str, tuple[int, float]] = {}
+        """For each failing target, the number of its consecutive failures and the time of the next attempt."""
+
+    def choose(
+        self, targets: list[str], is_reachable: Callable[[str], bool], now: float
+    ) -> tuple[str | None, float | None]:
+        """Returns (target, None) if a target's hints can be replayed now. Otherwise returns (None, time to check
+        again), where the time is None if only an event can change that."""
+        due = {
+            node: max(self._free_at, self._retry.get(node, (0, 0.0))[1]) if is_reachable(node) else now + AGE_CHECK_S
+            for node in targets
+        }
+        if not (ready := [node for node, at in due.items() if at <= now]):
+            return None, min(due.values(), default=None)
+        self._last = next((node for node in ready if node > self._last), ready[0])
+        return self._last, None
+
+    def sent(self, size: int, now: float) -> None:
+        self._free_at = now + size / self.bytes_per_s
+
+    def failed(self, node: str, now: float) -> None:
+        failures, _ = self._retry.get(node, (0, 0.0))
+        self._retry[node] = failures + 1, now + Backoff(BACKOFF_FIRST_S, BACKOFF_MAX_S).after(failures)
+
+    def recovered(self, node: str) -> None:
+        self._retry.pop(node, None)
 
 
 class Handoff:
@@ -77,12 +113,9 @@ class Handoff:
         self._peers = node.peers
         self._clock = node.clock
         self._enabled = bytes_max > 0
-        self._bytes_per_s = settings.replay_bytes_per_s
+        self._schedule = ReplaySchedule(settings.replay_bytes_per_s)
         self._epoch = 0
         self._disks: dict[str, str] = {}
-        self._last = ""
-        self._free_at = 0.0
-        self._retry: dict[str, tuple[float, float]] = {}
         self._on_own_loss = on_own_loss
         self._unsaved = asyncio.Event()
         self._losses = asyncio.Event()
@@ -106,13 +139,13 @@ class Handoff:
         self._unsaved.set()
         if self.hints.lost:
             self._losses.set()
-        if node in self._peers.usable or node == self._me:
+        if self._is_reachable(node):
             self._wake.set()
 
     def connected(self, peer: Peer) -> None:
         """Handles a peer's reconnection by replaying its hints without further backoff."""
         if peer.hello is not None and self._disks.get(peer.node_id) == peer.hello.disk_id:
-            self._retry.pop(peer.node_id, None)
+            self._schedule.recovered(peer.node_id)
             self.wake()
 
     def wake(self) -> None:
@@ -240,7 +273,7 @@ class Handoff:
             await self._losses.wait()
             self._losses.clear()
             for node in sorted(self.hints.lost):
-                if node != self._me and node not in self._peers.usable:
+                if not self._is_reachable(node):
                     continue  # `wake` is called when the target can be reached.
                 count = self.hints.lost.get(node, 0)
                 try:
@@ -262,42 +295,29 @@ class Handoff:
                 node, Query(0, "missed", round(REPLY_TIMEOUT_S * 1000), since_ms.to_bytes(8, "big"))
             )
 
+    def _is_reachable(self, node: str) -> bool:
+        return node in self._peers.usable or node == self._me
+
     def _next(self, now: float) -> tuple[str | None, float | None]:
-        """Returns (node, None) if a node's hints can be replayed now. Otherwise returns (None, time to check again),
-        where the time is None if only an event can change that."""
-        due: float | None = None
-        ready: list[str] = []
-        for target in self.hints.pending():
-            node = target.node
-            at = now + AGE_CHECK_S
-            if (node in self._peers.usable or node == self._me) and not self.stopping:
-                at = max(self._free_at, self._retry.get(node, (0.0, 0.0))[1])
-                if at <= now:
-                    ready.append(node)
-            due = at if due is None else min(due, at)
-        if not ready:
-            return None, due
-        self._last = next((node for node in ready if node > self._last), ready[0])
-        return self._last, None
+        targets = [target.node for target in self.hints.pending()]
+        return self._schedule.choose(targets, lambda node: self._is_reachable(node) and not self.stopping, now)
 
     async def _deliver(self, node: str) -> None:
         async with self._sending:
-            batch = self.hints.batch(node, min(BATCH_BYTES_MAX, self._bytes_per_s), BATCH_HINTS_MAX)
+            batch = self.hints.batch(node, min(BATCH_BYTES_MAX, self._schedule.bytes_per_s), BATCH_HINTS_MAX)
             if not batch:
                 return
             size = sum(len(hint.key) + len(hint.record) for hint in batch)
-            now = self._clock.monotonic()
-            self._free_at = now + size / self._bytes_per_s
+            self._schedule.sent(size, self._clock.monotonic())
             self.replayed_bytes += size
             try:
                 async with asyncio.timeout(REPLY_TIMEOUT_S):
                     await self._send(node, batch)
             except (DHTError, TimeoutError) as error:
-                delay_s = min(BACKOFF_MAX_S, 2 * self._retry.get(node, (BACKOFF_FIRST_S / 2, 0.0))[0])
-                self._retry[node] = (delay_s, self._clock.monotonic() + delay_s)
+                self._schedule.failed(node, self._clock.monotonic())
                 _log.info("hints_not_taken", peer=node, hints=len(batch), error=str(error) or "no answer in time")
                 return
-            self._retry.pop(node, None)
+            self._schedule.recovered(node)
             self.hints.delivered(batch)
             self._unsaved.set()
             _log.debug("hints_replayed", peer=node, hints=len(batch), bytes=size)

@@ -50,6 +50,7 @@ from agi.core.dht.errors import ConfigError, StorageClosed, StorageCorrupt, Stor
 from agi.core.dht.protocol.formats.record import verify
 from agi.core.dht.protocol.replication.hints import Hint, pack_hint, unpack_hint
 from agi.core.dht.results import EncryptionStatus
+from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.runtime.memory_limit import BASE_BYTES, private_bytes
 from agi.core.dht.runtime.tasks import cancel_all, resolve
 from agi.core.dht.storage import data_keys
@@ -499,7 +500,7 @@ class RedisStore(MemoryStore):
 
         An unacknowledged write may have been applied, so no later write can be sent until its outcome is known.
         """
-        timeout_s, tried = self._timeout_s, False
+        timeout_s, failures = self._timeout_s, 0
         while True:
             try:
                 async with (
@@ -518,11 +519,11 @@ class RedisStore(MemoryStore):
             except StorageError as error:
                 if isinstance(error, StorageFull) or self._lost is not None:
                     return error
-                if tried:  # The first failure may just be a connection broken by a server restart.
+                if failures:  # The first failure may just be a connection broken by a server restart.
                     self._refuse(error)
-                    timeout_s = min(2 * timeout_s, TIMEOUT_MAX_S)
+                    timeout_s = Backoff(self._timeout_s, TIMEOUT_MAX_S).after(failures)
                     await asyncio.sleep(RETRY_S)
-                tried, self._check_at = True, 0.0
+                failures, self._check_at = failures + 1, 0.0
             else:
                 self._refuse(None)
                 return None

@@ -17,6 +17,7 @@ import structlog
 
 from agi.core.dht.errors import StorageCorrupt, StorageError, StorageFull
 from agi.core.dht.protocol.replication.hints import pack_hint, unpack_hint
+from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.runtime.tasks import in_thread
 from agi.core.dht.storage.base import RecordStore
 from agi.core.dht.storage.encryption import RecordCipher
@@ -89,7 +90,7 @@ class EncryptionPass:
             _log.exception("data_left_in_clear")
 
     async def _run(self) -> None:
-        first, pause_s = self._collector.large.files.finish(), DAMAGE_PAUSE_S
+        first, backoff = self._collector.large.files.finish(), Backoff(DAMAGE_PAUSE_S, DAMAGE_PAUSE_MAX_S)
         while self._cipher.has_work:
             try:
                 for encrypt in (self._encrypt_records, self._encrypt_hints):
@@ -106,8 +107,7 @@ class EncryptionPass:
             except StorageCorrupt as error:
                 _log.warning("encryption_waits_for_repair", error=error.message)
                 self._tables.note(error)
-                await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, DAMAGE_PAUSE_MAX_S)
+                await asyncio.sleep(backoff.next_s())
             while self._tables.damaged:  # noqa: ASYNC110  # repairs are rare
                 await asyncio.sleep(DAMAGE_PAUSE_S)
 
