@@ -103,7 +103,7 @@ async def test_update_checks_numbers_as_put_does(client: DHTClient, kind: Any) -
     service, data = kind(client), {"large": 1e20}
     await (service.create("a", data=data) if kind is Sessions else service.put({"agent_id": "a", "data": data}))
     before = await client.scan()
-    for number in (1234567890123456789, -(2**53) - 1, 2**128 - 1, float("nan"), float("inf")):
+    for number in (float("nan"), float("inf")):
         for place, new in (("data.n", {"n": number}), ("data.l.n", {"l": [1, {"n": number}]})):
             with pytest.raises(InvalidValue, match=f"in {place} must be"):
                 await service.update("a", lambda record, new=new: record.data.update(new))
@@ -111,3 +111,8 @@ async def test_update_checks_numbers_as_put_does(client: DHTClient, kind: Any) -
     exact = {"n": 2**53 - 1, "bound": 1e300, "text": "x"}
     record = await service.update("a", lambda record: record.data.update(exact))
     assert dict(record.data.items()) == {**data, **exact}
+    for number in (1234567890123456789, -(2**53) - 1, 2**128 - 1, 6.02e23):
+        for place, new in (("data.n", {"n": number}), ("data.l.n", {"l": [1, {"n": number * 3}]})):
+            with pytest.warns(UserWarning, match=f"{place} is stored as the float"):
+                record = await service.update("a", lambda record, new=new: record.data.update(new))
+        assert record.data["n"] == float(number)
