@@ -402,6 +402,10 @@ dht:
     # [ms]
     parts_interval_ms: 21600000
 
+    # How long a queue without jobs and workers keeps its done count, before the nodes remove it. 0: forever.
+    # (integer, 0 to 31622400000) [ms]
+    finished_queue_ms: 86400000
+
   # Vector search (docs/search.md).
   search:
     # The memory limit for this node's vector indexes. Above it, the node refuses searches of the growing collection,

@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import functools
 import itertools
+import math
 import random
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -137,7 +138,7 @@ async def a_queue_is_used_while_it_is_retired(cluster: Cluster, _: int) -> None:
         steps, used = queue._adding, False
         await steps.now_ms()  # This creates the head record.
         if retired:
-            await admin.retire(steps)
+            await admin.retire(steps, math.inf)
 
         async def use(user: Queue = user, kind: str = kind) -> None:
             nonlocal used
@@ -153,10 +154,10 @@ async def a_queue_is_used_while_it_is_retired(cluster: Cluster, _: int) -> None:
             await use()
             return await call(*arguments)
 
-        with mock.patch.object(admin, "FINISHED_S", 0), mock.patch.object(steps.store, step, late):
-            await admin.retire(steps)
+        with mock.patch.object(steps.store, step, late):
+            await admin.retire(steps, 0)
         await use()
-        assert not admin.is_finished(await steps.head(), steps.store.wall_ms())
+        assert not admin.is_finished(await steps.head(), steps.store.wall_ms(), math.inf)
         await user.retry_dead()
         job = await user.take(timeout=1)
         assert job is not None and job.body == b"job"

@@ -147,6 +147,7 @@ TABLE: list[tuple[str, object, tuple[str, object], tuple[str, object], tuple[obj
     ("dht.expiry.sweep_interval_ms", 1000, ("10", 10), ("11", 11), (3600000, 3600000)),
     ("dht.expiry.sweep_step", 1000, ("1", 1), ("2", 2), (100000, 100000)),
     ("dht.expiry.parts_interval_ms", 21600000, ("1000", 1000), ("1001", 1001), (604800000, 604800000)),
+    ("dht.expiry.finished_queue_ms", 86400000, ("0", 0), ("1", 1), (31622400000, 31622400000)),
     ("dht.search.memory_max_mb", 1024, ("1", 1), ("2", 2), (1 << 24, 1 << 24)),
     ("dht.audit.level", "auto", ("access", "access"), ("WRITES", "writes"), ("all", "all")),
     ("dht.audit.path", "", ("/a", "/a"), ("", ""), (Path("b"), "b")),

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from cluster import CLOCK, WAIT_S, Cluster, until
 from effects import KEYS, ONE, effect_of, failure, put
+from queue_scenarios import run_all
 
 from agi.core.dht import DHTClient, Fence, FenceRejected
 from agi.core.dht.agi_hpc.embedded import DHTServer, DHTServerConfig
@@ -226,6 +227,20 @@ async def test_parts_interval_sets_how_often_orphaned_parts_are_collected() -> N
             assert CLOCK.monotonic() - began > 1, "two looks have to find it"
     finally:
         await server.stop()
+
+
+@effect_of("expiry.finished_queue_ms")
+async def test_an_idle_queue_keeps_its_count_for_the_configured_time() -> None:
+    for keep_days, done in ((1, 0), (3, 1), (0, 1)):
+        async with Cluster(1, settings={"dht.expiry.finished_queue_ms": keep_days * 86_400_000}) as cluster:
+            client = await cluster.client()
+            await client.queue("jobs").add(b"job")
+            await run_all(client.queue("jobs"))
+            await client.close()
+            for _ in range(2):  # The first poll marks the queue as finished.
+                await cluster.node(0).queue_stats.poll()
+                cluster.pass_time(2 * 86_400_000)
+            assert (await (await cluster.client()).queue("jobs").status()).done == done
 
 
 @effect_of("expiry.sweep_step")

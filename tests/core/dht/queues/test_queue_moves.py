@@ -178,10 +178,9 @@ async def test_a_finished_queue_leaves_no_excuses_behind(cluster: Cluster) -> No
     await queue.repair()
     for _ in range(2):
         await (await queue.take()).done()
-    with mock.patch.object(admin, "FINISHED_S", 0):
-        for _ in range(2):
-            assert await client.scan(queue._keys.excuses)
-            await admin.retire(queue._adding)
+    for _ in range(2):
+        assert await client.scan(queue._keys.excuses)
+        await admin.retire(queue._adding, 0)
     assert await client.scan(queue._keys.excuses) == []
 
 

@@ -571,6 +571,14 @@ class ExpiryConfig:
         more="orphaned parts stay for longer",
         less="a writer loses a part if it takes longer than this to write the key that references it",
     )
+    finished_queue_ms: int = knob(
+        86_400_000,
+        integer(0, 366 * 86_400_000),
+        "How long a queue without jobs and workers keeps its `done` count, before the nodes remove it. 0: forever.",
+        unit="ms",
+        more="finished queues take space for longer",
+        less="the `done` count of an idle queue restarts sooner",
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -93,6 +93,7 @@ CASES = {
     "expiry.sweep_interval_ms": "Expired values take space for too long.",
     "expiry.sweep_step": "More records expire per second than the sweep can process.",
     "expiry.parts_interval_ms": "Parts of deleted values take space for too long.",
+    "expiry.finished_queue_ms": "A queue that is idle for over a day must keep its `done` count.",
     "audit.path": "The audit log needs its own disk.",
     "audit.keep_mb": "The audit log does not retain enough history.",
     "observability.log_level": "The log is too verbose or too terse.",

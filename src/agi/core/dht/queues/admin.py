@@ -39,8 +39,6 @@ OLD_S = 86400.0
 """An unreferenced chunk counts as orphaned after this time. Before that, its writer may merely be stalled."""
 DELETE_PASSES = 5
 """Deletion gives up on emptying a queue after this many passes, since only a producer can keep filling it."""
-FINISHED_S = 86400.0
-"""How long a finished queue keeps its head record, and with it the count of completed jobs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -307,17 +305,17 @@ async def delete_orphans(steps: QueueSteps, before_ms: float) -> int:
     return len(old - named)
 
 
-def is_finished(head: QueueHead, now_ms: int) -> bool:
+def is_finished(head: QueueHead, now_ms: int, keep_ms: float) -> bool:
     """Returns whether a queue is known to have no jobs and no workers, and is not yet due for removal."""
-    return bool(head.finished_ms) and not head.in_use and abs(now_ms - head.finished_ms) < 1000 * FINISHED_S
+    return bool(head.finished_ms) and not head.in_use and abs(now_ms - head.finished_ms) < keep_ms
 
 
-async def retire(steps: QueueSteps) -> QueueStatus:
-    """Marks a queue without jobs and workers as finished, or removes it after FINISHED_S. Returns its status (Q18)."""
+async def retire(steps: QueueSteps, keep_ms: float) -> QueueStatus:
+    """Marks a queue without jobs and workers as finished, or removes it after `keep_ms`. Returns its status (Q18)."""
     keys, store = steps.keys, steps.store
     value = (await store.get([keys.head]))[keys.head]  # Read first, so that later commands fail the writes below.
     head, found, now_ms = head_of(value), await status(steps), store.wall_ms()
-    if value is None or head.in_use or is_finished(head, now_ms):
+    if value is None or head.in_use or is_finished(head, now_ms, keep_ms):
         return found
     if found.delayed or found.dead:
         if head.finished_ms:
