@@ -18,13 +18,11 @@ import json
 import logging
 import math
 import secrets
-import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from multiprocessing import util
-from types import FrameType
 from typing import Any, Self, TypeVar
 from weakref import WeakSet
 
@@ -40,6 +38,7 @@ with needs("optuna"):
     from optuna.exceptions import StorageInternalError
     from optuna.storages.journal import BaseJournalBackend
     from optuna.storages.journal._base import BaseJournalSnapshot  # Optuna documents this class but does not export it.
+    from optuna.study import _optimize
 
 T = TypeVar("T")
 
@@ -62,6 +61,13 @@ WAITING_MAX = 100
 SNAPSHOT_GROWTH = 1.25
 """A snapshot is stored only if it is this much larger than the last. Optuna offers one every 100 trials, so storing
 each would make the cost of a trial grow with the study."""
+
+
+class _Run(threading.local):
+    """Whether `study.optimize` is running a trial in this thread, and the trial's id once it has one."""
+
+    is_active = False
+    trial: int | None = None
 
 
 class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
@@ -111,8 +117,7 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
         self._storages = 0
         self._parents_lines: set[bytes] = set()
         """The ids of the lines that were in `_early` when this process was forked. The parent stores them."""
-        self._parents_run: FrameType | None = None
-        """The trial during which this process was forked. The parent finishes it."""
+        self._run = _Run()
         _open.add(self)
 
     def __copy__(self) -> Self:
@@ -141,27 +146,13 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
     def _forked(self) -> None:
         """Clears the buffer in a forked process, because the parent flushes it."""
         self._waiting, self._flush_scheduled, self._storing = [], False, asyncio.Lock()
-        self._parents_lines, self._parents_run = {id for id, _ in self._early}, self._run_of_trial()
-
-    def _run_of_trial(self) -> FrameType | None:
-        """Returns the frame in which `study.optimize` is running a trial of this journal in the calling thread, if any.
-        Optuna tells a backend nothing about its caller."""
-        frame: FrameType | None = sys._getframe()
-        while frame is not None:
-            if frame.f_code.co_name == "_run_trial":
-                storage = getattr(frame.f_locals.get("study"), "_storage", None)
-                if getattr(storage, "_backend", None) is self:
-                    return frame
-            frame = frame.f_back
-        return None
+        self._parents_lines = {id for id, _ in self._early}
+        self._run = _Run()  # The parent finishes the trial.
 
     def _may_buffer(self, logs: list[dict[str, Any]]) -> bool:
-        if self._storages > 1 or len(self._waiting) >= WAITING_MAX:
+        if self._storages > 1 or len(self._waiting) >= WAITING_MAX or self._run.trial is None:
             return False
-        if (run := self._run_of_trial()) in (None, self._parents_run):
-            return False
-        trial = getattr(run and run.f_locals.get("trial"), "_trial_id", None)
-        return all(log["op_code"] in BUFFERED_OPS and log["trial_id"] == trial for log in logs)
+        return all(log["op_code"] in BUFFERED_OPS and log["trial_id"] == self._run.trial for log in logs)
 
     # --- BaseJournalBackend
 
@@ -201,7 +192,7 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
         if not lines:
             now = time.monotonic()
             is_fresh = self._storages == 1 and self._read == self._end and now - self._polled_at < FRESH_S
-            if is_fresh and self._run_of_trial() not in (None, self._parents_run):
+            if is_fresh and self._run.is_active:
                 return
             lines = self._since(self._read)
             self._end, self._polled_at = self._read + len(lines), now
@@ -285,6 +276,30 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
     def _failed(self, error: DHTError) -> StorageInternalError:
         return StorageInternalError(f"the journal of {self.prefix!r} cannot be used: {error}")
 
+
+_optunas_run_trial: Any = getattr(_optimize, "_run_trial", None)  # If Optuna renames it, nothing is buffered.
+
+
+def _run_trial(study: Any, func: Callable[[Any], Any], *args: Any, **kwargs: Any) -> Any:
+    """Wraps the function with which `study.optimize` runs a trial, to tell the backend. Optuna has no hook for that."""
+    backend = getattr(study._storage, "_backend", None)
+    if not isinstance(backend, DHTJournalBackend):
+        return _optunas_run_trial(study, func, *args, **kwargs)
+    run = backend._run
+    outer = run.is_active, run.trial
+
+    def objective(trial: Any) -> Any:
+        run.trial = trial._trial_id
+        return func(trial)
+
+    run.is_active, run.trial = True, None
+    try:
+        return _optunas_run_trial(study, objective, *args, **kwargs)
+    finally:
+        run.is_active, run.trial = outer
+
+
+_optimize._run_trial = _run_trial
 
 _open: WeakSet[DHTJournalBackend] = WeakSet()
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import inspect
+import functools
 import re
-from collections.abc import Callable, Iterator, Mapping
+import sys
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, date, datetime
-from types import FrameType
 from typing import Any, TypeAlias
 
 from agi.core.dht.errors import InvalidRequest
@@ -23,33 +23,49 @@ _ISO_DATE = re.compile(r"\d{4}-\d\d-\d\d")
 MetadataTest: TypeAlias = Callable[[Mapping[str, Any]], bool]
 
 
-def _provider_calls() -> Iterator[FrameType]:
-    """Yields the stack frames of mem0's provider. The provider has no hooks and makes identical calls for different
-    purposes, so only the stack tells them apart."""
-    frame = inspect.currentframe()
-    while frame is not None:
-        if frame.f_globals.get("__name__") == PROVIDER_MODULE:
-            yield frame
-        frame = frame.f_back
+def adapt_provider(store_type: type) -> None:
+    """Adapts mem0's `langchain` provider, if it is loaded, for the stores of this type. Other stores are unaffected.
 
-
-def refuse_entities() -> None:
-    """Raises InvalidRequest if the caller is mem0's entity store. mem0 logs the error and goes on without entities.
-
-    The provider uses one vector store for memories and entities, so mem0 would confuse them and delete the wrong one.
+    The provider makes identical calls for different purposes, so a store cannot do this itself. mem0 always reads or
+    adds a memory before it updates one or touches entities, so it is enough to call this on those reads and additions.
     """
-    for call in _provider_calls():
-        if (name := str(getattr(call.f_locals.get("self"), "collection_name", ""))).endswith(ENTITIES_SUFFIX):
-            raise InvalidRequest(
-                "DHTVectorStore does not support mem0's entity linking, because the `langchain` provider would mix "
-                f"entities with memories; got a call for the collection {name!r:.80}"
-            )
+    provider = getattr(sys.modules.get(PROVIDER_MODULE), "Langchain", None)
+    if provider is not None:
+        _adapt(provider, store_type)
 
 
-def is_replacing(ids: object) -> bool:
-    """Whether these ids are those of a memory that the provider is updating, which it does by deleting and adding."""
-    updates = (call for call in _provider_calls() if call.f_code.co_name == "update")
-    return any(ids == [call.f_locals.get("vector_id")] for call in updates)
+@functools.cache
+def _adapt(provider: Any, store_type: type) -> None:
+    def override(name: str, ours: Callable[..., Any]) -> None:
+        theirs = getattr(provider, name)
+
+        @functools.wraps(theirs)
+        def method(self: Any, *args: Any, **kwargs: Any) -> Any:
+            if not isinstance(self.client, store_type):
+                return theirs(self, *args, **kwargs)
+            _refuse_entities(str(self.collection_name))
+            return ours(self, *args, **kwargs)
+
+        setattr(provider, name, method)
+
+    for name in ("insert", "search", "list"):
+        override(name, getattr(provider, name))
+    override("update", _update)
+
+
+def _refuse_entities(collection: str) -> None:
+    """Raises InvalidRequest for mem0's entity collection, and mem0 goes on without entities. The provider keeps them in
+    the same store as the memories, so mem0 would confuse the two and delete the wrong one."""
+    if collection.endswith(ENTITIES_SUFFIX):
+        raise InvalidRequest(
+            "DHTVectorStore does not support mem0's entity linking, because the `langchain` provider would mix "
+            f"entities with memories; got a call for the collection {collection!r:.80}"
+        )
+
+
+def _update(provider: Any, vector_id: str, vector: object = None, payload: object = None) -> None:
+    """Replaces a memory in one write. The provider deletes it first, which loses it if the write fails."""
+    provider.insert([vector], [payload], [vector_id])
 
 
 def parse(where: Mapping[str, Any] | None) -> tuple[dict[str, Any] | None, MetadataTest | None]:
@@ -112,7 +128,6 @@ class MemoryListing:
         self._documents = documents
 
     def get(self, *, where: Mapping[str, Any] | None = None, limit: int | None = None) -> dict[str, list[Any]]:
-        refuse_entities()
         plain, in_range = parse(where)
         found = self._documents(plain, limit, None, in_range)
         return {"ids": [each.id for each in found], "metadatas": [each.metadata for each in found]}

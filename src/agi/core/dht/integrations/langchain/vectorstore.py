@@ -126,7 +126,7 @@ class DHTVectorStore(Integration, VectorStore):
         texts: Sequence[str] | None = None,
     ) -> list[str]:
         """Adds precomputed embeddings, as mem0 does. Without `texts`, each text is taken from the metadata's `data`."""
-        mem0.refuse_entities()
+        mem0.adapt_provider(DHTVectorStore)
         if texts is None:
             texts = [str(metadata.get("data", "")) for metadata in metadatas or [{}] * len(embeddings)]
         return self._wait(self._add(texts, metadatas, ids, embeddings))
@@ -154,8 +154,6 @@ class DHTVectorStore(Integration, VectorStore):
 
         Raises InvalidRequest for an empty filter or any other argument, and deletes nothing.
         """
-        if mem0.is_replacing(ids):  # The write that follows replaces the memory, and must leave it intact if it fails.
-            return True
         return self._wait(self._delete(ids, kwargs))
 
     async def adelete(self, ids: list[str] | None = None, **kwargs: Any) -> bool:
@@ -192,6 +190,7 @@ class DHTVectorStore(Integration, VectorStore):
 
     def get_by_ids(self, ids: Sequence[str], /) -> list[Document]:
         """Returns the documents with these ids that exist, in any order."""
+        mem0.adapt_provider(DHTVectorStore)
         return self._wait(self._get(ids))
 
     async def aget_by_ids(self, ids: Sequence[str], /) -> list[Document]:
@@ -222,6 +221,7 @@ class DHTVectorStore(Integration, VectorStore):
 
     @property
     def _collection(self) -> mem0.MemoryListing:
+        mem0.adapt_provider(DHTVectorStore)
         return mem0.MemoryListing(self._documents)
 
     # --- searching
@@ -266,7 +266,7 @@ class DHTVectorStore(Integration, VectorStore):
         self, embedding: list[float], k: int = 4, *, filter: Where = None, **kwargs: Any
     ) -> list[tuple[Document, float]]:
         """The search that mem0 calls. It returns relevance scores, and `filter` is in mem0's syntax."""
-        mem0.refuse_entities()
+        mem0.adapt_provider(DHTVectorStore)
         plain, in_range = mem0.parse(filter)
         hits = self._wait(self._search(embedding, k, plain, kwargs, in_range))
         return [(_document(hit), _relevance(hit.score)) for hit in hits]
