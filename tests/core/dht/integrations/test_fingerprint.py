@@ -5,13 +5,15 @@ from __future__ import annotations
 import importlib
 import subprocess
 import sys
+import textwrap
 import types
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
-from agi.core.dht.integrations.fingerprint import fingerprint, fingerprint_of_helpers
+from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.integrations.fingerprint import cache_version, fingerprint, fingerprint_of_helpers
 
 PROGRAM = """
 import functools, json, threading
@@ -78,6 +80,27 @@ def test_fingerprints_are_stable_across_runs() -> None:
 def test_a_change_of_behaviour_changes_the_fingerprint(old: str, new: str) -> None:
     assert old in PROGRAM
     assert name_of(PROGRAM.replace(old, new)) != name_of(PROGRAM)
+
+
+@pytest.mark.parametrize("hashed", [fingerprint, fingerprint_of_helpers])
+@pytest.mark.parametrize("marked", ["process", "helper", "installed"])
+def test_a_cache_version_counts_for_a_function_and_its_callers(marked: str, hashed: Callable[[object], str]) -> None:
+    def with_version(version: str | int) -> str:
+        scope = vars(types.ModuleType("__main__"))
+        exec("import functools\n@functools.cache\ndef helper(): pass", scope)
+        scope["dedent"] = scope["installed"] = types.FunctionType(textwrap.dedent.__code__, vars(textwrap))
+        exec(f"def process(): return {'dedent' if marked == 'installed' else marked}()", scope)
+        assert cache_version(version)(scope[marked]) is scope[marked]
+        return hashed(scope["process"])
+
+    assert with_version(1) == with_version("1") != with_version(2)
+
+
+def test_a_cache_version_that_would_have_no_effect_is_refused() -> None:
+    with pytest.raises(InvalidRequest, match="requires a str or an int; got function"):
+        cache_version(name_of)  # A decorator without its argument.
+    with pytest.raises(InvalidRequest, match="must decorate a Python function; got builtin"):
+        cache_version(1)(len)
 
 
 def test_source_position_does_not_affect_the_fingerprint() -> None:

@@ -2,6 +2,7 @@
 
 Frameworks identify a function by its module and name. That is not enough in a shared cluster: two applications may both
 define `process` in `__main__`, and would get each other's results. docs/integrations.md lists what the hash cannot see.
+That list is final: `cache_version` covers the rest, so add no further cases here.
 """
 
 from __future__ import annotations
@@ -24,8 +25,9 @@ import types
 import typing
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
+from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.integrations.application_modules import (
     Import,
     describe_modules,
@@ -34,6 +36,8 @@ from agi.core.dht.integrations.application_modules import (
     nested_code,
 )
 from agi.core.dht.integrations.base import Integration
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 PLAIN = (type(None), bool, int, float, complex, str, bytes, type(...))
 _ADDING = frozenset(("append", "extend", "add"))
@@ -50,8 +54,30 @@ _IMMUTABLE = operator.itemgetter, operator.attrgetter, operator.methodcaller, sl
 """Immutable classes that may not define `__hash__`."""
 _UNDERSTOOD = type, types.FunctionType, types.MethodType, types.BuiltinFunctionType, functools.partial
 """The callable types that are described explicitly, so their attributes need not be searched for code."""
+_VERSION = "_dht_cache_version"
+"""The attribute in which a function holds its `cache_version`."""
 _AS_VALUE = ""
 """A marker for any use of a variable other than reading one of its attributes."""
+
+
+def cache_version(version: str | int) -> Callable[[F], F]:
+    """Returns a decorator that adds a version to a function's fingerprint. Change the version when something changes
+    that the fingerprint cannot see, such as a file or an installed package. It and its callers then run again.
+
+        @memory.cache
+        @cache_version(f"weights-3, torch {torch.__version__}")
+        def embed(text): ...
+    """
+    if not isinstance(version, str | int):
+        raise InvalidRequest(f"cache_version requires a str or an int; got {type(version).__name__}")
+
+    def mark(function: F) -> F:
+        if not isinstance(inner := _layers(function)[-1], types.FunctionType):
+            raise InvalidRequest(f"cache_version must decorate a Python function; got {type(inner).__name__}")
+        vars(inner)[_VERSION] = str(version)
+        return function
+
+    return mark
 
 
 def fingerprint(*values: object, with_state: bool = True, by_position: bool = False) -> str:
@@ -210,7 +236,9 @@ class _Describer:
         }
         if id(function) not in self._roots and not _is_application_function(function):
             wrapped = [each for each in cells.values() if isinstance(each, types.FunctionType) or _runs_own_code(each)]
-            return function.__module__, function.__qualname__, *map(self.describe, wrapped)
+            version = [vars(function)[_VERSION]] if _VERSION in vars(function) else []
+            self.has_helpers |= bool(version)
+            return function.__module__, function.__qualname__, *map(self.describe, wrapped), *version
         references = _references(code)
         variables = {name: function.__globals__[name] for name in references.names if name in function.__globals__}
         imported = [
