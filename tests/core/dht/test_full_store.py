@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import itertools
 import random
 import subprocess
 from collections.abc import Awaitable, Callable, Iterator
-from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 from cluster import Cluster, KeptStore, until
@@ -25,7 +26,7 @@ from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.rocksdb import compaction, reserve_keeper
 from agi.core.dht.storage.rocksdb.store import RocksStore
 
-AT_ONCE = 16
+AT_ONCE, SETTLE_TRIES = 16, 20
 SETTINGS = {"dht.reclaim.interval_ms": 0, "dht.reclaim.lag_ms": 0}
 """The test runs garbage collection itself, so that it cannot hide what refused writes leave behind."""
 
@@ -107,15 +108,16 @@ class Shop:
                 self.keys.discard(f"order:{number}")
             self.jobs.remove(number)
 
-        count = len(self.jobs)
-        assert await self.queue.work(ship, concurrency=AT_ONCE, idle=0) == count
-        assert not self.jobs
+        left = len(self.jobs)
+        while self.jobs:  # A job may not be due yet, or still be on its way from its transaction to the queue.
+            left -= await self.queue.work(ship, concurrency=AT_ONCE, idle=0.1)
+        assert not left
 
     async def delete_all(self) -> None:
         keys = sorted(await self.stored_keys())
         assert keys == sorted(self.keys)
         for key in keys[:8]:
-            await self.client.transact(partial(delete, key=key))
+            await self.client.transact(functools.partial(delete, key=key))
         await self.client.delete_many(keys[8:])
         await self.queue.delete()
         self.keys.clear()
@@ -145,6 +147,18 @@ async def footprint(cluster: Cluster) -> list[tuple[int, int]]:
     return [((await node.store.count()).records, node.acceptor.promises) for node in cluster.living()]
 
 
+async def refusals_leave_nothing(cluster: Cluster, shop: Shop, settle_s: float) -> bool:
+    """Tries every kind of write until all are refused, and returns whether the last attempts left the store as it was.
+    Background work that follows the admitted writes may change it too, but only for a while."""
+    while True:
+        await asyncio.sleep(settle_s)
+        while any(node.acceptor.promises for node in cluster.living()):  # noqa: ASYNC110  # there is no event
+            await asyncio.sleep(settle_s)
+        before = await footprint(cluster)
+        if not any([await shop.try_some(kind) for kind in WRITES * 2]):
+            return await footprint(cluster) == before
+
+
 async def fill_and_empty(
     cluster: Cluster, size: int, write: Write, settle_s: float, restart: Callable[[], Awaitable[None]]
 ) -> None:
@@ -159,14 +173,11 @@ async def fill_and_empty(
     # Smaller writes take what room is left.
     while any([await shop.try_some(kind) for kind in WRITES]):
         pass
-    await asyncio.sleep(settle_s)  # Relays and the cleanup of transactions end.
-    await until(lambda: not any(node.acceptor.promises for node in cluster.living()))  # So do rounds in flight.
-
-    before, admitted = await footprint(cluster), 0
-    for kind in WRITES * 2:
-        admitted += await shop.try_some(kind)
-    if not admitted:
-        assert await footprint(cluster) == before
+    for _ in range(SETTLE_TRIES):
+        if await refusals_leave_nothing(cluster, shop, settle_s):
+            break
+    else:
+        pytest.fail("refused writes keep leaving records or promises behind")
 
     await restart()
     await shop.drain()
@@ -180,19 +191,28 @@ async def fill_and_empty(
     assert not cluster.fatal
 
 
+def in_virtual_time(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    @functools.wraps(test)
+    def run(**arguments: Any) -> None:
+        with asyncio.Runner(loop_factory=StillLoop) as runner:
+            runner.run(asyncio.wait_for(test(**arguments), 600))
+
+    return run
+
+
+def tiny_cluster(nodes: int = 1) -> Cluster:
+    return Cluster(nodes, settings=SETTINGS, store=lambda _: KeptStore(token_bytes("xxh3"), max_mb=1))
+
+
 @each_write
 @pytest.mark.parametrize("nodes", [1, 3])
-def test_a_full_memory_store_can_be_emptied(write: Write, nodes: int) -> None:
+@in_virtual_time
+async def test_a_full_memory_store_can_be_emptied(write: Write, nodes: int) -> None:
     async def no_restart() -> None:
         pass
 
-    async def run() -> None:
-        cluster = Cluster(nodes, settings=SETTINGS, store=lambda _: KeptStore(token_bytes("xxh3"), max_mb=1))
-        async with cluster, asyncio.timeout(600):
-            await fill_and_empty(cluster, 3000, write, 3.0, no_restart)
-
-    with asyncio.Runner(loop_factory=StillLoop) as runner:
-        runner.run(run())
+    async with tiny_cluster(nodes) as cluster:
+        await fill_and_empty(cluster, 3000, write, 3.0, no_restart)
 
 
 async def fill(client: DHTClient) -> None:
@@ -203,10 +223,7 @@ async def fill(client: DHTClient) -> None:
                 await client.put(f"fill:{next(numbers)}", bytes(size))
 
 
-def tiny_cluster() -> Cluster:
-    return Cluster(1, settings=SETTINGS, store=lambda _: KeptStore(token_bytes("xxh3"), max_mb=1))
-
-
+@in_virtual_time
 async def test_a_collection_can_be_dropped_from_a_full_store() -> None:
     async with tiny_cluster() as cluster:
         client = await cluster.client()
@@ -215,6 +232,7 @@ async def test_a_collection_can_be_dropped_from_a_full_store() -> None:
         assert await client.drop_collection("notes:")
 
 
+@in_virtual_time
 async def test_completion_marks_never_keep_a_worker_from_updating_its_orders() -> None:
     async with tiny_cluster() as cluster:
         client, keys = await cluster.client(), [f"order:{number}" for number in range(500)]
@@ -230,6 +248,7 @@ async def test_completion_marks_never_keep_a_worker_from_updating_its_orders() -
         assert await queue.work(lambda _: client.transact(book), idle=0) == len(keys)
 
 
+@in_virtual_time
 async def test_delayed_jobs_of_a_transaction_that_has_filled_the_store_run_once() -> None:
     async with tiny_cluster() as cluster:
         client, runs = await cluster.client(), list[bytes]()
@@ -241,7 +260,7 @@ async def test_delayed_jobs_of_a_transaction_that_has_filled_the_store_run_once(
         async def run(body: bytes) -> None:
             runs.append(body)
 
-        await asyncio.wait_for(queue.work(run, idle=1), 20)
+        await queue.work(run, idle=1)
         assert runs == bodies
 
 
@@ -272,6 +291,7 @@ def test_a_full_disk_can_be_emptied_after_a_restart(write: Write, small_disk: Pa
 
         cluster = Cluster(1, settings=SETTINGS, store=lambda _: RocksStore(small_disk / "data", token_bytes("xxh3")))
         async with cluster, asyncio.timeout(200):
+            await until((small_disk / "data" / "reserve").exists)  # A thread creates it, which may start late.
             await fill_and_empty(cluster, size, write, 0.3, restart)
 
     asyncio.run(run())

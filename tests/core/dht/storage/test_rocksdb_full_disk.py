@@ -453,6 +453,26 @@ def test_a_reserve_that_a_quota_refuses_stays_empty(tmp_path: Path, monkeypatch:
     assert not (tmp_path / "reserve").exists()
 
 
+@pytest.mark.parametrize("data_bytes", [0, 100 << 20])
+def test_a_resize_that_the_full_disk_has_overtaken_leaves_the_reserve_in_use(data_bytes: int, tmp_path: Path) -> None:
+    held = reserve.Reserve(tmp_path)
+    assert held.fit(30 << 20) and held.release()
+    assert not held.fit(data_bytes)
+    assert held.in_use
+
+
+def test_a_reserve_that_could_not_be_created_is_not_in_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(handle: int) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    held = reserve.Reserve(tmp_path)
+    with monkeypatch.context() as patched, pytest.raises(OSError, match="No space"):
+        patched.setattr(reserve.system, "sync_file", refuse)
+        held.fit(30 << 20)
+    assert not held.in_use
+    assert held.fit(30 << 20)
+
+
 async def test_a_store_accepts_values_at_once_if_it_is_opened_with_space_again(tmp_path: Path) -> None:
     async with opened(tmp_path):
         pass

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import random
+import threading
 from pathlib import Path
 
 from agi.core.dht import system
@@ -31,17 +32,23 @@ RESUME_SPARE_BYTES, RESUME_SPARE_FILES = 2 * MIB, 16
 
 
 class Reserve:
-    """A placeholder file that reserves disk space in a data directory, so that deletions still work on a full disk."""
+    """A placeholder file that reserves disk space in a data directory, so that deletions still work on a full disk.
+
+    The file is resized in a thread, while a write may find the disk full at any moment. A lock orders the two, because
+    a store whose released reserve is removed or refilled would accept new data, and then have no space for deletions.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._path = directory / "reserve"
+        self._lock = threading.RLock()
 
     @property
     def in_use(self) -> bool:
         """Whether the placeholder file has been emptied to free its space, because the disk was full."""
         try:
-            return self._path.stat().st_size == 0
+            with self._lock:
+                return self._path.stat().st_size == 0
         except OSError:
             return False
 
@@ -60,10 +67,11 @@ class Reserve:
     def release(self) -> bool:
         """Empties the placeholder file, so that deletions can use its disk space. Returns whether that freed any.
         Raises OSError."""
-        if self.in_use or not self._path.exists():
-            return False
-        os.truncate(self._path, 0)
-        return True
+        with self._lock:
+            if self.in_use or not self._path.exists():
+                return False
+            os.truncate(self._path, 0)
+            return True
 
     def delete_old_logs(self) -> bool:
         """Frees more space at startup by deleting RocksDB's old info logs. Returns whether there were any."""
@@ -74,10 +82,20 @@ class Reserve:
 
     def fit(self, data_bytes: int) -> bool:
         """Resizes the placeholder file that reserves disk space, in proportion to the data size but using at most half
-        of the free space. Not for use while the file has been emptied for a full disk.
+        of the free space. A file that has been emptied for a full disk is left to `restore`.
 
         Returns whether it reached the target size. May run in any thread. Raises OSError, leaving the size unchanged.
         """
+        with self._lock:
+            if self.in_use:
+                return False
+            try:
+                return self._resize(data_bytes)
+            finally:
+                if self.in_use:  # The first allocation has failed, which must not look like a release.
+                    self._path.unlink()
+
+    def _resize(self, data_bytes: int) -> bool:
         size = self._path.stat().st_size if self._path.exists() else 0
         free = self.free_bytes()
         target = wanted_bytes(data_bytes, is_low=size + free < LOW_BYTES)
@@ -99,7 +117,8 @@ class Reserve:
         wanted = wanted_bytes(data_bytes, is_low=True)
         if self.free_bytes() < wanted * (2 if compacts else 1) + SPARE_BYTES:
             return False
-        self._grow(0, wanted)
+        with self._lock:
+            self._grow(0, wanted)
         return True
 
     def _grow(self, size: int, wanted: int) -> None:
