@@ -17,16 +17,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import re
 import struct
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 import xxhash
 
 from agi.core.dht.errors import DHTError
 from agi.core.dht.node.components import NodeComponents
+from agi.core.dht.node.sweep import ReadKeys, Sweep
 from agi.core.dht.parts.large import CHUNK_PREFIX, CHUNKS, MARK, head_of
-from agi.core.dht.protocol.formats.chunk_keys import place_of
 from agi.core.dht.protocol.formats.record import HEADER, hlc_of, is_live
 from agi.core.dht.replica.chores import Chore
 from agi.core.dht.runtime.tasks import all_of
@@ -40,15 +41,16 @@ IDLE_FACTOR, PAUSE_MAX_S = 10, 300.0
 """With many large values, the pause is this multiple of the time that the search took. It is kept short, because a
 sweep must see a deleted key's tombstone before that is reclaimed."""
 PAGE_KEYS, READ_KEYS, DELETE_KEYS = 1000, 16, 16
-TIMEOUT_S = 10.0
 
 _PREFIX = CHUNK_PREFIX.encode()
-_ENTRY = struct.Struct(">QqQ")
+_ENTRY = struct.Struct(">8sqQ")
+"""An orphaned value: the hash of its chunk prefix, when it was first found orphaned, and its key's latest version,
+which a tombstone does not keep for long. A wrong clock only changes the grace period."""
+_POSITION = bytes(8)
+"""The name of a saved entry that has, in place of a version, the first 64 bits of the hash in a chunk's key."""
 
-ReadKeys = Callable[[list[str]], Awaitable[dict[str, bytes | None]]]
 
-
-class ChunkCollector:
+class ChunkCollector(Sweep):
     """Deletes the orphaned chunks for which this node is the first live replica.
 
     Args:
@@ -64,30 +66,26 @@ class ChunkCollector:
         decide: ReadKeys,
         delete: Callable[[bytes, int], Coroutine[Any, Any, None]],
     ) -> None:
-        self._node, self._read, self._decide, self._delete = node, read, decide, delete
-        self._known: dict[int, tuple[int, int]] = {}
-        """By the hash of a value's chunk prefix: when it was first found orphaned, and its key's latest version, which
-        a tombstone does not keep for long. A wrong clock only changes the grace period."""
-        self._found: dict[int, tuple[int, int]] = {}
-        """The same for the values that the current sweep has passed."""
-        self._at = 0
-        """Where an interrupted sweep resumes: the first 64 bits of the hash in a chunk's key."""
+        super().__init__(node, _ENTRY)
+        self._read, self._decide, self._delete = read, decide, delete
+        self._searched_s = self._page_began = 0.0
 
     def start(self) -> None:
         with contextlib.suppress(struct.error):  # The orphans are found again.
             orphans = self._known
             for name, since_ms, version in _ENTRY.iter_unpack(self._node.chores.place(NAME)):
-                if name:
-                    orphans[name] = since_ms, version
+                if name != _POSITION:
+                    orphans.put(name, since_ms, version)
                 else:
-                    orphans, self._at = self._found, version
+                    orphans, self._at = self._found, b"%b%016x" % (_PREFIX, version) if version else b""
         self._node.chores.add(Chore(NAME, self.sweep, PERIOD_S, PERIOD_S, 0, self._place, parses=True))
 
     def _place(self) -> bytes:
         """Saves all orphans and the progress, so that a short-lived node frees them too. Each takes 24 bytes, and holds
-        over 1 MiB. An entry without a name has the position, and precedes the orphans of the current sweep."""
-        current = [(0, (0, self._at)), *self._found.items()] if self._at or self._found else []
-        return b"".join(_ENTRY.pack(name, *known) for name, known in (*self._known.items(), *current))
+        over 1 MiB. The position precedes the orphans of the current sweep."""
+        digits = re.match(rb"[0-9a-f]{16}", self._at.removeprefix(_PREFIX))
+        at, found = int(digits[0], 16) if digits else 0, self._found.packed
+        return self._known.packed + (_ENTRY.pack(_POSITION, 0, at) + found if at or found else b"")
 
     async def sweep(self) -> float:
         """Checks each value of which this node has chunks, and returns the pause before the next sweep. It continues an
@@ -95,41 +93,43 @@ class ChunkCollector:
 
         Raises DHTError, TimeoutError. The error of one group of values is raised after the others have been checked.
         """
-        clock, searched_s = self._node.clock, 0.0
-        start = b"%b%016x" % (_PREFIX, self._at) if self._at else _PREFIX
-        failure: DHTError | None = None
-        while start:
-            began = clock.monotonic()
-            async with asyncio.timeout(TIMEOUT_S):  # 0xff never occurs in UTF-8.
-                keys = await self._node.store.list_keys(start, _PREFIX + b"\xff", PAGE_KEYS)
-            start = keys[-1] + b"\0" if len(keys) == PAGE_KEYS else b""
-            values = [list(chunks) for _, chunks in itertools.groupby(keys, _prefix_of)]
-            led = [chunks for chunks in values if any(map(self._node.leads, chunks))]
-            searched_s += clock.monotonic() - began
-            for first in range(0, len(led), READ_KEYS):
-                began, some = clock.monotonic(), led[first : first + READ_KEYS]
-                try:
-                    orphans = await self._orphans(some, self._read)
-                    searched_s += clock.monotonic() - began
-                    for chunks, version in orphans:
-                        await self._collect(chunks, version)
-                except DHTError as error:
-                    failure = failure or error
-                    self._found |= {name: self._known.pop(name) for name in map(_name_of, some) if name in self._known}
-            if place := place_of(start).removeprefix(_PREFIX):
-                self._at = int(place[:16], 16)
-            await asyncio.sleep(0)
-        self._known, self._found, self._at = self._found, {}, 0
+        self._searched_s = 0.0
+        failure = await self._scan(_PREFIX, PAGE_KEYS, self._check_page)
+        self._finish()
         if failure is not None:
             raise failure
-        return min(PAUSE_MAX_S, max(PERIOD_S, IDLE_FACTOR * searched_s))
+        return min(PAUSE_MAX_S, max(PERIOD_S, IDLE_FACTOR * self._searched_s))
+
+    def _begin_page(self) -> None:
+        self._page_began = self._node.clock.monotonic()
+
+    async def _check_page(self, keys: list[bytes]) -> None:
+        clock, failure = self._node.clock, None
+        values = [list(chunks) for _, chunks in itertools.groupby(keys, _prefix_of)]
+        led = [chunks for chunks in values if any(map(self._node.leads, chunks))]
+        self._searched_s += clock.monotonic() - self._page_began
+        for first in range(0, len(led), READ_KEYS):
+            began, some = clock.monotonic(), led[first : first + READ_KEYS]
+            try:
+                orphans = await self._orphans(some, self._read)
+                self._searched_s += clock.monotonic() - began
+                for chunks, version in orphans:
+                    await self._collect(chunks, version)
+            except DHTError as error:
+                failure = failure or error
+                for name in map(_name_of, some):  # They keep their age.
+                    if noted := self._found.get(name) or self._known.get(name):
+                        self._found.put(name, *noted)
+        await asyncio.sleep(0)
+        if failure is not None:
+            raise failure
 
     async def _collect(self, chunks: list[bytes], found: int) -> None:
         """Notes a value's orphaned chunks with the version of its key, and deletes them after the grace period."""
         name, now_ms = _name_of(chunks), self._node.clock.wall_ms()
-        since_ms, version = self._found.get(name) or self._known.pop(name, (now_ms, 0))
+        since_ms, version = self._found.get(name) or self._known.get(name) or (now_ms, 0)
         if version := max(version, found):
-            self._found[name] = since_ms, version
+            self._found.put(name, since_ms, version)
             if abs(now_ms - since_ms) >= GRACE_S * 1000:
                 await self._delete_older(list(filter(self._node.leads, chunks)), version)
 
@@ -175,5 +175,5 @@ def _prefix_of(chunk: bytes) -> bytes:
     return chunk.rpartition(b":")[0]
 
 
-def _name_of(chunks: list[bytes]) -> int:
-    return xxhash.xxh3_64_intdigest(_prefix_of(chunks[0]))
+def _name_of(chunks: list[bytes]) -> bytes:
+    return xxhash.xxh3_64_digest(_prefix_of(chunks[0]))

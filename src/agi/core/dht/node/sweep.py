@@ -1,0 +1,90 @@
+"""The resumable sweep behind both collectors of orphaned parts (node/orphan_gc.py and node/chunk_gc.py).
+
+A sweep lists the stored keys under a prefix, a page at a time, and remembers its position and its candidates for
+deletion. A collector adds the policy: which keys are orphans, how long they must age, and how to save the state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from agi.core.dht.errors import DHTError
+from agi.core.dht.node.components import NodeComponents
+
+TIMEOUT_S = 10.0
+
+ReadKeys = Callable[[list[str]], Awaitable[dict[str, bytes | None]]]
+
+
+class Candidates:
+    """A compact table of packed entries. Each starts with its name, an 8-byte hash that stands for a key. That also
+    keeps key names out of the metadata."""
+
+    def __init__(self, entry: struct.Struct, packed: bytes = b"") -> None:
+        self._entry = entry
+        self._buckets: dict[int, bytearray] = {}
+        self.add_missing(packed)
+
+    def get(self, name: bytes) -> tuple[Any, ...] | None:
+        """Returns the fields that follow this name."""
+        bucket = self._buckets.get(_bucket_of(name), b"")
+        at = bucket.find(name)
+        return None if at < 0 or at % self._entry.size else self._entry.unpack_from(bucket, at)[1:]
+
+    def put(self, name: bytes, *fields: int) -> None:
+        bucket = self._buckets.setdefault(_bucket_of(name), bytearray())
+        at = len(bucket) if self.get(name) is None else bucket.find(name)
+        bucket[at : at + self._entry.size] = self._entry.pack(name, *fields)
+
+    def add_missing(self, packed: bytes) -> None:
+        """Adds those of these entries whose names are new. Raises struct.error."""
+        for name, *fields in self._entry.iter_unpack(packed):
+            if self.get(name) is None:
+                self.put(name, *fields)
+
+    @property
+    def packed(self) -> bytes:
+        return b"".join(self._buckets.values())
+
+
+def _bucket_of(name: bytes) -> int:
+    return int.from_bytes(name[:2]) >> 4
+
+
+class Sweep:
+    """The base class of a collector. `entry` is the format of its candidates."""
+
+    def __init__(self, node: NodeComponents, entry: struct.Struct) -> None:
+        self._node, self._entry = node, entry
+        self._known, self._found = Candidates(entry), Candidates(entry)
+        """The candidates of earlier sweeps, and those that the current one has found so far."""
+        self._at = b""
+        """The key at which an interrupted sweep continues."""
+
+    async def _scan(
+        self, prefix: bytes, page_keys: int, check: Callable[[list[bytes]], Awaitable[None]]
+    ) -> DHTError | None:
+        """Passes the remaining keys under a prefix to `check`. Returns its first DHTError instead of raising it, so
+        that one unreadable value does not shield the orphans on later pages. Raises any other error."""
+        failure: DHTError | None = None
+        while True:
+            self._begin_page()
+            async with asyncio.timeout(TIMEOUT_S):  # 0xff never occurs in UTF-8.
+                keys = await self._node.store.list_keys(max(prefix, self._at), prefix + b"\xff", page_keys)
+            try:
+                await check(keys)
+            except DHTError as error:
+                failure = failure or error
+            if len(keys) < page_keys:
+                return failure
+            self._at = keys[-1] + b"\0"
+
+    def _begin_page(self) -> None:
+        """Called before each page is listed."""
+
+    def _finish(self) -> None:
+        """Ends a sweep, and forgets the candidates that it has not found again."""
+        self._known, self._found, self._at = self._found, Candidates(self._entry), b""
