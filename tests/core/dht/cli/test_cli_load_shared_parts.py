@@ -22,6 +22,7 @@ from agi.core.dht.integrations import journal
 from agi.core.dht.parts.redis_lists import LONG_LIST, MARK, SequenceHead
 from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment, encode_chunk
 from agi.core.dht.protocol.registers.queues import QueueHead, RequeuedJob, head_of, place_of
+from agi.core.dht.queues.backup import CHUNKS
 
 STREAM = [f"XADD k {number}-1 f {'v' * 200}" for number in range(1, 200)]
 
@@ -141,3 +142,17 @@ def test_a_requeued_job_keeps_its_attempts_in_a_renamed_chunk() -> None:
     copy, _, loaded = with_own_parts(client_with([dumped[0].key]), dumped)
     run.id = bytes.fromhex(copy.key.removeprefix("queue:q:piece:"))
     assert head_of(loaded.value) == QueueHead(again=[RequeuedJob(run, 2)], reported={place_of(run): 1})
+
+
+def test_an_index_of_a_queue_may_precede_its_chunks_but_must_not_lack_one() -> None:
+    chunk, index = Segment(1, PIECE, b"\3" * 8), Segment(1, PIECE + 1, b"\4" * 8)
+    dumped = [
+        LoadItem("-", f"queue:q:piece:{index.id.hex()}", msgspec.msgpack.encode([chunk])),
+        LoadItem("-", f"queue:q:piece:{chunk.id.hex()}", encode_chunk([b"job"])),
+        LoadItem("-", "queue:q:head", msgspec.msgpack.encode(QueueHead(runs=[index]))),
+    ]
+    client = client_with([dumped[0].key])
+    index_copy, _, chunk_copy, _, head = with_own_parts(client, dumped)
+    assert CHUNKS.references(head.key, head.value) == [index_copy.key] != [dumped[0].key]
+    assert CHUNKS.references(index_copy.key, index_copy.value) == [chunk_copy.key] != [dumped[1].key]
+    assert list(with_own_parts(client, dumped[::2]))[-1] == dumped[-1]

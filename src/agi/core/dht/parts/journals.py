@@ -20,7 +20,8 @@ import secrets
 import msgspec
 
 from agi.core.dht.errors import StorageCorrupt
-from agi.core.dht.parts import AmbiguousParts
+from agi.core.dht.parts import AmbiguousParts, Rename
+from agi.core.dht.parts.escaping import escaped, unescaped
 from agi.core.dht.runtime.decoders import msgpack_decoder
 
 MARK = b"\0agi.dht.journal\1\0"
@@ -118,7 +119,7 @@ def new_id(kind: str) -> str:
 
 def chunk_key(key: str, id: str) -> str:
     """Returns the key of the chunk with this id in the journal at `key`."""
-    return f"{CHUNK_PREFIX}{key.replace('%', '%25').replace(':', '%3A')}:{id}"
+    return f"{CHUNK_PREFIX}{escaped(key)}:{id}"
 
 
 def named(key: str, head: JournalHead) -> list[str]:
@@ -151,9 +152,29 @@ def _is_index(part: str) -> bool:
 
 def _head(part: str) -> str | None:
     found = _CHUNK.fullmatch(part)
-    return found and found["key"].replace("%3A", ":").replace("%25", "%")
+    return found and unescaped(found["key"])
+
+
+def _renamed(key: str, value: bytes, rename: Rename) -> tuple[str, bytes]:
+    def renamed_id(id: str) -> str:  # The last character is the chunk's kind, and stays.
+        return rename(bytes.fromhex(id[:14])).hex() + id[14:]
+
+    is_chunk = CHUNKS.has_part(key, value)
+    if not is_chunk or _is_index(key):
+        head = opened(value)
+        head.runs = [msgspec.structs.replace(run, id=" ".join(map(renamed_id, run.ids))) for run in head.runs]
+        value = packed(head)
+    return key[:-16] + renamed_id(key[-16:]) if is_chunk else key, value
 
 
 CHUNKS = AmbiguousParts(
-    prefix=CHUNK_PREFIX, heads="", named=_named, head=_head, is_inner=_is_index, recognizes=_is_part
+    prefix=CHUNK_PREFIX,
+    heads="",
+    named=_named,
+    head=_head,
+    is_inner=_is_index,
+    recognizes=_is_part,
+    lasting=True,
+    renamed=_renamed,
+    movable=True,
 )

@@ -11,7 +11,8 @@ from collections.abc import Mapping
 
 import msgspec
 
-from agi.core.dht.parts import Parts
+from agi.core.dht.parts import Parts, Rename
+from agi.core.dht.parts.escaping import escaped, unescaped
 from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment, encode_chunk, members_of
 from agi.core.dht.runtime.decoders import msgpack_decoder
 from agi.core.dht.types import KEY_BYTES_MAX, VALUE_BYTES_MAX
@@ -35,15 +36,6 @@ class SequenceHead(msgspec.Struct, array_like=True):
 
 
 _decode = msgpack_decoder(SequenceHead)
-
-
-def escaped(key: str) -> str:
-    """Returns a key without colons, for use inside the key of a part."""
-    return key.replace("%", "%25").replace(":", "%3A")
-
-
-def unescaped(text: str) -> str:
-    return text.replace("%3A", ":").replace("%25", "%")
 
 
 def chunks_under(key: str) -> str:
@@ -89,4 +81,22 @@ def _head(chunk: str) -> str | None:
     return found and unescaped(found["key"])
 
 
-CHUNKS = Parts(prefix=CHUNK_PREFIX, heads="", named=_named, head=_head)
+def with_first_field(manifest: bytes, field: object) -> bytes:
+    """Replaces the first field of a collection's manifest, and keeps the others without decoding them."""
+    start = len(MARK) + 1
+    _, *rest = msgspec.msgpack.decode(manifest[start:], type=list[msgspec.Raw])
+    return manifest[:start] + msgspec.msgpack.encode([field, *rest])
+
+
+def _renamed(key: str, value: bytes, rename: Rename) -> tuple[str, bytes]:
+    if _head(key) is not None:
+        prefix, _, name = key.rpartition(":")
+        return f"{prefix}:{rename(bytes.fromhex(name)).hex()}", value
+    runs = segments_of(value)
+    for run in runs:
+        if run.level == PIECE:
+            run.id = rename(run.id)
+    return key, with_first_field(value, runs)
+
+
+CHUNKS = Parts(prefix=CHUNK_PREFIX, heads="", named=_named, head=_head, lasting=True, renamed=_renamed, movable=True)

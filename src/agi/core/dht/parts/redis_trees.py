@@ -16,14 +16,16 @@ The prefix differs from that of list chunks, which version 0.7 deletes unless a 
 
 from __future__ import annotations
 
+import contextlib
 import re
 import struct
 from collections.abc import Mapping
 
 import msgspec
 
-from agi.core.dht.parts import Parts
-from agi.core.dht.parts.redis_lists import MARK, escaped, unescaped
+from agi.core.dht.parts import Parts, Rename
+from agi.core.dht.parts.escaping import escaped, unescaped
+from agi.core.dht.parts.redis_lists import MARK, with_first_field
 from agi.core.dht.protocol.formats.chunked_list import members_of
 from agi.core.dht.runtime.decoders import msgpack_decoder
 
@@ -116,14 +118,18 @@ def _is_inner(part: str) -> bool:
     return _NODE.fullmatch(part) is not None and 0 < _level(part) < CLAIM_LEVEL
 
 
+def _tree_of(part: str) -> str:
+    return part[: -2 * NAME_BYTES]
+
+
 def _claims(part: str) -> str:
-    return f"{part[: -2 * NAME_BYTES]}{CLAIM_LEVEL:x}"
+    return f"{_tree_of(part)}{CLAIM_LEVEL:x}"
 
 
 def _named(key: str, value: bytes) -> list[str]:
     if _is_inner(key):
         node = members_of(value)
-        return [key[: -2 * NAME_BYTES] + child[:NAME_BYTES].hex() for child in node[len(node) // 2 :]]
+        return [_tree_of(key) + child[:NAME_BYTES].hex() for child in node[len(node) // 2 :]]
     if (head := head_of(value)) is None:
         return []
     return [head.prefix(key) + name.hex() for name in (head.claim, head.root[:NAME_BYTES]) if name]
@@ -134,4 +140,30 @@ def _head(part: str) -> str | None:
     return found and unescaped(found["key"])
 
 
-NODES = Parts(prefix=NODE_PREFIX, heads="", named=_named, head=_head, is_inner=_is_inner, claims=_claims)
+def _renamed(key: str, value: bytes, rename: Rename) -> tuple[str, bytes]:
+    if _head(key) is not None:  # Nodes reference each other without the tree's id.
+        prefix, _, name = key.rpartition(":")
+        return f"{prefix}:{rename(bytes.fromhex(name)).hex()}", value
+    return key, with_first_field(value, rename(decode_head(value[len(MARK) + 1 :]).id))
+
+
+def _pinned(value: bytes) -> str:
+    with contextlib.suppress(msgspec.DecodeError):
+        if (head := head_of(value)) is not None and head.home:  # A copy would share the original's nodes.
+            return "a large Redis collection that has been renamed"
+    return ""
+
+
+NODES = Parts(
+    prefix=NODE_PREFIX,
+    heads="",
+    named=_named,
+    head=_head,
+    is_inner=_is_inner,
+    claims=_claims,
+    lasting=True,
+    renamed=_renamed,
+    siblings=_tree_of,
+    movable=True,
+    pinned=_pinned,
+)

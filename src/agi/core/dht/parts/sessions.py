@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from google.protobuf.message import DecodeError
 
-from agi.core.dht.parts import Parts
+from agi.core.dht.parts import Parts, Rename
 from agi.core.dht.proto.dht_cognitive_pb2 import Session
 
 HEAD_PREFIX, CHUNK_PREFIX = "session:", "session-part:"
@@ -62,4 +62,20 @@ def _head(part: str) -> str | None:
     return found and HEAD_PREFIX + found["id"]
 
 
-CHUNKS = Parts(prefix=CHUNK_PREFIX, heads=HEAD_PREFIX, named=_named, head=_head)
+def _incarnation_of(part: str) -> str:
+    """Returns a part's key up to and including the colon after the incarnation."""
+    return part[: part.removesuffix(":i").rfind(":") + 1]
+
+
+def _renamed(key: str, value: bytes, rename: Rename) -> tuple[str, bytes]:
+    if _head(key) is not None:
+        end = len(_incarnation_of(key)) - 1
+        return key[: end - 16] + rename(bytes.fromhex(key[end - 16 : end])).hex() + key[end:], value
+    session = Session.FromString(value)
+    session.incarnation = int.from_bytes(rename(session.incarnation.to_bytes(8)))
+    return key, session.SerializeToString()
+
+
+CHUNKS = Parts(
+    prefix=CHUNK_PREFIX, heads=HEAD_PREFIX, named=_named, head=_head, renamed=_renamed, siblings=_incarnation_of
+)

@@ -11,8 +11,9 @@ marked in every such pair of rounds.
 from __future__ import annotations
 
 import contextlib
+import re
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Collection
 from dataclasses import dataclass, replace
 from itertools import groupby
 from typing import Protocol
@@ -20,6 +21,7 @@ from typing import Protocol
 import msgspec
 
 from agi.core.dht.errors import UNREADABLE, InvalidRequest
+from agi.core.dht.parts import Parts, Rename
 from agi.core.dht.protocol.formats.chunked_list import MEMBERS, PIECE, Segment, decode_index, members_of
 from agi.core.dht.protocol.registers.queues import ADDED, QueueHead, RequeuedJob, head_of, job_of, place_of
 from agi.core.dht.queues.additions import RETRY_MARK_S
@@ -33,6 +35,7 @@ ROUNDS = 16
 AT_ONCE = 16
 """How many chunks are read at a time, and about how many keys are yielded together."""
 
+_CHUNK = re.compile(rf"{KEYS}[^:]+:piece:[0-9a-f]{{16}}")
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -288,9 +291,30 @@ def _remove_workers(head: QueueHead) -> None:
     head.taken, head.waiting, head.sweeping_until_ms, head.moves, head.moves_until_ms = [], [], 0, b"", 0
 
 
-def renamed_head(dumped: bytes, rename: Callable[[bytes], bytes]) -> bytes:
-    """Returns a dumped head record that references each chunk by a new id."""
-    head = head_of(dumped)
+def _head_of_chunk(key: str) -> str | None:
+    keys = QueueKeys.of(key)[0] if _CHUNK.fullmatch(key) else None
+    return None if keys is None else keys.head
+
+
+def _index_in(chunk: bytes) -> list[Segment]:
+    try:
+        return decode_index(chunk)
+    except UNREADABLE:  # It has jobs.
+        return []
+
+
+def _named(key: str, value: bytes) -> list[str]:
+    if (keys := QueueKeys.of(key)[0]) is None or not (key == keys.head or _CHUNK.fullmatch(key)):
+        return []
+    runs = head_of(value).segments if key == keys.head else _index_in(value)
+    return [keys.chunk_key(run.id) for run in runs if run.level != MEMBERS]
+
+
+def _renamed(key: str, value: bytes, rename: Rename) -> tuple[str, bytes]:
+    if _CHUNK.fullmatch(key):
+        runs = [msgspec.structs.replace(run, id=rename(run.id)) for run in _index_in(value)]
+        return key[:-16] + rename(bytes.fromhex(key[-16:])).hex(), _encode(runs) if runs else value
+    head = head_of(value)
     _remove_workers(head)
     for run in head.segments:
         if run.level != MEMBERS:
@@ -298,7 +322,12 @@ def renamed_head(dumped: bytes, rename: Callable[[bytes], bytes]) -> bytes:
             run.id = rename(run.id)
             if reported:
                 head.reported[place_of(run)] = reported
-    return _encode(head)
+    return key, _encode(head)
+
+
+CHUNKS = Parts(prefix=KEYS, heads=KEYS, named=_named, head=_head_of_chunk, is_inner=lambda part: True, renamed=_renamed)
+"""The layout of a queue's chunks. It is not among the `declared` ones, because a queue's jobs move: `QueueDump` reads
+them, and the queue deletes its own chunks (Q5)."""
 
 
 def merged(value: bytes | None, dumped: bytes, name: bytes) -> bytes:

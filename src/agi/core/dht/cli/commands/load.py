@@ -21,13 +21,9 @@ from agi.core.dht.cli.connection import cluster_options, connected, connection_o
 from agi.core.dht.cli.progress import ProgressBar
 from agi.core.dht.cli.transfer import decoding, files, formats, input_kinds
 from agi.core.dht.cli.transfer.json_stream import Broken
-from agi.core.dht.cli.transfer.missing_parts import (
-    MissingParts,
-    referenced_parts,
-    resembles_manifest,
-    without_manifests,
-)
+from agi.core.dht.cli.transfer.missing_parts import MissingParts, referenced_parts
 from agi.core.dht.cli.transfer.node_time import nodes_clock
+from agi.core.dht.cli.transfer.old_manifests import resembles_manifest, without_manifests
 from agi.core.dht.cli.transfer.prefixing import prefixed
 from agi.core.dht.cli.transfer.rows import Columns, LoadItem, joined
 from agi.core.dht.cli.transfer.shared_parts import with_own_parts
