@@ -27,9 +27,9 @@ from agi.core.dht.errors import UNREADABLE, FolderUnusable, InvalidRequest, Stor
 from agi.core.dht.protocol.wire.snapshots import FileName, ReplicaSets, SnapshotInfo
 from agi.core.dht.ring.topology import unpack
 from agi.core.dht.runtime.decoders import json_decoder
+from agi.core.dht.storage.directory_kinds import BACKUP_MARKER
 from agi.core.dht.storage.files import file_checksum, is_system_file
 
-MARKER = "agi-dht-backup"
 FORMAT = 1
 CLOCK_SKEW_S = 3600
 _PARTIAL = ".partial"
@@ -107,7 +107,7 @@ class BackupDirectory:
 
     def open(self, *, write: bool = False) -> Self:
         """Locks the directory, exclusively for `write`, which also creates it."""
-        marker = self.path / MARKER
+        marker = self.path / BACKUP_MARKER
         with self.writing() if write else self._reading(), contextlib.ExitStack() as on_error:
             on_error.callback(self.close)
             is_new = not marker.exists()
@@ -143,7 +143,7 @@ class BackupDirectory:
             with contextlib.suppress(OSError):  # The directory has files, which the next backup reuses.
                 while created and created[0] != self.path:
                     path = created.pop(0)
-                    path.unlink() if path.name == MARKER else path.rmdir()
+                    path.unlink() if path.name == BACKUP_MARKER else path.rmdir()
         finally:
             if lock >= 0:
                 os.close(lock)
@@ -260,7 +260,7 @@ class BackupDirectory:
         body = msgspec.json.encode(manifest)
         stored = _ManifestFile(FORMAT, xxhash.xxh3_128_hexdigest(body), msgspec.Raw(body))
         with self.writing():
-            if not os.path.samestat(os.fstat(self._lock), (self.path / MARKER).stat()):
+            if not os.path.samestat(os.fstat(self._lock), (self.path / BACKUP_MARKER).stat()):
                 raise FolderUnusable(f"{self.path} was replaced during the backup")
             for files in manifest.files.values():
                 for file in files.values():

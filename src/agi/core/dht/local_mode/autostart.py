@@ -32,7 +32,7 @@ from agi.core.dht.local_mode.lock_files import (
 from agi.core.dht.local_mode.sharing import share
 from agi.core.dht.runtime.native_threads import start_native_thread
 from agi.core.dht.storage import retire
-from agi.core.dht.storage.directory_kinds import check_data_directory, has_store
+from agi.core.dht.storage.directory_kinds import Purpose, check_directory, has_store
 
 _PYTHON_SETTINGS = ("PYTHONHOME", "PYTHONPYCACHEPREFIX", "PYTHONUSERBASE")
 """The interpreter settings that the node inherits. They locate libraries and compiled modules."""
@@ -51,7 +51,7 @@ def reach_directory(directory: str, timeout_s: float = START_S, *, again: bool =
     """
     if listener(directory) is not None:
         return _socket(directory)
-    if again and not Path(directory, "CURRENT").exists():
+    if again and not has_store(directory):
         raise FolderUnusable(f"{directory} was deleted or moved while it was in use")
     until = system.boottime() + timeout_s  # freezegun fakes `time.monotonic`, but only for some callers.
     try:
@@ -87,7 +87,7 @@ def _untouched_if_refused(directory: str) -> Iterator[list[str]]:
     to be unusable."""
     place = Path(directory)
     new = not place.exists()
-    check_data_directory(directory)
+    check_directory(directory, Purpose.NODE)
     if not has_store(place) and (old := retire.kept(place)):
         raise BootstrapConflict(
             f"the node of {directory} was removed from its cluster, and its data is in {old[0]}: connect to the "

@@ -32,7 +32,7 @@ from agi.core.dht.runtime.memory_limit import JOB_VARIABLES
 from agi.core.dht.runtime.tasks import first_of, until_sigterm
 from agi.core.dht.security import job_certificates
 from agi.core.dht.security.dns_and_env_names import IDENTITY_VARIABLE
-from agi.core.dht.storage.directory_kinds import check_launch_directory
+from agi.core.dht.storage.directory_kinds import Purpose, check_directory
 
 WAIT_S = 120.0
 PER_HOST_MAX = 64
@@ -175,7 +175,7 @@ def launch(
         raise ConfigError(f"--wait must be at least 0; got {wait:g}")
     path, logs, certs = _absolute(path), _absolute(logs), _absolute(certs)
     if path:
-        check_launch_directory(path)
+        check_directory(path, Purpose.LAUNCH)
     config = _load_settings(settings, certs)
     chosen = {
         key: str(config.value(f"dht.{key}")) for key in (each.removeprefix("dht.") for each in pairs_of(settings))

@@ -19,7 +19,7 @@ import click
 from agi.core.dht.cli import options, output
 from agi.core.dht.cli.connection import cluster_options, connected, connection_options
 from agi.core.dht.cli.progress import ProgressBar
-from agi.core.dht.cli.transfer import decoding, files, formats, input_kinds
+from agi.core.dht.cli.transfer import decoding, files, formats
 from agi.core.dht.cli.transfer.json_stream import Broken
 from agi.core.dht.cli.transfer.missing_parts import MissingParts, referenced_parts
 from agi.core.dht.cli.transfer.node_time import nodes_clock
@@ -34,6 +34,7 @@ from agi.core.dht.parts.reserved import PROCESS_PREFIXES
 from agi.core.dht.queues import backup
 from agi.core.dht.queues.keys import KEYS as QUEUES
 from agi.core.dht.queues.keys import QueueKeys
+from agi.core.dht.storage.directory_kinds import MARKERS, Purpose, refusal
 from agi.core.dht.transactions.attempt import KEYS_MAX
 from agi.core.dht.types import BATCH_BYTES_MAX, LOCK_PREFIX, VALUE_BYTES_MAX, encode_key
 
@@ -135,7 +136,7 @@ def load(
         raise click.BadParameter("the source is empty; is a shell variable unset?")
     path = Path(source)
     from_redis = bool(_URL.match(source)) and not os.path.exists(source)  # noqa: PTH110  # Path raises for long names.
-    if source != "-" and not from_redis and (advice := input_kinds.stored_data(path)):
+    if source != "-" and not from_redis and (advice := refusal(path, Purpose.FILES)):
         raise InvalidRequest(f"nothing was loaded, because {advice}")
     if atomic:
         options.warn_unused("--consistency", when="with --atomic, which uses consensus")
@@ -201,9 +202,9 @@ def _count_files(directory: Path, walk: Callable[[], Iterator[files.FoundFile]])
     count, stores = 0, dict[Path, str]()
     for found in walk():
         count += 1
-        if found.path.name in input_kinds.MARKERS:
+        if found.path.name in MARKERS:
             inner = (directory / found.name).parent
-            if advice := input_kinds.stored_data(inner):
+            if advice := refusal(inner, Purpose.FILES):
                 stores[inner] = advice
     if stores:
         advice = next(iter(stores.values()))

@@ -11,7 +11,6 @@ import click
 
 from agi.core.dht.cli import output
 from agi.core.dht.cli.connection import json_option
-from agi.core.dht.cli.transfer.input_kinds import dump_advice
 from agi.core.dht.errors import FolderMismatch
 from agi.core.dht.runtime.entry_point import FILE
 
@@ -42,17 +41,18 @@ def restore_folder(folder: Path) -> None:
     from agi.core.dht.replica.identity import NO_CLUSTER_DATA, Ledger
     from agi.core.dht.ring import token_bytes
     from agi.core.dht.ring.topology import Topology
-    from agi.core.dht.storage.directory_kinds import check_data_directory, has_store
+    from agi.core.dht.storage.directory_kinds import DUMP_ADVICE, Purpose, check_directory, has_store
     from agi.core.dht.storage.rocksdb.meta import StoredMetadata
     from agi.core.dht.storage.rocksdb.store import RocksStore
 
-    check_data_directory(folder)
+    check_directory(folder, Purpose.NODE)
+    advice = DUMP_ADVICE.format(path=folder)
     if not folder.exists():
         raise click.BadParameter(f"Directory '{folder}' does not exist.", param_hint="'FOLDER'")
     if not folder.is_dir():
-        raise click.BadParameter(f"Directory '{folder}' is a file. {dump_advice(folder)}", param_hint="'FOLDER'")
+        raise click.BadParameter(f"Directory '{folder}' is a file. {advice}", param_hint="'FOLDER'")
     if not has_store(folder):
-        raise FolderMismatch(f"{NO_CLUSTER_DATA}. {dump_advice(folder)}")
+        raise FolderMismatch(f"{NO_CLUSTER_DATA}. {advice}")
 
     async def restore() -> tuple[str, Topology]:
         await Ledger(StoredMetadata(folder)).restorable()  # Opening the store would change its files.

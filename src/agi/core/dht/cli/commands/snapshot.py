@@ -14,7 +14,6 @@ from agi.core.dht.cli import options, output
 from agi.core.dht.cli.argument import argument
 from agi.core.dht.cli.connection import EARLY, cluster_options, connected, connection_options, json_option
 from agi.core.dht.cli.progress import ProgressBar
-from agi.core.dht.cli.transfer.input_kinds import check_backup
 from agi.core.dht.client.api import snapshots
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.api.restore import ClusterRestore, batches
@@ -23,7 +22,7 @@ from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, KeyFileUnu
 from agi.core.dht.local_mode.address import directory_of
 from agi.core.dht.protocol.wire.snapshots import SnapshotInfo
 from agi.core.dht.runtime.entry_point import FILE
-from agi.core.dht.storage.directory_kinds import has_store
+from agi.core.dht.storage.directory_kinds import Purpose, check_directory, has_store
 
 if TYPE_CHECKING:
     from agi.core.dht.backup.reader import OpenSnapshot
@@ -203,7 +202,7 @@ def verify_backup(backup: Path, name: str | None, key_files: tuple[Path, ...]) -
     """
     from agi.core.dht.backup.reader import open_snapshot
 
-    check_backup(backup)
+    check_directory(backup, Purpose.BACKUP)
     with contextlib.closing(BackupDirectory(backup).open()) as directory:
         names = directory.names() if name is None else [name]
         if not names:
@@ -268,7 +267,7 @@ def restore(backup: Path, into: Path | None, name: str | None, key_files: tuple[
             raise click.UsageError("use either --into or --connect")
         options.warn_unused("--timeout", "--identity", when="with --into")
         check_target(into)
-    check_backup(backup)
+    check_directory(backup, Purpose.BACKUP)
     with contextlib.closing(BackupDirectory(backup).open()) as directory:
         manifest = directory.choose(name)
         directory.check_files(manifest, set())

@@ -26,7 +26,7 @@ from agi.core.dht.node.lifecycle.addresses import is_here
 from agi.core.dht.replica.identity import LastPlace, Ledger, last_place
 from agi.core.dht.storage.base import RecordStore
 from agi.core.dht.storage.dir_lock import in_use
-from agi.core.dht.storage.directory_kinds import check_data_directory, has_store
+from agi.core.dht.storage.directory_kinds import Purpose, check_directory, has_store
 from agi.core.dht.storage.redis.namespaces import other_namespaces
 from agi.core.dht.types import parse_address
 
@@ -39,7 +39,7 @@ POLL_INTERVAL_S = 0.2
 async def check_before_start(config: Config, directory: Path, address: str) -> None:
     """Raises FolderUnusable or FolderMismatch if the node must not start on this directory. Changes no file, and leaves
     the directory's local-mode node running."""
-    check_data_directory(directory)
+    check_directory(directory, Purpose.NODE)
     if not has_store(directory):
         return
     from agi.core.dht.storage.rocksdb.meta import StoredMetadata  # Other backends do not need RocksDB.

@@ -19,6 +19,7 @@ from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.protocol.wire.snapshots import SnapshotInfo
 from agi.core.dht.ring.topology import Topology, unpack
 from agi.core.dht.runtime.decoders import json_decoder
+from agi.core.dht.storage.directory_kinds import SNAPSHOT_LABEL, STORE_SETTINGS
 from agi.core.dht.transport.handshake import NullLinkHandler, greet
 from agi.core.dht.transport.native import NativeTransport
 from agi.core.dht.types import PROTOCOL_VERSION, parse_address
@@ -39,11 +40,11 @@ def refuse_snapshot(directory: str, stored: Topology | None = None) -> None:
     snapshot only if its `stored` topology is still the snapshot's.
     """
     try:
-        label = json_decoder(SnapshotInfo)(Path(directory, "SNAPSHOT").read_bytes())
+        label = json_decoder(SnapshotInfo)(Path(directory, SNAPSHOT_LABEL).read_bytes())
     except (OSError, msgspec.MsgspecError):
         return
     taken = unpack(label.topology)
-    is_unused = not Path(directory, "rocksdict-config.json").exists() if stored is None else stored == taken
+    is_unused = not Path(directory, STORE_SETTINGS).exists() if stored is None else stored == taken
     if is_unused and len(taken.members) > 1:
         raise FolderUnusable(f"{directory} is one node's part of snapshot {label.name}, and may lack writes. {_ADVICE}")
 

@@ -21,7 +21,7 @@ from agi.core.dht.ring import token_bytes
 from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.runtime.tasks import cancel_all
 from agi.core.dht.storage.base import STORE_TIMEOUT_S
-from agi.core.dht.storage.directory_kinds import check_data_directory, has_store
+from agi.core.dht.storage.directory_kinds import Purpose, check_directory
 from agi.core.dht.storage.rocksdb.snapshot import SnapshotStore
 from agi.core.dht.transport.memory import MemoryNetwork, MemoryTransport
 
@@ -47,11 +47,7 @@ class DirectoryReader:
 
     async def open(self, directory: str) -> None:
         """Raises FolderUnusable, StorageCorrupt, KeyFileUnusable."""
-        check_data_directory(directory)
-        if not has_store(directory):
-            raise FolderUnusable(
-                f"{directory} contains no store that this user may read, and read_only=True creates none"
-            )
+        check_directory(directory, Purpose.READ_ONLY)
         async with contextlib.AsyncExitStack() as cleanup:
             cleanup.enter_context(library_logging())
             node = await self._load(directory, cleanup)
