@@ -95,7 +95,7 @@ described in [configuration.md](configuration.md).
 | gRPC message | {size(grpc.MESSAGE_BYTES_MAX)}; {size(legacy_grpc_tunnel.CHUNK_BYTES_MAX)} for a chunk of `Exchange` | RESOURCE_EXHAUSTED |
 | Keys of one gRPC batch | {messages.BATCH_KEYS_MAX:,} | `InvalidRequest` |
 | Idempotency key of a gRPC write | {receipts.IDEMPOTENCY_KEY_BYTES_MAX} bytes, remembered for {receipts.KEPT_MS // 60_000} minutes | `InvalidRequest`; a later retry writes again |
-| Reply to a gRPC `BatchGet` | about {size(service.REPLY_BYTES_MAX)}, as gRPC clients accept 4 MiB by default | `Truncated` for the other keys, which a second call can read |
+| Reply to a gRPC `BatchGet` | about {size(messages.REPLY_BYTES_MAX)}, as gRPC clients accept 4 MiB by default | `Truncated` for the other keys, which a second call can read |
 
 Values of {size(types.BULK_VALUE_BYTES)} or more use a separate connection (`network.connection_pool_size`), so they do not delay small ones.
 

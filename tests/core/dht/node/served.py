@@ -128,7 +128,7 @@ async def timed_out(call: Awaitable[Any]) -> tuple[grpc.StatusCode, pb.ErrorDeta
     def hurried(request: Any, number: int, _left_ms: float, *more: Any) -> ServiceCall:
         return ServiceCall(request, number, 600, *more)
 
-    with mock.patch("agi.core.dht.node.grpc.service.ServiceCall", hurried):
+    with mock.patch("agi.core.dht.node.grpc.gateway.ServiceCall", hurried):
         return await failure(call)
 
 

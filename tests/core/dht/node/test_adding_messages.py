@@ -108,19 +108,17 @@ def test_a_grpc_call_needs_a_proto_entry_and_a_table_row(copy: Path) -> None:
         [ROOT / "scripts/make_proto", "--write", Path(sys.executable).parent], cwd=copy, check=True, timeout=60
     )
     assert "calls of dht.proto without a row in CALLS: Count, Persist" in _run(copy, CALL).stderr
-    service = dht / "node/grpc/service.py"
+    calls = dht / "node/grpc/calls.py"
     _put_before(
-        service,
-        "    # --- the cluster\n",
-        (
-            "    async def _count(self, asked: messages.Scan, call: ServiceCall) -> pb.CountResponse:\n"
-            "        return pb.CountResponse(keys=len((await self._scan(asked, call)).entries))\n\n"
-        ),
+        dht / "node/grpc/keys.py",
+        "async def scan(",
+        "async def count(gateway: Gateway, asked: messages.Scan, call: ServiceCall) -> pb.CountResponse:\n"
+        "    return pb.CountResponse(keys=len((await scan(gateway, asked, call)).entries))\n\n\n",
     )
     _put_before(
-        service,
+        calls,
         '    "BatchGet": CallRow(',
-        '    "Count": CallRow(requests.scan, Service._count, "scan", ALL, "count", lambda it: [it.prefix]),\n',
+        '    "Count": CallRow(requests.scan, keys.count, "scan", ALL, "count", lambda it: [it.prefix]),\n',
     )
     _put_before(
         dht / "node/grpc/requests.py",
@@ -129,9 +127,9 @@ def test_a_grpc_call_needs_a_proto_entry_and_a_table_row(copy: Path) -> None:
         "    return update(pb.TouchRequest(key=request.key), call)\n\n\n",
     )
     _put_before(
-        service,
+        calls,
         '    "BatchGet": CallRow(',
-        '    "Persist": CallRow(requests.persist, Service._touch, "update", WRITES, "touch", _key),\n',
+        '    "Persist": CallRow(requests.persist, keys.touch, "update", WRITES, "touch", _key),\n',
     )
     done = _run(copy, CALL)
     assert done.stdout.splitlines()[-2:] == ["2 1", "True"], done.stderr

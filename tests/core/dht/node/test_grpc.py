@@ -282,7 +282,7 @@ async def test_typed_error_arrives_before_the_deadline_whatever_the_coordinator_
 
 async def test_a_call_that_was_answered_leaves_no_timer(one: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     late: list[object] = []
-    monkeypatch.setattr(one.service, "_time_out", lambda *what: late.append(what))
+    monkeypatch.setattr(one.service._gateway, "_time_out", lambda *what: late.append(what))
     await one.get("k")  # This opens the connection.
     await one.get("k", timeout=0.4)
     await asyncio.sleep(0.5)
@@ -316,11 +316,11 @@ async def test_cancelled_call_leaks_nothing_but_its_write_may_apply() -> None:
             served.stub.Get(pb.GetRequest(key="k"), timeout=PATIENT_S),
             served.stub.BatchGet(pb.BatchGetRequest(keys=["k"]), timeout=PATIENT_S),
         ]
-        await until(lambda: len(served.service._waiting) == 3)
+        await until(lambda: len(served.service._gateway._waiting) == 3)
         for call in calls:
             call.cancel()
-        await until(lambda: not served.service._waiting and not served.service._in_flight)
-        await until(lambda: not node.coordinator.pending and not served.service._writes)  # type: ignore[union-attr]
+        await until(lambda: not served.service._gateway._waiting and not served.service._gateway.in_flight)
+        await until(lambda: not node.coordinator.pending and not served.service._gateway._writes)  # type: ignore[union-attr]
         heal()
         version = await served.put("k", client_id="c", sequence=1)
         got = await served.get("k")
@@ -335,16 +335,16 @@ async def test_calls_above_the_concurrency_limit_are_refused(monkeypatch: pytest
         await served.put("k")
         heal = cluster.rule(lose(ReplicaRead))
         waiting = [served.stub.Get(pb.GetRequest(key="k"), timeout=PATIENT_S) for _ in range(2)]
-        await until(lambda: len(served.service._waiting) == 2)
+        await until(lambda: len(served.service._gateway._waiting) == 2)
         for call in (served.get("k"), served.put("k"), served.stub.Status(pb.StatusRequest(), timeout=PATIENT_S)):
             status, detail = await failure(call)
             assert (status, detail.code, detail.retryable) == (EXHAUSTED, 32, True)
         waiting[0].cancel()
         heal()
-        await until(lambda: served.service._in_flight == 1)
+        await until(lambda: served.service._gateway.in_flight == 1)
         assert (await served.get("k")).found
         waiting[1].cancel()
-        await until(lambda: served.service._in_flight == 0)
+        await until(lambda: served.service._gateway.in_flight == 0)
 
 
 async def test_a_request_level_error_fails_the_whole_call() -> None:
@@ -360,7 +360,7 @@ async def test_pending_calls_fail_when_the_node_stops() -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
         cluster.rule(lose(ReplicaWrite, ReplicaRead))
         calls = [asyncio.ensure_future(failure(call)) for call in (served.get("k"), served.put("k"))]
-        await until(lambda: len(served.service._waiting) == 2)
+        await until(lambda: len(served.service._gateway._waiting) == 2)
         await cluster.down(0, noticed=False)
         await served.service.stop()
         async with asyncio.timeout(5):

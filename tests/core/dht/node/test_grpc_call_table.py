@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from agi.core.dht.node.grpc import requests
-from agi.core.dht.node.grpc.service import CALLS, check_calls
+from agi.core.dht.node.grpc.calls import CALLS, check_calls
 
 
 def test_a_row_without_a_method_is_named() -> None:

@@ -104,14 +104,14 @@ async def test_retries_join_an_in_flight_write() -> None:
         gone = served.stub.Put(pb.PutRequest(key="k", value=b"v", **pair), timeout=PATIENT_S)
         await until(lambda: writes)
         calls = [asyncio.ensure_future(served.put("k", **pair)) for _ in range(3)]
-        await until(lambda: len(served.service._waiting) == 4)
+        await until(lambda: len(served.service._gateway._waiting) == 4)
         gone.cancel()
-        await until(lambda: len(served.service._waiting) == 3)
-        assert [len(waiting) for waiting in served.service._writes.values()] == [3]
+        await until(lambda: len(served.service._gateway._waiting) == 3)
+        assert [len(waiting) for waiting in served.service._gateway._writes.values()] == [3]
         versions = set(await asyncio.gather(*calls))
         assert len(versions) == 1 and len(writes) == 2
         await until(lambda: stored(cluster, "k") == versions and None not in cluster.held("k"))
-        assert not served.service._writes and not served.service._waiting
+        assert not served.service._gateway._writes and not served.service._gateway._waiting
 
 
 async def test_a_write_that_stored_nothing_runs_again_on_retry() -> None:
@@ -315,7 +315,7 @@ async def test_a_partitioned_node_does_not_reapply_an_operation(monkeypatch: pyt
         pair: dict[str, Any] = {"client_id": "alice", "sequence": 1}
         heal = cluster.rule(lambda src, dst, m: LOST if dst == "n0" and isinstance(m, RegisterPromises) else None)
         gone = served.stub.Increment(pb.IncrementRequest(key="n", delta=1000, **pair), timeout=6 * PATIENT_S)
-        await until(lambda: served.service._waiting)
+        await until(lambda: served.service._gateway._waiting)
         gone.cancel()
         assert await other.add("n", 1000, retry=True, **pair) == 1000
         for _ in range(WINDOW + 1):  # The first operation has now left the deduplication window.
@@ -401,9 +401,9 @@ async def test_a_cancelled_operation_is_still_deduplicated() -> None:
         heal = cluster.rule(lambda src, dst, message: (0.2,) if isinstance(message, RegisterAccept) else None)
         pair: dict[str, Any] = {"client_id": "alice", "sequence": 1}
         gone = served.stub.Increment(pb.IncrementRequest(key="n", delta=1, **pair), timeout=PATIENT_S)
-        await until(lambda: served.service._waiting)
+        await until(lambda: served.service._gateway._waiting)
         gone.cancel()
-        await until(lambda: not served.service._waiting and not served.service._in_flight)
+        await until(lambda: not served.service._gateway._waiting and not served.service._gateway.in_flight)
         heal()
         assert await served.add("n", **pair) == 1
         assert (await served.get("n")).record.value == b"1"

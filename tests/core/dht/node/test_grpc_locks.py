@@ -215,7 +215,7 @@ async def test_a_stalled_attempt_does_not_disturb_its_retry(cancelled: bool) -> 
             lease = await acquire(c, name, wait_ms=50_000)
             if cancelled:
                 stalled.cancel()
-                await until(lambda: not b.service._lasting.total())
+                await until(lambda: not b.service._gateway._lasting.total())
                 await asyncio.sleep(0.15)  # Its last message arrives.
             else:
                 assert (await stalled).fence == lease.fence

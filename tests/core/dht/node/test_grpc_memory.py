@@ -12,7 +12,7 @@ import pytest
 from cluster import Cluster, until
 from served import LONG, entry_of, failure, lose, serving, timed_out
 
-from agi.core.dht.node.grpc import service
+from agi.core.dht.node.grpc import gateway
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.wire.messages import ReplicaWrite
 
@@ -22,7 +22,7 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[int]]:
     """The numbers of the calls that are still in memory, while the garbage collector is off."""
     alive: set[int] = set()
 
-    class TrackedCall(service.ServiceCall):
+    class TrackedCall(gateway.ServiceCall):
         def __init__(self, request: Any, number: int, left_ms: float, *more: Any) -> None:
             super().__init__(request, number, left_ms, *more)
             alive.add(number)
@@ -30,7 +30,7 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[int]]:
         def __del__(self) -> None:
             alive.discard(self.number)
 
-    monkeypatch.setattr(service, "ServiceCall", TrackedCall)
+    monkeypatch.setattr(gateway, "ServiceCall", TrackedCall)
     gc.disable()
     yield alive
     gc.enable()
@@ -59,7 +59,7 @@ async def test_refused_calls_are_freed_at_once(calls: set[int]) -> None:
 
 
 async def test_a_call_that_timed_out_is_freed_at_once(calls: set[int], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("served.ServiceCall", service.ServiceCall)
+    monkeypatch.setattr("served.ServiceCall", gateway.ServiceCall)
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
         cluster.rule(lose(ReplicaWrite))
         await timed_out(served.put("k"))

@@ -5,13 +5,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from agi.core.dht.node.node import ClusterNode
+from agi.core.dht.node.grpc.gateway import Gateway
+from agi.core.dht.node.grpc.messages import ServiceCall
 from agi.core.dht.proto import dht_pb2 as pb
+from agi.core.dht.protocol.wire.messages import Query
 from agi.core.dht.runtime.version import program_version
 from agi.core.dht.types import PROTOCOL_VERSION
 
 
-def topology(node: ClusterNode) -> pb.GetTopologyResponse:
+async def topology(gateway: Gateway, message: Query, call: ServiceCall) -> pb.GetTopologyResponse:
+    node = gateway.node
+    node.ready_coordinator()
     answer: Mapping[str, Any] = node.queries.topology()
     nodes = [
         pb.Node(
@@ -34,14 +38,17 @@ def topology(node: ClusterNode) -> pb.GetTopologyResponse:
     )
 
 
-def place_of(node: ClusterNode, key: bytes) -> pb.LocateResponse:
+async def locate(gateway: Gateway, message: Query, call: ServiceCall) -> pb.LocateResponse:
+    node, key = gateway.node, message.key
+    node.ready_coordinator()
     ring, topology = node.ring, node.topology
     assert ring is not None and topology is not None
     replicas = ring.preference(key, topology.replica_count)
     return pb.LocateResponse(token=ring.token(key), node_ids=replicas, epoch=topology.epoch)
 
 
-async def status(node: ClusterNode, started_at_ms: int) -> pb.StatusResponse:
+async def status(gateway: Gateway, message: Query, call: ServiceCall) -> pb.StatusResponse:
+    node = gateway.node
     store = await node.store_stats()
     reason, topology = node.waiting_for, node.topology
     return pb.StatusResponse(
@@ -54,7 +61,7 @@ async def status(node: ClusterNode, started_at_ms: int) -> pb.StatusResponse:
         epoch=topology.epoch if topology is not None else 0,
         replication_factor=node.config.replication.factor,
         failures_tolerated=node.failures_tolerated,
-        started_at_ms=started_at_ms,
+        started_at_ms=gateway.started_at_ms,
         peers=[
             pb.StatusResponse.Peer(
                 node_id=name,

@@ -41,6 +41,7 @@ from agi.core.dht.locks.acquisition import (
     pause,
     write_free,
 )
+from agi.core.dht.node.grpc.gateway import Gateway
 from agi.core.dht.node.grpc.messages import ServiceCall, result_of
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.proto import dht_pb2 as pb
@@ -203,13 +204,25 @@ class _RepeatableAcquisition(Acquisition):
         return isinstance(error, OutcomeUnknown)
 
 
+async def acquire(gateway: Gateway, message: Update, call: ServiceCall) -> pb.LockLease:
+    with gateway.long_call("acquiring locks", WAITERS_MAX):
+        return await LockCall(gateway.node, call).acquire()
+
+
+async def renew(gateway: Gateway, message: Update, call: ServiceCall) -> pb.LockLease:
+    return await LockCall(gateway.node, call).renew()
+
+
+async def release(gateway: Gateway, message: Update, call: ServiceCall) -> pb.ReleaseLockResponse:
+    return await LockCall(gateway.node, call).release()
+
+
 class LockCall:
     """Runs one lock RPC. A method that cannot finish raises Unavailable if it has written nothing, and OutcomeUnknown
     otherwise."""
 
     def __init__(self, node: ClusterNode, call: ServiceCall) -> None:
         node.ready_coordinator()
-        call.repeatable = True
         self._call, self._clock = call, node.clock
         self._store = _NodeLockStore(node, call.trace)
         self._name, self._holder = call.request.lock, call.request.holder

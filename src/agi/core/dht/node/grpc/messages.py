@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from enum import IntEnum
 from functools import partial
 from typing import Any, TypeAlias, assert_never
 
@@ -22,7 +23,7 @@ from agi.core.dht.errors import (
     Unavailable,
     from_wire,
 )
-from agi.core.dht.node.grpc.receipts import Claim, is_hidden
+from agi.core.dht.node.grpc.receipts import Claim
 from agi.core.dht.observability.tracing import Parent
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.access import Permissions, Principal
@@ -31,6 +32,7 @@ from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.registers.consensus import (
     ADD,
     EDIT,
+    HIDDEN_OUTCOME,
     IF_ABSENT,
     IF_EQUALS,
     IF_VERSION,
@@ -72,6 +74,14 @@ Conditional: TypeAlias = (
 )
 """The gRPC write requests that may run through consensus. Put and Delete do so only with a condition or a fencing
 token; the others always do."""
+_IDEMPOTENT = (
+    pb.AcquireLockRequest,
+    pb.RenewLockRequest,
+    pb.ReleaseLockRequest,
+    pb.NextJobRequest,
+    pb.CollectionRequest,
+    pb.DeleteItemsRequest,
+)
 CLIENT_BYTES_MAX = 4 * 1024 * 1024
 """The largest response that gRPC clients accept by default."""
 REPLY_BYTES_MAX = 3 * 1024 * 1024
@@ -134,6 +144,19 @@ class CheckedKeys:
         return known
 
 
+class Stage(IntEnum):
+    """How far a call has got with changing the store, which decides what its failure tells the caller."""
+
+    READING = 0
+    """It has started no write."""
+    WRITING = 1
+    """A write may be in flight. Its own error says whether it took effect, but an interruption leaves that unknown."""
+    WRITTEN = 2
+    """A step or an earlier attempt may have taken effect, so every error is reported as OutcomeUnknown."""
+    REPEATABLE = 3
+    """Like WRITTEN, but that step would not take effect twice if the caller sent the request again."""
+
+
 class ServiceCall:
     """An in-flight gRPC call: its request, sequence number, timeouts and correlation id.
 
@@ -147,10 +170,7 @@ class ServiceCall:
         who: the authenticated caller, or None without TLS.
         permissions: what the caller may do, or None if it is unrestricted.
         claim: the call's claim on its idempotency key, if it has one.
-        wrote: whether a step of the call, or an earlier attempt, may have changed something. Any error after that is
-            reported as OutcomeUnknown.
-        writes: whether the call may have a write in flight, so that its outcome is unknown if it is interrupted.
-        repeatable: whether the caller may safely send the same request again after OutcomeUnknown.
+        stage: how far the call has got with changing the store.
     """
 
     __slots__ = (
@@ -163,15 +183,13 @@ class ServiceCall:
         "number",
         "peer",
         "permissions",
-        "repeatable",
         "request",
+        "stage",
         "timeout_ms",
         "trace",
         "uploads",
         "who",
         "write",
-        "writes",
-        "wrote",
     )
 
     def __init__(self, request: Any, number: int, left_ms: float, trace: str, levels: ReplicationConfig) -> None:
@@ -190,13 +208,17 @@ class ServiceCall:
         self.who: Principal | None = None
         self.permissions: Permissions | None = None
         self.claim: Claim | None = None
-        self.wrote = self.writes = False
-        self.repeatable = False
+        self.stage = Stage.READING
 
 
 def may_be_resent(request: Any) -> bool:
     """Whether the request may be a retry of an earlier call."""
     return bool(getattr(request, "idempotency_key", "") or getattr(request, "retry", False))
+
+
+def is_idempotent(request: Any) -> bool:
+    """Whether sending the request again is safe even without an idempotency key."""
+    return isinstance(request, _IDEMPOTENT) or (isinstance(request, pb.AddJobsRequest) and bool(request.key))
 
 
 def reported(error: DHTError, *, wrote: bool, resent: bool, repeatable: bool) -> tuple[DHTError, bool]:
@@ -206,7 +228,7 @@ def reported(error: DHTError, *, wrote: bool, resent: bool, repeatable: bool) ->
     an earlier step `wrote`, or if the node cannot serve a `resent` write, whose earlier attempts may have succeeded.
     """
     if isinstance(error, OutcomeUnknown):
-        return error, repeatable and not is_hidden(error)
+        return error, repeatable and error.to_wire() != HIDDEN_OUTCOME
     if wrote or (resent and (error.retryable or isinstance(error, Unavailable | StorageError))):
         cause = error.message.removesuffix("; nothing was written").removeprefix("nothing was written: ")
         what = f"{cause}; an earlier step or attempt may have taken effect"

@@ -22,7 +22,7 @@ import xxhash
 from google.protobuf.message import Message
 
 from agi.core.dht.coordinator.consensus import decided
-from agi.core.dht.errors import DHTError, InvalidRequest, OutcomeUnknown, TimedOut, Unavailable, VersionConflict
+from agi.core.dht.errors import DHTError, InvalidRequest, TimedOut, Unavailable, VersionConflict
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.formats.record import HEADER
@@ -202,9 +202,9 @@ class Claim:
         """Waits until the first attempt can no longer start its operations without checking for a retry (MOVE_AFTER_S).
         Returns the results of the operations that it has executed, by id.
 
-        A probe has an operation's id and a false condition, so it returns either the recorded result or the key's
-        version. In the second case the operation can only take effect above that version, so raising `since` keeps
-        the writes that arrive during the wait from hiding its outcome.
+        A probe has an operation's id and a false condition, so it returns either the recorded result or a conflict with
+        the key's version. After a conflict, even a recorded one, the operation can only take effect above that version.
+        Raising `since` therefore keeps the writes that arrive during the wait from hiding its outcome.
         """
         node, results = self._node, dict[bytes, OpResult]()
         age_ms = node.clock.wall_ms() - physical_ms(self.receipt.since) - node.config.versions.max_clock_skew_ms
@@ -214,7 +214,7 @@ class Claim:
                 raise TimedOut("timed out waiting for an earlier attempt")
             probes = [Op(op.name, op.key, PUT, IF_VERSION, b"", _NO_VERSION, retry=True, since=op.since) for op in ops]
             for op, result in zip(ops, await run(probes), strict=True):
-                if result.error is not None and result.error[1].endswith(f", not at {_NO_VERSION}"):
+                if result.error is not None and result.error[0] == VersionConflict.code:
                     op.since = max(op.since, result.version)
                 else:
                     results[op.name] = result
@@ -229,9 +229,3 @@ class Claim:
 
     async def _operate(self, op: Op) -> OpResult:
         return decided(await self._node.ready_coordinator().proposer.operate(op, self.left_ms / 1000))
-
-
-def is_hidden(error: DHTError) -> bool:
-    """Whether the error says that later operations have displaced this one from its key's history, so that no retry can
-    determine its outcome (R4)."""
-    return isinstance(error, OutcomeUnknown) and "hidden its result" in error.message

@@ -19,7 +19,6 @@ from agi.core.dht.node.grpc.messages import (
     ttl_ms_of,
 )
 from agi.core.dht.proto import dht_pb2 as pb
-from agi.core.dht.protocol.formats.vectors import DEFINITIONS
 from agi.core.dht.protocol.registers.consensus import LOOK, PUT, QUEUE, REMOVE
 from agi.core.dht.protocol.wire import messages, search_messages
 from agi.core.dht.queues.keys import QueueKeys
@@ -90,15 +89,10 @@ def collection(request: pb.CollectionRequest, call: ServiceCall) -> messages.Get
 
     The result is used only to check permissions. node/grpc/search.py executes the request.
     """
-    write = definition_write(request, call)
+    write = grpc_search.definition_write(request, call)
     if request.dims and (call.permissions is None or call.permissions.writes(write.keys[0])):
         return write
     return messages.Get(call.number, Consistency.QUORUM, call.timeout_ms, write.keys)
-
-
-def definition_write(request: pb.CollectionRequest, call: ServiceCall) -> messages.Put:
-    keys = [DEFINITIONS + encode_key(request.collection)]
-    return messages.Put(call.number, Consistency.QUORUM, call.timeout_ms, keys, [b""])
 
 
 def put_items(request: pb.PutItemsRequest, call: ServiceCall) -> messages.Put:

@@ -4,18 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
+from functools import partial
 from typing import Any, TypeAlias
 
 from agi.core.dht.coordinator.consensus import decided
-from agi.core.dht.errors import InvalidRequest, Unavailable, from_wire
-from agi.core.dht.node.grpc.messages import REPLY_BYTES_MAX, ServiceCall, record_of
+from agi.core.dht.errors import InvalidRequest, NotFound, OutcomeUnknown, Unavailable, from_wire
+from agi.core.dht.node.auth.audit import texts_of
+from agi.core.dht.node.grpc.access import audit, authorize
+from agi.core.dht.node.grpc.gateway import Gateway
+from agi.core.dht.node.grpc.keys import batch_put
+from agi.core.dht.node.grpc.messages import REPLY_BYTES_MAX, ServiceCall, Stage, raise_first, record_of
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.parts.large import head_of
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.access import prefix_end
+from agi.core.dht.protocol.catalog import WRITES
 from agi.core.dht.protocol.formats.metadata import from_json, to_json
-from agi.core.dht.protocol.formats.record import HEADER
+from agi.core.dht.protocol.formats.record import HEADER, hlc_of
 from agi.core.dht.protocol.formats.vectors import (
     COSINE,
     DEFINITIONS,
@@ -27,26 +33,22 @@ from agi.core.dht.protocol.formats.vectors import (
     vectors_of,
 )
 from agi.core.dht.protocol.registers.consensus import IF_ABSENT, IF_EQUALS, IF_VERSION, NAME_BYTES, PUT, REMOVE
-from agi.core.dht.protocol.wire.messages import Get, GetReply, Op, Put, Scan, ScanReply
+from agi.core.dht.protocol.wire.messages import Delete, Get, GetReply, Op, Put, Scan, ScanReply
 from agi.core.dht.protocol.wire.search_messages import Nearest, NearestReply
 from agi.core.dht.search.definitions import DefinitionStore, check_named
 from agi.core.dht.search.filters import Filter
 from agi.core.dht.types import SCAN_LIMIT_MAX, Consistency, check_value, encode_key
 
-Request: TypeAlias = Callable[[Any, Get | Scan, ServiceCall], Awaitable[Any]]
-"""A function that runs a request with a method of the coordinator, within a gRPC call's deadline."""
-Find: TypeAlias = Callable[[Nearest, ServiceCall], Awaitable[NearestReply]]
-"""A function that runs a search within a gRPC call's deadline."""
 Filtered: TypeAlias = "pb.SearchRequest | pb.ListItemsRequest | pb.CountItemsRequest | pb.DeleteItemsRequest"
 
 
 class Definitions(DefinitionStore):
     """The collections' definitions, read and written on behalf of one gRPC call."""
 
-    def __init__(self, node: ClusterNode, call: ServiceCall, request: Request) -> None:
-        self._coordinator = node.ready_coordinator()
+    def __init__(self, gateway: Gateway, call: ServiceCall) -> None:
+        self._coordinator = gateway.node.ready_coordinator()
         self._call = call
-        self._request = request
+        self._request = gateway.request
 
     async def read(self, prefixes: Sequence[str]) -> list[bytes | None]:
         call, keys = self._call, [DEFINITIONS + encode_key(prefix) for prefix in prefixes]
@@ -68,62 +70,73 @@ class Definitions(DefinitionStore):
 
     async def create(self, prefix: str, value: bytes) -> int:
         version = await self._operate(prefix, PUT, IF_ABSENT, value)
-        self._call.wrote = True
+        self._call.stage = Stage.WRITTEN
         return version
 
     async def withdraw(self, prefix: str, version: int) -> None:
         await self._operate(prefix, REMOVE, IF_VERSION, version=version)
-        self._call.wrote = False
+        self._call.stage = Stage.WRITING
 
     async def swap(self, prefix: str, old: bytes, new: bytes) -> None:
         await self._operate(prefix, PUT, IF_EQUALS, new, expected=old)
-        self._call.wrote = True
+        self._call.stage = Stage.WRITTEN
 
     async def _operate(self, prefix: str, *arguments: Any, **named: Any) -> int:
         op = Op(secrets.token_bytes(NAME_BYTES), DEFINITIONS + encode_key(prefix), *arguments, **named)
         return decided(await self._coordinator.proposer.operate(op, self._call.timeout_ms / 1000)).version
 
 
-async def define(call: ServiceCall, definitions: Definitions, *, writes: bool) -> pb.CollectionResponse:
+def definition_write(request: pb.CollectionRequest, call: ServiceCall) -> Put:
+    keys = [DEFINITIONS + encode_key(request.collection)]
+    return Put(call.number, Consistency.QUORUM, call.timeout_ms, keys, [b""])
+
+
+async def define(gateway: Gateway, message: Get | Put, call: ServiceCall) -> pb.CollectionResponse:
     """Creates or reads a vector collection's definition: its dimensions, distance metric and embedding model. Raises
     InvalidRequest, NotFound, Unavailable, OutcomeUnknown."""
     request: pb.CollectionRequest = call.request
     wanted = Definition(request.dims, request.metric or COSINE, request.model) if request.dims else None
-    found = await definitions.open(request.collection, wanted, writes=writes)
+    try:
+        found = await Definitions(gateway, call).open(request.collection, wanted, writes=isinstance(message, Put))
+    except NotFound:
+        if wanted is not None:  # The caller may lack the permission to create it.
+            authorize(gateway.node, definition_write(request, call), call)
+        raise
     check_named(request.collection, found, request.metric or COSINE, request.model)
     return pb.CollectionResponse(dims=found.dims, metric=found.metric, model=found.model)
 
 
-async def pack_items(message: Put, call: ServiceCall, definitions: Definitions) -> None:
-    """Encodes each item of a PutItems request (its vector, metadata and value) for storage, and sets the results as the
-    values of the write `message`. Raises InvalidRequest before anything is written."""
+async def put_items(gateway: Gateway, message: Put, call: ServiceCall) -> pb.BatchPutResponse:
+    """Encodes each item's vector, metadata and value, and stores the items as a batch. Raises InvalidRequest before
+    anything is written."""
     request: pb.PutItemsRequest = call.request
-    dims = (await definitions.open(call.request.collection, None)).dims
+    dims = (await Definitions(gateway, call).open(call.request.collection, None)).dims
     packed = [
         pack_item(_object(item.fields, "fields"), _vectors(item.vector, dims), dims, check_value(item.value))
         for item in request.items
     ]
     message.values = [check_value(packed[place]) for place in call.batch.places]
+    return await batch_put(gateway, message, call)
 
 
-async def search(message: Nearest, call: ServiceCall, definitions: Definitions, find: Find) -> pb.SearchResponse:
+async def search(gateway: Gateway, message: Nearest, call: ServiceCall) -> pb.SearchResponse:
     """Raises InvalidRequest if the hits do not fit in one response, NotFound, Unavailable."""
-    await _set_definition(message, call, definitions)
+    await _set_definition(gateway, message, call)
     message.vector = vectors_of(call.request.vector, message.dims)
-    answer = await _find_loaded(message, call, find)
+    answer = await _find_loaded(gateway, message, call)
     hits = _hits(answer, message.collection)
     if len(hits) < len(answer.keys):
         raise InvalidRequest("the search results do not fit in one gRPC response: lower the request's `limit`")
     return pb.SearchResponse(hits=hits)
 
 
-async def _find_loaded(message: Nearest, call: ServiceCall, find: Find) -> NearestReply:
+async def _find_loaded(gateway: Gateway, message: Nearest, call: ServiceCall) -> NearestReply:
     """Runs a search. If the call has no deadline, waits for nodes that are still loading the collection."""
     message.waits, now = call.context.time_remaining() is None, asyncio.get_running_loop().time
     until, loading = now() + LOADING_S, False
     while now() < until:
         try:
-            answer = await find(message, call)
+            answer = await gateway.find(message, call)
         except Unavailable as error:
             if not (loading and error.retryable):
                 raise
@@ -134,32 +147,61 @@ async def _find_loaded(message: Nearest, call: ServiceCall, find: Find) -> Neare
     raise Unavailable(f"the nodes are still indexing {call.request.collection!r:.80} after {LOADING_S:g} s")
 
 
-async def list_items(message: Nearest, call: ServiceCall, definitions: Definitions, find: Find) -> pb.ListItemsResponse:
-    await _set_definition(message, call, definitions)
+async def list_items(gateway: Gateway, message: Nearest, call: ServiceCall) -> pb.ListItemsResponse:
+    await _set_definition(gateway, message, call)
     # Skip empty pages, because a caller resumes after a page's last item.
-    while (answer := await find(message, call)).more and not answer.keys:
+    while (answer := await gateway.find(message, call)).more and not answer.keys:
         answer.advance(message)
     items = _hits(answer, message.collection)
     return pb.ListItemsResponse(items=items, more=answer.more or len(items) < len(answer.keys))
 
 
-async def matching_pages(
-    message: Nearest, call: ServiceCall, definitions: Definitions, find: Find
-) -> AsyncIterator[NearestReply]:
+async def count_items(gateway: Gateway, message: Nearest, call: ServiceCall) -> pb.CountItemsResponse:
+    pages = _matching_pages(gateway, message, call)
+    return pb.CountItemsResponse(count=sum([len(page.keys) async for page in pages]))
+
+
+async def delete_items(gateway: Gateway, message: Nearest, call: ServiceCall) -> pb.DeleteItemsResponse:
+    level, deleted = call.levels.write_consistency, 0
+    authorize_delete(gateway.node, message, call)
+    async for page in _matching_pages(gateway, message, call):
+        keys = page.keys
+        authorize(gateway.node, write := Delete(0, level, call.timeout_ms, keys), call)
+        audit(gateway.node, call, WRITES, "delete", partial(texts_of, keys))
+        if call.claim is not None:
+            call.stage = Stage.WRITTEN
+            versions = dict(zip(keys, map(hlc_of, page.records), strict=True))
+            deleted += await call.claim.remove(versions, call.timeout_ms)
+            continue
+        call.number = gateway.next_number()  # Otherwise the page would count as a retry of the last.
+        existed, errors = await gateway.write_plain(write, call)
+        if len(errors or ()) < len(keys) or any(e[0] == OutcomeUnknown.code for _, e in errors or ()):
+            call.stage = Stage.WRITTEN
+        raise_first(errors)
+        deleted += sum(map(bool, existed))
+    return pb.DeleteItemsResponse(deleted=deleted)
+
+
+def authorize_delete(node: ClusterNode, message: Nearest, call: ServiceCall) -> None:
+    """Raises AccessDenied unless the caller may delete the collection's items, even if none match."""
+    authorize(node, Delete(0, call.levels.write_consistency, call.timeout_ms, [message.start]), call)
+
+
+async def _matching_pages(gateway: Gateway, message: Nearest, call: ServiceCall) -> AsyncIterator[NearestReply]:
     """Yields all matching items in pages, with their records only if the call has an idempotency key. Raises NotFound,
     Unavailable."""
-    await _set_definition(message, call, definitions)
+    await _set_definition(gateway, message, call)
     message.keys_only = call.claim is None
     while True:
-        if (page := await find(message, call)).keys:
+        if (page := await gateway.find(message, call)).keys:
             yield page
         if not page.more:
             return
         page.advance(message)
 
 
-async def _set_definition(message: Nearest, call: ServiceCall, definitions: Definitions) -> None:
-    found = await definitions.open(call.request.collection, None)
+async def _set_definition(gateway: Gateway, message: Nearest, call: ServiceCall) -> None:
+    found = await Definitions(gateway, call).open(call.request.collection, None)
     message.dims, message.metric = found.dims, found.metric
 
 

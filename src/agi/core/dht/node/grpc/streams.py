@@ -11,8 +11,9 @@ import asyncio
 import contextlib
 import secrets
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from itertools import islice
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 import xxhash
@@ -22,7 +23,8 @@ from grpc import aio
 from agi.core.dht.coordinator.consensus import decided
 from agi.core.dht.coordinator.coordinator import replied
 from agi.core.dht.errors import DHTError, InvalidRequest, InvalidTTL, OutcomeUnknown, Unavailable, VersionConflict
-from agi.core.dht.node.grpc.messages import Context, ServiceCall, record_of
+from agi.core.dht.node.grpc.gateway import Gateway
+from agi.core.dht.node.grpc.messages import Context, ServiceCall, Stage, record_of
 from agi.core.dht.node.grpc.parts import parts_reader
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.node.queue_store import NodeQueueStore
@@ -34,7 +36,7 @@ from agi.core.dht.protocol.formats import vectors
 from agi.core.dht.protocol.formats.record import HEADER, hlc_of
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.registers.consensus import EDIT, IF_VERSION, NAME_BYTES, PUT
-from agi.core.dht.protocol.wire.messages import Get, GetReply, Op
+from agi.core.dht.protocol.wire.messages import Get, GetReply, Op, Update
 from agi.core.dht.types import TTL_MS_MAX, Consistency
 
 STREAMS_MAX = 64
@@ -60,7 +62,30 @@ DELETE_CHUNKS_MAX = 100_000
 removes the rest (node/chunk_gc.py)."""
 
 
-async def send(node: ClusterNode, call: ServiceCall, record: bytes | None) -> None:
+async def get_stream(gateway: Gateway, message: Get | Update, call: ServiceCall) -> None:
+    with gateway.long_call("streaming values", STREAMS_MAX):
+        await _send_value(gateway.node, call, await gateway.stored(message, call))
+
+
+async def put_stream(gateway: Gateway, message: Update, call: ServiceCall) -> pb.PutResponse:
+    async def write(content: bytes) -> pb.PutResponse:
+        return pb.PutResponse(version=(await gateway.update(message, call, content)).version)
+
+    async def commit(content: bytes) -> int:
+        now = gateway.new_call(call.request, call.context)  # Recompute the timeouts after the upload.
+        call.stage = Stage.WRITING
+        message.timeout_ms = call.timeout_ms = min(now.timeout_ms, int(STEP_S * 1000))
+        call.budget_s = now.budget_s
+        if not call.request.idempotency_key:
+            return (await write(content)).version
+        return cast(pb.PutResponse, await gateway.once(call, content, partial(write, content))).version
+
+    gateway.node.ready_coordinator()
+    with gateway.long_call("streaming values", STREAMS_MAX):
+        return pb.PutResponse(version=await Upload(gateway.node, call, message.ops[0]).run(commit))
+
+
+async def _send_value(node: ClusterNode, call: ServiceCall, record: bytes | None) -> None:
     """Streams the requested byte range of a key's value, reading its chunks if `record` is a manifest."""
     request: pb.GetStreamRequest = call.request
     key, call.timeout_ms = request.key, min(call.timeout_ms, int(STEP_S * 1000))

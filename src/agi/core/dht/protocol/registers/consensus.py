@@ -427,6 +427,11 @@ def unvoted(record: bytes) -> bytes:
 
 # --- operations
 
+HIDDEN_OUTCOME = OutcomeUnknown(
+    f"the operation may have taken effect, but {WINDOW} other operations or a delete have hidden its result"
+).to_wire()
+"""The error of an operation that has left its key's history, so that no retry can determine its outcome (R4)."""
+
 
 def name_of(client: str, number: int, place: int = -1) -> bytes:
     """Derives an operation id from a client's sequence number and the operation's index in its batch. The numbers come
@@ -580,8 +585,7 @@ def outcome(
         return OpResult(error=error.to_wire())
     if not may_be_displaced:
         return None
-    reason = f"the operation may have taken effect, but {WINDOW} other operations or a delete have hidden its result"
-    return OpResult(error=OutcomeUnknown(reason).to_wire())
+    return OpResult(error=HIDDEN_OUTCOME)
 
 
 def _recorded_result(entry: Done, state: State) -> OpResult:
