@@ -1,33 +1,48 @@
-"""Copies the docstrings of the asyncio classes to their blocking versions: `make generate`.
+"""Generates the routine parts of the blocking classes from their asyncio versions: `make generate`.
 
-Editors read docstrings from the source, so the blocking methods cannot inherit them at run time. Edit the asyncio
-method's docstring, or the tables below, and run this script. A test fails if the copies are stale.
-
-If `DHTClient` has a new coroutine method, this script also writes its blocking version, which only forwards the call.
+Editors, type checkers and the site read the source, so the blocking methods cannot be made at run time. This script
+writes a forwarder for each public coroutine method that a class in FORWARDERS does not define itself, and copies the
+docstrings to the methods that are written by hand. A test fails if either is stale.
 """
 
 import ast
+import builtins
 import importlib
 import inspect
 import re
+import subprocess
+import sys
 import textwrap
-from collections.abc import Iterator
+from collections import abc
 from pathlib import Path
-from typing import Any, get_args, get_origin
+from typing import Any, Self, get_args, get_origin
 
-from agi.core.dht import DHTClient, SyncDHTClient
-from agi.core.dht.client.sync.data_calls import SyncDataCalls
+from agi.core.dht import client, cognitive
 
+FORWARDERS = {
+    "agi.core.dht.client.sync.forwarders": [
+        client.SyncDHTClient,
+        client.SyncCollection,
+        client.SyncQueue,
+        client.SyncTransaction,
+        client.SyncValueReader,
+    ],
+    "agi.core.dht.cognitive.forwarders": [
+        cognitive.SyncAgentStates,
+        cognitive.SyncMemoryIndex,
+        cognitive.SyncPlanCache,
+        cognitive.SyncSessions,
+        cognitive.SyncSkillRegistry,
+    ],
+}
+"""The generated modules, and the blocking classes that inherit from each."""
 MODULES = [
     f"agi.core.dht.{name}"
-    for name in (
-        "client.sync.client",
-        "client.sync.cluster_calls",
-        "client.sync.data_calls",
-        "client.sync.wrappers",
-        "cognitive.sync",
-    )
+    for name in ("client.sync.client", "client.sync.data_calls", "client.sync.wrappers", "cognitive.sync")
 ]
+"""The modules with blocking methods that are written by hand."""
+ASYNCIO_ONLY = {"PlanCache.plan_or_turn"}
+"""Coroutine methods that have no blocking version."""
 OWN_TEXT = {
     "SyncDHTClient.map",
     "SyncLock.acquire",
@@ -59,20 +74,25 @@ _NOTES = {
         "function runs to its end even if its job is cancelled or handed back."
     ),
 }
+_NEEDS_ADAPTING = [abc.AsyncIterable, abc.AsyncIterator, abc.Awaitable, abc.Coroutine, Self] + [
+    getattr(package, name)
+    for package in (client, cognitive)
+    for name in package.__all__
+    if f"Sync{name}" in package.__all__
+]
+"""Types that a blocking method cannot simply pass on."""
 _INDENT, _WIDTH = " " * 8, 120
 
 
 def wrapped_class(kind: Any) -> Any:
     """Returns the asyncio class that a blocking class wraps, or None."""
     for base in vars(kind).get("__orig_bases__", ()):
-        if base.__name__.startswith("Sync") and isinstance(
-            inner := get_origin(get_args(base)[0]) or get_args(base)[0], type
-        ):
+        if get_args(base) and isinstance(inner := get_origin(get_args(base)[0]) or get_args(base)[0], type):
             return inner
     return next(filter(None, map(wrapped_class, kind.__bases__)), None)
 
 
-def methods(module: Any) -> Iterator[tuple[Any, ast.FunctionDef]]:
+def methods(module: Any) -> abc.Iterator[tuple[Any, ast.FunctionDef]]:
     """Yields each public method or property of a module's blocking classes, with its class."""
     for node in ast.parse(inspect.getsource(module)).body:
         if isinstance(node, ast.ClassDef) and node.name.startswith("Sync"):
@@ -118,40 +138,95 @@ def updated(module: Any) -> str:
     return "\n".join(lines)
 
 
-def forwarders(inner: type, outer: type) -> str:
-    """Returns the source of a blocking method for each public coroutine method of `inner` that `outer` lacks."""
-    added = ""
-    for name, method in inspect.getmembers(inner, inspect.iscoroutinefunction):
-        if name.startswith("_") or hasattr(outer, name):
-            continue
-        (node,) = ast.parse(textwrap.dedent(inspect.getsource(method))).body
-        assert isinstance(node, ast.AsyncFunctionDef)
-        if node.returns is None or not method.__doc__:
-            raise ValueError(f"{inner.__name__}.{name} must have a return type and a docstring")
-        passed = ", ".join(
-            {each.KEYWORD_ONLY: "{0}={0}", each.VAR_POSITIONAL: "*{0}", each.VAR_KEYWORD: "**{0}"}.get(
-                each.kind, "{0}"
-            ).format(each.name)
-            for each in list(inspect.signature(method).parameters.values())[1:]
+def _import_of(name: str, module: Any) -> tuple[str, bool]:
+    """Returns the statement that imports a name as `module` sees it, and whether only type checkers should run it."""
+    for node in ast.walk(ast.parse(inspect.getsource(module))):
+        for alias in node.names if isinstance(node, ast.Import | ast.ImportFrom) else ():
+            if (alias.asname or alias.name) == name:
+                source = f"from {node.module} " if isinstance(node, ast.ImportFrom) else ""
+                return f"{source}import {ast.unparse(alias)}", name not in vars(module)
+    return f"from {module.__name__} import {name}", False
+
+
+def _forwarder(owner: str, method: Any) -> tuple[str, set[str]]:
+    """Returns the source of a blocking method that forwards its call, and the names that its signature uses."""
+    (node,) = ast.parse(textwrap.dedent(inspect.getsource(method))).body
+    assert isinstance(node, ast.AsyncFunctionDef)
+    name = f"{owner}.{node.name}"
+    if node.returns is None or not method.__doc__:
+        raise ValueError(f"the asyncio version of {name} must have a return type and a docstring")
+    (node.args.posonlyargs or node.args.args)[0].annotation = None
+    used = {part.id for root in (node.args, node.returns) for part in ast.walk(root) if isinstance(part, ast.Name)}
+    if adapted := [each for each in used if method.__globals__.get(each) in _NEEDS_ADAPTING]:
+        raise ValueError(f"{name} must be written by hand, because its signature has {', '.join(sorted(adapted))}")
+    passed = []
+    for each in list(inspect.signature(method).parameters.values())[1:]:
+        # The caller's iterator may not be thread-safe, so it is consumed in the calling thread.
+        value = f"keys_of({each.name})" if each.annotation == "Iterable[str]" else each.name
+        before = {each.KEYWORD_ONLY: f"{each.name}=", each.VAR_POSITIONAL: "*", each.VAR_KEYWORD: "**"}
+        passed.append(before.get(each.kind, "") + value)
+    returns = ast.unparse(node.returns)
+    lines = [
+        f"    def {node.name}({ast.unparse(node.args)}) -> {returns}:",
+        *_docstring(name, inspect.getdoc(method) or ""),
+        f"{_INDENT}{'' if returns == 'None' else 'return '}self._call(self._inner.{node.name}({', '.join(passed)}))",
+    ]
+    return "\n".join(lines), used - set(dir(builtins))
+
+
+def _forwarded(kind: Any) -> list[Any]:
+    """Returns the public coroutine methods that a blocking class does not define by hand, in source order."""
+    inner = wrapped_class(kind)
+    by_hand = {name for base in kind.__mro__ if base.__module__ not in FORWARDERS for name in vars(base)}
+    members = {name: getattr(inner, name) for base in inner.__mro__ for name in vars(base) if not name.startswith("_")}
+    return [
+        member
+        for name, member in members.items()
+        if inspect.iscoroutinefunction(member)
+        and name not in by_hand
+        and f"{inner.__name__}.{name}" not in ASYNCIO_ONLY
+    ]
+
+
+def forwarders(kinds: list[Any]) -> str:
+    """Returns the unformatted source of a module with a base class of forwarders for each of these blocking classes."""
+    parts, imports = [], set()
+    for kind in kinds:
+        inner = wrapped_class(kind)
+        variables = [each.__name__ for each in getattr(inner, "__parameters__", ())]
+        imports |= {_import_of(name, inspect.getmodule(inner)) for name in (inner.__name__, *variables)}
+        wrapped = inner.__name__ + (f"[{', '.join(variables)}]" if variables else "")
+        parts.append(
+            f"class {inner.__name__}Forwarders(SyncWrapper[{wrapped}]):\n"
+            f'    """The methods of `{kind.__name__}` that only forward their call."""'
         )
-        lines = [
-            f"    def {name}({ast.unparse(node.args)}) -> {ast.unparse(node.returns)}:",
-            *_docstring(f"{outer.__name__}.{name}", inspect.getdoc(method) or ""),
-            f"{_INDENT}return self._call(self._inner.{name}({passed}))",
-        ]
-        added += "\n" + "\n".join(lines) + "\n"
-    return added
+        for method in _forwarded(kind):
+            source, names = _forwarder(kind.__name__, method)
+            parts.append(source)
+            imports |= {_import_of(name, inspect.getmodule(method)) for name in names}
+    head = [
+        '"""Blocking methods that only forward their call. Generated by scripts/sync_docstrings.py: do not edit."""',
+        "from __future__ import annotations",
+        "from typing import TYPE_CHECKING",
+        "from agi.core.dht.client.arguments import keys_of",
+        "from agi.core.dht.client.sync.bridge import SyncWrapper",
+        *sorted(line for line, for_checkers in imports if not for_checkers),
+    ]
+    if lazy := sorted(line for line, for_checkers in imports if for_checkers and (line, False) not in imports):
+        head += ["if TYPE_CHECKING:", *(f"    {line}" for line in lazy)]
+    return "\n\n".join(["\n".join(head), *parts]) + "\n"
 
 
-def add_methods(kind: type, methods: str) -> None:
-    """Appends methods to a class in its source file."""
-    path, (body, first) = Path(inspect.getfile(kind)), inspect.getsourcelines(kind)
-    lines = path.read_text(encoding="utf-8").splitlines(keepends=True)
-    lines.insert(first - 1 + len(body), methods)
-    path.write_text("".join(lines), encoding="utf-8")
+def main() -> None:
+    root = Path(__file__).parents[1]
+    sources = {name: updated(importlib.import_module(name)) for name in MODULES}
+    sources |= {name: forwarders(kinds) for name, kinds in FORWARDERS.items()}
+    paths = [root / "src" / f"{name.replace('.', '/')}.py" for name in sources]
+    for path, source in zip(paths, sources.values(), strict=True):
+        path.write_text(source, encoding="utf-8")
+    for command in (["check", "--fix", "--select", "I,F401"], ["format"]):
+        subprocess.run([sys.executable, "-m", "ruff", *command, "-q", *paths], check=True)
 
 
 if __name__ == "__main__":
-    for each in map(importlib.import_module, MODULES):
-        Path(inspect.getfile(each)).write_text(updated(each), encoding="utf-8")
-    add_methods(SyncDataCalls, forwarders(DHTClient, SyncDHTClient))
+    main()

@@ -30,7 +30,6 @@ from agi.core.dht import (
 )
 from agi.core.dht.client.api import large_values, scan
 from agi.core.dht.client.api.base import core_of
-from agi.core.dht.client.sync.cluster_calls import SyncClusterCalls
 from agi.core.dht.parts import large
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.redis.resp.replies import RedisError
@@ -42,6 +41,7 @@ NEW = OLD[::-1]
 SHORT = OLD[:5000]
 """A value that `put_large` splits once the fixture `small_chunks` is in use."""
 
+FOR_OPERATORS = (".api.membership", ".api.repair", ".api.snapshots", ".api.status")
 WITHOUT_VALUES = {"open", "connect", "close", "config", "ring", "on_member_status", "lock", "try_lock", "lock_status"}
 CHECKS: dict[str, Callable[[SyncDHTClient], None]] = {}
 """The check of each public call. It starts with OLD under KEY."""
@@ -175,8 +175,9 @@ def _features(client: SyncDHTClient) -> None:
 
 
 def test_every_public_call_has_a_check() -> None:
-    names = {name for name in dir(SyncDHTClient) if not hasattr(SyncClusterCalls, name)}
-    names |= {f"{kind.__name__}.{name}" for kind in (SyncTransaction, SyncCache) for name in vars(kind)}
+    for_operators = [base for base in DHTClient.__mro__ if base.__module__.endswith(FOR_OPERATORS)]
+    names = set(dir(SyncDHTClient)).difference(*map(vars, for_operators))
+    names |= {f"{kind.__name__}.{name}" for kind in (SyncTransaction, SyncCache) for name in dir(kind)}
     public = {name for name in names if not name.rpartition(".")[2].startswith("_")}
     assert public - WITHOUT_VALUES == set(CHECKS), "each call needs a check with a large value in this file"
 

@@ -9,6 +9,7 @@ import inspect
 import pydoc
 import re
 import runpy
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ import pytest
 import agi.core.dht
 from agi.core.dht import ClientClosed, DHTClient, SyncDHTClient
 from agi.core.dht.client.async_client import ClientSettings
+from agi.core.dht.client.sync.bridge import SyncWrapper
 
 SCRIPT = runpy.run_path(str(Path(__file__).parents[4] / "scripts/sync_docstrings.py"))
 blocking_modules = pytest.mark.parametrize(
@@ -28,7 +30,7 @@ blocking_modules = pytest.mark.parametrize(
 def test_blocking_methods_have_current_docstrings_in_their_source(module: Any) -> None:
     assert SCRIPT["updated"](module) == inspect.getsource(module), "run `make generate`"
     texts = {f"{kind.__name__}.{each.name}": ast.get_docstring(each) for kind, each in SCRIPT["methods"](module)}
-    assert len(texts) > 10
+    assert len(texts) >= 5
     assert [name for name, text in texts.items() if not text or re.search(r"Works as|\bawait\b|async with", text)] == []
 
 
@@ -47,22 +49,45 @@ def test_blocking_methods_accept_and_forward_every_argument(module: Any) -> None
         assert {each[0] for each in ours} <= used, name
 
 
+@pytest.mark.parametrize("name", SCRIPT["FORWARDERS"])
+def test_the_generated_forwarders_are_current(name: str) -> None:
+    def classes(source: str) -> list[str]:
+        return [ast.unparse(node) for node in ast.parse(source).body if isinstance(node, ast.ClassDef)]
+
+    source, kinds = inspect.getsource(importlib.import_module(name)), SCRIPT["FORWARDERS"][name]
+    assert classes(source) == classes(SCRIPT["forwarders"](kinds)), "run `make generate`"
+    assert not re.search(r"\bawait\b|async with", source)
+    assert [kind for kind in kinds if name not in {base.__module__ for base in kind.__mro__}] == []
+
+
+class Store:
+    async def persist(self, key: str, /, *more: str, timeout: float | None = 2, **rest: int) -> tuple[Any, ...]:
+        """Removes a key's TTL."""
+        return key, more, timeout, rest
+
+    async def pin(self, keys: Iterable[str]) -> object:
+        """Returns its argument."""
+        return keys
+
+    async def reopen(self) -> DHTClient:
+        """Returns an object that needs a blocking wrapper."""
+        raise NotImplementedError
+
+
 def test_the_blocking_version_of_a_new_call_is_generated() -> None:
-    class Inner:
-        async def persist(self, key: str, /, *more: str, timeout: float | None = 2, **rest: int) -> tuple[Any, ...]:
-            """Removes a key's TTL."""
-            return key, more, timeout, rest
+    class SyncStore(SyncWrapper[Store]):
+        reopen = None
 
-    class Outer:
-        _inner, _call = Inner(), staticmethod(asyncio.run)
-
-    scope = {"Outer": Outer, "Any": Any}
-    exec("class Blocking(Outer):" + SCRIPT["forwarders"](Inner, Outer), scope)
-    blocking = scope["Blocking"]()
+    scope: dict[str, Any] = {}
+    exec(SCRIPT["forwarders"]([SyncStore]), scope)
+    blocking = scope["StoreForwarders"](Store(), asyncio.run)
     assert blocking.persist("a") == ("a", (), 2, {})
     assert blocking.persist("a", "b", timeout=3, other=4) == ("a", ("b",), 3, {"other": 4})
     assert blocking.persist.__doc__ == "Removes a key's TTL."
-    assert SCRIPT["forwarders"](DHTClient, SyncDHTClient) == "", "run `make generate`"
+    assert blocking.pin(iter("ab")) == ["a", "b"], "an iterator is consumed in the calling thread"
+    del SyncStore.reopen
+    with pytest.raises(ValueError, match=r"SyncStore\.reopen must be written by hand"):
+        SCRIPT["forwarders"]([SyncStore])
 
 
 def test_the_settings_of_open_are_the_arguments_of_the_constructor() -> None:

@@ -1,7 +1,7 @@
 """The base of the blocking classes, whose methods run the asyncio methods in the client's thread.
 
 Each blocking method is written out, so that editors can show its signature and description.
-scripts/sync_docstrings.py copies the docstrings from the asyncio classes.
+scripts/sync_docstrings.py generates those that only forward their call, and copies the docstrings of the others.
 """
 
 from __future__ import annotations

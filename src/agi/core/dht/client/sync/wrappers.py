@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Self
 from agi.core.dht.client.api.cache import Cache, lookup_of
 from agi.core.dht.client.api.large_values import STEP_BYTES, ValueReader, ValueWriter, fail, steps_of, write_all
 from agi.core.dht.client.api.locks import Lock, LockControl
-from agi.core.dht.client.api.search import Collection, CollectionItem, Hit, NewItem
 from agi.core.dht.client.api.transactions import Transaction
 from agi.core.dht.client.arguments import keys_of
 from agi.core.dht.client.queues.isolation import PROCESS
@@ -30,12 +29,18 @@ from agi.core.dht.client.queues.signals import sigterm_handler
 from agi.core.dht.client.queues.work_loop import CHECK_MAX_S, WrongFunctionKind, check_job_function
 from agi.core.dht.client.sync import greenlets
 from agi.core.dht.client.sync.bridge import CoroutineRunner, SyncWrapper, iterate_blocking, runner_of, unwrap
+from agi.core.dht.client.sync.forwarders import (
+    CollectionForwarders,
+    QueueForwarders,
+    TransactionForwarders,
+    ValueReaderForwarders,
+)
 from agi.core.dht.errors import ClientClosed, DHTError, InvalidRequest, LockHeld, LockLost, TimedOut, Unavailable
 from agi.core.dht.protocol.formats.metadata import Field
 from agi.core.dht.protocol.formats.vectors import Definition, Vector
 from agi.core.dht.queues.admin import DeadJob, QueueStatus
 from agi.core.dht.runtime.paired_mapping import PairedMapping
-from agi.core.dht.types import Consistency, Fence, real_number
+from agi.core.dht.types import Fence, real_number
 from agi.core.dht.watch.inbox import WatchEvent
 from agi.core.dht.watch.reader import LiveCopy, Watch, changed_since
 
@@ -152,7 +157,7 @@ class SyncJob(SyncWrapper[Job]):
         self._call(self._inner.fail(error, delay=delay))
 
 
-class SyncQueue(SyncWrapper[Queue]):
+class SyncQueue(QueueForwarders):
     """A job queue with at-least-once delivery, returned by `SyncDHTClient.queue`.
 
     The lease is renewed in the background, so even a function that computes for hours keeps its job.
@@ -204,36 +209,9 @@ class SyncQueue(SyncWrapper[Queue]):
             if seen:
                 progress(seen[-1])
 
-    def status(self) -> QueueStatus:
-        """Returns the number of waiting jobs, each worker's running jobs, and how long the next job has waited."""
-        return self._call(self._inner.status())
-
     def dead(self) -> Iterator[DeadJob]:
         """Yields the jobs in the dead-letter queue, which have failed their last attempt."""
         yield from iterate_blocking(self._inner.dead(), self._call)
-
-    def retry_dead(self) -> int:
-        """Requeues all dead-lettered jobs with their attempt counts reset. Returns their number."""
-        return self._call(self._inner.retry_dead())
-
-    def drop_dead(self) -> int:
-        """Deletes all dead-lettered jobs. Returns their number."""
-        return self._call(self._inner.drop_dead())
-
-    def repair(self) -> tuple[int, int]:
-        """Requeues the jobs of dead workers now, and deletes chunks orphaned by crashed producers.
-
-        Returns the number of dead workers and of deleted chunks. Running workers also requeue such jobs automatically.
-        """
-        return self._call(self._inner.repair())
-
-    def delete(self) -> None:
-        """Deletes the queue with all its jobs, dead-lettered jobs and idempotency keys.
-
-        Running jobs are not interrupted, and workers go on with an empty queue. The call is not atomic, so stop the
-        producers first. If it fails, repeat it.
-        """
-        self._call(self._inner.delete())
 
     def add_many(
         self,
@@ -390,21 +368,9 @@ class _JobThreads:
             raise WrongFunctionKind
 
 
-class SyncTransaction(SyncWrapper[Transaction]):
+class SyncTransaction(TransactionForwarders):
     """The handle through which a `SyncDHTClient.transact` function reads and writes. Valid only inside that
     function."""
-
-    def get(self, key: str) -> bytes | None:
-        """Returns a key's value, or None if it is absent. The result reflects this transaction's own writes."""
-        return self._call(self._inner.get(key))
-
-    def get_many(self, keys: Iterable[str]) -> dict[str, bytes | None]:
-        """Returns the value of each key, or None where it is absent, reflecting this transaction's own writes."""
-        return self._call(self._inner.get_many(keys))
-
-    def expect(self, key: str, version: int) -> None:
-        """Aborts the transaction with VersionConflict unless the key is at this version. 0 means absent."""
-        self._call(self._inner.expect(key, version))
 
     def put(
         self, key: str, value: bytes, ttl_seconds: float | timedelta | None = None, *, keep_ttl: bool = False
@@ -507,7 +473,7 @@ class SyncLiveCopy(SyncWrapper[LiveCopy], PairedMapping[bytes]):
         self.close()
 
 
-class SyncCollection(SyncWrapper[Collection]):
+class SyncCollection(CollectionForwarders):
     """A set of items under one key prefix that supports vector search. Returned by `SyncDHTClient.collection`."""
 
     @property
@@ -525,149 +491,6 @@ class SyncCollection(SyncWrapper[Collection]):
     ) -> bytes:
         """Serializes an item, for client methods such as `put(..., if_absent=True)` and `put_large`."""
         return self._inner.packed(vector, value, fields)
-
-    def put(
-        self,
-        key: str,
-        vector: Vector | Sequence[Vector],
-        value: bytes = b"",
-        *,
-        fields: Mapping[str, Field] | None = None,
-        ttl_seconds: float | timedelta | None = None,
-        timeout: float | None = None,
-    ) -> int:
-        """Stores an item and returns its version. The item is searchable as soon as the call returns, unless its
-        encoded metadata and vectors exceed 8 MiB, which logs a warning.
-
-        `vector` is one embedding or a list of them; with several, a search scores the closest. `fields` is the metadata
-        that searches can filter on.
-
-        Raises InvalidRequest if the vector does not match the collection's definition, and the errors of
-        `SyncDHTClient.put`.
-        """
-        return self._call(self._inner.put(key, vector, value, fields=fields, ttl_seconds=ttl_seconds, timeout=timeout))
-
-    def put_many(
-        self,
-        items: Mapping[str, NewItem],
-        *,
-        ttl_seconds: float | timedelta | None = None,
-        timeout: float | None = None,
-    ) -> dict[str, int]:
-        """Stores any number of items and returns their versions.
-
-        If any vector is invalid, nothing is written. Otherwise the call is not atomic: it raises BatchError with the
-        keys that failed.
-        """
-        return self._call(self._inner.put_many(items, ttl_seconds=ttl_seconds, timeout=timeout))
-
-    def get(self, key: str, *, timeout: float | None = None) -> CollectionItem | None:
-        """Returns an item, or None if it does not exist."""
-        return self._call(self._inner.get(key, timeout=timeout))
-
-    def delete(self, key: str, *, timeout: float | None = None) -> bool:
-        """Deletes an item and returns whether it existed. No search finds it after the call returns."""
-        return self._call(self._inner.delete(key, timeout=timeout))
-
-    def update_fields(
-        self,
-        key: str,
-        fields: Mapping[str, Field],
-        *,
-        remove: Iterable[str] = (),
-        timeout: float | None = None,
-        nested: bool = True,
-    ) -> bool:
-        """Atomically sets some of an item's metadata fields and removes others, and returns whether the item exists.
-        Its other fields, vectors, payload and expiry time stay. As in filters, `author.name` is a nested field, unless
-        `author` has a value that is no dict. With `nested=False`, it is always one field with a dot in its name.
-
-        Raises InvalidRequest for invalid metadata, and the errors of `SyncDHTClient.update`.
-        """
-        return self._call(
-            self._inner.update_fields(key, fields, remove=keys_of(remove), timeout=timeout, nested=nested)
-        )
-
-    def search(
-        self,
-        vector: Vector,
-        k: int = 10,
-        *,
-        where: Mapping[str, object] | None = None,
-        under: str = "",
-        after: Hit | None = None,
-        consistency: Consistency | str | None = None,
-        timeout: float | None = None,
-    ) -> list[Hit]:
-        """Returns the `k` nearest neighbours of a vector, closest first. Items with equal scores are in key order.
-
-        The result is never partial: the call fails if a part of the collection cannot be searched. Unless `timeout` is
-        given, it waits for nodes that are still loading the collection.
-
-        Args:
-            where: a metadata filter, such as `{"kind": "taste", "year": {"$gte": 2025}}`.
-            under: search only the items whose keys start with this prefix.
-            after: the last hit of the same search's previous page.
-            consistency: `"one"` costs about half as much, but may miss the most recent writes.
-
-        Raises InvalidRequest for an invalid vector or filter, Unavailable, and ConfigError if the collection's vectors
-        do not fit in the nodes' memory.
-        """
-        return self._call(
-            self._inner.search(
-                vector, k, where=where, under=under, after=after, consistency=consistency, timeout=timeout
-            )
-        )
-
-    def list_items(
-        self,
-        limit: int = 100,
-        *,
-        where: Mapping[str, object] | None = None,
-        under: str = "",
-        after: str | None = None,
-        consistency: Consistency | str | None = None,
-        timeout: float | None = None,
-    ) -> list[CollectionItem]:
-        """Returns the first `limit` items that match a filter, in key order. Fewer mean that there are no more.
-
-        For the next page, pass the last item's key as `after`. The other arguments and the errors are those of
-        `search`.
-        """
-        return self._call(
-            self._inner.list_items(
-                limit, where=where, under=under, after=after, consistency=consistency, timeout=timeout
-            )
-        )
-
-    def count(
-        self,
-        *,
-        where: Mapping[str, object] | None = None,
-        under: str = "",
-        consistency: Consistency | str | None = None,
-        timeout: float | None = None,
-    ) -> int:
-        """Returns the number of items that match a filter. The arguments and errors are those of `search`."""
-        return self._call(self._inner.count(where=where, under=under, consistency=consistency, timeout=timeout))
-
-    def delete_where(self, where: Mapping[str, object], *, under: str = "", timeout: float | None = None) -> int:
-        """Deletes the items that match a filter, and returns their number.
-
-        The call is not atomic. It lists and deletes a page at a time, so an item that is written meanwhile may remain,
-        or be deleted although it has just stopped matching. `timeout` applies to each request.
-
-        Raises InvalidRequest if there is neither a condition nor `under`, BatchError, and the errors of `search`.
-        """
-        return self._call(self._inner.delete_where(where, under=under, timeout=timeout))
-
-    def get_many(self, keys: Iterable[str], *, timeout: float | None = None) -> dict[str, CollectionItem | None]:
-        """Returns the item for each key, or None where it does not exist. Raises BatchError if some reads fail."""
-        return self._call(self._inner.get_many(keys_of(keys), timeout=timeout))
-
-    def delete_many(self, keys: Iterable[str], *, timeout: float | None = None) -> dict[str, bool]:
-        """Deletes any number of items and returns whether each existed. Raises BatchError if some deletes fail."""
-        return self._call(self._inner.delete_many(keys_of(keys), timeout=timeout))
 
 
 class SyncCache(SyncWrapper[Cache]):
@@ -706,7 +529,7 @@ class SyncCache(SyncWrapper[Cache]):
         self.close()
 
 
-class SyncValueReader(SyncWrapper[ValueReader]):
+class SyncValueReader(ValueReaderForwarders):
     """One version of a key's value, returned by `client.open_reader`. It has no position and needs no closing, and
     several threads may use it at once.
 
@@ -719,22 +542,6 @@ class SyncValueReader(SyncWrapper[ValueReader]):
         super().__init__(inner, call)
         self.key, self.size, self.version = inner.key, inner.size, inner.version
         self.expires_at, self.created_at, self.updated_at = inner.expires_at, inner.created_at, inner.updated_at
-
-    def read(self, offset: int = 0, size: int | None = None) -> bytes:
-        """Returns `size` bytes from `offset` on, or fewer if the value ends first. None reads to the end.
-
-        Raises InvalidRequest, VersionConflict, Unavailable, and StorageCorrupt if chunks are missing although the value
-        was not replaced.
-        """
-        return self._call(self._inner.read(offset, size))
-
-    def read_into(self, buffer: Buffer, offset: int = 0) -> int:
-        """Fills a writable contiguous buffer, such as a NumPy array, with the bytes from `offset` on. Returns their
-        number, which is less than the buffer's size if the value ends first.
-
-        Raises InvalidValue, and the errors of `read`. The buffer may then be partly filled.
-        """
-        return self._call(self._inner.read_into(buffer, offset))
 
     def write_to(self, file: SupportsWrite[bytes], offset: int = 0, size: int | None = None) -> int:
         """Copies the value, or a range of it, to a binary file object in bounded memory. Returns the number of bytes.
