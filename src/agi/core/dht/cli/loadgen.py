@@ -140,15 +140,13 @@ async def measure(client: DHTClient, load: Load, workload: str, callers: int, se
 Caller = Callable[[int, float, list[float], Counter[str]], Awaitable[int]]
 
 
-def _caller(client: DHTClient, load: Load, workload: str) -> Caller:
-    value = random.Random(load.seed).randbytes(load.value_bytes)
-    clock = time.perf_counter
+def _single_calls(client: DHTClient, load: Load, value: bytes, reads: float) -> Caller:
+    clock, put, get = time.perf_counter, client.put, client.get
     keys = [load.key(i) for i in range(load.keys)]
-    put, get = client.put, client.get
 
     async def single(seed: int, until: float, latencies: list[float], errors: Counter[str]) -> int:
         rng = random.Random(seed)
-        draw, randrange, add, reads = rng.random, rng.randrange, latencies.append, WORKLOADS[workload]
+        draw, randrange, add = rng.random, rng.randrange, latencies.append
         count = 0
         while (start := clock()) < until:
             key = keys[randrange(load.keys)]
@@ -163,6 +161,12 @@ def _caller(client: DHTClient, load: Load, workload: str) -> Caller:
                 count += 1
             add(clock() - start)
         return count
+
+    return single
+
+
+def _batch_calls(client: DHTClient, load: Load, value: bytes, workload: str) -> Caller:
+    clock, keys = time.perf_counter, [load.key(i) for i in range(load.keys)]
 
     async def batches(seed: int, until: float, latencies: list[float], errors: Counter[str]) -> int:
         rng = random.Random(seed)
@@ -183,6 +187,12 @@ def _caller(client: DHTClient, load: Load, workload: str) -> Caller:
             latencies.append(clock() - start)
         return count
 
+    return batches
+
+
+def _conditional_calls(client: DHTClient, load: Load, value: bytes) -> Caller:
+    clock, put = time.perf_counter, client.put
+
     async def conditional(seed: int, until: float, latencies: list[float], errors: Counter[str]) -> int:
         key, count = load.cas_key(seed), 0
         version = await put(key, value, consistency=Consistency.LINEARIZABLE)
@@ -197,12 +207,17 @@ def _caller(client: DHTClient, load: Load, workload: str) -> Caller:
             latencies.append(clock() - start)
         return count
 
+    return conditional
+
+
+def _caller(client: DHTClient, load: Load, workload: str) -> Caller:
+    value = random.Random(load.seed).randbytes(load.value_bytes)
     if workload in WORKLOADS:
-        return single
+        return _single_calls(client, load, value, WORKLOADS[workload])
     if workload in BATCHES:
-        return batches
+        return _batch_calls(client, load, value, workload)
     if workload == CAS:
-        return conditional
+        return _conditional_calls(client, load, value)
     raise ConfigError(f"unknown workload {workload!r}: use {', '.join(NAMES)}")
 
 

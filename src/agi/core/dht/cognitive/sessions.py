@@ -14,7 +14,7 @@ from __future__ import annotations
 import contextlib
 import secrets
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -177,9 +177,7 @@ class Sessions:
 
         def added(value: bytes | None) -> bytes:
             nonlocal count, spare
-            head = self._heads.pop(session_id, None)
-            if value is None or head is None or head.value is not value:
-                head = SessionHead(value, session_id)
+            head = self._take_head(session_id, value)
             if older is not None and not verified and older.contradicts(head.session):
                 raise _CacheInDoubt
             fresh = head.new_turns(new, older)
@@ -191,9 +189,7 @@ class Sessions:
             head.add(fresh)
             check_value(head.value)  # Nodes find a session's chunks only in a record that is not chunked itself.
             spare = _spare(head.session, len(head.value), SPARE_TURNS * min(BUSY, self._appending[session_id]))
-            self._heads[session_id] = head
-            if len(self._heads) > HEADS_MAX:
-                self._heads.popitem(last=False)
+            self._cache_head(session_id, head)
             return head.value
 
         async def attempt(timeout: float) -> bytes | None:
@@ -215,17 +211,32 @@ class Sessions:
                     if current is not None and _movable(current):
                         await self._move(current)
 
-        self._appending[session_id] += 1
-        try:
+        with self._counting_append(session_id):
             stored = await retry_until_known(attempt, timeout)
-        finally:
-            self._appending[session_id] -= 1
-            if not self._appending[session_id]:
-                del self._appending[session_id]
         if stored is not None and spare and session_id not in self._moving:
             with contextlib.suppress(DHTError):  # The turns are stored; a later append retries the spill.
                 await self._move(SESSION.decode(stored))
         return count
+
+    def _take_head(self, session_id: str, value: bytes | None) -> SessionHead:
+        """Decodes a main record, unless the last append has cached it. The caller may change the result."""
+        head = self._heads.pop(session_id, None)
+        return SessionHead(value, session_id) if value is None or head is None or head.value is not value else head
+
+    def _cache_head(self, session_id: str, head: SessionHead) -> None:
+        self._heads[session_id] = head
+        if len(self._heads) > HEADS_MAX:
+            self._heads.popitem(last=False)
+
+    @contextlib.contextmanager
+    def _counting_append(self, session_id: str) -> Iterator[None]:
+        self._appending[session_id] += 1
+        try:
+            yield
+        finally:
+            self._appending[session_id] -= 1
+            if not self._appending[session_id]:
+                del self._appending[session_id]
 
     async def turns(self, session_id: str, limit: int | None = None) -> list[Turn]:
         """Returns the newest `limit` turns of a conversation (default: all), oldest first. The newest 20 turns,

@@ -76,9 +76,10 @@ async def _run(directory: Path) -> dict[str, object]:
     return report
 
 
-async def _main_job(
-    cluster: LocalCluster, client: DHTClient, files: list[tuple[str, Path]], total: int
-) -> dict[str, object]:
+async def _store_and_kill(
+    cluster: LocalCluster, client: DHTClient, files: list[tuple[str, Path]]
+) -> tuple[dict[str, bytes], float, float]:
+    """Stores the files, and kills a node halfway. Returns their checksums, and the seconds before and after it."""
     sums: dict[str, bytes] = {}
 
     async def store(item: tuple[str, Path]) -> None:
@@ -87,12 +88,11 @@ async def _main_job(
         await client.put(key, value)
         sums[key] = hashlib.sha256(value).digest()
 
-    half = len(files) // 2
     with ProgressBar("stored", len(files)) as progress:
 
         async def kill_halfway() -> float:
             async with asyncio.timeout(KILL_TIMEOUT_S):
-                while len(sums) < half:  # noqa: ASYNC110  # polling keeps the writers running
+                while len(sums) < len(files) // 2:  # noqa: ASYNC110  # polling keeps the writers running
                     await asyncio.sleep(0)
             victim = cluster.node(2).process.pid
             await cluster.kill(2)
@@ -103,11 +103,11 @@ async def _main_job(
         killer = asyncio.create_task(kill_halfway())
         store_s = await _each(files, store, progress)
         first_s = await killer - started
-    missed, back = len(files) - half, time.monotonic()
-    await cluster.start_node(2)
-    await cluster.wait_ready()
-    output.note(f"n2 is back after {time.monotonic() - back:.1f} s and has missed about {missed} files")
+    return sums, first_s, store_s - first_s
 
+
+async def _compare(client: DHTClient, files: list[tuple[str, Path]], sums: dict[str, bytes]) -> float:
+    """Reads every file back, and returns the seconds that it took. Raises DemoFailed if any differs."""
     wrong: list[str] = []
 
     async def compare(item: tuple[str, Path]) -> None:
@@ -119,13 +119,26 @@ async def _main_job(
         read_s = await _each(files, compare, progress)
     if wrong:
         raise DemoFailed(f"{len(wrong)} files differ from what was stored, such as {wrong[0]}")
+    return read_s
+
+
+async def _main_job(
+    cluster: LocalCluster, client: DHTClient, files: list[tuple[str, Path]], total: int
+) -> dict[str, object]:
+    sums, first_s, second_s = await _store_and_kill(cluster, client, files)
+    half = len(files) // 2
+    missed, back = len(files) - half, time.monotonic()
+    await cluster.start_node(2)
+    await cluster.wait_ready()
+    output.note(f"n2 is back after {time.monotonic() - back:.1f} s and has missed about {missed} files")
+    read_s = await _compare(client, files, sums)
     pages, scan_s = await _scan(client, sums)
     ttl_s = await _expire(client)
     stats = await client.stats()
     repaired = sum(node["read_repairs"] for node in stats.values())
     rates = {
         "stored": (half, first_s),
-        "stored with a node down": (missed, store_s - first_s),
+        "stored with a node down": (missed, second_s),
         "read and compared": (len(files), read_s),
         "scanned": (len(files), scan_s),
     }

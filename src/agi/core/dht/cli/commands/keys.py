@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 import click
 
@@ -21,6 +21,9 @@ from agi.core.dht.errors import InvalidKey, InvalidRequest, InvalidValue, Versio
 from agi.core.dht.protocol.registers.consensus import COUNTER_MAX, COUNTER_MIN
 from agi.core.dht.runtime.entry_point import FILE
 from agi.core.dht.types import SCAN_LIMIT_MAX, VALUE_BYTES_MAX, Fence, encode_key, ttl_to_ms
+
+if TYPE_CHECKING:
+    from agi.core.dht.client import SyncDHTClient
 
 NOT_FOUND_EXIT_CODE = 3
 
@@ -153,44 +156,41 @@ def put(
 
         agi-dht put leader n7 --if-absent --ttl 30
     """
-    from agi.core.dht.parts.reassembly import MANIFESTS  # It is slow to import, and --help has no need.
-
+    uses_consensus = if_version is not None or if_absent or fence is not None or keep_ttl
     if if_absent and if_version is not None:
         raise click.BadParameter("--if-version cannot be combined with --if-absent")
-    if large and (if_version is not None or if_absent or fence is not None or keep_ttl):
+    if large and uses_consensus:
         raise click.BadParameter("--large cannot be combined with --if-version, --if-absent, --fence or --keep-ttl")
     _check_ttl(ttl, keep_ttl)
     encode_key(key)
     _check_version(if_version)
-    shown = _fence(fence)
-    _warn_about_all(if_version is not None or if_absent or fence is not None or keep_ttl)
+    terms = {"ttl_seconds": ttl, "if_version": if_version, "if_absent": if_absent, "fence": _fence(fence)}
+    _warn_about_all(uses_consensus)
     with _source(value, file) as source:
         data = _read(source, file, -1 if keep_ttl else VALUE_BYTES_MAX + 1)
-        size = len(data)
         with connected(create=True) as client, _report_conflict(key, if_version):
-            # A writer also escapes a value that looks like a manifest.
-            if not keep_ttl and (size > VALUE_BYTES_MAX or data.startswith(MANIFESTS)):
-                writer = client.open_writer(
-                    key, ttl_seconds=ttl, if_version=if_version, if_absent=if_absent, fence=shown
-                )
-                streams.upload(writer, data, source, _size_of(source))
-                version, size = writer.version, writer.size
-            elif large:
-                client.put_large(key, data, ttl_seconds=ttl)
-            else:
-                version = client.put(
-                    key,
-                    data,
-                    ttl_seconds=ttl,
-                    if_version=if_version,
-                    if_absent=if_absent,
-                    fence=shown,
-                    keep_ttl=keep_ttl,
-                )
+            version, size = _store(client, key, data, source, terms, keep_ttl=keep_ttl, large=large)
     if not large:
         _print_stored(key, version, size)
     elif output.as_json():
         output.document({"key": key, "bytes": size})
+
+
+def _store(
+    client: SyncDHTClient, key: str, data: bytes, rest: BinaryIO, terms: dict[str, Any], *, keep_ttl: bool, large: bool
+) -> tuple[int, int]:
+    """Stores a value that starts with `data` and continues in `rest`. Returns its version, if known, and its size."""
+    from agi.core.dht.parts.reassembly import MANIFESTS  # It is slow to import, and --help has no need.
+
+    # A writer also escapes a value that looks like a manifest.
+    if not keep_ttl and (len(data) > VALUE_BYTES_MAX or data.startswith(MANIFESTS)):
+        writer = client.open_writer(key, **terms)
+        streams.upload(writer, data, rest, _size_of(rest))
+        return writer.version, writer.size
+    if large:
+        client.put_large(key, data, ttl_seconds=terms["ttl_seconds"])
+        return 0, len(data)
+    return client.put(key, data, keep_ttl=keep_ttl, **terms), len(data)
 
 
 def _warn_about_all(uses_consensus: bool) -> None:
@@ -502,34 +502,41 @@ def scan(
         if key:
             encode_key(key)
     page_size = min(limit or SCAN_LIMIT_MAX, SCAN_LIMIT_MAX)
+    span: dict[str, Any] = {"page_size": page_size, "start": start, "end": end, "reverse": reverse}
     with connected() as client:
         if keys_only:
-            keys = client.iterate_keys(prefix, page_size=page_size, start=start, end=end, reverse=reverse)
-            for key in islice(keys, limit):
-                if output.as_json():
-                    output.document({"key": key})
-                elif null:
-                    if "\0" in key:  # `xargs` would read it as two keys.
-                        raise InvalidKey(f"{key!r} contains NUL, so it cannot be printed with -0")
-                    output.write(key.encode() + b"\0")
-                else:
-                    output.row(key)
-            return
-        span: dict[str, Any] = {"page_size": page_size, "start": start, "end": end, "reverse": reverse}
-        if sys.stdout.isatty() and not output.as_json() and not values:
-            from agi.core.dht.cli import scan_table
+            _print_keys(islice(client.iterate_keys(prefix, **span), limit), null)
+        else:
+            _print_entries(client, prefix, span, limit, values)
 
-            scan_table.show(islice(streams.scan_sizes(client, prefix, 4 * output.width(), **span), limit))
-            return
-        entries = (
-            ((entry, len(entry.value)) for entry in client.iterate_entries(prefix, **span))
-            if values
-            else streams.scan_sizes(client, prefix, 0, **span)
-        )
-        for entry, size in islice(entries, limit):
-            if output.as_json():
-                shown = {"key": entry.key, "bytes": size, **output.exact("version", entry.version)}
-                shown["expires_at"] = entry.expires_at
-                output.document({**shown, **output.value_field(entry.value)} if values else shown)
-            else:
-                output.row(entry.key, output.value_text(entry.value) if values else str(size))
+
+def _print_keys(keys: Iterator[str], null: bool) -> None:
+    for key in keys:
+        if output.as_json():
+            output.document({"key": key})
+        elif null:
+            if "\0" in key:  # `xargs` would read it as two keys.
+                raise InvalidKey(f"{key!r} contains NUL, so it cannot be printed with -0")
+            output.write(key.encode() + b"\0")
+        else:
+            output.row(key)
+
+
+def _print_entries(client: SyncDHTClient, prefix: str, span: dict[str, Any], limit: int | None, values: bool) -> None:
+    if sys.stdout.isatty() and not output.as_json() and not values:
+        from agi.core.dht.cli import scan_table
+
+        scan_table.show(islice(streams.scan_sizes(client, prefix, 4 * output.width(), **span), limit))
+        return
+    entries = (
+        ((entry, len(entry.value)) for entry in client.iterate_entries(prefix, **span))
+        if values
+        else streams.scan_sizes(client, prefix, 0, **span)
+    )
+    for entry, size in islice(entries, limit):
+        if output.as_json():
+            shown = {"key": entry.key, "bytes": size, **output.exact("version", entry.version)}
+            shown["expires_at"] = entry.expires_at
+            output.document({**shown, **output.value_field(entry.value)} if values else shown)
+        else:
+            output.row(entry.key, output.value_text(entry.value) if values else str(size))

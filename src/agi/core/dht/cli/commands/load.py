@@ -130,16 +130,62 @@ def load(
 
         agi-dht load redis://localhost:6379/0
     """
-    if prefix:
-        encode_key(prefix)
-    if not source:  # It would mean the working directory.
-        raise click.BadParameter("the source is empty; is a shell variable unset?")
-    path = Path(source)
-    from_redis = bool(_URL.match(source)) and not os.path.exists(source)  # noqa: PTH110  # Path raises for long names.
-    if source != "-" and not from_redis and (advice := refusal(path, Purpose.FILES)):
-        raise InvalidRequest(f"nothing was loaded, because {advice}")
+    origin = _Source(source, prefix, glob, (key_field, value_field), encoding)
+    origin.check()
     if atomic:
         options.warn_unused("--consistency", when="with --atomic, which uses consensus")
+    report = _import(origin, atomic)
+    _print_report(report)
+    if report.failed or report.stopped or (origin.is_redis and report.skipped):
+        raise click.exceptions.Exit(BatchError.exit_code)
+
+
+class _Source:
+    """The input of an import, with the options that say how to read it."""
+
+    def __init__(self, name: str, prefix: str, glob: str | None, fields: tuple[str, str], encoding: str | None) -> None:
+        self._name, self._prefix, self._glob, self._fields, self._encoding = name, prefix, glob, fields, encoding
+        self._has_row_options = bool(encoding) or fields != ("key", "value")
+        self.is_redis = bool(_URL.match(name)) and not os.path.exists(name)  # noqa: PTH110  # Path raises for long names.
+
+    def check(self) -> None:
+        if self._prefix:
+            encode_key(self._prefix)
+        if not self._name:  # It would mean the working directory.
+            raise click.BadParameter("the source is empty; is a shell variable unset?")
+        if self._name != "-" and not self.is_redis and (advice := refusal(self._name, Purpose.FILES)):
+            raise InvalidRequest(f"nothing was loaded, because {advice}")
+
+    def open(
+        self, opened: contextlib.ExitStack, connect: Callable[[], SyncDHTClient], atomic: bool
+    ) -> tuple[Iterator[LoadItem], int | None]:
+        """Returns the items to import, and their number if it is known."""
+        path = Path(self._name)
+        if self.is_redis:
+            if self._glob is not None or self._has_row_options:
+                raise click.BadParameter("--glob, --key-field, --value-field and --encoding do not apply to Redis")
+            from agi.core.dht.cli.transfer.redis_source import RedisSource  # Rarely needed, so imported lazily.
+
+            server = opened.enter_context(contextlib.closing(RedisSource(self._name, output.note)))
+            total, items = server.count, server.items(self._prefix)
+            if not atomic:
+                server.use_trees_if_supported(connect())
+            return items, total
+        if self._name != "-" and path.is_dir():
+            if self._has_row_options:
+                raise click.BadParameter("--key-field, --value-field and --encoding apply only to files with rows")
+            walk = functools.partial(files.walk, path, self._glob, without=directory_of(connection_options().connect))
+            count = _count_files(path, walk) if self._glob is None else sum(1 for _ in walk())
+            return _from_directory(walk(), self._prefix), count
+        if self._glob is not None:
+            raise click.BadParameter("--glob applies only to directories")
+        stream = files.stdin() if self._name == "-" else opened.enter_context(files.open_file(path))
+        clock = functools.cache(lambda: nodes_clock(connect()))
+        columns = Columns(*self._fields, self._prefix, output.note, lambda: clock()())
+        return _from_file(stream, str(path), columns, self._encoding), None
+
+
+def _import(source: _Source, atomic: bool) -> LoadReport:
     with contextlib.ExitStack() as opened:
 
         @functools.cache
@@ -148,44 +194,18 @@ def load(
                 connected(create=True, request_timeout=REQUEST_TIMEOUT_S, retry_unknown=True, pool_size=2)
             )
 
-        if from_redis:
-            if glob is not None or encoding or (key_field, value_field) != ("key", "value"):
-                raise click.BadParameter("--glob, --key-field, --value-field and --encoding do not apply to Redis")
-            from agi.core.dht.cli.transfer.redis_source import RedisSource  # Rarely needed, so imported lazily.
-
-            server = opened.enter_context(contextlib.closing(RedisSource(source, output.note)))
-            total: int | None = server.count
-            items = server.items(prefix)
-        elif source != "-" and path.is_dir():
-            if encoding or (key_field, value_field) != ("key", "value"):
-                raise click.BadParameter("--key-field, --value-field and --encoding apply only to files with rows")
-            walk = functools.partial(files.walk, path, glob, without=directory_of(connection_options().connect))
-            total = _count_files(path, walk) if glob is None else sum(1 for _ in walk())
-            items = _from_directory(walk(), prefix)
-        elif glob is not None:
-            raise click.BadParameter("--glob applies only to directories")
-        else:
-            total = None
-            stream = files.stdin() if source == "-" else opened.enter_context(files.open_file(path))
-            clock = functools.cache(lambda: nodes_clock(connect()))
-            columns = Columns(key_field, value_field, prefix, output.note, lambda: clock()())
-            items = _from_file(stream, str(path), columns, encoding)
+        items, total = source.open(opened, connect, atomic)
         client = connect()
-        items = _without_process_keys(items)
-        if from_redis and not atomic:
-            server.use_trees_if_supported(client)
+        items = joined(_without_process_keys(items))
         progress = opened.enter_context(ProgressBar("loaded", total))
         if atomic:
-            report = _store_atomically(client, joined(items))
-        else:
-            # Many bad rows suggest the wrong file, but many bad Redis keys say nothing about the others.
-            items = without_manifests(client, joined(items))
-            if not from_redis:  # Its parts have new names already.
-                items = with_own_parts(client, items)
-            report = _store(client, items, progress, None if from_redis else FAILURES_MAX)
-    _print_report(report)
-    if report.failed or report.stopped or (from_redis and report.skipped):
-        raise click.exceptions.Exit(BatchError.exit_code)
+            return _store_atomically(client, items)
+        items = without_manifests(client, items)
+        # The parts from Redis have new names already. Many bad rows suggest the wrong file, but many bad Redis keys
+        # say nothing about the others.
+        if source.is_redis:
+            return _store(client, items, progress, None)
+        return _store(client, with_own_parts(client, items), progress, FAILURES_MAX)
 
 
 def _without_process_keys(items: Iterator[LoadItem]) -> Iterator[LoadItem]:

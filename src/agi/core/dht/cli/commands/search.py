@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 import click
@@ -90,48 +91,19 @@ def search(
     finding = {"--like": like is not None, "--vector": vector is not None, "--list": listing}
     action = _action(finding | {"--count": count, "--delete": delete, "--drop": drop, "--update": update is not None})
     defining = dims is not None or options.given("--metric") or model
-    if not collection and (action or defining):
-        raise click.UsageError("a collection name is required, such as notes:")
-    _check_options(action)
-    if drop and defining:
-        raise click.UsageError("--drop cannot be combined with --dims, --metric or --model")
-    if update is not None and fields is None and not remove:
-        raise click.UsageError("--update requires --fields or --remove")
+    _check_options(collection, action, is_defining=bool(defining), has_changes=fields is not None or bool(remove))
     conditions, changes = _object(where, "--where"), _object(fields, "--fields")
-    near: Any = None if vector is None else _numbers(files.blocking(vector).read())
+    near = None if vector is None else _numbers(files.blocking(vector).read())
+    request = _Request(action, conditions, under, limit, after, like, near, update or "", changes, remove)
     with connected() as client:
         if not collection:
             _list(client)
-            return
-        if drop:
-            if not client.drop_collection(collection):
-                raise NotFound(f"there is no collection {collection!r:.80}")
-            if output.as_json():
-                output.document({"dropped": collection})
-            return
-        if dims is not None:
-            _check_arguments(action, dims, conditions, under, limit, changes, near)
-        items = client.collection(collection, dims=dims, metric=metric, model=model)
-        if options.given("--metric") and items.definition.metric != metric:  # To the client, cosine stands for any.
-            raise InvalidRequest(f"{collection!r:.80} has the metric {items.definition.metric}; got --metric {metric}")
-        if not action:
-            _describe(collection, items.definition)
-        elif update is not None:
-            if not items.update_fields(update, changes, remove=remove):
-                raise NotFound(f"{items.prefix}{update} does not exist")
-            if output.as_json():
-                output.document({"updated": update})
-        elif count:
-            _number("count", items.count(where=conditions, under=under))
-        elif delete:
-            _number("deleted", items.delete_where(conditions, under=under))
-        elif listing:
-            for item in output.listed(items.list_items(limit, where=conditions, under=under, after=after), "no items"):
-                _show(item, None)
+        elif drop:
+            _drop(client, collection)
         else:
-            near = near if like is None else _vector_of(items, like)
-            for hit in output.listed(items.search(near, limit, where=conditions, under=under), "no items"):
-                _show(hit, hit.score)
+            if dims is not None:
+                request.check(dims)
+            request.run(collection, _open(client, collection, dims, metric, model))
 
 
 def _action(requested: dict[str, bool]) -> str:
@@ -141,29 +113,84 @@ def _action(requested: dict[str, bool]) -> str:
     return chosen[0] if chosen else ""
 
 
-def _check_options(action: str) -> None:
+def _check_options(collection: str, action: str, *, is_defining: bool, has_changes: bool) -> None:
     """Refuses options that the action would ignore. With --where, for example, --drop would still delete every item."""
+    if not collection and (action or is_defining):
+        raise click.UsageError("a collection name is required, such as notes:")
     for name, actions in NEEDS.items():
         if action not in actions and options.given(f"--{name}"):
             raise click.UsageError(f"--{name} requires {' or '.join(actions)}")
+    if action == "--drop" and is_defining:
+        raise click.UsageError("--drop cannot be combined with --dims, --metric or --model")
+    if action == "--update" and not has_changes:
+        raise click.UsageError("--update requires --fields or --remove")
 
 
-def _check_arguments(
-    action: str, dims: int, where: dict[str, Any], under: str, limit: int, changes: dict[str, Any], near: Any
-) -> None:
-    """Refuses an action's invalid arguments before --dims has created the collection. Raises InvalidRequest."""
-    from agi.core.dht.protocol.formats.metadata import pack_fields
-    from agi.core.dht.protocol.formats.vectors import HITS_MAX, vectors_of
-    from agi.core.dht.search.filters import Filter
+@dataclass(frozen=True, slots=True)
+class _Request:
+    """An action on a collection's items, with its arguments. Without an action, it describes the collection."""
 
-    Filter(where)
-    pack_fields(changes)
-    if action == "--vector":
-        vectors_of(near, dims)
-    if action == "--delete" and not (where or under):
-        raise InvalidRequest("--delete requires a condition in --where, or --under; got neither")
-    if limit < 1 or (limit > HITS_MAX and action != "--list"):
-        raise InvalidRequest(f"--limit must be positive, and at most {HITS_MAX} in a search; got {limit}")
+    action: str
+    where: dict[str, Any]
+    under: str
+    limit: int
+    after: str | None
+    like: str | None
+    near: Any
+    updated: str
+    changes: dict[str, Any]
+    remove: tuple[str, ...]
+
+    def check(self, dims: int) -> None:
+        """Refuses invalid arguments before --dims has created the collection. Raises InvalidRequest."""
+        from agi.core.dht.protocol.formats.metadata import pack_fields
+        from agi.core.dht.protocol.formats.vectors import HITS_MAX, vectors_of
+        from agi.core.dht.search.filters import Filter
+
+        Filter(self.where)
+        pack_fields(self.changes)
+        if self.action == "--vector":
+            vectors_of(self.near, dims)
+        if self.action == "--delete" and not (self.where or self.under):
+            raise InvalidRequest("--delete requires a condition in --where, or --under; got neither")
+        if self.limit < 1 or (self.limit > HITS_MAX and self.action != "--list"):
+            raise InvalidRequest(f"--limit must be positive, and at most {HITS_MAX} in a search; got {self.limit}")
+
+    def run(self, collection: str, items: SyncCollection) -> None:
+        action, where, under = self.action, self.where, self.under
+        if not action:
+            _describe(collection, items.definition)
+        elif action == "--update":
+            if not items.update_fields(self.updated, self.changes, remove=self.remove):
+                raise NotFound(f"{items.prefix}{self.updated} does not exist")
+            if output.as_json():
+                output.document({"updated": self.updated})
+        elif action == "--count":
+            _number("count", items.count(where=where, under=under))
+        elif action == "--delete":
+            _number("deleted", items.delete_where(where, under=under))
+        elif action == "--list":
+            found = items.list_items(self.limit, where=where, under=under, after=self.after)
+            for item in output.listed(found, "no items"):
+                _show(item, None)
+        else:
+            near = self.near if self.like is None else _vector_of(items, self.like)
+            for hit in output.listed(items.search(near, self.limit, where=where, under=under), "no items"):
+                _show(hit, hit.score)
+
+
+def _open(client: SyncDHTClient, collection: str, dims: int | None, metric: str, model: str) -> SyncCollection:
+    items = client.collection(collection, dims=dims, metric=metric, model=model)
+    if options.given("--metric") and items.definition.metric != metric:  # To the client, cosine stands for any.
+        raise InvalidRequest(f"{collection!r:.80} has the metric {items.definition.metric}; got --metric {metric}")
+    return items
+
+
+def _drop(client: SyncDHTClient, collection: str) -> None:
+    if not client.drop_collection(collection):
+        raise NotFound(f"there is no collection {collection!r:.80}")
+    if output.as_json():
+        output.document({"dropped": collection})
 
 
 def _number(name: str, number: int) -> None:
