@@ -14,14 +14,17 @@ import random
 import subprocess
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import pytest
 from cluster import Cluster, KeptStore, until
+from redis_callers import Caller, empty_cache, node_keys, quiet
 from still_time import StillLoop
 
 from agi.core.dht import DHTClient, Transaction, system
-from agi.core.dht.errors import StorageFull
+from agi.core.dht.errors import OutcomeUnknown, StorageFull
+from agi.core.dht.redis.engine import chunks, trees
+from agi.core.dht.redis.resp.replies import RedisError
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.rocksdb import compaction, reserve_keeper
 from agi.core.dht.storage.rocksdb.store import RocksStore
@@ -215,12 +218,12 @@ async def test_a_full_memory_store_can_be_emptied(write: Write, nodes: int) -> N
         await fill_and_empty(cluster, 3000, write, 3.0, no_restart)
 
 
-async def fill(client: DHTClient) -> None:
+async def fill(client: DHTClient, prefix: str = "fill:") -> None:
     numbers = itertools.count()
     for size in (20_000, 1000, 10):
-        with contextlib.suppress(StorageFull):
+        with contextlib.suppress(StorageFull, OutcomeUnknown):  # The replicas may not all fill up at once.
             while True:
-                await client.put(f"fill:{next(numbers)}", bytes(size))
+                await client.put(f"{prefix}{next(numbers)}", bytes(size))
 
 
 @in_virtual_time
@@ -264,6 +267,142 @@ async def test_delayed_jobs_of_a_transaction_that_has_filled_the_store_run_once(
         assert runs == bodies
 
 
+class RedisShop:
+    """Keeps one large collection of each Redis type, and the members that each must have."""
+
+    ADD: ClassVar = {
+        "hash": "HSET hash {} v",
+        "set": "SADD set {}",
+        "zset": "ZADD zset {1} {0}",
+        "list": "RPUSH list {}",
+        "stream": "XADD stream {1}-1 f {0}",
+    }
+
+    def __init__(self, client: DHTClient, size: int) -> None:
+        self.ask, self.size = Caller(client), size
+        self.held: dict[str, list[bytes]] = {kind: [] for kind in self.ADD}
+        self.numbers = itertools.count(1)
+
+    async def add(self, kind: str, count: int) -> int:
+        """Adds members in one pipeline, and returns how many the store admitted."""
+        numbers = itertools.islice(self.numbers, count)
+        new = {f"{number}:{random.Random(number).randbytes(self.size // 2).hex()}": number for number in numbers}
+        replies = await self.ask.together(*(self.ADD[kind].format(*each) for each in new.items()))
+        assert all("nothing was written" in str(reply) for reply in replies if isinstance(reply, RedisError))
+        added = [name.encode() for name, reply in zip(new, replies, strict=True) if not isinstance(reply, RedisError)]
+        self.held[kind] += added
+        return len(added)
+
+    async def run(self, command: str, how: str) -> Any:
+        if how == "alone":
+            return await self.ask(command)
+        for each in ("MULTI", "EXISTS other", command):
+            await self.ask(each)
+        return (await self.ask("EXEC"))[1]
+
+    async def take(self, kind: str, count: int, how: str, *, in_order: bool) -> None:
+        """Removes members from the front or the middle of a collection, and checks the replies."""
+        held, run = self.held[kind], functools.partial(self.run, how=how)
+        gone = (held if in_order or kind == "stream" else held[len(held) // 2 :])[:count]
+        names, scores = b" ".join(gone).decode(), [member.partition(b":")[0].decode() for member in gone]
+        match kind, in_order:
+            case "hash", _:
+                assert await run(f"HDEL hash {names}") == len(gone)
+            case "set", True:
+                gone = list(await run(f"SPOP set {count}"))
+            case "set", False:
+                assert await run(f"SREM set {names}") == len(gone)
+            case "zset", True:
+                await run(f"ZPOPMIN zset {count}")
+            case "zset", False:
+                assert await run(f"ZREMRANGEBYSCORE zset {scores[0]} {scores[-1]}") == len(gone)
+            case "list", True:
+                assert await run(f"LPOP list {count}") == gone
+            case "list", False:
+                gone = gone[:1]
+                assert await run(f"LREM list 1 {gone[0].decode()}") == 1
+            case _:
+                ids = " ".join(f"{score}-1" for score in scores)
+                assert await run(f"XREADGROUP GROUP workers w{count} COUNT {count} STREAMS stream >")
+                assert await run(f"XCLAIM stream workers rescuer 0 {ids} JUSTID")
+                assert await run(f"XACK stream workers {ids}") == len(gone)
+                assert await run(f"XDEL stream {ids}") == len(gone)
+        for member in gone:
+            held.remove(member)
+
+    async def check(self) -> None:
+        empty_cache()
+        assert sorted(await self.ask("HKEYS hash")) == sorted(self.held["hash"])
+        assert sorted(await self.ask("SMEMBERS set")) == sorted(self.held["set"])
+        assert await self.ask("ZRANGE zset 0 -1") == self.held["zset"]
+        assert await self.ask("LRANGE list 0 -1") == self.held["list"]
+        assert [fields[1] for _, fields in await self.ask("XRANGE stream - +")] == self.held["stream"]
+
+
+async def fill_and_drain_through_redis(client: DHTClient, kinds: list[str], keep_full: bool) -> None:
+    shop, rng = RedisShop(client, 100), random.Random(0)
+    await shop.ask("XGROUP CREATE stream workers 0 MKSTREAM")
+    for kind in kinds:
+        assert await shop.add(kind, 300) == 300
+    await quiet(shop.ask)
+    await fill(client)
+    for kind in kinds:
+        while await shop.add(kind, 8):
+            pass
+    await shop.check()
+    for kind in kinds:
+        while shop.held[kind]:
+            count, how = rng.choice([1, 1, 3, 20, 70]), rng.choice(["alone", "alone", "in a transaction"])
+            await shop.take(kind, count, how, in_order=rng.random() < 0.5)
+            if keep_full:
+                await fill(client, f"more:{rng.random()}:")
+                await shop.check()
+    await shop.check()
+    await quiet(shop.ask)
+    assert not await node_keys(client)
+
+
+@pytest.mark.parametrize("kind", RedisShop.ADD)
+@pytest.mark.parametrize("nodes", [1, 3])
+@in_virtual_time
+async def test_a_redis_collection_can_be_drained_from_a_store_that_stays_full(
+    kind: str, nodes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(trees, "GRACE_S", 1.0)
+    async with tiny_cluster(nodes) as cluster:
+        await fill_and_drain_through_redis(await cluster.client(), [kind], keep_full=True)
+
+
+@in_virtual_time
+async def test_a_redis_consumer_neither_lets_producers_into_a_full_store_nor_fails_with_them() -> None:
+    async with tiny_cluster() as cluster:
+        shop = RedisShop(client := await cluster.client(), 100)
+        await shop.add("list", 300)
+        await quiet(shop.ask)
+        await fill(client)
+        callers = [Caller.beside(shop.ask) for _ in range(8)]
+        for member in shop.held["list"][:20]:
+            pushes = [ask(f"RPUSH list {'x' * 1000}") for ask in callers]
+            *refused, popped = await asyncio.gather(*pushes, shop.ask("LPOP list"), return_exceptions=True)
+            assert popped == member and all(isinstance(each, StorageFull) for each in refused)
+
+
+@in_virtual_time
+async def test_a_stream_in_a_full_store_can_be_delivered_without_acknowledgements(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(chunks, "LARGE_BYTES", 4000)  # The command itself then stores chunks of pending entries.
+    async with tiny_cluster() as cluster:
+        shop = RedisShop(client := await cluster.client(), 10)
+        await shop.ask("XGROUP CREATE stream workers 0 MKSTREAM")
+        await shop.add("stream", 1000)
+        await quiet(shop.ask)
+        await fill(client)
+        for count in (100, 100, 400, 400):
+            await shop.ask(f"XREADGROUP GROUP workers w COUNT {count} STREAMS stream >")
+        assert (await shop.ask("XPENDING stream workers"))[0] == 1000
+
+
 @pytest.fixture
 def small_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     monkeypatch.setattr(compaction, "FULL_CHECK_S", 0.1)
@@ -295,3 +434,15 @@ def test_a_full_disk_can_be_emptied_after_a_restart(write: Write, small_disk: Pa
             await fill_and_empty(cluster, size, write, 0.3, restart)
 
     asyncio.run(run())
+
+
+@pytest.mark.root
+@pytest.mark.skipif(system.effective_user_id() != 0, reason="mounts a tmpfs, which needs root")
+async def test_redis_collections_can_be_drained_from_a_full_disk(
+    small_disk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(trees, "GRACE_S", 1.0)
+    cluster = Cluster(1, settings=SETTINGS, store=lambda _: RocksStore(small_disk / "data", token_bytes("xxh3")))
+    async with cluster:
+        await until((small_disk / "data" / "reserve").exists)
+        await fill_and_drain_through_redis(await cluster.client(timeout=30), [*RedisShop.ADD], keep_full=False)

@@ -68,7 +68,7 @@ async def test_a_heavy_transaction_runs_its_commands_in_order_and_in_few_threads
         await ask(f"ZADD z {pairs(range(100))}")
         store, to_thread, calls = (await ask.session.store()).trees, asyncio.to_thread, []
 
-        async def late_once(_: object, usual: Any = store._store) -> None:
+        async def late_once(*_: object, usual: Any = store._store) -> None:
             monkeypatch.setattr(store, "_store", usual)
             empty_cache()
             raise TimedOut("the transaction's function timed out")
@@ -115,12 +115,12 @@ async def test_a_heavy_command_locks_its_keys_after_one_conflict(
 
             monkeypatch.setattr(owner, name, recorded)
 
-        async def overtaken(nodes: dict[str, bytes], usual: Any = store._store) -> None:
+        async def overtaken(*given: Any, usual: Any = store._store) -> Any:
             monkeypatch.setattr(store, "_store", usual)
             await other("ZADD z 500 new")
             for owner, name in ((atomic, "begin_bulk"), (keyset, "perform"), (tree.BTree, "flush")):
                 record(owner, name)
-            await usual(nodes)
+            return await usual(*given)
 
         monkeypatch.setattr(store, "_store", overtaken)
         assert await ask(command) == count
@@ -134,10 +134,10 @@ async def test_a_heavy_command_gives_up_if_it_cannot_lock_a_busy_key(monkeypatch
         await ask(f"ZADD z {pairs(range(100))}")
         store, runs = (await ask.session.store()).trees, []
 
-        async def overtaken(nodes: dict[str, bytes], usual: Any = store._store) -> None:
+        async def overtaken(*given: Any, usual: Any = store._store) -> Any:
             runs.append(await other("ZINCRBY z 1 0"))
             assert len(runs) < 10, "the command keeps running"
-            await usual(nodes)
+            return await usual(*given)
 
         monkeypatch.setattr(store, "_store", overtaken)
         monkeypatch.setattr(atomic, "begin_bulk", lambda tx, _: begin_bulk(tx, ["out"]))

@@ -213,11 +213,11 @@ async def test_a_long_flush_is_not_starved_by_quick_writers(
         store, writes = (await ask.session.store()).trees, []
         store_nodes = store._store
 
-        async def overtaken(nodes: dict[str, bytes]) -> None:
+        async def overtaken(nodes: dict[str, bytes], may_move: bool) -> bool:
             assert len(writes) < 20, "the command starves"
             writes.append(asyncio.create_task(other(f"ZADD z 500 new{len(writes)}")))
             await asyncio.wait(writes, timeout=0.2)  # A lock makes them wait.
-            await store_nodes(nodes)
+            return await store_nodes(nodes, may_move)
 
         monkeypatch.setattr(store, "_store", overtaken)
         for module in (executor, atomic):

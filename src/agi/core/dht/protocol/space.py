@@ -54,6 +54,9 @@ _QUEUE_KEY = re.compile(rb"queue:[^:]+:(head\Z|[a-z-]+(?=:))")
 _COMPLETION_MARK = re.compile(rb"queue:[^:]+:job-done:")
 _WORKER_KEYS = frozenset(b"worker worker-bell job-done job-failed job-relay job-retry job-spared".split())
 """The kinds of key that workers write to take and finish jobs (queues/keys.py)."""
+_REDIS_PARTS = (b"resp:node:", b"resp:piece:")
+_REDIS_MANIFEST = re.compile(rb"\0agi\.dht\.redis\x01[HSZLx]")
+"""The keys of a large Redis collection's parts, and the start of its manifest (parts/redis_trees.py)."""
 
 
 class Demand(NamedTuple):
@@ -132,6 +135,10 @@ def demand_of_change(key: bytes, old: bytes | None, new: bytes | None) -> Demand
         return FREES
     elif key.startswith(LOCK_PREFIX):
         return Demand(0, size)  # A lock is temporary, and its holder may be about to delete.
+    elif key.startswith(_REDIS_PARTS) and is_moved(new):
+        return Demand(-1, max(size, SMALL_BYTES + 1))  # One removal may rewrite many parts, so none counts as small.
+    elif old is not None and (manifest := _REDIS_MANIFEST.match(new)) and is_moved(new[manifest.end() :]):
+        return Demand(min(len(new) - len(old), -1), size)  # It records which members were removed or delivered.
     return Demand(size if old is None else len(new) - len(old), size)
 
 

@@ -58,7 +58,7 @@ def encode_chunk(members: list[bytes]) -> bytes:
 
 
 def as_moved(chunk: bytes) -> bytes:
-    """Marks an encoded chunk as one whose elements are already stored elsewhere, so that a full store accepts it.
+    """Marks an encoded chunk, or any other array, as one that adds no data, so that a full store accepts it.
 
     The mark is the 32-bit form of the MessagePack array header, which decodes like the shorter forms. The encoder
     itself uses it only for more elements than a chunk has.

@@ -15,10 +15,10 @@ import structlog
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.batching.state_machine import BatchKind
-from agi.core.dht.errors import BatchError, DHTError, OutcomeUnknown, Unavailable
+from agi.core.dht.errors import BatchError, DHTError, OutcomeUnknown, StorageFull, Unavailable
 from agi.core.dht.parts.redis_lists import chunks_under, has_room
 from agi.core.dht.parts.redis_trees import NODE_ID_BYTES, nodes_under
-from agi.core.dht.protocol.formats.chunked_list import INLINE_BYTES, INLINE_MEMBERS, PIECE, Segment
+from agi.core.dht.protocol.formats.chunked_list import INLINE_BYTES, INLINE_MEMBERS, PIECE, Segment, as_moved
 from agi.core.dht.protocol.formats.record import HEADER
 from agi.core.dht.redis.engine.endpoints import all_ports_support_chunks
 from agi.core.dht.redis.model.chunked_list import (
@@ -95,18 +95,25 @@ def new_chunks(value: Any) -> list[NewChunks]:
     return new
 
 
-async def put_parts(client: DHTClient, parts: dict[str, bytes]) -> None:
+async def put_parts(client: DHTClient, parts: dict[str, bytes], may_move: bool) -> bool:
     """Stores chunks or tree nodes at QUORUM or above, like the manifest that will reference them. They are immutable
     and not yet referenced, so a write with an unknown outcome can be repeated, and a failure means that the command has
-    changed nothing."""
-    level = max(Consistency.QUORUM, core_of(client).level(BatchKind.PUT, None))
+    changed nothing.
+
+    With `may_move` the parts add no members, so those that a full store refuses are marked as moved and sent again
+    (S1). Returns whether any were. They are not marked at once, because `load` could then overfill a store with a dump.
+    """
+    level, is_moved = max(Consistency.QUORUM, core_of(client).level(BatchKind.PUT, None)), False
     for _ in range(STORE_ATTEMPTS):
         try:
             await client.put_many(parts, consistency=level)
-            return
+            return is_moved
         except BatchError as error:
             parts, reason = {key: parts[key] for key in error.failed}, next(iter(error.failed.values()))
-            if not isinstance(reason, OutcomeUnknown):
+            # If only some replicas are full, the outcome is unknown.
+            if may_move and not is_moved and isinstance(reason, StorageFull | OutcomeUnknown):
+                parts, is_moved = {key: as_moved(part) for key, part in parts.items()}, True
+            elif not isinstance(reason, OutcomeUnknown):
                 raise reason from None
     raise Unavailable("the replicas did not confirm the new parts of this collection") from reason
 
@@ -206,12 +213,13 @@ class ChunkStore:
 
     async def shrink(self, name: str, item: Item) -> None:
         """Moves members of a list or stream into separate chunks. Raises ChunkGone, DHTError, RedisError."""
+        may_move = item.is_drained
         if type(item.value) is list:
             if not await all_ports_support_chunks(await self._own()):
                 return
             item.value = Sequence.of(item.value)
         while self.must_shrink(name, value := item.value):
-            placed = [new.put_in(sequences_in(value)) for new in await self._store_chunks(name, value)]
+            placed = [new.put_in(sequences_in(value)) for new in await self._store_chunks(name, value, may_move)]
             if not any(placed):
                 return
 
@@ -250,7 +258,7 @@ class ChunkStore:
                 await self._update(name, lambda value: Sequence.of(value) if type(value) is list else None)
                 continue
             try:
-                new = await self._store_chunks(name, value)
+                new = await self._store_chunks(name, value, may_move=True)
             except ChunkGone:
                 continue
 
@@ -262,14 +270,15 @@ class ChunkStore:
             if gone := chunks_of(value).union(*(each.packed for each in new)) - left:
                 await self._drop(name, gone)
 
-    async def _store_chunks(self, name: str, value: Any) -> list[NewChunks]:
+    async def _store_chunks(self, name: str, value: Any, may_move: bool) -> list[NewChunks]:
         new = await self.run(name, partial(new_chunks, value))
         packed = {key: each for made in new for key, each in made.packed.items()}
         sent: set[bytes] = set()
         try:
             for window in _windows(packed):
                 sent.update(window)
-                await put_parts(await self._own(), {chunks_under(name) + key.hex(): window[key] for key in window})
+                parts = {chunks_under(name) + key.hex(): window[key] for key in window}
+                await put_parts(await self._own(), parts, may_move)
         except DHTError:
             self.discard(name, frozenset(sent))
             raise

@@ -12,7 +12,8 @@ from collections.abc import Callable, Container, Iterable
 from typing import Any, NamedTuple, TypeAlias, cast
 
 from agi.core.dht.redis.model.chunked_list import Sequence
-from agi.core.dht.redis.model.values import LARGE_FORMS, STRINGS, Value
+from agi.core.dht.redis.model.large_collections import LargeCollection
+from agi.core.dht.redis.model.values import LARGE_FORMS, STRINGS, Stream, Value, kind_of
 from agi.core.dht.redis.resp.replies import NO_FLOAT, NO_INTEGER, SYNTAX, WRONG_TYPE, AnyError
 
 INT_MIN, INT_MAX = -(1 << 63), (1 << 63) - 1
@@ -53,6 +54,19 @@ class Chunked(NamedTuple):
     manifest: bytes
 
 
+class _Extent(NamedTuple):
+    """How much a collection holds. A stream counts every entry that it ever had, and only a tree knows its size."""
+
+    kind: str
+    members: int
+    size: int | None = None
+
+    @classmethod
+    def of(cls, value: Any) -> _Extent:
+        size = value.tree.head.size if isinstance(value, LargeCollection) else None
+        return cls(kind_of(value), value.added if type(value) is Stream else len(value), size)
+
+
 class Item:
     """A key's value and expiry. `expires` is in milliseconds since the Unix epoch, or 0 for no expiry.
 
@@ -61,13 +75,24 @@ class Item:
     caches a sorted set's order, and `pool` caches the members for random draws.
     """
 
-    __slots__ = ("changed", "chunked", "expires", "pool", "ranked", "value")
+    __slots__ = ("_read", "changed", "chunked", "expires", "pool", "ranked", "value")
 
     def __init__(self, value: Value = None, expires: int = 0) -> None:
         self.value, self.expires, self.changed = value, expires, False
         self.ranked: list[tuple[float, bytes]] | None = None
         self.pool: MemberPool | None = None
         self.chunked: Chunked | None = None
+        self._read = None if value is None or type(value) is bytes else _Extent.of(value)
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether the value is a collection that has lost members since it was read, or a stream without new entries.
+        A full store admits its writes, although they may take space at first (S1)."""
+        if (old := self._read) is None or self.value is None or (new := _Extent.of(self.value)).kind != old.kind:
+            return False
+        if new.kind == "stream":
+            return new.members == old.members
+        return new.members < old.members and (old.size is None or (new.size or 0) <= old.size)
 
     def put(self, value: Any, expires: int | None = None, members: Iterable[bytes] | None = None) -> None:
         """Sets the value. `expires=None` keeps the expiry. An empty collection deletes the key. If `members` is given,

@@ -125,15 +125,17 @@ class BTree:
 
     Attributes:
         added: the encoded nodes that `flush` has built, by id. They must be stored before the manifest.
+        is_moved: whether those nodes had to be stored in the reserve of a full store.
         replaced: the names of the nodes that `flush` has made obsolete.
         entries_read: how many entries commands have asked for, including those whose nodes had to be loaded first.
     """
 
-    __slots__ = ("_absent", "_index", "_pinned", "added", "entries_read", "head", "replaced")
+    __slots__ = ("_absent", "_index", "_pinned", "added", "entries_read", "head", "is_moved", "replaced")
 
     def __init__(self, head: TreeHead | None = None) -> None:
         self.head = head or TreeHead(new_tree_id())
         self.added: dict[bytes, bytes] = {}
+        self.is_moved = False
         self.replaced: list[bytes] = []
         self.entries_read = 0
         self._pinned: dict[bytes, Node] = {}

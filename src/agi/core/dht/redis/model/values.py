@@ -21,7 +21,7 @@ from agi.core.dht.parts.large import CHUNK_PREFIX, WORK_PREFIX
 from agi.core.dht.parts.large import MARK as LARGE
 from agi.core.dht.parts.redis_lists import LONG_LIST, MARK, STREAM, SequenceHead
 from agi.core.dht.parts.redis_trees import HASH, SET, SORTED_SET, decode_head
-from agi.core.dht.protocol.formats.chunked_list import Segment
+from agi.core.dht.protocol.formats.chunked_list import Segment, as_moved
 from agi.core.dht.redis.model.chunked_list import Sequence
 from agi.core.dht.redis.model.large_collections import LargeCollection, LargeHash, LargeScores, LargeSet
 from agi.core.dht.redis.model.tree import BTree
@@ -290,10 +290,14 @@ def load(stored: bytes | None) -> Value:
     raise RedisError("ERR this value was written by a newer version of the Redis port")
 
 
-def dump(value: Any) -> bytes:
-    """Encodes a value for storage. Raises RedisError."""
+def dump(value: Any, *, is_drained: bool = False) -> bytes:
+    """Encodes a value for storage. With `is_drained`, a manifest is marked as one that adds no data. Raises
+    RedisError."""
     if type(value) not in STRINGS:
-        return b"%b%b%b" % (MARK, _KINDS[type(value)][0], _encode(_stored(value)))
+        body = _encode(_stored(value))
+        if is_drained and isinstance(value, LargeCollection | Sequence | Stream):
+            body = as_moved(body)
+        return b"%b%b%b" % (MARK, _KINDS[type(value)][0], body)
     if value.startswith((MARK, LARGE)):
         raise RedisError("ERR a string must not start with a byte prefix that is reserved for internal values")
     return bytes(value)
