@@ -30,8 +30,9 @@ from collections.abc import Callable, Collection
 from itertools import takewhile
 from typing import Any
 
+from agi.core.dht.client.batching import leased_puts
 from agi.core.dht.client.batching.batch import Batch, LoneRead
-from agi.core.dht.client.batching.direct_puts import BYTES_MAX, DirectPuts
+from agi.core.dht.client.batching.direct_puts import DirectPuts
 from agi.core.dht.client.batching.direct_reads import DirectReads
 from agi.core.dht.client.batching.flow_control import Pacing
 from agi.core.dht.client.batching.state_machine import (
@@ -45,7 +46,7 @@ from agi.core.dht.client.batching.state_machine import (
     BatchKind,
     NextTry,
 )
-from agi.core.dht.client.batching.write_lease import RENEWALS_MAX, WriteLease
+from agi.core.dht.client.batching.write_lease import WriteLease
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.client.cluster.view import ClusterView
 from agi.core.dht.client.ticker import STALL_S, Ticker
@@ -63,7 +64,7 @@ from agi.core.dht.errors import (
     from_wire,
 )
 from agi.core.dht.protocol.timers import TimerWheel
-from agi.core.dht.protocol.wire.messages import Put, UpdateReply, WireError
+from agi.core.dht.protocol.wire.messages import UpdateReply, WireError
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.transport.codec import encode
 from agi.core.dht.types import Consistency
@@ -144,7 +145,7 @@ class Dispatcher:
         try:
             if not batch.tries:
                 if batch.kind in PLAIN_WRITES:
-                    if self.puts.start(batch, now):
+                    if (batch.lease is None or now < batch.lease.until) and self.puts.start(batch, now):
                         return
                 elif batch.kind is GET:
                     if self.pacing.takes(batch):
@@ -202,14 +203,15 @@ class Dispatcher:
 
     def _waits_for_lease(self, batch: Batch, lease: WriteLease) -> bool:
         """Pauses a write whose lease has expired until it is renewed, and returns whether it did. A write that has its
-        versions need not wait, because it cannot overwrite later ones."""
+        versions need not wait, because it cannot overwrite later ones. An attempt waits only once, because every
+        renewal may outlast the lease."""
         now = self._clock.monotonic()
-        if batch.kind is GET or batch.versions or batch.renewals >= RENEWALS_MAX or now < lease.until:
+        if batch.kind is GET or batch.versions or batch.renewals > batch.tries or now < lease.until:
             return False
         if now >= batch.deadline:
             batch.fail(TimedOut("timed out before the request could be sent"))
             return True
-        batch.renewals += 1
+        batch.renewals = batch.tries + 1
         renewal = self._renew(batch, lease, batch.deadline - now)
         self._pausing[batch] = asyncio.create_task(renewal, name="renew a lease", context=contextvars.Context())
         return True
@@ -236,6 +238,8 @@ class Dispatcher:
     def _ask(self, batch: Batch, node: Remote) -> None:
         now = self._clock.monotonic()
         batch.asked = readers = AskedNode(self._number(), node.node_id, node.run_id, now)
+        if batch.lease is not None:
+            leased_puts.assign_versions(batch, batch.lease, node, now, self._rng)
         if batch.kind >= BatchKind.UPDATE:
             readers.asked_us, readers.blurred = node.boottime_us(now), node.is_blurred(now)
             # The last reply's clock may be older than the tombstones collected since, which hides the outcome (R4).
@@ -264,20 +268,12 @@ class Dispatcher:
         message = batch.message(timeout_ms=max(1, int(left_ms - min(150, left_ms / 4))), retry=retry)
         if batch.trace:
             message.trace = batch.trace
-        if batch.lease is not None and isinstance(message, Put):
-            message.deadline_ms = self._lease_end_ms(batch, batch.lease, node)
+        if batch.lease is not None:
+            leased_puts.set_deadline(message, batch.lease, node, self._clock)
         node.send(encode(message))
         batch.take(BatchEvent.COORDINATOR_ASKED)
         self.coordinated[batch.asked.number] = batch
         self._deadlines.add(batch.deadline, batch.asked.number)
-
-    def _lease_end_ms(self, batch: Batch, lease: WriteLease, node: Remote) -> int:
-        """Returns when a put's lease ends by its coordinator's clock, or 0 if the coordinator must accept it later too.
-        That holds for retries and large batches, which might never arrive in time."""
-        left_s, wall_ms = lease.until - self._clock.monotonic(), node.wall_ms_at(self._clock.boottime())
-        if batch.tries or batch.versions or left_s <= 0 or not wall_ms or sum(map(len, batch.values)) > BYTES_MAX:
-            return 0
-        return wall_ms + int(left_s * 1000)
 
     def _ask_again(self, batch: Batch) -> None:
         """Resends a write to the same node after reconnecting. The node deduplicates it and replies with its
@@ -326,7 +322,8 @@ class Dispatcher:
                 retry = batch.after_nothing_done(error, now, self.retry_count, self._rng, others_up=others_up)
                 self._try_again(batch, retry)
             case BatchAction.REPEAT:
-                retry = batch.after_maybe_done(error, now, self.retry_count, retry_unknown=self._retry_unknown)
+                repeats = self._retry_unknown or leased_puts.needs_higher_versions(batch, error)
+                retry = batch.after_maybe_done(error, now, self.retry_count, retry_unknown=repeats)
                 self._try_again(batch, retry)
 
     def _try_again(self, batch: Batch, retry: NextTry | DHTError) -> None:

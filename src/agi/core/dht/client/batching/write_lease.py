@@ -1,7 +1,12 @@
 """Lets a caller tie its writes to a lease, as a collection ties them to the lease on its definition (M13).
 
 Checking the lease before a call is not enough, because a write gets its version only when it is sent or retried, and
-then overwrites whatever was written meanwhile. The dispatcher therefore checks the lease before each attempt.
+then overwrites whatever was written meanwhile. The dispatcher therefore renews an expired lease before each attempt.
+However long that attempt then takes, it is harmless in one of three ways (client/batching/leased_puts.py):
+
+- it has a deadline, after which its coordinator refuses it;
+- it already has versions from within the lease, so it loses to later writes;
+- it is conditional on a version that was read before the lease was checked.
 """
 
 from __future__ import annotations
@@ -10,9 +15,6 @@ import contextlib
 from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Protocol
-
-RENEWALS_MAX = 3
-"""After this many renewals a batch is sent regardless, or it would starve if every renewal outlasted the lease."""
 
 
 class WriteLease(Protocol):

@@ -34,6 +34,8 @@ from agi.core.dht.protocol.registers.consensus import is_register
 
 NOT_STORED = frozenset(kind.code for kind in (AccessDenied, ClockSkew, NotReady, Overloaded, StaleEpoch, StorageFull))
 """Error codes which prove that the replica did not store the write (D3)."""
+SUPERSEDED = "the key already has a newer value"
+"""The error text by which a client recognizes that the versions which it gave a write were too low."""
 SPLIT_BYTES = 16 * 1024
 """A replica that has no room for less than this is full, whichever keys it is asked to store."""
 
