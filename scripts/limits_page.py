@@ -184,6 +184,7 @@ A full store admits a write by what it does to the data, whichever call makes it
 |---|---|---|
 | frees space | deletes, garbage collection, taking and finishing jobs, a transaction that deletes more than it writes and writes at most {size(space.SMALL_BYTES)} | always works |
 | replaces or moves data | a value that grows by at most {space.SLACK_BYTES} bytes, an existing counter, locks, repairs, large retries and dead letters | works while the reserve has room to spare |
+| drains a Redis collection | `LPOP`, `SPOP`, `ZPOPMIN`, `HDEL`, `LREM`, `XREADGROUP`, `XACK` | always works in memory. On a disk it may rewrite parts of the collection, which needs room in the reserve |
 | adds data | a new key or job, a larger value | raises `StorageFull` at once, and writes nothing |
 
 A write needs space on a quorum of its replicas. If only some are full, a plain put that misses its quorum raises
