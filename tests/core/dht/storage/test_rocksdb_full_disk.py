@@ -18,7 +18,7 @@ from test_rocksdb_faults import as_root, exact_count, opened, run, until
 from agi.core.dht.errors import FolderUnusable, StorageError, StorageFull
 from agi.core.dht.storage import reserve
 from agi.core.dht.storage.base import RecordBatch, WalSync
-from agi.core.dht.storage.rocksdb import compaction, reserve_keeper, value_files, value_gc
+from agi.core.dht.storage.rocksdb import compaction, reserve_keeper, value_files, value_gc, wal_check
 from agi.core.dht.storage.rocksdb import store as rocksdb
 from agi.core.dht.storage.rocksdb.engine import DATA_MERGE_FILES
 from agi.core.dht.storage.rocksdb.store import RocksStore
@@ -503,6 +503,20 @@ async def test_the_reserve_keeps_up_with_a_burst(size: int, tmp_path: Path, monk
             store.write(inserts({key: rec(key, bytes(size))}))
         assert path.stat().st_size == step, "it exists before any background task has run"
         await until(lambda: path.stat().st_size >= 2 * step, "the reserve grows")
+
+
+@pytest.mark.parametrize("is_low", [False, True])
+async def test_writes_wait_for_an_overdue_flush_only_on_a_low_disk(
+    is_low: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reserve.Reserve, "is_low", lambda _: is_low)
+    async with opened(tmp_path) as store:
+        await store._keeper.check()
+        for key in (b"%d" % number for number in range(1200)):
+            store.write(inserts({key: rec(key, bytes(4000))}))
+        assert store.is_making_room == is_low
+        await until(lambda: not store.is_making_room, "the flush")
+        assert (wal_check.wal_bytes(tmp_path) < reserve_keeper.LOG_BYTES) == is_low
 
 
 async def test_a_store_that_is_only_opened_briefly_frees_what_was_deleted(

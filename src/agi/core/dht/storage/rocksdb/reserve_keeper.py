@@ -36,6 +36,10 @@ class ReserveKeeper:
 
     Args:
         writable_engine: raises StorageError while the store is rejecting writes.
+
+    Attributes:
+        is_flush_overdue: whether writes have outrun the flushes on a disk that is low on space. They must then wait,
+            because a store whose WAL exceeds the free space cannot be reopened.
     """
 
     def __init__(
@@ -53,6 +57,7 @@ class ReserveKeeper:
         """The data size for which the reserve was last sized in full."""
         self._unchecked = 0
         self._is_low = False
+        self.is_flush_overdue = False
         self._grown = asyncio.Event()
         self._used_when_full: int | None = None
         """The size of the store's files when it began to use its reserve."""
@@ -82,6 +87,8 @@ class ReserveKeeper:
         self._unchecked, first = 0, sizes.SHARE * sizes.STEP_BYTES
         if self._is_low or self._store.short is not None:
             self._grown.set()
+            with contextlib.suppress(OSError):
+                self.is_flush_overdue = wal_check.wal_bytes(self._reserve.directory) > LOG_BYTES + CHECK_BYTES
         if self._lock.locked() or self._store.short is not None or sizes.wanted_bytes(self._fitted) == sizes.BYTES_MAX:
             return
         try:
@@ -97,6 +104,7 @@ class ReserveKeeper:
         """Checks the reserve periodically until cancelled, and first at once, because the run may be short."""
         wait_s, state = 0.0, 0
         while True:
+            self.is_flush_overdue &= self._grown.is_set()  # Writes wait for one check, even if its flush fails.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
                     await self._grown.wait()
