@@ -117,7 +117,7 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
         self._storages = 0
         self._parents_lines: set[bytes] = set()
         """The ids of the lines that were in `_early` when this process was forked. The parent stores them."""
-        self._run = _Run()
+        self._trial_run = _Run()
         _open.add(self)
 
     def __copy__(self) -> Self:
@@ -147,12 +147,12 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
         """Clears the buffer in a forked process, because the parent flushes it."""
         self._waiting, self._flush_scheduled, self._storing = [], False, asyncio.Lock()
         self._parents_lines = {id for id, _ in self._early}
-        self._run = _Run()  # The parent finishes the trial.
+        self._trial_run = _Run()  # The parent finishes the trial.
 
     def _may_buffer(self, logs: list[dict[str, Any]]) -> bool:
-        if self._storages > 1 or len(self._waiting) >= WAITING_MAX or self._run.trial is None:
+        if self._storages > 1 or len(self._waiting) >= WAITING_MAX or self._trial_run.trial is None:
             return False
-        return all(log["op_code"] in BUFFERED_OPS and log["trial_id"] == self._run.trial for log in logs)
+        return all(log["op_code"] in BUFFERED_OPS and log["trial_id"] == self._trial_run.trial for log in logs)
 
     # --- BaseJournalBackend
 
@@ -192,7 +192,7 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
         if not lines:
             now = time.monotonic()
             is_fresh = self._storages == 1 and self._read == self._end and now - self._polled_at < FRESH_S
-            if is_fresh and self._run.is_active:
+            if is_fresh and self._trial_run.is_active:
                 return
             lines = self._since(self._read)
             self._end, self._polled_at = self._read + len(lines), now
@@ -285,7 +285,7 @@ def _run_trial(study: Any, func: Callable[[Any], Any], *args: Any, **kwargs: Any
     backend = getattr(study._storage, "_backend", None)
     if not isinstance(backend, DHTJournalBackend):
         return _optunas_run_trial(study, func, *args, **kwargs)
-    run = backend._run
+    run = backend._trial_run
     outer = run.is_active, run.trial
 
     def objective(trial: Any) -> Any:
