@@ -10,8 +10,10 @@ import signal
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -42,6 +44,39 @@ WARNINGS = (signal.SIGTERM, *system.WARNINGS)
 NOT_FOUND = 127
 PER_NODE = {"network.port": "use --port", "node.per_host": "use --per-host", "node.id": "a launch names its nodes"}
 """The settings that a launch must choose for each node, and what to do instead."""
+
+
+@dataclass(frozen=True)
+class _Options:
+    """The options of `launch`."""
+
+    per_host: int
+    hosts: str | None
+    rsh: str
+    network: str | None
+    port: int
+    path: str | None
+    name: str | None
+    logs: str | None
+    certs: str | None
+    is_open: bool
+    settings: tuple[str, ...]
+    wait: float
+    signal_group: bool = False
+
+    def check(self) -> None:
+        """Raises ConfigError for an invalid value or combination."""
+        for name in ("hosts", "network", "path", "name", "logs", "certs"):
+            if (value := getattr(self, name)) is not None and not value.strip():
+                raise ConfigError(f"--{name} must not be empty; is a shell variable unset?")
+        if self.network:
+            check_network(self.network)
+        if self.certs and self.is_open:
+            raise ConfigError("--open cannot be combined with --certs")
+        if not self.hosts:
+            warn_unused("--rsh", when="without --hosts")
+        if not self.wait >= 0:
+            raise ConfigError(f"--wait must be at least 0; got {self.wait:g}")
 
 
 @click.command(context_settings={"allow_interspersed_args": False})
@@ -107,22 +142,7 @@ PER_NODE = {"network.port": "use --port", "node.per_host": "use --per-host", "no
 @click.option("--signal-group", is_flag=True, help="Send SIGTERM and warnings to the program's children at once too.")
 @identity_option
 @json_option
-def launch(
-    program: tuple[str, ...],
-    per_host: int,
-    hosts: str | None,
-    rsh: str,
-    network: str | None,
-    port: int,
-    path: str | None,
-    name: str | None,
-    logs: str | None,
-    certs: str | None,
-    is_open: bool,
-    settings: tuple[str, ...],
-    wait: float,
-    signal_group: bool = False,
-) -> None:
+def launch(program: tuple[str, ...], **options: Any) -> None:
     """Start a cluster on the hosts of a Slurm job, and run a program against it.
 
     Each host of the job runs one node. All nodes are equal, and they stop when this command exits. Outside a job, list
@@ -155,82 +175,94 @@ def launch(
     if program and shutil.which(program[0]) is None:
         output.note(f"error: {program[0]}: command not found")
         raise click.exceptions.Exit(NOT_FOUND)
-    for option, given in (
-        ("--hosts", hosts),
-        ("--network", network),
-        ("--path", path),
-        ("--name", name),
-        ("--logs", logs),
-        ("--certs", certs),
-    ):
-        if given is not None and not given.strip():
-            raise ConfigError(f"{option} must not be empty; is a shell variable unset?")
-    if network:
-        check_network(network)
-    if certs and is_open:
-        raise ConfigError("--open cannot be combined with --certs")
-    if not hosts:
-        warn_unused("--rsh", when="without --hosts")
-    if not wait >= 0:
-        raise ConfigError(f"--wait must be at least 0; got {wait:g}")
-    path, logs, certs = _absolute(path), _absolute(logs), _absolute(certs)
-    if path:
-        check_directory(path, Purpose.LAUNCH)
-    config = _load_settings(settings, certs)
-    chosen = {
-        key: str(config.value(f"dht.{key}")) for key in (each.removeprefix("dht.") for each in pairs_of(settings))
-    }
-    _check_per_node(chosen, port, per_host)
-    _warn_of_overrides(chosen, path)
-    is_open = is_open and not chosen.get("security.certs")
-    private = not (certs or is_open or "security.certs" in chosen)
+    given = _Options(**options)
+    given.check()
+    given = replace(given, path=_absolute(given.path), logs=_absolute(given.logs), certs=_absolute(given.certs))
+    if given.path:
+        check_directory(given.path, Purpose.LAUNCH)
+    config, chosen = _node_settings(given)
+    given = replace(given, is_open=given.is_open and not chosen.get("security.certs"))
+    order, described = _launch_command(given, config, chosen), _described(given, chosen)
+    leader_first = () if given.signal_group else WARNINGS
+    with LaunchClaim(given.name, order.path, given.wait) as claim:
+        if claim.found is not None:
+            for option in (*claim.check_reuse(described), *["--hosts"] * bool(given.hosts)):
+                warn_ignored(option, when="on a cluster that is already running")
+            output.note(f"reusing the cluster {given.name}, which is running {claim.found.where}")
+            _use_cluster(_join_running(claim.found, config), program, [], leader_first)
+            return
+        if given.hosts:
+            places = on_hosts(hosts_named(given.hosts), order, given.per_host, given.rsh)
+        else:
+            places = find_places(order, given.per_host)
+        _configure_clients(order, config)
+        _run(places, order, described, given.wait, claim, program, leader_first)
+
+
+def _node_settings(given: _Options) -> tuple[Config, dict[str, str]]:
+    """Returns the nodes' configuration, and the values that --set has chosen. Raises ConfigError here, once, instead of
+    on every host."""
+    pairs = pairs_of(given.settings)
+    config = load_config(None, os.environ, pairs | ({"security.certs": given.certs} if given.certs else {}))
+    chosen = {key: str(config.value(f"dht.{key}")) for key in (each.removeprefix("dht.") for each in pairs)}
+    _check_per_node(chosen, given.port, given.per_host)
+    _warn_of_overrides(chosen, given.path or "")
+    return config, chosen
+
+
+def _launch_command(given: _Options, config: Config, chosen: Mapping[str, str]) -> LaunchCommand:
+    """Returns what each node is told. Unless the user has decided otherwise, the launch gets its own certificates."""
+    private = not (given.certs or given.is_open or "security.certs" in chosen)
     if private and config.network.transport == "ucx":
         output.note("other users of the hosts can reach the nodes: network.transport=ucx does not support certificates")
         private = False
-    order = LaunchCommand(
-        network=network or "",
-        port=port,
-        path=path,
-        logs=logs,
-        certs=str(job_certificates.new_path()) if private else certs,
+    return LaunchCommand(
+        network=given.network or "",
+        port=given.port,
+        path=given.path or "",
+        logs=given.logs or "",
+        certs=str(job_certificates.new_path()) if private else given.certs or "",
         private=private,
-        is_open=is_open or not (private or config.security.certs),
-        settings=list(settings),
+        is_open=given.is_open or not (private or config.security.certs),
+        settings=list(given.settings),
         environment={
             name: value for name, value in os.environ.items() if name.startswith("DHT_") or name in JOB_VARIABLES
         },
-        lock_wait_ms=int(min(wait * 800, 3_600_000)),  # Leave a fifth of --wait for startup itself.
+        lock_wait_ms=int(min(given.wait * 800, 3_600_000)),  # Leave a fifth of --wait for startup itself.
     )
+
+
+def _described(given: _Options, chosen: Mapping[str, str]) -> dict[str, str]:
+    """Returns the options that a later launch with the same --name compares with its own."""
     options = {
-        "--per-host": str(per_host) if per_host > 1 else "",
-        "--network": network or "",
-        "--port": str(port or ""),
-        "--logs": logs and os.path.realpath(logs),
-        "--certs": certs and os.path.realpath(certs),
-        "--open": "yes" if is_open else "",
+        "--per-host": str(given.per_host) if given.per_host > 1 else "",
+        "--network": given.network,
+        "--port": str(given.port or ""),
+        "--logs": given.logs and os.path.realpath(given.logs),
+        "--certs": given.certs and os.path.realpath(given.certs),
+        "--open": "yes" if given.is_open else "",
     }
-    options = {option: value for option, value in options.items() if value}
-    options |= {f"--set {key}": value for key, value in chosen.items()}
-    leader_first = () if signal_group else WARNINGS
-    with LaunchClaim(name, order.path, wait) as claim:
-        if claim.found is not None:
-            for option in (*claim.check_reuse(options), *["--hosts"] * bool(hosts)):
-                warn_ignored(option, when="on a cluster that is already running")
-            output.note(f"reusing the cluster {name}, which is running {claim.found.where}")
-            identity = claim.found.identity
-            if not identity and (identity := claim.found.job_identity()):
-                os.environ.update(job_certificates.environment(Path(identity).parent, os.environ))
-            transport = (claim.found.options or {}).get("--set network.transport", config.network.transport)
-            os.environ.setdefault(TRANSPORT_VARIABLE, transport)
-            _use_cluster(Notice(claim.found.connect, identity, ""), program, [], leader_first)
-            return
-        places = on_hosts(hosts_named(hosts), order, per_host, rsh) if hosts else find_places(order, per_host)
-        if private:  # The program's clients read their identity from the environment.
-            os.environ.update(job_certificates.environment(Path(order.certs), os.environ))
-        elif order.certs:
-            os.environ[IDENTITY_VARIABLE] = f"{order.certs}/{job_certificates.IDENTITY}"
-        os.environ.setdefault(TRANSPORT_VARIABLE, config.network.transport)
-        _run(places, order, options, wait, claim, program, leader_first)
+    settings = {f"--set {key}": value for key, value in chosen.items()}
+    return {option: value for option, value in options.items() if value} | settings
+
+
+def _join_running(found: Notice, config: Config) -> Notice:
+    """Sets the environment for the clients of another launch's cluster, and returns how they connect."""
+    identity = found.identity
+    if not identity and (identity := found.job_identity()):
+        os.environ.update(job_certificates.environment(Path(identity).parent, os.environ))
+    transport = (found.options or {}).get("--set network.transport", config.network.transport)
+    os.environ.setdefault(TRANSPORT_VARIABLE, transport)
+    return Notice(found.connect, identity, "")
+
+
+def _configure_clients(order: LaunchCommand, config: Config) -> None:
+    """Sets the environment variables from which the program's clients read their identity and transport."""
+    if order.private:
+        os.environ.update(job_certificates.environment(Path(order.certs), os.environ))
+    elif order.certs:
+        os.environ[IDENTITY_VARIABLE] = f"{order.certs}/{job_certificates.IDENTITY}"
+    os.environ.setdefault(TRANSPORT_VARIABLE, config.network.transport)
 
 
 def _run(
@@ -323,11 +355,6 @@ def _warn_of_overrides(chosen: Mapping[str, str], path: str) -> None:
         warn_unused("--certs", when="on the nodes, because --set security.certs overrides it")
         if chosen["security.certs"]:
             warn_unused("--open", when="with --set security.certs")
-
-
-def _load_settings(settings: Sequence[str], certs: str | None) -> Config:
-    """Loads the node settings, so that a ConfigError is raised once here instead of on every host."""
-    return load_config(None, os.environ, pairs_of(settings) | ({"security.certs": certs} if certs else {}))
 
 
 async def _wait_for_signal(nodes: LaunchedNodes, announce: Callable[[], None]) -> None:

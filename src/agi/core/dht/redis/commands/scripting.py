@@ -12,7 +12,7 @@ from agi.core.dht.redis.engine.listings import Listing
 from agi.core.dht.redis.engine.pubsub import packed
 from agi.core.dht.redis.engine.session import Session, need
 from agi.core.dht.redis.lua.runner import SCRIPT_S, has_lua
-from agi.core.dht.redis.lua.worker import KeyCopy, ScriptRequest
+from agi.core.dht.redis.lua.worker import KeyCopy, ScriptRequest, ScriptResult
 from agi.core.dht.redis.model.item import integer
 from agi.core.dht.redis.model.keyset import LoadedKeys
 from agi.core.dht.redis.model.values import key_of
@@ -70,56 +70,28 @@ def script_of(session: Session, title: str, request: list[bytes]) -> Run:
     if number > len(words):
         raise RedisError("ERR Number of keys can't be greater than number of args")
     body, must_not_write = _parsed(text)
-    keys, only_reads = words[:number], must_not_write or title.endswith("_RO")
-    discovered: set[str] = set()  # After a conflict, the script probably needs the same keys again.
-    seed = secrets.randbits(64)
+    return _ScriptCall(session, request, body, number, must_not_write or title.endswith("_RO")).run
 
-    async def run(loaded: LoadedKeys) -> EncodedReply:
+
+class _ScriptCall:
+    """One call of a script, which its transaction may run several times."""
+
+    def __init__(self, session: Session, request: list[bytes], body: bytes, key_count: int, only_reads: bool) -> None:
+        self._session, self._request, self._body, self._only_reads = session, request, body, only_reads
+        self._keys, self._arguments = request[3 : 3 + key_count], request[3 + key_count :]
+        self._discovered: set[str] = set()  # After a conflict, the script probably needs the same keys again.
+        self._seed = secrets.randbits(64)
+
+    async def run(self, loaded: LoadedKeys) -> EncodedReply:
+        """Loads the keys that the script will probably use, runs it, and applies its writes to `loaded`."""
+        session, usual_keys = self._session, self._session.port.scripts.usual_keys
         loaded.has_script = True
-        declared, caller = set(session.names_of(keys)), _caller(session, request)
-        names = {*declared, *known.usual_keys.predict(caller), *discovered}
+        declared, caller = set(session.names_of(self._keys)), _caller(session, self._request)
+        names = {*declared, *usual_keys.predict(caller), *self._discovered}
         await loaded.need(declared, names - declared)
-        # Reruns use the same time and seed, because key names may depend on them.
-        time_us = (await session.store()).now_us()
-        lists: dict[bytes, list[bytes]] = {}
-        key_waits = 0
-
-        async def load_keys(awaited: list[str]) -> dict[str, KeyCopy]:
-            names.update(awaited)
-            discovered.update(awaited)
-            await loaded.need(awaited)
-            return {name: KeyCopy.of(loaded.items[name]) for name in awaited}
-
-        while True:
-            copies = {name: KeyCopy.of(loaded.items[name]) for name in names if name in loaded.items}
-            work = ScriptRequest(
-                body,
-                keys,
-                words[number:],
-                copies,
-                loaded.prefix,
-                loaded.now,
-                session.version,
-                only_reads,
-                lists,
-                key_waits,
-                time_us,
-                seed,
-            )
-            result = await known.run(work, loaded.need_chunks, load_keys)
-            if not (result.missing or result.missing_lists):
-                break
-            for pattern in result.missing_lists:
-                found = await Listing(session, pattern).read_for(loaded)
-                lists[pattern] = [key_of(name, session.prefix) for name in found]
-                names.update(loaded.changed)  # The store lacks the earlier writes of this transaction.
-            names.update(result.missing)
-            discovered.update(result.missing)
-            await loaded.need(result.missing[: result.certain], result.missing[result.certain :])
-            # Only in a bulk transaction: any other might wait for its group, whose members need the worker.
-            key_waits = KEY_WAITS if len(loaded.items) > KEYS_MAX and len(result.missing) <= FEW_KEYS else 0
+        result = await self._run_until_complete(loaded, names)
         loaded.used |= result.used
-        known.usual_keys.record(caller, result.used - declared)
+        usual_keys.record(caller, result.used - declared)
         # Validate now, because the script cannot fail after the commit.
         for command, channel, message in result.publishes:
             packed("s" if command == b"SPUBLISH" else "", channel, message)
@@ -129,7 +101,48 @@ def script_of(session: Session, title: str, request: list[bytes]) -> Run:
         loaded.publishes += result.publishes
         return EncodedReply(result.reply)
 
-    return run
+    async def _run_until_complete(self, loaded: LoadedKeys, names: set[str]) -> ScriptResult:
+        """Runs the script on copies of the keys in `names`, and again whenever it has asked for keys that it lacked."""
+        session = self._session
+        # Reruns use the same time and seed, because key names may depend on them.
+        time_us = (await session.store()).now_us()
+        lists: dict[bytes, list[bytes]] = {}
+        key_waits = 0
+
+        async def load_keys(awaited: list[str]) -> dict[str, KeyCopy]:
+            names.update(awaited)
+            self._discovered.update(awaited)
+            await loaded.need(awaited)
+            return {name: KeyCopy.of(loaded.items[name]) for name in awaited}
+
+        while True:
+            copies = {name: KeyCopy.of(loaded.items[name]) for name in names if name in loaded.items}
+            work = ScriptRequest(
+                self._body,
+                self._keys,
+                self._arguments,
+                copies,
+                loaded.prefix,
+                loaded.now,
+                session.version,
+                self._only_reads,
+                lists,
+                key_waits,
+                time_us,
+                self._seed,
+            )
+            result = await session.port.scripts.run(work, loaded.need_chunks, load_keys)
+            if not (result.missing or result.missing_lists):
+                return result
+            for pattern in result.missing_lists:
+                found = await Listing(session, pattern).read_for(loaded)
+                lists[pattern] = [key_of(name, session.prefix) for name in found]
+                names.update(loaded.changed)  # The store lacks the earlier writes of this transaction.
+            names.update(result.missing)
+            self._discovered.update(result.missing)
+            await loaded.need(result.missing[: result.certain], result.missing[result.certain :])
+            # Only in a bulk transaction: any other might wait for its group, whose members need the worker.
+            key_waits = KEY_WAITS if len(loaded.items) > KEYS_MAX and len(result.missing) <= FEW_KEYS else 0
 
 
 def _register_eval(title: str) -> None:
