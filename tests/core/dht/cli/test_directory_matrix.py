@@ -343,6 +343,6 @@ async def test_the_client_of_a_directory_does_not_follow_its_port_to_another_sto
             nodes.enter_context(mock.patch.object(autostart, "reach_directory", side_effect=ConnectFailed("slow")))
         await (await nodes.client(await nodes.serve(tmp_path / "other", address))).put("who", b"other")
         with pytest.raises(DHTError, match="another cluster"):
-            await client._core.live().learn(address)
+            await client._core.live().topology.learn(address)
         with pytest.raises(DHTError):
             await client.get("who")

@@ -377,7 +377,7 @@ async def test_removed_member_gets_no_further_requests() -> None:
         session = client._core.live()
         members = [member for member in session.cluster.topology["members"] if member["node_id"] != "n4"]
         calls = [asyncio.create_task(client.get_many(NAMES)) for _ in range(3)]
-        session.adopt({**session.cluster.topology, "members": members})
+        session.topology.adopt({**session.cluster.topology, "members": members})
         up = [remote.node_id for remote in session.cluster.up]
         assert up == sorted(session.cluster.nodes) == ["n0", "n1", "n2", "n3"]
         seen = asked(cluster)

@@ -13,7 +13,7 @@ from cluster import CLOCK, Cluster
 
 from agi.core.dht import ConnectFailed, DHTClient, InvalidAddress, InvalidRequest, Overloaded
 from agi.core.dht.client.cluster.diagnose import diagnose_address
-from agi.core.dht.client.core.session import ClientSession
+from agi.core.dht.client.core.topology import TopologyTracker
 from agi.core.dht.errors import ProtocolMismatch
 from agi.core.dht.transport.base import CONNECT_TIMEOUT_S, Link, LinkHandler, Listener, Transport
 from agi.core.dht.transport.native import NativeTransport
@@ -36,9 +36,9 @@ async def service(answer: bytes, *, first: bool = False) -> AsyncIterator[str]:
 
 
 async def test_the_member_list_is_refetched_while_addresses_change(monkeypatch: pytest.MonkeyPatch) -> None:
-    adopt, answers = ClientSession.adopt, []
+    adopt, answers = TopologyTracker.adopt, []
 
-    def at_old_addresses_first(session: ClientSession, topology: dict[str, Any]) -> None:
+    def at_old_addresses_first(tracker: TopologyTracker, topology: dict[str, Any]) -> None:
         answers.append(topology)
         if len(answers) < 3:
             members = [
@@ -46,9 +46,9 @@ async def test_the_member_list_is_refetched_while_addresses_change(monkeypatch: 
                 for member in topology["members"]
             ]
             topology = {**topology, "members": members}
-        adopt(session, topology)
+        adopt(tracker, topology)
 
-    monkeypatch.setattr(ClientSession, "adopt", at_old_addresses_first)
+    monkeypatch.setattr(TopologyTracker, "adopt", at_old_addresses_first)
     async with Cluster(3) as cluster:
         transport = cluster._transport("x")
         async with DHTClient(seed_transport=transport, data_transport=transport) as client:
@@ -70,7 +70,7 @@ async def test_a_member_that_founds_its_own_cluster_on_an_empty_disk_is_not_used
             assert [node.node_id for node in client._core.live().cluster.up] == ["n1", "n2"]
             assert {key: await client.get(key, consistency="LINEARIZABLE") for key in values} == values
         with pytest.raises(ProtocolMismatch, match="another cluster"):  # As when the other members are unreachable.
-            await running._core.live().learn("n0:7000")
+            await running._core.live().topology.learn("n0:7000")
 
 
 async def test_addresses_may_be_one_comma_separated_string() -> None:

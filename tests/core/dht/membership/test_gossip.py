@@ -11,7 +11,6 @@ import pytest
 from cluster import LOST, Cluster, ThreadedCluster, until
 from structlog.testing import capture_logs
 
-from agi.core.dht.client.core import session
 from agi.core.dht.errors import OutcomeUnknown, Unavailable
 from agi.core.dht.membership.gossip import FailureDetector
 from agi.core.dht.node.node import ClusterNode
@@ -213,7 +212,7 @@ async def test_messages_from_clients_and_non_members_are_ignored() -> None:
 
 
 async def test_clients_learn_of_a_status_change_with_the_next_reply(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(session, "REFRESH_S", 0.05)
+    monkeypatch.setattr("agi.core.dht.client.core.topology.REFRESH_S", 0.05)
     async with Cluster(3, settings=SLOW) as cluster:
         await cluster.connected()
         client = await cluster.client()
@@ -239,7 +238,7 @@ async def test_clients_learn_of_a_status_change_with_the_next_reply(monkeypatch:
 
 
 def test_sync_clients_learn_of_a_status_change_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(session, "REFRESH_S", 0.05)
+    monkeypatch.setattr("agi.core.dht.client.core.topology.REFRESH_S", 0.05)
     threaded = ThreadedCluster()
     try:
         with threaded.client() as client:

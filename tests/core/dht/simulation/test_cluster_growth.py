@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
@@ -55,7 +56,8 @@ def test_no_call_fails_while_a_single_node_becomes_three(seed: int) -> None:
 
         async def app() -> None:
             client = cluster.client(host, sim.stream("app"))
-            client._retry_count = 0  # Clients in other languages do not retry.
+            # Clients in other languages do not retry.
+            client._session_settings = dataclasses.replace(client._session_settings, retry_count=0)
             async with client:
                 await client.connect(["n1:7000"])
                 calls: dict[str, Callable[[], Awaitable[object]]] = {

@@ -140,7 +140,7 @@ async def stable_topology(core: ClientCore) -> ClusterTopology:
     if topology["in_transition"]:
         raise Unavailable(f"a membership change is in progress ({topology['note']}): try again when it has finished")
     if topology["epoch"] > core.live().cluster.epoch:
-        core.live().adopt(dict(topology))
+        core.live().topology.adopt(dict(topology))
     return topology
 
 
@@ -264,14 +264,14 @@ async def _take(core: ClientCore, pause_ms: int, after: int = 0) -> SnapshotRoun
             await asyncio.sleep(RECONNECT_POLL_S)
         topology = await stable_topology(core)
         when = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(physical_ms(topology["hlc"]) // 1000))
-        taken = SnapshotRound(session, f"{when}-{session.rng.getrandbits(32):08x}", Topology.from_reply(topology))
+        taken = SnapshotRound(session, f"{when}-{core.rng.getrandbits(32):08x}", Topology.from_reply(topology))
         try:
             with taken.deleted_on_error():
                 await taken.cut(topology["digest"], pause_ms, after)
         except Unavailable as error:
             if not delays or not error.retryable:
                 raise
-            await asyncio.sleep(delays.pop(0) * session.rng.uniform(0.5, 1.5))
+            await asyncio.sleep(delays.pop(0) * core.rng.uniform(0.5, 1.5))
         else:
             return taken
 

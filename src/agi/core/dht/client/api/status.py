@@ -13,7 +13,7 @@ from agi.core.dht.client.cluster.view import ring_of
 from agi.core.dht.client.config import DHTConfig
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.client.core.node_requests import decode_reply
-from agi.core.dht.client.core.session import QUERY_TIMEOUT_S
+from agi.core.dht.client.core.topology import QUERY_TIMEOUT_S
 from agi.core.dht.errors import DHTError, NotReady
 from agi.core.dht.protocol.wire.messages import Query
 from agi.core.dht.ring import HashRing
@@ -138,7 +138,7 @@ async def fetch_topology(core: ClientCore) -> ClusterTopology:
     """Returns the topology as reported by any one node."""
     answer = await _query_any(core, "topology")
     if answer["epoch"] > (session := core.live()).cluster.epoch:  # The next call must know the members that it lists.
-        session.adopt(copy.deepcopy(answer))
+        session.topology.adopt(copy.deepcopy(answer))
     topology: ClusterTopology = answer
     return topology
 

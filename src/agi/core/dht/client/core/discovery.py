@@ -57,7 +57,7 @@ async def find(session: ClientSession, addresses: list[str], deadline: float, *,
                 async with asyncio.timeout(remaining):
                     try:
                         greet_s = min(CONNECT_TIMEOUT_S, remaining * (1 if address in found else HANDSHAKE_SHARE))
-                        await session.learn(address, greet_s)
+                        await session.topology.learn(address, greet_s)
                     except (ConnectFailed, LinkClosed) as failure:
                         if identify and address not in found and not address.startswith(SCHEME):
                             last_errors[address] = found[address] = failure  # A fallback, in case the probe times out.

@@ -134,6 +134,72 @@ def _errors_logged() -> Iterator[None]:
         _log.info("a background queue operation failed and is left to other workers: %s", error)
 
 
+class _Lease:
+    """A worker's lease, as this process's clock measures it, and its protection by the lease keeper."""
+
+    def __init__(self, manager: QueueManager, steps: QueueSteps, worker: str, seconds: float) -> None:
+        self.seconds = seconds
+        self._manager, self._steps, self._worker = manager, steps, worker
+        self._clock = manager.core.clock
+        self._until = self._renew_at = self._check_keeper_at = 0.0
+        self._kept: KeptLease | None = None
+        self._deadlines: dict[int, float] = {}
+
+    async def renew(self) -> None:
+        sent = self._clock.boottime()
+        await self._steps.renew(self._worker, worker_place(), self.seconds)
+        self._extend(sent)
+        if self._kept is not None:
+            self._kept.renewed(sent)
+        self._renew_at = sent + RENEW_AFTER * self.seconds * (0.8 + 0.2 * self._manager.core.rng.random())
+
+    def _extend(self, renewed_at: float) -> None:
+        self._until = max(self._until, renewed_at + (1 - MARGIN) * self.seconds)
+
+    def start_renewal(self, now: float) -> bool:
+        """Returns whether a renewal is due, in which case the caller must make it."""
+        if is_due := now >= self._renew_at:
+            self._renew_at = now + RENEW_AFTER * self.seconds
+        return is_due
+
+    def has_expired(self) -> bool:
+        """Returns whether neither the worker nor the keeper has renewed the lease in time."""
+        now = self._clock.boottime()
+        if now >= self._until and self._kept is not None:
+            self._extend(self._kept.kept_at)
+        return now >= self._until
+
+    def protect(self) -> None:
+        """Puts the lease under the keeper's protection."""
+        renewed_at = self._until - (1 - MARGIN) * self.seconds
+        self._kept = self._manager.keeper.register(self._steps.keys.worker(self._worker), self.seconds, renewed_at)
+        self._publish_deadline()
+
+    def check_keeper(self, now: float) -> None:
+        """Restores the protection if the keeper has lost the lease."""
+        if self._kept is not None and now >= self._check_keeper_at:
+            self._check_keeper_at = now + RESTART_S
+            if self._manager.keeper.has_lost(self._kept, self.seconds):
+                self.protect()
+
+    def unprotect(self) -> None:
+        if self._kept is not None:
+            self._kept.release()
+            self._kept = None
+
+    def set_time_limit(self, number: int, seconds: float) -> None:
+        self._deadlines[number] = self._clock.boottime() + seconds
+        self._publish_deadline()
+
+    def clear_time_limit(self, number: int) -> None:
+        if self._deadlines.pop(number, None) is not None:
+            self._publish_deadline()
+
+    def _publish_deadline(self) -> None:
+        if self._kept is not None:
+            self._kept.set_deadline(max(self._deadlines.values(), default=math.inf))
+
+
 class QueueWorker:
     """Holds the lease for the jobs that one `Queue` object has taken, and wakes the tasks that wait for a job.
 
@@ -158,14 +224,9 @@ class QueueWorker:
         self.must_register = False
         self._manager = manager
         self._clock = manager.core.clock
-        self._rng = manager.core.rng
         self._steps = steps
-        self._lease_s = lease_s
+        self._lease = _Lease(manager, steps, self.name, lease_s)
         self._numbers = itertools.count(1)
-        self._lease_until = 0.0
-        self._kept: KeptLease | None = None
-        self._deadlines: dict[int, float] = {}
-        self._renew_at = 0.0
         self._used_at = 0.0
         self._waiting: deque[asyncio.Future[None]] = deque()
         self._listening = asyncio.Event()
@@ -177,19 +238,13 @@ class QueueWorker:
     async def begin(self) -> None:
         """Acquires the lease and starts renewing it. First it requeues the jobs of dead workers, because a short-lived
         process may be the only one that asks."""
-        await self._manager.keeper.start(self._lease_s)
+        await self._manager.keeper.start(self._lease.seconds)
         await self.requeue_dead()  # If the queue cannot be read, this also fails before anything is written.
         self._used_at = self._clock.boottime()
-        await self._renew()
-        self._register()
+        await self._lease.renew()
+        self._lease.protect()
         self._spawn(self._keep(), "keep")
         self._spawn(self._relay(), "relay")
-
-    def _register(self) -> None:
-        """Puts the lease under the keeper's protection."""
-        renewed_at = self._lease_until - (1 - MARGIN) * self._lease_s
-        self._kept = self._manager.keeper.register(self._steps.keys.worker(self.name), self._lease_s, renewed_at)
-        self._publish_deadline()
 
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
         self._tasks.append(asyncio.create_task(work, name=f"queue worker {self.name}: {name}"))
@@ -211,8 +266,7 @@ class QueueWorker:
         """Forgets a job that is finished or handed back."""
         self.held.pop(number, None)
         self.manual.discard(number)
-        if self._deadlines.pop(number, None) is not None:
-            self._publish_deadline()
+        self._lease.clear_time_limit(number)
 
     def hand_back(self, number: int) -> asyncio.Task[None]:
         """Requeues a job that this worker has or may have been given, without counting an attempt. Jobs that are
@@ -229,54 +283,33 @@ class QueueWorker:
 
     def set_time_limit(self, number: int, seconds: float) -> None:
         """Sets a job's time limit. The keeper stops renewing the lease once all running jobs have exceeded theirs."""
-        self._deadlines[number] = self._clock.boottime() + seconds
-        self._publish_deadline()
-
-    def _publish_deadline(self) -> None:
-        if self._kept is not None:
-            self._kept.set_deadline(max(self._deadlines.values(), default=math.inf))
+        self._lease.set_time_limit(number, seconds)
 
     # --- the lease
 
     def check_lease(self) -> bool:
         """Returns whether the lease is still valid, or was given up in good order. Otherwise cancels all jobs."""
-        if not self.ended and (now := self._clock.boottime()) >= self._lease_until:
-            if self._kept is not None:
-                self._lease_until = max(self._lease_until, self._kept.kept_at + (1 - MARGIN) * self._lease_s)
-            if now >= self._lease_until:
-                self._lose()
+        if not self.ended and self._lease.has_expired():
+            self._lose()
         return not self.lost
-
-    async def _renew(self) -> None:
-        sent = self._clock.boottime()
-        await self._steps.renew(self.name, worker_place(), self._lease_s)
-        self._lease_until = max(self._lease_until, sent + (1 - MARGIN) * self._lease_s)
-        if self._kept is not None:
-            self._kept.renewed(sent)
-        self._renew_at = sent + RENEW_AFTER * self._lease_s * (0.8 + 0.2 * self._rng.random())
 
     async def _keep(self) -> None:
         """Renews the lease while there are jobs or waiting tasks, and requeues the jobs of dead workers."""
         renewing: asyncio.Task[None] | None = None
-        check_keeper_at = 0.0
         try:
             while True:
-                await asyncio.sleep(min(SLICE_S, self._lease_s / 16))
+                await asyncio.sleep(min(SLICE_S, self._lease.seconds / 16))
                 now = self._clock.boottime()
                 if not self.check_lease():
                     return
-                if self._kept is not None and now >= check_keeper_at:
-                    check_keeper_at = now + RESTART_S
-                    if self._manager.keeper.has_lost(self._kept, self._lease_s):
-                        self._register()
+                self._lease.check_keeper(now)
                 if renewing is not None and not renewing.done():
                     continue
                 if self.held or self._waiting:
                     self._used_at = now
-                elif now >= self._used_at + self._lease_s:
+                elif now >= self._used_at + self._lease.seconds:
                     break
-                if now >= self._renew_at:
-                    self._renew_at = now + RENEW_AFTER * self._lease_s
+                if self._lease.start_renewal(now):
                     renewing = asyncio.create_task(self._maintain_leases())
         finally:
             self._end()
@@ -286,13 +319,11 @@ class QueueWorker:
 
     def _end(self) -> None:
         self.ended = True
-        if self._kept is not None:
-            self._kept.release()
-            self._kept = None
+        self._lease.unprotect()
 
     async def _maintain_leases(self) -> None:
         try:
-            await self._renew()
+            await self._lease.renew()
             await self._requeue_abandoned()
         except DHTError as error:  # The error is permanent, so this worker's next call raises it too.
             _log.info("a worker cannot maintain its lease: %s", error)

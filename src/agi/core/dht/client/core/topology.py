@@ -1,0 +1,182 @@
+"""Keeps a client's topology up to date by polling the nodes. The polls also carry the client's call statistics."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import random
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from agi.core.dht.client.cluster.connections import GUESS_S, Connections, log_failure
+from agi.core.dht.client.cluster.remote_node import Remote
+from agi.core.dht.client.cluster.view import ClusterView
+from agi.core.dht.client.core.node_requests import NodeRequests
+from agi.core.dht.errors import (
+    DHTError,
+    Overloaded,
+    ProtocolMismatch,
+    TransportError,
+)
+from agi.core.dht.local_mode.address import SCHEME
+from agi.core.dht.observability.client_stats import ClientCalls, Reports
+from agi.core.dht.protocol.hlc import physical_ms
+from agi.core.dht.protocol.wire.messages import (
+    Query,
+)
+from agi.core.dht.runtime.clock import Clock
+from agi.core.dht.transport.base import CONNECT_TIMEOUT_S
+from agi.core.dht.watch.subscriptions import WatchManager
+
+_log = logging.getLogger("agi.core.dht.client")
+
+REFRESH_S, REFRESH_MIN_S = 2.0, 0.1
+QUERY_TIMEOUT_S = 2.0
+
+
+class PolledSession(Protocol):
+    """The part of `ClientSession` through which the nodes are polled."""
+
+    clock: Clock
+    calls: ClientCalls
+    cluster: ClusterView
+    connections: Connections
+    requests: NodeRequests
+    watch_manager: WatchManager
+
+    async def query(self, node_id: str, what: str, key: bytes = b"") -> Any: ...
+
+    def has_pending(self, node: Remote) -> bool: ...
+
+
+class TopologyTracker:
+    """Fetches the topology for one session, and applies it.
+
+    Args:
+        on_members: called with the member list of each topology response.
+    """
+
+    def __init__(
+        self, session: PolledSession, rng: random.Random, on_members: Callable[[list[dict[str, Any]]], None]
+    ) -> None:
+        self._session = session
+        self._cluster = session.cluster
+        self._clock = session.clock
+        self._rng = rng
+        self._on_members = on_members
+        self._reports = Reports(session.calls)
+        self._refresher: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Starts polling."""
+        self._refresher = asyncio.get_running_loop().create_task(self._refresh(), name="refresh")
+        self._refresher.add_done_callback(log_failure)
+
+    def stop(self) -> list[asyncio.Task[None]]:
+        """Stops polling, and returns the tasks that have yet to finish."""
+        if self._refresher is None:
+            return []
+        self._refresher.cancel()
+        return [self._refresher]
+
+    async def learn(self, address: str, greet_s: float = CONNECT_TIMEOUT_S) -> None:
+        """Fetches the topology from the node at this address. Raises ProtocolMismatch if that node has left the known
+        cluster for one of its own."""
+        topology = await self._topology_at(address, greet_s)
+        if len(topology["members"]) == 1 and len(self._cluster.given) > 1:
+            topology = await self._former_cluster(topology["members"][0], address, greet_s) or topology
+        if self._cluster.is_impostor(topology):
+            raise ProtocolMismatch(f"the node at {address} belongs to another cluster than before")
+        self.adopt(topology)
+
+    async def _topology_at(self, address: str, greet_s: float) -> dict[str, Any]:
+        link = await self._session.connections.ask_at(address, greet_s)
+        try:
+            return dict(await self._session.requests.query(link, "", "topology", b"", QUERY_TIMEOUT_S))
+        finally:
+            link.close()
+
+    async def _former_cluster(self, alone: dict[str, Any], address: str, greet_s: float) -> dict[str, Any] | None:
+        """Returns the topology of another seed that knows this single node with another disk. The node has then lost
+        its data, and founded a cluster of its own (I1)."""
+
+        async def ask(seed: str) -> dict[str, Any] | None:
+            with contextlib.suppress(DHTError, TimeoutError):
+                async with asyncio.timeout(min(GUESS_S, greet_s / 2)):
+                    return await self._topology_at(seed, greet_s)
+            return None
+
+        seeds = [seed for seed in self._cluster.given if seed != address and not seed.startswith(SCHEME)]
+        for topology in await asyncio.gather(*map(ask, seeds)):
+            members = topology["members"] if topology is not None else []
+            same = [m for m in members if m["node_id"] == alone["node_id"] or m["address"] == alone["address"]]
+            if len(members) > 1 and any(member["disk_id"] != alone["disk_id"] for member in same):
+                return topology
+        return None
+
+    def adopt(self, topology: dict[str, Any]) -> None:
+        """Applies a topology received from a node."""
+        self._on_members(topology["members"])
+        before = self._cluster.epoch
+        self._cluster.adopt(topology)
+        self._session.connections.follow_members()
+        if self._cluster.epoch != before:
+            self._session.watch_manager.wake_all()
+
+    async def _refresh(self) -> None:
+        """Refreshes the topology periodically, and soon after a node reports a different epoch. Queries a connected
+        node, or any known address if none is connected."""
+        cluster = self._cluster
+        while True:
+            await asyncio.sleep(REFRESH_MIN_S * (0.5 + self._rng.random()))
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(REFRESH_S * (0.75 + self._rng.random() / 2)):
+                    await cluster.outdated.wait()
+            cluster.outdated.clear()
+            try:
+                if cluster.up:
+                    self._session.connections.rest(self._session.has_pending)
+                    node = cluster.topology_source()
+                    report = self._reports.packed_for(node.node_id, self._is_up)
+                    topology = await self._session.query(node.node_id, "topology", report)
+                    self._reports.answered(node.node_id, topology.pop("calls_counted", 0))
+                    node.set_version(topology["hlc"], self._clock.monotonic())
+                    wall_ms = topology.get("kept_ms") or physical_ms(topology["hlc"])  # Older nodes omit it.
+                    node.set_wall_ms(wall_ms, self._clock.boottime())
+                    cluster.polled_hlc = topology["hlc"]
+                    self.adopt(topology)
+                else:
+                    known = [*cluster.given, *(node.address for node in cluster.nodes.values())]
+                    async with asyncio.timeout(QUERY_TIMEOUT_S):
+                        await self.learn(known[self._rng.randrange(len(known))])
+            except (DHTError, TimeoutError) as error:
+                _log.debug("the topology could not be refreshed: %s", error)
+            except Exception:  # noqa: BLE001  # The next response may be valid.
+                _log.exception("the topology could not be applied")
+
+    # --- call statistics
+
+    def _is_up(self, node_id: str) -> bool:
+        node = self._cluster.nodes.get(node_id)
+        return node is not None and bool(node.links)
+
+    def _stats_node(self) -> Remote | None:
+        """Returns a connected node that accepts call statistics, or None. Older versions do not advertise support."""
+        if not (name := self._cluster.topology.get("counts_calls", "")):
+            return None
+        return next((node for node in self._cluster.up if node.node_id == name), next(iter(self._cluster.up), None))
+
+    def report_last_calls(self) -> None:
+        """Sends the final statistics without waiting for a reply, so that short-lived processes are counted too."""
+        node = self._stats_node()
+        if node is not None and (report := self._reports.packed_for(node.node_id, self._is_up)):
+            with contextlib.suppress(TransportError, Overloaded):
+                node.links[0].send(Query(0, "topology", 1000, report))
+
+    async def report(self) -> None:
+        """Sends the call statistics that no node has acknowledged yet, and waits for the reply. Raises Unavailable."""
+        node = self._stats_node()
+        if node is not None and (report := self._reports.packed_for(node.node_id, self._is_up)):
+            answer = await self._session.query(node.node_id, "topology", report)
+            self._reports.answered(node.node_id, answer.get("calls_counted", 0))
