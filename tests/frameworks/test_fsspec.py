@@ -896,7 +896,7 @@ def test_relative_options_survive_a_change_of_directory(tmp_path, monkeypatch):
 def test_a_write_of_4_mib_is_one_retriable_call(fs):
     with fs.open("f", "wb") as file:
         file.write(bytes(4 * MIB))
-        assert file._writer is None
+        assert file._upload._writer is None
 
 
 @pytest.mark.parametrize("call", ["mv", "cp", "get"])

@@ -15,7 +15,7 @@ from agi.core.dht.protocol.access import USER, Principal
 from agi.core.dht.protocol.roles import Role, Table
 from agi.core.dht.redis.commands import pubsub
 from agi.core.dht.redis.commands.dispatch import run
-from agi.core.dht.redis.connection import UNREAD_BYTES_MAX, Connection
+from agi.core.dht.redis.connection import UNREAD_BYTES_MAX, Connection, ReplyWriter
 from agi.core.dht.redis.engine import keyspace_events
 from agi.core.dht.redis.engine.executor import Executor
 from agi.core.dht.redis.engine.pubsub import CATCH_UP_S, MESSAGE_BYTES_MAX, SUBSCRIPTIONS_MAX, unpacked
@@ -119,10 +119,9 @@ class _Unread:
 
 
 def test_subscriber_that_never_reads_is_disconnected() -> None:
-    connection = Connection.__new__(Connection)
-    connection._transport = transport = _Unread()
+    writer = ReplyWriter(transport := _Unread())
     for _ in range(40):
-        connection._push(b"x" * (1 << 20))
+        writer.push(b"x" * (1 << 20))
     assert transport.ended and transport.size <= UNREAD_BYTES_MAX + (1 << 20)
 
 

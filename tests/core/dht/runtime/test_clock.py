@@ -120,7 +120,7 @@ async def test_ttls_stay_correct_after_all_clocks_are_set_back(restarts: bool, m
             client = await cluster.client()
         for node in cluster.living():  # Each node receives the others' clocks.
             for number, other in enumerate(cluster.living()):
-                node.peers.record_wall_clock(f"n{number}", other.clock.own.wall_ms(), other.clock.wall_ms())
+                node.peers.clocks.record(f"n{number}", other.clock.own.wall_ms(), other.clock.wall_ms())
         await client.put("after", b"v", ttl_seconds=60)
         await client.put("under consensus", b"v", ttl_seconds=60, if_absent=True)
         ends = [entry.expires_at async for entry in client.iterate_entries()]
@@ -148,7 +148,7 @@ async def test_ttl_set_right_after_all_clocks_jumped_is_honoured(way: str) -> No
             assert (await wire.ask(update)).results[0].error is None
         for node in cluster.living():
             for number, clock in enumerate(cluster.clocks):
-                node.peers.record_wall_clock(f"n{number}", clock.wall_ms())
+                node.peers.clocks.record(f"n{number}", clock.wall_ms())
             assert abs(node.clock.wall_ms() - cluster.clocks[0].wall_ms()) < 1000
         assert await client.get("fresh", consistency=Consistency.ALL) is not None
         if way != "consensus":
@@ -164,7 +164,7 @@ async def test_put_after_a_node_wakes_is_newer_than_writes_made_during_its_sleep
             clock.ahead_ms += HOUR_MS  # The first node does not know of this time yet.
         for node in cluster.living()[1:]:
             for number in (1, 2):
-                node.peers.record_wall_clock(f"n{number}", others[0].wall_ms())
+                node.peers.clocks.record(f"n{number}", others[0].wall_ms())
         during = await wires[1].ask(Put(0, Consistency.QUORUM, 5000, [b"k"], [b"during"]))
         after = await wires[0].ask(Put(0, Consistency.QUORUM, 5000, [b"k"], [b"after"]))
         assert during.errors is after.errors is None

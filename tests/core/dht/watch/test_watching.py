@@ -225,7 +225,7 @@ async def test_key_removal_report_does_not_overtake_an_earlier_report(cluster: C
     async with client.copy("") as copy:
         slow = cluster.rule(lambda src, dst, message: (0.5,) if isinstance(message, Changes) else None)
         await writer.put("k", b"v")
-        await until(lambda: all(feed.unacked for node in cluster.living() for feed in node.feeds._feeds.values()))
+        await until(lambda: all(feed.sent.batches for node in cluster.living() for feed in node.feeds._feeds.values()))
         slow()
         for node, store in zip(cluster.living(), cluster.stores, strict=True):
             store.write(RecordBatch(purges=[b"k"]))

@@ -129,8 +129,10 @@ class Backlog:
         self.keys, self.spans = feed.dirty.copy(), feed.ahead.copy()
         if feed.ahead:  # The scan may miss these.
             self.keys.update(dict.fromkeys(filter(feed.will_pass, unsettled)))
-        self.unacked = {number: ([], [span]) if span else (keys, []) for number, (keys, span) in feed.unacked.items()}
-        self.last, self.epoch = feed.number, epoch
+        self.unacked = {
+            number: ([], [span]) if span else (keys, []) for number, (keys, span) in feed.sent.batches.items()
+        }
+        self.last, self.epoch = feed.sent.last, epoch
 
     def note_sent(self, number: int, keys: list[bytes], span: KeyRange | None) -> None:
         if span is None:
@@ -151,6 +153,44 @@ class Backlog:
         self.spans += spans
 
 
+class SendWindow:
+    """The batches of changes that a feed has sent, and that its client has not acknowledged yet.
+
+    Attributes:
+        batches: each batch's keys and, for a scan page, the key range that it covers, by sequence number.
+        keys: the number of keys in those batches. A small batch counts as BATCH_LEAST.
+        last: the sequence number of the last batch that was sent.
+        waits_since: since when the oldest batch has awaited its acknowledgement.
+    """
+
+    __slots__ = ("batches", "keys", "last", "waits_since")
+
+    def __init__(self) -> None:
+        self.batches: dict[int, tuple[list[bytes], KeyRange | None]] = {}
+        self.keys = self.last = 0
+        self.waits_since = 0.0
+
+    def add(self, keys: list[bytes], span: KeyRange | None, now: float) -> int:
+        """Adds the next batch, and returns its sequence number."""
+        if not self.batches:
+            self.waits_since = now
+        self.last += 1
+        self.batches[self.last] = keys, span
+        self.keys += max(len(keys), BATCH_LEAST)
+        return self.last
+
+    def remove(self, number: int) -> bool:
+        """Removes a batch, and returns whether it was still there."""
+        if (batch := self.batches.pop(number, None)) is not None:
+            self.keys -= max(len(batch[0]), BATCH_LEAST)
+        return batch is not None
+
+    def clear(self) -> dict[int, tuple[list[bytes], KeyRange | None]]:
+        """Removes and returns all batches."""
+        batches, self.batches, self.keys = self.batches, {}, 0
+        return batches
+
+
 class ClientFeed:
     """A node's state for one watch of one client: the changes that it still has to send, and those awaiting
     acknowledgement.
@@ -158,9 +198,7 @@ class ClientFeed:
     Attributes:
         name: a random id. A new id tells the client that the node lost this state, so changes may have been missed.
         dirty: the changed keys that have not been sent yet, oldest first.
-        unacked: the unacknowledged batches, each with its keys and, for a scan page, the key range that it covers.
-        unacked_keys: the number of keys in those batches.
-        number: the sequence number of the last batch.
+        sent: the unacknowledged batches.
         ahead: the key ranges still to be scanned, for the initial snapshot or because `dirty` overflowed.
         living: that scan may omit deleted and expired records.
         reading: a page of that scan is being read, so the scan's position is unknown.
@@ -174,7 +212,7 @@ class ClientFeed:
 
     __slots__ = (
         "ahead", "asked", "backlog", "dirty", "full", "key", "left_at", "link", "listing", "living", "lost", "name",
-        "number", "probe", "range", "reading", "sent_at", "session", "turn", "unacked", "unacked_keys", "waits",
+        "probe", "range", "reading", "sent", "session", "turn", "waits",
     )  # fmt: skip
 
     def __init__(self, key: tuple[Any, int], name: int, span: Range) -> None:
@@ -183,10 +221,10 @@ class ClientFeed:
         self.range = span
         self.session: PeerSession | None = None
         self.link: Link | None = None
-        self.left_at = self.sent_at = 0.0
+        self.left_at = 0.0
         self.dirty: dict[bytes, None] = {}
-        self.unacked: dict[int, tuple[list[bytes], KeyRange | None]] = {}
-        self.number = self.listing = self.probe = self.unacked_keys = 0
+        self.sent = SendWindow()
+        self.listing = self.probe = 0
         self.ahead: list[KeyRange] = []
         self.full = self.living = self.reading = self.lost = self.turn = self.waits = self.asked = False
         self.backlog: Backlog | None = None
@@ -204,8 +242,7 @@ class ClientFeed:
 
     def requeue_unacked(self) -> None:
         """Queues the changes that the watching client has not acknowledged, so that they are sent again."""
-        unacked, self.unacked, self.unacked_keys = self.unacked, {}, 0
-        for number, (keys, span) in unacked.items():
+        for number, (keys, span) in self.sent.clear().items():
             if span is not None:
                 self.ahead.append(span)
             else:
@@ -310,7 +347,8 @@ class Feeds:
         """Discards a feed's pending changes and gives it a new id, which tells the client that changes were lost."""
         self._behind.discard(feed)
         feed.name = self._rng.getrandbits(48)
-        feed.dirty, feed.unacked, feed.unacked_keys = {}, {}, 0
+        feed.dirty = {}
+        feed.sent.clear()
         feed.asked, feed.backlog = False, None
         self._tell(feed, Followed(feed.key[1], feed.name))
         self._send_changes(feed, self._depart(feed, []), [], [])  # Tells the client where the batch numbers continue.
@@ -333,7 +371,7 @@ class Feeds:
         awake, self._awake = self._awake, {}
         batches: dict[tuple[bytes, ...], list[tuple[ClientFeed, int]]] = {}
         for feed in awake:
-            if feed.link is None or feed.reading or feed.full or feed.unacked_keys >= self.pace.window:
+            if feed.link is None or feed.reading or feed.full or feed.sent.keys >= self.pace.window:
                 continue
             if feed.asked and feed.backlog is None:
                 feed.backlog = Backlog(feed, self._replica.unsettled(), self._epoch())
@@ -357,15 +395,11 @@ class Feeds:
     def _depart(self, feed: ClientFeed, keys: list[bytes], span: KeyRange | None = None) -> int:
         """Records a batch of changes as awaiting the watching client's acknowledgement, and returns its sequence
         number."""
-        feed.number += 1
-        if not feed.unacked:
-            feed.sent_at = self._clock.monotonic()
-        feed.unacked[feed.number] = keys, span
-        feed.unacked_keys += max(len(keys), BATCH_LEAST)
+        number = feed.sent.add(keys, span, self._clock.monotonic())
         if feed.backlog is not None:
-            feed.backlog.note_sent(feed.number, keys, span)
+            feed.backlog.note_sent(number, keys, span)
         self._owing[feed] = None
-        return feed.number
+        return number
 
     def _send(
         self,
@@ -379,8 +413,7 @@ class Feeds:
         if the read failed."""
         if error is not None:
             for feed, number in feeds:
-                if feed.unacked.pop(number, None) is not None:
-                    feed.unacked_keys -= max(len(keys), BATCH_LEAST)
+                if feed.sent.remove(number):
                     feed.dirty.update(dict.fromkeys(keys))
                     if feed.backlog is not None:
                         feed.backlog.note_lost(number)
@@ -401,7 +434,7 @@ class Feeds:
         span: KeyRange | None = None,
     ) -> None:
         self._metrics.watch_records += len(keys)
-        first = next(iter(feed.unacked), number)
+        first = next(iter(feed.sent.batches), number)
         self._tell(feed, Changes(feed.key[1], feed.name, number, keys, records, span, self._epoch(), first))
         if feed.dirty or feed.ahead or feed.asked:
             self._wake(feed)
@@ -483,7 +516,7 @@ class Feeds:
                 feed.probe, feed.backlog = request.probe, None
             feed.asked = True
         # Count a page that is being read, although it has no batch number yet.
-        link.send(Followed(request.id, feed.name, batch=feed.number + feed.reading, asked_at=request.asked_at))
+        link.send(Followed(request.id, feed.name, batch=feed.sent.last + feed.reading, asked_at=request.asked_at))
         self._wake(feed)
 
     def _begin(self, session: PeerSession, number: int, span: KeyRange) -> ClientFeed:
@@ -505,12 +538,11 @@ class Feeds:
         feed = self._feeds.get((session.key, request.id))
         if feed is None or feed.name != request.feed:
             return
-        confirmed = [number for number in feed.unacked if number <= request.batch]
+        confirmed = [number for number in feed.sent.batches if number <= request.batch]
         if confirmed:  # Otherwise the client still waits for the first of them, which may be lost.
-            feed.sent_at = self._clock.monotonic()
+            feed.sent.waits_since = self._clock.monotonic()
         for number in confirmed:
-            keys, _ = feed.unacked.pop(number)
-            feed.unacked_keys -= max(len(keys), BATCH_LEAST)
+            feed.sent.remove(number)
             if feed.backlog is not None:
                 feed.backlog.unacked.pop(number, None)
         if feed.full and not request.full:
@@ -546,9 +578,9 @@ class Feeds:
             if feed.link is None:
                 if now > feed.left_at + self.pace.keep_s:
                     self._drop(feed)
-            elif not feed.unacked:
+            elif not feed.sent.batches:
                 del self._owing[feed]
-            elif not feed.full and now > feed.sent_at + self.pace.again_s:
+            elif not feed.full and now > feed.sent.waits_since + self.pace.again_s:
                 feed.requeue_unacked()
                 self._bound(feed)
                 self._wake(feed)

@@ -10,7 +10,7 @@ own feeds again, so that it does not delay the others. Rules such as (W9) are in
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from math import inf
 from typing import NamedTuple, Protocol
@@ -149,6 +149,36 @@ class RangeListener(Protocol):
         """The watch failed; no further events follow."""
 
 
+class ReorderBuffer:
+    """Puts a feed's batches of changes in the order in which the node sent them (W10).
+
+    Attributes:
+        taken: the number of the last batch that was passed on or skipped.
+    """
+
+    __slots__ = ("_early", "taken")
+
+    def __init__(self) -> None:
+        self.taken = 0
+        self._early: dict[int, Changes] = {}
+
+    def skip_to(self, first: int) -> bool:
+        """Stops waiting for batches before `first`, which the node has given up. Returns whether any were missing."""
+        if first - 1 <= self.taken:
+            return False
+        self.taken = first - 1
+        return True
+
+    def add(self, message: Changes) -> Iterator[Changes]:
+        """Takes a batch, and yields those that are now in order."""
+        self._early[message.batch] = message
+        while (batch := self._early.pop(self.taken + 1, None)) is not None:
+            self.taken += 1
+            yield batch
+        if self._early:
+            self._early = {number: batch for number, batch in self._early.items() if number > self.taken}
+
+
 class Feed:
     """The client's state for one watch at one node, whose stream of changes is called a feed. A probe asks the node to
     reply once it has sent all earlier changes. Times are by the client's clock.
@@ -167,14 +197,14 @@ class Feed:
         fresh_since: every batch that is still to be processed was read after this time. Unlike `proven`, it advances
             however far the watch is behind.
         barrier: a batch number, and the value of `fresh_since` once that batch is processed.
-        taken: the number of the last processed batch of changes.
-        early: batches that arrived out of order.
+        received: the batches of changes that have arrived.
         refused: the error with which the node refused the watch.
     """
 
     __slots__ = (
-        "answer", "asked_at", "barrier", "due_at", "early", "epoch", "fresh_since", "link", "listing", "name", "probe",
-        "probe_at", "proven", "proven_epoch", "refused", "renewed_at", "synced", "taken", "unconfirmed", "whole_since",
+        "answer", "asked_at", "barrier", "due_at", "epoch", "fresh_since", "link", "listing", "name", "probe",
+        "probe_at", "proven", "proven_epoch", "received", "refused", "renewed_at", "synced", "unconfirmed",
+        "whole_since",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -185,8 +215,8 @@ class Feed:
         self.whole_since = inf
         self.synced = self.listing = False
         self.answer: int | None = None
-        self.name = self.epoch = self.proven_epoch = self.probe = self.taken = self.unconfirmed = 0
-        self.early: dict[int, Changes] = {}
+        self.name = self.epoch = self.proven_epoch = self.probe = self.unconfirmed = 0
+        self.received = ReorderBuffer()
         self.due_at = inf
 
     def renew(self, name: int, now: float) -> None:
@@ -194,9 +224,45 @@ class Feed:
         watch."""
         self.name, self.renewed_at = name, now
         self.synced = self.listing = False
-        self.probe = self.taken = 0
+        self.probe = 0
         self.answer = self.barrier = None
-        self.early.clear()
+        self.received = ReorderBuffer()
+
+
+class StartTimeout:
+    """Decides when a watch that is still loading its initial snapshot has waited too long.
+
+    Attributes:
+        progress_at: when the snapshot last made progress.
+        linked_at: when enough nodes were last connected to complete it.
+        failing: the keys whose reads keep failing, each with the time of the first failure.
+    """
+
+    def __init__(self, timeout_s: float, now: float) -> None:
+        self.progress_at = self.linked_at = self._checked_at = now
+        self.failing: dict[bytes, float] = {}
+        self._timeout_s = timeout_s
+        self._unreadable: Unavailable | None = None
+
+    def read_failed(self, keys: Iterable[bytes], error: WireError, now: float) -> None:
+        if any(now > self.failing.setdefault(key, now) + self._timeout_s for key in keys):
+            self._unreadable = Unavailable(f"the watch could not read its initial state: {from_wire(*error)}")
+
+    def check_reads(self, now: float) -> None:
+        """Raises Unavailable if a key has been unreadable for the whole timeout. A stall of this process does not count
+        towards any timeout, because it could not have seen any progress."""
+        if (stalled_s := now - self._checked_at - STALL_S) > 0:
+            self.progress_at = min(now, self.progress_at + stalled_s)
+            self.linked_at = min(now, self.linked_at + stalled_s)
+            self.failing.clear()
+            self._unreadable = None
+        self._checked_at = now
+        if self._unreadable is not None:
+            raise self._unreadable
+
+    def has_expired(self, now: float) -> bool:
+        """Returns whether the snapshot has made no progress, or has lacked nodes, for the whole timeout."""
+        return now > min(self.progress_at, self.linked_at) + self._timeout_s
 
 
 class Subscription:
@@ -212,7 +278,7 @@ class Subscription:
         reading: the keys with a quorum read in flight.
         overdue: the keys whose read has timed out but may still be answered, each with the start of the oldest such
             read.
-        failing: until the watch has begun, the keys whose reads keep failing, each with the time of the first failure.
+        starting: the timeout that applies until the watch has begun.
         read_timeout_s: the timeout of the next read.
     """
 
@@ -227,15 +293,12 @@ class Subscription:
         self.delivered_until = self.wanted = self.next_at = -inf
         self.reading: set[bytes] = set()
         self.overdue: dict[bytes, float] = {}
-        self.failing: dict[bytes, float] = {}
+        self.starting = StartTimeout(timeout_s, owner.clock.monotonic())
         self.timeout_s, self.read_timeout_s = timeout_s, READ_TIMEOUT_S
         self._owner = owner
-        self._progress_at = self._linked_at = self._checked_at = owner.clock.monotonic()
-        """When the initial snapshot last made progress, and when enough nodes were last connected to complete it."""
         self._until: float | None = None
         """The next value of `delivered_until`, while the reconciler still awaits keys."""
         self._stopped = False
-        self._unreadable: Unavailable | None = None
 
     @property
     def full(self) -> bool:
@@ -248,7 +311,7 @@ class Subscription:
         return bool(self.listeners) and all(listener.full for listener in self.listeners)
 
     def _deliver(self, key: bytes, version: int, value: bytes | None) -> None:
-        self.failing.pop(key, None)
+        self.starting.failing.pop(key, None)
         for listener in list(self.listeners):
             listener.on_change(key, version, value)
 
@@ -395,7 +458,7 @@ class Subscription:
 
     def _confirm(self, name: str, feed: Feed) -> None:
         feed.due_at, feed.unconfirmed = inf, 0
-        self._owner.send(name, Took(self.id, feed.name, feed.taken))
+        self._owner.send(name, Took(self.id, feed.name, feed.received.taken))
 
     # --- delivery progress
 
@@ -434,7 +497,7 @@ class Subscription:
             return
         self.delivered_until = self._until
         self._until = None
-        self.failing.clear()
+        self.starting.failing.clear()
         begins, self.begun = not self.begun, True
         for listener in list(self.listeners):
             if begins:
@@ -448,22 +511,15 @@ class Subscription:
     def _check_progress(self, now: float) -> None:
         """Raises Unavailable if the initial snapshot has made no progress, or has lacked nodes, for the whole
         timeout."""
-        if (stalled_s := now - self._checked_at - STALL_S) > 0:  # This process could not have seen any progress.
-            self._progress_at = min(now, self._progress_at + stalled_s)
-            self._linked_at = min(now, self._linked_at + stalled_s)
-            self.failing.clear()
-            self._unreadable = None
-        self._checked_at = now
-        if self._unreadable is not None:
-            raise self._unreadable
+        self.starting.check_reads(now)
         if self._all_listeners_full():
-            self.failing.clear()  # No reads are retried meanwhile.
+            self.starting.failing.clear()  # No reads are retried meanwhile.
         counted, linked = [name for name, feed in self.feeds.items() if self._counts(feed)], self._linked()
         if self._stopped or self._are_enough(counted):
-            self._progress_at = now
+            self.starting.progress_at = now
         if self._all_listeners_full() or self._are_enough(linked):
-            self._linked_at = now
-        if now > min(self._progress_at, self._linked_at) + self.timeout_s:
+            self.starting.linked_at = now
+        if self.starting.has_expired(now):
             missing = [name for name in self.feeds if name not in counted or name not in linked]
             raise Unavailable(f"too few nodes responded to the watch; missing: {', '.join(missing)}")
         self.next_at = min(self.next_at, now)
@@ -482,7 +538,7 @@ class Subscription:
         now = self._owner.clock.monotonic()
         feed.refused = None
         if not feed.name:  # Connecting to all nodes of a large cluster may take longer than the timeout.
-            self._linked_at = now
+            self.starting.linked_at = now
         if message.feed != feed.name:
             feed.renew(message.feed, now)
         if feed.link is not link:
@@ -498,17 +554,17 @@ class Subscription:
             self._catch_up(node.node_id, feed, now)
 
     def _check_barrier(self, feed: Feed) -> None:
-        if feed.barrier is not None and feed.taken >= feed.barrier[0]:
+        if feed.barrier is not None and feed.received.taken >= feed.barrier[0]:
             feed.fresh_since, feed.barrier = max(feed.fresh_since, feed.barrier[1]), None
 
     def _check_answer(self, feed: Feed) -> None:
-        if feed.answer is None or feed.taken < feed.answer:
+        if feed.answer is None or feed.received.taken < feed.answer:
             return
         feed.answer, feed.probe, feed.proven, feed.proven_epoch = None, 0, feed.probe_at, feed.epoch
         if not feed.synced:
             feed.synced, feed.listing = True, False
             feed.whole_since = -inf  # The listing covers everything that the node ever merged.
-            self._progress_at = self._owner.clock.monotonic()
+            self.starting.progress_at = self._owner.clock.monotonic()
 
     def take_changes(self, node: FollowedNode, message: Changes) -> None:
         feed = self.feeds.get(node.node_id)
@@ -518,21 +574,17 @@ class Subscription:
             self._owner.part(self)
         if self.full:  # The node sends it again.
             self._stopped = True
-            self._owner.send(node.node_id, Took(self.id, feed.name, feed.taken, True))
+            self._owner.send(node.node_id, Took(self.id, feed.name, feed.received.taken, True))
             return
         now = self._owner.clock.monotonic()
         if not self.begun and not self._counts(feed):  # The initial snapshot still needs this node's changes.
-            self._progress_at = now
-        if message.first - 1 > feed.taken:
-            feed.taken, feed.answer = message.first - 1, None
-        feed.early[message.batch] = message
-        while (batch := feed.early.pop(feed.taken + 1, None)) is not None:  # In order (W10).
-            feed.taken += 1
+            self.starting.progress_at = now
+        if feed.received.skip_to(message.first):
+            feed.answer = None
+        for batch in feed.received.add(message):
             self._take_batch(node.node_id, batch, now)
         self._check_barrier(feed)
         self._check_answer(feed)
-        if feed.early:
-            feed.early = {number: batch for number, batch in feed.early.items() if number > feed.taken}
         feed.unconfirmed += max(len(message.keys), BATCH_LEAST)
         if feed.unconfirmed >= TOOK_EACH:
             self._confirm(node.node_id, feed)
@@ -574,10 +626,8 @@ class Subscription:
     def read_failed(self, keys: list[bytes], error: WireError, now: float) -> None:
         """Records failed reads. Fails a watch that is still starting if a key has been unreadable for the whole
         timeout."""
-        for key in () if self.begun else keys:
-            if key in self.reconciler.due and now > self.failing.setdefault(key, now) + self.timeout_s:
-                self._unreadable = Unavailable(f"the watch could not read its initial state: {from_wire(*error)}")
-                return
+        if not self.begun:
+            self.starting.read_failed((key for key in keys if key in self.reconciler.due), error, now)
 
     def read_took(self, took_s: float) -> None:
         """Adapts the read timeout to the duration of a read that has finished or timed out."""
@@ -836,7 +886,7 @@ class WatchManager:
                 continue  # Another read has settled the key, and a deletion may since have been forgotten.
             if place not in failed:
                 overdue.pop(key, None)
-                subscription.failing.pop(key, None)
+                subscription.starting.failing.pop(key, None)
                 reconciler.settled(key, record, began)
             elif failed[place][0] != Truncated.code:  # The others stay due.
                 reconciler.failed(key, now)

@@ -159,12 +159,88 @@ class _AfterExitHandlers:
 
     def __del__(self) -> None:
         for file in list(_unfinished):
-            if file._pid == os.getpid() and (file._thread is threading.current_thread() or not file._thread.is_alive()):
+            is_abandoned = file._thread is threading.current_thread() or not file._thread.is_alive()
+            if file._upload.pid == os.getpid() and is_abandoned:
                 file._store_abandoned(_close_wrappers)
 
 
 # The application's exit handlers may still write to its files. Python releases this argument after the last of them.
 atexit.register(id, _AfterExitHandlers())
+
+
+class _Upload:
+    """The content of a file on its way to the store: a buffer, and a `ValueWriter` once the buffer has overflowed.
+
+    Attributes:
+        version: the version that the path must have at the end: 0 for absent, None for any.
+        pid: the only process that may write.
+    """
+
+    def __init__(self, store: FileStore, path: str, expiry: Expiry, version: int | None, *, appends: bool) -> None:
+        self.version, self.pid = version, os.getpid()
+        self.buffer = bytearray()
+        self._store, self._path, self._expiry, self._appends = store, path, expiry, appends
+        self._sent = 0
+        self._writer: ValueWriter | None = None
+
+    @property
+    def size(self) -> int:
+        return self._sent + len(self.buffer)
+
+    def check_process(self) -> None:
+        if self.pid != os.getpid():
+            raise failure(errno.EBADF, self._path, "a file can be written only by the process that opened it")
+
+    def flush(self) -> None:
+        data, self.buffer = self.buffer, bytearray()
+        if data:
+            self._write(data)
+
+    def send(self, data: Any) -> None:
+        """Sends the buffer, and then `data` without copying it."""
+        self.flush()
+        self._write(data)
+
+    def commit(self) -> None:
+        if self._writer is None:
+            self._wait(self._store.write(self._path, bytes(self.buffer), self._expiry, self.version))
+        else:
+            self.flush()
+            self._call(ValueWriter.commit)
+
+    def move_to(self, file: IO[bytes]) -> None:
+        """Writes the content so far to a local file, and starts again with nothing."""
+        if (writer := self._writer) is not None:
+            self.check_process()
+            for start, size in steps_of(writer.size, 0, None):
+                file.write(self._wait(read_back(writer, start, size)))
+            self._wait(writer.abort())
+        file.write(self.buffer)
+        self.drop()
+
+    def drop(self) -> ValueWriter | None:
+        """Forgets the content, and returns the writer that has received a part of it, if any."""
+        writer, self._writer, self.buffer = self._writer, None, bytearray()
+        return writer
+
+    def _write(self, data: Any) -> None:
+        self._sent += self._call(lambda writer: writer.write(data))
+
+    def _call(self, step: Callable[[ValueWriter], Awaitable[int]]) -> int:
+        async def run() -> int:
+            self._writer = self._writer or await self._store.writer(self._path, self._expiry, self.version)
+            return await checked(self._path, self.version, step(self._writer))
+
+        self.check_process()
+        return self._wait(run())
+
+    def _wait(self, step: Coroutine[Any, Any, T]) -> T:
+        try:
+            return self._store.wait(self._path, step)
+        except FileExistsError:
+            if self._appends:  # Another writer has created the file.
+                raise changed(self._path) from None
+            raise
 
 
 class WritingFile(io.BufferedIOBase):
@@ -196,13 +272,11 @@ class WritingFile(io.BufferedIOBase):
         self, store: FileStore, path: str, mode: str, expiry: Expiry, version: int | None, autocommit: bool
     ) -> None:
         self.path, self.mode, self.autocommit = path, mode, autocommit
-        self._store, self._expiry, self._version = store, expiry, version
-        self._buffer, self._sent = bytearray(), 0
-        self._writer: ValueWriter | None = None
+        self._store, self._upload = store, _Upload(store, path, expiry, version, appends="a" in mode)
         self._spool: tempfile.SpooledTemporaryFile[bytes] | None = None
         self._compressor: Any = None
         self._compressed, self._uncompressed_bytes = _Output(), 0
-        self._pid, self._thread = os.getpid(), threading.current_thread()
+        self._thread = threading.current_thread()
         self._earlier_error = _exit_error()
         self._handled_error = sys.exception()
         self._has_failed = self._is_ended = False
@@ -253,18 +327,17 @@ class WritingFile(io.BufferedIOBase):
                 self._spool.rollover()
             self._spool.write(data)
         elif size <= BUFFER_BYTES:
-            self._buffer += memoryview(data)
-            if len(self._buffer) > BUFFER_BYTES and not self._is_collected:
-                self._send_buffer()
+            self._upload.buffer += memoryview(data)
+            if len(self._upload.buffer) > BUFFER_BYTES and not self._is_collected:
+                self._upload.flush()
         else:
-            self._send_buffer()
-            self._send(data)
+            self._upload.send(data)
 
     def tell(self) -> int:
         self._check_open()
         if self._compressor is not None:
             return self._uncompressed_bytes
-        return self._sent + len(self._buffer) if self._spool is None else self._spool.tell()
+        return self._upload.size if self._spool is None else self._spool.tell()
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
         return self._local().seek(offset, whence)
@@ -318,20 +391,16 @@ class WritingFile(io.BufferedIOBase):
         try:
             if self._has_failed:
                 raise failure(errno.EIO, self.path, "the file was not stored, because an earlier write failed")
-            self._check_process()
+            self._upload.check_process()
             if self._compressor is not None:
                 self._compressor.close()
-                self._buffer += self._compressed.take()
+                self._upload.buffer += self._compressed.take()
             if self._spool is not None:
                 self._spool.seek(0)
                 while data := self._spool.read(STEP_BYTES):
-                    self._send_buffer()
-                    self._buffer += data
-            if self._writer is None:
-                self._wait(self._store.write(self.path, bytes(self._buffer), self._expiry, self._version))
-            else:
-                self._send_buffer()
-                self._call(ValueWriter.commit)
+                    self._upload.flush()
+                    self._upload.buffer += data
+            self._upload.commit()
             self._is_stored = True
             for other in list(_unfinished):
                 other._is_overtaken |= other._store is self._store and other.path == self.path
@@ -341,14 +410,14 @@ class WritingFile(io.BufferedIOBase):
     def discard(self) -> None:
         """Closes the file without storing it."""
         writer = self._end()
-        if writer is not None and not writer.closed and self._pid == os.getpid():
+        if writer is not None and not writer.closed and self._upload.pid == os.getpid():
             with contextlib.suppress(OSError):  # The nodes garbage-collect the chunks.
                 self._store.wait(self.path, writer.abort())
 
     def __del__(self) -> None:
         if self._is_ended:
             return
-        if self._pid != os.getpid():
+        if self._upload.pid != os.getpid():
             self._end()
         elif self._store.is_client_thread():  # It cannot wait for itself.
             super().close()
@@ -374,8 +443,8 @@ class WritingFile(io.BufferedIOBase):
                 )
             else:
                 prepare(self)
-                if self.mode == "wb" and not (self._sent or self._buffer or self._uncompressed_bytes or self._spool):
-                    self._version = self._version or 0
+                if self.mode == "wb" and not (self._upload.size or self._uncompressed_bytes or self._spool):
+                    self._upload.version = self._upload.version or 0
                 self._finish()
         except (OSError, ValueError) as error:
             _log.error("dht://%s was never closed, and storing it failed: %s", self.path, error)
@@ -383,7 +452,7 @@ class WritingFile(io.BufferedIOBase):
             self.discard()
 
     def _end(self) -> ValueWriter | None:
-        writer, self._writer, self._buffer = self._writer, None, bytearray()
+        writer = self._upload.drop()
         self._is_ended, self._earlier_error, self._handled_error = True, None, None
         _unfinished.discard(self)
         _pinned.difference_update((self, self._spool))
@@ -402,15 +471,11 @@ class WritingFile(io.BufferedIOBase):
             self.commit()
         else:
             super().close()
-            self._check_process()
+            self._upload.check_process()
 
     def _check_open(self) -> None:
         if self.closed:
             raise ValueError("I/O operation on closed file")
-
-    def _check_process(self) -> None:
-        if self._pid != os.getpid():
-            raise failure(errno.EBADF, self.path, "a file can be written only by the process that opened it")
 
     def _local(self) -> tempfile.SpooledTemporaryFile[bytes]:
         """Switches to random access, by moving what has been written to a local file."""
@@ -421,41 +486,11 @@ class WritingFile(io.BufferedIOBase):
             self._spool = tempfile.SpooledTemporaryFile(SPOOL_BYTES)  # noqa: SIM115  # `_end` closes it
             _pinned.add(self._spool)
             try:
-                if (writer := self._writer) is not None:
-                    self._check_process()
-                    for start, size in steps_of(writer.size, 0, None):
-                        self._spool.write(self._wait(read_back(writer, start, size)))
-                    self._wait(writer.abort())
-                self._spool.write(self._buffer)
+                self._upload.move_to(self._spool)
             except BaseException:
                 self._has_failed = True
                 raise
-            self._writer, self._buffer = None, bytearray()
         return self._spool
-
-    def _send_buffer(self) -> None:
-        data, self._buffer = self._buffer, bytearray()
-        if data:
-            self._send(data)
-
-    def _send(self, data: Any) -> None:
-        self._sent += self._call(lambda writer: writer.write(data))
-
-    def _call(self, step: Callable[[ValueWriter], Awaitable[int]]) -> int:
-        async def run() -> int:
-            self._writer = self._writer or await self._store.writer(self.path, self._expiry, self._version)
-            return await checked(self.path, self._version, step(self._writer))
-
-        self._check_process()
-        return self._wait(run())
-
-    def _wait(self, step: Coroutine[Any, Any, T]) -> T:
-        try:
-            return self._store.wait(self.path, step)
-        except FileExistsError:
-            if "a" in self.mode:  # Another writer has created the file.
-                raise changed(self.path) from None
-            raise
 
 
 class TextFile(io.TextIOWrapper):
