@@ -158,9 +158,9 @@ class Site:
             packed = family[name]
             family[name] = packed[:-1] + bytes([packed[-1] ^ 1])
         elif isinstance(store, RedisStore):
-            client = store._open_client()
-            packed = await client.hget(store._in_hints, name)  # type: ignore[misc]  # redis-py's types know no awaiting
-            await client.hset(store._in_hints, name, packed[:-1] + bytes([packed[-1] ^ 1]))  # type: ignore[misc]
+            client = store._server.open_client()
+            packed = await client.hget(store._server.hints, name)  # type: ignore[misc]  # redis-py's types know no awaiting
+            await client.hset(store._server.hints, name, packed[:-1] + bytes([packed[-1] ^ 1]))  # type: ignore[misc]
 
     async def damage_promise(self, store: RecordStore, key: bytes, damage: Callable[[bytes], bytes]) -> None:
         """Changes the stored bytes of a promise, bypassing the store."""
@@ -168,9 +168,9 @@ class Site:
             family = store._open_engine().promises
             family[key] = damage(family[key])
         elif isinstance(store, RedisStore):
-            client = store._open_client()
-            packed = await client.hget(store._in_promises, key)  # type: ignore[misc]  # its types know no awaiting
-            await client.hset(store._in_promises, key, damage(packed))  # type: ignore[misc]
+            client = store._server.open_client()
+            packed = await client.hget(store._server.promises, key)  # type: ignore[misc]  # its types know no awaiting
+            await client.hset(store._server.promises, key, damage(packed))  # type: ignore[misc]
 
     def make(self) -> RecordStore:
         if self.kind == "memory":

@@ -210,7 +210,7 @@ async def test_redis_server_receives_no_plaintext_value(tmp_path: Path, key_file
             await store.open()
             await store.apply(inserts({b"new" if cipher else b"old": rec(b"new" if cipher else b"old", b"a secret")}))
             assert await store.get(b"old") == rec(b"old", b"a secret")
-            stored = await store._open_client().hgetall(store._in_records)  # type: ignore[misc]  # redis-py's types
+            stored = await store._server.open_client().hgetall(store._server.records)  # type: ignore[misc]  # redis-py's types
             assert [key for key, record in stored.items() if b"a secret" in record] == [b"old"]
             await store.close()
         without = RedisStore(server.url, "n", token_of)

@@ -32,7 +32,7 @@ from agi.core.dht.replica.replica import Replica
 from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.runtime.tasks import resolve
 from agi.core.dht.storage.base import RecordBatch, RecordStore
-from agi.core.dht.storage.redis import store as redis_store
+from agi.core.dht.storage.redis import connection
 from agi.core.dht.storage.redis.store import RedisStore
 from agi.core.dht.types import Consistency
 
@@ -144,7 +144,7 @@ async def test_node_does_not_start_on_partial_data(server: RedisServer, part: st
 async def test_server_is_not_used_while_eviction_is_enabled(
     server: RedisServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(redis_store, "CHECK_INTERVAL_S", 0.0)
+    monkeypatch.setattr(connection, "CHECK_INTERVAL_S", 0.0)
     told: list[StorageError] = []
     async with opened(server.url) as store, raw(server.url) as client:
         store.on_failed = told.append
@@ -172,19 +172,19 @@ async def test_server_is_not_used_while_eviction_is_enabled(
 async def test_server_that_stops_syncing_is_not_trusted_after_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(redis_store, "CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(connection, "CHECK_INTERVAL_S", 0.01)
     with redis_server(tmp_path, *SAFE) as server:
         async with opened(server.url) as store, raw(server.url) as client:
             assert await client.hget("node:meta", "relies") == b""  # type: ignore[misc]  # redis's types
             await client.config_set("appendfsync", "everysec")
-            await until(lambda: store._relies)
+            await until(lambda: store._server._relies)
         server.restart()  # Its configuration file restores the safe settings.
         with pytest.raises(StorageError, match="it was restarted without `appendfsync always`"):
             await RedisStore(server.url, "node", token_of).open()
 
 
 async def test_aof_is_trusted_only_after_its_rewrite(server: RedisServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(redis_store, "CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(connection, "CHECK_INTERVAL_S", 0.01)
     async with raw(server.url) as client:
         await client.config_set("appendfsync", "always")
         await client.mset({f"other{at}": b"" for at in range(100)})
@@ -194,12 +194,12 @@ async def test_aof_is_trusted_only_after_its_rewrite(server: RedisServer, monkey
         async with opened(server.url) as store:
             store.on_failed = told.append
             await store.apply(inserts(PAID))
-            assert store._relies
+            assert store._server._relies
             await client.config_set("rdb-key-save-delay", 0)
             await client.config_set("appendonly", "no")
             await client.config_set("appendonly", "yes")
             await rewritten(client)
-            await until(lambda: not store._relies)
+            await until(lambda: not store._server._relies)
         await client.config_set("rdb-key-save-delay", 10_000_000)
         await client.config_set("appendonly", "no")
         await client.config_set("appendonly", "yes")

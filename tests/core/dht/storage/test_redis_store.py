@@ -34,6 +34,7 @@ from agi.core.dht.runtime.memory_limit import BASE_BYTES
 from agi.core.dht.runtime.tasks import cancel_all
 from agi.core.dht.storage.base import Count, RecordBatch
 from agi.core.dht.storage.promises import pack_promise
+from agi.core.dht.storage.redis import connection
 from agi.core.dht.storage.redis import store as redis_store
 from agi.core.dht.storage.redis.store import RedisStore
 
@@ -316,8 +317,8 @@ async def test_failed_write_cannot_overwrite_a_newer_one(server: RedisServer) ->
 async def test_write_of_a_dead_process_cannot_overwrite_a_newer_one(
     server: RedisServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(redis_store, "SILENT_S", 2)
-    monkeypatch.setattr(redis_store, "CHECK_INTERVAL_S", 0.1)
+    monkeypatch.setattr(connection, "SILENT_S", 2)
+    monkeypatch.setattr(connection, "CHECK_INTERVAL_S", 0.1)
     async with linked(server) as link, opened(link.url, timeout_s=0.3) as dead, opened(server.url, "node:b") as other:
         await dead.apply(inserts({b"a": rec(b"a")}))
         link.broken = True
@@ -332,8 +333,8 @@ async def test_write_of_a_dead_process_cannot_overwrite_a_newer_one(
 
 
 async def test_two_processes_never_use_the_same_keys(server: RedisServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(redis_store, "SILENT_S", 2)
-    monkeypatch.setattr(redis_store, "CHECK_INTERVAL_S", 0.1)
+    monkeypatch.setattr(connection, "SILENT_S", 2)
+    monkeypatch.setattr(connection, "CHECK_INTERVAL_S", 0.1)
     told: list[StorageError] = []
     async with opened(server.url) as first:
         first.on_failed = told.append

@@ -365,9 +365,7 @@ def _churn(seed: int, turn: Turn | None) -> Scenario:
     """
     rng = random.Random(f"{seed}/churning")
     drawn = rng.choices(list(_TURNS), list(_TURNS.values()))[0]
-    if random.Random(f"{seed}/renews").random() < RENEW_SHARE:
-        drawn = Turn.RENEW
-    turn = turn or drawn
+    turn = turn or (Turn.RENEW if random.Random(f"{seed}/renews").random() < RENEW_SHARE else drawn)
     shrinks, lags, renews = turn is Turn.SHRINK, turn in (Turn.LAG, Turn.STRAY), turn is Turn.RENEW
     factor = 5 if shrinks and rng.getrandbits(1) else 3
     count = 5 if factor == 5 or lags else rng.choice((4, 5) if not shrinks else (3, 4))
@@ -393,48 +391,13 @@ def _churn(seed: int, turn: Turn | None) -> Scenario:
         nodes,
         factor,
         dict.fromkeys(first, listed) | dict.fromkeys(joiners, tuple(map(address_of, nodes))),
-        {
-            "ring.virtual_nodes": rng.choice((1, 2, 3)),
-            "replication.factor": factor,
-            "network.connection_pool_size": 1,
-            "requests.hedge_budget": rng.choice((0.0, 0.05)),
-            "hints.bytes_max_mb": 0,
-            **_health(random.Random(f"{seed}/health")),
-            "repair.interval_ms": 0,
-            "network.timeout_ms": 300,
-            "migration.join_timeout_ms": 1000,
-            "migration.bytes_per_s": rng.choice((4096, 1 << 24)),
-            "migration.eviction_timeout_ms": rng.choice((0, 0, 1000)),
-            **({"migration.eviction_timeout_ms": EVICTION_MS} if evicts else {}),
-            "reclaim.lag_ms": 500,
-        },
+        _churn_settings(seed, rng, factor, evicts=evicts),
         {name: rng.randint(-SKEW_MS_MAX, SKEW_MS_MAX) for name in nodes},
         {name: 1.0 + rng.uniform(-DRIFT, DRIFT) for name in nodes},
         dict.fromkeys(nodes, 0.0),
         False,
         0.0,
-        Workload(
-            clients,
-            workers=3 if lags else 2,
-            keys=4 if lags else 24,
-            weights={
-                Operation.GET: 2.0,
-                Operation.GET_ENTRY: 2.0,
-                Operation.PUT: 3.0 if lags else 6.0,
-                Operation.DELETE: 0.3,
-                Operation.GET_MANY: 0.1,
-                Operation.PUT_MANY: 0.2,
-                Operation.SCAN: 0.05,
-            },
-            think_s=rng.choice((0.005, 0.015)) * clients * 2,
-            timeout_s=rng.choice((0.2, 0.3) if lags else (0.3, 0.5)),
-            batch_max=3,
-            registers=(registers := random.Random(f"{seed}/registers")).choice((0, 1, 3)),
-            counters=registers.choice((0, 1)),
-            sets=random.Random(f"{seed}/sets").choice((0, 1)),
-            locking=locking,
-            large=_large(seed),
-        ),
+        _churn_workload(seed, rng, clients, locking, lags=lags),
         targeted.with_lock_faults(
             FaultPlan.draw(rng, nodes, safety_s=safety_s, mix=mix), locking, random.Random(f"{seed}/stops")
         ),
@@ -452,6 +415,49 @@ def _churn(seed: int, turn: Turn | None) -> Scenario:
             evicts=evicts,
             renews=renews,
         ),
+    )
+
+
+def _churn_settings(seed: int, rng: random.Random, factor: int, *, evicts: bool) -> dict[str, object]:
+    return {
+        "ring.virtual_nodes": rng.choice((1, 2, 3)),
+        "replication.factor": factor,
+        "network.connection_pool_size": 1,
+        "requests.hedge_budget": rng.choice((0.0, 0.05)),
+        "hints.bytes_max_mb": 0,
+        **_health(random.Random(f"{seed}/health")),
+        "repair.interval_ms": 0,
+        "network.timeout_ms": 300,
+        "migration.join_timeout_ms": 1000,
+        "migration.bytes_per_s": rng.choice((4096, 1 << 24)),
+        "migration.eviction_timeout_ms": rng.choice((0, 0, 1000)),
+        **({"migration.eviction_timeout_ms": EVICTION_MS} if evicts else {}),
+        "reclaim.lag_ms": 500,
+    }
+
+
+def _churn_workload(seed: int, rng: random.Random, clients: int, locking: Locking | None, *, lags: bool) -> Workload:
+    return Workload(
+        clients,
+        workers=3 if lags else 2,
+        keys=4 if lags else 24,
+        weights={
+            Operation.GET: 2.0,
+            Operation.GET_ENTRY: 2.0,
+            Operation.PUT: 3.0 if lags else 6.0,
+            Operation.DELETE: 0.3,
+            Operation.GET_MANY: 0.1,
+            Operation.PUT_MANY: 0.2,
+            Operation.SCAN: 0.05,
+        },
+        think_s=rng.choice((0.005, 0.015)) * clients * 2,
+        timeout_s=rng.choice((0.2, 0.3) if lags else (0.3, 0.5)),
+        batch_max=3,
+        registers=(registers := random.Random(f"{seed}/registers")).choice((0, 1, 3)),
+        counters=registers.choice((0, 1)),
+        sets=random.Random(f"{seed}/sets").choice((0, 1)),
+        locking=locking,
+        large=_large(seed),
     )
 
 

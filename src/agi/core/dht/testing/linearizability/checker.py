@@ -180,21 +180,14 @@ def check(operations: Iterable[RecordedOperation], *, limit: int = LIMIT, model:
 
 _LOCK, _REGISTER = LockModel(), RegisterModel()
 _FORCED, _KNOWN, _UNKNOWN = range(3)
-_Mark: TypeAlias = tuple[int, int, int, list[int], int, State, int, int, int, int, bool]
+_Mark: TypeAlias = tuple[int, int, tuple[int, list[int], int], tuple[State, int, int, int, int, bool]]
 """A point to which the linearizability search can backtrack: the kind of choice made there, the operation chosen, and
 the search state before it."""
 
 
 @dataclass(slots=True)
 class _Search:
-    """The search for a linearization of one object's operations.
-
-    Completed operations are numbered in invocation order. Their calls and returns form a doubly linked list in time
-    order, and linearizing an operation unlinks both of its nodes. The calls before the first return are eligible next.
-
-    The set of linearized operations is a compact bitset: all before `base` are linearized, and bit i of `ahead`
-    represents operation base + i. `used` is the bitset of the unknown-outcome operations used so far.
-    """
+    """The search for a linearization of one object's operations."""
 
     model: Model
     operations: Sequence[RecordedOperation]
@@ -226,108 +219,21 @@ class _Search:
         supply = _Supply(self.model, steps, [step for _, step in unknown], self.foresight)
         if supply.short():
             return Verdict.VIOLATION
-        return self._walk(steps, events, unknown, supply)
+        return self._walk(_Path(steps, _Events(events), unknown, supply, self.model.initial))
 
-    def _walk(
-        self,
-        steps: list[Step],
-        events: list[tuple[int, int, bool]],
-        unknown: list[tuple[int, Step]],
-        supply: _Supply,
-    ) -> Verdict:
-        size, known = len(events), len(steps)
-        owner = [owner for _, owner, _ in events]
-        is_call = [begins for _, _, begins in events]
-        place = [at for at, _, _ in events]
-        call_of, return_of = [0] * known, [0] * known
-        for node in range(size):
-            (call_of if is_call[node] else return_of)[owner[node]] = node
-        after = [*range(1, size + 1), 0]  # Node `size` is both ends of the list.
-        before = [size, *range(size)]
-        twins = _twins(step for _, step in unknown)
+    def _walk(self, path: _Path) -> Verdict:
         entered: dict[tuple[int, int, State], list[int]] = {}
-        trail: list[_Mark] = []
-        state, held, base, ahead, used = self.model.initial, supply.initial, 0, 0, 0
-        idle = False
-        """Whether the operation linearized last has an unknown outcome, and no later operation has depended on it
-        yet."""
-        while True:
-            # In a new configuration, linearize the matching observers, then check whether it was visited before.
-            choices = []
-            node = after[size]
-            while node != size and is_call[node]:
-                op = owner[node]
-                if not steps[op].observer:
-                    choices.append(return_of[op])
-                elif steps[op].apply(state) is not None:
-                    trail.append((_FORCED, op, 0, choices, 0, state, held, base, ahead, used, idle))
-                    _lift(after, before, node, return_of[op])
-                    supply.take(op)
-                    base, ahead = _with(base, ahead, op)
-                    idle = False
-                    node = before[node]  # The next node may have been its return.
-                node = after[node]
-            if node == size:
-                return Verdict.LINEARIZABLE
-            first_return = place[node]
-            self._reached(first_return, state)
-            chosen, options = 0, known + len(unknown)
-            if self._enters(entered, (base, ahead, state), used):
-                choices.sort()  # The operation that returned first probably took effect first.
-            else:
-                chosen = options  # Backtrack immediately.
+        while path.observe():
+            self._reached(path.first_return, path.state)
+            is_new = self._enters(entered, (path.base, path.ahead, path.state), path.used)
             if self.explored > self.limit:
                 return Verdict.UNKNOWN
-            while True:
-                # Make the next choice: try eligible operations first, then those with an unknown outcome.
-                following: State | None = None
-                while chosen < len(choices):
-                    op = owner[choices[chosen]]
-                    chosen += 1
-                    step = steps[op]
-                    if not (idle and step.blind) and not supply.loses(op, held):
-                        following = step.apply(state)
-                        if following is not None:
-                            break
-                if following is not None:
-                    trail.append((_KNOWN, op, chosen, choices, first_return, state, held, base, ahead, used, idle))
-                    _lift(after, before, call_of[op], return_of[op])
-                    base, ahead = _with(base, ahead, op)
-                    idle = False
-                    state, held = following, supply.take(op)
-                    break
-                chosen = max(chosen, known)
-                while chosen < options:
-                    op = chosen - known
-                    invoked, step = unknown[op]
-                    if invoked > first_return:
-                        chosen = options
-                        break
-                    chosen += 1
-                    if used >> op & 1 or (twins[op] >= 0 and not used >> twins[op] & 1) or (idle and step.blind):
-                        continue
-                    if not supply.loses(known + op, held):
-                        following = step.apply(state)
-                        if following is not None and following != state:
-                            break
-                        following = None
-                if following is not None:
-                    trail.append((_UNKNOWN, op, chosen, choices, first_return, state, held, base, ahead, used, idle))
-                    used |= 1 << op
-                    idle = True
-                    state, held = following, supply.take(known + op)
-                    break
-                # No choice is left, so backtrack to the last choice that was not forced.
-                kind = _FORCED
-                while kind == _FORCED:
-                    if not trail:
-                        return Verdict.VIOLATION
-                    kind, op, chosen, choices, first_return, state, held, base, ahead, used, idle = trail.pop()
-                    if kind == _UNKNOWN:
-                        supply.put_back(known + op)
-                    else:
-                        supply.put_back(op)
-                        _unlift(after, before, call_of[op], return_of[op])
+            has_moved = is_new and path.advance()
+            while not has_moved:
+                if not path.backtrack():
+                    return Verdict.VIOLATION
+                has_moved = path.advance()
+        return Verdict.LINEARIZABLE
 
     def _reached(self, at: int, state: State) -> None:
         if at > self.deepest:
@@ -351,6 +257,130 @@ class _Search:
             return False
         sets.append(used)
         return True
+
+
+class _Events:
+    """The calls and returns of the completed operations, as a doubly linked list in time order.
+
+    Linearizing an operation unlinks both of its nodes. The calls before the first return are eligible next. Node `end`
+    is both ends of the list.
+    """
+
+    def __init__(self, events: list[tuple[int, int, bool]]) -> None:
+        self.end = end = len(events)
+        self.place = [at for at, _, _ in events]
+        self.owner = [owner for _, owner, _ in events]
+        self.is_call = [begins for _, _, begins in events]
+        self.call_of, self.return_of = [0] * (end // 2), [0] * (end // 2)
+        for node, (_, owner, begins) in enumerate(events):
+            (self.call_of if begins else self.return_of)[owner] = node
+        self.after, self.before = [*range(1, end + 1), 0], [end, *range(end)]
+
+    def unlink(self, op: int) -> None:
+        after, before = self.after, self.before
+        for node in (self.call_of[op], self.return_of[op]):
+            after[before[node]], before[after[node]] = after[node], before[node]
+
+    def relink(self, op: int) -> None:
+        after, before = self.after, self.before
+        for node in (self.return_of[op], self.call_of[op]):
+            after[before[node]] = before[after[node]] = node
+
+
+class _Path:
+    """A partial linearization, which the search extends and takes back.
+
+    Completed operations are numbered in invocation order. The set of linearized ones is a compact bitset: all before
+    `base` are linearized, and bit i of `ahead` represents operation base + i. `used` is the bitset of the
+    unknown-outcome operations used so far.
+    """
+
+    def __init__(
+        self, steps: list[Step], events: _Events, unknown: list[tuple[int, Step]], supply: _Supply, initial: State
+    ) -> None:
+        self._steps, self._events, self._unknown, self._supply = steps, events, unknown, supply
+        self._twins = _twins(step for _, step in unknown)
+        self._trail: list[_Mark] = []
+        self.state, self._held = initial, supply.initial
+        self.base = self.ahead = self.used = self.first_return = 0
+        self._idle = False
+        """Whether the operation linearized last has an unknown outcome, and no later one has depended on it yet."""
+        self._choices: list[int] = []
+        """The return events of the operations that are eligible in this configuration."""
+        self._chosen = 0
+        """How many options have been tried here: first the eligible operations, then those with an unknown outcome."""
+
+    def observe(self) -> bool:
+        """Begins a new configuration: linearizes the matching observers, and lists the other eligible operations.
+        Returns False if all completed operations are linearized."""
+        events, choices = self._events, []
+        node = events.after[events.end]
+        while node != events.end and events.is_call[node]:
+            op = events.owner[node]
+            if not self._steps[op].observer:
+                choices.append(events.return_of[op])
+            elif self._steps[op].apply(self.state) is not None:
+                self._take(_FORCED, op)
+                node = events.before[node]  # The next node may have been its return.
+            node = events.after[node]
+        if node == events.end:
+            return False
+        choices.sort()  # The operation that returned first probably took effect first.
+        self._choices, self._chosen, self.first_return = choices, 0, events.place[node]
+        return True
+
+    def advance(self) -> bool:
+        """Linearizes the next option that fits. Returns False if none is left."""
+        while self._chosen < len(self._choices):
+            op = self._events.owner[self._choices[self._chosen]]
+            self._chosen += 1
+            step = self._steps[op]
+            may_follow = not (self._idle and step.blind) and not self._supply.loses(op, self._held)
+            if may_follow and (following := step.apply(self.state)) is not None:
+                self.state, self._held = following, self._take(_KNOWN, op)
+                return True
+        return self._advance_unknown()
+
+    def _advance_unknown(self) -> bool:
+        known, used, twins = len(self._steps), self.used, self._twins
+        for op in range(max(0, self._chosen - known), len(self._unknown)):
+            invoked, step = self._unknown[op]
+            if invoked > self.first_return:
+                break
+            if used >> op & 1 or (twins[op] >= 0 and not used >> twins[op] & 1) or (self._idle and step.blind):
+                continue
+            if not self._supply.loses(known + op, self._held):
+                following = step.apply(self.state)
+                if following is not None and following != self.state:
+                    self._chosen = known + op + 1
+                    self.state, self._held = following, self._take(_UNKNOWN, known + op)
+                    return True
+        return False
+
+    def _take(self, kind: int, op: int) -> int:
+        """Linearizes an operation, by its number in the supply. Returns the number of the value that it writes."""
+        options = self._chosen, self._choices, self.first_return
+        self._trail.append((kind, op, options, (self.state, self._held, self.base, self.ahead, self.used, self._idle)))
+        self._idle = kind == _UNKNOWN
+        if self._idle:
+            self.used |= 1 << (op - len(self._steps))
+        else:
+            self._events.unlink(op)
+            self.base, self.ahead = _with(self.base, self.ahead, op)
+        return self._supply.take(op)
+
+    def backtrack(self) -> bool:
+        """Takes back the last choice that was not forced. Returns False if there is none."""
+        while self._trail:
+            kind, op, options, configuration = self._trail.pop()
+            self._supply.put_back(op)
+            if kind != _UNKNOWN:
+                self._events.relink(op)
+            if kind != _FORCED:
+                self._chosen, self._choices, self.first_return = options
+                self.state, self._held, self.base, self.ahead, self.used, self._idle = configuration
+                return True
+        return False
 
 
 class _Supply:
@@ -428,16 +458,6 @@ def _twins(steps: Iterable[Step]) -> list[int]:
         twins.append(-1 if step.same is None else last.get(step.same, -1))
         last[step.same] = place
     return twins
-
-
-def _lift(after: list[int], before: list[int], call: int, end: int) -> None:
-    for node in (call, end):
-        after[before[node]], before[after[node]] = after[node], before[node]
-
-
-def _unlift(after: list[int], before: list[int], call: int, end: int) -> None:
-    for node in (end, call):
-        after[before[node]] = before[after[node]] = node
 
 
 def _with(base: int, ahead: int, place: int) -> tuple[int, int]:
