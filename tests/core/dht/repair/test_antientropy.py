@@ -100,7 +100,7 @@ async def test_missing_records_are_repaired_without_a_read() -> None:
         assert [held[0] for held in contents(cluster, keys)] == [newest[key] for key in keys]
         assert sum(node.metrics.operations["get"] + node.metrics.operations["scan"] for node in cluster.living()) == 0
         assert [node.metrics.read_repairs for node in cluster.living()] == [0, 0, 0]
-        await until(lambda: all(node.antientropy.round_age_s is not None for node in cluster.living()))
+        await until(lambda: all(node.antientropy.coverage.round_age_s is not None for node in cluster.living()))
         assert not cluster.fatal
 
 
@@ -306,10 +306,12 @@ async def test_busy_node_is_not_compared_again_until_its_writes_have_aged(
         await built(cluster, rebuild=True)
         both = [(cluster.node(0).antientropy, "n1"), (cluster.node(1).antientropy, "n0")]
         for each, _ in both:
-            each.missed()
+            each.schedule.missed()
         settled_s = 600 + 5  # This is the timeout plus the allowed clock skew.
-        await until(lambda: all(each._due[other] >= each._since(other) + settled_s for each, other in both))
-        assert all(each.not_compared == [other] for each, other in both)
+        await until(
+            lambda: all(each.schedule._due[other] >= each.coverage.missed_at(other) + settled_s for each, other in both)
+        )
+        assert all(each.coverage.not_compared == [other] for each, other in both)
 
 
 @pytest.mark.parametrize("young_from", [None, 1], ids=["a turn", "a round"])
@@ -392,10 +394,10 @@ async def test_failed_exchange_is_counted_and_retried() -> None:
             await built(cluster, rebuild=True)
             await until(lambda: repair.totals.failed > 2)
         assert [line["error"] for line in logs if line["event"] == "exchange_failed"][:1] == ["no answer in time"]
-        assert repair.totals.exchanges >= repair.totals.failed and repair.round_age_s is None
+        assert repair.totals.exchanges >= repair.totals.failed and repair.coverage.round_age_s is None
         heal()
         await until(lambda: all_equal(cluster, ["k"]))
-        await until(lambda: repair.round_age_s is not None)
+        await until(lambda: repair.coverage.round_age_s is not None)
 
 
 async def test_exchange_aborts_when_its_ranges_change() -> None:
@@ -473,7 +475,7 @@ async def test_one_exchange_counts_for_both_nodes() -> None:
         await until(lambda: sum(each.totals.exchanges for each in both) >= before + 8)
         # If each node began its own exchanges, this would take half the time.
         assert CLOCK.monotonic() - began > 8 * 0.75 * 0.2 - 0.2
-        assert all(each.round_age_s is not None and each.round_age_s < 1 for each in both)
+        assert all(each.coverage.round_age_s is not None and each.coverage.round_age_s < 1 for each in both)
 
 
 async def test_heavy_load_makes_exchanges_rare_but_does_not_stop_them(monkeypatch: pytest.MonkeyPatch) -> None:

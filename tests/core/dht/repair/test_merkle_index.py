@@ -290,7 +290,7 @@ async def test_trees_are_built_after_a_restart_while_writes_continue(monkeypatch
         index = cluster.node(2).antientropy.merkle
         assert index.unknown == len(index.trees.trees)
         report = await cluster.node(0).antientropy.exchange("n2")
-        assert report.unknown and cluster.node(0).antientropy.round_age_s is None
+        assert report.unknown and cluster.node(0).antientropy.coverage.round_age_s is None
         written = 0
         while index.unknown:
             await client.put_many({f"k{(written + i) % 3000}": b"w" for i in range(50)}, consistency="ALL")

@@ -34,7 +34,7 @@ def lag_s(node: NodeComponents) -> float:
     coordinated, and the writes that it was told it missed itself.
     """
     rounds_ms = None if node.coordinator is None else node.coordinator.proposer.missed.since_ms()
-    times = node.handoff.hints.missing_since_ms, rounds_ms, node.antientropy.lacks_since_ms
+    times = node.handoff.hints.missing_since_ms, rounds_ms, node.antientropy.coverage.lacks_since_ms
     now_ms = node.clock.wall_ms()
     return max(0, now_ms - min(filter(None, times), default=now_ms)) / 1000
 
@@ -70,8 +70,8 @@ def _reasons(node: NodeComponents) -> Iterator[str]:
         yield f"{node.node_id} has damaged data in {damaged} of its token ranges"
     if node.store.tables is not None and node.store.tables.damaged:
         yield f"{node.node_id} has damaged tables: {', '.join(sorted(node.store.tables.damaged))}"
-    if repair.checked and repair.not_compared:
-        yield f"not all ranges were compared yet with {', '.join(repair.not_compared)}"
+    if repair.schedule.is_enabled and repair.coverage.not_compared:
+        yield f"not all ranges were compared yet with {', '.join(repair.coverage.not_compared)}"
 
 
 @lru_cache(maxsize=1)  # This visits every arc, and health probes call it often.

@@ -90,7 +90,7 @@ class NodeStats:
             "lag_s": round(lag_s(node), 3),
             "hints": len(node.handoff.hints),
             "hints_for": {target.node: target.hints for target in node.handoff.hints.pending()[:REASONS_MAX]},
-            "last_round_s": node.antientropy.round_age_s,
+            "last_round_s": node.antientropy.coverage.round_age_s,
             "change": node.migration.state(),
             "reclaim": node.reclaimer.state() if topology is not None else {},
             "disk_free_bytes": disk[0],

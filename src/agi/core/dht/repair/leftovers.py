@@ -119,9 +119,9 @@ class Leftovers:
         count, merkle, replica = 0, self._antientropy.merkle, self._node.replica
         try:
             async for page in merkle.walk(span):
-                for at in range(0, len(page), step := DROP_KEYS if merkle.demand.busy else len(page)):
+                for at in range(0, len(page), step := DROP_KEYS if merkle.pace.demand.busy else len(page)):
                     if at:
-                        await merkle.turn()
+                        await merkle.pace.turn()
                     if not allowed():
                         return count
                     keys, records = map(list, zip(*page[at : at + step], strict=True))

@@ -177,7 +177,7 @@ class Queries:
             "slow": lambda: list(node.metrics.slow),
             "queues": lambda: self._queues.answer(None, detailed=bool(key)),
             "prefixes": lambda: prefixes(node, key.decode().split("\n")),
-            "missed": lambda: node.antientropy.missed(number),
+            "missed": lambda: node.antientropy.schedule.missed(number),
             "repair": lambda: node.antientropy.repair(_bounds(key)),
             "give_up": lambda: node.antientropy.repair(_bounds(key), lose_data=True),
             "change": lambda: node.changes.order(_order(key)),
