@@ -29,6 +29,8 @@ from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.rocksdb import compaction, reserve_keeper
 from agi.core.dht.storage.rocksdb.store import RocksStore
 
+pytestmark = pytest.mark.timeout(600)  # Filling a disk with jobs takes 15 s of CPU time, and more with coverage.
+
 AT_ONCE, SETTLE_TRIES = 16, 20
 SETTINGS = {"dht.reclaim.interval_ms": 0, "dht.reclaim.lag_ms": 0}
 """The test runs garbage collection itself, so that it cannot hide what refused writes leave behind."""
@@ -429,7 +431,7 @@ def test_a_full_disk_can_be_emptied_after_a_restart(write: Write, small_disk: Pa
             await cluster.up(0)
 
         cluster = Cluster(1, settings=SETTINGS, store=lambda _: RocksStore(small_disk / "data", token_bytes("xxh3")))
-        async with cluster, asyncio.timeout(200):
+        async with cluster:
             await until((small_disk / "data" / "reserve").exists)  # A thread creates it, which may start late.
             await fill_and_empty(cluster, size, write, 0.3, restart)
 
