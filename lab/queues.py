@@ -103,15 +103,19 @@ class QueueRun(ProgramsRun):
             client = await self.connected(host)
             if client is None:
                 return
-            queue = client.queue("jobs", lease=LEASE_S, tries=TRIES)
-            for steps in (queue._adding, queue._working):
-                assert isinstance(steps, QueueSteps)
-                steps.store = _CrashingStore(steps.store, host, rng, self.counts)
             try:
-                await work(client, queue, rng)
+                await work(client, self._queue_of(client, host, rng), rng)
             except DHTError as error:
                 self.counts[f"broke off: {type(error).__name__}"] += 1
             await client.close()
+
+    def _queue_of(self, client: DHTClient, host: Host, rng: random.Random) -> Queue:
+        """Returns the queue, on a store whose host may crash at any step."""
+        queue = client.queue("jobs", lease=LEASE_S, tries=TRIES)
+        for steps in (queue._adding, queue._working):
+            assert isinstance(steps, QueueSteps)
+            steps.store = _CrashingStore(steps.store, host, rng, self.counts)
+        return queue
 
     async def _produce(self, client: DHTClient, queue: Queue, rng: random.Random) -> None:
         while not self.stop:

@@ -6,10 +6,10 @@
     python -m lab.run --profile churn --turn lag  only clusters of one kind
     python -m lab.run --swarm --seeds 200         only the swarm
 
-Each seed runs seven clusters: the main workload (lab/seed.py), a bootstrap (lab/formation.py), transactions
-(lab/transactions.py), a job queue (lab/queues.py), vector search (lab/search.py), snapshots (lab/snapshots.py), and the
-swarm (lab/swarm/run.py). The exit code is 1 if a seed failed, or if a fault that the run must cover never
-occurred.
+Each seed runs eight clusters: the main workload (lab/seed.py), a bootstrap (lab/formation.py), transactions
+(lab/transactions.py), a job queue (lab/queues.py), submitted jobs (lab/submitted_jobs.py), vector search
+(lab/search.py), snapshots (lab/snapshots.py), and the swarm (lab/swarm/run.py). The exit code is 1 if a seed failed, or
+if a fault that the run must cover never occurred.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from lab.report import MUST_HAPPEN, RARE, Report
 from lab.search import run_searches
 from lab.seed import run_seed
 from lab.snapshots import run_snapshots
+from lab.submitted_jobs import run_submitted
 from lab.swarm.run import run_swarm, shrink
 from lab.transactions import run_transactions
 from lab.workers import in_processes
@@ -44,7 +45,7 @@ def run_all(seed: int, profile: Profile | None = None, turn: Turn | None = None,
         return [run_swarm(seed, profile)]
     if profile is not None:
         return [run_seed(seed, profile=profile, turn=turn)]
-    runs = run_seed, run_formation, run_transactions, run_queues, run_searches, run_snapshots, run_swarm
+    runs = run_seed, run_formation, run_transactions, run_queues, run_submitted, run_searches, run_snapshots, run_swarm
     return [run(seed) for run in runs]
 
 
@@ -80,6 +81,7 @@ def main(argv: list[str] | None = None) -> int:
     )
     parser.add_argument("--transactions", action="store_true", help="with --seed: run its transaction workload")
     parser.add_argument("--queues", action="store_true", help="with --seed: run its job queue workload")
+    parser.add_argument("--submitted", action="store_true", help="with --seed: run its workload of submitted jobs")
     parser.add_argument("--searches", action="store_true", help="with --seed: run its vector search workload")
     parser.add_argument("--snapshots", action="store_true", help="with --seed: run its snapshot workload")
     parser.add_argument("--swarm", action="store_true", help="run only the swarm")
@@ -97,6 +99,7 @@ def main(argv: list[str] | None = None) -> int:
         others = {
             "transactions": run_transactions,
             "queues": run_queues,
+            "submitted": run_submitted,
             "searches": run_searches,
             "snapshots": run_snapshots,
         }

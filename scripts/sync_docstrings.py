@@ -23,6 +23,8 @@ FORWARDERS = {
     "agi.core.dht.client.sync.forwarders": [
         client.SyncDHTClient,
         client.SyncCollection,
+        client.SyncJob,
+        client.SyncJobHandle,
         client.SyncQueue,
         client.SyncTransaction,
         client.SyncValueReader,

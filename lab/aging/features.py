@@ -110,6 +110,39 @@ async def jobs(client: DHTClient, n: int) -> None:
 
 
 @feature
+async def submitted_jobs(client: DHTClient, n: int) -> None:
+    queue = client.queue(f"submitted-{n % 3 and n}", tries=1)
+
+    async def run(body: bytes) -> bytes:
+        await queue.current_job().report(0.5)
+        return bytes(int(body))
+
+    await queue.set_limits(running=2, per_second=100)
+    await queue.schedule("tick", b"0", every=0.1)
+    cancelled = await queue.submit(b"0", priority="low", key=f"k{n}")
+    await cancelled.cancel()
+    handles = [await queue.submit(b"70000", priority="high"), *await queue.submit_many([b"1", b"fails"])]
+    await asyncio.sleep(0.1)
+    job = await queue.take(timeout=WAIT_S)
+    assert job is not None
+    await job.done(bytes(70_000))
+    await queue.unschedule("tick")
+    await queue.work(run, idle=0.1)
+    assert [(await each.status()).state async for each in queue.as_completed(handles, timeout=WAIT_S)].count(
+        "done"
+    ) == 2
+    await queue.handle(handles[0].id).result(WAIT_S)
+    await queue.drop_dead()
+    await queue.set_limits()
+
+
+@feature
+async def semaphores(client: DHTClient, n: int) -> None:
+    async with client.semaphore(f"slots-{n}", 2), client.semaphore(f"slots-{n}", 2):
+        assert await client.semaphore(f"slots-{n}", 2).try_acquire() is None
+
+
+@feature
 async def failed_jobs(client: DHTClient, n: int) -> None:
     queue = client.queue("failing", tries=1)
     await queue.add(b"x")

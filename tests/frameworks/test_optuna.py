@@ -10,18 +10,19 @@ import pickle
 import random
 import subprocess
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 import optuna
 import pytest
 from optuna.exceptions import StorageInternalError
-from optuna.storages import JournalStorage
+from optuna.storages import JournalStorage, RDBStorage, RetryFailedTrialCallback
 from optuna.storages.journal._storage import JournalOperation
 from optuna.testing.pytest_storages import StorageTestCase
 
 from agi.core.dht.integrations import optuna as module
-from agi.core.dht.integrations.optuna import BUFFERED_OPS, DELETE_STUDY, SET_PARAM, DHTJournalBackend
+from agi.core.dht.integrations.optuna import BUFFERED_OPS, DELETE_STUDY, SET_PARAM, DHTJournalBackend, DHTStorage
 
 
 class TestStorage(StorageTestCase):
@@ -162,7 +163,7 @@ def test_workers_forked_during_a_trial(studies):
 ASK = """
 import multiprocessing, os, sys
 import optuna
-from optuna.storages import JournalStorage
+from optuna.storages import JournalStorage, RDBStorage, RetryFailedTrialCallback
 from agi.core.dht.integrations.optuna import DHTJournalBackend
 
 def ask():
@@ -283,3 +284,58 @@ def test_total_snapshot_cost_is_linear_in_the_last_snapshot(client, prefix):
         backend.save_snapshot(bytes(size))
         stored.add(len(client.get(f"{prefix}snapshot")))
     assert max(stored) >= 8000 and sum(stored) < 5 * 10_000
+
+
+PREEMPTED = """
+import os, sys, time
+import optuna
+from agi.core.dht.integrations.optuna import DHTJournalBackend, DHTStorage
+
+def objective(trial):
+    trial.suggest_float("x", 0, 1)
+    print(flush=True)
+    time.sleep(600)
+
+where, prefix = sys.argv[1:]
+if where.startswith("sqlite"):
+    storage = optuna.storages.RDBStorage(where, heartbeat_interval=1, grace_period=5)
+else:
+    storage = DHTStorage(DHTJournalBackend.connect(where, prefix=prefix), heartbeat_interval=1, grace_period=5)
+optuna.load_study(study_name="s", storage=storage).optimize(objective, n_trials=1)
+"""
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("peer", [False, True], ids=["dht", "sqlite"])
+def test_a_preempted_trial_is_failed_and_retried_as_with_a_database(nodes, prefix, tmp_path, peer):
+    where = f"sqlite:///{tmp_path}/studies" if peer else nodes if isinstance(nodes, str) else ",".join(nodes)
+    options = {
+        "heartbeat_interval": 1,
+        "grace_period": 5,
+        "failed_trial_callback": RetryFailedTrialCallback(max_retry=1),
+    }
+    storage = (
+        RDBStorage(where, **options) if peer else DHTStorage(DHTJournalBackend.connect(where, prefix=prefix), **options)
+    )
+    study = optuna.create_study(study_name="s", storage=storage)
+    study.ask()  # It has no heartbeat, so it is never stale.
+
+    def states():
+        optuna.storages.fail_stale_trials(study)
+        return [trial.state.name for trial in study.trials]
+
+    with subprocess.Popen([sys.executable, "-c", PREEMPTED, where, prefix], stdout=subprocess.PIPE) as worker:
+        try:
+            worker.stdout.readline()
+            threading.Event().wait(6)
+            assert states() == ["RUNNING", "RUNNING"]
+        finally:
+            worker.kill()
+    until = time.monotonic() + 60
+    while states() != ["RUNNING", "FAIL", "WAITING"]:
+        assert time.monotonic() < until
+        threading.Event().wait(0.2)
+    study = pickle.loads(pickle.dumps(study))
+    study.optimize(lambda trial: trial.suggest_float("x", 0, 1), n_trials=1)
+    _, failed, retried = study.trials
+    assert retried.value == failed.params["x"] and RetryFailedTrialCallback.retried_trial_number(retried) == 1

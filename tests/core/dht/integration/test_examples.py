@@ -71,6 +71,8 @@ async def test_examples_work_on_a_cluster(tmp_path: Path) -> None:
         said = "".join(await asyncio.gather(*(run("examples/planner.py", name, *cluster.addresses) for name in "ab")))
         assert said.count("asks the model") == 1 and said.count("has the plan: boil water, take a cup, pour") == 2
 
+        assert (await run("examples/model_calls.py", cluster.addresses[0])).endswith("40 answers, 120 tokens\n")
+
         stubs = [f"--python_out={tmp_path}", f"--grpc_python_out={tmp_path}"]
         await run("-m", "grpc_tools.protoc", "-Isrc/agi/core/dht/proto", *stubs, "dht.proto")
         said = await run("examples/grpc_client.py", cluster.addresses[0], path=str(tmp_path))

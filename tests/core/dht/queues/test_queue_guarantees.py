@@ -288,7 +288,7 @@ async def test_a_job_whose_commit_was_not_confirmed_is_not_dead_lettered(cluster
     await queue.add(b"job")
 
     async def function(_: bytes) -> None:
-        with mock.patch("agi.core.dht.client.queues.queue.after_commit"):
+        with mock.patch("agi.core.dht.client.queues.transactions.after_commit"):
             await order(queue, client)
         raise OutcomeUnknown
 

@@ -12,7 +12,7 @@ from queue_scenarios import run_all
 
 from agi.core.dht import InvalidRequest, TimedOut, Transaction
 from agi.core.dht.client.api import transactions
-from agi.core.dht.client.queues import queue as queues
+from agi.core.dht.client.queues import transactions as effects
 from agi.core.dht.transactions import groups
 from agi.core.dht.transactions.attempt import KEYS_MAX, Attempt
 
@@ -54,7 +54,7 @@ async def test_transactions_that_share_a_commit_add_only_their_own_jobs(
     """Together they write more outbox entries than one commit can have."""
     for module in (groups, transactions):
         monkeypatch.setattr(module, "FUNCTION_S", 10 * WAIT_S)
-    monkeypatch.setattr(queues, "RELAY_WAIT_S", WAIT_S)
+    monkeypatch.setattr(effects, "RELAY_WAIT_S", WAIT_S)
     async with Cluster(nodes, factor=nodes) as cluster:
         client = await cluster.client()
         queue, count = client.queue("jobs"), 2 * KEYS_MAX

@@ -24,7 +24,7 @@ from agi.core.dht import (
     TimedOut,
     Transaction,
 )
-from agi.core.dht.client.queues import queue as queues
+from agi.core.dht.client.queues import transactions as effects
 from agi.core.dht.client.queues import work_loop
 from agi.core.dht.protocol.registers.queues import StoredJob, pack
 from agi.core.dht.queues import admin
@@ -379,7 +379,7 @@ async def test_a_job_is_added_if_and_only_if_its_transaction_commits(client: DHT
             raise LookupError
         tx.put("stock", b"sold")
 
-    with mock.patch.object(queues, "RELAY_WAIT_S", WAIT_S):
+    with mock.patch.object(effects, "RELAY_WAIT_S", WAIT_S):
         await client.transact(order, timeout=WAIT_S)
     with pytest.raises(LookupError):
         await client.transact(order)
@@ -397,7 +397,7 @@ async def test_a_dead_letter_record_of_an_earlier_version_is_retried_once(client
 
 
 def test_threads_have_time_limits_transactions_and_progress(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queues, "RELAY_WAIT_S", WAIT_S)
+    monkeypatch.setattr(effects, "RELAY_WAIT_S", WAIT_S)
     cluster, hung, seen = ThreadedCluster(1), threading.Event(), list[tuple[int, threading.Thread]]()
     try:
         with cluster.client() as client:

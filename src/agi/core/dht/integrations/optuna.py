@@ -33,12 +33,16 @@ from agi.core.dht.integrations.base import Integration
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.integrations.journal import runs_since
 from agi.core.dht.parts.journals import JournalHead, opened
+from agi.core.dht.types import real_number
 
 with needs("optuna"):
-    from optuna.exceptions import StorageInternalError
+    from optuna.exceptions import StorageInternalError, UpdateFinishedTrialError
+    from optuna.storages import JournalStorage
+    from optuna.storages._heartbeat import BaseHeartbeat
     from optuna.storages.journal import BaseJournalBackend
     from optuna.storages.journal._base import BaseJournalSnapshot  # Optuna documents this class but does not export it.
-    from optuna.study import _optimize
+    from optuna.study import Study, _optimize
+    from optuna.trial import FrozenTrial, TrialState
 
 T = TypeVar("T")
 
@@ -61,6 +65,8 @@ WAITING_MAX = 100
 SNAPSHOT_GROWTH = 1.25
 """A snapshot is stored only if it is this much larger than the last. Optuna offers one every 100 trials, so storing
 each would make the cost of a trial grow with the study."""
+HAS_HEARTBEAT = "dht:heartbeat"
+"""The system attribute of a trial that has had a heartbeat. It holds the trial's id, because a retry inherits it."""
 
 
 class _Run(threading.local):
@@ -275,6 +281,66 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
 
     def _failed(self, error: DHTError) -> StorageInternalError:
         return StorageInternalError(f"the journal of {self.prefix!r} cannot be used: {error}")
+
+
+class DHTStorage(JournalStorage, BaseHeartbeat):
+    """A `JournalStorage` with heartbeats, which fails the trials of dead workers as `RDBStorage` does.
+
+    A heartbeat is a key whose TTL is the grace period, so the nodes' clock decides which trials are stale.
+
+    Args:
+        backend: the journal.
+        heartbeat_interval: the seconds between the heartbeats of a trial in `study.optimize`.
+        grace_period: a trial is stale this many seconds after its last heartbeat. The default is twice the interval.
+        heartbeat_stale_trial_callback: is called with each stale trial after it was failed, for example to retry it.
+        failed_trial_callback: Optuna's earlier name for that argument.
+    """
+
+    _backend: DHTJournalBackend
+
+    def __init__(
+        self,
+        backend: DHTJournalBackend,
+        *,
+        heartbeat_interval: float = 60,
+        grace_period: float | None = None,
+        heartbeat_stale_trial_callback: Callable[[Study, FrozenTrial], None] | None = None,
+        failed_trial_callback: Callable[[Study, FrozenTrial], None] | None = None,
+    ) -> None:
+        if not isinstance(backend, DHTJournalBackend):
+            raise InvalidRequest(f"DHTStorage requires a DHTJournalBackend; got {backend!r:.40}")
+        if not 0 < (interval_s := real_number(heartbeat_interval) or 0) < math.inf:
+            raise InvalidRequest(f"heartbeat_interval must be a positive number; got {heartbeat_interval!r:.40}")
+        if not interval_s < (grace_s := 2 * interval_s if grace_period is None else real_number(grace_period) or 0):
+            raise InvalidRequest(f"grace_period must be longer than heartbeat_interval; got {grace_period!r:.40}")
+        if heartbeat_stale_trial_callback is not None and failed_trial_callback is not None:
+            raise InvalidRequest("give either heartbeat_stale_trial_callback or failed_trial_callback; got both")
+        super().__init__(backend)
+        self.heartbeat_interval, self.grace_period = interval_s, grace_s
+        self.heartbeat_stale_trial_callback = heartbeat_stale_trial_callback or failed_trial_callback
+
+    def get_heartbeat_interval(self) -> Any:
+        return self.heartbeat_interval
+
+    def get_heartbeat_stale_trial_callback(self) -> Callable[[Study, FrozenTrial], None] | None:
+        return self.heartbeat_stale_trial_callback
+
+    def record_heartbeat(self, trial_id: int) -> None:
+        """Records that a trial's worker is alive. A failure is only logged, so that later heartbeats are still sent."""
+        backend = self._backend
+        try:
+            backend._call_cluster(backend._keys.put_many({f"heartbeat:{trial_id}": b""}, self.grace_period))
+            if self.get_trial(trial_id).system_attrs.get(HAS_HEARTBEAT) != trial_id:
+                self.set_trial_system_attr(trial_id, HAS_HEARTBEAT, trial_id)
+        except (StorageInternalError, UpdateFinishedTrialError) as error:
+            log.warning("a heartbeat of trial %d was not recorded: %s", trial_id, error)
+
+    def _get_stale_trial_ids(self, study_id: int) -> list[int]:
+        running = self.get_all_trials(study_id, deepcopy=False, states=(TrialState.RUNNING,))
+        ids = [trial._trial_id for trial in running if trial.system_attrs.get(HAS_HEARTBEAT) == trial._trial_id]
+        backend, keys = self._backend, {f"heartbeat:{trial_id}": trial_id for trial_id in ids}
+        alive = backend._call_cluster(backend._keys.get_many(list(keys))) if keys else {}
+        return [trial_id for key, trial_id in keys.items() if alive.get(key) is None]
 
 
 _optunas_run_trial: Any = getattr(_optimize, "_run_trial", None)  # If Optuna renames it, nothing is buffered.

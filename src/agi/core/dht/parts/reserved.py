@@ -16,7 +16,7 @@ or its ports would redirect clients to the original's."""
 _INTERNAL_NAME = re.compile(
     r"journal:(?::|[^:]+:[0-9a-f]{15}[0-9a-frx]$)"
     r"|large:(?:piece|work):"
-    r"|queue:[^:]*:(?:head$|(?:job-[a-z]+|piece|worker|worker-bell):)"
+    r"|queue:[^:]*:(?:head$|~|(?:job-[a-z]+|piece|worker|worker-bell):)"
     r"|resp:(?:db[0-9]+|node|piece|port|port-knows-pieces|scan):"
 )
 _DECODERS = {"lock:": unpack_lock, "vectors:": definition_of}

@@ -50,9 +50,9 @@ SMALL_BYTES = 4096
 SLACK_BYTES = 16
 """A value that grows by no more than this, as a counter does, counts as replaced."""
 
-_QUEUE_KEY = re.compile(rb"queue:[^:]+:(head\Z|[a-z-]+(?=:))")
+_QUEUE_KEY = re.compile(rb"queue:[^:]+:(?:~(?:high|normal|low):)?(head\Z|~tickets\Z|~?[a-z-]+(?=:))")
 _COMPLETION_MARK = re.compile(rb"queue:[^:]+:job-done:")
-_WORKER_KEYS = frozenset(b"worker worker-bell job-done job-failed job-relay job-retry job-spared".split())
+_WORKER_KEYS = frozenset(b"worker worker-bell job-done job-failed job-relay job-retry job-spared ~tickets".split())
 """The kinds of key that workers write to take and finish jobs (queues/keys.py)."""
 _REDIS_PARTS = (b"resp:node:", b"resp:piece:")
 _REDIS_MANIFEST = re.compile(rb"\0agi\.dht\.redis\x01[HSZLx]")
@@ -126,6 +126,10 @@ def demand_of_change(key: bytes, old: bytes | None, new: bytes | None) -> Demand
         kind = queue_key[1]
         # Only producers create a head record or an idempotency key, and workers then record their progress there.
         if kind in _WORKER_KEYS or (kind in (b"head", b"job-key") and old is not None):
+            return FREES
+        if (
+            kind == b"~state" and old is not None and size <= SMALL_BYTES
+        ):  # A submitted job starts, ends or is cancelled.
             return FREES
         if _moves_jobs(kind, new):
             return Demand(-1, size)

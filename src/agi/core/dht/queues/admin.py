@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 
@@ -27,6 +27,7 @@ from agi.core.dht.queues.keys import ID_SIZE, MISSING
 from agi.core.dht.queues.leases import lease_of
 from agi.core.dht.queues.operations import QueueSteps, dead_record_of
 from agi.core.dht.queues.outbox import RELAY_S
+from agi.core.dht.runtime.tasks import all_of
 
 COUNT_MAX = 10_000
 """Counts of delayed and dead-lettered jobs are capped at this number."""
@@ -94,10 +95,9 @@ class DeadJob:
     died_at: int
 
 
-async def status(steps: QueueSteps) -> QueueStatus:
-    """Returns a queue's status. Raises InvalidRequest if its head key does not contain a queue."""
+async def status(steps: QueueSteps, head: QueueHead) -> QueueStatus:
+    """Returns the status of a queue or lane that has this head record."""
     keys, store = steps.keys, steps.store
-    head = await steps.head()
     leases = {keys.worker(taken.worker) for taken in head.taken}
     found = await store.get(sorted(leases)) if leases else {}
     now_ms = store.wall_ms()
@@ -124,27 +124,27 @@ async def status(steps: QueueSteps) -> QueueStatus:
     )
 
 
-async def is_drained(steps: QueueSteps, now_ms: int, ignored: Collection[tuple[str, int]] = ()) -> bool:
-    """Returns whether no job is waiting, running, due or awaiting a retry (Q14).
+def combined(lanes: list[QueueStatus]) -> QueueStatus:
+    """Returns the status of a queue, given those of its lanes. An idle worker waits in all of them."""
+    return QueueStatus(
+        waiting=sum(lane.waiting for lane in lanes),
+        delayed=min(sum(lane.delayed for lane in lanes), COUNT_MAX),
+        dead=min(sum(lane.dead for lane in lanes), COUNT_MAX),
+        done=sum(lane.done for lane in lanes),
+        oldest_s=max(lane.oldest_s for lane in lanes),
+        idle=max(lane.idle for lane in lanes),
+        running=tuple(job for lane in lanes for job in lane.running),
+    )
 
-    Args:
-        ignored: running jobs that do not count, by worker and sequence number.
-    """
+
+async def expects_jobs(steps: QueueSteps, now_ms: int) -> bool:
+    """Returns whether a job is on its way into the head record: committed, due, or awaiting a retry."""
     keys, store = steps.keys, steps.store
-
-    def is_busy(head: QueueHead) -> bool:
-        return head.ready > 0 or any((taken.worker, taken.number) not in ignored for taken in head.taken)
-
-    before = await steps.head()
-    if (
-        is_busy(before)
-        or await store.count(keys.outbox, f"{keys.outbox}~", 1)
+    return bool(
+        await store.count(keys.outbox, f"{keys.outbox}~", 1)
         or await store.count(f"{keys.retry}{now_ms + 1:013d}", f"{keys.retry}{now_ms + RETRY_HORIZON_MS:013d}", 1)
         or await store.count(keys.later, f"{keys.later}{now_ms + 1:013d}", 1)
-    ):
-        return False
-    after = await steps.head()  # A job may have moved into the head record before the scans reached it.
-    return not is_busy(after) and after.added == before.added
+    )
 
 
 async def oldest_s(steps: QueueSteps, head: QueueHead) -> float:
@@ -174,7 +174,7 @@ async def dead_jobs(steps: QueueSteps) -> AsyncIterator[tuple[str, StoredJob, De
         for key, value in found:
             packed, error, died_at = dead_record_of(value)
             job = job_of(packed)
-            yield key, job, DeadJob(job.id.hex(), job.body, job.key, job.tries, error, died_at)
+            yield key, job, DeadJob(steps.public_id(job), job.body, job.key, job.tries, error, died_at)
 
 
 async def _change_dead(
@@ -234,6 +234,7 @@ async def retry_dead(steps: QueueSteps) -> int:
                 await steps.store.delete([key])
             jobs[current] = enqueued_at(msgspec.structs.replace(job, tries=0), steps.store.wall_ms())
         if jobs:
+            await all_of(map(steps.before_retry, jobs.values()))
             await steps.mark_retries(list(jobs.values()))
             if not await steps.enqueue_stored({key: pack(job) for key, job in jobs.items()}, head, sweep):
                 return None
@@ -262,6 +263,7 @@ async def drop_dead(steps: QueueSteps) -> int:
     """Deletes all dead-lettered jobs, and returns how many there were."""
 
     async def drop(found: dict[str, bytes], *_: object) -> int:
+        await all_of(steps.before_drop(job_of(dead_record_of(value)[0])) for value in found.values())
         await steps.store.delete(list(found))
         return len(found)
 
@@ -314,7 +316,8 @@ async def retire(steps: QueueSteps, keep_ms: float) -> QueueStatus:
     """Marks a queue without jobs and workers as finished, or removes it after `keep_ms`. Returns its status (Q18)."""
     keys, store = steps.keys, steps.store
     value = (await store.get([keys.head]))[keys.head]  # Read first, so that later commands fail the writes below.
-    head, found, now_ms = head_of(value), await status(steps), store.wall_ms()
+    head = head_of(value)
+    found, now_ms = await status(steps, head), store.wall_ms()
     if value is None or head.in_use or is_finished(head, now_ms, keep_ms):
         return found
     if found.delayed or found.dead:
@@ -331,7 +334,7 @@ async def retire(steps: QueueSteps, keep_ms: float) -> QueueStatus:
         await delete_orphans(steps, min(head.finished_ms, now_ms - 1000 * OLD_S) + 1)
         excuses = await store.list_keys(keys.excuses)
         if excuses and not (await steps.head()).in_use:  # Otherwise they may belong to new jobs.
-            await _delete_keys(steps, excuses)
+            await delete_keys(steps, excuses)
         await store.remove(keys.head, value)
     return found
 
@@ -349,7 +352,7 @@ async def delete(steps: QueueSteps) -> None:
     for number in range(DELETE_PASSES):
         is_empty = number > 0
         for prefix in (keys.outbox, keys.later, keys.retry, keys.dead, keys.key("")):
-            await _delete_keys(steps, found := await store.list_keys(prefix))
+            await delete_keys(steps, found := await store.list_keys(prefix))
             is_empty = is_empty and not found
         chunks += await store.list_keys(keys.chunk_key(b""))
         head = await steps.head()
@@ -358,14 +361,14 @@ async def delete(steps: QueueSteps) -> None:
         waiting += head.waiting
         await store.delete([keys.head])
     if (named := await _named(steps)) is not None:  # A producer may have started the queue again.
-        await _delete_keys(steps, sorted(set(chunks) - named))
+        await delete_keys(steps, sorted(set(chunks) - named))
     for prefix in (keys.relay, keys.failed, f"{keys.prefix}job-done:", keys.excuses):
-        await _delete_keys(steps, await store.list_keys(prefix))
+        await delete_keys(steps, await store.list_keys(prefix))
     if waiting:  # They must register again, or no producer would wake them.
         await steps.wake(waiting)
 
 
-async def _delete_keys(steps: QueueSteps, keys: list[str]) -> None:
+async def delete_keys(steps: QueueSteps, keys: list[str]) -> None:
     for start in range(0, len(keys), READ_JOBS):
         await steps.store.delete(keys[start : start + READ_JOBS])
 

@@ -28,6 +28,7 @@ from agi.core.dht.queues.additions import RETRY_MARK_S
 from agi.core.dht.queues.keys import KEYS, QueueKeys
 from agi.core.dht.queues.operations import dead_record_of
 from agi.core.dht.queues.outbox import outbox_entry_of
+from agi.core.dht.queues.records import record_of
 from agi.core.dht.types import Entry
 
 ROUNDS = 16
@@ -35,7 +36,7 @@ ROUNDS = 16
 AT_ONCE = 16
 """How many chunks are read at a time, and about how many keys are yielded together."""
 
-_CHUNK = re.compile(rf"{KEYS}[^:]+:piece:[0-9a-f]{{16}}")
+_CHUNK = re.compile(rf"{KEYS}[^:]+:(?:~[a-z]+:)?piece:[0-9a-f]{{16}}")
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -81,6 +82,23 @@ class NewJobs:
         return merged(value, self.head, name)
 
 
+def is_left_behind(entry: Entry, dumped: Collection[bytes], within: str) -> bool:
+    """Returns whether an entry is the record of a waiting or running job that the dump does not have, so that it would
+    wait forever in the copy. Such a job was submitted, or has finished, while its queue was being read.
+
+    Args:
+        dumped: the ids of the jobs in the lanes that the dump has read, which precede the records.
+        within: the prefix of the dump.
+    """
+    keys = QueueKeys.of(entry.key)[0] if entry.key.startswith(KEYS) and ":~state:" in entry.key else None
+    if keys is None or not keys.extras.startswith(within) or not entry.key.startswith(keys.record("")):
+        return False
+    try:
+        return (record := record_of(entry.value)).is_pending and record.entry not in dumped
+    except InvalidRequest:  # Foreign data.
+        return False
+
+
 class QueueDump:
     """Reads all unfinished jobs of a queue, without writing to it. It keeps the id of each job in memory.
 
@@ -97,6 +115,11 @@ class QueueDump:
         self._indexes: dict[bytes, list[Segment]] = {}
         self._dumped: set[str] = set()
         """The keys of the delayed jobs, dead-lettered jobs and outbox entries in the dump."""
+
+    @property
+    def job_ids(self) -> set[bytes]:
+        """The ids of the jobs that have been read."""
+        return self._jobs
 
     @staticmethod
     def covers(keys: QueueKeys, key: str) -> bool:

@@ -21,6 +21,8 @@ from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.store import QueueStore
 
 WAKE_UP_S = 60.0
+NOTICE = b"notice:"
+"""A wake-up that starts with this also tells the worker to read the queue's settings and its jobs' records again."""
 SPILL_WAIT_S = 0.5
 """How long a producer waits for the spill that its addition has caused."""
 

@@ -15,6 +15,16 @@
     queue:NAME:worker:ID             a worker's lease
     queue:NAME:worker-bell:ID        a worker's wake-up key
 
+The other keys exist only if the queue has submitted jobs, limits or schedules. They sort last, and a dump relies on
+their order:
+
+    queue:NAME:~PRIORITY:...         a lane, which has the keys above except for the workers' (queues/lanes.py)
+    queue:NAME:~schedule:NAME        a periodic job
+    queue:NAME:~settings             the limits, and when the schedules are due
+    queue:NAME:~state:JOB            a submitted job's record (queues/records.py)
+    queue:NAME:~tickets              the line in which workers wait under the limits (queues/tickets.py)
+    queue:NAME:~value:JOB:ID         a result that is too large for the record
+
 A job that moves is stored in its new place before it is deleted from the old one (Q3), and never returns to a key that
 it has left (Q10).
 """
@@ -36,22 +46,32 @@ ENTRY_PLACES = 1 << 24
 """The places that each outbox entry of a transaction has for its delayed jobs. No entry has as many jobs."""
 ID_SIZE = 8
 """The length of a job's id. A producer that takes over an addition appends as many bytes again for its own copy."""
+PRIORITIES = "high", "normal", "low"
 MISSING = ":missing"
 """The key suffix of a dead-letter record that stands for jobs whose chunk is missing."""
 
 
 class QueueKeys:
-    """Builds the keys of one queue. Raises InvalidKey for an invalid queue name."""
+    """Builds the keys of one queue, or of its lane with this priority. Raises InvalidKey for an invalid queue name.
 
-    def __init__(self, name: str) -> None:
+    Attributes:
+        extras: the prefix of the queue's keys for submitted jobs, limits and schedules.
+    """
+
+    def __init__(self, name: str, priority: str = "") -> None:
         if not isinstance(name, str) or not name:
             raise InvalidKey(f"queue name must be a non-empty str; got {name!r:.40}")
         try:
-            self.prefix = f"{KEYS}{quote(name, safe=' /@+=,')}:"
+            self._root = f"{KEYS}{quote(name, safe=' /@+=,')}:"
         except UnicodeEncodeError as error:
             raise InvalidKey(f"queue name must be valid Unicode: {error.reason}") from None
-        encode_key(self.chunk_key(bytes(8)))
-        self.name = name
+        encode_key(f"{self._root}piece:{bytes(8).hex()}")
+        self.name, self.priority = name, priority
+        self.extras = f"{self._root}~"
+        self.prefix = f"{self.extras}{priority}:" if priority else self._root
+        self.settings = f"{self.extras}settings"
+        self.tickets = f"{self.extras}tickets"
+        self.results = f"{self.extras}value:"
         self.head = f"{self.prefix}head"
         self.dead = f"{self.prefix}job-dead:"
         self.failed = f"{self.prefix}job-failed:"
@@ -63,7 +83,7 @@ class QueueKeys:
 
     @classmethod
     def of(cls, key: str) -> tuple[QueueKeys | None, str]:
-        """Returns the queue that a key belongs to, if any, and the key at which to continue a scan for the next
+        """Returns the queue or lane that a key belongs to, if any, and the key at which to continue a scan for the next
         queue."""
         prefix = key[: key.find(":", len(KEYS)) + 1]
         name = unquote(prefix.removeprefix(KEYS).removesuffix(":"))
@@ -73,21 +93,49 @@ class QueueKeys:
             keys = cls(name)
         except InvalidKey:  # An unrelated key that happens to have this prefix.
             return None, key + "\0"
-        return keys if keys.prefix == prefix else None, prefix[:-1] + ";"  # ";" follows ":".
+        following = prefix[:-1] + ";"  # ";" follows ":".
+        if keys.prefix != prefix:
+            return None, following
+        priority, colon, _ = key.removeprefix(keys.extras).partition(":")
+        return keys.of_lane(priority) if colon and priority in PRIORITIES else keys, following
+
+    def of_lane(self, priority: str) -> QueueKeys:
+        return QueueKeys(self.name, priority)
+
+    def head_of_lane(self, priority: str) -> str:
+        return f"{self.extras}{priority}:head"
+
+    def owns(self, key: str) -> bool:
+        """Returns whether a key belongs to this lane, or to this queue apart from its `extras`."""
+        return key.startswith(self.prefix) and (bool(self.priority) or key < self.extras)
+
+    def next_lane_after(self, key: str) -> str:
+        """Returns where to continue a scan for the next lane or queue, given a key for which `of` returned this."""
+        if self.priority:
+            return self.prefix[:-1] + ";"
+        lanes = (f"{self.extras}{priority}:" for priority in sorted(PRIORITIES))
+        return next((start for start in lanes if start > key), self.prefix[:-1] + ";")
 
     def check_length(self) -> None:
         """Raises InvalidKey if the name is too long for some keys. Workers may still drain such a queue."""
-        if (length := len(self.prefix) - len(KEYS) - 1) > NAME_BYTES_MAX:
-            raise InvalidKey(f"queue name must be at most {NAME_BYTES_MAX} bytes when percent-encoded; got {length}")
+        most = NAME_BYTES_MAX - len(self.prefix) + len(self._root)
+        if (length := len(self._root) - len(KEYS) - 1) > most:
+            raise InvalidKey(f"queue name must be at most {most} bytes when percent-encoded; got {length}")
 
     def chunk_key(self, chunk: bytes) -> str:
         return f"{self.prefix}piece:{chunk.hex()}"
 
     def worker(self, worker: str) -> str:
-        return f"{self.prefix}worker:{worker}"
+        return f"{self._root}worker:{worker}"
 
     def wake_key(self, worker: str) -> str:
-        return f"{self.prefix}worker-bell:{worker}"
+        return f"{self._root}worker-bell:{worker}"
+
+    def record(self, job_id: str) -> str:
+        return f"{self.extras}state:{job_id}"
+
+    def schedule(self, name: str) -> str:
+        return f"{self.extras}schedule:{name}"
 
     def key(self, key: str) -> str:
         return f"{self.prefix}job-key:{key}"

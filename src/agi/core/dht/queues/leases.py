@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 
 import msgspec
 
@@ -52,28 +53,23 @@ def lease_of(value: bytes) -> WorkerLease:
 _lease = msgpack_decoder(WorkerLease)
 
 
-class LeaseSteps(CommandSteps):
-    """The operations on workers' leases."""
+class LeaseObserver:
+    """Finds out which workers are dead, by reading their leases repeatedly."""
 
     def __init__(self, store: QueueStore, keys: QueueKeys) -> None:
-        super().__init__(store, keys)
+        self._store = store
+        self._keys = keys
         self._heartbeats: dict[str, tuple[int, float]] = {}
-        """For each other worker, its last heartbeat and when this process first saw it."""
+        """For each worker, its last heartbeat and when this process first saw it."""
 
-    async def renew(self, worker: str, place: str, lease_s: float) -> None:
-        """Renews a worker's lease (Q7). `place` shows operators where the worker runs."""
-        await self.store.put({self.keys.worker(worker): new_lease(place, lease_s, self.store.new_id())}, lease_s)
-
-    async def free_dead(self, head: QueueHead) -> list[str]:
-        """Requeues the jobs of workers whose leases have expired, and returns those workers' ids."""
-        workers = dict.fromkeys([*(taken.worker for taken in head.taken), *head.waiting])
-        sent_at = self.store.boottime()  # This process may stall while the reply is on its way.
-        leases = await self.store.get([self.keys.worker(worker) for worker in workers]) if workers else {}
-        dead, known, now = [], self._heartbeats, self.store.boottime()
+    async def dead_among(self, workers: Iterable[str]) -> list[str]:
+        keys = {worker: self._keys.worker(worker) for worker in workers}
+        sent_at = self._store.boottime()  # This process may stall while the reply is on its way.
+        leases = await self._store.get(list(keys.values())) if keys else {}
+        dead, known, now = [], self._heartbeats, self._store.boottime()
         self._heartbeats = {}
-        for worker in workers:
-            value = leases[self.keys.worker(worker)]
-            lease = None if value is None else lease_of(value)
+        for worker, key in keys.items():
+            lease = None if (value := leases[key]) is None else lease_of(value)
             if lease is not None:
                 heartbeat, since = known.get(worker, (-1, 0.0))
                 self._heartbeats[worker] = heartbeat, since = (
@@ -81,6 +77,23 @@ class LeaseSteps(CommandSteps):
                 )
             if lease is None or sent_at >= since + lease.lease_s:
                 dead.append(worker)
+        return dead
+
+
+class LeaseSteps(CommandSteps):
+    """The operations on workers' leases."""
+
+    def __init__(self, store: QueueStore, keys: QueueKeys) -> None:
+        super().__init__(store, keys)
+        self._observer = LeaseObserver(store, keys)
+
+    async def renew(self, worker: str, place: str, lease_s: float) -> None:
+        """Renews a worker's lease (Q7). `place` shows operators where the worker runs."""
+        await self.store.put({self.keys.worker(worker): new_lease(place, lease_s, self.store.new_id())}, lease_s)
+
+    async def free_dead(self, head: QueueHead) -> list[str]:
+        """Requeues the jobs of workers whose leases have expired, and returns those workers' ids."""
+        dead = await self._observer.dead_among([*(taken.worker for taken in head.taken), *head.waiting])
         if dead:
             await self._spare([taken for taken in head.taken if taken.worker in dead])
             await self.change(WorkersLeft(dead))

@@ -35,6 +35,7 @@ from agi.core.dht.queues.additions import ADDED, DONE, KEY_S, NEW, RETRY_MARK_S
 from agi.core.dht.queues.keys import ID_SIZE, MISSING, QueueKeys
 from agi.core.dht.queues.leases import SPARED_CRASHES, LeaseSteps
 from agi.core.dht.queues.outbox import OutboxSteps
+from agi.core.dht.queues.records import shortened
 from agi.core.dht.queues.store import QueueStore
 from agi.core.dht.queues.sweeps import SweepSteps
 
@@ -44,8 +45,6 @@ EXCUSES_MAX = 10
 """How many of a job's failures during a shutdown use up no attempt. The job itself may be what stops its workers."""
 EXCUSES_KEPT_S = 7 * 24 * 3600.0
 """How long the count of those failures is kept after the last one."""
-ERROR_BYTES = 1000
-"""A dead-lettered job's error is truncated to this size."""
 INDEX_STAYS_S = 3600.0
 """How long an index chunk is kept after it was expanded, because a dump in progress may have read an older head
 record."""
@@ -70,6 +69,10 @@ class LoadedJob:
     def id(self) -> str:
         return self.stored.id.hex()
 
+    @property
+    def key(self) -> str:
+        return self.stored.key
+
 
 class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
     """The producer and worker operations of one queue.
@@ -80,7 +83,7 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
 
     def __init__(self, store: QueueStore, keys: QueueKeys, attempts: int) -> None:
         super().__init__(store, keys)
-        self._attempts = attempts
+        self.attempts = attempts
         self._chunks: OrderedDict[bytes, asyncio.Future[list[bytes] | None]] = OrderedDict()
 
     async def take(
@@ -110,6 +113,16 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
                 return None, answer
             elif (job := await self._load(answer.taken[0])) is not None:
                 return job, answer
+
+    def public_id(self, job: StoredJob) -> str:
+        """Returns the id by which users know a job."""
+        return job.id.hex()
+
+    async def before_retry(self, job: StoredJob) -> None:
+        """Is called before a dead-lettered job is enqueued again."""
+
+    async def before_drop(self, job: StoredJob) -> None:
+        """Is called before a dead-lettered job is deleted."""
 
     async def _remove_job(self, worker: str, claim: JobClaim) -> bool:
         """Removes a running job without counting it as done. Returns whether it was still assigned to the worker."""
@@ -156,11 +169,11 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
         if await self.is_committed(job.stored):
             return await self.end_committed(job)
         requeued = msgspec.structs.replace(job.stored, tries=job.tries + 1)
-        if requeued.tries < self._attempts and delay_s <= 0:
+        if requeued.tries < self.attempts and delay_s <= 0:
             return not (await self.change(NextJobs(job.worker, failed=[job.claim]))).lost
         if not (before := await self.head()).is_assigned(job.worker, job.claim):
             return False  # Another worker has it now, or its queue was deleted.
-        if requeued.tries >= self._attempts:
+        if requeued.tries >= self.attempts:
             written = [self.keys.dead_job(requeued)]
             await self._dead_letter(written[0], requeued, error)
         elif taken_ms:
@@ -188,8 +201,7 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
         return int(await self.store.replace(self.keys.failed + attempt.hex(), None, now, RETRY_MARK_S) or now)
 
     async def _dead_letter(self, key: str, job: StoredJob, error: str) -> None:
-        error = error.encode(errors="replace")[:ERROR_BYTES].decode(errors="ignore")
-        await self.store.put({key: msgspec.msgpack.encode([pack(job), error, self.store.wall_ms()])})
+        await self.store.put({key: msgspec.msgpack.encode([pack(job), shortened(error), self.store.wall_ms()])})
 
     async def _report_missing(self, run: Segment) -> None:
         """Dead-letters a reference to jobs whose chunk is missing, so that they can be retried once it is restored."""
@@ -215,7 +227,7 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
         if (job.crashes or job.tries) and await self.is_committed(job.stored):
             await self.end_committed(job)
             return None
-        if job.tries >= self._attempts:
+        if job.tries >= self.attempts:
             await self.fail(replace(job, tries=job.tries - 1), "its workers died", 0)
             return None
         return job

@@ -90,7 +90,10 @@ class OutboxSteps(AdditionSteps):
             encode_key(self.keys.key(key))
         store, now_ms = self.store, self.store.wall_ms()
         jobs = [StoredJob(store.new_id(), checked_body(body), key, added_ms=now_ms) for body in bodies]
-        return f"{self.keys.outbox}{now_ms:013d}:{store.new_id().hex()}", OutboxEntry(jobs, delay_s)
+        return self.outbox_key(), OutboxEntry(jobs, delay_s)
+
+    def outbox_key(self) -> str:
+        return f"{self.keys.outbox}{self.store.wall_ms():013d}:{self.store.new_id().hex()}"
 
     async def relay(self, key: str, value: bytes, committed_ms: int | None = None) -> None:
         """Moves the jobs of a committed outbox entry into the queue. A delay starts at the commit, so that two

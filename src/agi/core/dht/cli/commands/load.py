@@ -455,7 +455,7 @@ def _restore_queue(
         return
     queue = client.queue(keys.name)
     try:
-        runner_of(queue)(restore_head(unwrap(queue), head.value))
+        runner_of(queue)(restore_head(unwrap(queue), head.value, keys.priority))
     except DHTError as error:
         _record_failure(report, progress, head.source, str(error))
         return

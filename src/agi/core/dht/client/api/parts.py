@@ -20,7 +20,7 @@ from agi.core.dht.parts import SHARED, claims_on, declared, is_inner, is_part, p
 from agi.core.dht.parts.large import MARK, size_of
 from agi.core.dht.parts.reassembly import read_attempts
 from agi.core.dht.protocol.access import prefix_end
-from agi.core.dht.queues.backup import EntryStore, QueueDump, queue_of
+from agi.core.dht.queues.backup import EntryStore, QueueDump, is_left_behind, queue_of
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.runtime.retry import TIMEOUT_S
 from agi.core.dht.types import VALUE_BYTES_MAX, Consistency, Entry, encode_key
@@ -95,6 +95,7 @@ class PartsScan:
         shared: the ranges left that hold parts but may hold other keys too. Their keys are listed first, and the runs
             that are not parts move to `spans`.
         queue: the job queue whose keys the scan is passing. Its jobs are read after that, by `dump`.
+        submitted: the ids of the submitted jobs that have been read.
     """
 
     spans: deque[ScanCursor]
@@ -103,7 +104,8 @@ class PartsScan:
     prefix: str = ""
     shared: deque[ScanCursor] = field(default_factory=deque)
     queue: QueueKeys | None = None
-    dump: AsyncIterator[list[tuple[Entry, str]]] | None = None
+    dump: tuple[QueueDump, AsyncIterator[list[tuple[Entry, str]]]] | None = None
+    submitted: set[bytes] = field(default_factory=set)
 
     @property
     def over(self) -> bool:
@@ -113,9 +115,9 @@ class PartsScan:
     def has_pages(self) -> bool:
         return bool(self.spans or self.shared)
 
-    def has_passed(self, prefix: str) -> bool:
-        """Returns whether the scan, which has reached this prefix, has no more keys with it."""
-        return not self.entries[0].key.startswith(prefix) if self.entries else not self.has_pages
+    def has_passed(self, queue: QueueKeys) -> bool:
+        """Returns whether the scan, which has reached this queue or lane, has no more keys of it."""
+        return not queue.owns(self.entries[0].key) if self.entries else not self.has_pages
 
 
 class PartsCalls(CallGroup):
@@ -254,7 +256,7 @@ class PartsStore:
         while not found and not cursor.over:
             if not cursor.entries and cursor.has_pages:
                 cursor.entries.extend(await self._next_page(cursor))
-            if cursor.queue is not None and cursor.has_passed(cursor.queue.prefix):
+            if cursor.queue is not None and cursor.has_passed(cursor.queue):
                 found = await self._next_jobs(cursor, cursor.queue)
                 continue
             named: list[tuple[Entry, list[str]]] = []
@@ -262,11 +264,15 @@ class PartsStore:
             while cursor.entries and count < PARTS_AT_ONCE:
                 entry = cursor.entries[0]
                 cursor.queue = cursor.queue or queue_of(entry.key, entry.value, cursor.prefix)
-                if cursor.queue is not None and not entry.key.startswith(cursor.queue.prefix):
+                if cursor.queue is not None and not cursor.queue.owns(entry.key):
                     break
                 if cursor.queue is not None and QueueDump.covers(cursor.queue, entry.key):
                     cursor.entries.popleft()
                     continue
+                if is_left_behind(entry, cursor.submitted, cursor.prefix):
+                    if not named:
+                        found = await self._finished_since(cursor, cursor.entries.popleft())
+                    break
                 if entry.value.startswith(MARK):
                     if not named:
                         found = await self._reassemble(cursor.entries.popleft(), cursor.timeout)
@@ -292,11 +298,18 @@ class PartsStore:
     async def _next_jobs(self, cursor: PartsScan, queue: QueueKeys) -> list[EntryWithParts]:
         """Returns the next keys that contain a queue's jobs, or an empty list after the last."""
         if cursor.dump is None:
-            cursor.dump = QueueDump(self._queue_store(cursor), queue).entries()
-        found = await anext(cursor.dump, None)
+            dump = QueueDump(self._queue_store(cursor), queue)
+            cursor.dump = dump, dump.entries()
+        found = await anext(cursor.dump[1], None)
         if found is None:
+            cursor.submitted |= cursor.dump[0].job_ids if queue.priority else set()
             cursor.queue = cursor.dump = None
         return [EntryWithParts(entry, lacks=lacks) for entry, lacks in found or ()]
+
+    async def _finished_since(self, cursor: PartsScan, record: Entry) -> list[EntryWithParts]:
+        """Returns the current record of a job that the dump does not have, if the job has finished."""
+        entry = (await self._queue_store(cursor).get_entries([record.key]))[record.key]
+        return [] if entry is None or is_left_behind(entry, (), cursor.prefix) else [EntryWithParts(entry)]
 
     async def _reassemble(self, entry: Entry, timeout: float | None) -> list[EntryWithParts]:
         """Reassembles a chunked value. Returns an empty list if it was deleted concurrently."""

@@ -5,14 +5,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 
+from agi.core.dht.client.queues.admission import Admission
+from agi.core.dht.client.queues.attempts import Attempt
+from agi.core.dht.client.queues.upkeep import Upkeep
+from agi.core.dht.client.queues.view import QueueView, earliest, has_work
 from agi.core.dht.client.queues.worker import POLL_S, QueueManager, QueueWorker
 from agi.core.dht.errors import ClientClosed, JobLost
 from agi.core.dht.protocol.registers.queues import NextJobs, QueueAnswer
-from agi.core.dht.queues import admin
+from agi.core.dht.queues.lanes import Lanes
 from agi.core.dht.queues.operations import LoadedJob, QueueSteps
+from agi.core.dht.queues.submitted import LaneSteps, SubmittedJob
 
 ADDING_S = 1.0
 """How much longer a worker that is about to time out waits for delayed jobs that are already due."""
@@ -22,9 +28,10 @@ JITTER_S = 0.05
 
 @dataclass(eq=False)
 class Delivery:
-    """A job, and the worker whose lease covers it.
+    """A job, the worker whose lease covers it, and the lane that it is from.
 
     Attributes:
+        attempt: keeps the record of a submitted job. None for a job from `add`.
         finishing: the task that acknowledges or fails the job for the application, while a caller may wait for it.
         done: whether the job has been acknowledged.
         abandoned: whether `work` has stopped waiting for the job's function, which may still run in its thread.
@@ -33,6 +40,8 @@ class Delivery:
 
     worker: QueueWorker
     job: LoadedJob
+    steps: QueueSteps
+    attempt: Attempt | None = None
     finishing: asyncio.Task[None] | None = None
     done: bool = False
     abandoned: bool = False
@@ -42,21 +51,56 @@ class Delivery:
     def number(self) -> int:
         return self.job.claim.number
 
+    def interrupt(self) -> None:
+        """Cancels the job's function, if `work` is running it."""
+        if (task := self.worker.held.get(self.number)) is not None:
+            task.cancel()
+
+
+@dataclass(slots=True)
+class _Request:
+    """One call of `Consumer.take`.
+
+    Attributes:
+        ended: the job to acknowledge, until that is done.
+        ticket: the call's place in the line of a queue with limits, until a job has taken it over.
+    """
+
+    until: float
+    ended: Delivery | None
+    halted: Callable[[], bool]
+    skips: Callable[[], int]
+    ticket: tuple[Admission, int] | None = None
+
+    def drop_ticket(self) -> None:
+        if self.ticket is not None:
+            (admission, number), self.ticket = self.ticket, None
+            admission.worker.release(number)
+
 
 class Consumer:
     """The worker side of one `Queue` object.
 
     Args:
-        steps: the queue operations, on a store that retries forever.
+        steps: the operations on the jobs from `add`, on a store that retries forever.
+        tick: submits the job of a schedule that is due, given its name.
     """
 
-    def __init__(self, manager: QueueManager, steps: QueueSteps, lease_s: float) -> None:
+    def __init__(
+        self, manager: QueueManager, steps: QueueSteps, lease_s: float, tick: Callable[[str], Awaitable[None]]
+    ) -> None:
         self.manager = manager
         self.steps = steps
+        self.view = QueueView(Lanes(steps, self._prepare), self.interrupt)
         self.worker: QueueWorker | None = None
         self._lease_s = lease_s
         self._worker_lock = asyncio.Lock()
-        steps.not_idle, steps.is_closing = manager.register_again, manager.is_closed
+        self._admission: Admission | None = None
+        self._upkeep = Upkeep(manager, self.view, tick)
+        self._prepare(steps)
+
+    def _prepare(self, steps: QueueSteps) -> None:
+        steps.not_idle, steps.is_closing = self.manager.register_again, self.manager.is_closed
 
     async def take(
         self,
@@ -65,55 +109,127 @@ class Consumer:
         halted: Callable[[], bool] = bool,
         skips: Callable[[], int] = int,
     ) -> Delivery | None:
-        """Acknowledges the job `ended`, if any, and takes the next one in the same write.
+        """Acknowledges the job `ended`, if any, and takes the next one, if possible in the same write.
 
         Returns None on timeout, or instead of waiting if `halted()` is true. `interrupt` makes it check that.
         Jobs with `skips()` or more crashes are left to other workers.
         """
-        loop, isolation = asyncio.get_running_loop(), self.manager.isolation
-        until = math.inf if timeout is None else loop.time() + timeout
+        until = math.inf if timeout is None else asyncio.get_running_loop().time() + timeout
+        request = _Request(until, ended, halted, skips)
+        try:
+            return await self._take(request)
+        finally:
+            request.drop_ticket()
+            if request.ended is not None:  # That job succeeded, so acknowledge it although the call has failed.
+                self.manager.later(self.end(request.ended))
+
+    async def _take(self, request: _Request) -> Delivery | None:
+        loop, view, halted = asyncio.get_running_loop(), self.view, request.halted
         while True:
-            worker = await self._ensure_worker()
-            waits = worker.listening and loop.time() < until
-            if ended is not None and ended.worker is not worker:
-                with contextlib.suppress(JobLost):
-                    await self.end(ended)
-                ended = None
-            number = worker.new_number()
-            worker.must_register &= not waits
-            ends = () if ended is None else (ended.job.claim,)
-            try:
-                shared = isolation.is_shared(self)
-                job, answer = await self.steps.take(
-                    worker.name, number, ends, waits=waits, shared=shared, skips=skips()
-                )
-                if ended is not None:
-                    await self._after_end(ended, answer)
-                    ended = None
-                if job is not None and not shared and isolation.is_shared(self):
-                    await self._share(worker)
-            except (Exception, asyncio.CancelledError):
-                self.drop(worker, number)
-                if ended is not None:  # That job succeeded, so acknowledge it anyway.
-                    self.manager.later(self.end(ended))
-                raise
-            if job is not None and not worker.check_lease():  # It expired during the call. Retry as a new worker.
-                self.drop(worker, number)
+            worker, changes = await self._ensure_worker(), view.changes
+            if request.ended is not None and (request.ended.worker is not worker or view.settings.limits):
+                await self._end_first(request)
+            if view.settings.limits and not await self._admit(worker, request):
+                return None
+            if worker.ended or changes != view.changes:
                 continue
-            if job is not None:
-                return Delivery(worker, job)
-            worker.release(number)
+            waits = worker.listening and loop.time() < request.until
+            delivery, answer = await self._ask(worker, request, waits=waits)
+            if delivery is not None:
+                return delivery
+            if worker.lost or changes != view.changes:
+                continue
             if answer.sweep:  # Delayed jobs are due, and this client is enqueuing them.
-                until = max(until, loop.time() + ADDING_S)
-            if loop.time() >= until:
+                request.until = max(request.until, loop.time() + ADDING_S)
+            if loop.time() >= request.until:
                 return None
             if not waits:
                 await worker.listen()
             if waits and worker.must_register and not halted():  # Another task's command may have come after this one.
                 continue
-            if halted() or (waits and not await self._wait(worker, answer, until, halted)):
+            if halted() or (waits and not await self._wait(worker, answer, request.until, halted)):
                 self.manager.later(worker.pass_on())
                 return None
+
+    async def _end_first(self, request: _Request) -> None:
+        assert request.ended is not None
+        with contextlib.suppress(JobLost):
+            await self.end(request.ended)
+        request.ended = None
+
+    async def _admit(self, worker: QueueWorker, request: _Request) -> bool:
+        """Waits until the queue's limits let this call take a job. Returns False on timeout, or when halted."""
+        if self._admission is None or self._admission.worker is not worker:
+            self._admission = Admission(self.manager, self.view, worker)
+        if request.ticket is None or request.ticket[0] is not self._admission:
+            request.drop_ticket()
+            request.ticket = self._admission, self._admission.new_ticket()
+        return await self._admission.wait(request.ticket[1], request.until, request.halted)
+
+    async def _ask(self, worker: QueueWorker, request: _Request, *, waits: bool) -> tuple[Delivery | None, QueueAnswer]:
+        """Asks for a job once. Without a job, the answer says when delayed jobs are due in any lane."""
+        number = worker.new_number()
+        worker.must_register &= not waits
+        try:
+            if self.view.has_lanes:
+                delivery, answer = await self._ask_lanes(worker, number, request, waits=waits)
+            else:
+                delivery, answer = await self._ask_lane(self.steps, worker, number, request, waits=waits)
+            if delivery is not None and request.ticket is not None:
+                admission, ticket = request.ticket
+                await admission.start(ticket)
+                worker.at_release(number, partial(admission.worker.release, ticket))
+                request.ticket = None
+        except (Exception, asyncio.CancelledError):
+            self.drop(worker, number)
+            raise
+        if delivery is None:
+            worker.release(number)
+        elif not worker.check_lease():  # It expired during the call. Retry as a new worker.
+            self.drop(worker, number)
+            return None, answer
+        return delivery, answer
+
+    async def _ask_lanes(
+        self, worker: QueueWorker, number: int, request: _Request, *, waits: bool
+    ) -> tuple[Delivery | None, QueueAnswer]:
+        """Asks the lanes that have jobs, by priority. If they have none, joins the idle workers of every lane."""
+        view, changes = self.view, self.view.changes
+        heads, merged = await view.read(), QueueAnswer(now_ms=self.manager.now_ms())
+        lanes = view.with_work(heads, merged.now_ms) or ([] if request.ended is None else [request.ended.steps])
+        lanes += [
+            each for each, head in heads.items() if waits and each not in lanes and worker.name not in head.waiting
+        ]
+        if request.ended is not None and (request.ended.steps is not lanes[0] or changes != view.changes):
+            await self._end_first(request)
+        merged.sweep_ms = earliest(*(head.sweep_ms(merged.now_ms) for each, head in heads.items() if each not in lanes))
+        for steps in lanes if changes == view.changes else ():
+            delivery, answer = await self._ask_lane(steps, worker, number, request, waits=waits)
+            if delivery is not None:
+                view.took_from(steps)
+                return delivery, answer
+            merged.sweep_ms = earliest(merged.sweep_ms, answer.sweep_ms)
+            merged.sweep, merged.now_ms = merged.sweep or answer.sweep, answer.now_ms
+        return None, merged
+
+    async def _ask_lane(
+        self, steps: QueueSteps, worker: QueueWorker, number: int, request: _Request, *, waits: bool
+    ) -> tuple[Delivery | None, QueueAnswer]:
+        isolation, ended = self.manager.isolation, request.ended
+        shared, ends = isolation.is_shared(self), () if ended is None else (ended.job.claim,)
+        job, answer = await steps.take(worker.name, number, ends, waits=waits, shared=shared, skips=request.skips())
+        if ended is not None:
+            await self._after_end(ended, answer)
+            request.ended = None
+        if job is None:
+            return None, answer
+        if not shared and isolation.is_shared(self):
+            await self._share(worker)
+        delivery = Delivery(worker, job, steps)
+        if isinstance(job, SubmittedJob) and isinstance(steps, LaneSteps):
+            delivery.attempt = Attempt(steps, job, delivery.interrupt)
+            self._upkeep.follow(worker, delivery.attempt)
+        return delivery, answer
 
     async def take_or_recover(self, timeout: float | None) -> Delivery | None:
         """Like `take`, but does not return None while a dead worker has jobs."""
@@ -128,16 +244,18 @@ class Consumer:
             await asyncio.wait([self.manager.later(self._share(self.worker))])
 
     async def _share(self, worker: QueueWorker) -> None:
-        await self.steps.change(NextJobs(worker.name, shared=True))
+        await self.view.broadcast(NextJobs(worker.name, shared=True))
 
     def interrupt(self) -> None:
         """Wakes all waiting `take` calls."""
         while self.worker is not None and self.worker.wake():
             pass
+        if self._admission is not None:
+            self._admission.interrupt()
 
     async def _wait(self, worker: QueueWorker, answer: QueueAnswer, until: float, halted: Callable[[], bool]) -> bool:
         """Waits until a job may be available. Returns False on timeout, or when halted."""
-        loop, rng = asyncio.get_running_loop(), self.manager.core.rng
+        loop, rng, changes = asyncio.get_running_loop(), self.manager.core.rng, self.view.changes
         began, sweep_ms = loop.time() - answer.now_ms / 1000, answer.sweep_ms
         while not halted():
             poll_at = loop.time() + POLL_S * (0.8 + 0.4 * rng.random())
@@ -145,11 +263,11 @@ class Consumer:
                 poll_at = min(poll_at, began + sweep_ms / 1000 + JITTER_S * rng.random())
             if await worker.wait(min(poll_at, until) - loop.time()) or worker.ended:
                 return not halted()
-            head = await self.steps.head()  # Reading the head is cheaper than a failed take.
+            heads = (await self.view.read()).values()  # Reading the heads is cheaper than a failed take.
             # The node's clock may have been behind when it replied. If ours is ahead, the take just finds nothing.
             now_ms = max(int(1000 * (loop.time() - began)), self.steps.store.wall_ms())
-            sweep_ms = head.sweep_ms(now_ms)
-            if head.ready or 0 < sweep_ms <= now_ms:
+            sweep_ms = earliest(*(head.sweep_ms(now_ms) for head in heads))
+            if changes != self.view.changes or any(has_work(head, now_ms) for head in heads):
                 return not halted()
             if loop.time() >= until:
                 break
@@ -161,29 +279,34 @@ class Consumer:
                 if self.manager.closed:
                     raise ClientClosed("the client is closed")
                 if self.worker is None or self.worker.ended:
-                    worker = QueueWorker(self.manager, self.steps, self._lease_s)
+                    worker = QueueWorker(self.manager, self.view, self._lease_s)
                     await worker.begin()
                     self.worker = self.manager.workers[worker.name] = worker
+                    worker.spawn(self._upkeep.run(worker), "upkeep")
+                    await self._upkeep.fire_ticks()  # A short-lived worker may be the only one.
         return self.worker
 
     async def is_drained(self) -> bool:
         """Returns whether the queue is drained, apart from jobs that this client's application got from `take`."""
-        steps = self.steps
         own = {(worker.name, number) for worker in self.manager.workers.values() for number in worker.manual}
-        head = await steps.head()
-        if any((taken.worker, taken.number) not in own for taken in head.taken):
+        heads = await self.view.read()
+        if any((taken.worker, taken.number) not in own for head in heads.values() for taken in head.taken):
             return False  # The usual answer, without the write that asks for the time.
-        now_ms = await steps.now_ms()
-        if await admin.is_drained(steps, now_ms, own):
+        now_ms = await self.steps.now_ms()
+        if await self.view.lanes.is_drained(now_ms, own):
             return True
-        await steps.relay_abandoned()
-        if not 0 < head.sweep_ms(now_ms) <= now_ms:
-            await steps.schedule_sweep()
+        for steps, head in heads.items():
+            await steps.relay_abandoned()
+            if not 0 < head.sweep_ms(now_ms) <= now_ms:
+                await steps.schedule_sweep()
         return False
+
+    async def idle_workers(self) -> int:
+        return len({worker for head in (await self.view.read()).values() for worker in head.waiting})
 
     async def end(self, delivery: Delivery) -> None:
         """Acknowledges a job. Raises JobLost."""
-        answer = await self.steps.change(NextJobs(delivery.worker.name, ends=[delivery.job.claim]))
+        answer = await delivery.steps.change(NextJobs(delivery.worker.name, ends=[delivery.job.claim]))
         await self._after_end(delivery, answer)
         if answer.lost and not delivery.worker.check_lease():
             raise _lost(delivery)
@@ -195,21 +318,21 @@ class Consumer:
         worker.release(delivery.number)
         delivery.done = True
         if job.stored.key and (not answer.lost or worker.check_lease()):
-            await self.steps.mark_done(job.stored)
+            await delivery.steps.mark_done(job.stored)
 
     async def end_if_committed(self, delivery: Delivery) -> None:
         """Acknowledges a job if a transaction has completed it (Q19)."""
-        if await self.steps.is_committed(delivery.job.stored):
+        if await delivery.steps.is_committed(delivery.job.stored):
             await self.end_committed(delivery)
 
     async def end_committed(self, delivery: Delivery) -> None:
         delivery.done = True
-        await self.steps.end_committed(delivery.job)
+        await delivery.steps.end_committed(delivery.job)
         delivery.worker.release(delivery.number)
 
     async def fail(self, delivery: Delivery, error: str, delay_s: float) -> None:
         """Reports a failed attempt. Raises JobLost."""
-        had = await self.steps.fail(delivery.job, error, delay_s)
+        had = await delivery.steps.fail(delivery.job, error, delay_s)
         delivery.worker.release(delivery.number)
         if not had and not delivery.worker.check_lease():
             raise _lost(delivery)

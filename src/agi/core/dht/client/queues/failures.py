@@ -88,7 +88,7 @@ class Failures:
     async def _may_excuse(self, delivery: Delivery) -> bool:
         with contextlib.suppress(DHTError, TimeoutError):
             async with asyncio.timeout(COUNT_TIMEOUT_S):
-                return await self._consumer.steps.excuse(delivery.job)
+                return await delivery.steps.excuse(delivery.job)
         return True
 
     def _recorded(self, task: asyncio.Task[None]) -> None:

@@ -64,7 +64,7 @@ class Isolation:
     def __init__(self) -> None:
         self._calls: list[WorkCall] = []
         self._suspects: list[Suspect] = []
-        self._strays: set[Future[None]] = set()
+        self._strays: set[Future[object]] = set()
 
     def reset(self) -> None:
         self._calls, self._suspects, self._strays = [], [], set()
@@ -89,7 +89,7 @@ class Isolation:
         with contextlib.suppress(ValueError):  # This is a forked process.
             self._calls.remove(call)
 
-    def add_stray(self, done: Future[None]) -> None:
+    def add_stray(self, done: Future[object]) -> None:
         """Notes a thread that goes on running a job whose attempt has ended, and so may still crash the process."""
         self._strays.add(done)
         done.add_done_callback(self._strays.discard)

@@ -11,169 +11,64 @@ import asyncio
 import contextlib
 import logging
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextvars import ContextVar
 from datetime import timedelta
-from functools import partial
-from typing import Any
+from functools import cached_property, partial
 
 from agi.core.dht.client.api.base import CallGroup
 from agi.core.dht.client.api.queue_store import ClientQueueStore
-from agi.core.dht.client.api.transactions import (
-    Transaction,
-    after_commit,
-    before_commit,
-    belongs_to,
-    client_of,
-    enclosing_transaction,
-    is_inside,
-    pending_action,
-    seconds_left,
+from agi.core.dht.client.api.transactions import Transaction, belongs_to, client_of, enclosing_transaction
+from agi.core.dht.client.queues import handles
+from agi.core.dht.client.queues.arguments import (
+    idempotency_key_of,
+    in_seconds,
+    limits_of,
+    priority_of,
+    result_ttl_of,
+    seconds_of,
+    timeout_of,
 )
-from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
+from agi.core.dht.client.queues.consumer import Consumer, Delivery
+from agi.core.dht.client.queues.handles import JobAccess, JobHandle
+from agi.core.dht.client.queues.job import Job, run_submitted
+from agi.core.dht.client.queues.periodic import Settings, new_schedule
 from agi.core.dht.client.queues.signals import is_terminating, stopped_by_sigterm
-from agi.core.dht.client.queues.transactions import QueueEffects
+from agi.core.dht.client.queues.submissions import JobOptions, Submitter
+from agi.core.dht.client.queues.transactions import effects_of
 from agi.core.dht.client.queues.work_loop import CHECK_FIRST_S, CHECK_MAX_S, WorkLoop, check_job_function
 from agi.core.dht.client.queues.worker import QueueManager
-from agi.core.dht.errors import DHTError, InvalidKey, InvalidRequest, InvalidTTL, JobLost, OutcomeUnknown, TimedOut
+from agi.core.dht.errors import InvalidKey, InvalidRequest, InvalidTTL, OutcomeUnknown, TimedOut
 from agi.core.dht.protocol.registers.locks import LEASE_MS_MAX
 from agi.core.dht.protocol.registers.queues import NextJobs
-from agi.core.dht.queues import admin, backup
-from agi.core.dht.queues.additions import DONE, TAKEOVER_S
+from agi.core.dht.queues import backup
+from agi.core.dht.queues.additions import TAKEOVER_S
 from agi.core.dht.queues.admin import DeadJob, QueueStatus
 from agi.core.dht.queues.keys import QueueKeys
-from agi.core.dht.queues.leases import REDELIVERY_S
+from agi.core.dht.queues.lanes import Lanes
 from agi.core.dht.queues.operations import QueueSteps
+from agi.core.dht.queues.records import checked_job_id
+from agi.core.dht.queues.schedules import Schedule
+from agi.core.dht.queues.settings import QueueLimits
+from agi.core.dht.queues.submitted import JobRecords
 from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.runtime.loop_affinity import Unsendable
 from agi.core.dht.runtime.retry import TIMEOUT_S
 from agi.core.dht.runtime.signal_handlers import hide_from_handlers, separate_handlers
-from agi.core.dht.types import check_timeout, real_number, whole_number
+from agi.core.dht.types import check_timeout, whole_number
 
 _log = logging.getLogger("agi.core.dht.client")
 
 LEASE_S_MIN = 1.0
-DELAY_S_MAX = 366 * 86400.0
+RESULT_TTL_S = 86400.0
 CONCURRENCY_MAX = 1024
 GRACE_S = 8.0
 """The default grace period, which ends before Docker kills a container (10 s)."""
-RELAY_WAIT_S = 1.0
-"""How long a committed transaction waits, within its timeout, for its jobs to be enqueued and acknowledged."""
 OVERTIME_S, SILENT_OVERTIME_S = 0.25, 2.0
 """How long after its timeout a call ends if the cluster is unreachable, and if it is merely silent."""
 
 _current_job: ContextVar[tuple[Queue, Delivery] | None] = ContextVar("the running job", default=None)
 hide_from_handlers(_current_job)
-
-
-class Job(Unsendable):
-    """A job delivered to this worker. Finish one from `Queue.take` with `done` or `fail`.
-
-    Attributes:
-        id: the job's id, which stays the same across retries.
-        body: the payload passed to `add`.
-        key: its idempotency key, or an empty string.
-        tries: the number of earlier failed attempts.
-        attempt: the number of this attempt, starting at 1.
-    """
-
-    _instead = "a job cannot be copied or sent to another process: send its body, and finish it here"
-
-    def __init__(self, queue: Queue, delivery: Delivery) -> None:
-        job = delivery.job
-        self.id, self.body, self.key, self.tries = job.id, job.stored.body, job.stored.key, job.tries
-        self.attempt = job.tries + 1
-        self._queue = queue
-        self._delivery = delivery
-
-    def __repr__(self) -> str:
-        return f"<Job {self.id} of {self._queue.name!r}>"
-
-    async def done(self, *, tx: Transaction | None = None) -> None:
-        """Acknowledges the job as complete.
-
-        Inside a transaction's function, or with its `tx`, the job is complete if and only if the transaction commits.
-        Only one such transaction commits, however often the job is delivered. In the transaction of another client,
-        the job is completed after the commit, so a crash between the two makes it run again.
-
-        Raises JobLost if this worker's lease expired, in which case the job may have been redelivered, or if another
-        transaction has completed the job.
-        """
-        core = self._queue._manager.core
-        if tx is not None and not (isinstance(tx, Transaction) and belongs_to(tx, core)):
-            raise InvalidRequest(f"tx must be a transaction of the client that took the job; got {tx!r:.40}")
-        if (tx := tx or await enclosing_transaction()) is None:
-            await self._end()
-        elif belongs_to(tx, core):
-            await self._end_on_commit(tx)
-        else:
-            self._end_after_commit(tx)
-
-    async def _end(self) -> None:
-        await self._finish(lambda: self._queue._consumer.end(self._delivery))
-
-    def _end_after_commit(self, tx: Transaction) -> None:
-        """Acknowledges the job once another client's transaction has committed. That client may use another cluster and
-        another event loop, so the two steps cannot be atomic."""
-        if not is_inside():
-            raise InvalidRequest("done() was called by a task of a transaction's run that has not committed")
-        self._check_held()
-        loop = asyncio.get_running_loop()
-
-        async def end() -> None:
-            try:
-                await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._end(), loop))
-            except DHTError as error:
-                _log.warning("the job %s may run again, although its transaction committed: %s", self.id, error)
-
-        after_commit(tx, end)
-
-    async def _end_on_commit(self, tx: Transaction) -> None:
-        """Writes the job's completion mark, and acknowledges the job after the commit (Q19)."""
-        delivery, consumer = self._delivery, self._queue._consumer
-        worker, mark = delivery.worker, self._queue._keys.done(delivery.job.stored)
-        self._check_held()
-        if not worker.check_lease():
-            raise JobLost(f"the worker's lease expired, so job {self.id} may have been redelivered")
-        effects = _effects_of(tx)
-        if await tx.get(mark) is not None and mark not in effects.marks:
-            worker.finish(consumer.end_if_committed(delivery))  # What was read may not be committed yet.
-            raise JobLost(f"job {self.id} was already completed by a transaction")
-        tx.put(mark, DONE, REDELIVERY_S)
-        effects.marks.add(mark)
-        effects.completed[delivery] = consumer
-        before_commit(tx, self._check_running)
-
-    async def fail(self, error: object = "", *, delay: float | timedelta = 0.0) -> None:
-        """Marks this attempt as failed, so that the job is retried after `delay` seconds.
-
-        After its last attempt, the job moves to the dead-letter queue with `error`. Raises JobLost if this worker's
-        lease expired.
-        """
-        text, delay_s = str(error), _seconds("delay", delay, DELAY_S_MAX)
-        await self._finish(lambda: self._queue._consumer.fail(self._delivery, text, delay_s))
-
-    def _check_running(self) -> None:
-        if self._delivery.abandoned and not self._delivery.done:
-            raise JobLost(f"this attempt of job {self.id} has ended, so the job may have been redelivered")
-
-    def _check_held(self) -> None:
-        self._check_running()
-        if self._delivery.number not in self._delivery.worker.held:
-            raise InvalidRequest(f"job {self.id} was already finished with done() or fail()")
-
-    async def _finish(self, steps: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Finishes the job even if the caller is cancelled. A further call then only waits for that outcome."""
-        delivery = self._delivery
-        if delivery.finishing is None:
-            self._check_held()
-            delivery.finishing = delivery.worker.finish(steps())
-        try:
-            await outcome_of(delivery.finishing)
-        except DHTError:
-            delivery.finishing = None
-            raise
-        delivery.finishing = None
 
 
 class Queue(Unsendable):
@@ -186,7 +81,7 @@ class Queue(Unsendable):
     _instead = "a queue cannot be copied or sent to another process: call queue() on a client in that process"
 
     def __init__(self, manager: QueueManager, name: str, *, lease: float | timedelta, tries: int) -> None:
-        lease_s, count = _in_seconds(lease), whole_number(tries)
+        lease_s, count = in_seconds(lease), whole_number(tries)
         if lease_s is None or not LEASE_S_MIN <= lease_s <= LEASE_MS_MAX / 1000:
             raise InvalidTTL(
                 f"lease must be between {LEASE_S_MIN:g} and {LEASE_MS_MAX // 1000} seconds; got {lease!r:.40}"
@@ -201,7 +96,8 @@ class Queue(Unsendable):
         self._patient = ClientQueueStore(manager.client, math.inf, manager.later, manager.traffic)
         self._working = QueueSteps(self._patient, self._keys, count)
         self._adding.guard = self._working.guard = manager.keeper.guard
-        self._consumer = Consumer(manager, self._working, lease_s)
+        self._consumer = Consumer(manager, self._working, lease_s, lambda name: self._settings.tick(name))
+        self._lanes = Lanes(self._adding)
         self._loops: list[WorkLoop] = []
         self._stopped = self._in_outage = False
 
@@ -212,6 +108,16 @@ class Queue(Unsendable):
         manager = self._manager
         store = ClientQueueStore(manager.client, retry_for_s, manager.later, manager.traffic)
         return QueueSteps(store, self._keys, self._attempts)
+
+    @cached_property
+    def _settings(self) -> Settings:
+        return Settings(Submitter(self._manager, self._lanes))
+
+    @cached_property
+    def _access(self) -> JobAccess:
+        stores = self._adding.store, self._patient
+        records, patient = (JobRecords(store, self._keys) for store in stores)
+        return JobAccess(records, patient, self._manager.outcomes)
 
     # --- producers
 
@@ -232,7 +138,7 @@ class Queue(Unsendable):
         Raises InvalidValue, InvalidKey, Unavailable, and OutcomeUnknown if the job may have been added. With a `key`,
         retrying is safe.
         """
-        delay_s, steps = _seconds("delay", delay, DELAY_S_MAX), self._within(timeout)
+        delay_s, steps = seconds_of("delay", delay), self._within(timeout)
         if not isinstance(key, str):
             raise InvalidKey(f"a job's idempotency key must be a str; got {key!r:.40}")
         if tx := await self._transaction(tx, timeout, idempotent=bool(key)):
@@ -264,18 +170,21 @@ class Queue(Unsendable):
         """
         if isinstance(bodies, bytes | str):
             raise InvalidRequest("add_many() takes a list of bodies: use add() for a single job")
-        delay_s = _seconds("delay", delay, DELAY_S_MAX)
+        delay_s = seconds_of("delay", delay)
         if tx := await self._transaction(tx, timeout):
             self._add_on_commit(tx, bodies, delay_s, "")
         else:
             await self._within(timeout).add(bodies, delay_s)
 
     def _add_on_commit(self, tx: Transaction, bodies: Iterable[bytes], delay_s: float, key: str) -> None:
-        """The transaction's client relays the jobs, because this one may run in another event loop."""
+        queue = self._in_client_of(tx)
+        effects_of(tx).add(tx, queue._manager, queue._adding, *queue._adding.outbox_entry(bodies, delay_s, key))
+
+    def _in_client_of(self, tx: Transaction) -> Queue:
+        """Returns this queue in a transaction's client, which may have another event loop and so relays the jobs."""
         client = client_of(tx)
         assert isinstance(client, QueueCalls)
-        queue = self if belongs_to(tx, self._manager.core) else client.queue(self.name)
-        _effects_of(tx).add(tx, queue._manager, queue._adding, bodies, delay_s, key)
+        return self if belongs_to(tx, self._manager.core) else client.queue(self.name)
 
     async def _transaction(self, tx: object, timeout: float | None, *, idempotent: bool = False) -> Transaction | None:
         """Returns the transaction that new jobs belong to: `tx`, or else the one that this client is running."""
@@ -292,6 +201,127 @@ class Queue(Unsendable):
             raise InvalidRequest("timeout cannot be combined with tx: pass it to transact()")
         return tx
 
+    # --- jobs with handles
+
+    async def submit(
+        self,
+        body: bytes,
+        *,
+        priority: str = "normal",
+        delay: float | timedelta = 0.0,
+        key: str = "",
+        result_ttl: float | timedelta = RESULT_TTL_S,
+        timeout: float | None = None,
+        tx: Transaction | None = None,
+    ) -> JobHandle:
+        """Adds a job as `add` does, and returns a handle through which to get its result or cancel it.
+
+        Args:
+            priority: "high", "normal" or "low". A job starts only if none of a higher priority is waiting.
+            key: an idempotency key. Until the job that has this key expires, the call returns that job's handle.
+            result_ttl: how many seconds the job is kept after it is done or cancelled.
+            tx: the transaction whose commit submits the job. The handle works after that.
+
+        Raises InvalidValue, InvalidKey, InvalidTTL, Unavailable, and OutcomeUnknown if the job may have been submitted.
+        With a `key`, retrying is safe.
+        """
+        options = _options(priority, result_ttl, delay, key)
+        return (await self._submit([body], options, timeout, tx))[0]
+
+    async def submit_many(
+        self,
+        bodies: Iterable[bytes],
+        *,
+        priority: str = "normal",
+        delay: float | timedelta = 0.0,
+        result_ttl: float | timedelta = RESULT_TTL_S,
+        timeout: float | None = None,
+        tx: Transaction | None = None,
+    ) -> list[JobHandle]:
+        """Submits any number of jobs in order, as `submit` does, and returns their handles.
+
+        If the call fails, its first jobs may have been submitted. `timeout` applies to each request. In a transaction,
+        each job counts as one of its keys.
+        """
+        if isinstance(bodies, bytes | str):
+            raise InvalidRequest("submit_many() takes a list of bodies: use submit() for a single job")
+        return await self._submit(list(bodies), _options(priority, result_ttl, delay, ""), timeout, tx)
+
+    async def _submit(
+        self, bodies: list[bytes], options: JobOptions, timeout: float | None, tx: object
+    ) -> list[JobHandle]:
+        seconds = TIMEOUT_S if timeout is None else check_timeout(timeout)
+        if (within := await self._transaction(tx, timeout, idempotent=bool(options.key))) is not None:
+            queue = self._in_client_of(within)
+            ids = await Submitter(queue._manager, queue._lanes).submit_on_commit(within, bodies, options)
+        else:
+            ids = await Submitter(self._manager, self._lanes).submit(bodies, options, seconds)
+        return [JobHandle(self._access, job_id) for job_id in ids]
+
+    def handle(self, job_id: str) -> JobHandle:
+        """Returns the handle of a job that any client has submitted to this queue. It makes no request, so an unknown
+        id raises NotFound only when the handle is used."""
+        return JobHandle(self._access, checked_job_id(job_id))
+
+    def as_completed(
+        self, jobs: Iterable[JobHandle], *, timeout: float | timedelta | None = None
+    ) -> AsyncIterator[JobHandle]:
+        """Yields each of any number of handles as soon as its job is done, has failed or is cancelled.
+
+        Raises TimedOut if some jobs have not finished after `timeout` seconds. With None, waits forever.
+        """
+        return handles.as_completed(jobs, timeout_of(timeout))
+
+    # --- limits and schedules
+
+    async def set_limits(self, *, running: int | None = None, per_second: float | None = None) -> None:
+        """Replaces the limits that all workers of the queue share. They stay until they are set again.
+
+        Args:
+            running: how many jobs may run at a time. Jobs that started while there were no limits do not count.
+            per_second: how many jobs may start per second. The starts are evenly spaced.
+        """
+        await self._settings.set_limits(limits_of(running, per_second))
+
+    async def limits(self) -> QueueLimits:
+        """Returns the queue's limits."""
+        return (await self._lanes.read()).settings.limits
+
+    async def schedule(
+        self,
+        name: str,
+        body: bytes = b"",
+        *,
+        every: float | timedelta | None = None,
+        cron: str | None = None,
+        timezone: str | None = None,
+        priority: str = "normal",
+        overlap: bool = True,
+        result_ttl: float | timedelta = RESULT_TTL_S,
+    ) -> None:
+        """Creates or replaces a periodic job. The queue's workers submit one job for each tick, however many of them
+        run. Ticks that pass while none is running make a single job, as soon as one starts.
+
+        The next tick stays as it is unless the times change, so every process may make this call when it starts.
+
+        Args:
+            every: the interval in seconds. The first tick is one interval from now.
+            cron: instead of `every`, a cron expression such as "30 2 * * mon-fri".
+            timezone: the time zone of `cron`, such as "Europe/Paris". The default is UTC.
+            overlap: if False, a tick is skipped while the job of the previous one is waiting or running.
+        """
+        await self._settings.schedule(new_schedule(name, body, every, cron, timezone, priority, overlap, result_ttl))
+
+    async def unschedule(self, name: str) -> bool:
+        """Deletes a periodic job, and returns whether it existed. The jobs that it has made are not affected."""
+        return await self._settings.unschedule(name)
+
+    async def schedules(self) -> list[Schedule]:
+        """Returns the queue's periodic jobs, each with its next tick and the id of its latest job."""
+        return await self._settings.schedules()
+
+    # --- waiting
+
     async def join(
         self, *, timeout: float | None = None, progress: Callable[[QueueStatus], object] | None = None
     ) -> QueueStatus:
@@ -303,16 +333,16 @@ class Queue(Unsendable):
         """
         if progress is not None and not callable(progress):
             raise InvalidRequest(f"progress must be a function; got {progress!r:.40}")
-        seconds = math.inf if timeout is None else _seconds("timeout", timeout, DELAY_S_MAX)
-        clock = self._manager.core.clock
+        seconds = timeout_of(timeout)
+        clock, lanes = self._manager.core.clock, self._consumer.view.lanes
         until, report_at, backoff = clock.monotonic() + seconds, 0.0, Backoff(CHECK_FIRST_S, CHECK_MAX_S)
         async with self._ends_in_outage(seconds):
             while True:
-                if await admin.is_drained(self._working, clock.wall_ms()):
-                    return await admin.status(self._working)
+                if await lanes.is_drained(clock.wall_ms()):
+                    return await lanes.status()
                 if progress is not None and clock.monotonic() >= report_at:
                     report_at = clock.monotonic() + CHECK_MAX_S
-                    progress(await admin.status(self._working))
+                    progress(await lanes.status())
                 if (left_s := until - clock.monotonic()) <= 0:
                     raise TimedOut(f"queue {self.name!r} was not drained within {seconds:g} s")
                 await asyncio.sleep(min(backoff.next_s(), left_s))
@@ -357,35 +387,36 @@ class Queue(Unsendable):
 
     async def status(self) -> QueueStatus:
         """Returns the number of waiting jobs, each worker's running jobs, and how long the next job has waited."""
-        return await admin.status(self._adding)
+        return await self._lanes.status()
 
     async def dead(self) -> AsyncIterator[DeadJob]:
         """Yields the jobs in the dead-letter queue, which have failed their last attempt."""
-        async for _, _, job in admin.dead_jobs(self._adding):
+        async for job in self._lanes.dead_jobs():
             yield job
 
     async def retry_dead(self) -> int:
         """Requeues all dead-lettered jobs with their attempt counts reset. Returns their number."""
-        return await admin.retry_dead(self._adding)
+        return await self._lanes.retry_dead()
 
     async def drop_dead(self) -> int:
         """Deletes all dead-lettered jobs. Returns their number."""
-        return await admin.drop_dead(self._adding)
+        return await self._lanes.drop_dead()
 
     async def repair(self) -> tuple[int, int]:
         """Requeues the jobs of dead workers now, and deletes chunks orphaned by crashed producers.
 
         Returns the number of dead workers and of deleted chunks. Running workers also requeue such jobs automatically.
         """
-        return await admin.repair(self._adding)
+        return await self._lanes.repair()
 
     async def delete(self) -> None:
-        """Deletes the queue with all its jobs, dead-lettered jobs and idempotency keys.
+        """Deletes the queue with all its jobs, results, idempotency keys, limits and schedules.
 
         Running jobs are not interrupted, and workers go on with an empty queue. The call is not atomic, so stop the
         producers first. If it fails, repeat it.
         """
-        await admin.delete(self._adding)
+        await self._lanes.delete()
+        self._manager.opened_lanes.clear()
 
     def _within(self, timeout: float | None) -> QueueSteps:
         return self._adding if timeout is None else self._steps(check_timeout(timeout))
@@ -403,10 +434,11 @@ class Queue(Unsendable):
     ) -> int:
         """Runs a worker: calls `function` with the body of each job. Returns the number of jobs that succeeded.
 
-        A job is acknowledged when the function returns. If the function raises, the job is retried with exponential
-        backoff: after 1 s, then 2 s, and so on. If the call is cancelled, its running jobs are requeued. Cluster
-        failures do not stop the worker. Unless the application handles SIGTERM, a worker in the main thread shuts down
-        as with `stop` before that signal ends the process. `current_job` gives the function the job's id and attempt.
+        A job is acknowledged when the function returns, and the return value is the result of a submitted job. If the
+        function raises, the job is retried with exponential backoff: after 1 s, then 2 s, and so on. If the call is
+        cancelled, its running jobs are requeued. Cluster failures do not stop the worker. Unless the application
+        handles SIGTERM, a worker in the main thread shuts down as with `stop` before that signal ends the process.
+        `current_job` gives the function the job's id and attempt.
 
         Args:
             concurrency: the maximum number of jobs to run at a time.
@@ -416,19 +448,19 @@ class Queue(Unsendable):
             grace: how many seconds running jobs get to finish after `stop` or SIGTERM, and to clean up after their time
                 limit.
         """
-        count, idle_s = whole_number(concurrency), None if idle is None else _seconds("idle", idle, DELAY_S_MAX)
+        count, idle_s = whole_number(concurrency), None if idle is None else seconds_of("idle", idle)
         if count is None or not 1 <= count <= CONCURRENCY_MAX:
             raise InvalidRequest(f"concurrency must be between 1 and {CONCURRENCY_MAX}; got {concurrency!r:.40}")
         check_job_function(function)
-        limit_s = None if time_limit is None else _seconds("time_limit", time_limit, DELAY_S_MAX)
+        limit_s = None if time_limit is None else seconds_of("time_limit", time_limit)
         if limit_s == 0:
             raise InvalidRequest("time_limit must be positive, or None for no limit; got 0")
 
         def run(delivery: Delivery) -> Awaitable[object]:
             _current_job.set((self, delivery))  # Each job has a task, and so a context, of its own.
-            return function(delivery.job.stored.body)
+            return function(delivery.job.stored.body) if delivery.attempt is None else run_submitted(delivery, function)
 
-        loop = WorkLoop(self._consumer, run, count, idle_s, limit_s, _seconds("grace", grace, DELAY_S_MAX))
+        loop = WorkLoop(self._consumer, run, count, idle_s, limit_s, seconds_of("grace", grace))
         self._loops.append(loop)
         try:
             if self._stopped:
@@ -450,7 +482,7 @@ class Queue(Unsendable):
         running = _current_job.get()
         if running is None or running[0].name != self.name:
             raise InvalidRequest(f"current_job() must be called by a function that work() runs for queue {self.name!r}")
-        return Job(*running)
+        return Job(running[0]._consumer, running[1])
 
     def stop(self) -> None:
         """Makes the `work` calls of this object shut down gracefully, and later ones return at once.
@@ -460,7 +492,7 @@ class Queue(Unsendable):
         """
         self._stopped = True
         if (running := _current_job.get()) is not None:
-            note_stop(Job(*running))
+            running[1].stopped_worker = True
         for loop in self._loops.copy():
             loop.stop()
 
@@ -470,18 +502,36 @@ class Queue(Unsendable):
         The job belongs to this client until you call its `done` or `fail`, or the client closes or crashes. During
         an outage no job arrives. Raises FolderUnusable if the directory of a local store was deleted.
         """
-        seconds = math.inf if timeout is None else _seconds("timeout", timeout, DELAY_S_MAX)
+        seconds = timeout_of(timeout)
         async with self._ends_in_outage(seconds):
-            delivery = await self._consumer.take_or_recover(seconds)
+            delivery = await self._take_and_start(seconds)
             self._in_outage = False
             if delivery is None:
                 return None
             delivery.worker.manual.add(delivery.number)
-            return Job(self, delivery)
+            return Job(self._consumer, delivery)
         if not self._in_outage:
             self._in_outage = True
             _log.warning("take() finds no jobs in queue %r while the cluster is unavailable", self.name)
         return None
+
+    async def _take_and_start(self, seconds: float) -> Delivery | None:
+        clock, consumer = self._manager.core.clock, self._consumer
+        until = clock.monotonic() + seconds
+        while (delivery := await consumer.take_or_recover(max(0.0, until - clock.monotonic()))) is not None:
+            try:
+                if delivery.attempt is None or await delivery.attempt.start():
+                    return delivery
+                await consumer.fail(delivery, "", 0)  # It has an outcome already, so this only removes it.
+            except BaseException:
+                consumer.drop(delivery.worker, delivery.number)
+                raise
+        return None
+
+
+def _options(priority: object, result_ttl: object, delay: object, key: object) -> JobOptions:
+    delay_s = seconds_of("delay", delay)
+    return JobOptions(priority_of(priority), result_ttl_of(result_ttl), delay_s, idempotency_key_of(key))
 
 
 def note_stop(job: Job) -> None:
@@ -489,10 +539,10 @@ def note_stop(job: Job) -> None:
     job._delivery.stopped_worker = True
 
 
-async def restore_head(queue: Queue, dumped: bytes) -> None:
+async def restore_head(queue: Queue, dumped: bytes, priority: str = "") -> None:
     """Adds the jobs of a dumped head record to a queue that may be in use, unless it has them. The dump's other keys
-    must already be stored."""
-    steps = queue._adding
+    must already be stored. `priority` is that of the record's lane, if it has one."""
+    steps = queue._lanes.lane(priority) if priority else queue._adding
     name = steps.store.new_id()
     store = ClientQueueStore(queue._manager.client, TIMEOUT_S, queue._manager.later)
     while True:  # Each repetition means that another load has finished.
@@ -503,6 +553,8 @@ async def restore_head(queue: Queue, dumped: bytes) -> None:
             continue
         break
     await steps.change(NextJobs(""))  # This wakes a worker.
+    if priority:
+        await queue._lanes.notify_workers()
     await queue._manager.flush()
 
 
@@ -521,21 +573,3 @@ class QueueCalls(CallGroup):
         Raises InvalidKey, InvalidTTL, InvalidRequest.
         """
         return Queue(self._queues, name, lease=lease, tries=tries)
-
-
-def _effects_of(tx: Transaction) -> QueueEffects:
-    """Returns a transaction's queue operations, which are applied if it commits."""
-    if (effects := pending_action(tx, QueueEffects)) is None:
-        after_commit(tx, effects := QueueEffects(RELAY_WAIT_S, lambda: seconds_left(tx)))
-    return effects
-
-
-def _in_seconds(value: object) -> float | None:
-    return value.total_seconds() if isinstance(value, timedelta) else real_number(value)
-
-
-def _seconds(what: str, value: object, most: float) -> float:
-    seconds = _in_seconds(value)
-    if seconds is None or not 0 <= seconds <= most:
-        raise InvalidRequest(f"{what} must be between 0 and {most:g} seconds; got {value!r:.40}")
-    return float(seconds)

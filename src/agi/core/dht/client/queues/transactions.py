@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from agi.core.dht.client.api.transactions import Transaction
+from agi.core.dht.client.api.transactions import Transaction, after_commit, pending_action, seconds_left
 from agi.core.dht.client.queues.consumer import Consumer, Delivery
 from agi.core.dht.client.queues.worker import QueueManager
 from agi.core.dht.queues.operations import QueueSteps
 from agi.core.dht.queues.outbox import OutboxEntry
+
+RELAY_WAIT_S = 1.0
+"""How long a committed transaction waits, within its timeout, for its jobs to be enqueued and acknowledged."""
 
 
 @dataclass
@@ -46,18 +49,9 @@ class QueueEffects:
         self.completed: dict[Delivery, Consumer] = {}
         self._outboxes: dict[str, _Outbox] = {}
 
-    def add(
-        self,
-        tx: Transaction,
-        manager: QueueManager,
-        steps: QueueSteps,
-        bodies: Iterable[bytes],
-        delay_s: float,
-        key: str,
-    ) -> None:
+    def add(self, tx: Transaction, manager: QueueManager, steps: QueueSteps, name: str, entry: OutboxEntry) -> None:
         """Writes jobs to the outbox. Consecutive calls share an entry, because entries are relayed one at a time."""
-        name, entry = steps.outbox_entry(bodies, delay_s, key)
-        outbox = self._outboxes.setdefault(steps.keys.name, _Outbox(manager, steps))
+        outbox = self._outboxes.setdefault(steps.keys.prefix, _Outbox(manager, steps))
         entries, outbox.added_at = outbox.entries, steps.store.boottime()
         if (last := next(reversed(entries), None)) is not None and (joined := entries[last].joined(entry)) is not None:
             name, entry = last, joined
@@ -82,3 +76,10 @@ class QueueEffects:
         for delivery in self.completed:
             if delivery.finishing is not None and delivery.finishing.done():
                 delivery.finishing = None
+
+
+def effects_of(tx: Transaction) -> QueueEffects:
+    """Returns a transaction's queue operations, which are applied if it commits."""
+    if (effects := pending_action(tx, QueueEffects)) is None:
+        after_commit(tx, effects := QueueEffects(RELAY_WAIT_S, lambda: seconds_left(tx)))
+    return effects

@@ -142,7 +142,7 @@ class WorkLoop:
         while True:
             await asyncio.sleep(WIND_DOWN_S)
             if self._unfinished:
-                self._hand_back(len((await self._consumer.steps.head()).waiting))
+                self._hand_back(await self._consumer.idle_workers())
 
     async def _stop_when_drained(self) -> None:
         backoff = Backoff(CHECK_FIRST_S, CHECK_MAX_S)
@@ -292,7 +292,11 @@ class WorkLoop:
 
 
 async def _result(function: Callable[[Delivery], Awaitable[object]], delivery: Delivery) -> object:
-    result = function(delivery)
+    return await awaited(function(delivery))
+
+
+def awaited(result: object) -> Awaitable[object]:
+    """Returns what a job's function has returned. Raises WrongFunctionKind unless that can be awaited."""
     if not inspect.isawaitable(result):
         raise WrongFunctionKind
-    return await result
+    return result

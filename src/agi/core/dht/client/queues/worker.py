@@ -13,16 +13,19 @@ import itertools
 import logging
 import math
 from collections import deque
-from collections.abc import Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from typing import Any
 
 from agi.core.dht.client.api.base import KeyValueClient, core_of
 from agi.core.dht.client.api.queue_store import QueueTraffic
 from agi.core.dht.client.queues.isolation import PROCESS, Isolation
 from agi.core.dht.client.queues.lease_keeper import RESTART_S, KeptLease, LeaseKeeper, worker_place
+from agi.core.dht.client.queues.outcomes import OutcomeWatcher
+from agi.core.dht.client.queues.view import QueueView
 from agi.core.dht.errors import DHTError
 from agi.core.dht.protocol.registers.locks import MARGIN, RENEW_AFTER
-from agi.core.dht.protocol.registers.queues import NextJobs
+from agi.core.dht.protocol.registers.queues import NextJobs, WorkersLeft
+from agi.core.dht.queues.commands import NOTICE
 from agi.core.dht.queues.operations import QueueSteps
 from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.runtime.tasks import cancel_all
@@ -55,6 +58,7 @@ class QueueManager:
         relays: the background operations that move outbox entries into their queues.
         relay_turns: limits the relays of this client's own transactions to RELAYS_AT_ONCE.
         isolation: the suspects of this process. A simulated client counts as a process of its own.
+        opened_lanes: the head keys of lanes that exist, each with the time until which that is assumed.
     """
 
     def __init__(self, client: KeyValueClient, settings: dict[str, Any] | None) -> None:
@@ -68,7 +72,13 @@ class QueueManager:
         self.keeper = LeaseKeeper(self.core, None if self.simulated else settings)
         self.relays: dict[asyncio.Task[None], None] = {}
         self.relay_turns = asyncio.Semaphore(RELAYS_AT_ONCE)
+        self.opened_lanes: dict[str, float] = {}
+        self.outcomes = OutcomeWatcher(client)
         self._tasks: dict[asyncio.Task[None], None] = {}
+
+    def now_ms(self) -> int:
+        """Returns the nodes' time, or this machine's while no node is connected."""
+        return self.core.time.expiry_ms() or self.core.clock.wall_ms()
 
     def later(self, steps: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Runs a queue operation in the background."""
@@ -204,7 +214,7 @@ class QueueWorker:
     """Holds the lease for the jobs that one `Queue` object has taken, and wakes the tasks that wait for a job.
 
     Args:
-        steps: the queue operations, on a store that retries forever.
+        view: the queue's lanes, on a store that retries forever.
 
     Attributes:
         name: the worker's name in the head record.
@@ -213,23 +223,27 @@ class QueueWorker:
         ended: whether it has stopped taking jobs.
         lost: whether its lease expired before it could be renewed.
         must_register: whether it was removed from the idle workers while its idle tasks were awaiting replies.
+        noticed: is set when the queue's lanes or settings may have changed, or one of its jobs was cancelled.
     """
 
-    def __init__(self, manager: QueueManager, steps: QueueSteps, lease_s: float) -> None:
+    def __init__(self, manager: QueueManager, view: QueueView, lease_s: float) -> None:
         self.name = manager.core.rng.randbytes(6).hex()
         self.held: dict[int, asyncio.Future[object] | None] = {}
         self.manual: set[int] = set()
         self.ended = False
         self.lost = False
         self.must_register = False
+        self.noticed = asyncio.Event()
         self._manager = manager
         self._clock = manager.core.clock
-        self._steps = steps
-        self._lease = _Lease(manager, steps, self.name, lease_s)
+        self._view = view
+        self._steps = view.lanes.plain
+        self._lease = _Lease(manager, self._steps, self.name, lease_s)
         self._numbers = itertools.count(1)
         self._used_at = 0.0
         self._waiting: deque[asyncio.Future[None]] = deque()
-        self._listening = asyncio.Event()
+        self._listening: asyncio.Event | None = None
+        self._at_release: dict[int, list[Callable[[], object]]] = {}
         self._tasks: list[asyncio.Task[None]] = []
         self._finishing: set[asyncio.Task[None]] = set()
         self._returned: list[int] = []
@@ -243,11 +257,20 @@ class QueueWorker:
         self._used_at = self._clock.boottime()
         await self._lease.renew()
         self._lease.protect()
-        self._spawn(self._keep(), "keep")
-        self._spawn(self._relay(), "relay")
+        self.spawn(self._keep(), "keep")
+        self.spawn(self._relay(), "relay")
 
-    def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
+    def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        """Runs a task for as long as this worker runs."""
+        if self.ended:  # Nothing would cancel it.
+            work.close()
+            return
         self._tasks.append(asyncio.create_task(work, name=f"queue worker {self.name}: {name}"))
+
+    @property
+    def is_used(self) -> bool:
+        """Whether it has jobs, or tasks that want one."""
+        return bool(self.held or self._waiting)
 
     def new_number(self) -> int:
         """Reserves and returns the number for the next job."""
@@ -262,11 +285,17 @@ class QueueWorker:
         task.add_done_callback(self._finishing.discard)
         return task
 
+    def at_release(self, number: int, action: Callable[[], object]) -> None:
+        """Makes `release` call an action."""
+        self._at_release.setdefault(number, []).append(action)
+
     def release(self, number: int) -> None:
         """Forgets a job that is finished or handed back."""
         self.held.pop(number, None)
         self.manual.discard(number)
         self._lease.clear_time_limit(number)
+        for action in self._at_release.pop(number, ()):
+            action()
 
     def hand_back(self, number: int) -> asyncio.Task[None]:
         """Requeues a job that this worker has or may have been given, without counting an attempt. Jobs that are
@@ -279,7 +308,7 @@ class QueueWorker:
 
     async def _return_jobs(self) -> None:
         numbers, self._returned, self._returning = self._returned, [], None
-        await self._steps.change(NextJobs(self.name, back=numbers))
+        await self._view.broadcast(NextJobs(self.name, back=numbers))
 
     def set_time_limit(self, number: int, seconds: float) -> None:
         """Sets a job's time limit. The keeper stops renewing the lease once all running jobs have exceeded theirs."""
@@ -303,9 +332,11 @@ class QueueWorker:
                 if not self.check_lease():
                     return
                 self._lease.check_keeper(now)
+                if self.held:  # A worker that is never idle needs notices too.
+                    self._start_listening()
                 if renewing is not None and not renewing.done():
                     continue
-                if self.held or self._waiting:
+                if self.is_used:
                     self._used_at = now
                 elif now >= self._used_at + self._lease.seconds:
                     break
@@ -315,7 +346,13 @@ class QueueWorker:
             self._end()
             await cancel_all([*self._tasks[1:], *([renewing] if renewing is not None else [])])
             self._manager.workers.pop(self.name, None)
-        self._steps.store.later(self._steps.leave(self.name))
+        self._steps.store.later(self._leave())
+
+    async def _leave(self) -> None:
+        for steps in self._view.known:
+            if steps is not self._steps:
+                await steps.change(WorkersLeft([self.name], died=False))
+        await self._steps.leave(self.name)
 
     def _end(self) -> None:
         self.ended = True
@@ -330,16 +367,19 @@ class QueueWorker:
 
     async def requeue_dead(self) -> bool:
         """Requeues the jobs of workers whose leases have expired. Returns whether there were such workers."""
-        head = await self._steps.head()
-        return any(taken.worker != self.name for taken in head.taken) and bool(await self._steps.free_dead(head))
+        has_found = False
+        for steps, head in (await self._view.read()).items():
+            if any(taken.worker != self.name for taken in head.taken) and await steps.free_dead(head):
+                has_found = True
+        return has_found
 
     async def _requeue_abandoned(self) -> None:
-        head = await self._steps.head()
-        await self._steps.free_dead(head)
-        # A delayed duplicate of a retried command may have assigned this worker a job that it does not know of (Q2).
-        unknown = [taken.number for taken in head.taken if taken.worker == self.name and taken.number not in self.held]
-        if unknown:
-            await self._steps.change(NextJobs(self.name, back=unknown))
+        for steps, head in (await self._view.read()).items():
+            await steps.free_dead(head)
+            # A delayed duplicate of a retried command may have given this worker a job that it does not know of (Q2).
+            mine = [taken.number for taken in head.taken if taken.worker == self.name]
+            if unknown := [number for number in mine if number not in self.held]:
+                await steps.change(NextJobs(self.name, back=unknown))
 
     async def _relay(self) -> None:
         """Relays abandoned outbox entries (Q12). This has its own task, because a scan must not delay a renewal."""
@@ -371,32 +411,40 @@ class QueueWorker:
         if self._finishing:
             await asyncio.wait(self._finishing)
         if not self.lost:
-            await self._steps.leave(self.name)
+            await self._leave()
 
     # --- waiting
 
     async def listen(self) -> None:
         """Starts watching the wake-up key, and waits until the watch is established."""
-        if self.ended:  # Nothing would cancel a task started now. The caller continues with a new worker.
+        if self.ended:  # The caller continues with a new worker.
             return
-        if len(self._tasks) == 2:
-            self._spawn(self._listen(), "listen")
+        listening = self._start_listening()
         try:
             async with asyncio.timeout(LISTEN_S):
-                await self._listening.wait()
+                await listening.wait()
         except TimeoutError:
-            self._listening.set()  # Polling covers for the missing watch.
+            listening.set()  # Polling covers for the missing watch.
+
+    def _start_listening(self) -> asyncio.Event:
+        if self._listening is None:
+            self._listening = asyncio.Event()
+            self.spawn(self._listen(self._listening), "listen")
+        return self._listening
 
     @property
     def listening(self) -> bool:
-        return self._listening.is_set()
+        return self._listening is not None and self._listening.is_set()
 
-    async def _listen(self) -> None:
+    async def _listen(self, listening: asyncio.Event) -> None:
         while True:
             try:
                 async with self._manager.client.watch(self._steps.keys.wake_key(self.name)) as watch:
                     async for event in watch:
-                        self._listening.set()
+                        listening.set()
+                        # A notice from before the lease was written has gone to other workers only.
+                        if event.complete or (event.value or b"").startswith(NOTICE):
+                            self.noticed.set()
                         if not event.complete and event.value is not None and not self.wake():
                             self._steps.store.later(self.pass_on())
             except DHTError as error:
@@ -405,7 +453,7 @@ class QueueWorker:
 
     async def pass_on(self) -> None:
         """Tells the queue that this worker is no longer waiting, so that another is woken if there are jobs."""
-        await self._steps.change(NextJobs(self.name))
+        await self._view.broadcast(NextJobs(self.name))
 
     def wake(self) -> bool:
         """Wakes the task that has waited longest. Returns False if none is waiting."""

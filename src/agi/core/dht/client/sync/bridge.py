@@ -71,10 +71,10 @@ def runner_of(wrapper: SyncWrapper[Any]) -> CoroutineRunner:
     return wrapper._call
 
 
-def iterate_blocking(items: AsyncIterator[T], call: CoroutineRunner) -> Iterator[T]:
+def iterate_blocking(items: AsyncIterator[T], call: CoroutineRunner, at_once: int = CHUNK) -> Iterator[T]:
     """Yields the items of an async iterator, which runs in the client's thread."""
     try:
-        while some := call(next_of(items)):
+        while some := call(next_of(items, at_once)):
             yield from some
     finally:
         with contextlib.suppress(ClientClosed):

@@ -15,12 +15,16 @@ from agi.core.dht.client.api.transactions import Transaction
 from agi.core.dht.client.arguments import keys_of
 from agi.core.dht.client.async_client import DHTClient
 from agi.core.dht.client.core.read_modify_write import Change
-from agi.core.dht.client.queues.queue import Queue
+from agi.core.dht.client.queues.handles import JobHandle, JobStatus
+from agi.core.dht.client.queues.job import Job
+from agi.core.dht.client.queues.queue import RESULT_TTL_S, Queue
 from agi.core.dht.client.sync.bridge import SyncWrapper
 from agi.core.dht.protocol.entry import DHTEntry
 from agi.core.dht.protocol.formats.metadata import Field
 from agi.core.dht.protocol.formats.vectors import Vector
 from agi.core.dht.queues.admin import QueueStatus
+from agi.core.dht.queues.schedules import Schedule
+from agi.core.dht.queues.settings import QueueLimits
 from agi.core.dht.types import SCAN_LIMIT_MAX, Consistency, Entry, Fencing, LockStatus
 
 if TYPE_CHECKING:
@@ -676,8 +680,110 @@ class CollectionForwarders(SyncWrapper[Collection]):
         return self._call(self._inner.delete_where(where, under=under, timeout=timeout))
 
 
+class JobForwarders(SyncWrapper[Job]):
+    """The methods of `SyncJob` that only forward their call."""
+
+    def report(self, progress: object) -> None:
+        """Reports the job's progress, such as 0.4 or {"frames": 12}, for its handle's `status`. Each call is a write. A
+        job from `add` has no handle, so nothing is stored.
+
+        Raises InvalidValue unless MessagePack stores the value in 2 KiB.
+        """
+        self._call(self._inner.report(progress))
+
+    def fail(self, error: object = "", *, delay: float | timedelta = 0.0) -> None:
+        """Marks this attempt as failed, so that the job is retried after `delay` seconds.
+
+        After its last attempt, the job moves to the dead-letter queue with `error`. Raises JobLost if this worker's
+        lease expired.
+        """
+        self._call(self._inner.fail(error, delay=delay))
+
+
+class JobHandleForwarders(SyncWrapper[JobHandle]):
+    """The methods of `SyncJobHandle` that only forward their call."""
+
+    def status(self) -> JobStatus:
+        """Returns the job's state and progress. Raises NotFound if the id is unknown or the job has expired."""
+        return self._call(self._inner.status())
+
+    def result(self, timeout: float | timedelta | None = None) -> Any:
+        """Waits until the job is done, and returns what its function returned. With no timeout, waits forever, also
+        through outages. Neither a timeout nor the cancellation of this call affects the job.
+
+        Raises JobFailed if the job was dead-lettered, JobCancelled, TimedOut, and NotFound if the id is unknown or the
+        result has expired.
+        """
+        return self._call(self._inner.result(timeout))
+
+    def cancel(self) -> bool:
+        """Cancels the job unless it is done or has failed. Returns whether it is cancelled, by this call or another.
+
+        A waiting job never starts. A running coroutine is cancelled, and a running thread can check `job.cancelled`.
+        Either way, the job has no result. Raises NotFound, and OutcomeUnknown, after which a retry is safe.
+        """
+        return self._call(self._inner.cancel())
+
+
 class QueueForwarders(SyncWrapper[Queue]):
     """The methods of `SyncQueue` that only forward their call."""
+
+    def set_limits(self, *, running: int | None = None, per_second: float | None = None) -> None:
+        """Replaces the limits that all workers of the queue share. They stay until they are set again.
+
+        Args:
+            running: how many jobs may run at a time. Jobs that started while there were no limits do not count.
+            per_second: how many jobs may start per second. The starts are evenly spaced.
+        """
+        self._call(self._inner.set_limits(running=running, per_second=per_second))
+
+    def limits(self) -> QueueLimits:
+        """Returns the queue's limits."""
+        return self._call(self._inner.limits())
+
+    def schedule(
+        self,
+        name: str,
+        body: bytes = b"",
+        *,
+        every: float | timedelta | None = None,
+        cron: str | None = None,
+        timezone: str | None = None,
+        priority: str = "normal",
+        overlap: bool = True,
+        result_ttl: float | timedelta = RESULT_TTL_S,
+    ) -> None:
+        """Creates or replaces a periodic job. The queue's workers submit one job for each tick, however many of them
+        run. Ticks that pass while none is running make a single job, as soon as one starts.
+
+        The next tick stays as it is unless the times change, so every process may make this call when it starts.
+
+        Args:
+            every: the interval in seconds. The first tick is one interval from now.
+            cron: instead of `every`, a cron expression such as "30 2 * * mon-fri".
+            timezone: the time zone of `cron`, such as "Europe/Paris". The default is UTC.
+            overlap: if False, a tick is skipped while the job of the previous one is waiting or running.
+        """
+        self._call(
+            self._inner.schedule(
+                name,
+                body,
+                every=every,
+                cron=cron,
+                timezone=timezone,
+                priority=priority,
+                overlap=overlap,
+                result_ttl=result_ttl,
+            )
+        )
+
+    def unschedule(self, name: str) -> bool:
+        """Deletes a periodic job, and returns whether it existed. The jobs that it has made are not affected."""
+        return self._call(self._inner.unschedule(name))
+
+    def schedules(self) -> list[Schedule]:
+        """Returns the queue's periodic jobs, each with its next tick and the id of its latest job."""
+        return self._call(self._inner.schedules())
 
     def status(self) -> QueueStatus:
         """Returns the number of waiting jobs, each worker's running jobs, and how long the next job has waited."""
@@ -699,7 +805,7 @@ class QueueForwarders(SyncWrapper[Queue]):
         return self._call(self._inner.repair())
 
     def delete(self) -> None:
-        """Deletes the queue with all its jobs, dead-lettered jobs and idempotency keys.
+        """Deletes the queue with all its jobs, results, idempotency keys, limits and schedules.
 
         Running jobs are not interrupted, and workers go on with an empty queue. The call is not atomic, so stop the
         producers first. If it fails, repeat it.

@@ -11,26 +11,30 @@ import inspect
 import math
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextvars import ContextVar
 from datetime import timedelta
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from agi.core.dht.client.api.cache import Cache, lookup_of
 from agi.core.dht.client.api.large_values import STEP_BYTES, ValueReader, ValueWriter, fail, steps_of, write_all
 from agi.core.dht.client.api.locks import Lock, LockControl
-from agi.core.dht.client.api.transactions import Transaction
+from agi.core.dht.client.api.semaphores import Permit, Semaphore
 from agi.core.dht.client.arguments import keys_of
+from agi.core.dht.client.queues.handles import JobHandle
 from agi.core.dht.client.queues.isolation import PROCESS
-from agi.core.dht.client.queues.queue import GRACE_S, Job, Queue, note_stop
+from agi.core.dht.client.queues.job import Job
+from agi.core.dht.client.queues.queue import GRACE_S, RESULT_TTL_S, Queue, note_stop
 from agi.core.dht.client.queues.signals import sigterm_handler
 from agi.core.dht.client.queues.work_loop import CHECK_MAX_S, WrongFunctionKind, check_job_function
 from agi.core.dht.client.sync import greenlets
 from agi.core.dht.client.sync.bridge import CoroutineRunner, SyncWrapper, iterate_blocking, runner_of, unwrap
 from agi.core.dht.client.sync.forwarders import (
     CollectionForwarders,
+    JobForwarders,
+    JobHandleForwarders,
     QueueForwarders,
     TransactionForwarders,
     ValueReaderForwarders,
@@ -120,12 +124,85 @@ class SyncLock(SyncWrapper[Lock]):
                 raise LockLost(f"the lock {self.name!r} was given up: its client was closed") from None
 
 
-class SyncJob(SyncWrapper[Job]):
+class SyncPermit(SyncLock):
+    """One slot of a semaphore. It is a lock named `NAME:slot:NUMBER`, with a lease and a fencing token of its own.
+
+    Attributes:
+        slot: a number below the semaphore's `n` that no other holder has, such as the index of a GPU.
+    """
+
+    def __init__(self, permit: Permit, call: CoroutineRunner) -> None:
+        super().__init__(permit, call)
+        self.slot = permit.slot
+
+
+class SyncSemaphore(SyncWrapper[Semaphore]):
+    """A distributed semaphore, returned by `client.semaphore`. Each `with` block holds one `SyncPermit`, and any number
+    of threads may share the object.
+
+    Attributes:
+        name: the semaphore's name.
+        n: how many permits it has.
+    """
+
+    def __init__(self, semaphore: Semaphore, call: CoroutineRunner) -> None:
+        super().__init__(semaphore, call)
+        self.name, self.n = semaphore.name, semaphore.n
+        self._blocks: dict[int, list[SyncPermit]] = {}
+
+    def acquire(self) -> SyncPermit:
+        """Waits for a permit. Release it with `release`, or use it as a context manager.
+
+        Raises LockHeld after the semaphore's timeout, and InvalidRequest if a holder has another `n`.
+        """
+        permit = self._take(self._inner.acquire)
+        assert permit is not None
+        return permit
+
+    def try_acquire(self) -> SyncPermit | None:
+        """Returns a permit, or None if all are held or promised to earlier waiters. Raises Unavailable, and
+        InvalidRequest if a holder has another `n`.
+        """
+        return self._take(self._inner.try_acquire)
+
+    def _take(self, acquire: Callable[[], Awaitable[Permit | None]]) -> SyncPermit | None:
+        taken: list[Permit] = []
+
+        async def take() -> None:
+            taken.extend(filter(None, [await acquire()]))
+
+        async def undo() -> None:
+            for permit in taken:
+                await LockControl(permit).release_if_held()
+
+        try:
+            self._call(take())
+        except DHTError:
+            raise
+        except BaseException:  # Interrupted: a permit may have been acquired without the caller knowing.
+            self._call(undo())
+            raise
+        return SyncPermit(taken[0], self._call) if taken else None
+
+    def __enter__(self) -> SyncPermit:
+        permit = self.acquire().__enter__()
+        self._blocks.setdefault(threading.get_ident(), []).append(permit)
+        return permit
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
+        if (permits := self._blocks.get(thread := threading.get_ident())) is None:
+            raise InvalidRequest(f"a block of the semaphore {self.name!r} must end in the thread that began it")
+        if len(permits) == 1:
+            del self._blocks[thread]
+        permits.pop().__exit__(kind, error, trace)
+
+
+class SyncJob(JobForwarders):
     """A job delivered to this worker. Finish one from `SyncQueue.take` with `done` or `fail`.
 
     Attributes:
         id: the job's id, which stays the same across retries.
-        body: the payload passed to `add`.
+        body: the payload passed to `add` or `submit`.
         key: its idempotency key, or an empty string.
         tries: the number of earlier failed attempts.
         attempt: the number of this attempt, starting at 1.
@@ -136,25 +213,36 @@ class SyncJob(SyncWrapper[Job]):
         self.id, self.body, self.key, self.tries = job.id, job.body, job.key, job.tries
         self.attempt = job.attempt
 
-    def done(self, *, tx: SyncTransaction | None = None) -> None:
-        """Acknowledges the job as complete.
+    @property
+    def cancelled(self) -> bool:
+        """Whether the job has been cancelled through its handle. A function in a thread should check this regularly,
+        and return if it is true. It costs no request.
+        """
+        return self._inner.cancelled
+
+    def done(self, result: object = None, *, tx: SyncTransaction | None = None) -> None:
+        """Acknowledges the job as complete. `result` is what the handle of a submitted job returns.
 
         Inside a transaction's function, or with its `tx`, the job is complete if and only if the transaction commits.
         Only one such transaction commits, however often the job is delivered. In the transaction of another client, the
         job is completed after the commit, so a crash between the two makes it run again.
 
         Raises JobLost if this worker's lease expired, in which case the job may have been redelivered, or if another
-        transaction has completed the job.
+        transaction has completed the job. In a transaction, raises JobCancelled if the job was cancelled.
         """
-        self._call(self._inner.done(tx=_transaction_of(tx)))
+        self._call(self._inner.done(_transaction_of(result), tx=_transaction_of(tx)))
 
-    def fail(self, error: object = "", *, delay: float | timedelta = 0.0) -> None:
-        """Marks this attempt as failed, so that the job is retried after `delay` seconds.
 
-        After its last attempt, the job moves to the dead-letter queue with `error`. Raises JobLost if this worker's
-        lease expired.
-        """
-        self._call(self._inner.fail(error, delay=delay))
+class SyncJobHandle(JobHandleForwarders):
+    """A submitted job, returned by `SyncQueue.submit` and `SyncQueue.handle`.
+
+    Attributes:
+        id: the job's id, from which `SyncQueue.handle` makes a handle in any client.
+    """
+
+    def __init__(self, handle: JobHandle, call: CoroutineRunner) -> None:
+        super().__init__(handle, call)
+        self.id = handle.id
 
 
 class SyncQueue(QueueForwarders):
@@ -185,6 +273,80 @@ class SyncQueue(QueueForwarders):
         retrying is safe.
         """
         self._call(self._inner.add(body, delay=delay, key=key, timeout=timeout, tx=_transaction_of(tx)))
+
+    def submit(
+        self,
+        body: bytes,
+        *,
+        priority: str = "normal",
+        delay: float | timedelta = 0.0,
+        key: str = "",
+        result_ttl: float | timedelta = RESULT_TTL_S,
+        timeout: float | None = None,
+        tx: SyncTransaction | None = None,
+    ) -> SyncJobHandle:
+        """Adds a job as `add` does, and returns a handle through which to get its result or cancel it.
+
+        Args:
+            priority: "high", "normal" or "low". A job starts only if none of a higher priority is waiting.
+            key: an idempotency key. Until the job that has this key expires, the call returns that job's handle.
+            result_ttl: how many seconds the job is kept after it is done or cancelled.
+            tx: the transaction whose commit submits the job. The handle works after that.
+
+        Raises InvalidValue, InvalidKey, InvalidTTL, Unavailable, and OutcomeUnknown if the job may have been submitted.
+        With a `key`, retrying is safe.
+        """
+        submitting = self._inner.submit(
+            body,
+            priority=priority,
+            delay=delay,
+            key=key,
+            result_ttl=result_ttl,
+            timeout=timeout,
+            tx=_transaction_of(tx),
+        )
+        return SyncJobHandle(self._call(submitting), self._call)
+
+    def submit_many(
+        self,
+        bodies: Iterable[bytes],
+        *,
+        priority: str = "normal",
+        delay: float | timedelta = 0.0,
+        result_ttl: float | timedelta = RESULT_TTL_S,
+        timeout: float | None = None,
+        tx: SyncTransaction | None = None,
+    ) -> list[SyncJobHandle]:
+        """Submits any number of jobs in order, as `submit` does, and returns their handles.
+
+        If the call fails, its first jobs may have been submitted. `timeout` applies to each request. In a transaction,
+        each job counts as one of its keys.
+        """
+        if not isinstance(bodies, bytes | str):
+            bodies = list(bodies)  # Consume the iterator here, since it may not be thread-safe.
+        submitting = self._inner.submit_many(
+            bodies, priority=priority, delay=delay, result_ttl=result_ttl, timeout=timeout, tx=_transaction_of(tx)
+        )
+        return [SyncJobHandle(handle, self._call) for handle in self._call(submitting)]
+
+    def handle(self, job_id: str) -> SyncJobHandle:
+        """Returns the handle of a job that any client has submitted to this queue. It makes no request, so an unknown
+        id raises NotFound only when the handle is used.
+        """
+        return SyncJobHandle(self._inner.handle(job_id), self._call)
+
+    def as_completed(
+        self, jobs: Iterable[SyncJobHandle], *, timeout: float | timedelta | None = None
+    ) -> Iterator[SyncJobHandle]:
+        """Yields each of any number of handles as soon as its job is done, has failed or is cancelled.
+
+        Raises TimedOut if some jobs have not finished after `timeout` seconds. With None, waits forever.
+        """
+        given = list(jobs)
+        inner = [unwrap(job) if isinstance(job, SyncJobHandle) else job for job in given]
+        wrappers = dict(zip(map(id, inner), given, strict=True))
+        completed = iterate_blocking(self._inner.as_completed(inner, timeout=timeout), self._call, at_once=1)
+        return (wrappers[id(handle)] for handle in completed)
 
     def join(
         self, *, timeout: float | None = None, progress: Callable[[QueueStatus], object] | None = None
@@ -241,10 +403,11 @@ class SyncQueue(QueueForwarders):
     ) -> int:
         """Runs a worker: calls `function` with the body of each job. Returns the number of jobs that succeeded.
 
-        A job is acknowledged when the function returns. If the function raises, the job is retried with exponential
-        backoff: after 1 s, then 2 s, and so on. If the call is interrupted, its running jobs are requeued. Cluster
-        failures do not stop the worker. Unless the application handles SIGTERM, a worker in the main thread shuts down
-        as with `stop` before that signal ends the process. `current_job` gives the function the job's id and attempt.
+        A job is acknowledged when the function returns, and the return value is the result of a submitted job. If the
+        function raises, the job is retried with exponential backoff: after 1 s, then 2 s, and so on. If the call is
+        interrupted, its running jobs are requeued. Cluster failures do not stop the worker. Unless the application
+        handles SIGTERM, a worker in the main thread shuts down as with `stop` before that signal ends the process.
+        `current_job` gives the function the job's id and attempt.
 
         Args:
             concurrency: the maximum number of jobs to run at a time.
@@ -298,7 +461,7 @@ class SyncQueue(QueueForwarders):
 _thread_job: ContextVar[tuple[str, SyncJob]] = ContextVar("the queue and the job that this thread is running")
 
 
-def _transaction_of(tx: SyncTransaction | None) -> Transaction | None:
+def _transaction_of(tx: Any) -> Any:
     return unwrap(tx) if isinstance(tx, SyncTransaction) else tx
 
 
@@ -313,18 +476,17 @@ class _JobThreads:
     def __init__(self, function: Callable[[bytes], object], queue: SyncQueue) -> None:
         self._function = function
         self._queue = queue
-        self._jobs: SimpleQueue[tuple[SyncJob, Future[None]] | None] = SimpleQueue()
+        self._jobs: SimpleQueue[tuple[SyncJob, Future[object]] | None] = SimpleQueue()
         self._threads = self._running = 0
-        self._stuck: list[Future[None]] = []
+        self._stuck: list[Future[object]] = []
         self._spawn = greenlets.spawner() if greenlets.are_threads() else None
 
-    async def do(self, _: bytes) -> None:
+    async def do(self, _: bytes) -> object:
         job = SyncJob(unwrap(self._queue).current_job(), runner_of(self._queue))
-        done: Future[None] = Future()
+        done: Future[object] = Future()
         if self._spawn is not None:
             self._spawn(self._run_job, job, done)
-            await asyncio.wrap_future(done)
-            return
+            return await _outcome(job, done)
         self._running += 1
         self._stuck = [done for done in self._stuck if not done.done()]
         if self._running + len(self._stuck) > self._threads:
@@ -332,7 +494,7 @@ class _JobThreads:
             threading.Thread(target=self._run, name=f"queue {self._queue.name} {self._threads}", daemon=True).start()
         self._jobs.put((job, done))
         try:
-            await asyncio.wrap_future(done)
+            return await _outcome(job, done)
         finally:
             self._running -= 1
             if not done.done():
@@ -347,17 +509,17 @@ class _JobThreads:
         while (job := self._jobs.get()) is not None:
             self._run_job(*job)
 
-    def _run_job(self, job: SyncJob, done: Future[None]) -> None:
+    def _run_job(self, job: SyncJob, done: Future[object]) -> None:
         _thread_job.set((self._queue.name, job))
         if done.set_running_or_notify_cancel():
             try:
-                self._do(job.body)
+                result = self._do(job.body)
             except BaseException as error:  # noqa: BLE001  # This fails the job, not the thread.
                 done.set_exception(error)
             else:
-                done.set_result(None)
+                done.set_result(result)
 
-    def _do(self, body: bytes) -> None:
+    def _do(self, body: bytes) -> object:
         try:
             result = self._function(body)
         except (StopIteration, SystemExit) as error:  # A future rejects the first; the second stops event loops.
@@ -366,6 +528,18 @@ class _JobThreads:
             if inspect.iscoroutine(result):
                 result.close()
             raise WrongFunctionKind
+        return result
+
+
+async def _outcome(job: SyncJob, done: Future[object]) -> object:
+    """Waits for a job's thread. If the job is cancelled through its handle, it goes on waiting, so that the job counts
+    towards `concurrency` and the queue's limits until its function returns."""
+    try:
+        return await asyncio.wrap_future(done)
+    except asyncio.CancelledError:
+        if not job.cancelled or done.done():
+            raise
+    return await asyncio.wrap_future(done)
 
 
 class SyncTransaction(TransactionForwarders):

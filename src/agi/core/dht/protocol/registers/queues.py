@@ -39,7 +39,7 @@ DUE_SOON_MS = 15_000
 """Idle workers learn of a later due time when they poll."""
 IN_FLIGHT_MAX = 4096
 """Maximum number of running jobs, each of which makes every write of the head record larger."""
-_SINGLE_USE = re.compile(rb"queue:[^:]+:job-(?:outbox|done):")
+_SINGLE_USE = re.compile(rb"queue:[^:]+:(?:~[a-z]+:)?job-(?:outbox|done):")
 
 
 def is_single_use(key: bytes) -> bool:

@@ -1,0 +1,235 @@
+"""Distributed semaphores, made of one lock per slot (L7 in docs/protocol.md).
+
+The locks alone enforce the limit, and give each holder its lease and fencing token. One more lock, the gate, makes the
+semaphore fair: only its holder looks for a slot, and the others wait for it in FIFO order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from datetime import timedelta
+from typing import NamedTuple, cast
+
+from agi.core.dht.client.api.base import CallGroup, KeyValueClient
+from agi.core.dht.client.api.locks import Lock, LockManager, lock_timeout_of
+from agi.core.dht.errors import DHTError, InvalidKey, InvalidRequest, LockHeld
+from agi.core.dht.locks.acquisition import is_transient, pause
+from agi.core.dht.protocol.hlc import physical_ms
+from agi.core.dht.protocol.registers.locks import holder_of, lease_ms_of, lock_in
+from agi.core.dht.runtime.loop_affinity import Unsendable
+from agi.core.dht.types import Consistency, lock_key, whole_number
+
+SLOTS_MAX = 1024
+GATE_LEASE_MS = 5000
+"""The longest that a waiter which has crashed at the front of the line holds up the others."""
+GATE_WAIT_S = 0.1
+"""How much longer at a time a caller waits for the gate after its timeout, while a slot is free."""
+POLL_S = 1.0
+"""How often the first waiter looks for the slots of dead holders, and for releases that its watch has missed."""
+_SIZE_MARK = ":n="
+"""Precedes the semaphore's size at the end of a slot's holder."""
+
+
+class Permit(Lock):
+    """One slot of a semaphore. It is a lock named `NAME:slot:NUMBER`, with a lease and a fencing token of its own.
+
+    Attributes:
+        slot: a number below the semaphore's `n` that no other holder has, such as the index of a GPU.
+    """
+
+    def __init__(self, manager: LockManager, name: str, lease_ms: int, slot: int, size: int) -> None:
+        super().__init__(manager, f"{name}:slot:{slot}", lease_ms, None)
+        self.slot = slot
+        self._size = size
+
+    def _new_holder(self) -> str:
+        return f"{super()._new_holder()}{_SIZE_MARK}{self._size}"
+
+
+class _Holder(NamedTuple):
+    """The holder of a slot: the semaphore's size according to it, and whether its lease seems to have run out."""
+
+    size: int
+    is_overdue: bool
+
+
+class Semaphore(Unsendable):
+    """A distributed semaphore, returned by `client.semaphore`. Each `async with` block holds one `Permit`, and any
+    number of tasks may share the object.
+
+    Attributes:
+        name: the semaphore's name.
+        n: how many permits it has.
+    """
+
+    _instead = "a semaphore cannot be copied or sent to another process: call semaphore() on a client in that process"
+
+    def __init__(
+        self, client: KeyValueClient, manager: LockManager, name: str, n: int, lease_ms: int, timeout: float | None
+    ) -> None:
+        self.name, self.n = name, n
+        self._client = client
+        self._manager = manager
+        self._lease_ms = lease_ms
+        self._timeout = timeout
+        self._prefix = lock_key(f"{name}:slot:").decode()
+        self._blocks: dict[object, list[Permit]] = {}
+        self._seen: dict[int, tuple[int, float]] = {}
+        """The version of each held slot, and when this object first saw it."""
+
+    def __repr__(self) -> str:
+        return f"<Semaphore {self.name!r} of {self.n}>"
+
+    async def acquire(self) -> Permit:
+        """Waits for a permit. Release it with `release`, or use it as a context manager.
+
+        Raises LockHeld after the semaphore's timeout, and InvalidRequest if a holder has another `n`.
+        """
+        if (permit := await self._acquire(math.inf if self._timeout is None else self._timeout)) is None:
+            raise LockHeld(f"all {self.n} permits of the semaphore {self.name!r} were held for {self._timeout:g} s")
+        return permit
+
+    async def try_acquire(self) -> Permit | None:
+        """Returns a permit, or None if all are held or promised to earlier waiters. Raises Unavailable, and
+        InvalidRequest if a holder has another `n`."""
+        return await self._acquire(0)
+
+    async def __aenter__(self) -> Permit:
+        permit = await (await self.acquire()).__aenter__()
+        self._blocks.setdefault(asyncio.current_task(), []).append(permit)
+        return permit
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
+        if (permits := self._blocks.get(task := asyncio.current_task())) is None:
+            raise InvalidRequest(f"a block of the semaphore {self.name!r} must end in the task that began it")
+        if len(permits) == 1:
+            del self._blocks[task]
+        await permits.pop().__aexit__(kind, error, trace)
+
+    async def _acquire(self, seconds: float) -> Permit | None:
+        until = self._manager.clock.monotonic() + seconds
+        if (gate := await self._pass_gate(until)) is None:
+            return None
+        try:
+            return await self._await_slot(until)
+        finally:
+            self._manager.spawn(_release(gate), f"release {gate.name}")
+
+    async def _pass_gate(self, until: float) -> Lock | None:
+        """Waits for the gate. Even a caller without time waits while a slot is free, since the gate soon will be."""
+        clock, lease_ms = self._manager.clock, min(self._lease_ms, GATE_LEASE_MS)
+        while True:
+            wait_s = None if until == math.inf else max(until - clock.monotonic(), GATE_WAIT_S)
+            gate = Lock(self._manager, f"{self.name}:gate", lease_ms, wait_s)
+            if await gate._acquire(wait=True):
+                return gate
+            if clock.monotonic() > until + 2 * lease_ms / 1000 or not self._candidates(await self._holders()):
+                return None
+
+    async def _await_slot(self, until: float) -> Permit | None:
+        clock, freed = self._manager.clock, asyncio.Event()
+        watching: list[asyncio.Task[None]] = []
+        try:
+            while True:
+                freed.clear()
+                try:
+                    if (permit := await self._try_slots()) is not None:
+                        return permit
+                except DHTError as error:
+                    if not is_transient(error) or clock.monotonic() >= until:
+                        raise
+                    await pause(self._lease_ms)
+                    continue
+                if (left_s := until - clock.monotonic()) <= 0:
+                    return None
+                watching = watching or [asyncio.create_task(self._watch(freed))]
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(min(left_s, POLL_S, self._lease_ms / 4000)):
+                        await freed.wait()
+        finally:
+            for task in watching:  # Waiting for it could lose the permit to a cancellation.
+                task.cancel()
+
+    async def _try_slots(self) -> Permit | None:
+        """Takes the first slot that is free, or whose holder is dead. Raises InvalidRequest if a living holder has
+        another `n`, which may therefore change only while no permit is held."""
+        holders = await self._holders()
+        for slot, holder in holders.items():
+            if holder.size != self.n:
+                if (permit := await self._try(slot) if holder.is_overdue else None) is None:
+                    raise InvalidRequest(
+                        f"the semaphore {self.name!r} is held with n={holder.size}, and all its users must agree; "
+                        f"got n={self.n}"
+                    )
+                await permit.release()
+        for slot in self._candidates(holders):
+            if (permit := await self._try(slot)) is not None:
+                return permit
+        return None
+
+    def _candidates(self, holders: dict[int, _Holder]) -> list[int]:
+        overdue = [slot for slot, holder in holders.items() if holder.is_overdue and slot < self.n]
+        return [slot for slot in range(self.n) if slot not in holders] + overdue
+
+    async def _try(self, slot: int) -> Permit | None:
+        permit = Permit(self._manager, self.name, self._lease_ms, slot, self.n)
+        return permit if await permit._acquire(wait=False) else None
+
+    async def _holders(self) -> dict[int, _Holder]:
+        """Reads the slots. It is only a hint whether a holder is overdue, because its lock decides that (L2)."""
+        core, holders, seen = self._manager.core, {}, {}
+        async for entry in self._client.iterate_entries(self._prefix, consistency=Consistency.QUORUM):
+            number, record = entry.key.removeprefix(self._prefix), lock_in(entry.value)
+            if (
+                record is None
+                or not (size := record.holder.rpartition(_SIZE_MARK)[2]).isdecimal()
+                or not number.isdecimal()
+            ):
+                continue
+            now, known = core.clock.boottime(), self._seen.get(slot := int(number))
+            seen[slot] = _, since = known if known is not None and known[0] == entry.version else (entry.version, now)
+            age_ms = max(core.time.version_ms() - physical_ms(entry.version), 1000 * (now - since))
+            holders[slot] = _Holder(int(size), age_ms >= record.lease_ms)
+        self._seen = seen
+        return holders
+
+    async def _watch(self, freed: asyncio.Event) -> None:
+        with contextlib.suppress(DHTError):  # Polling covers for it.
+            async with self._client.watch(prefix=self._prefix) as watch:
+                async for event in watch:
+                    if not holder_of(event.value):
+                        freed.set()
+
+
+async def _release(gate: Lock) -> None:
+    with contextlib.suppress(DHTError):  # Its lease expires, and it guards only the order of the waiters.
+        await gate.release()
+
+
+class SemaphoreCalls(CallGroup):
+    """The semaphore method of `DHTClient`."""
+
+    _locks: LockManager
+
+    def semaphore(self, name: str, n: int, *, ttl: float | timedelta = 10.0, timeout: float | None = None) -> Semaphore:
+        """Returns a distributed semaphore, which lets at most `n` holders into an `async with` statement at a time.
+
+        Waiters are served in FIFO order. Each holder gets a permit, which is a lock with a lease and a fencing token,
+        and behaves like one if it is lost (docs/locks.md).
+
+        Args:
+            n: the number of permits. All users must give the same one, which can change while no permit is held.
+            ttl: the lease, in seconds. If a holder crashes, its permit becomes free this long after its last renewal.
+            timeout: how long to wait for a permit, in seconds. None waits forever.
+
+        Raises InvalidKey, InvalidTTL, InvalidRequest. The block raises what that of a lock does.
+        """
+        if not isinstance(name, str) or not name:
+            raise InvalidKey(f"a semaphore's name must be a non-empty str; got {name!r:.40}")
+        if (count := whole_number(n)) is None or not 1 <= count <= SLOTS_MAX:
+            raise InvalidRequest(f"n must be between 1 and {SLOTS_MAX}; got {n!r:.40}")
+        lock_key(f"{name}:slot:{count}")
+        client = cast(KeyValueClient, self)
+        return Semaphore(client, self._locks, name, count, lease_ms_of(ttl), lock_timeout_of(timeout))

@@ -1,0 +1,87 @@
+"""A worker's attempt at a submitted job: it keeps the job's record up to date, and stops if the job is cancelled."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+
+from agi.core.dht.client.api.transactions import Transaction
+from agi.core.dht.client.queues.results import encode_progress
+from agi.core.dht.errors import JobCancelled, JobLost
+from agi.core.dht.queues.records import JobRecord, Result, record_of
+from agi.core.dht.queues.submitted import RESULT_MARGIN_S, JobRecords, LaneSteps, SubmittedJob, run_of
+
+
+class Attempt:
+    """One attempt at a submitted job.
+
+    Args:
+        interrupt: cancels the job's function, if `work` is running it.
+
+    Attributes:
+        cancelled: whether the job is known to have been cancelled.
+    """
+
+    def __init__(self, steps: LaneSteps, job: SubmittedJob, interrupt: Callable[[], None]) -> None:
+        self.job = job
+        self.cancelled = False
+        self._records, self._key = steps.records, steps.keys.record(job.id)
+        self._record = job.record
+        self._interrupt = interrupt
+
+    async def start(self) -> bool:
+        """Records the start, and returns whether the job may run. A job that is cancelled before this never does."""
+        record = await self._change(lambda each: each.started(run_of(self.job)))
+        return record is not None and record.is_pending
+
+    async def report(self, progress: object) -> None:
+        encoded = encode_progress(progress)
+        await self._change(lambda each: each.progressed(run_of(self.job), encoded))
+
+    async def finish(self, result: Result) -> None:
+        """Stores the result, unless the job has an outcome already."""
+        self._note(await self._records.finish(self._record, result))
+
+    async def give_up(self, error: str) -> None:
+        """Fails the job whatever attempts it has left."""
+        await self._change(lambda each: each.failed(error))
+
+    async def finish_on_commit(self, tx: Transaction, result: Result, *, is_repeat: bool) -> None:
+        """Makes a transaction store the result. Raises JobCancelled, or JobLost if the job has another outcome.
+
+        Args:
+            is_repeat: whether this transaction has finished the job already.
+        """
+        record = None if (value := await tx.get(self._key)) is None else record_of(value)
+        if record is None or record.entry != self._record.entry:
+            raise JobLost(f"job {self.job.id} has expired, or its queue was deleted")
+        if record.state == "cancelled":
+            raise self.cancellation()
+        if not record.is_pending and not is_repeat:
+            raise JobLost(f"job {self.job.id} was already finished by another attempt")
+        result, values = self._records.split(record, result)
+        for key, large in values.items():
+            tx.put(key, large, record.keep_s + RESULT_MARGIN_S)
+        tx.put(self._key, record.finished(result).encode(), record.keep_s)
+
+    def cancellation(self) -> JobCancelled:
+        return JobCancelled(f"job {self.job.id} was cancelled, so nothing was written")
+
+    async def _change(self, transition: Callable[[JobRecord], JobRecord]) -> JobRecord | None:
+        self._note(record := await self._records.change(self._record.entry, transition, self._record))
+        return record
+
+    def _note(self, record: JobRecord | None) -> None:
+        if record is not None and record.entry == self._record.entry:
+            self._record = record
+            if record.state == "cancelled" and not self.cancelled:
+                self.cancelled = True
+                self._interrupt()
+
+
+async def notice_cancellations(records: JobRecords, attempts: Collection[Attempt]) -> None:
+    """Interrupts those of the attempts whose jobs have been cancelled."""
+    if running := [attempt for attempt in attempts if not attempt.cancelled]:
+        found = await records.read([attempt.job.id for attempt in running])
+        for attempt in running:
+            if (record := found[attempt.job.id]) is not None and record.state == "cancelled":
+                attempt._note(record)

@@ -1,0 +1,195 @@
+"""A job as its worker sees it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Coroutine
+from datetime import timedelta
+from typing import Any
+
+from agi.core.dht.client.api.transactions import (
+    Transaction,
+    after_commit,
+    before_commit,
+    belongs_to,
+    enclosing_transaction,
+    is_inside,
+)
+from agi.core.dht.client.queues.arguments import seconds_of
+from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
+from agi.core.dht.client.queues.failures import describe
+from agi.core.dht.client.queues.results import encode_progress, encode_result
+from agi.core.dht.client.queues.transactions import effects_of
+from agi.core.dht.client.queues.work_loop import awaited
+from agi.core.dht.errors import DHTError, InvalidRequest, InvalidValue, JobLost
+from agi.core.dht.queues.additions import DONE
+from agi.core.dht.queues.leases import REDELIVERY_S
+from agi.core.dht.queues.records import Result
+from agi.core.dht.runtime.loop_affinity import Unsendable
+
+_log = logging.getLogger("agi.core.dht.client")
+
+
+class Job(Unsendable):
+    """A job delivered to this worker. Finish one from `Queue.take` with `done` or `fail`.
+
+    Attributes:
+        id: the job's id, which stays the same across retries.
+        body: the payload passed to `add` or `submit`.
+        key: its idempotency key, or an empty string.
+        tries: the number of earlier failed attempts.
+        attempt: the number of this attempt, starting at 1.
+    """
+
+    _instead = "a job cannot be copied or sent to another process: send its body, and finish it here"
+
+    def __init__(self, consumer: Consumer, delivery: Delivery) -> None:
+        job = delivery.job
+        self.id, self.body, self.key, self.tries = job.id, job.stored.body, job.key, job.tries
+        self.attempt = job.tries + 1
+        self._consumer = consumer
+        self._delivery = delivery
+
+    def __repr__(self) -> str:
+        return f"<Job {self.id} of {self._consumer.steps.keys.name!r}>"
+
+    @property
+    def cancelled(self) -> bool:
+        """Whether the job has been cancelled through its handle. A function in a thread should check this regularly,
+        and return if it is true. It costs no request."""
+        return self._delivery.attempt is not None and self._delivery.attempt.cancelled
+
+    async def report(self, progress: object) -> None:
+        """Reports the job's progress, such as 0.4 or {"frames": 12}, for its handle's `status`. Each call is a write.
+        A job from `add` has no handle, so nothing is stored.
+
+        Raises InvalidValue unless MessagePack stores the value in 2 KiB.
+        """
+        if self._delivery.attempt is None:
+            encode_progress(progress)
+        else:
+            await self._delivery.attempt.report(progress)
+
+    async def done(self, result: object = None, *, tx: Transaction | None = None) -> None:
+        """Acknowledges the job as complete. `result` is what the handle of a submitted job returns.
+
+        Inside a transaction's function, or with its `tx`, the job is complete if and only if the transaction commits.
+        Only one such transaction commits, however often the job is delivered. In the transaction of another client,
+        the job is completed after the commit, so a crash between the two makes it run again.
+
+        Raises JobLost if this worker's lease expired, in which case the job may have been redelivered, or if another
+        transaction has completed the job. In a transaction, raises JobCancelled if the job was cancelled.
+        """
+        core = self._consumer.manager.core
+        if tx is not None and not (isinstance(tx, Transaction) and belongs_to(tx, core)):
+            raise InvalidRequest(f"tx must be a transaction of the client that took the job; got {tx!r:.40}")
+        if isinstance(result, Transaction):
+            raise InvalidRequest("a transaction must be passed by keyword: done(tx=tx)")
+        encoded = Result(False) if self._delivery.attempt is None else encode_result(result)
+        if (tx := tx or await enclosing_transaction()) is None:
+            await self._end(encoded)
+        elif belongs_to(tx, core):
+            await self._end_on_commit(tx, encoded)
+        else:
+            self._end_after_commit(tx, encoded)
+
+    async def _end(self, result: Result) -> None:
+        async def end() -> None:
+            if (attempt := self._delivery.attempt) is not None:
+                await attempt.finish(result)
+            await self._consumer.end(self._delivery)
+
+        await self._finish(end)
+
+    def _end_after_commit(self, tx: Transaction, result: Result) -> None:
+        """Acknowledges the job once another client's transaction has committed. That client may use another cluster and
+        another event loop, so the two steps cannot be atomic."""
+        if not is_inside():
+            raise InvalidRequest("done() was called by a task of a transaction's run that has not committed")
+        self._check_held()
+        loop = asyncio.get_running_loop()
+
+        async def end() -> None:
+            try:
+                await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._end(result), loop))
+            except DHTError as error:
+                _log.warning("the job %s may run again, although its transaction committed: %s", self.id, error)
+
+        after_commit(tx, end)
+
+    async def _end_on_commit(self, tx: Transaction, result: Result) -> None:
+        """Writes the job's completion mark or its record, and acknowledges the job after the commit (Q19)."""
+        delivery, consumer = self._delivery, self._consumer
+        worker, mark = delivery.worker, delivery.steps.keys.done(delivery.job.stored)
+        if delivery.attempt is not None and delivery.attempt.cancelled:
+            raise delivery.attempt.cancellation()
+        self._check_held()
+        if not worker.check_lease():
+            raise JobLost(f"the worker's lease expired, so job {self.id} may have been redelivered")
+        effects = effects_of(tx)
+        if delivery.attempt is not None:
+            await delivery.attempt.finish_on_commit(tx, result, is_repeat=delivery in effects.completed)
+        elif await tx.get(mark) is not None and mark not in effects.marks:
+            worker.finish(consumer.end_if_committed(delivery))  # What was read may not be committed yet.
+            raise JobLost(f"job {self.id} was already completed by a transaction")
+        else:
+            tx.put(mark, DONE, REDELIVERY_S)
+            effects.marks.add(mark)
+        effects.completed[delivery] = consumer
+        before_commit(tx, self._check_running)
+
+    async def fail(self, error: object = "", *, delay: float | timedelta = 0.0) -> None:
+        """Marks this attempt as failed, so that the job is retried after `delay` seconds.
+
+        After its last attempt, the job moves to the dead-letter queue with `error`. Raises JobLost if this worker's
+        lease expired.
+        """
+        text, delay_s = str(error), seconds_of("delay", delay)
+        await self._finish(lambda: self._consumer.fail(self._delivery, text, delay_s))
+
+    def _check_running(self) -> None:
+        if self._delivery.abandoned and not self._delivery.done:
+            raise JobLost(f"this attempt of job {self.id} has ended, so the job may have been redelivered")
+
+    def _check_held(self) -> None:
+        self._check_running()
+        if self._delivery.number not in self._delivery.worker.held:
+            raise InvalidRequest(f"job {self.id} was already finished with done() or fail()")
+
+    async def _finish(self, steps: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Finishes the job even if the caller is cancelled. A further call then only waits for that outcome."""
+        delivery = self._delivery
+        if delivery.finishing is None:
+            self._check_held()
+            delivery.finishing = delivery.worker.finish(steps())
+        try:
+            await outcome_of(delivery.finishing)
+        except DHTError:
+            delivery.finishing = None
+            raise
+        delivery.finishing = None
+
+
+async def run_submitted(delivery: Delivery, function: Callable[[bytes], Awaitable[object]]) -> None:
+    """Runs a submitted job's function between the writes that record its start and its result. If the job is cancelled,
+    so is this task."""
+    attempt, job = delivery.attempt, delivery.job
+    assert attempt is not None
+    if not await attempt.start():
+        raise asyncio.CancelledError
+    value = await awaited(function(job.stored.body))
+    if delivery.finishing is not None or delivery.number not in delivery.worker.held:
+        if value is not None:
+            _log.warning(
+                "the job %s was finished by done() or fail(), so the value that it returned is not stored", job.id
+            )
+        return
+    try:
+        result = encode_result(value)
+    except InvalidValue as error:  # Another attempt would repeat the job's effects, and fail in the same way.
+        await attempt.give_up(describe(error))
+        raise
+    await attempt.finish(result)
+    if attempt.cancelled:
+        raise asyncio.CancelledError

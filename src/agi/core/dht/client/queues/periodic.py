@@ -1,0 +1,166 @@
+"""Changes a queue's settings, and turns the ticks of its schedules into jobs.
+
+Any worker may handle a tick. The transaction that submits the job also advances the schedule, so only one does (J5).
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from agi.core.dht.client.api.transactions import Transaction
+from agi.core.dht.client.queues.arguments import priority_of, result_ttl_of, seconds_of
+from agi.core.dht.client.queues.submissions import JobOptions, Submitter, submitted_body
+from agi.core.dht.errors import InvalidKey, InvalidRequest
+from agi.core.dht.queues.records import record_of
+from agi.core.dht.queues.schedules import Schedule, schedule_of
+from agi.core.dht.queues.settings import QueueLimits, QueueSettings, settings_of
+from agi.core.dht.runtime.retry import TIMEOUT_S
+from agi.core.dht.types import encode_key
+
+SCHEDULES_MAX = 256
+"""Each worker polls the record that lists them."""
+SCHEDULE_NAME_BYTES_MAX = 64
+SCHEDULED_BYTES_MAX = 1024 * 1024
+"""Each tick writes the body twice, in one transaction."""
+EVERY_S_MIN = 0.1
+
+
+def new_schedule(
+    name: str,
+    body: object,
+    every: object,
+    cron: object,
+    timezone: object,
+    priority: object,
+    overlap: object,
+    ttl: object,
+) -> Schedule:
+    """Validates the arguments of `Queue.schedule`. Raises InvalidRequest."""
+    if (every is None) == (cron is None):
+        raise InvalidRequest(
+            f"a schedule needs exactly one of `every` and `cron`; got {'neither' if cron is None else 'both'}"
+        )
+    if not isinstance(cron, str | None) or not isinstance(timezone, str | None):
+        raise InvalidRequest(f"cron and timezone must be a str; got {cron!r:.40} and {timezone!r:.40}")
+    if cron is None and timezone is not None:
+        raise InvalidRequest(f"timezone applies only to `cron`; got {timezone!r:.40} with `every`")
+    if not isinstance(overlap, bool):
+        raise InvalidRequest(f"overlap must be True or False; got {overlap!r:.40}")
+    if len(checked := submitted_body(body)) > SCHEDULED_BYTES_MAX:
+        raise InvalidRequest(f"a schedule's body must be at most {SCHEDULED_BYTES_MAX} bytes; got {len(checked)}")
+    every_s = None if every is None else seconds_of("every", every, least=EVERY_S_MIN)
+    zone = "UTC" if timezone is None else timezone
+    return Schedule(
+        _checked_name(name), checked, every_s, cron, zone, priority_of(priority), overlap, result_ttl_of(ttl)
+    )
+
+
+def _checked_name(name: str) -> str:
+    if not isinstance(name, str) or not name or len(encode_key(name)) > SCHEDULE_NAME_BYTES_MAX:
+        raise InvalidKey(f"a schedule's name must be a str of 1 to {SCHEDULE_NAME_BYTES_MAX} bytes; got {name!r:.80}")
+    return name
+
+
+class Settings:
+    """The limits and schedules of one queue."""
+
+    def __init__(self, submitter: Submitter) -> None:
+        self._submitter = submitter
+        self._lanes = submitter.lanes
+        self._keys = submitter.lanes.plain.keys
+
+    async def set_limits(self, limits: QueueLimits) -> None:
+        async def change(tx: Transaction) -> None:
+            before = settings_of(await tx.get(self._keys.settings))
+            self._store(tx, before, replace(before, limits=limits))
+
+        self._keys.check_length()
+        await self._submitter.transact(change, TIMEOUT_S)
+        if not limits:
+            await self._lanes.plain.store.delete([self._keys.tickets])
+        await self._lanes.notify_workers()
+
+    async def schedule(self, new: Schedule) -> None:
+        """Creates or replaces a schedule. It keeps its next tick unless its times change, so that every process may
+        declare it when it starts."""
+        self._lanes.lane(new.priority).keys.check_length()
+        new.tick_after(self._lanes.plain.store.wall_ms())
+
+        async def change(tx: Transaction) -> None:
+            old, settings = await self._read(tx, new.name)
+            if new.name not in settings.ticks and len(settings.ticks) >= SCHEDULES_MAX:
+                raise InvalidRequest(
+                    f"a queue can have at most {SCHEDULES_MAX} schedules; {self._keys.name!r} has that many"
+                )
+            tick = old.next_tick if old is not None and old.has_ticks_of(new) else new.tick_after(self._now_ms())
+            self._write(tx, new.name, old, replace(new, next_tick=tick, last_job=old.last_job if old else ""), settings)
+
+        await self._submitter.transact(change, TIMEOUT_S)
+        await self._lanes.notify_workers()
+
+    async def unschedule(self, name: str) -> bool:
+        """Deletes a schedule, and returns whether it existed."""
+        existed = False
+
+        async def change(tx: Transaction) -> None:
+            nonlocal existed
+            old, settings = await self._read(tx, _checked_name(name))
+            existed |= old is not None  # A retry may find that the first attempt has deleted it.
+            self._write(tx, name, old, None, settings)
+
+        await self._submitter.transact(change, TIMEOUT_S)
+        return existed
+
+    async def schedules(self) -> list[Schedule]:
+        start = self._keys.schedule("")
+        pages = self._lanes.plain.pages(start, start[:-1] + ";", SCHEDULES_MAX)  # ";" follows ":".
+        return [schedule_of(value) async for page in pages for _, value in page]
+
+    async def tick(self, name: str) -> None:
+        """Submits the job of a schedule if that is due. Ticks that were missed make one job together."""
+
+        async def change(tx: Transaction) -> None:
+            (old, settings), now_ms = await self._read(tx, name), self._now_ms()
+            new = old
+            if old is not None and old.next_tick <= now_ms:
+                new = replace(old, next_tick=old.tick_after(now_ms))
+                if old.overlap or not await self._is_pending(tx, old.last_job):
+                    options = JobOptions(old.priority, old.result_ttl, key=f"{name}@{old.next_tick}")
+                    (job_id,) = await self._submitter.submit_on_commit(tx, [old.body], options)
+                    new = replace(new, last_job=job_id)
+            self._write(tx, name, old, new, settings)
+
+        await self._submitter.transact(change, TIMEOUT_S)
+
+    def _now_ms(self) -> int:
+        return self._submitter.manager.now_ms()
+
+    async def _is_pending(self, tx: Transaction, job_id: str) -> bool:
+        return (
+            bool(job_id)
+            and (value := await tx.get(self._keys.record(job_id))) is not None
+            and record_of(value).is_pending
+        )
+
+    async def _read(self, tx: Transaction, name: str) -> tuple[Schedule | None, QueueSettings]:
+        found = await tx.get_many([key := self._keys.schedule(name), self._keys.settings])
+        return None if (value := found[key]) is None else schedule_of(value), settings_of(found[self._keys.settings])
+
+    def _write(
+        self, tx: Transaction, name: str, old: Schedule | None, new: Schedule | None, settings: QueueSettings
+    ) -> None:
+        ticks = {each: tick for each, tick in settings.ticks.items() if each != name}
+        self._store(tx, settings, replace(settings, ticks=ticks if new is None else ticks | {name: new.next_tick}))
+        if new != old:
+            _set(tx, self._keys.schedule(name), None if new is None else new.encode())
+
+    def _store(self, tx: Transaction, old: QueueSettings, new: QueueSettings) -> None:
+        if new != old:
+            _set(tx, self._keys.settings, new.encode())
+
+
+def _set(tx: Transaction, key: str, value: bytes | None) -> None:
+    if value is None:
+        tx.delete(key)
+    else:
+        tx.put(key, value)

@@ -1,0 +1,108 @@
+"""Submits jobs. One transaction writes a job's record and its outbox entry, so neither exists without the other."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextvars import Context
+from dataclasses import dataclass
+from typing import TypeVar
+
+from agi.core.dht.client.api.transactions import Transaction, TransactionCalls, is_inside
+from agi.core.dht.client.queues.transactions import effects_of
+from agi.core.dht.client.queues.worker import POLL_S, QueueManager
+from agi.core.dht.errors import InvalidValue
+from agi.core.dht.protocol.registers.queues import StoredJob
+from agi.core.dht.queues.additions import checked_body, in_batches
+from agi.core.dht.queues.lanes import Lanes
+from agi.core.dht.queues.outbox import OutboxEntry
+from agi.core.dht.queues.records import ENTRY_ID_BYTES, JobRecord, job_id_of, new_entry_id
+from agi.core.dht.runtime.retry import retry_until_known
+from agi.core.dht.transactions.attempt import BYTES_MAX
+
+T = TypeVar("T")
+
+SUBMITTED_BYTES_MAX = BYTES_MAX - 16 * 1024
+"""Leaves room in the transaction for the job's record."""
+BATCH_JOBS, BATCH_BYTES = 30, 512 * 1024
+"""What one transaction of `submit_many` holds."""
+OPENED_MAX = 1024
+"""How many lanes a client remembers having opened."""
+
+
+@dataclass(frozen=True, slots=True)
+class JobOptions:
+    """The validated options of a submission."""
+
+    priority: str
+    keep_s: float
+    delay_s: float = 0.0
+    key: str = ""
+
+
+class Submitter:
+    """Submits jobs to one queue."""
+
+    def __init__(self, manager: QueueManager, lanes: Lanes) -> None:
+        self.manager = manager
+        self.lanes = lanes
+
+    async def submit(self, bodies: list[bytes], options: JobOptions, seconds: float) -> list[str]:
+        """Submits jobs in order, and returns their ids. `seconds` applies to each transaction."""
+        jobs = self._new_jobs(bodies, options)
+        for batch in in_batches(jobs, BATCH_JOBS, BATCH_BYTES):
+            await self.transact(lambda tx, batch=batch: self._write(tx, batch, options), seconds)  # type: ignore[misc]
+        return [job_id_of(job.id) for job in jobs]
+
+    async def submit_on_commit(self, tx: Transaction, bodies: list[bytes], options: JobOptions) -> list[str]:
+        """Makes a transaction submit jobs, and returns their ids."""
+        jobs = self._new_jobs(bodies, options)
+        await self._write(tx, jobs, options)
+        return [job_id_of(job.id) for job in jobs]
+
+    async def transact(self, change: Callable[[Transaction], Awaitable[T]], seconds: float) -> T:
+        """Runs an idempotent transaction until its outcome is known. It is not part of the caller's transaction."""
+        client = self.manager.client
+        assert isinstance(client, TransactionCalls)
+        steps = retry_until_known(lambda timeout: client.transact(change, timeout=timeout), seconds)
+        return await (asyncio.create_task(steps, context=Context()) if is_inside() else steps)
+
+    def _new_jobs(self, bodies: list[bytes], options: JobOptions) -> list[StoredJob]:
+        rng, now_ms = self.manager.core.rng, self.lanes.plain.store.wall_ms()
+        return [
+            StoredJob(new_entry_id(options.key, rng.randbytes(ENTRY_ID_BYTES)), submitted_body(body), added_ms=now_ms)
+            for body in bodies
+        ]
+
+    async def _write(self, tx: Transaction, jobs: list[StoredJob], options: JobOptions) -> None:
+        """Writes the jobs that do not exist yet. They do after an earlier submission with their idempotency key, or an
+        earlier attempt of this one."""
+        lane = self.lanes.lane(options.priority)
+        await self._open(options.priority)
+        keys = {lane.keys.record(job_id_of(job.id)): job for job in jobs}
+        new = {key: keys[key] for key, value in (await tx.get_many(keys)).items() if value is None}
+        for key, job in new.items():
+            tx.put(key, JobRecord(job.id, options.priority, options.keep_s, options.key).encode())
+        if new:
+            entry = OutboxEntry([job for key, job in keys.items() if key in new], options.delay_s)
+            effects_of(tx).add(tx, self.manager, lane, lane.outbox_key(), entry)
+
+    async def _open(self, priority: str) -> None:
+        """Opens a lane, unless this client has just done so. Workers also find a lane when they poll."""
+        opened, now = self.manager.opened_lanes, self.manager.core.clock.monotonic()
+        head = self.lanes.lane(priority).keys.head
+        if now >= opened.get(head, now):
+            await self.lanes.open(priority)
+            if len(opened) >= OPENED_MAX:
+                opened.clear()
+            opened[head] = now + POLL_S
+
+
+def submitted_body(body: object) -> bytes:
+    """Validates the body of a job to submit, and returns it as bytes. Raises InvalidValue."""
+    if isinstance(body, bytes | bytearray | memoryview) and (size := memoryview(body).nbytes) > SUBMITTED_BYTES_MAX:
+        raise InvalidValue(
+            f"the body of a submitted job must be at most {SUBMITTED_BYTES_MAX} bytes; got {size}: store it under a "
+            "key, and submit that key"
+        )
+    return checked_body(body)

@@ -1,0 +1,132 @@
+"""A queue as its users see it: the jobs from `add`, and a lane of submitted jobs for each priority that is in use.
+
+Each lane is a queue of its own, with its own head record, so workers of earlier versions never get its jobs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Collection
+from dataclasses import replace
+from typing import NamedTuple
+
+from agi.core.dht.protocol.registers.queues import JobsDue, QueueHead, head_of
+from agi.core.dht.queues import admin
+from agi.core.dht.queues.commands import NOTICE, WAKE_UP_S
+from agi.core.dht.queues.keys import PRIORITIES
+from agi.core.dht.queues.operations import QueueSteps
+from agi.core.dht.queues.settings import QueueSettings, settings_of
+from agi.core.dht.queues.submitted import LaneSteps
+
+
+class QueueState(NamedTuple):
+    """The head records of the plain queue and of each lane that exists, and the queue's settings."""
+
+    heads: dict[QueueSteps, QueueHead]
+    settings: QueueSettings
+
+
+class Lanes:
+    """The operations on a whole queue.
+
+    Args:
+        plain: the operations on the jobs from `add`.
+        prepare: is called with the operations of each lane before their first use.
+    """
+
+    def __init__(self, plain: QueueSteps, prepare: Callable[[QueueSteps], object] = id) -> None:
+        self.plain = plain
+        self._prepare = prepare
+        self._lanes: dict[str, LaneSteps] = {}
+
+    def lane(self, priority: str) -> LaneSteps:
+        if priority not in self._lanes:
+            plain = self.plain
+            self._lanes[priority] = lane = LaneSteps(plain.store, plain.keys.of_lane(priority), plain.attempts)
+            lane.guard = plain.guard
+            self._prepare(lane)
+        return self._lanes[priority]
+
+    async def read(self) -> QueueState:
+        """Reads the head records and the settings in one request. Raises InvalidRequest for foreign data."""
+        keys = self.plain.keys
+        lanes = {priority: keys.head_of_lane(priority) for priority in PRIORITIES}
+        found = await self.plain.store.get([keys.head, keys.settings, *lanes.values()])
+        heads: dict[QueueSteps, QueueHead] = {self.plain: head_of(found[keys.head])}
+        heads |= {self.lane(priority): head_of(found[key]) for priority, key in lanes.items() if found[key] is not None}
+        return QueueState(heads, settings_of(found[keys.settings]))
+
+    async def existing(self) -> list[QueueSteps]:
+        return list((await self.read()).heads)
+
+    async def open(self, priority: str) -> None:
+        """Creates a lane unless it exists, and tells the workers."""
+        lane = self.lane(priority)
+        lane.keys.check_length()
+        if (await lane.store.get([lane.keys.head]))[lane.keys.head] is None:
+            await lane.change(JobsDue(0))
+            await self.notify_workers()
+
+    async def notify_workers(self) -> None:
+        """Makes all workers read the queue's state now. They would otherwise do so at their next poll."""
+        keys, store = self.plain.keys, self.plain.store
+        workers = [key.removeprefix(keys.worker("")) for key in await store.list_keys(keys.worker(""))]
+        if workers:
+            await store.put({keys.wake_key(worker): NOTICE + store.new_id() for worker in workers}, WAKE_UP_S)
+
+    # --- the tools of queues/admin.py, for all lanes together
+
+    async def status(self) -> admin.QueueStatus:
+        heads = (await self.read()).heads
+        status = admin.combined([await admin.status(steps, head) for steps, head in heads.items()])
+        return replace(status, idle=len({worker for head in heads.values() for worker in head.waiting}))
+
+    async def is_drained(self, now_ms: int, ignored: Collection[tuple[str, int]] = ()) -> bool:
+        """Returns whether no job is waiting, running, due or awaiting a retry (Q14).
+
+        Args:
+            ignored: running jobs that do not count, by worker and sequence number.
+        """
+
+        def is_busy(heads: dict[QueueSteps, QueueHead]) -> bool:
+            running = {(taken.worker, taken.number) for head in heads.values() for taken in head.taken}
+            return any(head.ready for head in heads.values()) or not running.issubset(ignored)
+
+        before = (await self.read()).heads
+        if is_busy(before):
+            return False
+        for steps in before:
+            if await admin.expects_jobs(steps, now_ms):
+                return False
+        after = (await self.read()).heads  # A job may have moved into a head record before the scans reached it.
+        is_same = after.keys() == before.keys() and all(
+            head.added == before[each].added for each, head in after.items()
+        )
+        return is_same and not is_busy(after)
+
+    async def dead_jobs(self) -> AsyncIterator[admin.DeadJob]:
+        for steps in await self.existing():
+            async for _, _, job in admin.dead_jobs(steps):
+                yield job
+
+    async def retry_dead(self) -> int:
+        return sum([await admin.retry_dead(steps) for steps in await self.existing()])
+
+    async def drop_dead(self) -> int:
+        return sum([await admin.drop_dead(steps) for steps in await self.existing()])
+
+    async def repair(self) -> tuple[int, int]:
+        repaired = [await admin.repair(steps) for steps in await self.existing()]
+        return max(workers for workers, _ in repaired), sum(chunks for _, chunks in repaired)
+
+    async def delete(self) -> None:
+        """Deletes the schedules first, so that they add no jobs, and the records before their jobs, so that an
+        interrupted call leaves no record that waits forever."""
+        keys, store = self.plain.keys, self.plain.store
+        lanes = await self.existing()
+        if has_more := await store.first_key(keys.extras, keys.extras + "~") is not None:
+            for prefix in (keys.settings, keys.schedule(""), keys.record(""), keys.results, keys.tickets):
+                await admin.delete_keys(self.plain, await store.list_keys(prefix))
+        for steps in [self.plain, *map(self.lane, PRIORITIES)] if has_more else lanes:
+            await admin.delete(steps)
+        if has_more:
+            await self.notify_workers()

@@ -1,0 +1,151 @@
+"""The record of a submitted job, and the transitions between its states (J1 to J3 in docs/protocol.md).
+
+    waiting <-> running -> done
+       |           |
+       +-----------+-----> cancelled
+       |           |
+       +-----------+-----> failed -> waiting, by `retry_dead`
+
+Each transition is a pure function that returns the record unchanged if it does not apply, so a retry is harmless.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Literal, NamedTuple, TypeAlias
+
+import msgspec
+from msgspec.structs import replace
+
+from agi.core.dht.errors import UNREADABLE, InvalidRequest
+from agi.core.dht.runtime.decoders import msgpack_decoder
+
+JobState: TypeAlias = Literal["waiting", "running", "done", "failed", "cancelled"]
+
+JOB_ID_BYTES = 12
+"""The length of a submitted job's id. Its entry in the queue appends random bytes, because an idempotency key that has
+expired gives the same id to a new job."""
+ENTRY_ID_BYTES = 16
+ERROR_BYTES = 1000
+"""A job's error is truncated to this size."""
+
+
+class Run(NamedTuple):
+    """Identifies one attempt, by its worker and that worker's sequence number for it."""
+
+    worker: str
+    number: int
+
+
+class Result(msgspec.Struct, array_like=True, frozen=True):
+    """What a job has returned.
+
+    Attributes:
+        is_bytes: whether the value is the returned bytes themselves, rather than MessagePack.
+        suffix: if the value is too large for the record, the end of the key that stores it instead.
+    """
+
+    is_bytes: bool
+    value: bytes = b""
+    suffix: str = ""
+
+
+class JobRecord(msgspec.Struct, array_like=True, frozen=True):
+    """The state of a submitted job.
+
+    Attributes:
+        entry: the id of the entry in the queue that may run as this job.
+        keep_s: how long the record is kept after the job is over.
+        key: the idempotency key, or an empty string.
+        attempts: how often the job has started.
+        run: the attempt that started last.
+        progress: what that attempt has reported, as MessagePack.
+        error: why the last failed attempt failed.
+    """
+
+    entry: bytes
+    priority: str
+    keep_s: float
+    key: str = ""
+    state: JobState = "waiting"
+    attempts: int = 0
+    run: Run | None = None
+    progress: bytes = b""
+    error: str = ""
+    result: Result | None = None
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the job has no outcome yet."""
+        return self.state in ("waiting", "running")
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the job can never run again. A failed one can, for as long as it is in the dead-letter queue."""
+        return self.state in ("done", "cancelled")
+
+    def started(self, run: Run) -> JobRecord:
+        if not self.is_pending or self.run == run:
+            return self
+        return replace(self, state="running", attempts=self.attempts + 1, run=run, progress=b"")
+
+    def progressed(self, run: Run, progress: bytes) -> JobRecord:
+        return replace(self, progress=progress) if self.state == "running" and self.run == run else self
+
+    def finished(self, result: Result) -> JobRecord:
+        """Any attempt may deliver the result, even one whose worker is presumed dead. The first one counts."""
+        return replace(self, state="done", result=result) if self.is_pending else self
+
+    def cancelled(self) -> JobRecord:
+        return replace(self, state="cancelled") if self.is_pending else self
+
+    def retried(self, run: Run, error: str) -> JobRecord:
+        if self.state != "running" or self.run != run:
+            return self
+        return replace(self, state="waiting", error=shortened(error))
+
+    def failed(self, error: str) -> JobRecord:
+        return replace(self, state="failed", error=shortened(error)) if self.is_pending else self
+
+    def revived(self) -> JobRecord:
+        return replace(self, state="waiting") if self.state == "failed" else self
+
+    def encode(self) -> bytes:
+        return _encode(self)
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgpack_decoder(JobRecord)
+
+
+def record_of(value: bytes) -> JobRecord:
+    """Decodes a job's record. Raises InvalidRequest if the value is not one."""
+    try:
+        return _decode(value)
+    except UNREADABLE:
+        raise InvalidRequest("a job's key contains a value that is not a job's record") from None
+
+
+def new_entry_id(key: str, random: bytes) -> bytes:
+    """Returns the id of a new job's entry in the queue, given ENTRY_ID_BYTES random bytes. Its first JOB_ID_BYTES are
+    the job's id, which an idempotency key determines."""
+    if not key:
+        return random
+    return hashlib.blake2b(key.encode(), digest_size=JOB_ID_BYTES).digest() + random[JOB_ID_BYTES:]
+
+
+def job_id_of(entry: bytes) -> str:
+    return entry[:JOB_ID_BYTES].hex()
+
+
+def checked_job_id(job_id: object) -> str:
+    """Raises InvalidRequest unless the argument has the form of a submitted job's id."""
+    if not isinstance(job_id, str) or len(job_id) != 2 * JOB_ID_BYTES or job_id.strip("0123456789abcdef"):
+        raise InvalidRequest(
+            f"a job's id must be {2 * JOB_ID_BYTES} hexadecimal digits, as submit() returns; got {job_id!r:.60}"
+        )
+    return job_id
+
+
+def shortened(error: str) -> str:
+    return error.encode(errors="replace")[:ERROR_BYTES].decode(errors="ignore")

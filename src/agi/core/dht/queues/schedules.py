@@ -1,0 +1,88 @@
+"""The definition of a periodic job, and the times of its ticks."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, tzinfo
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+import msgspec
+
+from agi.core.dht.errors import UNREADABLE, InvalidRequest
+from agi.core.dht.runtime.decoders import msgpack_decoder
+
+
+class Schedule(msgspec.Struct, array_like=True, frozen=True):
+    """A periodic job. It has either `every` or `cron`.
+
+    Attributes:
+        every: the interval in seconds.
+        cron: the cron expression, whose times are those of `timezone`.
+        overlap: whether a tick makes a job although that of the previous tick is still waiting or running.
+        result_ttl: how many seconds the result of each job is kept.
+        next_tick: when it is due, in milliseconds since the Unix epoch.
+        last_job: the id of the latest job that it has made, or an empty string.
+    """
+
+    name: str
+    body: bytes
+    every: float | None
+    cron: str | None
+    timezone: str
+    priority: str
+    overlap: bool
+    result_ttl: float
+    next_tick: int = 0
+    last_job: str = ""
+
+    def has_ticks_of(self, other: Schedule) -> bool:
+        return (self.every, self.cron, self.timezone) == (other.every, other.cron, other.timezone)
+
+    def tick_after(self, now_ms: int) -> int:
+        """Returns the first tick after a time. Raises InvalidRequest if the expression or the time zone is invalid."""
+        if self.cron is not None:
+            return _cron_tick_after(self.cron, _zone(self.timezone), now_ms)
+        assert self.every is not None
+        every_ms, since_ms = round(1000 * self.every), self.next_tick or now_ms
+        return now_ms + every_ms - (now_ms - since_ms) % every_ms
+
+    def encode(self) -> bytes:
+        return msgspec.msgpack.encode(self)
+
+
+_decode = msgpack_decoder(Schedule)
+
+
+def schedule_of(value: bytes) -> Schedule:
+    """Decodes a schedule. Raises InvalidRequest if the value is not one."""
+    try:
+        return _decode(value)
+    except UNREADABLE:
+        raise InvalidRequest("a schedule's key contains a value that is not a schedule") from None
+
+
+def _zone(name: str) -> tzinfo:
+    if name == "UTC":  # This needs no time zone database.
+        return UTC
+    try:
+        return ZoneInfo(name)
+    except (ZoneInfoNotFoundError, ValueError, OSError):
+        raise InvalidRequest(
+            f"timezone must be a name in this host's time zone database, such as 'Europe/Paris'; got {name!r:.60}. "
+            "If the host has no such database, run `pip install tzdata`"
+        ) from None
+
+
+def _cron_tick_after(expression: str, zone: tzinfo, now_ms: int) -> int:
+    from cronsim import CronSim, CronSimError  # Nodes and most clients never need it.
+
+    try:
+        ticks = (
+            round(1000 * tick.timestamp()) for tick in CronSim(expression, datetime.fromtimestamp(now_ms // 1000, zone))
+        )
+        # In an hour that repeats, the library may start with a time of its first occurrence.
+        if (tick_ms := next((each for each in ticks if each > now_ms), None)) is not None:
+            return tick_ms
+        reason = "it never matches"
+    except CronSimError as error:
+        reason = str(error).lower()
+    raise InvalidRequest(f"cron must be an expression such as '30 2 * * mon-fri'; got {expression!r:.80}: {reason}")

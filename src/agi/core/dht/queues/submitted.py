@@ -1,0 +1,192 @@
+"""The operations on submitted jobs: those on their records, and those of a lane, which keep the records up to date."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, replace
+
+import msgspec
+
+from agi.core.dht.errors import NotFound
+from agi.core.dht.protocol.registers.queues import InFlightJob, NextJobs, StoredJob
+from agi.core.dht.queues.commands import NOTICE, WAKE_UP_S
+from agi.core.dht.queues.keys import QueueKeys
+from agi.core.dht.queues.operations import LoadedJob, QueueSteps
+from agi.core.dht.queues.records import JobRecord, Result, Run, job_id_of, record_of
+from agi.core.dht.queues.store import QueueStore
+
+INLINE_RESULT_BYTES = 64 * 1024
+"""A larger result gets a key of its own, so that reading a job's status stays cheap."""
+RESULT_MARGIN_S = 3600.0
+"""How much longer than the record such a key lives, because it is written first."""
+
+
+class JobRecords:
+    """Reads and changes the records of one queue's submitted jobs."""
+
+    def __init__(self, store: QueueStore, keys: QueueKeys) -> None:
+        self._store = store
+        self._keys = keys
+
+    def key_of(self, job_id: str) -> str:
+        return self._keys.record(job_id)
+
+    async def read(self, job_ids: Collection[str]) -> dict[str, JobRecord | None]:
+        keys = {job_id: self._keys.record(job_id) for job_id in job_ids}
+        found = await self._store.get(list(keys.values()))
+        return {job_id: None if (value := found[key]) is None else record_of(value) for job_id, key in keys.items()}
+
+    async def get(self, job_id: str) -> JobRecord:
+        """Returns a job's record. Raises NotFound."""
+        if (record := (await self.read([job_id]))[job_id]) is None:
+            raise self.not_found(job_id)
+        return record
+
+    def not_found(self, job_id: str) -> NotFound:
+        return NotFound(f"queue {self._keys.name!r} has no job {job_id}: the id is unknown, or its result has expired")
+
+    async def current(self, job_id: str) -> JobRecord:
+        """Like `get`, but a job counts as waiting if its worker has died or handed it back. Nobody records that."""
+        record = await self.get(job_id)
+        if record.state != "running":
+            return record
+        head = await QueueSteps(self._store, self._keys.of_lane(record.priority), 1).head()
+        if any((taken.worker, taken.number) == record.run for taken in head.taken):
+            return record
+        later = await self.get(job_id)
+        return msgspec.structs.replace(later, state="waiting") if later == record else later
+
+    async def of_entry(self, entry: bytes) -> JobRecord | None:
+        """Returns the record that an entry of the queue belongs to, or None if that has expired or was deleted."""
+        job_id = job_id_of(entry)
+        record = (await self.read([job_id]))[job_id]
+        return record if record is not None and record.entry == entry else None
+
+    async def change(
+        self, entry: bytes, transition: Callable[[JobRecord], JobRecord], known: JobRecord | None = None
+    ) -> JobRecord | None:
+        """Applies a transition atomically (J1), and returns the record as `of_entry` does. `known` saves a read."""
+        key, record = self._keys.record(job_id_of(entry)), known or await self.of_entry(entry)
+        # A later version may have stored more fields. The first attempt then fails, and reads the exact value.
+        value = None if record is None else record.encode()
+        while record is not None and (new := transition(record)) != record:
+            value = await self._store.replace(key, value, new.encode(), new.keep_s if new.is_over else None)
+            record = None if value is None or (stored := record_of(value)).entry != entry else stored
+        return record
+
+    async def finish(self, record: JobRecord, result: Result) -> JobRecord | None:
+        """Stores a job's result, unless the job has an outcome already."""
+        result, values = self.split(record, result)
+        if values:
+            await self._store.put(values, record.keep_s + RESULT_MARGIN_S)
+        after = await self.change(record.entry, lambda each: each.finished(result), record)
+        if values and (after is None or after.result != result):
+            await self._store.delete(list(values))
+        return after
+
+    def split(self, record: JobRecord, result: Result) -> tuple[Result, dict[str, bytes]]:
+        """Returns a result as the record stores it, and the key and value to store first if it is large."""
+        if len(result.value) <= INLINE_RESULT_BYTES:
+            return result, {}
+        suffix = f"{job_id_of(record.entry)}:{self._store.new_id().hex()}"
+        return Result(result.is_bytes, suffix=suffix), {self._keys.results + suffix: result.value}
+
+    async def value_of(self, record: JobRecord) -> bytes:
+        """Returns the encoded result of a job that is done. Raises NotFound if it has just expired."""
+        assert record.result is not None
+        if not record.result.suffix:
+            return record.result.value
+        key = self._keys.results + record.result.suffix
+        if (value := (await self._store.get([key]))[key]) is None:
+            raise self.not_found(job_id_of(record.entry))
+        return value
+
+    async def cancel(self, job_id: str) -> bool:
+        """Cancels a job unless it has an outcome, and returns whether it is cancelled. Raises NotFound."""
+        known = await self.get(job_id)
+        if (record := await self.change(known.entry, JobRecord.cancelled, known)) is None:
+            raise self.not_found(job_id)
+        if known.is_pending and record.state == "cancelled" and record.run is not None:
+            notice = {self._keys.wake_key(record.run.worker): NOTICE + self._store.new_id()}
+            self._store.later(self._store.put(notice, WAKE_UP_S))  # The worker also polls.
+        return record.state == "cancelled"
+
+    async def let_expire(self, entry: bytes) -> None:
+        """Starts the TTL of a failed job's record, which has none while the job is in the dead-letter queue."""
+        value = (await self._store.get([key := self._keys.record(job_id_of(entry))]))[key]
+        if value is not None and (record := record_of(value)).entry == entry and record.state == "failed":
+            await self._store.replace(key, value, value, record.keep_s)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SubmittedJob(LoadedJob):
+    """A submitted job that a worker has taken, with its record at that time."""
+
+    record: JobRecord
+
+    @property
+    def id(self) -> str:
+        return job_id_of(self.stored.id)
+
+    @property
+    def key(self) -> str:
+        return self.record.key
+
+
+def run_of(job: LoadedJob) -> Run:
+    return Run(job.worker, job.claim.number)
+
+
+class LaneSteps(QueueSteps):
+    """The operations on one lane: the queue of the submitted jobs of one priority.
+
+    A job's record decides whether it may run, and takes the place of its completion mark (J2).
+    """
+
+    def __init__(self, store: QueueStore, keys: QueueKeys, attempts: int) -> None:
+        super().__init__(store, keys, attempts)
+        self.records = JobRecords(store, keys)
+
+    def public_id(self, job: StoredJob) -> str:
+        return job_id_of(job.id)
+
+    async def _load(self, taken: InFlightJob) -> LoadedJob | None:
+        if (job := await super()._load(taken)) is None:
+            return None
+        record = await self.records.of_entry(job.stored.id)
+        if record is not None and record.is_pending:
+            return SubmittedJob(job.worker, job.claim, job.stored, job.tries, job.crashes, record=record)
+        await self._settle(job, record, "", 0)
+        return None
+
+    async def is_committed(self, job: StoredJob) -> bool:
+        return (record := await self.records.of_entry(job.id)) is not None and record.state == "done"
+
+    async def end_committed(self, job: LoadedJob) -> bool:
+        return not (await self.change(NextJobs(job.worker, ends=[job.claim]))).lost
+
+    async def fail(self, job: LoadedJob, error: str, delay_s: float, *, taken_ms: int = 0) -> bool:
+        if job.tries + 1 < self.attempts:
+            record = await self.records.change(job.stored.id, lambda each: each.retried(run_of(job), error))
+        elif (await self.head()).is_assigned(job.worker, job.claim):
+            record = await self.records.change(job.stored.id, lambda each: each.failed(error))
+        else:
+            return False
+        return await self._settle(job, record, error, delay_s)
+
+    async def _settle(self, job: LoadedJob, record: JobRecord | None, error: str, delay_s: float) -> bool:
+        """Moves a job's entry to where its record says that it belongs. Returns whether it was still assigned to the
+        worker."""
+        if record is None or record.state == "cancelled":
+            return await self._remove_job(job.worker, job.claim)
+        if record.state == "done":
+            return await self.end_committed(job)
+        if record.state == "failed":
+            job, error = replace(job, tries=max(job.tries, self.attempts - 1)), record.error
+        return await super().fail(job, error, delay_s)
+
+    async def before_retry(self, job: StoredJob) -> None:
+        await self.records.change(job.id, JobRecord.revived)
+
+    async def before_drop(self, job: StoredJob) -> None:
+        await self.records.let_expire(job.id)

@@ -1,0 +1,91 @@
+"""The line in which the workers of a queue with limits wait for their turn to take a job (J4).
+
+A task joins the line with a ticket before it takes a job, so jobs wait in the queue, where priorities and cancellation
+apply to them, and not in the workers. A ticket is valid for as long as its worker's lease is.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+import msgspec
+
+from agi.core.dht.errors import UNREADABLE, InvalidRequest
+from agi.core.dht.queues.settings import QueueLimits
+from agi.core.dht.runtime.decoders import msgpack_decoder
+
+LEAD_MS = 100
+"""How long before the next permitted start a job may be taken, so that the time this takes does not lower the rate."""
+
+
+class Ticket(NamedTuple):
+    """A place in the line. It has `started` once its job has a start time."""
+
+    worker: str
+    number: int
+    started: bool
+
+
+class TicketLine(msgspec.Struct, array_like=True):
+    """The tickets of all workers, oldest first.
+
+    Attributes:
+        next_start_ms: the earliest time at which the rate limit lets another job start.
+        serial: increases with each write, so that a reader can tell which of two copies is newer.
+    """
+
+    tickets: list[Ticket] = []
+    next_start_ms: float = 0
+    serial: int = 0
+
+    def of_worker(self, worker: str) -> dict[int, bool]:
+        return {each.number: each.started for each in self.tickets if each.worker == worker}
+
+    def update(self, worker: str, own: Mapping[int, bool], dead: Collection[str] = ()) -> None:
+        """Makes `own` the tickets of a worker, and removes those of dead workers. New tickets join at the back."""
+        new, kept = dict(own), []
+        for ticket in self.tickets:
+            if ticket.worker == worker and ticket.number in new:
+                kept.append(Ticket(worker, ticket.number, new.pop(ticket.number)))
+            elif ticket.worker != worker and ticket.worker not in dead:
+                kept.append(ticket)
+        self.tickets = kept + [Ticket(worker, number, started) for number, started in new.items()]
+
+    def turns_ahead(self, worker: str, number: int, limits: QueueLimits) -> int | None:
+        """Returns how many tickets must leave or start before this one may take a job, or None if it is not in line."""
+        if (ticket := Ticket(worker, number, False)) not in self.tickets:
+            return None
+        ahead = self.tickets[: self.tickets.index(ticket)]
+        turns = 0 if limits.running is None else len(ahead) + 1 - limits.running
+        if limits.per_second is not None:
+            takers = math.ceil(limits.per_second * LEAD_MS / 1000)
+            turns = max(turns, sum(not each.started for each in ahead) + 1 - takers)
+        return max(turns, 0)
+
+    def takes_from_ms(self, limits: QueueLimits) -> float:
+        """Returns the time from which the rate limit lets a job be taken."""
+        return 0 if limits.per_second is None else self.next_start_ms - LEAD_MS
+
+    def reserve_start(self, per_second: float, now_ms: int) -> float:
+        """Returns the time at which a job may start. Starts are evenly spaced, so an idle queue saves up no burst."""
+        start_ms = max(self.next_start_ms, now_ms)
+        self.next_start_ms = start_ms + 1000 / per_second
+        return start_ms
+
+    def encode(self, now_ms: int) -> bytes:
+        """Encodes the line with its next serial. That derives from the time, so it survives a deletion of the key."""
+        self.serial = max(self.serial + 1, 1000 * now_ms)
+        return msgspec.msgpack.encode(self)
+
+
+_decode = msgpack_decoder(TicketLine)
+
+
+def line_of(value: bytes | None) -> TicketLine:
+    """Decodes a line. Raises InvalidRequest if the value is not one."""
+    try:
+        return TicketLine() if value is None else _decode(value)
+    except UNREADABLE:
+        raise InvalidRequest("the queue's tickets key contains a value that is not a line of tickets") from None

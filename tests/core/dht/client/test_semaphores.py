@@ -1,0 +1,105 @@
+"""Semaphores, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from cluster import Cluster
+from queue_crashes import cut_off, in_virtual_time
+
+from agi.core.dht import FenceRejected, InvalidRequest, LockHeld, LockLost
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+@in_virtual_time(3)
+async def test_at_most_n_holders_get_in_and_in_the_order_of_their_arrival(cluster: Cluster) -> None:
+    semaphores = [(await cluster.client()).semaphore("gpus", 3) for _ in range(3)]
+    slots, order, peaks = set(), [], []
+
+    async def hold(number: int) -> None:
+        await asyncio.sleep(number / 100)
+        async with semaphores[number % 3] as permit:
+            assert permit.slot not in slots and permit.slot < 3 and permit.held
+            slots.add(permit.slot)
+            order.append(number)
+            peaks.append(len(slots))
+            await asyncio.sleep(2)
+            slots.remove(permit.slot)
+
+    began = now()
+    await asyncio.gather(*map(hold, range(18)))
+    assert order == list(range(18)) and max(peaks) == 3 and now() - began < 12.5
+
+
+@in_virtual_time()
+async def test_callers_without_time_get_exactly_the_free_permits(cluster: Cluster) -> None:
+    client = await cluster.client()
+    permits = await asyncio.gather(*(client.semaphore("s", 4).try_acquire() for _ in range(7)))
+    assert sorted(permit.slot for permit in permits if permit) == [0, 1, 2, 3]
+    began = now()
+    with pytest.raises(LockHeld, match="all 4 permits of the semaphore 's' were held for 3 s"):
+        await client.semaphore("s", 4, timeout=3).acquire()
+    assert 3 <= now() - began < 3.5
+
+
+@in_virtual_time(3)
+async def test_a_partitioned_holder_loses_its_permit_to_one_with_a_higher_token(cluster: Cluster) -> None:
+    first, second = await cluster.client(host="cut"), await cluster.client()
+
+    async def take_over():
+        async with second.semaphore("s", 1, ttl=2) as later:
+            assert not permit.held and later.token > permit.token
+            await second.put("k", b"later", fence=later)
+
+    with pytest.raises(LockLost):
+        async with first.semaphore("s", 1, ttl=2) as permit:
+            fence, taking = permit.fence, asyncio.create_task(take_over())
+            cut_off(cluster, "cut")
+            await asyncio.sleep(100)
+    await asyncio.wait_for(taking, 3)
+    with pytest.raises(FenceRejected):
+        await second.put("k", b"former", fence=fence)
+
+
+@in_virtual_time()
+async def test_n_can_change_only_while_no_living_holder_has_another(cluster: Cluster) -> None:
+    first, second = await cluster.client(), await cluster.client()
+    permits = [await first.semaphore("s", 3, ttl=2).acquire() for _ in range(3)]
+    for permit in permits[:2]:
+        await permit.release()
+    for n in (2, 4):
+        with pytest.raises(InvalidRequest, match=f"is held with n=3, and all its users must agree; got n={n}"):
+            await second.semaphore("s", n).acquire()
+    await first.close()
+    await asyncio.sleep(3)
+    assert (await second.semaphore("s", 2).acquire()).slot == 0
+
+
+@in_virtual_time()
+async def test_a_cancelled_waiter_keeps_nothing(cluster: Cluster) -> None:
+    semaphore = (await cluster.client()).semaphore("s", 1)
+
+    async def hold() -> None:
+        async with semaphore:
+            await asyncio.sleep(100)
+
+    for turns in range(80):
+        task = asyncio.create_task(hold())
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        task.cancel()
+        await asyncio.wait([task])
+        async with asyncio.timeout(2), semaphore:
+            pass
+
+
+@in_virtual_time()
+async def test_bad_arguments_are_refused(cluster: Cluster) -> None:
+    client = await cluster.client()
+    for arguments in (("", 1), (None, 1), ("s" * 1015, 1), ("s", 0), ("s", 1.5), ("s", 1025), ("s", True)):
+        with pytest.raises(InvalidRequest):
+            client.semaphore(*arguments)
